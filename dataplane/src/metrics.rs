@@ -29,7 +29,10 @@ impl MetricsSource for NodeMetrics {
             .set_by_label("node", [(self.node, self.has_valid_node_lease())]);
         let reports =
             self.core_reports.iter().map(|r| r.lock().unwrap_or_else(PoisonError::into_inner));
-        ebb_http::metrics::cores(metrics, &reports.map(|report| report.stats).collect::<Vec<_>>());
+        ebb_http::metrics::write_node_core_metrics(
+            metrics,
+            &reports.map(|report| report.stats).collect::<Vec<_>>(),
+        );
     }
 
     /// The node is ready if it has a lease and a complete copy of each of its placement groups.

@@ -289,7 +289,7 @@ async fn run_node(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), N
     let lease_until_ms = Arc::default();
     monitor.set_metrics_source(NodeMetrics {
         node,
-        meta_leader_client: meta.shard(0),
+        meta_leader_client: meta.client_for_shard(0),
         core_reports: reports.clone(),
         node_lease_expires_at_ms: Arc::clone(&lease_until_ms),
     });

@@ -12,7 +12,7 @@ pub(crate) struct GatewayMetrics {
 
 impl MetricsSource for GatewayMetrics {
     fn write(&self, sheet: &mut MetricSet) {
-        ebb_http::metrics::replies(sheet, &self.reply_counters);
+        ebb_http::metrics::write_http_reply_metrics(sheet, &self.reply_counters);
     }
 
     fn check_ready(&self) -> BoxFuture<'_, Result<(), String>> {

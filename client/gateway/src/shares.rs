@@ -113,9 +113,9 @@ mod tests {
         let shares = FairShareLimit::new(100);
         let all_of =
             |user: &str| Vec::from_iter((0..).map_while(|_| shares.try_reserve(&user.into(), 1)));
-        let used_amounts = ["a", "b", "c"].map(all_of);
-        assert_eq!(used_amounts.each_ref().map(Vec::len), [75, 25, 0]);
-        drop(used_amounts);
+        let shares_by_user = ["a", "b", "c"].map(all_of);
+        assert_eq!(shares_by_user.each_ref().map(Vec::len), [75, 25, 0]);
+        drop(shares_by_user);
         assert_eq!(all_of(OPERATOR_USER_NAME).len(), 100);
         assert!(lock(&shares.usage).amount_by_user.is_empty());
     }

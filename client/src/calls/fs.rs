@@ -365,7 +365,8 @@ impl FileSystem {
         if self.queue_unlink_or_rmdir(parent, name, false).await? {
             return Ok(());
         }
-        let removed = self.state.op(Op::Unlink { parent, name: name.to_vec() }).await;
+        let removed =
+            self.state.mutate_discarding_reply(Op::Unlink { parent, name: name.to_vec() }).await;
         self.state.record_local_unlink();
         removed
     }
@@ -375,7 +376,7 @@ impl FileSystem {
         if self.queue_unlink_or_rmdir(parent, name, true).await? {
             return Ok(());
         }
-        self.state.op(Op::Rmdir { parent, name: name.to_vec() }).await
+        self.state.mutate_discarding_reply(Op::Rmdir { parent, name: name.to_vec() }).await
     }
 
     /// Renames; `flags` are `RENAME_NOREPLACE` and `RENAME_EXCHANGE`.
@@ -389,7 +390,7 @@ impl FileSystem {
     ) -> Result<()> {
         let (name, new_name) = (name.to_vec(), new_name.to_vec());
         let op = Op::Rename { parent, name, new_parent, new_name, flags };
-        let renamed = self.state.op(op).await;
+        let renamed = self.state.mutate_discarding_reply(op).await;
         self.state.record_local_unlink();
         renamed
     }

@@ -67,7 +67,10 @@ impl FileSystem {
     /// there: a file, a directory's marker object (the empty object `dir/`), or an empty directory
     /// without a marker object.
     pub async fn delete(&self, parent: InodeId, name: &[u8], what: DeleteTarget) -> Result<()> {
-        let removed = self.state.op(Op::Delete { parent, name: name.to_vec(), what }).await;
+        let removed = self
+            .state
+            .mutate_discarding_reply(Op::Delete { parent, name: name.to_vec(), what })
+            .await;
         self.state.record_local_unlink();
         removed
     }

@@ -152,7 +152,7 @@ impl FileSystem {
             {
                 return QueueChangeOutcome::Ask;
             }
-            let decided = core.set(inode, set, now);
+            let decided = core.try_queue_setattr(inode, set, now);
             if let (QueueChangeOutcome::Made(attr), Some(mut state)) = (&decided, state) {
                 state.set_attr_after_queued_change(attr);
             }

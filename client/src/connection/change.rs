@@ -203,7 +203,12 @@ impl ClusterClientState {
                 recall_exempt,
             };
             let reply = loop {
-                match self.meta.shard(shard).call(&request, deadline.time_remaining()).await? {
+                match self
+                    .meta
+                    .client_for_shard(shard)
+                    .call(&request, deadline.time_remaining())
+                    .await?
+                {
                     Response::Op(Ok(reply)) | Response::Leased(reply, _) => break Some(reply),
                     Response::Op(Err(e @ (FsError::Again { .. } | FsError::ShuttingDown))) => {
                         pause_before_retry(deadline, e).await?;

@@ -85,7 +85,7 @@ async fn try_send_watch_call(
     // the timeout rises to that third, so that at least the session is renewed over a slow network.
     let third = shared.session.ttl() / 3;
     let timeout = if last_reply_at.elapsed() < third { CACHE_LEASE_DURATION } else { third };
-    let answer = shared.meta.shard(shard).call(&request, timeout).await;
+    let answer = shared.meta.client_for_shard(shard).call(&request, timeout).await;
     match answer {
         Ok(Response::Session(Ok(_))) => *last_reply_at = Instant::now(),
         _ => shared.metadata_cache.requeue_returned_open_leases(&watch),

@@ -193,8 +193,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         new: NewInodeSpec<'_>,
         now: ClockReadings,
     ) -> QueueChangeOutcome {
-        if let Some(queueing_obstacle) = self.outcome_if_cannot_queue(dir) {
-            return queueing_obstacle;
+        if let Some(outcome) = self.outcome_if_cannot_queue(dir) {
+            return outcome;
         }
         let (time, has_capacity) =
             (self.timestamp_for_change(now), self.has_room_for_more_entries());
@@ -281,7 +281,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
 
     /// Tries to change the mode, owner or times of an inode in a delegated directory locally, and
     /// to queue the change for the metadata leader.
-    pub fn set(
+    pub fn try_queue_setattr(
         &mut self,
         inode: InodeId,
         attr_changes: &SetAttr,
@@ -344,8 +344,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             return QueueChangeOutcome::Ask;
         };
         let own = || self.outcome_if_cannot_queue(inode).filter(|_| self.is_dir_delegated(inode));
-        if let Some(queueing_obstacle) = self.outcome_if_cannot_queue(dir).or_else(own) {
-            return queueing_obstacle;
+        if let Some(outcome) = self.outcome_if_cannot_queue(dir).or_else(own) {
+            return outcome;
         }
         let (Some(node), inline_data) = (self.cached_inodes.get_mut(&inode), inline_data()) else {
             return QueueChangeOutcome::Ask;
@@ -390,8 +390,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         is_open: impl FnOnce(InodeId) -> bool,
         now: ClockReadings,
     ) -> QueueChangeOutcome {
-        if let Some(queueing_obstacle) = self.outcome_if_cannot_queue(dir) {
-            return queueing_obstacle;
+        if let Some(outcome) = self.outcome_if_cannot_queue(dir) {
+            return outcome;
         }
         let may_go = |attr: &&Attr| match attr.kind {
             _ if self.is_s3_delete_denied && !attr.is_in_job_dir => false,

@@ -77,7 +77,7 @@ fn a_client_asks_for_a_delegation_although_each_request_is_slow() {
         let (mut core, now) =
             (DelegationTable::new(ChangeBatchQueue::new(0, 999), ()), Instant::now());
         core.set_session(SessionId(1), 2);
-        let listing_requested_at = (0..9).find(|second| {
+        let delegation_requested_at = (0..9).find(|second| {
             let now = now + Duration::from_secs(*second);
             let batch = core.request_delegation_if_busy_dir(dir_in(0), now);
             let request = is_waiting.then(|| core.begin_mutation(&OpEffects::default(), None).0);
@@ -86,7 +86,7 @@ fn a_client_asks_for_a_delegation_although_each_request_is_slow() {
             core.return_due_delegations(now + Duration::from_millis(990));
             batch.is_some()
         });
-        assert_eq!(listing_requested_at, asks_at);
+        assert_eq!(delegation_requested_at, asks_at);
     }
 }
 

@@ -198,7 +198,8 @@ impl Sim {
                 });
             }
             Message::Watch { shard, watch, sent } => {
-                let answer = self.leaders[usize::from(shard)].watch(session(m), &watch, now);
+                let answer =
+                    self.leaders[usize::from(shard)].handle_watch_call(session(m), &watch, now);
                 self.send(m, Message::WatchReply { shard, watch, sent, answer });
             }
             Message::WatchReply { shard, watch, sent, answer } => {

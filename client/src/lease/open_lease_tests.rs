@@ -408,7 +408,7 @@ impl Sim {
                 }
                 self.open_leases
                     .release_returned_leases(session(client), &watch.returned_open_leases);
-                let mut answer = self.leases.watch(session(client), &watch, now);
+                let mut answer = self.leases.handle_watch_call(session(client), &watch, now);
                 if watch.cache_epoch_of_open_leases != 0
                     && watch.cache_epoch_of_open_leases == answer.cache_epoch
                     || without == Break::SettledEarly

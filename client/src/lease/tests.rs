@@ -490,7 +490,8 @@ impl Sim {
                 if self.without == Break::LateCall {
                     watch.watch_call_number += self.rng.random_range(0..1_000_000);
                 }
-                let mut answer = self.leases[shard].watch(session(client), &watch, self.now);
+                let mut answer =
+                    self.leases[shard].handle_watch_call(session(client), &watch, self.now);
                 if answer.recalled_inodes.is_empty() {
                     // Delayed for a while, as in the real server; the reply has the recalls that
                     // came meanwhile.
@@ -829,13 +830,14 @@ fn a_client_that_confirms_recalls_slowly_loses_its_lease() {
     let (mut leader, mut now, session) = (CacheLeaseTable::default(), Instant::now(), SessionId(1));
     leader.reset_if_new_leader_term(0, 1);
     let mut watch = WatchRequest { watch_call_number: 1, ..WatchRequest::default() };
-    watch.cache_epoch = leader.watch(session, &watch, now).cache_epoch;
+    watch.cache_epoch = leader.handle_watch_call(session, &watch, now).cache_epoch;
     let inodes: Vec<InodeId> = (1..20_000).map(InodeId).collect();
     leader.grant(session, &inodes, now).expect("leased");
     let (changes, began) = (leader.invalidate_caches_for_command(&[], &inodes, None, now), now);
     while leader.is_any_invalidation_pending(&changes) {
         watch.watch_call_number += 1;
-        watch.completed_recall_number = leader.watch(session, &watch, now).last_recall_number;
+        watch.completed_recall_number =
+            leader.handle_watch_call(session, &watch, now).last_recall_number;
         now += CACHE_LEASE_DURATION / 2;
         leader.expire(now);
     }

@@ -52,9 +52,9 @@ pub(crate) struct JournaledSegment {
 }
 
 impl JournaledSegment {
-    fn change(&mut self, update_record: impl FnOnce(&mut WriteSegmentRecord)) {
+    fn update_record(&mut self, change: impl FnOnce(&mut WriteSegmentRecord)) {
         let before = self.record;
-        update_record(&mut self.record);
+        change(&mut self.record);
         if self.record != before {
             self.record_guard.overwrite(&ClientJournalRecord::Segment(self.record));
         }
@@ -146,7 +146,7 @@ impl WriteBuffer {
                 d.data.extend_from_slice(&data[inside..]);
                 if let Some(copy) = &mut d.journal_copy {
                     copy.payload_slot.write_at(from, data);
-                    copy.change(|saved| saved.len = d.data.len() as u32);
+                    copy.update_record(|saved| saved.len = d.data.len() as u32);
                 }
                 d.data.len() - old
             }
@@ -260,7 +260,7 @@ impl WriteBuffer {
             }
         }
         for mut copy in restored {
-            copy.change(|saved| {
+            copy.update_record(|saved| {
                 saved.len = u64::from(saved.len).min(end - saved.file_offset) as u32
             });
             let WriteSegmentRecord { file_offset, len, is_in_flight, request_sequence, .. } =
@@ -306,7 +306,7 @@ impl WriteBuffer {
         let sequence_guard =
             in_flight.restored_request_sequence.take().unwrap_or_else(|| sequences.allocate());
         if let Some(copy) = &mut in_flight.journal_copy {
-            copy.change(|saved| saved.request_sequence = Some(sequence_guard.sequence()));
+            copy.update_record(|saved| saved.request_sequence = Some(sequence_guard.sequence()));
         }
         sequence_guard
     }
@@ -369,7 +369,7 @@ impl WriteBuffer {
             {
                 let data = Bytes::from(data);
                 if let Some(copy) = &mut copy {
-                    copy.change(|saved| saved.is_in_flight = true);
+                    copy.update_record(|saved| saved.is_in_flight = true);
                 }
                 self.in_flight_by_offset.insert(
                     start,

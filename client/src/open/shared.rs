@@ -197,8 +197,8 @@ impl FileSystemState {
         }
     }
 
-    pub(crate) async fn op(&self, mutate_discarding_reply: Op) -> Result<()> {
-        self.cluster.mutate_metadata(mutate_discarding_reply, None).await.map(|_| ())
+    pub(crate) async fn mutate_discarding_reply(&self, op: Op) -> Result<()> {
+        self.cluster.mutate_metadata(op, None).await.map(|_| ())
     }
 
     /// Sends all buffered writes of all files, because a writer waits for buffer space.

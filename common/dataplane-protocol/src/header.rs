@@ -12,8 +12,8 @@
 //! Replies of a metadata port have no inode. Instead, the field has the log index of the last
 //! change of the voters that the server knows (0: not set).
 //!
-//! The payload's checksums are in the body (one per block piece), so that they can be stored in the
-//! index and returned to readers (I10).
+//! The payload's checksums are in the body (one for each 4 KiB block that the payload touches),
+//! so that they can be stored in the index and returned to readers (I10).
 
 use crate::checksum::crc32c;
 use crate::ids::{ChunkIndex, InodeId, PgId};
@@ -51,7 +51,8 @@ pub const FLAG_CACHE_MISS: u16 = 32;
 #[repr(u8)]
 pub enum Opcode {
     // --- every port: the handshake of `auth` -------------------------------
-    /// First frame of a connection: body [`crate::auth::Hello`]; reply [`crate::auth::HelloReply`].
+    /// First frame of a connection: body [`crate::auth::HelloRequest`]; reply
+    /// [`crate::auth::HelloReply`].
     Hello = 0x01,
     /// Checks that the peer is alive; empty body.
     Ping = 0x03,
@@ -65,8 +66,8 @@ pub enum Opcode {
     /// CRC-32C for each 4 KiB block that the write touches. The payload has the bytes. The reply's
     /// body is a [`crate::data::WriteReply`].
     Write = 0x12,
-    // --- data ports, metadata plane: bodies are `control::Control` ---------
-    /// A [`crate::control::Control`] request; reply [`crate::control::ControlReply`].
+    // --- data ports, metadata plane: bodies are `control::ControlRequest` --
+    /// A [`crate::control::ControlRequest`]; reply [`crate::control::ControlReply`].
     Control = 0x20,
     // --- data ports, other nodes' cores: 0x30 to 0x3f ----------------------
     /// Replicates a mutation from a placement group's primary to another member. The body is a

@@ -82,20 +82,20 @@ impl MetaClient {
     }
 
     /// Returns the client for one metadata shard, and creates that client on first use.
-    pub fn shard(&self, client_for_shard: u8) -> LeaderClient {
-        if client_for_shard == 0 {
+    pub fn client_for_shard(&self, shard: u8) -> LeaderClient {
+        if shard == 0 {
             return self.first_shard.clone();
         }
         let mut clients =
             self.other_shards.clients_by_shard.lock().unwrap_or_else(PoisonError::into_inner);
         let make = || {
             let identity = CallerIdentity {
-                connection_index: u32::from(client_for_shard),
+                connection_index: u32::from(shard),
                 ..self.other_shards.identity.clone()
             };
             LeaderClient::new(self.first_shard.known_addresses(), identity)
         };
-        clients.entry(client_for_shard).or_insert_with(make).clone()
+        clients.entry(shard).or_insert_with(make).clone()
     }
 
     /// Sends a request to the leader of the responsible metadata shard, with retries for at most
@@ -128,7 +128,7 @@ impl MetaClient {
         let asked = shard_of_request(request, count);
         let answer = match asked {
             0 => self.first_shard.call_and_detect_lost_reply(request, timeout).await?,
-            _ => self.shard(asked).call_and_detect_lost_reply(request, timeout).await?,
+            _ => self.client_for_shard(asked).call_and_detect_lost_reply(request, timeout).await?,
         };
         match redirect_shard_and_count(&answer.0) {
             None => Ok(answer),
@@ -153,7 +153,7 @@ impl MetaClient {
         while let Some(shard) = path.last().filter(|_| path.len() <= SHARD_REDIRECTS_MAX) {
             let left = deadline.time_remaining();
             let (response, doubted) =
-                self.shard(*shard).call_and_detect_lost_reply(request, left).await?;
+                self.client_for_shard(*shard).call_and_detect_lost_reply(request, left).await?;
             has_lost_reply |= doubted;
             match redirect_shard_and_count(&response) {
                 // The redirects lead in a circle: `next` has already redirected this mutation. That
@@ -192,7 +192,7 @@ impl MetaClient {
             let shard = shard_of_request(&part, count);
             let left = deadline.time_remaining();
             let (response, has_lost_reply) =
-                self.shard(shard).call_and_detect_lost_reply(&part, left).await?;
+                self.client_for_shard(shard).call_and_detect_lost_reply(&part, left).await?;
             all.1 |= has_lost_reply;
             if !matches!(response, Response::Op(Ok(_))) {
                 return Ok((response, all.1));

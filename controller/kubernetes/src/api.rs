@@ -68,8 +68,8 @@ fn delete_params_for_uid(object: &ObjectMeta) -> DeleteParams {
     DeleteParams { preconditions, ..DeleteParams::default() }
 }
 
-fn pod(to_planner_pod: &Pod) -> pods::PodState {
-    let status = to_planner_pod.status.clone().unwrap_or_default();
+fn to_planner_pod(pod: &Pod) -> pods::PodState {
+    let status = pod.status.clone().unwrap_or_default();
     let mut conditions = status.conditions.into_iter().flatten();
     let unscheduled = conditions.find(|c| c.type_ == "PodScheduled" && c.status == "False");
     let since = unscheduled.as_ref().and_then(|c| c.last_transition_time.as_ref());
@@ -80,7 +80,7 @@ fn pod(to_planner_pod: &Pod) -> pods::PodState {
         last.and_then(|last| Some(last.lines().next_back()?.to_owned())).or(message)
     });
     pods::PodState {
-        is_terminating: to_planner_pod.metadata.deletion_timestamp.is_some(),
+        is_terminating: pod.metadata.deletion_timestamp.is_some(),
         unschedulable_duration_ms: since.map_or(0, age_ms).try_into().unwrap_or(0),
         not_running_reason: unscheduled.and_then(|c| c.message).or(waiting),
     }
@@ -130,7 +130,7 @@ impl KubernetesApi {
             if let Some(ordinal) =
                 object.metadata.name.as_ref().and_then(|name| snapshot.state.ordinal(name))
             {
-                snapshot.state.pods_by_ordinal.insert(ordinal, pod(&object));
+                snapshot.state.pods_by_ordinal.insert(ordinal, to_planner_pod(&object));
                 snapshot.pods_by_ordinal.insert(ordinal, object.metadata);
             }
         }

@@ -442,7 +442,10 @@ impl<B: Buffer> Core<B> {
         let Some(task) = self.writes.get_mut(&key) else { return };
         if let Some(refusal) = task.failure {
             let is_on_device = std::mem::take(&mut task.has_damaged_partial_block);
-            if is_on_device && refusal.status == ReplyStatus::Io && self.retry_write_after_bad_crc(key) {
+            if is_on_device
+                && refusal.status == ReplyStatus::Io
+                && self.retry_write_after_bad_crc(key)
+            {
                 return;
             }
             return self.finish_write(key, Err(refusal));

@@ -79,13 +79,13 @@ impl CoreEventLoop {
                     self.on_device_command_refused(why, token, IoCommand::Sync { token });
                 }
             }
-            IoCommand::Reply(reply) => self.reply(reply),
+            IoCommand::Reply(reply) => self.send_reply(reply),
             IoCommand::Job(job) => {
                 if let Some(job) = self.s3_request_sender.send_or_return_if_full(job) {
                     self.commands_to_resubmit.push_back(IoCommand::Job(job));
                 }
             }
-            IoCommand::Call(call) => self.peers.call(&mut self.net, call, self.now_ms),
+            IoCommand::Call(call) => self.peers.start_rpc(&mut self.net, call, self.now_ms),
             IoCommand::RefreshMap => {
                 // Publish the core's report first, so that the heartbeat that is triggered now
                 // carries current data.
@@ -155,9 +155,9 @@ impl CoreEventLoop {
     }
 
     /// Sends a reply as one message. After a bad request it also closes the connection.
-    pub(super) fn reply(&mut self, send_reply: Reply<Buf>) {
-        let close = send_reply.header.status == ReplyStatus::BadRequest;
-        let Some(conn) = self.conns.get_mut(&send_reply.conn) else { return };
+    pub(super) fn send_reply(&mut self, reply: Reply<Buf>) {
+        let close = reply.header.status == ReplyStatus::BadRequest;
+        let Some(conn) = self.conns.get_mut(&reply.conn) else { return };
         let id = conn.id;
         // After a malformed request, read nothing more from this connection.
         conn.is_closing |= close;
@@ -165,12 +165,12 @@ impl CoreEventLoop {
             conn.send_progress_at_ms = self.now_ms;
         }
         conn.queued_reply_count += 1;
-        let mut head = Vec::with_capacity(HEADER_BYTES + send_reply.body.len());
-        head.extend_from_slice(&send_reply.header.encode());
-        head.extend_from_slice(&send_reply.body);
-        let mut segments = Vec::with_capacity(1 + send_reply.payload.len());
+        let mut head = Vec::with_capacity(HEADER_BYTES + reply.body.len());
+        head.extend_from_slice(&reply.header.encode());
+        head.extend_from_slice(&reply.body);
+        let mut segments = Vec::with_capacity(1 + reply.payload.len());
         segments.push(IoSegment::Bytes(head));
-        for piece in send_reply.payload {
+        for piece in reply.payload {
             match piece {
                 PayloadSegment::Buf(buf, range) => segments.push(IoSegment::Buf(buf, range)),
                 PayloadSegment::Shared(buf, range) => segments.push(IoSegment::Shared(buf, range)),

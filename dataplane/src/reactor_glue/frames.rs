@@ -296,7 +296,7 @@ impl CoreEventLoop {
     fn reply_busy(&mut self, key: IncomingConnId, header: Header) {
         let mut header = header.reply(ReplyStatus::Busy).with_body(&[]);
         header.retry_after_ms = NO_BUFFER_RETRY_AFTER_MS;
-        self.reply(Reply { conn: key, header, body: Vec::new(), payload: Vec::new() });
+        self.send_reply(Reply { conn: key, header, body: Vec::new(), payload: Vec::new() });
     }
 
     /// Passes a completely received request frame to the core.

@@ -99,7 +99,7 @@ impl TestCore {
         };
         edit(&mut call);
         let now = self.now();
-        self.peers.call(&mut self.net, call, now);
+        self.peers.start_rpc(&mut self.net, call, now);
         completion_token
     }
 

@@ -202,22 +202,22 @@ impl PeerConnPool {
 
     /// Queues a call to another core, and connects to that core if needed. A call that can't be
     /// queued gets an error as its answer.
-    pub(super) fn call(&mut self, net: &mut TlsReactor, start_rpc: PeerRpcCall<Buf>, now_ms: u64) {
-        let key = (start_rpc.target_core, start_rpc.conn_kind);
+    pub(super) fn start_rpc(&mut self, net: &mut TlsReactor, call: PeerRpcCall<Buf>, now_ms: u64) {
+        let key = (call.target_core, call.conn_kind);
         let unreachable =
             PeerRpcError::Unreachable { retry_after_ms: RECONNECT_DELAY_MS_MAX as u32 };
         if !self.peers.contains_key(&key) {
-            if start_rpc.required_conn.is_some() {
-                return self.fail_unsent_call(start_rpc, PeerConnId(0), PeerRpcError::Broken);
+            if call.required_conn.is_some() {
+                return self.fail_unsent_call(call, PeerConnId(0), PeerRpcError::Broken);
             }
             if self.peers.len() >= PEERS_MAX {
                 self.forget_idle_peers(now_ms);
             }
             if self.peers.len() >= PEERS_MAX {
-                return self.fail_unsent_call(start_rpc, PeerConnId(0), PeerRpcError::Full);
+                return self.fail_unsent_call(call, PeerConnId(0), PeerRpcError::Full);
             }
             let Some(address) = self.address_of_core(key.0) else {
-                return self.fail_unsent_call(start_rpc, PeerConnId(0), unreachable);
+                return self.fail_unsent_call(call, PeerConnId(0), unreachable);
             };
             let conn_id = self.next_conn_id();
             let peer = Peer {
@@ -232,18 +232,18 @@ impl PeerConnPool {
         }
         let Some(peer) = self.peers.get_mut(&key) else { return };
         let link = peer.conn_id;
-        if start_rpc.required_conn.is_some_and(|l| l != link) {
-            return self.fail_unsent_call(start_rpc, link, PeerRpcError::Broken);
+        if call.required_conn.is_some_and(|l| l != link) {
+            return self.fail_unsent_call(call, link, PeerRpcError::Broken);
         }
         let sent = match &peer.state {
             PeerState::Up(l) => l.unanswered_calls_by_request_id.len(),
             _ => 0,
         };
         if peer.unsent_calls.len() + sent >= CALLS_PER_PEER_MAX {
-            return self.fail_unsent_call(start_rpc, link, PeerRpcError::Full);
+            return self.fail_unsent_call(call, link, PeerRpcError::Full);
         }
-        let payload: usize = start_rpc.payload.iter().map(|(_, r)| r.len()).sum();
-        let is_reply_range_valid = start_rpc
+        let payload: usize = call.payload.iter().map(|(_, r)| r.len()).sum();
+        let is_reply_range_valid = call
             .reply_buffer
             .as_ref()
             .is_none_or(|w| w.buf.get(w.writable_range.clone()).is_some());
@@ -255,14 +255,10 @@ impl PeerConnPool {
             && now_ms < peer.retry_at_ms
         {
             let retry_after_ms = (peer.retry_at_ms - now_ms) as u32;
-            return self.fail_unsent_call(
-                start_rpc,
-                link,
-                PeerRpcError::Unreachable { retry_after_ms },
-            );
+            return self.fail_unsent_call(call, link, PeerRpcError::Unreachable { retry_after_ms });
         }
-        let expires_at_ms = now_ms + u64::from(start_rpc.timeout_ms);
-        peer.unsent_calls.push_back(UnsentPeerRpc { call: start_rpc, expires_at_ms });
+        let expires_at_ms = now_ms + u64::from(call.timeout_ms);
+        peer.unsent_calls.push_back(UnsentPeerRpc { call, expires_at_ms });
         self.next_timeout_check_at_ms = self.next_timeout_check_at_ms.min(expires_at_ms);
         match peer.state {
             PeerState::Down => self.open_conn(net, key, now_ms),

@@ -347,7 +347,7 @@ impl Sim {
             S3Operation::Fetch { key, etag, range, mut buf, at, .. } => {
                 let object = self.s3.get(&key).filter(|o| o.etag == etag);
                 let result = match object {
-                    Some(_) if self.are_objects_damaged => Err(FetchError::Damaged),
+                    Some(_) if self.are_objects_damaged => Err(S3FetchError::Damaged),
                     Some(o) => {
                         let part = &o.body[range.start as usize..range.end as usize];
                         buf.bytes_mut()[at..at + part.len()].copy_from_slice(part);

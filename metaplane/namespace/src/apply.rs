@@ -24,7 +24,7 @@ impl NamespaceStateMachine {
         let mut cache = CachingKv::new(kv);
         let apply = |command| {
             let reply = match new_command_context(&mut cache, entry.leader_time) {
-                Ok(mut ctx) => ctx.command(command),
+                Ok(mut ctx) => ctx.apply_command(command),
                 Err(e) => CommandReply::Refused(e.to_string()),
             };
             cache.mark_end_of_command();
@@ -69,8 +69,8 @@ fn result_to_command_reply<T>(
 const SESSION_NUMBER_BITS: u32 = 32;
 
 impl CommandContext<'_> {
-    fn command(&mut self, apply_command: &Command) -> CommandReply {
-        match apply_command {
+    fn apply_command(&mut self, command: &Command) -> CommandReply {
+        match command {
             Command::Format { cluster, pg_count, incarnation, lists_root_from_s3, access } => {
                 command_reply_from_result(self.format_state_machine(
                     *cluster,
@@ -85,7 +85,7 @@ impl CommandContext<'_> {
                     *session,
                     *sequence,
                     *lowest_unanswered_sequence,
-                    |ctx| ctx.op(*session, op),
+                    |ctx| ctx.apply_client_op(*session, op),
                 ))
             }
             Command::OpenSession { client, label, holder } => {

@@ -2,10 +2,10 @@
 //! which files are dirty, the state of every S3 key, and the cluster map.
 //!
 //! [`NamespaceStateMachine::apply_log_entry`] takes commands and returns replies.
-//! [`NamespaceStateMachine::query`] answers clients' reads, and [`StateReader`] answers the reads
-//! of the leader's background workers. The crate has no clock, no randomness and no I/O: the leader
-//! puts the time and random nonces into the log entry, and the state is behind [`Kv`]. So the same
-//! log gives the same bytes on every voter.
+//! [`NamespaceStateMachine::answer_query`] answers clients' reads, and [`StateReader`] answers the
+//! reads of the leader's background workers. The crate has no clock, no randomness and no I/O: the
+//! leader puts the time and random nonces into the log entry, and the state is behind [`Kv`]. So
+//! the same log gives the same bytes on every voter.
 //!
 //! The crate keeps the invariants I2 (dirty before data), I3 (S3 before clean), I5 (fencing), I6
 //! (order of deletes), I7 (exactly once) and its part of I9 (bounds: [`limits`]).

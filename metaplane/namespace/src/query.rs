@@ -14,9 +14,9 @@ use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Query, QueryReply};
 
 impl NamespaceStateMachine {
     /// Answers a client's read-only query from the state in `kv`.
-    pub fn query(kv: &dyn KvRead, answer_query: &Query) -> FsResult<QueryReply> {
+    pub fn answer_query(kv: &dyn KvRead, query: &Query) -> FsResult<QueryReply> {
         let r = StateReader(kv);
-        match answer_query {
+        match query {
             Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } => {
                 Ok(QueryReply::Attr(r.lookup_existing(*parent, name)?.attr()))
             }

@@ -89,7 +89,8 @@ fn tree(kv: &MemKv) -> BTreeMap<String, (InodeId, FileKind)> {
     let (mut found, mut todo) = (BTreeMap::new(), vec![(String::new(), InodeId::ROOT)]);
     while let Some((path, dir)) = todo.pop() {
         let q = Query::ReadDir { inode: dir, after: Vec::new(), limit: 1000 };
-        let Ok(QueryReply::Page { entries, .. }) = NamespaceStateMachine::query(kv, &q) else {
+        let Ok(QueryReply::Page { entries, .. }) = NamespaceStateMachine::answer_query(kv, &q)
+        else {
             continue;
         };
         for e in entries {

@@ -199,7 +199,7 @@ impl Run {
         assert_eq!(errno, model.err(), "{op}: {ours:?}");
     }
     fn attr(&self, id: u64) -> FsResult<Attr> {
-        match NamespaceStateMachine::query(&self.kv, &Query::GetAttr(InodeId(id)))? {
+        match NamespaceStateMachine::answer_query(&self.kv, &Query::GetAttr(InodeId(id)))? {
             QueryReply::Attr(a) => Ok(a),
             other => panic!("{other:?}"),
         }
@@ -218,7 +218,7 @@ impl Run {
                             all.last().map_or(Vec::new(), |(n, _): &(Vec<u8>, u64)| n.clone());
                         let q = Query::ReadDir { inode: InodeId(id), after, limit };
                         let Ok(QueryReply::Page { entries, end }) =
-                            NamespaceStateMachine::query(&self.kv, &q)
+                            NamespaceStateMachine::answer_query(&self.kv, &q)
                         else {
                             panic!("a directory lists")
                         };
@@ -231,7 +231,8 @@ impl Run {
                         entries.iter().map(|(n, i)| (n.clone().into_bytes(), *i)).collect();
                     assert_eq!(all, want);
                     let q = Query::Parent(InodeId(id));
-                    let Ok(QueryReply::Attr(p)) = NamespaceStateMachine::query(&self.kv, &q) else {
+                    let Ok(QueryReply::Attr(p)) = NamespaceStateMachine::answer_query(&self.kv, &q)
+                    else {
                         panic!("a directory has a parent")
                     };
                     assert_eq!(p.inode.0, node.parent);
@@ -239,7 +240,7 @@ impl Run {
                 What::Link(target) => {
                     let q = Query::ReadLink(InodeId(id));
                     assert_eq!(
-                        NamespaceStateMachine::query(&self.kv, &q),
+                        NamespaceStateMachine::answer_query(&self.kv, &q),
                         Ok(QueryReply::Link(target.clone()))
                     );
                 }

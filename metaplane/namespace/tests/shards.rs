@@ -273,7 +273,7 @@ impl World {
         let (shard, mut at) = (shard_of_root_name(first.as_bytes(), SHARDS), InodeId::ROOT);
         for name in path {
             let query = Query::Lookup { parent: at, name: name.clone().into_bytes(), prefetch: 0 };
-            match NamespaceStateMachine::query(&self.shards[usize::from(shard)], &query)? {
+            match NamespaceStateMachine::answer_query(&self.shards[usize::from(shard)], &query)? {
                 QueryReply::Attr(attr) => at = attr.inode,
                 other => panic!("{other:?}"),
             }

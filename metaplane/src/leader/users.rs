@@ -214,7 +214,7 @@ mod tests {
         let watch = WatchRequest { watch_call_number: 1, ..WatchRequest::default() };
         let take = |session: SessionId| {
             leases.enforce_user_lease_quotas(&sessions);
-            leases.watch(session, &watch);
+            leases.begin_watch_call(session, &watch);
             leases
                 .grant_cache_and_open_leases(session, &files, FILES_PER_STEP)
                 .map_or(0, |(_, leased)| leased)

@@ -511,7 +511,7 @@ impl MetadataShardService {
                     return Ok(SessionReply::Watch(Default::default()));
                 }
                 let leases = self.voter.leases();
-                let answer = leases.watch(session, &watch);
+                let answer = leases.begin_watch_call(session, &watch);
                 if answer.cache_epoch != watch.cache_epoch {
                     // The client's cache epoch differs from this leader's, so all of the client's
                     // cache leases are void. The client can't use its cache until it learns the new

@@ -203,7 +203,10 @@ impl MetadataShardService {
     }
 
     async fn query_state_machine(&self, query: &Query) -> FsResult<QueryReply> {
-        self.voter.read(|kv, _| NamespaceStateMachine::query(kv, query)).await.map_err(fs_error)?
+        self.voter
+            .read(|kv, _| NamespaceStateMachine::answer_query(kv, query))
+            .await
+            .map_err(fs_error)?
     }
 
     /// The attributes of an inode, and whether a HEAD is due before a client gets them.

@@ -19,7 +19,7 @@ const STEPS: [&str; 5] = ["prepare", "commit", "finish", "forget", "nothing"];
 /// The index of the configuration whose voter leads a shard.
 async fn leads(c: &Client, shard: u8) -> Option<usize> {
     let request = Request::Admin(AdminCall::Voters);
-    let reply = c.meta.shard(shard).call(&request, TIMEOUT).await.expect("an answer");
+    let reply = c.meta.client_for_shard(shard).call(&request, TIMEOUT).await.expect("an answer");
     let Response::Admin(Ok(AdminReply::Voters(voters))) = reply else { return None };
     let leader = voters.iter().find(|v| v.role == VoterRole::Leader)?;
     Some(usize::try_from(leader.id).expect("small") - 1)

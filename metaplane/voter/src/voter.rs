@@ -458,8 +458,7 @@ impl Voter {
             }
             _ = step_downs.changed() => return Err(ProposeError::NotLeader(None)),
         }
-        let (result, waits) =
-            self.read_local_with_invalidations(read, |seen| {
+        let (result, waits) = self.read_local_with_invalidations(read, |seen| {
             self.leases().invalidations_blocking_read(reader, seen)
         })?;
         self.wait_for_recalls(&waits, &mut step_downs).await?;

@@ -3,8 +3,8 @@
 
 use super::exit::CliError;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
-use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
+use ebb_rpc::{LeaderClient, MetaClient, RpcError};
 use std::time::Duration;
 
 /// Timeout of a request for the cluster's status. It is long enough to outlast a leader election.
@@ -28,9 +28,30 @@ pub async fn send_admin_call_with_timeout(
     call: AdminCall,
     timeout: Duration,
 ) -> Result<AdminReply, CliError> {
-    let (request, deadline) = (Request::Admin(call), Instant::now() + timeout);
+    let request = Request::Admin(call);
+    retry_admin_request(|time_left| meta.call(&request, time_left), timeout).await
+}
+
+/// Sends an administrative call to the leader of the metadata shard that `leader` is the client
+/// for. Retries while the reply is `Again` (try again later), for at most `timeout`.
+pub async fn send_admin_call_to_leader(
+    leader: &LeaderClient,
+    call: AdminCall,
+    timeout: Duration,
+) -> Result<AdminReply, CliError> {
+    let request = Request::Admin(call);
+    retry_admin_request(|time_left| leader.call(&request, time_left), timeout).await
+}
+
+/// Calls `send` again while its reply is `Again` (try again later), for at most `timeout`. `send`
+/// gets the time that is left.
+async fn retry_admin_request<F: Future<Output = Result<Response, RpcError>>>(
+    send: impl Fn(Duration) -> F,
+    timeout: Duration,
+) -> Result<AdminReply, CliError> {
+    let deadline = Instant::now() + timeout;
     loop {
-        match meta.call(&request, deadline.time_remaining().max(RETRY_DELAY)).await? {
+        match send(deadline.time_remaining().max(RETRY_DELAY)).await? {
             Response::Admin(Err(FsError::Again { .. })) if Instant::now() < deadline => {
                 tokio::time::sleep(RETRY_DELAY).await;
             }

@@ -8,7 +8,7 @@
 use super::dump;
 use super::ports::find_free_ports;
 use clap::{Args, Subcommand};
-use ebb_cli::admin::send_admin_call_with_timeout;
+use ebb_cli::admin::send_admin_call_to_leader;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
@@ -187,7 +187,7 @@ pub(crate) async fn send_admin_call_to_shard(
     call: AdminCall,
     timeout: Duration,
 ) -> Result<AdminReply, CliError> {
-    send_admin_call_with_timeout(&meta.shard(shard), call, timeout).await
+    send_admin_call_to_leader(&meta.client_for_shard(shard), call, timeout).await
 }
 
 /// Returns the Raft voters of metadata shard 0, as that shard's leader reports them.

@@ -132,8 +132,8 @@ pub(crate) async fn cp_command(cli: &GlobalOptions, args: &CpArgs) -> Result<(),
     }
     output::print_line(&format!(
         "{}, {}, {} in {}",
-output::format_count(files, "file"),
-output::format_count(directories, "directory"),
+        output::format_count(files, "file"),
+        output::format_count(directories, "directory"),
         output::format_bytes(bytes),
         output::format_duration_ms(ms)
     ))

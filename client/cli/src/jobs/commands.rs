@@ -220,7 +220,11 @@ async fn print_job_details(cli: &GlobalOptions, name: &str) -> Result<(), CliErr
         }
         output::print_line(&path)?;
         output::print_line(&format!("  {}", describe_job_hold(job)))?;
-        output::print_line(&format!("  {}, {}", output::format_count(files, "file"), output::format_bytes(bytes)))?;
+        output::print_line(&format!(
+            "  {}, {}",
+            output::format_count(files, "file"),
+            output::format_bytes(bytes)
+        ))?;
         let hints = &job.hints;
         let text = [
             (hints.latency_sensitive, "latency-sensitive".to_owned()),

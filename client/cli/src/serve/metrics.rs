@@ -125,7 +125,7 @@ pub(crate) struct S3Metrics(pub(crate) Arc<ReplyCounters>);
 
 impl MetricsSource for S3Metrics {
     fn write(&self, sheet: &mut MetricSet) {
-        ebb_http::metrics::replies(sheet, &self.0);
+        ebb_http::metrics::write_http_reply_metrics(sheet, &self.0);
     }
 
     fn check_ready(&self) -> BoxFuture<'_, Result<(), String>> {

@@ -93,7 +93,8 @@ impl FuseInitRequest {
             .put_u16(BACKGROUND_REQUESTS_MAX * 3 / 4)
             .put_u32(IO_BYTES_MAX)
             .put_u32(1);
-        let body = body.put_u16(pages).put_u16(0).put_u32((features >> 32) as u32).bytes(&[0; 28]);
+        let body =
+            body.put_u16(pages).put_u16(0).put_u32((features >> 32) as u32).put_bytes(&[0; 28]);
         (self.version >= (7, PROTOCOL_MINOR_MIN)).then_some(body)
     }
 
@@ -117,22 +118,22 @@ fn type_bits(kind: FileKind) -> u32 {
 }
 
 impl ReplyBody {
-    fn bytes(mut self, bytes: &[u8]) -> Self {
+    fn put_bytes(mut self, bytes: &[u8]) -> Self {
         self.0.reserve(FUSE_ENTRY_OUT_BYTES.saturating_sub(self.0.len()));
         self.0.extend_from_slice(bytes);
         self
     }
 
     fn put_u16(self, n: u16) -> Self {
-        self.bytes(&n.to_ne_bytes())
+        self.put_bytes(&n.to_ne_bytes())
     }
 
     pub(crate) fn put_u32(self, n: u32) -> Self {
-        self.bytes(&n.to_ne_bytes())
+        self.put_bytes(&n.to_ne_bytes())
     }
 
     pub(crate) fn put_u64(self, n: u64) -> Self {
-        self.bytes(&n.to_ne_bytes())
+        self.put_bytes(&n.to_ne_bytes())
     }
 
     /// Appends the attributes as a `struct fuse_attr`.
@@ -206,7 +207,7 @@ impl ReplyBody {
         let body = Self::default().put_u64(used + free).put_u64(free).put_u64(free);
         let body =
             body.put_u64(s.used_inode_count + REPORTED_FREE_INODES).put_u64(REPORTED_FREE_INODES);
-        body.put_u32(BLOCK_BYTES).put_u32(name_bytes).put_u32(BLOCK_BYTES).bytes(&[0; 28])
+        body.put_u32(BLOCK_BYTES).put_u32(name_bytes).put_u32(BLOCK_BYTES).put_bytes(&[0; 28])
     }
 }
 
@@ -244,7 +245,7 @@ impl ReaddirReply {
             Some(entry) => body.put_entry_out(&entry),
             // An all-zero `fuse_entry_out` (node id 0) tells the kernel that this entry has only a
             // name, and no attributes.
-            None => body.bytes(&[0; FUSE_ENTRY_OUT_BYTES][..before]),
+            None => body.put_bytes(&[0; FUSE_ENTRY_OUT_BYTES][..before]),
         };
         let d_type = kind.map_or(libc::DT_UNKNOWN.into(), |kind| type_bits(kind) >> 12);
         self.body = body
@@ -252,7 +253,7 @@ impl ReaddirReply {
             .put_u64(offset)
             .put_u32(name.len() as u32)
             .put_u32(d_type)
-            .bytes(name);
+            .put_bytes(name);
         self.body.0.resize(end, 0);
         true
     }

@@ -203,14 +203,13 @@ impl SupervisorLink {
                 fcntl(&*journal, FcntlArg::F_SETLKW(&whole_file_write_lock()))
             });
         }
-        let mount_records = inherited.remove_takeover_notes().map_err(frozen)?.into_iter();
-        let mount_records =
-            mount_records.filter_map(|(bytes, note)| Some((codec::decode(&bytes).ok()?, note)));
+        let notes = inherited.remove_takeover_notes().map_err(frozen)?.into_iter();
+        let notes = notes.filter_map(|(bytes, note)| Some((codec::decode(&bytes).ok()?, note)));
         let (mount_journal, has_journaled_client_session) =
             (MountJournalWriter(Some(Arc::clone(&journal))), inherited.has_session());
         let state = PreviousServerState {
             mount_journal,
-            takeover_notes: mount_records.collect(),
+            takeover_notes: notes.collect(),
             has_journaled_client_session,
         };
         let mut takeover = SessionTakeoverInput {

@@ -158,7 +158,7 @@ impl RenewingCredentialsProvider {
             // Only one request waits for new credentials. The other requests continue with the
             // previous credentials.
             (Some(credentials), true) => match self.0.load_lock.try_lock() {
-                Ok(load_lock) => load_lock,
+                Ok(guard) => guard,
                 Err(_) => return Ok(credentials),
             },
             (None, _) => self.0.load_lock.lock().await,

@@ -169,9 +169,8 @@ impl ClusterStats {
 }
 
 /// Writes the metrics of the cores of one data node.
-pub fn cores(metrics: &mut MetricSet, write_node_core_metrics: &[CoreStats]) {
-    let parts: Vec<_> =
-        write_node_core_metrics.chunks(1).enumerate().map(|(i, c)| (i.to_string(), c)).collect();
+pub fn write_node_core_metrics(metrics: &mut MetricSet, cores: &[CoreStats]) {
+    let parts: Vec<_> = cores.chunks(1).enumerate().map(|(i, c)| (i.to_string(), c)).collect();
     write_core_metrics(metrics, "core", &parts);
 }
 

@@ -19,11 +19,11 @@ mod metric_set;
 mod monitor;
 mod process;
 
-pub use cluster::{ClusterStats, cores};
+pub use cluster::{ClusterStats, write_node_core_metrics};
 pub use futures::future::BoxFuture;
 pub use metric_set::{MetricFamily, MetricSet, MetricValue};
 pub use monitor::{
     ListenError, MetricsServer, MetricsSource, NO_LEADER, fetch_cluster_status,
     fetch_voter_statuses,
 };
-pub use process::{current_and_peak_rss_bytes, memory_limit, replies};
+pub use process::{current_and_peak_rss_bytes, memory_limit, write_http_reply_metrics};

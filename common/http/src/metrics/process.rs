@@ -35,13 +35,13 @@ pub(crate) fn write_process_metrics(metrics: &mut MetricSet, role: &str, started
 
 /// Writes the reply counts and latency of an HTTP server that serves S3 clients, such as the
 /// gateway.
-pub fn replies(metrics: &mut MetricSet, write_http_reply_metrics: &ReplyCounters) {
+pub fn write_http_reply_metrics(metrics: &mut MetricSet, replies: &ReplyCounters) {
     metrics
         .counter("ebb_http_replies", "Replies to S3 clients, by the class of their status.")
-        .set_by_label("code", write_http_reply_metrics.counts_by_status_class());
+        .set_by_label("code", replies.counts_by_status_class());
     metrics
         .counter("ebb_http_wait_seconds", "Time until the head of a reply, summed over replies.")
-        .set_value(write_http_reply_metrics.total_latency().as_secs_f64());
+        .set_value(replies.total_latency().as_secs_f64());
 }
 
 /// Returns the lowest memory limit among this process's cgroups and their ancestors, in bytes.

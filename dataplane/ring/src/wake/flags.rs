@@ -114,9 +114,9 @@ mod tests {
         fn run_core(&self, want: usize) {
             let mut taken = 0;
             while taken < want {
-                if self.flags.park() {
+                if self.flags.try_announce_sleep() {
                     thread::park();
-                    self.flags.unpark();
+                    self.flags.announce_awake();
                 }
                 if self.flags.take_pending_wake() {
                     taken = self.published.iter().map(|p| p.load(Relaxed)).sum();

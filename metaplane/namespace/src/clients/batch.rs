@@ -64,30 +64,25 @@ fn is_valid_content(kind: FileKind, inline_data: Option<&InlineData>) -> bool {
 }
 
 impl CommandContext<'_> {
-    pub(crate) fn batch(
+    pub(crate) fn apply_change_batch(
         &mut self,
         session: SessionId,
-        apply_change_batch: &ChangeBatch,
+        batch: &ChangeBatch,
     ) -> FsResult<OpOutcome> {
-        let bytes: usize =
-            apply_change_batch.changes.iter().map(DelegatedChange::encoded_bytes_max).sum();
-        if apply_change_batch.changes.len() > CHANGES_PER_BATCH_MAX
-            || bytes > CHANGE_BATCH_BYTES_MAX
-        {
+        let bytes: usize = batch.changes.iter().map(DelegatedChange::encoded_bytes_max).sum();
+        if batch.changes.len() > CHANGES_PER_BATCH_MAX || bytes > CHANGE_BATCH_BYTES_MAX {
             return Err(FsError::Invalid("the batch is too large".into()));
         }
-        if apply_change_batch.is_from_ended_session(session) {
-            return self
-                .apply_batch_of_ended_session(session, apply_change_batch)
-                .map(OpOutcome::Applied);
+        if batch.is_from_ended_session(session) {
+            return self.apply_batch_of_ended_session(session, batch).map(OpOutcome::Applied);
         }
         let mut delegation_state =
             self.reader().session(session)?.ok_or(FsError::SessionExpired)?.delegation_state;
         let mut applied = BatchOutcome::default();
-        if apply_change_batch.batch_number > delegation_state.last_applied_batch_number {
-            delegation_state.last_applied_batch_number = apply_change_batch.batch_number;
+        if batch.batch_number > delegation_state.last_applied_batch_number {
+            delegation_state.last_applied_batch_number = batch.batch_number;
             let reserved = delegation_state.quota_reservation(session);
-            for changes in apply_change_batch.split_by_directory() {
+            for changes in batch.split_by_directory() {
                 let id = changes[0].dir;
                 let dir = self
                     .reader()
@@ -117,17 +112,17 @@ impl CommandContext<'_> {
                 &reserved,
                 &delegation_state.quota_reservation(session),
             )?;
-            if apply_change_batch.must_recall_all_delegations {
+            if batch.must_recall_all_delegations {
                 delegation_state.recall();
             } else if delegation_state.batch_bytes_since_recall.is_none() {
                 applied.delegated_dirs = self.delegate_dirs_to_session(
                     session,
                     &mut delegation_state,
-                    &apply_change_batch.delegation_request,
+                    &batch.delegation_request,
                 )?;
             }
         }
-        let made = apply_change_batch
+        let made = batch
             .changes
             .iter()
             .filter(|c| matches!(c.kind, DelegatedChangeKind::Make { .. }))

@@ -134,7 +134,7 @@ impl StateCounter {
 impl StateReader<'_> {
     pub(crate) fn counter(&self, c: StateCounter) -> FsResult<u64> {
         let memo = self.0.record_cache();
-        if let Some(known) = memo.and_then(|m| m.number(c as u8)) {
+        if let Some(known) = memo.and_then(|m| m.cached_counter(c as u8)) {
             return Ok(known);
         }
         let value = match self.0.get(&[COUNTER_TABLE, c as u8]) {

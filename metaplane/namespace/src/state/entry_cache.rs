@@ -40,8 +40,8 @@ pub struct RecordCache {
 }
 
 impl RecordCache {
-    pub(crate) fn number(&self, cached_counter: u8) -> Option<u64> {
-        match self.counter_values_by_id.borrow().get(usize::from(cached_counter)) {
+    pub(crate) fn cached_counter(&self, counter_id: u8) -> Option<u64> {
+        match self.counter_values_by_id.borrow().get(usize::from(counter_id)) {
             Some(CachedCounter::Known(value) | CachedCounter::Changed(value)) => Some(*value),
             _ => None,
         }

@@ -112,11 +112,11 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    pub(crate) fn op(&mut self, session: SessionId, apply_client_op: &Op) -> FsResult<OpOutcome> {
-        self.reader().check_op_belongs_to_shard(apply_client_op)?;
-        self.reader().check_writable(session, apply_client_op)?;
-        self.reader().check_names_changed_by_op(session, &apply_client_op.effects())?;
-        match apply_client_op {
+    pub(crate) fn apply_client_op(&mut self, session: SessionId, op: &Op) -> FsResult<OpOutcome> {
+        self.reader().check_op_belongs_to_shard(op)?;
+        self.reader().check_writable(session, op)?;
+        self.reader().check_names_changed_by_op(session, &op.effects())?;
+        match op {
             Op::Create { parent, name, mode, uid, gid, exclusive, open } => {
                 let dir = self.reader().dir_inode(*parent)?;
                 match self.reader().entry(*parent, name)? {
@@ -152,7 +152,7 @@ impl CommandContext<'_> {
             Op::CreateTmpfile { purpose, dir, .. } => self.create_tmpfile(session, *purpose, *dir),
             Op::Cancel { .. } => Err(FsError::Invalid("the operation was cancelled".into())),
             Op::Publish(p) => self.publish_file_atomically(session, p),
-            Op::Batch(batch) => self.batch(session, batch),
+            Op::Batch(batch) => self.apply_change_batch(session, batch),
             Op::Lock { inode, file, lock, wait } => {
                 self.lock(session, *inode, *file, lock, *wait).map(|()| OpOutcome::Done)
             }

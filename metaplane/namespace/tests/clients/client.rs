@@ -283,9 +283,11 @@ impl Sim {
                 |f| client.files.contains_key(&f),
                 now,
             ),
-            Call::Chmod(inode, mode) if !has_handle => {
-                core.set(*inode, &SetAttr { mode: Some(*mode), ..SetAttr::default() }, now)
-            }
+            Call::Chmod(inode, mode) if !has_handle => core.try_queue_setattr(
+                *inode,
+                &SetAttr { mode: Some(*mode), ..SetAttr::default() },
+                now,
+            ),
             Call::Close(file, bytes) if !has_handle => {
                 let mut stat =
                     core.attr(*file, monotonic).map(DelegatedInodeAttrs::from).unwrap_or_default();

@@ -1,5 +1,5 @@
 //! Clients with delegations against the state machine (PROTOCOL R49, R142, R143). Each has a real
-//! `Delegated`. The edges around it and around the state machine are simulated.
+//! `DelegationTable`. The edges around it and around the state machine are simulated.
 //!
 //! After each command the log must equal the model, which has a beginning of each client's changes.
 //! Each answer must equal the model with all queues on top of it. `EBB_SIM_TRACE` prints the steps.

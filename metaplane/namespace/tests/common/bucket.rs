@@ -77,7 +77,7 @@ impl Bucket {
 impl super::World {
     /// The extended attributes of an inode. Checks that the inode's attributes agree.
     pub fn xattrs(&self, inode: InodeId) -> Xattrs {
-        let reply = NamespaceStateMachine::query(&self.kv, &Query::Xattrs(inode));
+        let reply = NamespaceStateMachine::answer_query(&self.kv, &Query::Xattrs(inode));
         let Ok(QueryReply::Xattrs(xattrs)) = reply else { panic!("{inode}: {reply:?}") };
         assert_eq!(self.attr(inode).has_xattrs, !xattrs.is_empty());
         xattrs

@@ -202,7 +202,7 @@ impl World {
         }
     }
     pub fn query(&self, q: Query) -> FsResult<QueryReply> {
-        NamespaceStateMachine::query(&self.kv, &q)
+        NamespaceStateMachine::answer_query(&self.kv, &q)
     }
     pub fn lookup(&self, parent: InodeId, name: &str) -> FsResult<Attr> {
         match self.query(Query::Lookup { parent, name: name.into(), prefetch: 0 })? {

@@ -127,7 +127,10 @@ impl SharedCacheLeases {
         let after = state.cache_leases.pending_invalidation_count();
         self.has_no_leases_or_waiters
             .store(state.cache_leases.has_no_leases_or_waiters(), Ordering::SeqCst);
-        self.has_pending_invalidations.store(after > 0 || state.cache_leases.has_kernel_cache_grace_periods(), Ordering::SeqCst);
+        self.has_pending_invalidations.store(
+            after > 0 || state.cache_leases.has_kernel_cache_grace_periods(),
+            Ordering::SeqCst,
+        );
         // A waiting reply sleeps until the earliest deadline that it knows: the expiry of a
         // client's lease or kernel cache. If `f` has added an earlier deadline, the waiters must
         // wake up to shorten their sleep.
@@ -154,8 +157,8 @@ impl SharedCacheLeases {
     ///
     /// A `true` answer stays valid while the caller applies commands. Leases are granted only
     /// during reads of the state, and the caller's write lock excludes reads. A grace period for a
-    /// client's kernel cache may begin meanwhile, but it affects only commands that are proposed
-    /// later.
+    /// client's kernel cache may begin meanwhile, but commands that were proposed earlier needn't
+    /// wait for it.
     pub fn has_no_leases_or_waiters(&self) -> bool {
         self.has_no_leases_or_waiters.load(Ordering::SeqCst)
     }
@@ -252,7 +255,8 @@ impl SharedCacheLeases {
                 dirs_with_cache_epoch,
             });
             let now = Instant::now();
-            let mut waits = s.cache_leases.invalidate_caches_for_command(read, written, exemption, now);
+            let mut waits =
+                s.cache_leases.invalidate_caches_for_command(read, written, exemption, now);
             if let Some(CommandId::Request(session, _)) = command_id {
                 waits.extend(s.cache_leases.delay_read_until_grace_ends(session, read, now));
             }
@@ -271,14 +275,22 @@ impl SharedCacheLeases {
     ///
     /// If the reply goes to a session, pass that as `reader`. The reply then also waits for the
     /// kernel cache grace periods of other sessions.
-    pub fn invalidations_blocking_read(&self, reader: Option<SessionId>, seen: &[InodeId]) -> PendingInvalidationIds {
+    pub fn invalidations_blocking_read(
+        &self,
+        reader: Option<SessionId>,
+        seen: &[InodeId],
+    ) -> PendingInvalidationIds {
         if seen.is_empty() {
             return PendingInvalidationIds::new();
         }
         self.with_locked_tables(|s| {
             let mut waits = s.cache_leases.invalidations_blocking_read(seen);
             let now = Instant::now();
-            waits.extend(reader.and_then(|reader| s.cache_leases.delay_read_until_grace_ends(reader, seen, now)));
+            waits.extend(
+                reader.and_then(|reader| {
+                    s.cache_leases.delay_read_until_grace_ends(reader, seen, now)
+                }),
+            );
             waits
         })
     }
@@ -398,16 +410,16 @@ impl SharedCacheLeases {
     /// recalls. Returns the reply so far, without waiting; [`Self::finish_watch_call`] then waits
     /// for new recalls. The session must be live, and the caller must have confirmed this voter's
     /// leadership after the call arrived.
-    pub fn watch(&self, session: SessionId, begin_watch_call: &WatchRequest) -> WatchReply {
+    pub fn begin_watch_call(&self, session: SessionId, request: &WatchRequest) -> WatchReply {
         self.with_locked_tables(|s| {
-            s.open_leases.release_returned_leases(session, &begin_watch_call.returned_open_leases);
-            let answer = s.cache_leases.watch(session, begin_watch_call, Instant::now());
+            s.open_leases.release_returned_leases(session, &request.returned_open_leases);
+            let answer = s.cache_leases.handle_watch_call(session, request, Instant::now());
             // The client reports that it has no files open any more under leases from before the
             // cache epoch that it names. The report counts only if that is the client's current
             // cache epoch at this leader. Any other epoch comes from another leader, or from a
             // cache lease that has expired.
-            if begin_watch_call.cache_epoch_of_open_leases != 0
-                && begin_watch_call.cache_epoch_of_open_leases == answer.cache_epoch
+            if request.cache_epoch_of_open_leases != 0
+                && request.cache_epoch_of_open_leases == answer.cache_epoch
             {
                 s.open_leases.release_leases_older_than(session, answer.cache_epoch);
             }
@@ -445,8 +457,9 @@ impl SharedCacheLeases {
         state.cache_leases.has_lease(session, Instant::now())
     }
 
-    /// Completes a client's watch call (its long poll) that [`Self::watch`] has begun. Waits until
-    /// there is a recall for the client or the poll's time is up, and adds the recalls to `answer`.
+    /// Completes a client's watch call (its long poll) that [`Self::begin_watch_call`] has begun.
+    /// Waits until there is a recall for the client or the poll's time is up, and adds the recalls
+    /// to `answer`.
     pub async fn finish_watch_call(&self, session: SessionId, answer: WatchReply) -> WatchReply {
         let mut answer = self.wait_for_recalls(session, answer).await;
         let recalled_dirs = self.lock_tables().delegation_recalls_by_session.remove(&session);

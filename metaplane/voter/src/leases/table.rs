@@ -72,7 +72,7 @@ struct PendingCacheInvalidation {
 /// Lists the inodes that the client which sent a command may keep in its cache, although the
 /// command changes them. No recall is needed: that client has already dropped what the command
 /// changes, and caches nothing new of these inodes until the reply (see the client's
-/// `Cache::begin_local_mutation`).
+/// `LeasedMetadataCache::begin_local_mutation`).
 #[derive(Clone, Copy, Debug)]
 pub struct RecallExemption<'a> {
     /// The session that sent the command. Only this session may keep the listed inodes cached
@@ -211,20 +211,20 @@ impl CacheLeaseTable {
     ///
     /// The caller must have confirmed this voter's leadership after the call arrived. Otherwise a
     /// deposed leader could renew a lease that the new leader doesn't wait for.
-    pub fn watch(
+    pub fn handle_watch_call(
         &mut self,
         session: SessionId,
-        handle_watch_call: &WatchRequest,
+        request: &WatchRequest,
         now: Instant,
     ) -> WatchReply {
         self.expire(now);
         let known = self.clients.get(&session).map(|c| (c.cache_epoch, c.last_watch_call_number));
         match known {
             // A late call: the client has sent a newer one, and doesn't wait for this reply.
-            Some((cache_epoch, call)) if handle_watch_call.watch_call_number < call => {
+            Some((cache_epoch, call)) if request.watch_call_number < call => {
                 return WatchReply {
                     cache_epoch,
-                    last_recall_number: handle_watch_call.completed_recall_number,
+                    last_recall_number: request.completed_recall_number,
                     ..WatchReply::default()
                 };
             }
@@ -232,8 +232,7 @@ impl CacheLeaseTable {
             // for the client. They also stay valid if this is a retry of the call that began the
             // epoch. Otherwise the client starts over with an empty cache, in a new epoch.
             Some((epoch, call))
-                if epoch == handle_watch_call.cache_epoch
-                    || call == handle_watch_call.watch_call_number => {}
+                if epoch == request.cache_epoch || call == request.watch_call_number => {}
             _ => {
                 self.remove_session(session);
                 if self.clients.len() >= CACHING_CLIENTS_MAX {
@@ -241,7 +240,7 @@ impl CacheLeaseTable {
                 }
                 let client = ClientCacheState {
                     cache_epoch: self.allocate_id(),
-                    last_watch_call_number: handle_watch_call.watch_call_number,
+                    last_watch_call_number: request.watch_call_number,
                     lease_expires_at: now,
                     lease_numbers_by_inode: HashMap::default(),
                     unconfirmed_recalls: VecDeque::new(),
@@ -252,9 +251,9 @@ impl CacheLeaseTable {
             }
         }
         let Some(client) = self.clients.get_mut(&session) else { return WatchReply::default() };
-        client.last_watch_call_number = handle_watch_call.watch_call_number;
-        let forgotten = if client.cache_epoch == handle_watch_call.cache_epoch {
-            handle_watch_call.completed_recall_number
+        client.last_watch_call_number = request.watch_call_number;
+        let forgotten = if client.cache_epoch == request.cache_epoch {
+            request.completed_recall_number
         } else {
             0
         };
@@ -279,7 +278,7 @@ impl CacheLeaseTable {
         };
         client.lease_expires_at = client.lease_expires_at.max(now + lease);
         let cache_epoch = client.cache_epoch;
-        let grace = Duration::from_millis(handle_watch_call.kernel_cache_grace_ms.into())
+        let grace = Duration::from_millis(request.kernel_cache_grace_ms.into())
             .min(KERNEL_CACHE_GRACE_PERIOD_MAX);
         for recall in done {
             if !grace.is_zero() {
@@ -382,9 +381,18 @@ impl CacheLeaseTable {
         inodes: &[InodeId],
         now: Instant,
     ) -> Option<u64> {
-        let ends = inodes.iter().filter_map(|inode| self.kernel_cache_grace_periods.latest_grace_deadline(*inode, Some(session)));
+        let ends = inodes.iter().filter_map(|inode| {
+            self.kernel_cache_grace_periods.latest_grace_deadline(*inode, Some(session))
+        });
         let grace_end = ends.max().filter(|end| now < *end)?;
-        self.begin_invalidation(0, Some(grace_end), None, inodes, &[], self.shared_dir_with_isolated_recalls)
+        self.begin_invalidation(
+            0,
+            Some(grace_end),
+            None,
+            inodes,
+            &[],
+            self.shared_dir_with_isolated_recalls,
+        )
     }
 
     /// Returns the inodes that the session's kernel may still cache for a short grace period,

@@ -255,7 +255,7 @@ async fn check_data_node_ports(
     let advice = "start the node, or open the port in the firewall: clients must reach each core";
     failures.iter().flatten().for_each(|found| findings.add_error("ports", found, advice));
     if cut_off.is_empty() && failures.iter().all(Option::is_none) {
-        let ports = watch::format_count(failures.len() as u64, "port");
+        let ports = output::format_count(failures.len() as u64, "port");
         findings.add_ok("ports", format!("the leader and {ports} of data nodes are in reach"));
     }
 }

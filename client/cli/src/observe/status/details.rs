@@ -64,8 +64,8 @@ pub(super) fn render_verbose_sections(
         render_section_item(text, &shards.to_string());
     }
     if status.map.pgs_in_use().any(|(_, pg)| pg.members.len() > 1) {
-render_replication_section(text, status);
-}
+        render_replication_section(text, status);
+    }
     render_s3_section(text, cluster);
     text.add_heading("Sessions", &format_count(status.sessions.len() as u64, "client"));
     for session in &status.sessions {

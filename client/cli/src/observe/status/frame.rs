@@ -100,10 +100,8 @@ fn describe_dirty_data(status: &ClusterStatus) -> String {
         0 => String::new(),
         _ => format!(" (oldest {})", format_duration_ms(status.dirty_oldest_ms)),
     };
-    let (files, keys) = (
-        format_count(status.dirty_inodes, "file"),
-        format_count(status.pending_keys, "S3 key"),
-    );
+    let (files, keys) =
+        (format_count(status.dirty_inodes, "file"), format_count(status.pending_keys, "S3 key"));
     format!("{files} not in S3 yet{oldest}, {on_nodes} on the nodes, {keys} to update")
 }
 
@@ -156,8 +154,7 @@ fn render_hit_rate_and_s3_cost(text: &mut StyledText, traffic: &TrafficSummary) 
         }
     };
     text.add_labelled_row("hit rate", &format!("{rate} {period}"));
-    let requests =
-        format_count(traffic.s3.iter().map(|kind| kind.requests).sum(), "request");
+    let requests = format_count(traffic.s3.iter().map(|kind| kind.requests).sum(), "request");
     let mut cost =
         format!("{} for {requests} {period}, at the prices of AWS", format_usd(traffic.usd));
     if let Some(month) = traffic.usd_per_month {

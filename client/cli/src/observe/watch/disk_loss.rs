@@ -52,8 +52,7 @@ fn describe_data_not_in_s3(status: &ClusterStatus) -> Option<String> {
     let changes = status.dirty_inodes.max(status.pending_keys);
     let changes = (changes > 0).then(|| format_count(changes, "change"));
     let jobs = status.jobs.jobs;
-    let jobs =
-        (jobs > 0).then(|| format!("the files of {}", format_count(jobs.into(), "job")));
+    let jobs = (jobs > 0).then(|| format!("the files of {}", format_count(jobs.into(), "job")));
     changes.into_iter().chain(jobs).reduce(|changes, jobs| format!("{changes} and {jobs}"))
 }
 
