@@ -3,7 +3,7 @@
 //! Three layers, each usable alone:
 //!
 //! - [`Cluster`]: a session with the metadata plane (opened, renewed, reopened when it expired),
-//!   the cluster map, and one connection per core and lane to the data nodes.
+//!   the cluster map, and several connections to each data node core.
 //! - [`FileSystem`]: files and directories by inode, with write buffers, readahead and
 //!   close-to-open consistency. It has all that FUSE needs, but none of FUSE's types.
 //! - [`path`]: functions on whole files by path, for the command line.
@@ -21,12 +21,16 @@
 //! 8. `delegated` and `lease` decide, without I/O, what the client may do without a request. They
 //!    are public so that simulations can drive them.
 //!
-//! Invariants kept here: I2 and I5 (writes carry the generation of a live grant; refused ones are
-//! repeated only under a new grant), I7 (each change and each data write has one session and
-//! sequence number, and a retry has the same), I9 ([`Config`] limits buffers, readahead and
-//! retries), I10 (payloads carry a checksum per block, and the client checks those of replies).
+//! The invariants that this crate keeps:
 //!
-//! `docs/use/SEMANTICS.md` says what POSIX keeps here, and what it doesn't.
+//! - I2 and I5: each write carries the write generation of a valid signed access grant. A refused
+//!   write is repeated only under a new grant.
+//! - I7: each change and each data write has one session and sequence number, and a retry has the
+//!   same.
+//! - I9: [`Config`] limits buffers, readahead and retries.
+//! - I10: payloads carry a checksum per block, and the client verifies the checksums of replies.
+//!
+//! `docs/use/SEMANTICS.md` says which POSIX guarantees hold here, and which don't.
 
 mod base;
 mod calls;

@@ -1,19 +1,19 @@
 //! The directory of a local cluster.
 //!
 //! ```text
-//! DIR/cluster.toml   the settings of `ebb up`; replaced atomically
-//!     key            the cluster key, mode 0600 (I12)
-//!     s3/            the embedded S3 server's buckets, with the users' data
-//!     meta/          log and state of the first voter; meta-2/ and so on: of further voters
-//!                    (meta/shards/K/: of further metadata shards)
-//!     voters.json    the voters' numbers and ports, if there was ever more than one voter
-//!     machines.json  data nodes on other machines that a program started (`exec`)
-//!     nodes/node-N/  a data node's device files
-//!     run/           pid, ready and lock files; endpoints.json for the commands
-//!     log/           one log for each process
+//! DIR/cluster.toml      the settings of `ebb up`; replaced atomically
+//!     key               the cluster key, mode 0600 (I12)
+//!     s3/               the embedded S3 server's buckets, with the users' data
+//!     meta/             log and state of the first voter; meta-2/ and so on: of further voters
+//!                       (meta/shards/K/: of further metadata shards)
+//!     voters.json       the voters' numbers and ports, if there was ever more than one voter
+//!     machines.json     remote machines that the operator's script started for data nodes
+//!     nodes/node-N/     a data node's device files
+//!     run/              pid, ready and lock files; endpoints.json for the commands
+//!     log/              one log for each process
 //! ```
-//! After `ebb down` only `cluster.toml`, `key` and `s3/` are still needed; with a bucket elsewhere
-//! none of them.
+//! After `ebb down`, only `cluster.toml`, `key` and `s3/` are still needed. If the bucket is on an
+//! external S3 server, nothing in the directory is needed.
 
 use crate::error::ControllerError as Error;
 use crate::tuning::ClusterTuning;
@@ -57,15 +57,16 @@ pub struct ClusterConfig {
     pub meta_port: u16,
     /// Port of the embedded S3 server; 0 until it is known.
     pub s3_port: u16,
-    /// The port that the S3 gateway has chosen, used if the setting `gateway` has no port; 0 until
-    /// it is known.
+    /// The port that the S3 gateway has chosen; 0 until it is known. Used if the address in
+    /// `tuning.gateway` has no port.
     #[serde(default)]
     pub gateway_port: u16,
-    /// The port on which the controller serves metrics, used if the setting `metrics` has no port.
+    /// The port on which the controller serves metrics. Used if the address in `tuning.metrics` has
+    /// no port.
     #[serde(default)]
     pub metrics_port: u16,
-    /// The port that was chosen for the web page, used if the setting `page` has no port; 0 until
-    /// it is known.
+    /// The port that was chosen for the web page; 0 until it is known. Used if the address in
+    /// `tuning.page` has no port.
     #[serde(default)]
     pub page_port: u16,
     /// Number of copies of dirty data, each on another data node.

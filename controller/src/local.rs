@@ -187,8 +187,8 @@ impl<L: ServerLauncher> LocalCluster<L> {
                         &self.cluster_dir.data_node_dir(process.name()),
                     )
                 {
-                    // Go on without the memory node: other nodes take its placement groups, and
-                    // `desired_memory_node_count` warns the operator.
+                    // Go on without this RAM-backed data node: other nodes take its placement
+                    // groups, and `desired_memory_node_count` warns the operator.
                     tracing::debug!(%error, "cannot start the memory node");
                     continue;
                 }
@@ -430,13 +430,15 @@ impl NodeRegistration {
         layout.data_node_dir(name).join("registered.json")
     }
 
-    /// The file with a process's node ids. It is outside the node's directory, so that it survives
-    /// the loss of that directory.
+    /// Returns the path of the file that lists all node ids that the data node `name` has had. A
+    /// data node gets a new id whenever its directory is lost, so the file is outside that
+    /// directory.
     fn node_id_history_path(layout: &ClusterDir, name: &str) -> PathBuf {
         layout.data_nodes_dir().join(format!("ids-{name}"))
     }
 
-    /// The node ids that a process has had, oldest first. A node with an empty store gets a new id.
+    /// Returns all node ids that the data node `name` has had, oldest first. A data node gets a new
+    /// id whenever it starts with an empty store.
     fn load_node_id_history(layout: &ClusterDir, name: &str) -> Vec<NodeId> {
         let text =
             std::fs::read_to_string(Self::node_id_history_path(layout, name)).unwrap_or_default();

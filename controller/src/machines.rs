@@ -51,7 +51,8 @@ pub enum MachineAction {
     Stop,
 }
 
-/// One call of the operator's program, to start or stop the machine of a data node.
+/// One run of the provisioning program: the operator's script that starts or stops a data node's
+/// machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MachineCommand {
     /// Whether to start or stop the machine. The operator's provisioning program gets this as its
@@ -75,7 +76,8 @@ struct FailureBackoff {
 
 impl FailureBackoff {
     fn record_failure(&mut self, why: String, now_ms: u64) {
-        // Failures during a backoff are of calls that ran concurrently, and don't prolong it.
+        // A failure that arrives during a backoff doesn't prolong the backoff. The failed command
+        // was already running when the backoff began.
         if now_ms >= self.retry_at_ms {
             let pause_ms = BACKOFF_MS_MIN << self.consecutive_failures.min(16);
             self.retry_at_ms = now_ms + pause_ms.min(BACKOFF_MS_MAX);
@@ -214,9 +216,9 @@ impl RemoteMachineFleet {
                 .iter()
                 .any(|c| c.node == *node && c.since_ms >= REPLACE_SILENT_NODE_AFTER_MS)
         };
-        // Report long-unreachable nodes in `former_node_ids`, as if they had been replaced already.
-        // `plan_scaling_actions` then removes each such node from the cluster map once it has no
-        // placement group. After that, the node's machine is stopped.
+        // Tell the planner that long-unreachable nodes won't return, by listing them in
+        // `former_node_ids`. The planner removes such a node from the cluster map once the node has
+        // no placement group. The node's machine is stopped after that.
         let lost: Vec<NodeId> = self
             .machines_not_stopping()
             .filter_map(|m| m.registered_node_id(status))
@@ -266,9 +268,9 @@ impl RemoteMachineFleet {
         self.machines.iter_mut().for_each(|m| m.leaves = true);
     }
 
-    /// Returns the starts and stops of machines that are due now, and marks them as running. The
-    /// caller must run the operator's provisioning program for each, and report the result to
-    /// [`Self::record_command_result`].
+    /// Returns the commands that are due now, each to start or stop a machine, and marks these
+    /// commands as running. The caller must run the operator's provisioning program for each
+    /// command, and report the result to [`Self::record_command_result`].
     pub fn take_due_commands(&mut self, now_ms: u64) -> Vec<MachineCommand> {
         let running = self.machines.iter().filter(|m| m.has_running_call).count();
         let is_due = |m: &&mut Machine| {

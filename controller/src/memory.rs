@@ -2,8 +2,8 @@
 //! jobs in RAM (docs/use/JOBS.md). This module decides when the node is needed, and creates its
 //! directory. [`crate::plan`] starts and stops the node.
 //!
-//! The node's directory in the cluster is a symbolic link to a directory on tmpfs. So the node's
-//! data survives a restart of its process, but not a reboot.
+//! The node's directory, `nodes/memory-N`, is a symbolic link to a directory on tmpfs. So the
+//! node's data survives a restart of its process, but not a reboot.
 
 use crate::error::ControllerError as Error;
 use nix::libc::{O_DIRECT, O_TMPFILE};

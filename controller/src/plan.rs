@@ -1,21 +1,22 @@
-//! The planner: takes the cluster's status and returns the next actions. It does no I/O, so tests
-//! can check each decision.
+//! The planner: takes the cluster's status, and returns the next actions towards the desired number
+//! of data nodes. It does no I/O, so tests can check each decision.
 //!
-//! - **Grow**: starts nodes. A node that sends heartbeats becomes active and gets its groups, if it
-//!   is needed. A node that isn't needed is stopped again, or waits as a *spare* if an operator
-//!   started it (R100).
-//! - **Shrink** (I8): drains the surplus nodes. Their groups move, and the metadata plane copies
-//!   their dirty data to other nodes, or writes it to S3 if no node stays. A node without groups,
-//!   dirty data and pins becomes `Gone`, and only then is its process stopped.
-//! - **Zero and back**: without active nodes no group has a primary. A client that needs data sets
-//!   `wake_wanted`, and the cluster gets as many nodes as it had before.
-//! - **Groups** are placed by the metadata leader, on the active nodes: a fail-over or a hand-over
-//!   must not wait for a controller.
-//! - **Lost nodes**: a lost node without groups leaves the map when its process has registered with
-//!   a new store.
-//! - **Memory nodes** (R92) join and leave in the same steps, but are counted separately.
+//! - **Grow**: starts nodes. A needed node becomes active once it sends heartbeats, and then gets
+//!   placement groups. A node that isn't needed is stopped again, or waits as a *spare* if an
+//!   operator started it (R100).
+//! - **Shrink** (I8): drains the surplus nodes. Their placement groups migrate, and their dirty
+//!   data is copied to other nodes, or flushed to S3 if no node stays. A node becomes `Gone` when
+//!   it has no placement groups, no dirty data, and no blocks that a flush still needs. Only then
+//!   is its process stopped.
+//! - **Scale to zero**: without active nodes, no placement group has a primary. A client that needs
+//!   data sets `wake_wanted`, and the cluster gets as many nodes as it had before.
+//! - **Placement groups** are assigned to the active nodes by the metadata leader, because a
+//!   failover or a primary handover must not wait for a controller.
+//! - **Lost nodes**: a lost node without placement groups is removed from the cluster map when its
+//!   process has registered again with an empty store.
+//! - **RAM-backed nodes** (R92) join and leave in the same steps, but are counted separately.
 //!
-//! Actions are idempotent. The planner repeats each one until the status shows its effect.
+//! Actions are idempotent. The planner repeats each action until the status shows its effect.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -52,8 +53,8 @@ pub struct NodeProcess {
 /// Builds the list of data node processes from the cluster map, for nodes that run on other
 /// machines. Lists only nodes with the storage `medium`: devices or RAM.
 ///
-/// Active nodes that are unreachable are left out, because they may be gone for good. If they
-/// counted, their replacements would look like surplus nodes.
+/// Active nodes that are unreachable are left out, because they may be gone for good. Otherwise the
+/// planner would count both such a node and its replacement, and see one node too many.
 pub fn registered_nodes(status: &ClusterStatus, medium: StorageMedium) -> Vec<NodeProcess> {
     let process = |n: &NodeInfo| NodeProcess {
         name: format!("{}:{}", n.host, n.id),
@@ -136,9 +137,8 @@ pub(crate) fn joining_node_to_drain(
     status.map.node(*node).filter(|n| n.state == NodeState::Joining).map(|n| n.id)
 }
 
-/// Limits how many data nodes with storage devices are started: keeps only the first `max` such
-/// starts in `actions`. Starts of RAM-backed nodes aren't limited. Returns whether any action was
-/// removed.
+/// Removes `StartNode(Device)` actions from `actions`, so that at most `max` of them remain. Starts
+/// of RAM-backed nodes aren't limited. Returns whether any action was removed.
 pub fn limit_node_starts(actions: &mut Vec<ScalingAction>, max: usize) -> bool {
     let mut starts = 0;
     actions.retain(|action| {
@@ -218,8 +218,8 @@ fn plan_nodes_of_medium(
     let is_cut_off = |node: NodeId| find_unreachable_node(status, node).is_some();
 
     // Unreachable nodes don't count towards the desired number, because they can't serve and may
-    // never return (R100). If active nodes are missing, reactivate draining nodes first, because
-    // they still have data. Then activate new nodes.
+    // never return (R100). If too few nodes are active, first reactivate nodes that are being
+    // drained, because data is still stored on them. Then activate new nodes.
     let mut active = nodes_in_state(status, NodeState::Active);
     let is_replaced =
         |node| processes.iter().any(|p| p.node.is_some() && p.former_node_ids.contains(&node));
@@ -240,8 +240,8 @@ fn plan_nodes_of_medium(
     let is_known = |node: &NodeId| is_node_alive(status, *node) || is_cut_off(*node);
     if active.iter().all(is_known) {
         // Choose which surplus nodes to drain. Dead nodes go first, then those with a higher
-        // `scale_up_order`, then those without placement groups. Among the rest the youngest go
-        // first, because they have the least data.
+        // `scale_up_order` (in Kubernetes, the pod's ordinal), then those without placement groups.
+        // Among the rest the youngest go first, because they have the least data.
         let has_groups = |node| status.map.pgs_of_node(node).next().is_some();
         active.sort_by_key(|&n| {
             (is_node_alive(status, n), Reverse(rank(n)), has_groups(n), Reverse(n))
@@ -251,10 +251,12 @@ fn plan_nodes_of_medium(
         actions.extend(surplus.chain(needless).map(|node| set(*node, NodeState::Draining)));
     }
 
-    // Decide whether it is safe to stop processes that haven't registered yet. An unregistered
-    // process may be a restarting node that has data. That is ruled out only if every node in the
-    // cluster map is accounted for: it has a known process, or it is dead and was replaced or never
-    // served.
+    // Decide whether it is safe to stop processes that haven't registered yet. Such a process may
+    // be a restarting node that has data. That is ruled out only if each node in the cluster map is
+    // one of these:
+    // - the node of a known process
+    // - a dead node that was replaced
+    // - a dead node that never served
     let is_accounted_for = |n: &NodeInfo| {
         has_process(n.id)
             || !is_node_alive(status, n.id)
@@ -268,8 +270,8 @@ fn plan_nodes_of_medium(
     for p in processes {
         let stop = || ScalingAction::StopNode(p.name.clone());
         match p.node.map(|node| (node, state(node))) {
-            // This process fails before it can register, and the cluster has enough nodes without
-            // it. Stop it, or it would be restarted for ever.
+            // The process `p` keeps failing before registering as a node, and the cluster already
+            // has enough nodes. Stop `p`, so that it isn't restarted for ever.
             None if is_needless && p.has_failed && p.former_node_ids.is_empty() => {
                 actions.push(stop())
             }
@@ -281,7 +283,8 @@ fn plan_nodes_of_medium(
                 staying += usize::from(activated.contains(&node) || !is_known(&node));
             }
             Some((_, Some(NodeState::Leaving))) => {}
-            // `Gone` nodes leave the map, so the process isn't needed any more.
+            // The process's node has been removed from the cluster, so stop the process. The state
+            // is `None` if the node is no longer in the cluster map.
             Some((_, Some(NodeState::Gone) | None)) => actions.push(stop()),
         }
     }
@@ -309,14 +312,14 @@ fn plan_nodes_of_medium(
 ///
 /// - The node was being drained, or was leaving by itself.
 /// - The node's process has registered under a new id, because its device files were deleted.
-/// - The node never became active, and no process has its id. This happens if a node that was
-///   removed from the cluster is restarted before its process is stopped for good.
+/// - The node never became active, and belongs to no process. Such a node appears if a removed
+///   node's process restarts just before being stopped for good, and registers once more.
 fn can_remove_lost_node(status: &ClusterStatus, processes: &[NodeProcess], node: NodeId) -> bool {
     let is = |state| status.map.node(node).is_some_and(|n| n.state == state);
     let draining = is(NodeState::Draining) || is(NodeState::Leaving);
-    // `orphaned`: the node never became active, and no process belongs to it. That is certain only
-    // if every process has registered under another id, because an unregistered process may still
-    // turn out to be this node.
+    // `orphaned`: the node never became active, and none of `processes` runs it. That is certain
+    // only when every process has registered, each with an id other than `node`. A process that
+    // hasn't registered yet may still turn out to be this node.
     let orphaned = is(NodeState::Joining)
         && processes.iter().all(|p| p.node.is_some_and(|registered| registered != node));
     let replaced = processes.iter().any(|p| p.former_node_ids.contains(&node))

@@ -22,9 +22,9 @@ use std::collections::BTreeMap;
 
 /// An extra pod is started to replace a data node that has been unreachable for this long.
 const POD_REPLACEMENT_DELAY_MS: u64 = 30_000;
-/// How long to wait, in ms, before recreating a pod that was removed by scaling down although its
-/// data node still has placement groups. The time counts from when the node became unreachable. The
-/// pod must come back because its volume may have the only copy of dirty data.
+/// How long a data node must be unreachable, in ms, before its pod is recreated after a scale-down.
+/// This applies only if the node still has placement groups, because the pod's volume may then have
+/// the only copy of dirty data.
 const REMOVED_POD_RECREATE_DELAY_MS: u64 = 3_000;
 /// A pod that can't be scheduled for this long gets a new volume, because its old volume may bind
 /// it to a machine that is gone or full.
@@ -55,9 +55,10 @@ pub enum PvcState {
     Deleted,
 }
 
-/// The state of the data nodes' StatefulSet, with its pods and PersistentVolumeClaims. Read it
-/// before the cluster status that is passed to [`Self::plan`]. With an older status, the plan could
-/// delete a volume that a placement group has come to need since.
+/// The state of the data nodes' StatefulSet, with its pods and PersistentVolumeClaims.
+///
+/// The cluster status passed to [`Self::plan`] must be newer than this state. An older status could
+/// miss that a placement group now needs a pod's volume, and the plan could delete that volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatefulSetState {
     /// The StatefulSet's name.
@@ -77,7 +78,7 @@ pub struct StatefulSetState {
 /// the following steps must be skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReconcileStep {
-    /// Call the metadata plane.
+    /// Send this admin call to the metadata leader, for example to drain a data node.
     Admin(AdminCall),
     /// Set the StatefulSet's `spec.replicas` to this number, and record the number in an annotation
     /// as the controller's own value. Fails if the StatefulSet has changed since it was read.

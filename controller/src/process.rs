@@ -50,7 +50,8 @@ fn process_start_time_ticks(pid: Pid) -> Option<u64> {
     let rest = &stat[stat.rfind(')')? + 2..];
     let mut fields = rest.split(' ');
     let (state, threads, start) = (fields.next()?, fields.nth(16)?, fields.nth(1)?);
-    // The first thread may be a zombie while others still hold the process's locks and ports.
+    // A zombie (state `Z`) counts as ended only if it has no other threads. The main thread may be
+    // a zombie while other threads still hold the process's locks and ports.
     if state == "Z" && threads == "1" {
         return None;
     }

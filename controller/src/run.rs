@@ -201,8 +201,8 @@ struct LoopPacer {
 }
 
 impl Default for LoopPacer {
-    /// Starts with a short pause between the controller's iterations, because the servers are just
-    /// starting.
+    /// Starts with a pause of 50 ms rather than the idle 200 ms, because the cluster's servers are
+    /// just starting.
     fn default() -> Self {
         Self {
             next_iteration_delay: MIGRATION_POLL_INTERVAL_MAX,
@@ -417,7 +417,7 @@ pub async fn fetch_cluster_status_with_timeout(
     }
 }
 
-/// Sends a call to the metadata plane, with the usual timeout.
+/// Sends an admin call to the metadata plane, with a timeout of `ADMIN_CALL_TIMEOUT`.
 pub async fn send_admin_call(meta: &MetaClient, call: AdminCall) -> Result<AdminReply, Error> {
     admin_call_with_timeout(meta, call, ADMIN_CALL_TIMEOUT).await
 }

@@ -32,14 +32,17 @@ const UNEVICTABLE_SPACE_FRACTION_MAX: f64 = 0.80;
 /// load of a saturated node is off by some percent. In simulations, any value from 0.85 to 0.99
 /// worked about equally well.
 const SATURATED_UTILIZATION: f64 = 0.93;
-/// Data nodes count as saturated if requests wait in queues for more than this fraction of their
-/// service time. This test catches saturated nodes whose measured utilization looks too low,
-/// because their throughput is overestimated. In simulations with values from 0.2 to 1.5, the
-/// nodes' total running time differed by a sixth at most.
+/// Data nodes count as saturated if the time that requests wait in queues exceeds this fraction of
+/// their service time. This catches saturation that the utilization misses, if a node's maximum
+/// throughput is overestimated.
+///
+/// The exact value matters little: in simulations with values from 0.2 to 1.5, the nodes' total
+/// running time differed by a sixth at most.
 const QUEUE_TO_SERVICE_TIME_RATIO_MAX: f64 = 0.5;
-/// When the data nodes are saturated, the autoscaler multiplies their number by this factor,
-/// because it can't see how much more the clients want. The factor is `4 * SCALE_UP_UTILIZATION`,
-/// so a single scale-up is enough for a fourfold load.
+/// When the data nodes are saturated, the autoscaler multiplies their number by this factor. It has
+/// to guess, because it can't see how much more the clients want. 3.2 is 4 times
+/// [`SCALE_UP_UTILIZATION`] (0.8). So if the load on nodes at that utilization grows fourfold, one
+/// scale-up is enough.
 ///
 /// In simulations with nodes that start in 60 s, the cluster caught up with the load in 58 s. With
 /// a factor of 2 it took 96 s.
@@ -58,8 +61,8 @@ const QUEUE_TIME_METRIC_WARMUP_MS: u64 = 5_000;
 const STARTUP_TIMEOUT_IN_STARTUP_TIMES: u64 = 3;
 
 /// The autoscaler removes nodes only after they have been unneeded for this multiple of a node's
-/// startup duration. The delay scales with that duration so that keeping an idle node costs about
-/// as much as starting it again.
+/// startup duration. The delay balances two costs: keeping an idle node, and waiting for that node
+/// to start again. So slower starts call for a longer delay.
 ///
 /// In a simulation of three jobs in a row, nodes ran 2.8 times as long as ideally needed. With a
 /// fixed delay of 300 s, they ran 8.2 times as long.
@@ -68,12 +71,12 @@ const SCALE_DOWN_DELAY_IN_STARTUP_TIMES: u64 = 10;
 /// removes them. A higher limit wastes nodes between short workloads. With 60 s, the nodes in one
 /// simulation ran 4.6 times as long as ideally needed.
 const SCALE_DOWN_DELAY_MIN_MS: u64 = 20_000;
-/// Upper limit, in ms, of the time for which nodes must have been unneeded before the autoscaler
-/// removes them.
+/// Upper limit of the scale-down delay, in ms. The autoscaler removes a node only after the node
+/// has been unneeded for that delay.
 ///
-/// The value comes from simulations with nodes that start in 60 s, and jobs that announce a wrong
-/// load. With a limit of 100 s, the cluster was short of nodes for 8 % of the time, instead of 4 %.
-/// With 600 s, nodes ran a fifth longer.
+/// The value comes from simulations in which nodes start in 60 s, and jobs misjudge their own
+/// needs. With a limit of 100 s, the cluster was short of nodes for 8 % of the time, instead of 4
+/// %. With 600 s, nodes ran a fifth longer.
 const SCALE_DOWN_DELAY_MAX_MS: u64 = 300_000;
 /// How long the last data node must have been unneeded before it is stopped, in ms. The delay is
 /// long, because the whole cache is lost with that node.
@@ -81,13 +84,13 @@ const SCALE_DOWN_DELAY_MAX_MS: u64 = 300_000;
 /// In a simulation of many small jobs, with nodes that start in 60 s, the cluster was short of
 /// nodes for 3 % of the time. With a delay of only 20 s, it was 17 %.
 const SCALE_TO_ZERO_DELAY_MS: u64 = 300_000;
-/// Prevents flapping between one data node and two, in ms. If the second node is needed again
-/// within this time after its removal, it then stays until it has been unneeded for this long.
-/// Otherwise a light load in bursts would start and stop that node every minute.
+/// Length in ms of the window that prevents flapping between one data node and two. If the second
+/// node is needed again within this time after its removal, that node then stays until it has been
+/// unneeded for this long. Otherwise a light load in bursts would start and stop the node every
+/// minute.
 ///
-/// The rule doesn't apply after bursts that needed more than two nodes, because it would waste
-/// nodes there. In a simulation of many small jobs, it raised the nodes' running time from 2.2 to
-/// 2.6 times the ideal.
+/// The rule doesn't apply after bursts that needed more than two nodes. In a simulation of many
+/// small jobs, applying it there raised the nodes' running time from 2.2 to 2.6 times the ideal.
 const ANTI_FLAPPING_WINDOW_MS: u64 = 300_000;
 
 /// A job can announce the throughput and space that it will need. This constant says how long the
@@ -95,15 +98,15 @@ const ANTI_FLAPPING_WINDOW_MS: u64 = 300_000;
 /// By then the new nodes have arrived, and the job's real load can be measured.
 const JOB_HINT_TTL_IN_STARTUP_TIMES: f64 = 1.5;
 /// The autoscaler adds nodes in advance, for the load that a new job announces, only if nodes take
-/// longer than this many ms to start. Nodes that start in 2 s can be added when the load appears.
-/// The announcements then gain nothing, and wrong announcements waste nodes.
+/// longer than this many ms to start. Faster nodes can simply be added when the load appears.
+/// Announcements then gain nothing, and wrong announcements waste nodes.
 const SLOW_NODE_STARTUP_THRESHOLD_MS: u64 = 10_000;
 
 /// The autoscaler adds a node to enlarge the cache if that would turn enough S3 reads into cache
 /// hits. The bytes/s of those reads must exceed this fraction of one node's throughput.
 ///
 /// In simulations of a growing working set, this rule and [`SCALE_DOWN_HIT_LOSS_FRACTION_MAX`]
-/// raised the hit rate of repeated reads from 61 % to 88 %. They used 2.2 times as many nodes.
+/// raised the hit rate of repeated reads from 61 % to 88 %. The price was 2.2 times as many nodes.
 const SCALE_UP_HIT_GAIN_FRACTION_MIN: f64 = 0.10;
 /// How long the cache must have been too small before the autoscaler adds a node to enlarge it, in
 /// ms. The delay keeps a short workload from starting nodes just to cache its files. In
@@ -113,10 +116,11 @@ const SCALE_UP_FOR_CACHE_DELAY_MS: u64 = 60_000;
 /// space is used. An emptier cache is still warming up, so its misses don't show that it is too
 /// small. Without this condition, one simulation started 17 times as many nodes.
 const CACHE_FULL_THRESHOLD: f64 = 0.90;
-/// Limits how much a scale-down may hurt the cache. The reads that would go to S3 instead of the
-/// cache, in bytes/s, may be at most this fraction of one node's throughput. The value is half of
-/// [`SCALE_UP_HIT_GAIN_FRACTION_MIN`], so a node that was added to enlarge the cache isn't removed
-/// again at once.
+/// Removing nodes shrinks the cache, so more reads go to S3. The autoscaler scales down only if
+/// those reads, in bytes/s, stay within this fraction of one node's throughput.
+///
+/// The value is half of [`SCALE_UP_HIT_GAIN_FRACTION_MIN`]. So a node that was added to enlarge the
+/// cache isn't removed again at once.
 const SCALE_DOWN_HIT_LOSS_FRACTION_MAX: f64 = 0.05;
 /// The autoscaler removes nodes only if their dirty data can be flushed to S3 within this many
 /// seconds. A slow drain saves nothing: the nodes keep running until it ends, and their placement
@@ -132,10 +136,9 @@ const NODE_STARTUP_DURATION_MIN_MS: u64 = 1_000;
 /// autoscaler looks back over a multiple of that duration, so this bound limits how many samples a
 /// [`LoadHistory`] must keep.
 const NODE_STARTUP_DURATION_MAX_MS: u64 = 600_000;
-/// Maximum age in ms of the load samples in a [`LoadHistory`]. It covers the longest period that
-/// the autoscaler looks back: the wait for starting nodes, which is up to
-/// [`STARTUP_TIMEOUT_IN_STARTUP_TIMES`] times [`NODE_STARTUP_DURATION_MAX_MS`]. All delays before a
-/// scale-down are shorter.
+/// Maximum age in ms of the load samples in a [`LoadHistory`]: 30 minutes. The autoscaler never
+/// looks further back. Its longest period is the timeout for requested nodes to start:
+/// [`STARTUP_TIMEOUT_IN_STARTUP_TIMES`] (3) times [`NODE_STARTUP_DURATION_MAX_MS`] (10 minutes).
 const SAMPLE_AGE_MAX_MS: u64 = 1_800_000;
 /// Number of expired load samples at which a [`LoadHistory`] drops them, all at once.
 const LOAD_HISTORY_PRUNE_BATCH_SIZE: usize = 100;
@@ -154,12 +157,13 @@ pub struct LoadSample {
     /// its busiest resource (bytes/s, requests/s, processor or device), averaged over 3 s.
     pub summed_node_utilization: f64,
     /// The time that requests queue for a node's processor or device, divided by their service
-    /// time; 0 without requests. Waiting for S3, or for a moving group, doesn't count, because more
-    /// nodes wouldn't shorten it.
+    /// time; 0 without requests. Waiting for S3, or for a placement group to migrate to another
+    /// node, doesn't count, because more nodes wouldn't shorten that wait.
     pub queue_to_service_time_ratio: f64,
     /// Bytes that data nodes can't evict: dirty data, blocks kept for a running flush, and the
-    /// temporary files of jobs. The value is raised if nodes report that they are fuller than that
-    /// ([`ebb_dataplane_protocol::control::CoreStats::pressure_permille`]).
+    /// temporary files of jobs. Nodes also report how full they are
+    /// ([`ebb_dataplane_protocol::control::CoreStats::pressure_permille`]). If those reports imply
+    /// more bytes, the higher number is used.
     pub unevictable_bytes: u64,
     /// Bytes of dirty data, which S3 doesn't have yet.
     pub dirty_bytes: u64,
@@ -186,17 +190,16 @@ pub struct LoadSample {
 /// the job didn't give is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JobLoad {
-    /// How long the workload has been running, in ms.
+    /// How long the job has been running, in ms.
     pub running_time_ms: u64,
-    /// The peak throughput in bytes/s that the workload announced when it began; 0 if it gave no
-    /// hint.
+    /// The peak throughput in bytes/s that the job announced at its start; 0 if it gave no hint.
     pub hinted_bytes_per_s: u64,
-    /// The space in bytes that the workload announced for its temporary files when it began; 0 if
-    /// it gave no hint.
+    /// The space in bytes that a job expects to need for its temporary files, as announced at the
+    /// job's start; 0 if it gave no hint.
     pub hinted_capacity_bytes: u64,
     /// The job's current throughput.
     pub measured_bytes_per_s: u64,
-    /// The space in bytes that the workload's files are estimated to use now.
+    /// The space in bytes that the job's files are estimated to use now.
     pub used_bytes: u64,
 }
 
@@ -224,8 +227,8 @@ pub struct AutoscalePolicy {
 /// What limits the number of data nodes: a setting, or a resource of this machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum NodeLimitCause {
-    /// The limit is the autoscaling maximum that the operator set with `--max`, or the default
-    /// maximum for nodes on other machines.
+    /// The number of data nodes is limited by the operator's `--max`. Also used for the default
+    /// maximum of nodes on other machines.
     #[default]
     Max,
     /// The limit is this machine's number of processors. That is the default maximum for nodes on
@@ -267,19 +270,19 @@ impl NodeCountRecommendation {
     }
 }
 
-/// Decides how many nodes there should be. `load_samples` are those of a [`LoadHistory`]: oldest
+/// Decides how many data nodes there should be. `load_samples` come from a [`LoadHistory`]: oldest
 /// first, about one a second, without gaps. Push a sample before the first call, because the
 /// samples carry the currently desired number.
 ///
 /// Missing or invalid input has these results:
 ///
-/// | input | result |
-/// |---|---|
-/// | no samples: the desired number is unknown | `nodes_min`, or one node for a job |
-/// | the last sample is older than 5 s | the desired number, or what data needs |
-/// | a load or queueing time that is infinite or not a number | adds no node, and no node leaves |
-/// | a node's space or throughput is 0 | load and jobs get nodes, and no node leaves |
-/// | `nodes_max` below `nodes_min` or `replica_count`, or below what data needs | `nodes_max` |
+/// - No samples: recommends `nodes_min`, but at least `replica_count` nodes if a job runs.
+/// - The last sample is older than 5 s: keeps the desired number, unless unevictable data needs
+///   more nodes.
+/// - A utilization or queueing time is infinite or NaN: that value neither adds nor removes a node.
+/// - A node's capacity or throughput is unknown (0): may add nodes, but removes none.
+/// - `nodes_max` is below `nodes_min`, `replica_count`, or the nodes that the unevictable data
+///   needs: `nodes_max` wins.
 ///
 /// A lowered `nodes_max` applies at once, even if the surplus nodes have dirty data and S3 is
 /// unreachable. These nodes drain until their data is safe.
@@ -348,9 +351,9 @@ pub fn recommend_node_count(
     desired
 }
 
-/// Returns how many nodes to add in advance for workloads that have just begun. Each workload in
-/// `jobs` may have declared its expected throughput and space. Only the part that it doesn't use
-/// yet counts.
+/// Returns how many nodes to add in advance for jobs that have just begun. A job may announce the
+/// throughput and space that it will need. The demand is what the jobs announced, minus what they
+/// already use.
 fn node_demand_from_job_hints(jobs: &[JobLoad], policy: &AutoscalePolicy, start_ms: u64) -> f64 {
     if start_ms <= SLOW_NODE_STARTUP_THRESHOLD_MS {
         return 0.0;
@@ -387,12 +390,13 @@ struct AutoscaleInputs<'a> {
     desired_node_count: u32,
     /// Number of copies of dirty data, at least 1. See [`AutoscalePolicy::replica_count`].
     replica_count: u32,
-    /// The fewest nodes that the autoscaler may recommend, whatever the load. It is the largest of
-    /// three numbers: the configured minimum, the nodes that any running job needs, and the nodes
-    /// that hold the unevictable data.
+    /// The fewest nodes that the autoscaler may recommend, whatever the load. It is the largest of:
+    /// - the configured minimum
+    /// - `replica_count`, if any job (a workload with a temporary directory) is running
+    /// - the number of nodes needed to hold the unevictable data
     lower_bound: NodeCountRecommendation,
-    /// The number of nodes to add in advance, because workloads that have just begun declared more
-    /// load than they cause so far. See [`node_demand_from_job_hints`].
+    /// The number of nodes to add in advance, for load that new jobs have announced but don't cause
+    /// yet. See [`node_demand_from_job_hints`].
     node_demand_from_job_hints: f64,
 }
 
@@ -426,8 +430,7 @@ impl AutoscaleInputs<'_> {
     }
 
     /// Whether the load comes in bursts that would start and stop one extra node again and again.
-    /// The extra node is the first beyond `replica_count`, so without replication it is the second
-    /// node.
+    /// That is the second node, or with replication node number `replica_count + 1`.
     ///
     /// Returns true if that node was added again soon after its removal, and was needed within the
     /// last [`ANTI_FLAPPING_WINDOW_MS`].
@@ -558,8 +561,8 @@ impl AutoscaleInputs<'_> {
         let Some(past) = self.samples_in_last_ms(window_ms) else {
             return self.keep_current_node_count(AutoscaleReason::Watching { window_ms });
         };
-        // Use the peak values of the scale-down window: a reader that pauses for a moment still
-        // needs its cache.
+        // Use the peak values of the last `window_ms`, not the latest values. A client that stops
+        // reading for a moment still needs its data in the cache.
         let (mut speed, mut wait, mut hits, mut ghost) = (0.0_f64, 0.0_f64, 0, 0);
         for s in past {
             if !s.summed_node_utilization.is_finite() || !s.queue_to_service_time_ratio.is_finite()
@@ -588,9 +591,11 @@ impl AutoscaleInputs<'_> {
         if enough >= current {
             return self.keep_current_node_count(AutoscaleReason::Bursts { nodes: current });
         }
-        // `lost(m)` estimates the reads, in bytes/s, that would go to S3 if only `m` nodes
-        // remained. It adds two parts: today's cache hits on data that would no longer fit, and
-        // today's misses that one more node would have turned into hits.
+        // `lost(m)` estimates the reads, in bytes/s, that the cache would miss if only `m` nodes
+        // remained. It has two parts:
+        // - recent cache hits on data that would no longer fit
+        // - recent misses that one more node would have avoided (`ghost`), which show that the
+        //   cache is too small already
         let lost = |m: u32| {
             let space = f64::from(m) * node_bytes - s.unevictable_bytes as f64;
             hits as f64 * (1.0 - space / s.clean_cached_bytes.max(1) as f64).max(0.0) + ghost as f64
@@ -617,14 +622,15 @@ impl AutoscaleInputs<'_> {
     }
 }
 
-/// The reason for a recommendation. `Display` formats it as a sentence.
+/// Why the autoscaler recommends a certain number of data nodes. `Display` formats the reason as a
+/// sentence.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum AutoscaleReason {
     /// No load sample has been taken yet.
     NoSamples,
     /// The last load sample is too old to decide on.
     Stale { age_ms: u64 },
-    /// A measurement that scaling down needs is missing or invalid.
+    /// The autoscaler doesn't scale down, because a measurement is missing or invalid.
     Unknown,
     /// The recommendation is `nodes`, because the operator configured that as the minimum
     /// ([`AutoscalePolicy::nodes_min`]).
@@ -633,24 +639,26 @@ pub enum AutoscaleReason {
     /// ([`AutoscalePolicy::nodes_max`]). `limit` says where that maximum comes from.
     Limit { wanted: u32, max: u32, limit: NodeLimitCause },
     /// The cluster doesn't scale to zero, because a job (a workload with a temporary directory) is
-    /// running. It keeps one node, or as many nodes as dirty data has replicas.
+    /// running. The autoscaler keeps one node for each configured replica, so one node without
+    /// replication.
     Job,
-    /// The recommendation was raised to `copies` nodes, because each replica of dirty data needs a
-    /// node of its own.
+    /// The autoscaler raised the node count to `copies`, the number of replicas, because each
+    /// replica of dirty data needs a node of its own.
     Copies { copies: u32 },
     /// The recommendation is `nodes`, because that many nodes are needed to hold the data that
     /// can't be evicted. `bytes` is the dirty part of that data.
     Data { bytes: u64, nodes: u32 },
     /// The cluster scales up from zero nodes, because a client needs to read or write data.
     Wake,
-    /// The cluster scales up to `nodes`, because of the clients' reads and writes. `speed` is the
-    /// sum of the nodes' utilizations.
+    /// The cluster scales up to `nodes`, because of the clients' reads and writes. `speed` is that
+    /// load, measured in fully busy nodes: three nodes at 50 % give 1.5.
     Load { speed: f64, nodes: u32 },
-    /// The cluster scales up to `nodes` in advance, because workloads that have just begun declared
+    /// The cluster scales up to `nodes` in advance, because jobs that have just begun announced
     /// that they will need more throughput or space.
     Hints { nodes: u32 },
     /// The cluster scales up from `active` to `nodes` nodes, because the active nodes are almost
-    /// fully utilized. `speed` is the sum of their utilizations.
+    /// fully utilized. `speed` is the load, measured in fully busy nodes: two nodes at 95 % give
+    /// 1.9.
     Busy { active: u32, speed: f64, nodes: u32 },
     /// The cluster scales up from `active` to `nodes` nodes, because requests wait too long in the
     /// nodes' queues.

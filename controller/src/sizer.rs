@@ -23,7 +23,8 @@ const UTILIZATION_TO_TRUST_STATS_MIN: f64 = 0.5;
 const ASSUMED_S3_BYTES_PER_S: u64 = 50 << 20;
 /// S3 counts as unreachable for this long after an error.
 const S3_ERROR_COOLDOWN_MS: u64 = 5_000;
-/// The assumed time from requesting a node until it serves, until a start has been measured.
+/// How long a data node is assumed to take to start, in ms. Used until a real start has been
+/// measured.
 const ASSUMED_NODE_START_MS: u64 = 2_000;
 
 /// A node's counters may have been read up to this long before or after its heartbeat's time.
@@ -56,13 +57,14 @@ pub struct NodeProvisioningLimits {
     /// The maximum number of nodes if the operator has set none, and where that number comes from,
     /// such as the machine's processor count.
     pub default_node_limit: (u32, NodeLimitCause),
-    /// The maximum number of nodes that the machine holds. It overrides the operator's maximum.
+    /// The maximum number of nodes that fit on this machine, and whether its disk or its memory is
+    /// the limit. This limit applies even if the operator's maximum is higher.
     pub hard_node_limit: (u32, NodeLimitCause),
     /// Time that a node takes to start, in ms. `None`: the autoscaler measures it.
     pub node_startup_duration_ms: Option<u64>,
-    /// Whether each data node runs on a machine of its own. If nodes share a machine, they also
-    /// share its device and processors. The autoscaler then doesn't add nodes because the device is
-    /// saturated, or because other programs keep the processors busy.
+    /// Whether each data node runs on a machine of its own. If nodes share a machine, more nodes
+    /// bring no more devices or processors. So the autoscaler then ignores a saturated device, and
+    /// waits caused by other programs on the processors.
     pub has_machine_per_node: bool,
 }
 
@@ -230,10 +232,10 @@ impl Autoscaler {
             let device_ms = if own_machines { delta(|c| c.device_ms) as f64 } else { 0.0 };
             utilization += part * (busy_ms.max(device_ms) / ms.max(1) as f64).min(1.0);
             busy += part * busy_ms;
-            // Compute how long requests wait, relative to how long they are served. On a busy host,
-            // a nearly idle core can have a high ratio from just a few delayed requests. So the
-            // service time counts as at least `serving_ms`, which keeps such a core from looking
-            // saturated.
+            // Compute the ratio of the requests' queueing time to their service time. On a busy
+            // host, a few delayed requests could make a nearly idle core look saturated. To prevent
+            // that, the ratio's denominator is at least `serving_ms`, which is half of the elapsed
+            // time.
             let serving_ms = UTILIZATION_TO_TRUST_STATS_MIN * ms.max(1) as f64;
             if own_machines || busy_ms >= serving_ms {
                 // Cap each core's ratio of queueing time to service time at 1, so that one
@@ -276,9 +278,9 @@ impl Autoscaler {
             && status.count_misplaced_pgs() == 0;
         let pressure_bytes = if is_settled {
             let fullest = cores().map(|(_, core)| core.pressure_permille).max().unwrap_or(0);
-            // When a core is nearly full, it delays writes to the temporary files of jobs. The
-            // counters then can't show how much more space these jobs want, so assume the capacity
-            // of one more node.
+            // When a core is nearly full, it delays writes to the temporary files of jobs (`ebb job
+            // run`). The counters then can't show how much more space these jobs want. So add one
+            // node's capacity to the estimate of the needed space.
             let jobs_wait = status.jobs.jobs > 0 && fullest >= JOB_WRITE_SPACE_PRESSURE_MAX;
             let unseen = mean_node_capacity_bytes(status).filter(|_| jobs_wait).unwrap_or(0);
             sum(|c| c.capacity_bytes) / 1000 * u64::from(fullest) + unseen
@@ -339,19 +341,20 @@ fn nodes_needed_for_replicas(status: &ClusterStatus) -> u32 {
 #[derive(Debug, Default)]
 struct JobLoadTracker {
     previous_totals: Option<JobTotals>,
-    /// The recently begun jobs, each with its start time in ms. Here `measured_bytes_per_s` and
-    /// `used_bytes` are baselines: the whole cluster's values when the job began. Any growth beyond
-    /// the baseline is attributed to the job.
+    /// The recently begun jobs, each with its start time in ms. In these [`JobLoad`]s, the measured
+    /// throughput and used space are not the job's own. They are the whole cluster's values when
+    /// the job began, and any later growth is attributed to the job.
     new: VecDeque<(JobLoad, u64)>,
 }
 
 impl JobLoadTracker {
-    /// Returns the declared and the estimated real load of each recently begun job (a workload with
-    /// a temporary directory). While any job runs, one more entry without load stands for the older
-    /// jobs.
+    /// Returns the announced and the estimated real load of each recently begun job (a workload
+    /// with a temporary directory). If any job is running, appends a placeholder entry with no
+    /// load. So the result is non-empty even if only older jobs run.
     ///
-    /// `now` has the current totals over all jobs. `used_bytes_per_s` is the cluster's current
-    /// throughput, and `used_bytes` its unevictable data.
+    /// `now` has the number of jobs, and the sums of their announced throughput and space.
+    /// `used_bytes_per_s` is the cluster's current throughput, and `used_bytes` its unevictable
+    /// data.
     fn estimate_job_loads(
         &mut self,
         now: &JobTotals,
@@ -375,8 +378,9 @@ impl JobLoadTracker {
         }
         let sum = |of: fn(&JobLoad) -> u64| self.new.iter().map(|(job, _)| of(job)).sum::<u64>();
         let (speeds, spaces) = (sum(|j| j.hinted_bytes_per_s), sum(|j| j.hinted_capacity_bytes));
-        // If the remembered jobs declared more in total than the cluster now reports for all jobs,
-        // some job has ended. The cluster's totals don't show which job, so forget the oldest.
+        // The cluster reports only the total throughput and space that all running jobs have
+        // announced. If the tracked jobs add up to more than that, some job has ended. The totals
+        // don't show which job, so forget the oldest.
         let has_ended = speeds > now.peak_bytes_per_s || spaces > now.capacity_bytes;
         if has_ended || self.new.len() > TRACKED_JOBS_MAX {
             self.new.pop_front();

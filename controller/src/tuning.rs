@@ -25,7 +25,8 @@ pub struct ClusterTuning {
     pub flush_after_max_ms: u64,
     /// Writes are refused while fewer copies than this are in sync.
     pub min_in_sync: u8,
-    /// Cores of each data node. Fixed when the cluster is made.
+    /// Number of cores of each data node. A core is one thread, with its own port and device file.
+    /// Fixed when the cluster is created.
     pub cores_per_node: u16,
     /// Bytes of I/O buffers for each core (thread) of a data node. File data passes through these
     /// buffers between the network and the device.
@@ -124,14 +125,15 @@ impl ClusterTuning {
         buffers + self.index_bytes + self.dram_bytes + NODE_MEMORY_OVERHEAD_BYTES
     }
 
-    /// Where the gateway listens; at `port` if the setting names none.
+    /// Returns the S3 gateway's listen address, from `self.gateway`; `None` if the gateway is
+    /// turned off. Uses `port` if `self.gateway` has only an IP.
     pub fn gateway_address(&self, port: u16) -> Option<SocketAddr> {
         parse_socket_address(&self.gateway, port)
     }
 
-    /// Returns the address of the cluster's web page, from the setting `page`. Uses `port` if that
-    /// setting has only an IP. Returns `None` if the page is turned off, or if the S3 gateway that
-    /// serves it is.
+    /// Returns the address of the cluster's web page, from `self.page`. Uses `port` if `self.page`
+    /// has only an IP. Returns `None` if the page or the S3 gateway is turned off, because the
+    /// gateway serves the page.
     pub fn web_page_address(&self, port: u16) -> Option<SocketAddr> {
         self.gateway_address(0).and(parse_socket_address(&self.page, port))
     }

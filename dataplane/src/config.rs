@@ -10,15 +10,16 @@ use std::path::PathBuf;
 pub const CORES_MAX: u16 = 256;
 /// The minimum RAM for the indexes of a node.
 pub const STORE_INDEX_MEMORY_BYTES_MIN: u64 = 16 << 20;
-/// The minimum memory for the I/O buffers of one data node core, in bytes. It gives each buffer
-/// pool (clients, replication, background) one buffer of each size, plus a few spare buffers.
+/// The minimum memory in bytes for the I/O buffers of one core (serving thread) of a data node. It
+/// gives each buffer pool (clients, replication, background) one buffer of each size, plus a few
+/// spare buffers.
 pub const ARENA_BYTES_MIN: u64 = 48 << 20;
 
 /// Bytes of memory for the bodies of uploads to S3, divided among all cores of a node.
 pub(crate) const UPLOAD_MEMORY_BYTES: u64 = 48 << 20;
-/// The minimum share of one core, in bytes, of each of two memory budgets that a node divides among
-/// its cores: `UPLOAD_MEMORY_BYTES` for the bodies of S3 uploads, and `index_bytes` for the block
-/// indexes.
+/// Each core (serving thread) gets at least this many bytes for the bodies of S3 uploads, and at
+/// least as many for its block index. A node divides both budgets, `UPLOAD_MEMORY_BYTES` and
+/// `index_bytes`, among its cores.
 pub(crate) const PER_CORE_MEMORY_BUDGET_BYTES_MIN: u64 = 16 << 20;
 /// Bytes of memory that a busy node needs on top of its configured budgets: for the program,
 /// connections and replies of S3.
@@ -75,8 +76,8 @@ pub struct NodeConfig {
     /// and device file.
     #[serde(default = "default_core_count")]
     pub cores: u16,
-    /// The CPUs to pin the cores' threads to, in the order of the cores. If empty, no thread is
-    /// pinned.
+    /// The CPU to pin each serving thread to: thread `i` runs on `cpus[i]`. The setting `cores` is
+    /// the number of these threads. If the list is empty, no thread is pinned.
     #[serde(default)]
     pub cpus: Vec<usize>,
     /// The total size in bytes of the device files in `dir`. It is read only when these files are

@@ -119,7 +119,8 @@ pub enum DeviceFileError {
         /// Why the store cannot be opened.
         source: OpenError,
     },
-    /// The device file belongs to this cluster, but to another node or core.
+    /// The device file belongs to this cluster, but to another data node, or to another thread
+    /// ("core") of this node.
     #[error("{path}: {reason}. It is left as it is: was a directory copied or renamed?")]
     Mismatch {
         /// The path of the device file.
@@ -129,8 +130,8 @@ pub enum DeviceFileError {
     },
 }
 
-/// The lock of a node on its directory, until it is dropped. It keeps two nodes from making the
-/// device files at the same time.
+/// An exclusive lock on a data node's directory, released on drop. The lock keeps two nodes from
+/// creating the device files at the same time.
 #[derive(Debug)]
 pub(crate) struct DirectoryLock {
     _dir: File,
@@ -284,13 +285,13 @@ fn zero_fill_unwritten_regions(filler: &ZeroFiller, unwritten: &Arc<ZeroFillProg
 const ZERO_FILL_BYTES_PER_WRITE: usize = 128 << 10;
 /// The pause after each write of zeros, as a multiple of the time that the write took.
 const ZERO_FILL_PAUSE_PER_WRITE_TIME: u32 = 3;
-/// Slows down the background zero-filling of a new device file while the store is busy with writes.
-/// After each write of zeros, the thread then pauses this many times as long as that write took.
+/// Slows down the background zero-filling of a new device file while the store is busy. The pause
+/// after each write of zeros is then that write's duration multiplied by this factor.
 const ZERO_FILL_BUSY_PAUSE_PER_WRITE_TIME: u32 = 30;
 /// The longest pause between two writes of zeros, however slow the last write was.
 const ZERO_FILL_PAUSE_MAX: Duration = Duration::from_secs(2);
-/// If the store writes journal batches at shorter average intervals than this, it counts as busy,
-/// and the background zero-filling of its device file slows down. An idle store writes a few
+/// The store counts as busy if the average time between its journal batches is shorter than this.
+/// The background zero-filling of the device file then slows down. An idle store writes a few
 /// batches per second.
 const JOURNAL_BUSY_THRESHOLD_INTERVAL: Duration = Duration::from_millis(50);
 

@@ -77,8 +77,9 @@ pub enum HeartbeatError {
     Removed {
         /// A message for the operator: why the metadata plane refuses the node, and what to do.
         why: String,
-        /// Whether this node's devices may hold the only copy of some dirty data. If so, the node
-        /// erases its devices only if it finds no dirty data on them.
+        /// Whether the removed node's devices may hold the only copy of some dirty data. At its
+        /// start, a removed node normally erases its devices and joins as a new node. If this is
+        /// `true`, it does so only if it finds no dirty data on them.
         may_be_needed: bool,
     },
     /// The metadata plane has told this process to stop. Either another process has registered as

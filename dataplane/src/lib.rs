@@ -1,15 +1,17 @@
-//! The data node: serves chunks of files over io_uring, with one thread (core) per device file.
+//! The data node: serves chunks of files over io_uring. It runs one thread per device file, and
+//! each of these threads is called a *core*.
 //!
-//! [`node`] starts and stops the process, and `device_files.rs` opens its stores. A read that
+//! [`node`] starts and stops the process, and `device_files.rs` opens the device files. A read that
 //! misses the cache takes this path:
 //!
-//! 1. `reactor_glue/` runs one io_uring per core. It receives the frame, and passes it to the core.
-//! 2. [`core`] decides what happens, without any I/O. It serves only under a lease and a cluster
-//!    map, which `heartbeat.rs` renews.
-//! 3. `ebb-store` says that the blocks are not on the device, so the core asks for a fetch from S3.
-//! 4. `mover/` runs the GET on a tokio thread, and returns the bytes through the core's mailbox.
-//! 5. The core replies and caches the blocks. `reactor_glue/` sends the reply and writes to the
-//!    device.
+//! 1. The thread's io_uring event loop (`reactor_glue/`) receives the request.
+//! 2. The module [`core`] decides what happens, without any I/O. It serves only under a lease and a
+//!    cluster map, which `heartbeat.rs` renews.
+//! 3. `ebb-store` says that the blocks are not on the device, so [`core`] asks for a fetch from S3.
+//! 4. The tasks that call S3 (`mover/`) run the GET on a tokio thread. They return the bytes
+//!    through the requesting thread's mailbox.
+//! 5. [`core`] decides to reply and to cache the blocks. The event loop sends the reply and writes
+//!    to the device.
 //!
 //! For connections to other nodes, `resolve.rs` looks up host names, on threads of its own.
 

@@ -10,7 +10,8 @@ use std::sync::{Arc, OnceLock};
 /// A message to a core.
 #[derive(Debug)]
 pub(crate) enum CoreMessage {
-    /// An S3 request that this core had issued has ended, with this result.
+    /// The result of an S3 request (a GET, a PUT or a part upload) that the receiving thread had
+    /// queued.
     Job(S3Completion<Buf>),
     /// A heartbeat brought a new cluster map, or renewed the node's lease.
     Placement {

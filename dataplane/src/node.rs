@@ -80,7 +80,8 @@ pub enum NodeError {
         /// What went wrong with the thread.
         reason: String,
     },
-    /// The ready file cannot be written.
+    /// The node cannot write the file that tells the program that started it that the node now
+    /// serves.
     #[error("cannot write {path}: {source}")]
     ReadyFile {
         /// The file's path.
@@ -120,7 +121,8 @@ fn random_id() -> Result<u128, NodeError> {
 /// instead of once in this crate.
 type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Runs a node until `shutdown` completes, another process takes the node's place, or a core fails.
+/// Runs a data node until `shutdown` completes, another process takes the node's place, or one of
+/// the node's I/O threads fails.
 pub fn run(
     config: NodeConfig,
     shutdown: impl Future<Output = ()> + Send + 'static,
@@ -199,9 +201,9 @@ async fn run_node(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), N
         files.iter().map(|_| Arc::default()).collect();
     let (ended_tx, mut ended) = mpsc::unbounded_channel();
 
-    // Open the stores of all device files before the first core starts. Opening can fail, for
-    // example for another node's device file. The start can then simply return the error, because
-    // no core's thread is using a store yet.
+    // Open all device files before starting any I/O thread. Opening can fail, for example for
+    // another node's device file. This function can then simply return the error, because no thread
+    // is using a device file yet.
     let mut opened = Vec::with_capacity(files.len());
     for (i, file) in files.into_iter().enumerate() {
         let core = i as u16;
@@ -429,8 +431,8 @@ fn start_core(
     }
 }
 
-/// Tells the node's main task how a core's thread ended, when dropped. That covers panics too, so a
-/// node never goes on without one of its cores.
+/// A drop guard that tells the node's main task how one of the node's I/O threads ended. The guard
+/// also reports a panic, so a node never goes on with a thread missing.
 struct CoreExitReporter {
     core_index: u16,
     exit_sender: mpsc::UnboundedSender<(u16, Result<(), CoreError>)>,

@@ -124,8 +124,8 @@ pub struct MetaServerTimings {
     /// A file that is still open for writing, or keeps changing, is flushed after this time at the
     /// latest.
     pub flush_after_max_ms: u64,
-    /// How outdated, in ms, the metadata that clients get may be, with regard to changes that other
-    /// programs make in the S3 bucket. A mount's own cache can add up to one more second.
+    /// Maximum time in ms until clients see a change that another program has made in the S3
+    /// bucket. A mount's own cache can add up to one more second.
     pub outside_ms: u64,
     /// Time between two scans of the data nodes' storage usage, which is the basis for billing.
     pub usage_scan_ms: u64,

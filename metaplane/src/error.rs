@@ -100,8 +100,8 @@ pub enum MetaError {
         bucket: String,
         /// The id of the cluster that owns the bucket.
         owner: String,
-        /// Text for the message that says when and where the owning cluster was last seen: the age
-        /// in seconds, and its leader's host and data directory.
+        /// When and where the cluster that owns the bucket was last seen, as text for the error
+        /// message. It has the age in seconds, and that cluster's leader's host and data directory.
         age: String,
     },
     /// The bucket belongs to this cluster, but this server's metadata state is missing, for example

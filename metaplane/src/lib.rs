@@ -1,19 +1,26 @@
-//! The metadata server: a Raft voter, the RPC port, and the leader's work against S3 and the data
+//! The metadata server: a Raft voter, the RPC server, and the leader's work against S3 and the data
 //! nodes. `start.rs` starts it from `config.rs`, and `service/` shows which part may call which.
 //!
-//! A file, from its create to its object:
+//! A file, from its create to its S3 object:
 //!
 //! 1. `server/` receives the create, and checks the caller's token.
 //! 2. `bucket/` asks S3 whether the name exists, if the directory isn't listed yet.
 //! 3. `base.rs` submits the command to the voter (`ebb-voter`). The state machine (`ebb-namespace`)
-//!    decides it, and `server/` signs the grant for the reply.
-//! 4. Seconds later a loop that `leader/` has started finds the dirty file. `flush/` has it sealed
-//!    and uploaded, with the calls of `nodes/`. Any new leader can resume that.
+//!    decides it. `server/` replies with a signed permission to write the file on the data nodes.
+//! 4. Seconds later a loop that `leader/` has started finds the dirty file. `flush/` makes the data
+//!    nodes hold the file's present content unchanged and upload it, with the calls of `nodes/`.
+//!    Any new leader can resume the flush.
 //! 5. With several metadata shards, `peers.rs` calls another shard's leader, and `shards/` answers.
 //!
-//! Upholds I1 (metadata), I3 (a file is clean only when S3 confirmed it), I7 (by Raft and the state
-//! machine), I9 (every queue is bounded) and I12 on its port. File data goes from the nodes to S3
-//! directly, except for inline data and for parts that S3 can't copy.
+//! File data goes from the nodes to S3 directly. The exceptions are small files kept in the
+//! metadata (inline data), and parts that S3 can't copy.
+//!
+//! Upholds these invariants of ARCHITECTURE.md:
+//! - Acknowledged metadata changes survive crashes (I1).
+//! - A file is clean only when S3 has confirmed its object (I3).
+//! - A retried request takes effect once (I7).
+//! - Every queue is bounded (I9).
+//! - Only authenticated peers are served (I12).
 
 pub mod config;
 pub mod error;

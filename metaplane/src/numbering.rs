@@ -2,11 +2,12 @@
 //! R137).
 //!
 //! An initial voter's id is its position in `servers`, from 1 to 9. A server that has lost its data
-//! directory must join as a new voter. It adds 10 to the last id at its position (2, 12, 22, …),
-//! and has the leader remove the old voter at its address.
+//! directory must join as a new voter. Its new id is its previous id plus 10: the second server has
+//! the ids 2, 12, 22, and so on. It then has the leader remove the old voter at its address.
 //!
-//! Raft's safety doesn't depend on this choice, only on the random name of the data directory
-//! (`ebb_voter::raft::identity`). So a wrongly chosen id costs no more than a restart.
+//! Raft's safety doesn't depend on this choice. Each data directory has a random identifier, and
+//! peers refuse a voter whose identifier has changed (`ebb_voter::raft::identity`). So a wrongly
+//! chosen id costs no more than a restart.
 
 use crate::config::MetaConfig;
 use crate::error::MetaError;
@@ -20,7 +21,9 @@ use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The ids of successive voters at one address differ by a multiple of this.
+/// A metadata server that has lost its data directory must rejoin Raft under a new voter id. The
+/// new id is the previous id plus this number, so the last digit still gives the server's position
+/// in `servers`.
 const VOTER_ID_INCREMENT_ON_REPLACE: u64 = 10;
 /// The timeout of a call to the Raft leader. It is long, because the other voters may first have to
 /// elect a leader.

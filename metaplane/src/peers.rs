@@ -11,8 +11,8 @@ use std::time::Duration;
 
 /// The timeout of a call to another metadata shard's leader. It is longer than an election.
 const SHARD_CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout of the call that fetches the records of a rename from another metadata shard. The
-/// records may have 2 MiB, which take some seconds on a slow link.
+/// The timeout of the call that prepares a rename between two metadata shards. The reply has the
+/// metadata of all inodes that move. That may be 2 MiB, which take some seconds on a slow link.
 const CROSS_SHARD_RENAME_PREPARE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout of slow calls to another metadata shard, such as those that upload files or wait for
 /// a new voter.
@@ -49,7 +49,8 @@ impl ShardLeaderClients {
         })
     }
 
-    /// Returns the known addresses of the servers that may have a voter of the metadata shard.
+    /// Returns the addresses at which this server tries to reach the metadata shard's Raft voters.
+    /// Some of them may belong to servers that don't vote in that shard.
     pub(crate) fn known_voter_addresses(&self, shard: u8) -> Vec<String> {
         self.0.get(usize::from(shard)).map(LeaderClient::known_addresses).unwrap_or_default()
     }

@@ -2,9 +2,10 @@
 //! takes the current state and returns one change.
 //!
 //! A cluster may have more servers than a shard has voters. Then each server votes in only some of
-//! the shards (it has a *seat* there), so more servers can apply more commands in total. A new
-//! server takes over its share while the shards serve. If the leader stops after any change, the
-//! next leader plans on from the resulting state.
+//! the shards (it has a *seat* there), so more servers can apply more commands in total.
+//!
+//! Seats move to a new server one change at a time, without downtime. If the leader fails after any
+//! change, the next leader continues from the current state.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -38,9 +39,11 @@ fn count_shards_with_voter(voters_by_shard: &VotersByShard, id: u64) -> usize {
     voters_by_shard.iter().filter(|s| s.contains(&id)).count()
 }
 
-/// Returns the next change that leads towards `voters` voters in each metadata shard, spread evenly
-/// over `servers`. Voters that aren't in `servers` are removed. A shard loses a voter only when it
-/// has more than it needs. Returns `None` if there is nothing to do.
+/// Returns the next step towards an even spread of Raft voters over `servers`, or `None` if there
+/// is nothing to do. `voters` is the desired number of voters per metadata shard.
+///
+/// Voters that aren't in `servers` are removed. A shard loses a voter only when it has more than it
+/// needs.
 pub(crate) fn next_voter_change(
     voters_by_shard: &VotersByShard,
     servers: &BTreeSet<u64>,
@@ -102,9 +105,11 @@ fn next_leadership_transfer_from(
     candidates_by_shard: &VotersByShard,
 ) -> Option<(usize, u64)> {
     let leads = |id: u64| leaders.iter().filter(|l| **l == id).count();
-    // Searches breadth first for a server that leads at least two shards fewer than
+    // Search breadth first for a server that leads at least two shards fewer than
     // `overloaded_server`. An edge from A to B means that B could lead a shard that A leads now.
-    // The last leadership transfer on the path is done first, so that transfer is returned.
+    //
+    // The path that is found is a chain of leadership transfers, which are carried out in reverse
+    // order. So return the transfer at the end of the path.
     let mut transfer_to: BTreeMap<u64, Option<(usize, u64)>> =
         BTreeMap::from([(overloaded_server, None)]);
     let mut queue = VecDeque::from([overloaded_server]);

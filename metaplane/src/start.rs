@@ -288,7 +288,8 @@ async fn serve_shards(
                 written
             };
             stop.cancel();
-            // Loops end at their next await. The next leader resumes their unfinished work.
+            // Wait briefly for the leader's background loops, which end at their next await. The
+            // next leader resumes their unfinished work.
             let _ = tokio::time::timeout(STOP_DRAIN_TIMEOUT, join_all(leading)).await;
             ended
         }
@@ -483,7 +484,9 @@ fn lock_data_dir(dir: &Path) -> Result<Flock<File>, MetaError> {
         .map_err(|_| MetaError::Locked(dir.to_owned()))
 }
 
-/// Writes the server's address to the ready file, by a rename, so that readers see all or nothing.
+/// Announces that the server is ready, by writing its addresses and process id to the file
+/// `ready_file` of the configuration. The file is renamed into place, so readers never see a
+/// partial file.
 fn write_ready_file(
     config: &MetaConfig,
     address: &str,

@@ -17,8 +17,9 @@ use ebb_metaplane_protocol::user_table::{QuotaLimits, UserTableChange, VolumeSta
 use ebb_metaplane_protocol::xattr::{DURABILITY_XATTR, REPLICAS_XATTR};
 use tonic::Status;
 
-/// Maximum length in bytes of a volume name that is used as it is. A longer name is replaced by its
-/// hash, because CSI allows at most 128 bytes for a volume id.
+/// Maximum length in bytes of a volume's name. A longer name is replaced by its hash. The reason is
+/// that CSI allows at most 128 bytes for the volume id, which is the whole path
+/// `FOLDER/NAMESPACE/NAME`.
 const VOLUME_NAME_BYTES_MAX: usize = 48;
 
 pub(crate) struct CsiControllerService {

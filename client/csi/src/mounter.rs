@@ -1,7 +1,9 @@
-//! The mounter: the unprivileged process that runs `ebb mount` for each FUSE mount that the CSI
-//! node plugin sends. It also keeps the mounts' descriptors open while the plugin is not running
-//! (R139). The mounter never closes its socket to the plugin, because the plugin would conclude
-//! that the mounter has died.
+//! The CSI mounter: the unprivileged process that runs the FUSE servers of a Kubernetes node.
+//!
+//! The CSI node plugin makes each FUSE mount, and passes the mount's file descriptors to the
+//! mounter, which starts `ebb mount` on them. The mounter also keeps the descriptors open while the
+//! plugin is not running (R139). The mounter never closes its socket to the plugin, because the
+//! plugin would conclude that the mounter has died.
 
 use crate::servers::{
     MOUNTER_SOCKET_NAME, MOUNTER_SOCKET_POLL_INTERVAL_MS, MountServerTable, PluginMounterMessage,
@@ -13,10 +15,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Runs the main loop of the CSI mounter process, which starts a FUSE server for each mount that
-/// the CSI node plugin sends.
+/// the CSI node plugin makes.
 ///
-/// After a stop signal (`is_stopping`), the loop returns only when no mount would be left without a
-/// server. Either the mounter has no mounts, or the node plugin has replied that it will run the
+/// A stop signal (`is_stopping`) doesn't end the loop at once, because each mount needs a FUSE
+/// server. The loop ends when there are no mounts, or when the node plugin has agreed to run the
 /// FUSE servers itself.
 pub(crate) fn run_mounter(
     directory: &Path,

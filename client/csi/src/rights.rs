@@ -41,8 +41,8 @@ pub(crate) fn user_name_of_pod(context: &StringMap) -> Option<String> {
     Some(format!("{account}@{namespace}"))
 }
 
-/// The user, volume and directory with which a pod's mount is made, once the pod's access was
-/// allowed.
+/// The result of a pod's successful access check: the Ebbtide user that the pod acts as, and the
+/// volume and directory to mount.
 pub(crate) struct PodVolumeAccess {
     pub(crate) user: String,
     /// The path of the Ebbtide volume to which the mount's token is restricted.
@@ -51,11 +51,12 @@ pub(crate) struct PodVolumeAccess {
     pub(crate) folder: String,
 }
 
-/// Checks that a pod may use a PersistentVolume, which names a directory in the file system.
+/// Checks that a pod may use a Kubernetes PersistentVolume (PV), which names a directory in the
+/// file system.
 ///
-/// If the PersistentVolume allows the pod's namespace but the pod's Ebbtide user lacks the `needed`
-/// right, gives the user that right. Rights exist only on Ebbtide volumes, so a directory that is
-/// in no volume is first registered as a volume.
+/// If the PV allows the pod's namespace, the pod's Ebbtide user gets the `needed` right if it lacks
+/// that right. Ebbtide keeps rights only for directories that are registered as Ebbtide volumes. So
+/// the PV's directory is first registered, unless it is inside an Ebbtide volume already.
 pub(crate) async fn authorize_pod(
     cluster: &ClusterAdminClient,
     id: &str,

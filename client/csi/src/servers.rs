@@ -72,9 +72,9 @@ pub(crate) enum PluginMounterMessage {
     /// Asks the CSI node plugin for permission to exit. The mounter process, which runs the FUSE
     /// servers, sends this message after a stop signal.
     MayIGo,
-    /// The CSI node plugin's permission to exit, for the mounter process that runs the FUSE servers
-    /// and has asked with `MayIGo`. The plugin then serves the mounts itself, and keeps running
-    /// until it has passed them to a new mounter.
+    /// The CSI node plugin's reply to `MayIGo`: the mounter process may exit now. The plugin then
+    /// runs the FUSE servers itself, and keeps running until it has passed the mounts to a new
+    /// mounter.
     Go,
 }
 

@@ -8,7 +8,8 @@ use ebb_dataplane_protocol::token::is_volume_path;
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
-/// Kubernetes adds entries with these prefixes itself.
+/// The prefixes of the keys that Kubernetes itself adds to a CSI request's parameters and volume
+/// attributes.
 const KUBERNETES_KEY_PREFIXES: [&str; 2] = ["csi.storage.k8s.io/", "storage.kubernetes.io/"];
 
 /// Looks up each name of `known` in the settings `given`, and returns an array with one optional

@@ -159,10 +159,12 @@ struct MounterConnector {
 }
 
 impl MounterConnector {
-    /// Polls the search for the CSI mounter process, without blocking. Returns the connection if
-    /// one of the background threads has reached a peer that knows the shared secret. Otherwise
-    /// starts a thread for each pod below `pods` that has a volume named `MOUNTER_VOLUME_NAME` and
-    /// no thread yet.
+    /// Tries to connect to the CSI mounter process, without blocking. Background threads make the
+    /// attempts.
+    ///
+    /// Returns the connection if a thread has found the mounter, which is recognised by the shared
+    /// secret. Otherwise starts a thread for each pod below `pods` that has a volume named
+    /// `MOUNTER_VOLUME_NAME`, unless that pod's thread is still running.
     fn try_connect(&mut self, pods: &Path) -> Option<SeqpacketSocket> {
         let ended = self.connect_threads_by_volume_dir.extract_if(|_, thread| thread.is_finished());
         if let Some(link) = ended.into_iter().find_map(|(_, thread)| thread.join().ok()?) {

@@ -36,7 +36,8 @@ pub enum ErrorKind {
     NoSpace,
     /// The client's token doesn't allow the call, has expired, or was revoked.
     Denied,
-    /// No cluster was found or reached, the key is wrong, or the cluster has another wire version.
+    /// No cluster was found or reached, the cluster key is wrong, or the cluster speaks another
+    /// version of the wire protocol.
     NoCluster,
     /// The cluster or S3 did not reply in time. A later attempt may succeed. A change that fails
     /// this way may still have happened.

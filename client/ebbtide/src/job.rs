@@ -92,9 +92,9 @@ impl Job {
     /// no longer visible. The cluster deletes the files in the background.
     pub async fn end(self) -> Result<()> {
         // Check that this job's directory exists, so that the wrong job isn't ended. `end_job`
-        // takes only the job's id, and that id may belong to another job: after a restart of the
-        // cluster, or if `Client::job_at` got a wrong path. The directory's name also contains the
-        // label.
+        // takes only the job's id. That id may belong to another job after a restart of the
+        // cluster, or if `Client::job_at` got a wrong path. The directory's name is a better check,
+        // because it has both the id and the label that was given to `begin_job`.
         self.client.stat(&self.dir).await?;
         // First send the changes, such as small puts, that this client has queued but not sent yet.
         // Once the job has ended, the cluster would refuse the changes in its directory, and the

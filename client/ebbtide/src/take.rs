@@ -75,9 +75,9 @@ impl Client {
             Err(e) => e,
         };
         let back = match fs.rename(dir, &taken, dir, &name, RENAME_NOREPLACE).await {
-            // The call was cancelled, but the renamed file can't get its old name back, because a
-            // new file has that name now. Delete the renamed file: without this call, the new file
-            // would have replaced it anyway.
+            // `get_and_delete` was cancelled after it had renamed the file to a temporary name. The
+            // rename can't be undone, because a new file has the old name now. Delete the old file:
+            // the new file would have replaced it anyway.
             Err(ClientError::Fs(FsError::Exists)) if matches!(error, ClientError::Interrupted) => {
                 fs.unlink(dir, &taken).await
             }

@@ -27,8 +27,8 @@ const DIRECT_IO_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const STOP_SIGNAL_GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// SIGALRM, SIGUSR1 or SIGUSR2 makes a system call fail only after the call has run for this long.
 ///
-/// A close(2) gets the same time, even after a fatal signal. So a killed program's writes are
-/// usually committed by the time that its parent learns of the exit.
+/// This grace period also applies to a close(2) after a signal such as SIGTERM or SIGKILL. So a
+/// killed program's writes are usually committed before its parent learns of the exit.
 const SIGALRM_SIGUSR_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How long a system call may run before an unknown signal makes it fail. The signal is unknown if
 /// the calling thread is in another PID namespace, such as a pod, where the mount can't read its
@@ -42,7 +42,8 @@ const UNKNOWN_SIGNAL_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// call gets EIO.
 const INTERRUPTED_SYSCALL_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// The kind of wait that a kernel request is in. It decides which signals interrupt the request.
+/// The kind of system call behind a FUSE request. The kind decides which signals interrupt the
+/// request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SyscallKind {
     /// A request that waits for a file lock, such as `F_SETLKW`. Any signal interrupts the wait at
@@ -131,8 +132,9 @@ impl Connection {
             .collect()
     }
 
-    /// Polls the threads that wait in O_DIRECT reads and writes for signals, and interrupts their
-    /// requests, because the kernel doesn't. Runs as long as the connection exists.
+    /// Interrupts an O_DIRECT read or write if its calling thread gets a signal. The kernel sends
+    /// no FUSE interrupt for these requests, so this task polls the threads' pending signals. Runs
+    /// as long as the connection exists.
     pub(crate) async fn interrupt_direct_io(connection: Weak<Self>) {
         loop {
             tokio::time::sleep(DIRECT_IO_SIGNAL_POLL_INTERVAL).await;
@@ -193,9 +195,9 @@ impl Connection {
                 // up to `INTERRUPTED_SYSCALL_WAIT_MAX` for the request's own reply, which says
                 // whether the change was made or cancelled.
                 //
-                // A request for a file lock is interrupted by any signal, even a harmless one after
-                // which the kernel would only restart it. So a lock request keeps waiting, until a
-                // signal is pending that would end an ordinary system call, too.
+                // A request for a file lock may wait longer. Any signal interrupts such a request,
+                // but a harmless signal must not cause EIO. So keep waiting until a signal is
+                // pending that would also end an ordinary system call.
                 while is_pending() && {
                     tokio::time::sleep(INTERRUPTED_SYSCALL_WAIT_MAX).await;
                     syscall_kind == SyscallKind::Lock
@@ -225,8 +227,8 @@ fn pending_signals(thread: u32) -> Option<u64> {
     Some((mask("SigPnd:")? | mask("ShdPnd:")?) & !mask("SigBlk:")?)
 }
 
-/// Returns how long a system call must have run before the pending `signals` of its thread make it
-/// fail. Returns `None` if these signals never make the call fail.
+/// Returns the grace period for a system call whose thread has the pending `signals`. Once the call
+/// has run for that long, it is interrupted. `None`: these signals never interrupt the call.
 ///
 /// `signals` is a bit mask, or `None` if the mask can't be read. The kernel shows any fatal signal
 /// as a pending SIGKILL.

@@ -8,9 +8,9 @@ use ebb_metaplane_protocol::FsError;
 /// that a user should know of are logged only here.
 pub(crate) fn log_and_get_errno(what: &str, e: &ClientError) -> i32 {
     match (e, e.errno()) {
-        // `FsError::NoSpace` can be very frequent, so log it only at debug level. Neither of its
-        // causes needs a log line here: an extended attribute is too large, or a metadata server's
-        // disk is full, which the metadata server reports itself.
+        // `FsError::NoSpace` can be very frequent, so log it only at debug level. The error means
+        // either that an extended attribute is too large, or that a metadata server's disk is full.
+        // The metadata server reports a full disk itself.
         (ClientError::Fs(FsError::NoSpace), n) => tracing::debug!(what, errno = n, "refused"),
         // Programs show only "Operation not permitted", so the reason is logged as a warning.
         (ClientError::Fs(FsError::NotPermitted(why)), _) => tracing::warn!(what, why, "refused"),

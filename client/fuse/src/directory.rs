@@ -28,17 +28,19 @@ pub(crate) struct DirStream {
     page_start_offset: Option<u64>,
     page: Vec<DirEntry>,
     is_last_page: bool,
-    /// The record in the mount's crash-recovery journal that has the names in `page`. If this FUSE
-    /// server process dies, its replacement uses the record to continue the listing after the last
-    /// name that the kernel received.
+    /// A copy of the entry names of `page`, as a record in the mount's crash-recovery journal. If
+    /// this FUSE server process dies, its replacement uses the record to continue the listing after
+    /// the last name that the kernel received.
     takeover_note: Option<TakeoverNote>,
 }
 
 impl DirStream {
-    /// Restores an open directory after the mount's FUSE server process was replaced. `names` has
-    /// the NUL-terminated names that the previous process saved in the mount's journal, and the
-    /// entry at `start_offset` follows the first of them. Each name becomes a seek point, because
-    /// the kernel may continue the listing at any of these entries.
+    /// Restores an open directory after the mount's FUSE server process was replaced.
+    ///
+    /// `names` has the NUL-terminated entry names that the previous process saved in the mount's
+    /// journal. A listing from the directory offset `start_offset` continues after the first name,
+    /// one from `start_offset + 1` after the second name, and so on. All these positions are kept,
+    /// because the kernel may continue at any of them.
     pub(crate) fn from_takeover_note(start_offset: u64, names: &[u8], note: TakeoverNote) -> Self {
         let names = names.split_inclusive(|b| *b == 0).map(|name| name[..name.len() - 1].to_vec());
         Self {

@@ -367,13 +367,13 @@ impl MountState {
         });
     }
 
-    /// Puts `name` back into the client's metadata cache if an rmdir or rename has failed with
-    /// ENOTEMPTY.
+    /// Looks `name` up again if an rmdir or rename has failed with ENOTEMPTY. The failed operation
+    /// has dropped the name from the client's metadata cache, and the lookup puts it back.
     ///
-    /// The client dropped the name from its cache before that operation. The kernel still has the
-    /// dentry, so it sends no LOOKUP before the next change of the name. The client would then not
-    /// know the name's inode, and couldn't give up its lease on that inode in advance. The change
-    /// would have to wait for the leader to recall the lease (R84).
+    /// This speeds up the next change of the name. Before a change, the client gives up its lease
+    /// on the name's inode, so that the leader needn't recall the lease (R84). The client can do
+    /// that only for a cached name. The kernel won't send a LOOKUP first, because it still has the
+    /// dentry.
     async fn recache_name_after_enotempty(&self, result: &Result<()>, dir: InodeId, name: &[u8]) {
         if result.as_ref().is_err_and(|e| e.errno() == libc::ENOTEMPTY) {
             let _ = self.fs.lookup(dir, name).await;
@@ -460,8 +460,9 @@ impl MountState {
             };
             reply.send_result("write", done.map(|()| ReplyBody::from_byte_count(io.size_bytes)));
             if was_elsewhere {
-                // The append has landed at another offset than the kernel assumed, so the cached
-                // pages are dropped. A separate task does that, because this call has ended.
+                // The append has landed at another offset than the kernel assumed, so make the
+                // kernel drop the file's cached pages. That is done in a separate task, because the
+                // FUSE write has already been answered.
                 s.spawn_background_task(async move |s| {
                     s.kernel_cache.invalidate_pages(inode).await
                 });

@@ -100,11 +100,11 @@ impl DentryCacheStateByDir {
         true
     }
 
-    /// Handles the invalidation of `inodes`. Returns the time by which the kernel's cached dentries
-    /// in these directories will all have expired, or `None` if the kernel has no such dentries.
-    /// Does not wait.
+    /// Called when the client's cached metadata of `inodes` becomes invalid. Returns the time by
+    /// which the kernel's dentries in the directories among `inodes` will all have expired. `None`:
+    /// the kernel has no such dentries. Does not wait.
     ///
-    /// With `is_remote_change`, also records that another client has changed the directories.
+    /// With `is_remote_change`, also records that another client has changed these directories.
     fn record_invalidation(
         &self,
         inodes: &[InodeId],

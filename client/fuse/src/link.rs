@@ -40,12 +40,13 @@ pub(crate) enum SupervisorMessage {
     /// A server process asks the supervisor for the mount's descriptors. `format` is the journal
     /// format that the server can read.
     Take { format: String },
-    /// The supervisor's reply to a FUSE server process that has asked for the mount (`Take`). The
-    /// descriptors of /dev/fuse and of the mount's journal file come with the message, if they
-    /// exist yet.
+    /// The supervisor's reply to the message `Take`, with which a FUSE server process asks for the
+    /// mount's descriptors. The descriptors of /dev/fuse and of the mount's journal file come with
+    /// the reply, if they exist yet.
     ///
-    /// `origin` says who opened the descriptors, `memo` has the settings that an earlier server
-    /// saved, and `place` identifies the kernel's mount.
+    /// - `origin`: which program opened the descriptors.
+    /// - `memo`: the mount's settings, as an earlier FUSE server saved them.
+    /// - `place`: identifies the mount in the kernel.
     Taken { origin: MountFdOrigin, memo: Option<String>, place: Option<MountIdentity> },
     /// A FUSE server process asks the supervisor to keep two descriptors open, so that the mount
     /// survives a crash of the server: /dev/fuse, and the journal file with the server's recovery

@@ -10,10 +10,10 @@ impl MountState {
     pub(crate) async fn flush_and_unlock(&self, handle: FileHandle, owner: u64) -> Result<()> {
         let flushed = self.fs.flush(handle).await;
         let unlocked = self.fs.unlock_all(handle, owner).await;
-        // Tell the metadata leader about this close now, in case it closes the open file's last
-        // descriptor. The open file's flock and OFD locks end only with FUSE's RELEASE, which the
-        // kernel sends after close(2) has returned. Once warned, the leader makes another client's
-        // non-blocking lock request wait briefly for these locks to end, instead of refusing it.
+        // Tell the metadata leader now that this open file's locks may be about to end. If this was
+        // the file's last descriptor, its flock and OFD locks end with FUSE's RELEASE. But the
+        // kernel sends RELEASE only after close(2) has returned. In between, the leader lets
+        // another client's non-blocking lock request wait briefly, instead of refusing it.
         if let Err(e) = self.fs.notify_leader_of_close(handle).await {
             tracing::debug!(error = %e, "the metadata leader doesn't know of this close yet: a lock may be refused for a moment");
         }

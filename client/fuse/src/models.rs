@@ -32,22 +32,23 @@ const PRELOAD_BLOCK_BYTES: u64 = 1 << 20;
 /// the kernel's page cache, summed over all files. Each block may take a connection to S3.
 const PRELOAD_BLOCKS_IN_FLIGHT_MAX: usize = 48;
 /// Number of large out-of-order reads after which the mount preloads a whole memory-mapped file
-/// into the kernel's page cache. A file with the header of a known machine-learning model format is
-/// preloaded without this wait.
+/// into the kernel's page cache. A file in a known machine-learning model format is preloaded as
+/// soon as its header is read.
 const RANDOM_READS_TO_START_PRELOAD: u32 = 8;
-/// Minimum size in bytes of an out-of-order read that counts toward
-/// `RANDOM_READS_TO_START_PRELOAD`.
+/// Minimum size in bytes of an out-of-order read that counts as a reason to preload the whole file
+/// into the page cache.
 ///
 /// At a page fault in a mapped file, the kernel normally reads at least this many bytes around the
-/// page. It reads less if the program has declared random access, as databases do. So their files
-/// are not preloaded whole.
+/// page. The kernel reads less if the program has declared random access, as databases do. So
+/// database files are not preloaded whole.
 const LARGE_RANDOM_READ_BYTES_MIN: u32 = 64 << 10;
 /// Maximum number of entries in `next_split_model_file_by_inode`. A large machine-learning model is
 /// often split into numbered files (`model-00001-of-00004…`). For each such file, that map
 /// remembers the name of the next one, for prefetching.
 const SPLIT_MODEL_FILES_TRACKED_MAX: usize = 4_096;
 
-/// A large file that is open for reading.
+/// A large file that is open for reading, and that the mount may preload whole into the kernel's
+/// page cache. The file's reads are tracked here to decide that.
 struct PreloadCandidateFile {
     size: u64,
     handles: Vec<FileHandle>,
@@ -86,8 +87,9 @@ impl PageCacheWriteLocks {
     /// Registers a write into the file's page cache (FUSE_NOTIFY_STORE) as in flight, until the
     /// returned guard is dropped.
     ///
-    /// Once the caller has the guard, and before it writes, it must check that the data to write is
-    /// not outdated. An earlier `wait_for_writes` has not waited for this write.
+    /// After getting the guard and before writing, the caller must check that its data is still
+    /// current. Code that makes the data outdated waits only for writes that are already
+    /// registered.
     async fn begin_write(&self, inode: InodeId) -> OwnedRwLockReadGuard<()> {
         let of_file = {
             let mut all = lock(&self.0);
@@ -350,8 +352,9 @@ impl MountState {
         if !self.fs.has_writer(file.inode) {
             let connection = Arc::clone(&self.kernel_cache.connection);
             let (node, at) = (current_fuse_node_id(file), file.size - 1);
-            // The store runs in a blocking thread, because it can block. If a FUSE read of the same
-            // page is pending, the kernel waits until this process has answered that read.
+            // Write into the page cache from a blocking thread, because that write can block. If a
+            // FUSE read of the same page is pending, the kernel waits until this process has
+            // answered that read.
             let store = move || connection.device.try_store_in_page_cache(node, at, &[last_byte]);
             let _ = tokio::task::spawn_blocking(store).await;
         }
@@ -421,8 +424,9 @@ impl FilePreload {
                 .page_cache_write_locks
                 .begin_write(InodeId::from_st_ino(stream.fuse_node_id))
                 .await;
-            // The store runs in a blocking thread, because it can block. If a FUSE read of the same
-            // pages is pending, the kernel waits until this process has answered that read.
+            // Write into the page cache from a blocking thread, because that write can block. If a
+            // FUSE read of the same pages is pending, the kernel waits until this process has
+            // answered that read.
             tokio::task::spawn_blocking(move || {
                 let kernel_read_ranges = lock(&stream.progress)
                     .in_flight_by_block

@@ -300,8 +300,9 @@ pub fn prepare_mount_point(point: &Path) -> Result<PathBuf, MountError> {
 /// start another. A thread of the dead server may still be blocked in the kernel, which keeps the
 /// FUSE connection open.
 ///
-/// A request for the mount's stats must time out, but a timeout alone proves nothing. The
-/// supervisor may be in another namespace, and its server may be waiting for the cluster.
+/// All three of these must hold: no supervisor is found, /proc shows a dead server, and a request
+/// for the mount's stats times out. A timeout alone would prove nothing: the supervisor may be in
+/// another namespace, and its server may be waiting for the cluster.
 fn is_hung_on_dead_server(path: &Path) -> bool {
     let ((answer, answered), own) = (std::sync::mpsc::channel(), path.to_owned());
     find_supervisor(path).is_none() && has_dead_unsupervised_server() && {
@@ -402,8 +403,8 @@ pub fn remount(path: &Path, read_only: bool) -> Result<(), MountError> {
         .map_err(|e| MountError::Remount { path: path.to_owned(), error: e.into() })
 }
 
-/// Unmounts the mount at `place`. Does nothing if its path no longer leads to this mount, so that
-/// another mount at that path is left alone.
+/// Unmounts the mount that `place` identifies. Does nothing if the mount point no longer shows this
+/// mount, so that another mount at the same path is left alone.
 pub(crate) fn unmount_if_still_mounted(place: &MountIdentity) -> Result<(), MountError> {
     if place.is_still_mounted() { unmount(place.path()) } else { Ok(()) }
 }

@@ -1,13 +1,13 @@
 //! Assigns FUSE node ids: the numbers by which the kernel refers to directories and files. One
 //! inode can have several node ids, for two reasons (docs/change/PROTOCOL-CLIENTS.md, R134).
 //!
-//! 1. The kernel allows a directory's node only one parent. If a look-up finds the node under
-//!    another parent, the kernel must move the node. While a rename runs, that move fails with
-//!    ESTALE. So a directory that another client has moved gets an additional node id. Programs see
-//!    the same inode number, and files that are open below the old node stay valid.
-//! 2. The kernel has one page cache for each node id. So a file gets an additional node id when
-//!    another writer replaces its S3 object. This id needs no record: it is computed from the
-//!    object lineage, a number that rises with each such replacement.
+//! 1. A directory gets a new node id when another client has moved it. The kernel allows each
+//!    directory node id only one parent. With the old id, the kernel would have to move its dentry,
+//!    which fails with ESTALE while a rename runs. Programs still see the same inode number, and
+//!    files that are open below the old id stay valid.
+//! 2. A file gets a new node id when another writer has replaced its S3 object, because the kernel
+//!    has one page cache for each node id. No table is needed for files: the id is computed from
+//!    `object_lineage`, an attribute that rises with each replacement.
 
 use crate::notes::{FuseDirNode, MountJournalRecord, MountJournalWriter};
 use ebb_client::{Attr, DelegatedInodeAttrs, FileKind, InodeId, TakeoverNote};
@@ -18,8 +18,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// The table of the directories' FUSE node ids has 2^11 = 2,048 hash buckets. Each hash bucket is
 /// saved as one record in the mount's journal.
 const HASH_BUCKET_BITS: u32 = 11;
-/// Maximum number of directories' FUSE node ids in one hash bucket. A full hash bucket evicts its
-/// oldest directory whose only node id is the inode number.
+/// Maximum number of entries in one hash bucket of [`FuseNodeTable`], which tracks the FUSE node
+/// ids of directories.
+///
+/// A full bucket evicts its oldest ordinary directory, whose node id is simply its inode number.
+/// Directories that were given other node ids stay.
 const NODES_PER_HASH_BUCKET_MAX: usize = 50;
 /// Maximum number of FUSE node ids for one inode. When it is reached, the inode's oldest node id is
 /// reused.
@@ -40,8 +43,9 @@ pub(crate) struct FuseNodeTable {
 }
 
 /// Returns all FUSE node ids that an inode can have: first its inode number, then aliases of that
-/// number. An alias is needed when another client moves a directory, or another writer replaces a
-/// file's S3 object.
+/// number. An alias makes the kernel treat the inode as a new one. So a directory that another
+/// client has moved can get a new parent, and a file whose S3 object was replaced gets an empty
+/// page cache.
 fn possible_node_ids(inode: InodeId) -> impl Iterator<Item = u64> {
     [inode.to_st_ino()].into_iter().chain(inode.st_ino_aliases()).take(FUSE_NODE_IDS_PER_INODE_MAX)
 }
@@ -57,8 +61,8 @@ pub(crate) fn current_fuse_node_id(a: &Attr) -> u64 {
 }
 
 /// Returns the FUSE node ids that a file has had so far. The file gets a new id each time another
-/// writer replaces its S3 object, and `lineage` counts these objects. If `lineage` is `None`,
-/// returns all node ids that the file can have.
+/// writer replaces its S3 object. `lineage` is the number of the file's current object, and rises
+/// with each replacement. If `lineage` is `None`, returns all node ids that the file can have.
 pub(crate) fn node_ids_up_to_lineage(
     inode: InodeId,
     lineage: Option<Lineage>,
@@ -104,8 +108,9 @@ impl FuseNodeTable {
         self.hash_buckets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Restores one hash bucket of the table of directories' FUSE node ids. `nodes` comes from a
-    /// record that the mount's previous server process wrote to the journal.
+    /// Restores a part of this table after the mount's server process was replaced. `nodes` has the
+    /// directories of one hash bucket, which the previous process saved in the mount's
+    /// crash-recovery journal.
     pub(crate) fn restore_hash_bucket(&self, nodes: &[FuseDirNode], note: TakeoverNote) {
         let nodes: Vec<_> =
             nodes.iter().map(|node| FuseDirNode { lookup_count: 1, ..*node }).collect();
@@ -115,9 +120,11 @@ impl FuseNodeTable {
         }
     }
 
-    /// Counts a look-up of the directory `inode` in the directory with the node id `parent`, and
-    /// returns the node id for the reply. If the kernel knows the directory only under another
-    /// parent, a new node id is used.
+    /// Counts a look-up of the directory `inode` in the parent `parent_node_id`, and returns the
+    /// FUSE node id for the reply.
+    ///
+    /// If the kernel knows the directory only under another parent, returns a new node id, because
+    /// the kernel allows each node id only one parent.
     pub(crate) fn node_id_for_lookup(&self, inode: InodeId, parent_node_id: u64) -> u64 {
         let mut all = self.lock_hash_buckets();
         let group = all.entry(hash_bucket_index(inode)).or_default();
@@ -206,8 +213,8 @@ impl FuseNodeTable {
     pub(crate) fn record_dir_attr(&self, a: &Attr) {
         let (mut all, mut is_due) = (self.lock_hash_buckets(), a.nlink == 0);
         let Some(group) = all.get_mut(&hash_bucket_index(a.inode)) else { return };
-        // Move the directory to the end of its hash bucket. A full bucket evicts from the front, so
-        // a directory in use is evicted last.
+        // Mark the directory as recently used, by moving it to the end of the list `fuse_nodes`.
+        // When that list is full, entries are evicted from its front.
         group.fuse_nodes.sort_by_key(|node| node.inode == a.inode);
         for node in group.fuse_nodes.iter_mut().filter(|node| node.inode == a.inode) {
             // Only a change of mode, owner or volume is written to the journal at once. A

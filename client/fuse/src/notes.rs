@@ -12,8 +12,10 @@ use std::sync::Arc;
 pub(crate) struct FuseDirNode {
     pub(crate) inode: InodeId,
     pub(crate) node_id: u64,
-    /// The FUSE node id of the parent directory. 0 if this node no longer has a parent, because a
-    /// rename has moved another node of the same directory into that parent.
+    /// The FUSE node id of the parent directory, or 0 for none.
+    ///
+    /// A directory can have several node ids, but only one under each parent. So if a rename moves
+    /// the directory to a parent where it had an older node id, that older id gets 0 here.
     pub(crate) parent_node_id: u64,
     /// The kernel's look-up count for this node id: replies that carried the id, minus those that
     /// the kernel has forgotten.
@@ -30,7 +32,8 @@ pub(crate) enum MountJournalRecord {
     /// `first` is the readdir offset of the page's first entry. `names` is a list of NUL-terminated
     /// names: the last name of the previous page, followed by the names of this page.
     Page { stream: u64, first: u64, names: Vec<u8> },
-    /// One hash bucket of the table that tracks the directories' FUSE node ids.
+    /// The FUSE node ids and parents of some of the directories that the kernel knows. The mount
+    /// keeps these directories in a hash table, and saves each hash bucket as one such record.
     Nodes(Vec<FuseDirNode>),
     /// A checkpoint of the unanswered FUSE requests, written only if the kernel can't resend
     /// requests. `recent` is the id of the request that caused the checkpoint. `unanswered` has the
@@ -45,9 +48,11 @@ pub(crate) enum MountJournalRecord {
 pub(crate) struct MountJournalWriter(pub(crate) Option<Arc<Journal>>);
 
 impl MountJournalWriter {
-    /// Writes the record that `build_record` returns to the mount's journal. `note` is the caller's
-    /// handle to its record there. If `note` is `Some`, that record is overwritten. Otherwise a new
-    /// record is added, and its handle is stored in `note`.
+    /// Adds or overwrites a record in the mount's crash-recovery journal. `build_record` returns
+    /// the record's content.
+    ///
+    /// If `note` is `Some`, it identifies the record to overwrite. Otherwise a new record is added,
+    /// and `note` is set to identify the new record.
     pub(crate) fn write_record(
         &self,
         note: &mut Option<TakeoverNote>,

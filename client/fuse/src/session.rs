@@ -20,9 +20,9 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{SetOnce, mpsc};
 
-/// The distance, in FUSE request ids, between two checkpoints of the unanswered requests in the
-/// mount's journal. Checkpoints are written only if the kernel can't resend requests after a crash
-/// of the mount's server process.
+/// The mount saves the ids of its unanswered FUSE requests in its journal each time the request ids
+/// have grown by this much. After a crash, the mount's next server process uses the saved ids to
+/// fail those requests. This is done only if the kernel can't resend requests.
 const REQUEST_IDS_PER_CHECKPOINT: u64 = 1 << 14;
 /// The environment variable with which tests make the mount behave as if the kernel couldn't resend
 /// requests.
@@ -40,7 +40,7 @@ pub(crate) struct PreviousServerState {
     pub(crate) has_journaled_client_session: bool,
 }
 
-/// A connection to the kernel that is being served.
+/// A mount's FUSE connection to the kernel, with the threads that read the kernel's requests.
 pub(crate) struct FuseSession {
     dispatcher: Arc<RequestDispatcher>,
     inherited_takeover_notes: Vec<(MountJournalRecord, TakeoverNote)>,
@@ -56,8 +56,8 @@ struct RequestDispatcher {
     mount_journal: MountJournalWriter,
     has_journaled_client_session: bool,
     can_kernel_resend_requests: AtomicBool,
-    /// The id of the FUSE request that caused the latest checkpoint of the unanswered requests in
-    /// the mount's journal.
+    /// The id of the newest FUSE request at the time when the list of unanswered requests was last
+    /// saved in the mount's crash-recovery journal.
     last_journaled_request_id: AtomicU64,
     unanswered_requests_note: Mutex<Option<TakeoverNote>>,
 }
@@ -111,8 +111,8 @@ impl FuseSession {
         Ok(Self { dispatcher: server, inherited_takeover_notes: takeover_notes, thread_results })
     }
 
-    /// The unanswered system calls that the kernel has resent, because the mount's previous server
-    /// process had read them.
+    /// Returns the pending system calls whose FUSE requests the kernel has resent. The mount's
+    /// previous server process had received these requests, and died before answering them.
     pub(crate) fn resent_syscalls(&self) -> Vec<Arc<Syscall>> {
         let all = self.dispatcher.connection.pending_syscalls().into_iter();
         all.filter(|(unique, _)| unique & RESENT_BIT != 0).map(|(_, call)| call).collect()
@@ -198,9 +198,10 @@ impl RequestDispatcher {
             Operation::Forget(nodes) => {
                 self.mount_state.get().inspect(|shared| shared.forget_lookups(nodes));
             }
-            // The kernel has resent a request that must not run twice. The journal has no session,
-            // so it is unknown whether the mount's previous server process carried the request out.
-            // Fail the request with EIO.
+            // The kernel has resent a request that must not run twice. The mount's previous server
+            // process may have carried it out before dying. Only that process's session with the
+            // cluster could tell, and the session was not saved in the crash-recovery journal. So
+            // fail the request with EIO.
             operation
                 if request.is_resent()
                     && !self.has_journaled_client_session
@@ -246,8 +247,10 @@ impl RequestDispatcher {
     }
 
     /// Answers a FUSE request that can't be handled yet, because the mount's server process has
-    /// just been replaced. Waits until this process has taken over the cluster session. Then
-    /// reopens the request's file, if the journal has no record of its handle.
+    /// just been replaced.
+    ///
+    /// Waits until this process is connected to the cluster. If the request uses an open file that
+    /// could not be restored from the previous process's journal, reopens the file first.
     async fn answer_later(self: Arc<Self>, bytes: Vec<u8>, mut reply: Reply) {
         let Some(request) = Request::parse(&bytes) else { return };
         // Resent requests, closes and releases are carried out even after an interrupt or a

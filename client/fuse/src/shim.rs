@@ -29,9 +29,11 @@ pub(crate) struct MountState {
     pub(crate) kernel_file_versions: KernelFileVersionTable,
     pub(crate) preloader: PageCachePreloader,
     pub(crate) fuse_nodes: Arc<FuseNodeTable>,
-    /// For each thread id, the inode on which the thread's last open or truncate was failed with
-    /// ESTALE. The mount returns that error on purpose, to make the kernel look the path up again.
-    /// If the retry reaches the same inode, the mount allows it (R72).
+    /// For each thread id, the inode whose open or truncate the mount has just failed with ESTALE.
+    ///
+    /// The mount returns ESTALE if the kernel may have used an outdated cached name. The kernel
+    /// then looks the path up again, and retries. If the retry reaches the same inode, the mount
+    /// doesn't fail it a second time (R72).
     pub(crate) estale_inode_by_thread: Mutex<HashMap<u32, InodeId>>,
     dir_streams: Mutex<DirStreamsByHandle>,
     pub(crate) next_dir_handle: AtomicU64,

@@ -89,8 +89,9 @@ impl MountState {
 
     /// Returns ESTALE, which makes the kernel look up the whole path again and retry the call.
     ///
-    /// Also records `thread` and `inode`, so that a retry on the same inode is allowed. A fresh
-    /// look-up leads to the same inode only if the path names an open descriptor (`/proc/self/fd`).
+    /// Also records `thread` and `inode`, so that a retry on the same inode doesn't fail again.
+    /// Such a retry means that the program wants exactly this inode: its path names an open
+    /// descriptor (`/proc/self/fd/N`).
     fn force_relookup_with_estale(&self, inode: InodeId, thread: u32) -> ClientError {
         let mut refused_inode_by_thread = self.lock_estale_inode_by_thread();
         if refused_inode_by_thread.len() >= ESTALE_RETRY_THREADS_MAX {

@@ -87,7 +87,8 @@ pub struct MountStats {
     pub pid: u32,
     /// The time that the stats cover, in ms.
     pub elapsed_ms: u64,
-    /// The kernel's calls, by their names in FUSE. Kinds without a call are left out.
+    /// The count and latencies of each kind of FUSE request, keyed by the kind's name, such as
+    /// `lookup`. Kinds that never occurred are left out.
     pub calls: BTreeMap<String, FuseRequestStats>,
     /// The client's requests to the cluster, and the sizes of its buffers.
     #[serde(flatten)]

@@ -13,17 +13,18 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// cached. When the limit is reached, all records are dropped, which costs a few misses in the
 /// kernel's page cache.
 const VERSION_TRACKED_FILES_MAX: usize = 100_000;
-/// Maximum number of handles of one file that are kept in `pending_pages_version`. The first read
-/// through such a handle proves that the kernel has dropped its cached pages of the file's previous
-/// version. Beyond the limit, the oldest handle is forgotten.
+/// Maximum number of a changed file's opens that the mount remembers, until it knows that the
+/// kernel has dropped the file's old pages. A read through any of these open handles proves that
+/// the pages are gone. Beyond the limit, the oldest open is forgotten.
 const RECORDED_OPENS_PER_FILE_MAX: usize = 16;
 
 /// Identifies a version of a file's content: equal values mean equal bytes. The parts are:
 ///
-/// - the object lineage, which rises when another writer replaces the file's S3 object;
-/// - the etag, which changes with each commit of written bytes, and each truncate;
-/// - the ctime, which can change before the etag does, because a commit may report a write before
-///   that write's bytes.
+/// - `object_lineage`, which rises when another writer replaces the file's S3 object.
+/// - The etag, which changes with each truncate, and each time a client reports acknowledged writes
+///   to the metadata servers.
+/// - The ctime, which may change earlier than the etag: a client can report a write's time before
+///   the data nodes have acknowledged the bytes.
 type FileVersion = (u64, Etag, UnixNanos);
 
 fn file_version(a: &Attr) -> FileVersion {
@@ -37,10 +38,11 @@ struct KernelCachedVersions {
     /// The file version that the kernel's cached pages belong to. `None` if that is unknown, for
     /// example after a write by this client.
     cached_pages_version: Option<FileVersion>,
-    /// A change of `cached_pages_version` that is not confirmed yet: the file's new version, and
-    /// the handles whose open told the kernel to drop its outdated pages. The kernel drops the
-    /// pages only after it gets the reply to such an open. Until then, no other open may tell the
-    /// kernel to keep its pages.
+    /// The file's new version, while the kernel may still have pages of the old version. It comes
+    /// with the handles whose open told the kernel to drop the old pages.
+    ///
+    /// The kernel drops the pages only after it gets the reply to such an open. Until that is
+    /// confirmed, no other open may tell the kernel to keep its pages.
     pending_pages_version: Option<(FileVersion, Vec<FileHandle>)>,
 }
 
@@ -93,8 +95,8 @@ impl KernelFileVersionTable {
     /// Records an open of a file that has the attributes `a`. Returns whether the kernel's cached
     /// pages and attributes of the file are still valid.
     ///
-    /// Taking a file lock needs the same check, so it also calls this function, with `None` for
-    /// `file`. That caller must invalidate outdated pages itself.
+    /// `file` is the new open handle. It is `None` if the caller only wants to validate the cache
+    /// after taking a file lock. That caller must invalidate outdated pages itself.
     pub(crate) fn record_open(
         &self,
         a: &Attr,

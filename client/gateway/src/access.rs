@@ -90,8 +90,9 @@ pub(crate) struct Caller {
 /// The rights of a token, and when the leader was asked for them.
 type CachedRights = (Arc<TokenRights>, Instant);
 
-/// The rights of a request's token, and the rights that the request has used so far. The request is
-/// aborted if the token loses a right that was used.
+/// The rights of a request's token, and each (volume, read or write) pair that has passed a
+/// permission check in this request. The request is aborted if the token loses the right for one of
+/// these pairs.
 struct RequestRights {
     cached_rights: CachedRights,
     rights_used_so_far: BTreeSet<(VolumeId, AccessRight)>,
@@ -246,9 +247,9 @@ impl Gateway {
         Ok((rights, asked))
     }
 
-    /// Refreshes the caller's rights if they are older than [`CACHED_RIGHTS_AGE_MAX`]. Fails if the
-    /// token has expired, or has lost a right that the request has used. A request can last for
-    /// hours.
+    /// Refreshes the caller's rights if they are older than [`CACHED_RIGHTS_AGE_MAX`]. One check at
+    /// the start is not enough, because an S3 request can last for hours. Fails if the token has
+    /// expired, or has lost a right that the request has used.
     async fn recheck_rights(&self, fs: &FileSystem, caller: &Caller) -> ebb_client::Result<()> {
         let Some((claims, rights_in_use)) = caller.token_claims_and_rights.as_deref() else {
             return Ok(());

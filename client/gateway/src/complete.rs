@@ -183,9 +183,10 @@ impl S3RequestHandler {
             }
             None => {
                 let assembled = self.assemble_parts_into_file(&upload, &parts).await;
-                // If copying the parts to their offsets in the object fails, mark the upload as
-                // broken. The copying may already have overwritten parts that this request didn't
-                // list, and a retry might list those parts.
+                // If assembling the object fails, mark the upload as broken. Assembly copies
+                // misplaced parts into the file that holds the other parts. So it may have
+                // overwritten uploaded parts that this request didn't list, but that a retry might
+                // list.
                 assembled.inspect_err(|_| lock(&upload.state).has_failed_write = true)?
             }
         };

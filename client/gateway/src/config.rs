@@ -14,8 +14,8 @@ pub struct GatewayConfig {
     pub meta: Vec<String>,
     /// The file with the cluster's key.
     pub key_file: PathBuf,
-    /// The cluster's bucket, `s3://BUCKET[/PREFIX]`. At the gateway, a bucket of that name shows
-    /// the whole tree.
+    /// The cluster's bucket, `s3://BUCKET[/PREFIX]`. S3 clients that use this bucket name at the
+    /// gateway see the whole file system. Any other bucket name means a top-level directory.
     pub bucket: String,
     /// PEM file with the certificate and its chain. Without it, the gateway speaks plain HTTP.
     #[serde(default)]
@@ -38,7 +38,8 @@ pub struct GatewayConfig {
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
     #[serde(default)]
     pub metrics: Option<SocketAddr>,
-    /// The address of the web page, which `ebb serve gateway` serves, too. `None`: no page.
+    /// The address at which `ebb serve gateway` also serves the cluster's status web page. With
+    /// `None`, the page is not served.
     #[serde(default)]
     pub page: Option<SocketAddr>,
     /// The host names by which browsers may reach the cluster's web page (see `page`). IP addresses

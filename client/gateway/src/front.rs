@@ -186,8 +186,8 @@ impl RequestContext {
         state.try_resize_buffer_reservation().then_some(()).ok_or_else(why)
     }
 
-    /// Stores an error of the request body, to be sent as the reply. Returns a placeholder for the
-    /// S3 library s3s, which would replace the real error by a generic one.
+    /// Stores an error of the request body, to be sent as the reply. Returns only a placeholder
+    /// error for the S3 library s3s, because s3s turns every body error into a generic reply.
     fn record_body_error(&self, error: S3Error) -> StdError {
         lock(&self.0).body_error = Some(error);
         "the body was not received".into()
@@ -273,9 +273,9 @@ impl Drop for LimitedBody {
     }
 }
 
-/// Wraps a request's future so that it runs to completion even if the client disconnects. The
-/// metadata leader keeps working on the request's calls, so those calls must still count against
-/// the user's limits. The request's audit line must also be written.
+/// Wraps a request's future so that it runs to completion even if the client disconnects. Dropping
+/// the future would free the request's share of the user's concurrency limits, although the
+/// metadata leader still works on the request's calls. It would also skip the request's audit line.
 struct RunToCompletion(Option<BoxFuture<'static, Result<HttpResponse, HttpError>>>);
 
 impl Future for RunToCompletion {

@@ -112,9 +112,10 @@ pub(crate) fn build_object_metadata(
     {
         let mut more = headers.clone();
         more.0.insert(name.to_owned(), text);
-        // A file's extended attributes have a common size limit. Store the list of parts only if
-        // the headers then use at most half of that limit, to leave room for attributes that
-        // programs set through a mount.
+        // The object's headers are stored in an extended attribute, and all extended attributes of
+        // a file share one size limit. Add the sizes and checksums of a multipart upload's parts
+        // only if the headers then use at most half of that limit. The other half is left for
+        // attributes that programs set through a mount.
         let bytes_max = XATTRS_TEXT_BYTES_MAX / if name == PARTS_HEADER { 2 } else { 1 };
         if stored_size_bytes(&more, etag) <= bytes_max {
             headers = more;

@@ -21,9 +21,9 @@ pub(crate) struct BucketPathMapper {
 pub(crate) struct ObjectPath {
     /// The path's components, starting below the root directory. There is at least one component.
     pub(crate) components: Vec<String>,
-    /// The number of leading elements of `components` that stand for the request's bucket: 1 if the
-    /// bucket is a top-level folder, and 0 if it has the name of the cluster's S3 bucket, which
-    /// means the whole tree.
+    /// The number of leading elements of `components` that stand for the request's bucket. It is 1
+    /// for a bucket that maps to a top-level folder. It is 0 for the cluster's own bucket, which
+    /// maps to the root directory.
     pub(crate) bucket_root_depth: usize,
     /// The key ends in `/`, so it names a folder's *marker*: the empty object that S3 tools use for
     /// a directory.

@@ -178,10 +178,11 @@ impl S3RequestHandler {
             if let Some(marker) = found {
                 return Ok(marker);
             }
-            // Only the last folder of the path may get a directory marker object (`folder/`). A
-            // folder gets a marker object when its attributes change, and a mkdir would change the
-            // parent's, too. So create all folders without marker objects, and then set the last
-            // folder's mtime.
+            // A folder gets a directory marker object (`folder/`) in S3 when the folder's
+            // attributes change. Only the last folder of the path should get a marker object. A
+            // plain mkdir would give the parent one, too, because it changes the parent's
+            // attributes. So create all folders without marker objects. Then set the last folder's
+            // mtime, which creates its marker object.
             let dir = self.make_folders(&path.components, path.bucket_root_depth).await?;
             let set = SetAttr { mtime: Some(TimeChange::Now), ..SetAttr::default() };
             let made = self.call_within_user_limit(self.fs.setattr(dir.inode, set)).await;

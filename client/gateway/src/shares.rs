@@ -1,5 +1,5 @@
-//! A limit on a resource (requests, bytes, uploads) that users share fairly (R122). A user who
-//! already holds a quarter of the limit gets nothing of the last free quarter, so one user can't
+//! A limit on a resource (requests, bytes, uploads) that users share fairly (R122). The last
+//! quarter of the limit is reserved for users who hold less than a quarter each, so one user can't
 //! starve the others. No call blocks.
 
 use crate::access::OPERATOR_USER_NAME;

@@ -1,7 +1,8 @@
-//! `AssumeRoleWithWebIdentity`: exchanges the JWT of an OIDC provider for a token (R121).
+//! `AssumeRoleWithWebIdentity`: exchanges the JWT of an OIDC provider for an Ebbtide access token,
+//! in the form of S3 credentials (R121).
 //!
-//! The token belongs to the user whose login matches the JWT's issuer and subject, and expires with
-//! the JWT. The role in the request is ignored.
+//! The access token belongs to the user whose login matches the JWT's issuer and subject, and
+//! expires with the JWT. The role in the request is ignored.
 
 use crate::access::{S3Credentials, now_s};
 use crate::config::OidcIssuerConfig;
@@ -23,7 +24,8 @@ use time::format_description::well_known::Rfc3339;
 /// Maximum size in bytes of a login request's body. The limit is small, because the body is read
 /// before the sender is authenticated.
 const BODY_BYTES_MAX: usize = 32 << 10;
-/// Timeout for reading the body, and for each call to the leader.
+/// Timeout for each step of a login: reading the HTTP request's body, and each call to the metadata
+/// leader.
 const LOGIN_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The file with an issuer's keys is read again after this time.
 const ISSUER_KEYS_RELOAD_INTERVAL: Duration = Duration::from_secs(1);

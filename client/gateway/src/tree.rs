@@ -70,8 +70,8 @@ pub(crate) struct ResolvedFolders {
     pub(crate) is_blocked_by_file: bool,
 }
 
-/// The cluster's file system, with the caller and context of one request. All handlers are methods
-/// of this type.
+/// Handles one S3 request. Holds the client of the cluster's file system, the authenticated sender,
+/// and the request's context. The handlers of all S3 operations are methods of this type.
 #[derive(Clone)]
 pub(crate) struct S3RequestHandler {
     pub(crate) gateway: Arc<Gateway>,
@@ -156,8 +156,8 @@ impl S3RequestHandler {
         Ok(ResolvedFolders { deepest_existing_dir: dir, ancestor_inodes, is_blocked_by_file })
     }
 
-    /// Resolves an object's path. Returns its parent folders as far as they exist, and the object's
-    /// attributes if the object exists.
+    /// Resolves an object's path. Returns those of the object's parent folders that exist, and the
+    /// object's attributes if the object exists.
     pub(crate) async fn resolve_object_path(
         &self,
         path: &ObjectPath,

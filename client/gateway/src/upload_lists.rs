@@ -22,7 +22,8 @@ use std::time::{Duration, SystemTime};
 pub(crate) const UPLOADS_PER_PAGE_MAX: usize = 256;
 /// Maximum number of other gateways that one listing queries concurrently.
 const CONCURRENT_PEER_QUERIES_MAX: usize = 4;
-/// Timeout for another gateway to return a page of its multipart uploads.
+/// Timeout for fetching one page of multipart uploads from another gateway. ListMultipartUploads
+/// asks all gateways, because each knows only its own uploads.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The HTTP header in which a gateway sends the MAC of the URL's query, which authenticates the
 /// request to another gateway.

@@ -40,8 +40,10 @@ const REMEMBERED_COMPLETED_UPLOADS_MAX: usize = 4_096;
 const OVERFLOW_PART_ALIGNMENT_BYTES: u64 = 4_096;
 
 /// Where a part of a multipart upload is stored: in which of the upload's two temporary files, and
-/// at which offset. The in-place file has parts at their expected offsets in the object. The
-/// overflow file has the parts that were too long for that place, or were sent again.
+/// at which offset.
+///
+/// Normally part n is in the first file, at n − 1 times the length of part 1. A part that is longer
+/// than part 1, or that was sent again, is appended to the second file, the overflow file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PartLocation {
     pub(crate) is_in_overflow_file: bool,

@@ -164,8 +164,9 @@ impl Call {
         }
     }
 
-    /// Keeps `buffers` alive for as long as the call, whose future uses their memory. The future
-    /// counts its bytes in `transferred`.
+    /// Keeps the Python objects in `buffers` alive until this `Call` is dropped, because the call
+    /// reads or writes their memory. `transferred` counts the bytes that the call has read or
+    /// written.
     pub(crate) fn with_borrowed_buffers(
         mut self,
         buffers: BorrowedPythonBuffers,
@@ -175,7 +176,8 @@ impl Call {
         self
     }
 
-    /// Makes `bytes` the result of the call, shortened to the part that the future has filled.
+    /// Makes `bytes`, the Python object that this call reads into, the call's result. The result is
+    /// truncated to the number of bytes that were read.
     pub(crate) fn with_result_bytes(mut self, bytes: Py<PyBytes>) -> Self {
         self.result_py_bytes = Some(bytes);
         self
@@ -333,7 +335,8 @@ impl Notifier {
     /// that Python passed to `Call::start`.
     fn take(&self) -> PyResult<Vec<u64>> {
         let notifier = self.completion_queue()?;
-        // Resets the eventfd. EAGAIN is harmless: no call has signalled since the last `take`.
+        // Read the eventfd to reset its counter. EAGAIN is harmless: it means that the counter is
+        // already 0.
         let _ = notifier.event_fd.read();
         Ok(std::mem::take(&mut *lock(&notifier.ended_call_numbers)))
     }

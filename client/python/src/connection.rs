@@ -21,7 +21,8 @@ use tokio::sync::{OnceCell, Semaphore};
 
 /// Maximum number of files, and of byte ranges, that one batch call reads or writes concurrently.
 const CONCURRENT_TRANSFERS_MAX: usize = 64;
-/// `get` returns a range up to this size as `bytes`. For a larger range it returns the open file.
+/// Maximum number of bytes of a file that `get` reads itself and returns as `bytes`. If more is
+/// requested, `get` returns a `Reader`, which can then read directly into Python's memory.
 const GET_IN_MEMORY_BYTES_MAX: u64 = 1 << 20;
 /// How long a connect waits for a cluster, unless the client's timeout is shorter.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -188,7 +189,9 @@ impl Connection {
     }
 }
 
-/// Returns the bytes of a small range. For a large range, returns the open file.
+/// Opens the file at `path`, and returns the bytes in `span`. If `span` has more than
+/// [`GET_IN_MEMORY_BYTES_MAX`] bytes, returns a `Reader` for the file instead. The `Reader` can
+/// read directly into Python's memory, which saves a copy.
 async fn get(
     client: &Client,
     path: &str,
@@ -203,7 +206,8 @@ async fn get(
     Ok(Box::new(reader.read_at(range).await?))
 }
 
-/// Reads ranges of one file. Each range comes with its index in the caller's list.
+/// Reads several byte ranges of one file concurrently. Each element of `spans` has an index, which
+/// is returned with that range's result, so that the caller can restore the order.
 async fn get_ranges(
     client: &Client,
     path: String,
@@ -248,8 +252,8 @@ impl Connection {
         self.new_call_with_client(py, async |_| Ok(()))
     }
 
-    /// Returns a `Call`, an operation that Python can wait for, which closes the session with the
-    /// cluster. Returns `None` if this process has had no session.
+    /// Prepares closing the session with the cluster. Python runs the returned `Call`. Returns
+    /// `None` if this process has had no session.
     fn close(&self, py: Python<'_>) -> PyResult<Option<Call>> {
         let session = lock(&self.session).as_ref().and_then(ProcessLocal::get).cloned();
         let Some(session) = session else { return Ok(None) };
@@ -278,8 +282,8 @@ impl Connection {
         Ok(call?.with_borrowed_buffers(buffers, transferred))
     }
 
-    /// Returns a `Call`, an operation that Python can wait for, which writes several files and then
-    /// makes them all durable with one sync.
+    /// Prepares writing several files, followed by one sync that makes them all durable. Python
+    /// runs the returned `Call`.
     fn put_many(&self, py: Python<'_>, files: Vec<(String, PyBuffer<u8>)>) -> PyResult<Call> {
         let (mut buffers, transferred) = (BorrowedPythonBuffers::default(), ByteCounter::default());
         let files =
@@ -314,8 +318,8 @@ impl Connection {
         self.new_call_with_client(py, async move |client| get(&client, &path, span, process).await)
     }
 
-    /// Returns a `Call`, an operation that Python can wait for, which reads several byte ranges.
-    /// Its result is a list with a `bytes` or an exception object for each range.
+    /// Prepares reading several byte ranges of files. Python runs the returned `Call`, and gets a
+    /// list with a `bytes` or an exception object for each range.
     fn get_many(
         &self,
         py: Python<'_>,
@@ -423,9 +427,8 @@ impl Connection {
         })
     }
 
-    /// Returns a `Call`, an operation that Python can wait for, which begins a job. A job is a
-    /// directory of temporary files that is removed when its program ends. The result is the path
-    /// of that directory.
+    /// Prepares creating a job: a directory of temporary files that is removed when its program
+    /// ends. Python runs the returned `Call`, and gets the directory's path.
     fn begin_job(&self, py: Python<'_>, label: String, hints: JobResourceHints) -> PyResult<Call> {
         let JobResourceHints { latency_sensitive, concurrency, capacity_bytes, peak_bytes_per_s } =
             hints;

@@ -45,8 +45,8 @@ impl Reader {
         Self { process_runtime, meta: file.meta().clone(), file: ProcessLocal::new(Arc::new(file)) }
     }
 
-    /// Returns a `Call`, an operation that Python can wait for, which reads the file from `offset`
-    /// into the Python buffer `sink`. The read stops when the buffer is full or the file ends.
+    /// Prepares a read of the file from `offset` into the Python buffer `sink`. Python runs the
+    /// returned `Call`. The read stops when the buffer is full or the file ends.
     fn read_into_sink(
         &self,
         offset: u64,
@@ -82,8 +82,8 @@ impl Reader {
         self.file.get().is_some()
     }
 
-    /// Returns a `Call`, an operation that Python can wait for, which reads at most `length` bytes
-    /// from `offset`. Its result is a new `bytes`.
+    /// Prepares a read of at most `length` bytes from `offset`. Python runs the returned `Call`,
+    /// and gets a new `bytes`.
     fn read(&self, py: Python<'_>, offset: u64, length: u64) -> PyResult<Call> {
         let mut buffers = BorrowedPythonBuffers::default();
         let (bytes, sink) =
@@ -91,8 +91,8 @@ impl Reader {
         Ok(self.read_into_sink(offset, sink, buffers)?.with_result_bytes(bytes))
     }
 
-    /// Returns a `Call`, an operation that Python can wait for, which reads from `offset` into
-    /// `buffer`. Its result is the number of bytes read.
+    /// Prepares a read of the file from `offset` into `buffer`. Python runs the returned `Call`,
+    /// and gets the number of bytes read.
     fn read_into(&self, offset: u64, buffer: PyBuffer<u8>) -> PyResult<Call> {
         let mut buffers = BorrowedPythonBuffers::default();
         self.read_into_sink(offset, buffers.add_output_buffer(buffer)?, buffers)

@@ -3,9 +3,10 @@
 //! The path of one `get`:
 //!
 //! 1. Python calls a method of `Connection` (`connection.rs`). The method takes this process's
-//!    runtime from `process.rs`, and returns a `Call` (`call.rs`), which has not begun yet.
-//! 2. A thread waits for the call, without the GIL. An event loop starts the call on the runtime
-//!    instead, and a `Notifier` tells the loop when it has ended.
+//!    tokio runtime from `process.rs`, and returns a `Call` (`call.rs`), which has not begun yet.
+//! 2. Python runs the call. Blocking code waits for it on the calling thread, without the GIL. Code
+//!    that uses asyncio starts it on the tokio runtime, and a `Notifier` wakes the event loop when
+//!    the call has ended.
 //! 3. The call connects, if it is the first in this process, and opens the file. It returns a small
 //!    file as `bytes`, and a large one as a `Reader` (`file.rs`).
 //! 4. A further call of the `Reader` writes straight into Python's memory, through `raw.rs`.

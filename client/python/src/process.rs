@@ -104,7 +104,7 @@ impl ProcessRuntime {
         sessions.push(Arc::downgrade(session));
     }
 
-    /// Ends all sessions. Returns the first error.
+    /// Closes all sessions that this process has with Ebbtide clusters. Returns the first error.
     async fn disconnect(&self) -> crate::failure::Result<()> {
         let sessions: Vec<_> = lock(&self.sessions).iter().filter_map(Weak::upgrade).collect();
         let closed =
@@ -138,9 +138,8 @@ pub(crate) fn park_thread_if_terminating(py: Python<'_>) {
     }
 }
 
-/// Returns a `Call`, an operation that Python can wait for, which closes all cluster sessions of
-/// this process. Returns `None` if the process has had no session. A client that is used afterwards
-/// connects again.
+/// Prepares closing all cluster sessions of this process. Python runs the returned `Call`. Returns
+/// `None` if the process has had no session. A client that is used afterwards connects again.
 #[pyfunction]
 pub(crate) fn disconnect_all() -> Option<Call> {
     let process = lock(&MODULE_STATE).process()?;

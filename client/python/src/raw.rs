@@ -115,8 +115,9 @@ impl PythonInputBuffer {
         if self.1 == 0 {
             return &[];
         }
-        // SAFETY: an exported buffer can't be resized or freed. As with `os.write`, the caller must
-        // not change it during the call. The library only copies it, and checks its own copy.
+        // SAFETY: Python can't resize or free a buffer while it is exported. As with `os.write`,
+        // the caller must not change the buffer during the call. The client library only copies the
+        // bytes, and computes checksums from its own copy.
         unsafe { std::slice::from_raw_parts(self.0, self.1) }
     }
 }

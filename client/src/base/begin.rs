@@ -17,7 +17,7 @@ enum InlinePollState {
     /// The thread that called `poll_inline_then_spawn` is polling the future for the first time.
     Polling,
     /// The future's waker was called during the first poll. If that poll returns `Pending`, the
-    /// future must be spawned at once.
+    /// future must be spawned as a tokio task at once, because no further wake-up may come.
     WokenDuringPoll,
     /// The future's first poll has returned `Pending`. The future is stored here until its waker is
     /// called.
@@ -61,8 +61,8 @@ impl Wake for SpawnOnWake {
             }
         });
         if let InlinePollState::Parked(work) = was {
-            // tokio polls a new task at once, and the future then registers the task's waker. So
-            // `SpawnOnWake` needn't forward any later wake-ups.
+            // Spawn the parked future `work`. tokio polls each new task, and in that poll `work`
+            // replaces this waker by the task's own. So later wake-ups need no forwarding.
             self.runtime.spawn(work);
         }
     }

@@ -56,8 +56,8 @@ pub struct Config {
     /// this client for exclusive use. They are creates, closes of small new files, removals and
     /// changes of attributes (docs/change/PROTOCOL-CLIENTS.md, R143).
     pub queues_metadata_changes: bool,
-    /// How long the client may open a file from its metadata cache alone, counted from when the
-    /// metadata leader last revalidated the file against S3. A later open sends a request to the
+    /// Maximum age of the metadata leader's last revalidation of a file against S3. Within this
+    /// time, the client may open the file using only cached metadata. After it, an open asks the
     /// leader, so that a change by another S3 writer is noticed.
     pub s3_revalidation_interval: Duration,
     /// Whether the client keeps the content of a small file cached after the file is closed, for as

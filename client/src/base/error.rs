@@ -59,7 +59,8 @@ pub enum ClientError {
     /// The file was replaced or removed while a handle was open.
     #[error("stale file handle")]
     Stale,
-    /// The handle is not open, or not open for this call.
+    /// The file handle is not open, or its mode doesn't allow the call, as for a write to a
+    /// read-only handle.
     #[error("bad file handle")]
     BadHandle,
     /// The path is not valid.

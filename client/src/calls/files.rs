@@ -48,8 +48,9 @@ impl FileSystem {
                 Box::pin(self.create_file_at_leader(parent, name, mode, owner, flags)).await?,
             ),
         };
-        // A write-through file must be in S3 when its calls return. The close of a read-only handle
-        // doesn't flush, so a file that is created with such a handle is flushed here.
+        // A new file in a write-through directory must reach S3 even if nothing is written to it.
+        // Normally the close flushes the file to S3, but the close of a read-only handle doesn't.
+        // So flush the file here.
         if !flags.write
             && let Err(e) = self.file(file.handle)?.inode.flush_if_write_through().await
         {
@@ -58,8 +59,8 @@ impl FileSystem {
         }
         if flags.truncate && !file.created && file.attr.size > 0 {
             // O_TRUNC is a separate step, because the file's inode was unknown until the reply.
-            // This client's buffered writes to that inode must be sent before the truncate, which
-            // `setattr` does.
+            // `setattr` first sends this client's buffered writes to that inode, so that none of
+            // them lands after the truncate.
             let set = SetAttr { size: Some(0), ..SetAttr::default() };
             match self.setattr(file.attr.inode, set).await {
                 Ok(attr) => file.attr = attr,
@@ -245,10 +246,10 @@ impl FileSystem {
         inode
             .apply_open_reply(&opened, session_epoch)
             .inspect_err(|_| self.release_open_inode(&inode))?;
-        // Mark a newly created file, so that a chmod, chown or utimes needs no request of its own.
-        // Such changes are then sent along with the file's first size update to the metadata
-        // leader. This is allowed only for a handle that can write, because only the close of such
-        // a handle sends that update.
+        // Set `is_create_uncommitted` for a newly created file. A chmod, chown or utimes then needs
+        // no request of its own: it goes to the metadata leader with the file's first size update.
+        // The handle must be writable, because the close of a read-only handle sends no size
+        // update.
         inode.state().is_create_uncommitted |= opened.is_newly_created && file.is_for_writing();
         let remote = RemoteFileHandle {
             handle: opened.handle,
@@ -416,9 +417,9 @@ impl FileSystem {
             // these bytes are durable, too.
             committed = file.inode.sync_inline_data().await;
         }
-        // A failed write is reported only once per handle. So before taking the error, make sure
-        // that this system call is not interrupted and can no longer be. Otherwise the program
-        // would get EINTR, and never see the write error.
+        // A failed write is reported only once per handle. If a signal interrupted this fsync after
+        // the error was taken, the program would get EINTR and never see the error. So first make
+        // the system call uninterruptible, and only then take the error.
         if file.peek_write_failure().is_err() {
             try_mark_syscall_side_effect()?;
             file.take_write_failure()?;
@@ -450,10 +451,9 @@ impl FileSystem {
     #[boxed]
     async fn sync_file(file: &OpenFile) -> Result<()> {
         file.inode.drain_write_buffer().await;
-        // A temporary file in a job directory is abandoned if its only data node is lost, even
-        // after an fsync (R91). This sync must report such a loss. Sending the file's new size and
-        // times to the metadata leader would reveal it. If there is nothing to send, ask the leader
-        // instead whether the file still exists.
+        // A job's temporary file is given up if its only data node is lost, even after an fsync
+        // (R91). This sync must report that loss. Normally the size update to the metadata leader
+        // reveals it. If no update is due, ask the leader whether the file still exists.
         let must_ask = {
             let state = file.inode.state();
             state.last_known_attr().is_in_job_dir && !state.has_uncommitted_changes()
@@ -476,9 +476,9 @@ impl FileSystem {
             self.state.open_files_by_handle().remove(&handle.0).ok_or(ClientError::BadHandle)?;
         let inode = &file.inode;
         if !inode.try_queue_inline_data(true).await.unwrap_or(false) && inode.state().can_inline() {
-            // The metadata plane delays the flush of a new small file to S3, because the file's
-            // bytes may still arrive as inline data. These bytes could not be queued as inline
-            // data. So open the file at the metadata leader, which ends that delay.
+            // The metadata plane delays the S3 flush of a small new file, because it expects the
+            // content to arrive as inline data. That won't happen for this file. So open the file
+            // at the metadata leader, which ends the delay.
             let _ = inode.acquire_remote_handles(self.state.cluster.new_call_deadline()).await;
         }
         inode.drain_write_buffer().await;

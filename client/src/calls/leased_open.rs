@@ -30,10 +30,12 @@ impl FileSystem {
     pub(crate) async fn open_with_open_lease(&self, inode: InodeId) -> Result<Option<OpenResult>> {
         let cluster = &self.state.cluster;
         let (session, epoch) = cluster.session.id_and_epoch();
-        // If the file's directory is delegated to this client, drop the file from the delegation's
-        // cache, so that the metadata leader is asked about the file from now on. Only the leader's
-        // reply has the bytes of a small new file (its inline data). The open may also find that
-        // the file's S3 object was replaced.
+        // If the file's directory is delegated to this client, drop the file's attributes from the
+        // delegation's cache. From now on the client must ask the metadata leader about the file,
+        // for two reasons:
+        //
+        // - Only the leader's reply has the bytes of a small new file (its inline data).
+        // - The leader may find during this open that the file's S3 object was replaced.
         cluster.lock_change_queue().delegations.invalidate_cached_inode(inode);
         let unread = self.state.opens_since_last_read.fetch_add(1, Relaxed);
         let (ticket, ahead) = match cluster
@@ -63,8 +65,8 @@ impl FileSystem {
     }
 
     /// Looks up a name and opens its file for reading under a lease, with one request to the
-    /// metadata leader. Returns `None` if the caller must look the name up and open the file
-    /// separately. If this function got a lookup result, it has cached the result for that purpose.
+    /// metadata leader. Returns `None` if the caller must do a separate lookup and open. If the
+    /// leader has answered only the lookup, that answer is cached for the caller's lookup.
     pub(crate) async fn open_name_with_open_lease(
         &self,
         dir: InodeId,
@@ -103,9 +105,9 @@ impl FileSystem {
         Some(bytes)
     }
 
-    /// Adds a file that was opened under an open lease to the table of open files. An open lease is
-    /// an open for reading that the metadata leader records only in memory. Returns `None` if the
-    /// lease was recalled meanwhile, or there is a new leader.
+    /// Adds a read-only open to the client's table of open files. The open has no handle at the
+    /// metadata leader, only a lease in the leader's memory. Returns `None` if the lease was
+    /// recalled meanwhile, or there is a new leader.
     fn register_file_with_open_lease(
         &self,
         FileOpenedUnderLease { attr_and_grant: file, lease, request_start }: FileOpenedUnderLease,

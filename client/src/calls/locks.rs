@@ -93,9 +93,9 @@ impl FileSystem {
         let locker = LockHolder { owner: lock.owner, file_handle: file.id };
         let permit = if wait { locks.blocking_request_permits.try_acquire().ok() } else { None };
         let deadline = self.state.cluster.new_call_deadline();
-        // The metadata plane ends a session's locks on a file when the session releases its last
-        // handle of the file there. Some opens have no such handle yet, for example a read-only
-        // open under a lease. So first get a handle for each of this client's opens of the file.
+        // The metadata leader drops a session's locks on a file once the session has no handle of
+        // that file left at the leader. Some local opens have no handle at the leader yet, for
+        // example a read-only open under a lease. So first get one for each local open of the file.
         inode.acquire_remote_handles(deadline).await?;
         let remote = inode.get_or_open_remote_handle(false, deadline).await?;
         let op = Op::Lock { inode: inode.id, file: file.id, lock, wait: permit.is_some() };

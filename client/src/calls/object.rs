@@ -16,9 +16,9 @@ use ebb_metaplane_protocol::object::{DeleteTarget, GatewayPutMetadata};
 use std::sync::Arc;
 
 impl FileSystem {
-    /// Limits the buffered writes to a file from [`Self::create_tmpfile_to_publish`] by `share`:
-    /// the part of the client's write buffer that one user may fill. Call this before the first
-    /// write.
+    /// Charges a file's buffered writes to `share`, the part of the client's write buffer that one
+    /// user may fill. `handle` must come from [`Self::create_tmpfile_to_publish`]. Call this before
+    /// the first write.
     pub fn set_user_write_budget(
         &self,
         handle: FileHandle,

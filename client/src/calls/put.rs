@@ -1,8 +1,9 @@
-//! Creates a small file with all its content in one step. The bytes go to the metadata plane
-//! together with the name, as inline data, instead of to the data nodes (R142).
+//! Creates a small file with all its content in one step, like an S3 PUT. The bytes go to the
+//! metadata plane together with the name, as inline data, instead of to the data nodes (R142).
 //!
-//! If the directory is delegated to this client, the put can be queued locally, and sent later in a
-//! change batch (R143). The rules are in docs/change/PROTOCOL-CLIENTS.md.
+//! If the directory is delegated to this client, the client can queue the new file locally, and
+//! send it later together with other queued changes (R143). The rules are in
+//! docs/change/PROTOCOL-CLIENTS.md.
 
 use crate::Result;
 use crate::base::error::ClientError;

@@ -85,10 +85,10 @@ impl FileSystem {
             (NewInodeSpec { kind: FileKind::File, mode, uid, gid, inline_data: None }, None);
         let made = self.queue_change_in_dir(parent, |core, now| {
             let decided = core.try_queue_create(parent, name, new, now);
-            // Register the open file while the change queue is still locked. Before the client
-            // returns a directory's delegation, it must open each file that is open there at the
-            // metadata leader, too. Without the lock, a concurrent return of the delegation could
-            // miss this file.
+            // Register the open file while the change queue is still locked, so that a concurrent
+            // return of the directory's delegation can't miss the file. The metadata leader doesn't
+            // know of this open yet. The client must tell the leader of all such opens before it
+            // returns the delegation.
             if let QueueChangeOutcome::Made(attr) = &decided {
                 let inode = self.acquire_open_inode(attr, attr.object_lineage);
                 {
@@ -137,10 +137,12 @@ impl FileSystem {
             return Ok(None);
         }
         let decide = |core: &mut ClientDelegationTable, now: ClockReadings| {
-            // A new file that its program has closed may still count as open here, because the
-            // kernel reports the last close only after close(2) has returned. The attribute change
-            // can still be queued for such a file, on two conditions: the metadata leader knows of
-            // no open, and no update of the file's size and times is pending.
+            // In general, an attribute change of an open file is not queued. But a new file may
+            // only seem open: the kernel reports the last close after close(2) has returned. So the
+            // change is queued for an open file if both of these hold:
+            //
+            // - No open of the file is registered at the metadata leader.
+            // - No update of the file's size and times is waiting to be sent.
             let open = self.state.inode(inode);
             let state = open.as_ref().map(|open| open.state());
             let is_busy = state

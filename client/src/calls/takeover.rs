@@ -71,9 +71,9 @@ struct InodeJournalRecords {
     open_file_records: Vec<(OpenFileRecord, JournalRecordGuard)>,
     inode_record: Option<(OpenInodeRecord, JournalRecordGuard)>,
     segments: Vec<JournaledSegment>,
-    /// Set if the metadata leader has applied an update of the file's size and attributes that the
-    /// inode's journal record still shows as unsent. The value is the number of the last local
-    /// change that this update included.
+    /// Set if the dead server process sent the file's size and attributes to the metadata leader,
+    /// but could not note the success in the journal. The client numbers its writes and attribute
+    /// changes of each file. The leader has all of them up to this number.
     committed_up_to_change_number: Option<u64>,
 }
 
@@ -88,12 +88,12 @@ struct JournalRecordsByKind {
     batches_by_number: BTreeMap<u64, JournaledBatch>,
     lost_changes_records_by_batch: BTreeMap<u64, JournalRecordGuard>,
     records_by_open_inode_number: BTreeMap<u64, InodeJournalRecords>,
-    /// The lock owners of each open file, by the file's number.
+    /// The lock owners of each open file, by file handle.
     lock_owners_by_file_handle: HashMap<u64, Vec<(u64, JournalRecordGuard)>>,
 }
 
-/// What the metadata leader knows of the session that a mount's dead server process has left, and
-/// of that session's open files.
+/// The metadata leader's view of the session that this mount takes over from its dead server
+/// process, and of that session's open files.
 struct SessionStateAtLeader {
     /// The outcome of each request that the journal lists as unanswered, by request sequence
     /// number: the metadata leader's reply if the request was applied, and `None` if it never will
@@ -163,8 +163,8 @@ impl FileSystem {
     ///
     /// If the journal has the session of a dead server process, this client continues that session,
     /// with its open files, locks and unsynced writes. In that case this function retries until it
-    /// succeeds. It fails only for a wrong cluster key, and for a refused token that is not from a
-    /// file (a token file may be renewed).
+    /// succeeds, unless the cluster refuses the cluster key or token. A token that comes from a
+    /// file is retried even then, because the file may get a new token.
     ///
     /// The caller must call [`crate::Journal::set_read_only`] before it drops this future, and
     /// after an error. Otherwise the records that the next server process needs are erased.
@@ -272,10 +272,10 @@ impl FileSystem {
                 copy.retain_until_syscall_reply(call);
             }
         }
-        // The metadata leader may have applied updates of a file's size and attributes that the
-        // inode's journal record doesn't show yet. Keep the sequence numbers of these requests
-        // marked as unanswered until the records are rewritten. If this process crashes before
-        // that, the next process needs the numbers to ask for the results again.
+        // The metadata leader may have applied a size and attribute update that the inode's journal
+        // record still shows as unsent. `tickets` keeps each such request marked as unanswered
+        // until the inode's record is rewritten. So after another crash, the next process can ask
+        // the leader for the outcome again.
         let mut tickets: Vec<UnansweredSequenceGuard> = Vec::new();
         for (sequence, purpose, entry) in sorted.unanswered_request_records {
             let ticket =
@@ -293,10 +293,10 @@ impl FileSystem {
                 (MutationPurpose::Syscall(id, effect), made @ (None | Some(Some(_)))) => {
                     let Some(call) = resent_syscalls_by_id.get(&id) else { continue };
                     call.with_already_applied_effects(|earlier| {
-                        // The dead server process had opened this handle at the metadata leader,
-                        // but had not answered the system call. Take the handle off the list of
-                        // unused handles, which are released below. The resent system call will get
-                        // the handle from the reply that the leader remembers.
+                        // The leader has created a file handle for this system call, but the
+                        // mount's server died before it replied to the kernel. The resent call will
+                        // get the same handle from the leader. So remove the handle from
+                        // `leader.handles`: all handles that remain there are released below.
                         if let (Some(Some(OpReply::Opened(opened))), None) =
                             (&made, earlier.opened_file)
                         {
@@ -493,10 +493,10 @@ impl FileSystem {
 }
 
 impl OpenInodeRecord {
-    /// Clears the pending times and attributes that the metadata leader already has. The client
-    /// numbers its local changes to a file, and the leader has all of them up to
-    /// `last_committed_change`. The pending end offsets of writes stay, because sending them twice
-    /// does no harm.
+    /// Clears the unsent times and attributes that have in fact reached the metadata leader. The
+    /// client numbers its changes to a file, and the leader has all of them up to
+    /// `last_committed_change`. `uncommitted_end_offsets`, from which the leader learns the file's
+    /// size, is kept: sending it twice does no harm.
     fn clear_committed_attr_changes(&mut self, last_committed_change: u64) {
         if self.change_count_at_last_setattr <= last_committed_change {
             self.deferred_setattr = Default::default();
@@ -553,9 +553,9 @@ async fn resend_journaled_batches(cluster: &Cluster, sorted: &JournalRecordsByKi
     {
         let sent = match copy.read_batch_with_syscall_ids() {
             Ok((batch, _)) => match shared.send_batch(&Op::Batch(batch), Vec::new()).await? {
-                // The batch belongs to the current session. The metadata leader then drops a change
-                // only if it is in a job's temporary directory, and that job has ended. Such a drop
-                // doesn't count as lost data.
+                // These queued changes were made in the current session. In that case the metadata
+                // leader discards a change only if it is in the temporary directory of a job that
+                // has ended. That doesn't count as lost data.
                 _ if copy.record.session == session => Ok(()),
                 done => check_no_changes_dropped(&done, &Default::default()),
             },

@@ -17,8 +17,8 @@ use ebb_metaplane_protocol::{FsError, Op};
 /// directory keeps moving between shards.
 const CROSS_SHARD_COPY_ATTEMPTS_MAX: usize = 8;
 
-/// The options for publishing a new file, which means giving it its name atomically, with all its
-/// content: the file's mode and owner, and which existing file it may replace.
+/// The mode and owner of a new file, and which existing file it may replace. These options apply
+/// when the file is published, that is, atomically given its name with all its content.
 #[derive(Clone, Copy, Debug)]
 pub struct NewFile {
     /// Permission bits.

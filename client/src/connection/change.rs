@@ -32,11 +32,11 @@ const WRITE_THROUGH_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The options for sending one metadata mutation to the leader:
 ///
 /// - `mutation_purpose`: what the mount's journal records about the request, for crash recovery.
-/// - `required_session_epoch`: if set, fail when this session has expired, instead of retrying in a
-///   new session.
+/// - `required_session_epoch`: identifies the session that must send the mutation. If set, the call
+///   fails once that session has expired, and is not retried in a new session.
 /// - `deadline`: when to stop retrying.
-/// - `no_retry_reason`: an `Again` (retry later) reply with this text is returned instead of
-///   retried.
+/// - `no_retry_reason`: normally the reply `Again` (retry later) causes a retry. If the reply has
+///   this text, the call fails with that reply instead.
 #[derive(Clone, Copy)]
 pub(crate) struct SendOptions {
     pub(crate) mutation_purpose: MutationPurpose,
@@ -65,8 +65,9 @@ impl ClusterClientState {
             .await
     }
 
-    /// Sends a metadata mutation to the leader exactly once, and retries only until `deadline`. Use
-    /// this instead of [`Self::mutate_metadata`] if several requests share one deadline.
+    /// Sends a metadata mutation to the leader, and retries until `deadline`. The leader applies
+    /// the mutation at most once. Use this instead of [`Self::mutate_metadata`] if several requests
+    /// share one deadline.
     pub(crate) async fn mutate_metadata_with_deadline(
         &self,
         op: Op,
@@ -76,9 +77,9 @@ impl ClusterClientState {
         self.mutate_metadata_no_retry_on(op, required_session_epoch, deadline, None).await
     }
 
-    /// Sends a metadata mutation to the leader exactly once, and retries until `deadline`. If the
-    /// leader replies `Again` (retry later) with the text `no_retry_reason`, that reply is returned
-    /// as an error instead of being retried.
+    /// Sends a metadata mutation to the leader, and retries until `deadline`. The leader applies
+    /// the mutation at most once. If the leader replies `Again` (retry later) with the text
+    /// `no_retry_reason`, the call fails with that reply instead of retrying.
     #[boxed]
     pub(crate) async fn mutate_metadata_no_retry_on(
         &self,
@@ -262,9 +263,9 @@ impl ClusterClientState {
             deadline,
             no_retry_reason: reason,
         } = how;
-        // Take the request's start time before waiting for the client's queued changes. The
-        // metadata cache doesn't store a reply if the client has made a change since the start
-        // time. So a reply that lacks a change queued during the wait is never cached.
+        // Record the request's start before the wait for the queued changes below. The client may
+        // queue another change during that wait, and the reply would then be outdated. The metadata
+        // cache rejects such a reply, because the change came after the recorded start.
         let asked = self.metadata_cache.mark_request_start();
         // Send the client's queued changes first, so that the leader applies all changes in order.
         // Wait for them only here, not before each retry. A change batch that was queued later may

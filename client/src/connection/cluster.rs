@@ -71,8 +71,8 @@ pub(crate) struct JournalSetup {
     pub(crate) mount_journal: Arc<Journal>,
     /// The session of the mount's previous server process, if the journal has one.
     pub(crate) previous_session: Option<SessionRecord>,
-    /// Until this time the kernel may still use what it cached under the leases of the previous
-    /// server process.
+    /// Until this time the kernel may still use attributes and names that it got from the mount's
+    /// previous FUSE server process, which has died.
     pub(crate) kernel_cache_expires_at: std::time::Instant,
 }
 
@@ -103,9 +103,9 @@ impl std::fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// Opens a session at one of the metadata servers `addresses` (host:port). `ebb status` shows
-    /// `label`. A wrong key, token or wire version fails at once, other errors after
-    /// `config.call_timeout`.
+    /// Opens a session at one of the metadata servers `addresses` (host:port). `label` is the name
+    /// under which `ebb status` lists the session. A wrong key, token or wire version fails at
+    /// once, other errors after `config.call_timeout`.
     pub async fn connect(
         addresses: Vec<String>,
         credential: impl Into<Credential>,
@@ -201,8 +201,9 @@ impl Cluster {
         self.state.session.id_and_epoch().0
     }
 
-    /// Whether `inode` is a synthetic directory: a directory above the volumes of the client's
-    /// token, which exists only in this client. The cluster doesn't know its inode number.
+    /// Whether `inode` is a synthetic directory. An access token opens only certain directory trees
+    /// (volumes), so the client makes up their ancestor directories locally. The cluster doesn't
+    /// know the inode numbers of these synthetic directories.
     pub fn is_synthetic_dir(&self, inode: InodeId) -> bool {
         self.state.synthetic_dir_path(inode).is_some()
     }
@@ -323,8 +324,9 @@ impl ClusterClientState {
     ) -> Result<Option<QueryReply>> {
         let request = Request::Query { session, query: query.clone() };
         // Wait until the leader has this client's queued changes, so that the reply reflects them.
-        // `Resolve`, `Rights` and `StatFs` needn't wait. Their replies contain no entry of a
-        // delegated directory, where all queued changes are, and are not cached.
+        // `Resolve`, `Rights` and `StatFs` needn't wait. Queued changes affect only entries of
+        // delegated directories, and the replies to these three queries contain no such entry.
+        // These replies are not cached either.
         if !matches!(query, Query::Resolve { .. } | Query::Rights(_) | Query::StatFs) {
             self.wait_for_queued_batches(
                 Some(shard_of_request(&request, self.meta.shard_count())),
@@ -365,8 +367,9 @@ impl ClusterClientState {
     }
 
     /// Returns the identity that the client presents when it connects to a data node. The
-    /// credential in it is always that of the current session. So if `session` has just been
-    /// replaced by a new session, the two don't match, and the data node refuses the connection.
+    /// credential in it is always that of the client's current session. If `session` has expired
+    /// and was just replaced, the credential doesn't match `session`, so the data node refuses the
+    /// connection.
     pub(crate) fn identity_for_data_node(
         &self,
         cluster: ClusterId,

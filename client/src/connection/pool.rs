@@ -95,9 +95,10 @@ impl DataNodeConnection {
 /// Identifies a connection in the pool: the data node's core (thread), and the index among the
 /// client's several connections to that core.
 type CoreAndConnectionIndex = (CoreRef, u32);
-/// The state of the attempts to connect to one core, shared by all callers. Callers that waited for
-/// an attempt share its error. If each made its own attempt in turn, they would notice late that
-/// the placement group has another primary.
+/// The state of the attempts to connect to one data node core, shared by all callers. Callers that
+/// waited for an attempt share its error. Otherwise, if the node is dead, each caller in turn would
+/// wait for its own timeout. That would delay the callers' switch to the placement group's new
+/// primary.
 type SharedConnectAttempt = Arc<ConnectAttempt>;
 
 #[derive(Default)]
@@ -133,9 +134,9 @@ impl DataNodeConnectionPool {
         (same && !link.rpc_connection.is_closed()).then(|| Arc::clone(link))
     }
 
-    /// Returns the connection number `connection_index` to a data node's core (thread). Connects
-    /// with `identity` if there is no such connection, or if the existing connection belongs to
-    /// another session than `session_epoch` says.
+    /// Returns the connection number `connection_index` to a data node's core (thread). Opens a new
+    /// connection with `identity` if there is none, or if the existing one was opened in a
+    /// different session. `session_epoch` identifies the caller's session.
     pub(crate) async fn get_or_connect(
         &self,
         map: &ClusterMap,

@@ -48,8 +48,8 @@ const BLOCK_CHANGES_AFTER_NO_REPLY: Duration = Duration::from_millis(100);
 /// a change batch has been unanswered for this long, the requests that don't depend on the queued
 /// changes stop waiting.
 const BYPASS_QUEUE_AFTER_NO_REPLY: Duration = Duration::from_secs(1);
-/// How long a mount keeps failing metadata changes and syncs after it has lost queued changes. The
-/// period begins when the first system call gets the error.
+/// After a mount has lost queued changes, all its metadata changes and syncs return an error for
+/// this long. The period begins when the first system call gets the error.
 const LOST_CHANGES_REPORT_PERIOD: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
@@ -122,8 +122,8 @@ impl QueuedChangeObserver for ChangeQueueObserver {
 /// The record that queued changes were lost, after their system calls had already returned success.
 struct LostQueuedChanges {
     error: ClientError,
-    /// When a system call first failed with `error`. `None` if no call has been told of the loss
-    /// yet.
+    /// When a system call first failed with `error`. `None` if no system call has received that
+    /// error yet.
     first_reported_at: Option<Instant>,
     _journal_record: Option<JournalRecordGuard>,
 }
@@ -135,8 +135,8 @@ pub(crate) struct ChangeQueueState {
     /// Whether the background task is running that gives idle and recalled directory delegations
     /// back to the metadata leader.
     pub(crate) is_delegation_return_task_running: bool,
-    /// The highest number of a change batch for whose reply a caller is waiting. Batches up to this
-    /// number are sent to the metadata leader at once, instead of first collecting more changes.
+    /// Callers are waiting for the change batches up to this number. These batches are sent to the
+    /// metadata leader at once, instead of first collecting more changes.
     pub(crate) highest_awaited_batch_number: u64,
     /// When the change batch that is now in flight was sent to the metadata leader.
     pub(crate) in_flight_batch_sent_at: Option<Instant>,
@@ -159,9 +159,9 @@ pub(crate) struct ChangeQueueState {
     /// lost if the metadata leader has not applied all its changes, or if it was queued behind such
     /// a batch.
     pub(crate) lost_batch_numbers: Option<RangeInclusive<u64>>,
-    /// Whether a request has gone to the metadata leader ahead of the client's queued changes. Its
-    /// cached reply may then lack a queued change. So while this is set, the metadata cache is
-    /// cleared each time a change batch ends.
+    /// Whether a request has overtaken the client's queued changes on the way to the metadata
+    /// leader. The reply then doesn't reflect these changes, but may have been cached. So while
+    /// this is set, the metadata cache is cleared each time a change batch ends.
     pub(crate) was_queue_bypassed: bool,
     /// The client is about to end, and queues no more changes.
     pub(crate) is_stopping: bool,
@@ -188,9 +188,10 @@ impl ChangeQueueState {
         });
     }
 
-    /// If queued metadata changes in `dir` were lost, makes the next change or sync fail. This
-    /// happens once for each affected directory. A single error for the whole mount would not be
-    /// enough, because an unrelated program might get it.
+    /// If queued metadata changes in `dir` were lost, makes the client's next metadata change or
+    /// sync return an error. This happens once for each affected directory. One error for the whole
+    /// mount would not be enough: an unrelated program might receive the error, and the affected
+    /// program would never learn of the loss.
     pub(crate) fn raise_error_if_dir_lost_changes(&mut self, dir: InodeId) {
         if self.dirs_with_lost_changes.remove(&dir) {
             self.record_lost_changes(&ClientError::UnsyncedLost);
@@ -199,9 +200,10 @@ impl ChangeQueueState {
 
     /// Returns two values for the client's stats:
     ///
-    /// 1. the number of change batches that the metadata leader has not answered yet, not counting
-    ///    batches that only give back delegations;
-    /// 2. whether calls currently fail because earlier metadata changes were lost.
+    /// 1. The number of batches of queued metadata changes that the metadata leader has not
+    ///    answered yet. Batches that only give back delegations don't count.
+    /// 2. Whether calls currently fail because the client had reported queued changes as
+    ///    successful, but then could not make them durable.
     pub(crate) fn batch_count_and_has_lost_changes(&self) -> (u64, bool) {
         let batches = self
             .delegations
@@ -309,10 +311,10 @@ impl Drop for PendingMutationGuard<'_> {
         self.cluster.lock_change_queue().delegations.end_mutation(self.mutation_number);
         if !self.cache_invalidations.recall_exemptions.is_empty() {
             if !self.is_outcome_known {
-                // The metadata leader may still apply the mutation later. It would do so without
-                // recalling this client's leases on the affected inodes, because the request asked
-                // it not to (R84). The cache would then be stale. A reset prevents that: it begins
-                // a new cache epoch, and the leader skips the recalls only in the old epoch.
+                // The metadata leader may still apply the mutation later. The request told the
+                // leader not to recall this client's leases on the affected inodes (R84), so the
+                // cache would silently become stale. Reset the cache to prevent that. The request's
+                // exemption from recalls doesn't cover leases that the client gets after the reset.
                 self.cluster.metadata_cache.reset();
             }
             self.cluster.metadata_cache.end_local_mutation(&mut self.cache_invalidations, |_| {});
@@ -327,9 +329,9 @@ impl ClusterClientState {
         state
     }
 
-    /// Returns how long the client may still use its directory delegations. That is the remaining
-    /// time of its cache lease at the metadata shard that gave the delegations. `None` if the
-    /// client has no delegation or no lease.
+    /// Returns how long the client may still use its directory delegations. The delegations are
+    /// valid only while the client has a lease from the metadata shard that gave them. `None` if
+    /// the client has no delegation or no lease.
     ///
     /// As a side effect, if `inode` is a delegated directory with outdated attributes, refreshes
     /// them from the metadata cache.
@@ -379,9 +381,10 @@ impl ClusterClientState {
         state.delegations.attr(inode, now).cloned().map(QueryReply::Attr).map(Ok)
     }
 
-    /// Returns how long the kernel may cache the attributes or directory entries of `inode`, if a
-    /// directory delegation of this client covers them. `is_known` checks that the delegation table
-    /// has the data in question. `None` means that no delegation allows the caching.
+    /// Returns how long the kernel may cache the attributes or directory entries of `inode`, based
+    /// on this client's directory delegations. `None` means that no delegation allows the caching.
+    /// `is_known` must confirm that the delegation table has the attributes or the entry that the
+    /// kernel will get.
     pub(crate) fn kernel_ttl_under_delegation(
         &self,
         inode: InodeId,
@@ -556,8 +559,8 @@ impl ClusterClientState {
         Ok(pending)
     }
 
-    /// If `query` is a look-up in a delegated directory, tells the delegation whether the leader
-    /// has found the name. Ignores all other queries.
+    /// If `query` is a lookup in a delegated directory, records in the client's delegation table
+    /// whether the metadata leader has found the name. Ignores all other queries.
     pub(crate) fn record_lookup_result(
         &self,
         query: &Query,
@@ -577,9 +580,8 @@ impl ClusterClientState {
 
     /// Waits until the metadata leader has answered all change batches that are queued now.
     ///
-    /// The wait ends early if the queue is stuck, but has no change that matters to the caller.
-    /// Stuck means that a batch has been unanswered for one second. The changes that matter are
-    /// those for the metadata shard `shard`, or all changes if `shard` is `None`.
+    /// Once a batch has been unanswered for one second, the wait goes on only while the queue has
+    /// changes for the metadata shard `shard`. If `shard` is `None`, changes for any shard count.
     pub(crate) async fn wait_for_queued_batches(
         &self,
         shard: Option<u8>,
@@ -606,15 +608,16 @@ impl ClusterClientState {
         Box::pin(self.wait_for_batch_reply(last, must_wait, deadline)).await
     }
 
-    /// Waits until all queued changes are durable. Fails if queued changes were lost, because a
-    /// later change must not be applied without the earlier ones.
+    /// Waits until all metadata changes that the client has queued for the leader are durable.
+    /// Fails if an earlier queued change was refused or could not be delivered, because later
+    /// changes must not be applied without it.
     pub(crate) async fn sync_queue(&self, deadline: awake::Instant) -> Result<()> {
         self.wait_for_queued_batches(None, deadline).await?;
         let failure = &mut self.lock_change_queue().lost_changes;
         // After queued changes were lost, a program that uses the client library gets the error
         // until it reconnects. A mount can't reconnect, and also serves unrelated programs. So a
-        // mount, recognised by its current system call, clears the error after
-        // `LOST_CHANGES_REPORT_PERIOD`.
+        // mount clears the error after `LOST_CHANGES_REPORT_PERIOD`. `Syscall::current()` is set
+        // only in a mount.
         failure.take_if(|failure| {
             Syscall::current().is_some()
                 && failure.first_reported_at.get_or_insert(Instant::now()).elapsed()
@@ -623,9 +626,12 @@ impl ClusterClientState {
         failure.as_ref().map_or(Ok(()), |failure| Err(failure.error.clone()))
     }
 
-    /// Waits until the metadata leader has answered the change batch with the number `batch`. If
-    /// the batch in flight has been unanswered for one second, keeps waiting only while `must_wait`
-    /// returns true.
+    /// Waits until the metadata leader has answered the change batch with the number `batch`. Fails
+    /// at `deadline`.
+    ///
+    /// If the batch in flight has been unanswered for one second, `must_wait` decides whether the
+    /// caller really depends on the queue. If it returns false, this function returns `Ok` without
+    /// the answer.
     async fn wait_for_batch_reply(
         &self,
         batch: u64,

@@ -54,8 +54,8 @@ fn changed_dirs(batch: &ChangeBatch) -> impl Iterator<Item = InodeId> {
 }
 
 impl ClusterClientState {
-    /// Starts the task that sends change batches, and the task that gives directory delegations
-    /// back to the leader. Each is started only if it has work and isn't running yet.
+    /// Starts the task that sends queued metadata changes to the leader, and the task that gives
+    /// directory delegations back. Each is started only if it has work and isn't running yet.
     pub(crate) fn start_change_queue_tasks(&self, state: &mut ChangeQueueState) {
         let queue = &state.delegations.batch_queue;
         if queue.last_created_batch_number() > queue.last_finished_batch_number()

@@ -154,9 +154,9 @@ impl Session {
         self.state().data_node_credential
     }
 
-    /// Replaces an expired session by a new session. `epoch` is the expired session's number in
-    /// this client's count of its sessions. Returns `false` if another task has already replaced
-    /// that session.
+    /// Replaces an expired session by a new session. `epoch` identifies the expired session: the
+    /// epoch rises by one with each replacement. Returns `false` if another task has already
+    /// replaced that session.
     pub(crate) async fn reopen(
         &self,
         meta: &MetaClient,

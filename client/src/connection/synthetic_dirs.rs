@@ -21,28 +21,29 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Maximum age of the cached rights of the client's token. So a volume that is granted to the token
-/// appears within this time.
+/// How long the client caches the rights of its access token. If the user gets access to another
+/// directory tree, the client shows that tree within this time.
 pub(crate) const TOKEN_RIGHTS_CACHE_TTL: Duration = Duration::from_secs(1);
 /// Maximum number of cached root directories of volumes and jobs. When it is reached, all cached
 /// entries are dropped.
 const VOLUME_ROOTS_MAX: usize = 16_384;
-/// The base timestamp of the directories that the client makes up above a token's volumes:
-/// 2026-01-01 00:00:00 UTC. `synthetic_dir_attr` adds a fraction of a second that encodes the
-/// cluster's id.
+/// The base timestamp of synthetic directories, which exist only in this client: 2026-01-01
+/// 00:00:00 UTC. `synthetic_dir_attr` adds a fraction of a second that encodes the cluster's id, so
+/// that `ebb job` can tell the mounts of two clusters apart.
 const SYNTHETIC_DIR_TIMESTAMP: UnixNanos = UnixNanos(1_767_225_600_000_000_000);
 
 struct SyntheticDirsState {
     token_rights: Arc<TokenRights>,
     token_rights_fetched_at: Instant,
-    /// The path of each synthetic directory: an ancestor of the user's volumes that the client
-    /// makes up locally.
+    /// The path of each synthetic directory. These directories exist only in this client. They
+    /// stand in for the ancestors of the directory trees that the user may access.
     dir_paths_by_inode: HashMap<InodeId, String>,
-    /// The root directories of volumes and jobs, by path.
+    /// The cached root inodes of the directory trees that the user may access, by path. Such a tree
+    /// is a volume, or a program's temporary directory (a job).
     volume_roots_by_path: HashMap<String, InodeId>,
-    /// The parent of each cached root directory of a volume or of a job's temporary tree. The
-    /// metadata leader doesn't show these parents to a token user, so the values are inodes that
-    /// the client has made up.
+    /// Maps the root of each cached volume or temporary job directory to its parent. The metadata
+    /// leader hides the real parents from a client with a user's access token. So each parent here
+    /// is a synthetic directory, which exists only in this client.
     parent_dir_by_volume_root: HashMap<InodeId, InodeId>,
 }
 
@@ -80,9 +81,9 @@ impl SyntheticDirs {
             parent_dir_by_volume_root,
         };
         let synthetic = Self(Mutex::new(state));
-        // Assign inode numbers to all the made-up ancestor directories of the token's volumes now,
-        // not at their first look-up. After a crash of the mount's server process, the kernel may
-        // use these numbers without a new look-up.
+        // Assign inode numbers to all synthetic (client-local) directories now, not at their first
+        // lookup. After a crash of the mount's server process, the kernel may use these numbers
+        // without a new lookup.
         let mut paths = vec![String::new(), ".ebb".into(), JOBS_PATH.into()];
         while let Some(path) = paths.pop() {
             if is_synthetic_dir_path(&rights, &path) {
@@ -99,8 +100,8 @@ impl SyntheticDirs {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the path of `inode` if it is a directory that the client has made up, as an ancestor
-    /// of the token's volumes. Returns `None` for a real inode.
+    /// Returns the path of `inode` if it is a synthetic directory, which exists only in this
+    /// client. Returns `None` for a real inode.
     pub(crate) fn path_of_inode(&self, inode: InodeId) -> Option<String> {
         let state = is_in_synthetic_inode_range(inode).then(|| self.lock_state())?;
         state
@@ -181,8 +182,8 @@ impl ClusterClientState {
         Ok(Arc::clone(&synthetic.lock_state().token_rights))
     }
 
-    /// Builds the attributes of the directory at `path`, an ancestor of the token's volumes that
-    /// the client makes up locally.
+    /// Builds the attributes of the synthetic directory at `path`. The directory exists only in
+    /// this client, so the metadata leader has no attributes for it.
     fn synthetic_dir_attr(&self, synthetic: &SyntheticDirs, path: &str) -> Attr {
         // The directory's times encode the cluster's id, so that `ebb job` can tell the mounts of
         // two clusters apart.
@@ -194,9 +195,8 @@ impl ClusterClientState {
         Attr { mode: 0o555, nlink: 1, atime: time, mtime: time, ctime: time, ..blank }
     }
 
-    /// Answers a query about a directory that the client makes up locally, as an ancestor of the
-    /// token's volumes. Returns `None` if the query is about a real inode, and must go to the
-    /// metadata leader.
+    /// Answers a query about a synthetic directory, which exists only in this client. Returns
+    /// `None` if the query is about a real inode, and must go to the metadata leader.
     #[boxed]
     pub(crate) async fn query_synthetic_dir(
         &self,
@@ -250,9 +250,9 @@ impl ClusterClientState {
         }))
     }
 
-    /// Looks up `name` in `dir`, a directory that the client makes up locally above the token's
-    /// volumes. The entry is either another made-up directory, or the real root directory of a
-    /// volume or a job.
+    /// Looks up `name` in `dir`, a synthetic directory that exists only in this client. The entry
+    /// is either another synthetic directory, or the real root of a directory tree that the user
+    /// may access.
     async fn lookup_in_synthetic_dir(
         &self,
         synthetic: &SyntheticDirs,
@@ -325,9 +325,9 @@ impl ClusterClientState {
                         attr_completeness: AttrCompleteness::Attrs,
                     });
                 }
-                // The entry was not found, so the token may just have lost access to that volume.
-                // This made-up directory exists only while it leads to an accessible volume. Fetch
-                // the token's rights again, to check that it still does.
+                // The entry was not found, so the user may just have lost access to it. The
+                // synthetic directory `dir` exists only while the user may access something below
+                // it. Fetch the access token's rights again, to check that this is still so.
                 Err(ClientError::Fs(FsError::NotFound)) => {
                     if !is_synthetic_dir_path(
                         &*self.cached_or_fetched_token_rights(synthetic, Duration::ZERO).await?,

@@ -18,9 +18,9 @@ const WATCH_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// for the server, so it is not repeated quickly.
 const REFUSED_HANDSHAKE_PAUSE: Duration = Duration::from_secs(1);
 
-/// Renews the session and the leases until the client ends. One watch call is always waiting at the
-/// leader of each metadata shard. The leader replies when it recalls a lease, or else after a
-/// while.
+/// Renews the session and the leases until the client ends. For that, the client always has one
+/// long poll (a watch call) waiting at the leader of each metadata shard. The leader replies when
+/// it recalls a lease, or else after a while.
 pub(crate) async fn run_watch_loop(shared: Weak<ClusterClientState>) {
     // The tasks for the other metadata shards. They are aborted when this function ends.
     let mut others = JoinSet::new();
@@ -61,9 +61,10 @@ async fn run_watch_loop_for_shard(shared: Weak<ClusterClientState>, shard: u8) {
     }
 }
 
-/// Makes one watch call: a long poll at the leader of the metadata shard `shard`, which renews the
-/// client's session and cache lease, and brings recalls. Updates `last_reply_at` if the leader
-/// answers. Returns whether the cache lease was renewed.
+/// Makes one watch call: a long poll at the leader of the metadata shard `shard`. The call renews
+/// the client's session and cache lease. The reply lists the leases and delegations that the leader
+/// wants back. Updates `last_reply_at` if the leader answers. Returns whether the cache lease was
+/// renewed.
 async fn try_send_watch_call(
     shared: &Arc<ClusterClientState>,
     shard: u8,
@@ -80,9 +81,10 @@ async fn try_send_watch_call(
         }
     };
     let request = Request::Session(SessionCall::Watch(session, watch.clone()));
-    // The timeout is normally the duration of the cache lease, because a later reply would bring a
-    // lease that has already expired. If there has been no reply for a third of the session's TTL,
-    // the timeout rises to that third, so that at least the session is renewed over a slow network.
+    // Choose the timeout of this long poll. Normally it is the duration of the cache lease, because
+    // a later reply would carry an expired lease. But on a slow network at least the session must
+    // be renewed. So once the leader has been silent for TTL / 3 of the session, the timeout rises
+    // to TTL / 3.
     let third = shared.session.ttl() / 3;
     let timeout = if last_reply_at.elapsed() < third { CACHE_LEASE_DURATION } else { third };
     let answer = shared.meta.shard(shard).call(&request, timeout).await;

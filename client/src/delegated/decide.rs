@@ -121,8 +121,8 @@ impl NewInodeSpec<'_> {
 }
 
 impl DelegatedDir {
-    /// Updates the directory's times and link count after an entry was added or removed. `subdirs`
-    /// is the change in the number of subdirectories. Returns the new mtime.
+    /// Updates the directory's times and link count after an entry was added or removed.
+    /// `subdir_count_delta` is the change in the number of subdirectories. Returns the new mtime.
     fn update_times_and_nlink(&mut self, at: UnixNanos, subdir_count_delta: i32) -> UnixNanos {
         let attr = &mut self.attr;
         attr.ctime = next_ctime(attr.ctime, at);
@@ -159,9 +159,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             (None | Some(DelegatedDir { is_being_returned: true, .. }), _) => {
                 Some(QueueChangeOutcome::Ask)
             }
-            // The client is waiting for the leader's reply to a request for delegations. That reply
-            // may contain a new listing of this directory, which replaces the local entries, and
-            // would lack a change made now. So the change must wait for the reply.
+            // The client has asked the leader for more delegations, and awaits the reply. The reply
+            // may bring a new listing of this directory, which replaces the local entries. A change
+            // made now would be missing from that listing, so the change must wait.
             (_, Some(batch)) => Some(QueueChangeOutcome::After(batch)),
             _ => self.batch_queue.is_full().then(|| {
                 QueueChangeOutcome::After(self.batch_queue.last_finished_batch_number() + 1)
@@ -231,9 +231,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         let awaits_inline_data = kind == FileKind::File && new.inline_data.is_none();
         held.entries.insert(name.to_vec(), Some(inode));
         // The client may answer "no such name" by itself only shortly after the directory was
-        // revalidated against S3. This create will make the leader revalidate the directory, but in
-        // the background, so the client doesn't learn when that is done. Therefore the create
-        // extends a recent revalidation, but can't renew an expired one.
+        // revalidated against S3. This create makes the leader revalidate the directory again, so
+        // extend that period if it is still running. Don't restart an expired period: the leader
+        // revalidates in the background, and the client doesn't learn when it is done.
         if now.monotonic
             < held.revalidated_at.max(held.last_negative_lookup_at) + S3_REVALIDATION_INTERVAL
         {
@@ -279,8 +279,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         self.cached_inodes.insert(node.attr.inode, node);
     }
 
-    /// Tries to change the mode, owner or times of an inode in a delegated directory locally, and
-    /// to queue the change for the metadata leader.
+    /// Handles a chmod, chown or utimes of an inode in a delegated directory. If possible, applies
+    /// the change to the client's cached attributes, and queues it for the metadata leader.
+    /// Otherwise the result says whether to wait, or to send the change to the leader directly.
     pub fn set(
         &mut self,
         inode: InodeId,
@@ -355,8 +356,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         (attr.mode, attr.uid, attr.gid) = (stat.mode, stat.uid, stat.gid);
         (attr.atime, attr.mtime, attr.is_dirty) = (stat.atime, stat.mtime, true);
         attr.is_dir_without_s3_marker = false;
-        // Advance the ctime, except when a new file is closed empty and unchanged. A program may
-        // already have read that file's ctime, and would take a newer value for a modification.
+        // Advance the ctime, with one exception: the close of a new file that was neither written
+        // nor changed keeps the ctime. A program may already have read that ctime, and would take a
+        // newer value for a modification.
         if inline_data.as_ref().is_none_or(|inline_data| !inline_data.0.is_empty())
             || stat.ctime > attr.ctime
         {

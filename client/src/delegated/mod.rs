@@ -101,22 +101,25 @@ struct DelegatedDir {
     /// their names. The metadata leader may not know of these opens, so each file needs a handle
     /// there before the delegation is given back.
     handleless_open_files: BTreeMap<InodeId, EntryName>,
-    /// How many bytes a path below this directory may have, relative to the directory, if the
-    /// client creates it locally. A file's path is its S3 key, and S3 limits the length of keys.
+    /// The number of bytes of S3's key length limit that are left for a path below this directory.
+    /// A file's path is its S3 key, so the client creates a name locally only if the name fits.
     s3_key_headroom_bytes: usize,
     listed_at: Instant,
     /// When the client last asked the leader for this directory's listing.
     listing_requested_at: Instant,
-    /// When the metadata leader was last made to revalidate this whole directory against S3, by a
-    /// listing or by a queued create. For `S3_REVALIDATION_INTERVAL` afterwards, the client answers
-    /// by itself that a name doesn't exist.
+    /// When the client last triggered the metadata leader's revalidation of this whole directory
+    /// against S3. A listing triggers that, and so does a queued create. For
+    /// `S3_REVALIDATION_INTERVAL` afterwards, the client answers by itself that a name doesn't
+    /// exist.
     revalidated_at: Instant,
-    /// When the client last sent a look-up in this directory that the metadata leader answered with
-    /// "not found". For such a look-up, the leader has revalidated that one name against S3.
+    /// The send time of the latest lookup in this directory that the metadata leader answered with
+    /// "not found". The leader has revalidated that name against S3. So a create that follows soon
+    /// may renew `revalidated_at`.
     last_negative_lookup_at: Instant,
     last_used_at: Instant,
-    /// What the kernel has cached of this directory, as pairs of expiry time and inode, oldest
-    /// first. The kernel may use the inode's attributes, or its directory entries, until that time.
+    /// The kernel's cached items that depend on this directory's delegation, oldest first. Each
+    /// pair has an expiry time and an inode, which is this directory or one of its children. Until
+    /// that time the kernel may use the inode's attributes, and for a directory also its names.
     kernel_cache_expiries: VecDeque<(Instant, InodeId)>,
     /// The number of this directory's subdirectories that a running `rm -r` is expected to remove
     /// next. The client asks for up to that many delegations in advance.
@@ -175,17 +178,17 @@ pub struct DelegationTable<O = ()> {
     /// Number of names in all delegated directories.
     total_dir_entry_count: usize,
     shard_state: ShardDelegationState,
-    /// The mutations that this client is sending directly to the metadata leader, by number. While
-    /// the client waits for the listing of a newly delegated directory, finished mutations stay
-    /// here, too, because the listing may predate them.
+    /// The mutations that this client is sending directly to the metadata leader, by number. A
+    /// newly delegated directory arrives with a listing, which may miss the effect of a mutation.
+    /// So while a request for delegations is unanswered, finished mutations stay here, too.
     pending_mutations_by_number: BTreeMap<u64, PendingMutation>,
     last_mutation_number: u64,
     /// While the client waits for the metadata leader to grant directory delegations: the number of
     /// the change batch that carries this request.
     delegation_request_batch_number: Option<u64>,
-    /// Whether a delegation is due to be given back, but must wait because the client's request for
-    /// more delegations is still unanswered. While this is set, the client makes no further request
-    /// for delegations, so that the wait ends.
+    /// Whether the client has postponed giving a delegation back. No delegation is given back while
+    /// a request for more delegations is unanswered. While this flag is set, the client makes no
+    /// new such request, so that it can't postpone the return for ever.
     has_deferred_delegation_return: bool,
     /// For each directory that is not delegated to this client: how many changes this client has
     /// made there in a row, and the time of the last change. After enough changes, the client asks
@@ -194,12 +197,12 @@ pub struct DelegationTable<O = ()> {
     /// The directory and the time of the last queued change, if that change was a removal. Used to
     /// recognise `rm -r`.
     last_unlink_dir_and_time: Option<(InodeId, Instant)>,
-    /// The state for pausing the idle timers of delegations while the client waits for the leader.
-    /// The two instants are:
+    /// An idle delegation is given back, but time spent waiting for the leader doesn't count as
+    /// idle. The two instants for that are:
     ///
-    /// 1. when the client last queued a change or got a delegation, which limits how long the pause
-    ///    can last;
-    /// 2. when `pause_idle_timers_while_waiting` last ran.
+    /// 1. When the client last queued a change or got a delegation. The idle timers pause for at
+    ///    most [`IDLE_TIMER_PAUSE_MAX`] after this instant.
+    /// 2. When `pause_idle_timers_while_waiting` last ran.
     idle_timer_instants: Option<(Instant, Instant)>,
     /// The last time at which the periodic maintenance found this client waiting for the metadata
     /// leader's reply to a mutation.
@@ -336,9 +339,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         *self.delegated_dirs.get(&place.dir)?.entries.get(place.name)?
     }
 
-    /// If the client is waiting for the metadata leader to grant directory delegations, returns the
-    /// number of the change batch that carries this request. The client gives no delegation back
-    /// until that batch is answered.
+    /// Returns the number of the change batch (a group of queued changes) in which the client has
+    /// asked the metadata leader for delegations. `None` if no request for delegations is
+    /// unanswered. The client gives no delegation back until that batch is answered.
     pub fn delegation_request_batch_number(&self) -> Option<u64> {
         self.delegation_request_batch_number
     }
@@ -371,10 +374,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         Some((entries, rest.next().is_none()))
     }
 
-    /// Records that the kernel will cache the attributes of `inode` for [`KERNEL_CACHE_TTL`], or
-    /// its entries if `inode` is a directory. Returns `false`, so that the kernel must not cache
-    /// them, if `inode` is not covered by a delegation, or the delegation is about to be given
-    /// back.
+    /// Returns whether the kernel may cache the attributes of `inode`, and for a directory its
+    /// entries, for [`KERNEL_CACHE_TTL`]. If so, records when that cache expires. Caching is
+    /// allowed only if a delegation covers `inode`, and is not about to be given back.
     pub fn allow_kernel_cache(&mut self, inode: InodeId, now: Instant) -> bool {
         let parent = self
             .cached_inodes
@@ -394,12 +396,14 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// Must be called before the client sends a mutation directly to the metadata leader, instead
     /// of queueing it. Invalidates the local copies of what the mutation affects (`touches`).
     ///
-    /// `ends` is a directory whose delegation conflicts with the mutation, such as the target of an
-    /// rmdir, if the caller knows its inode. That delegation is given back first if the directory
-    /// is empty.
+    /// `ends` is the directory whose delegation the mutation would end, such as the target of an
+    /// rmdir. If that directory is empty, its delegation is given back first.
     ///
-    /// Returns a number for [`Self::end_mutation`], and the open files that must get handles at the
-    /// leader before the mutation is sent.
+    /// Returns:
+    ///
+    /// 1. The mutation's id, to pass to [`Self::end_mutation`].
+    /// 2. The affected files that are open here without the leader's knowledge. The caller must
+    ///    open them at the leader before it sends the mutation.
     pub fn begin_mutation(
         &mut self,
         touches: &OpEffects<'_>,
@@ -418,10 +422,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 .get(dir)
                 .into_iter()
                 .flat_map(|held| &held.handleless_open_files);
-            // If another S3 writer has created the same name as a locally created file, the leader
-            // renames the local file to `name.conflict-<id>`. The client doesn't know which file
-            // that was. So a mutation of such a name may affect any of the directory's open files,
-            // and all of them need handles at the leader.
+            // The leader must learn of each local open of a file that this mutation affects.
+            // Normally the name identifies that file. But if another S3 writer has created the same
+            // name, the leader renames the local file to `name.conflict-<id>`, without telling the
+            // client. So such a name may refer to any of the directory's open files.
             let is_conflict = str::from_utf8(name).is_ok_and(|name| name.contains(".conflict-"));
             open.extend(
                 files.filter(|(_, called)| is_conflict || *called == name).map(|(file, _)| *file),
@@ -462,22 +466,22 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
         mutation.affected_inode.into_iter().for_each(|inode| self.invalidate_cached_inode(inode));
         if mutation.is_rename {
-            // If a delegated directory's parent isn't delegated, the client doesn't know the
-            // directory's name, and can't tell whether this rename moves it. So mark the attributes
-            // of each such directory as outdated.
+            // A rename changes the attributes of the inode that it moves. The client doesn't know
+            // the name of a delegated directory whose parent isn't delegated, so this rename might
+            // move that directory. Mark the attributes of all such directories as outdated.
             for (dir, held) in &mut self.delegated_dirs {
                 held.is_attr_current &= self.cached_inodes.contains_key(dir);
             }
         }
     }
 
-    /// Drops an inode from the local copy of its delegated directory, so that further changes of
-    /// the inode go directly to the metadata leader. For a file, the content can then no longer be
-    /// queued as inline data.
+    /// Drops an inode from the local copy of its delegated directory. Further changes of the inode
+    /// then go directly to the metadata leader, and a file's content can no longer be queued as
+    /// inline data.
     ///
     /// If the inode is itself a delegated directory, the client stops making changes in it, and
-    /// gives the delegation back. The client could not create inodes there correctly, because their
-    /// group id may depend on the directory's attributes.
+    /// gives the delegation back. A new inode may inherit its gid from the directory, whose
+    /// attributes the client no longer knows.
     pub fn invalidate_cached_inode(&mut self, inode: InodeId) {
         self.cached_inodes.remove(&inode);
         if let Some(held) = self.delegated_dirs.get_mut(&inode) {
@@ -485,10 +489,11 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
     }
 
-    /// Replaces the outdated attributes of the delegated directory `dir` by those that `cached`
-    /// returns from the metadata cache. The attributes become outdated when the client sends a
-    /// change of the directory directly to the leader. Does nothing while such a mutation is still
-    /// pending.
+    /// Refreshes the attributes of the delegated directory `dir` if they are outdated. The closure
+    /// `cached` supplies the new attributes, from the metadata cache.
+    ///
+    /// The attributes become outdated when the client sends a change of the directory directly to
+    /// the leader. This function does nothing while such a mutation is still pending.
     pub fn refresh_dir_attr_if_stale(
         &mut self,
         dir: InodeId,
@@ -511,9 +516,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
     }
 
-    /// Records that a file that was created locally in the delegated directory `dir` is now either
-    /// closed, or registered as open at the metadata leader. The file then no longer keeps the
-    /// client from giving the delegation back.
+    /// Removes `file` from the list of files in `dir` that are open without the metadata leader's
+    /// knowledge. Call this when the file was closed, or was opened at the leader. The delegation
+    /// of `dir` can be given back only when that list is empty.
     pub fn untrack_handleless_file(&mut self, dir: InodeId, file: InodeId) {
         self.delegated_dirs.get_mut(&dir).and_then(|held| held.handleless_open_files.remove(&file));
     }

@@ -28,12 +28,12 @@ pub const IDLE_TIMER_PAUSE_MAX: Duration = Duration::from_secs(3);
 /// The client asks for a directory's delegation at this many consecutive changes in the directory.
 /// If the metadata leader refuses, the client asks again at 8, 16, 32, … changes.
 const CHANGE_STREAK_TO_DELEGATE_MIN: u32 = 4;
-/// While a busy directory is not delegated, the client repeats its request for the delegation at
-/// least once in this many consecutive changes.
+/// The client repeats a refused request for a directory's delegation after 8, 16, 32, … consecutive
+/// changes there. The gap between two requests stops growing at this number of changes.
 const CHANGE_STREAK_RETRY_STEP: u32 = 256;
-/// A delegation comes with the directory's whole listing, so a large directory is worth delegating
-/// only after many changes. The client accepts a listing of at most this many entries times the
-/// number of its consecutive changes in the directory.
+/// Each consecutive change in a directory raises by this many entries the size of the directory
+/// that the client accepts as a delegation. A delegation comes with the directory's whole listing,
+/// so a large directory is worth delegating only after many changes.
 const LISTING_LIMIT_GROWTH_PER_CHANGE: u32 = 64;
 /// Maximum number of directories for which the client counts its consecutive changes, in order to
 /// decide when to ask for a delegation. At the limit, all counts are dropped.
@@ -67,19 +67,21 @@ impl DelegatedDir {
         (self.is_being_returned, self.is_recalled) = (true, true);
     }
 
-    /// Decides whether this directory's delegation can be given back now, although the kernel may
-    /// still have cached some of its inodes. Returns those inodes, for the message to the metadata
-    /// leader. The leader then briefly delays other clients' changes to them.
+    /// Decides whether the kernel's cache allows this directory's delegation to be given back now.
+    /// `None` means not yet. Otherwise returns the inodes that the kernel may still have cached.
+    /// The metadata leader briefly delays other clients' changes to these inodes.
     ///
-    /// Returns `None` if the client must first let the kernel's cache entries expire. That is the
-    /// rule, unless the delegation is recalled while this client has a mutation pending, which may
-    /// be blocked by the delegation. The client also waits if the inodes are too many for one
-    /// message.
+    /// Normally the client waits until the kernel's cache entries have expired. It skips the wait
+    /// only if all of these hold:
+    ///
+    /// - The delegation is recalled.
+    /// - This client has a pending mutation, which the delegation may be blocking.
+    /// - The inodes fit into one message.
     fn kernel_cached_inodes_for_return(&self, has_pending_mutation: bool) -> Option<Vec<InodeId>> {
-        // Give the delegation back before the kernel's cache has expired only if this client's own
-        // mutation may be blocked by it. An early return has a risk: the leader itself may have
-        // changed these inodes, and another client could read such a change while this kernel still
-        // shows the old state. A recall for another client doesn't justify that.
+        // Giving the delegation back before the kernel's cache expires is risky. The leader itself
+        // may have changed the cached inodes, and another client could see that change while this
+        // kernel still shows the old state. Take this risk only if the delegation may be blocking a
+        // mutation of this very client.
         if !(self.is_recalled && has_pending_mutation) {
             return self.kernel_cache_expiries.is_empty().then(Vec::new);
         }
@@ -154,11 +156,12 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         self.set_dir_change_streak(dir, streak.min(CHANGE_STREAK_TO_DELEGATE_MIN - 1), now);
     }
 
-    /// If a program is removing a tree, queues a request for the delegations of the directories
-    /// that it will probably visit next. Returns the number of the change batch that carries this
-    /// request, so that the caller can wait for the leader's answer.
+    /// Speeds up `rm -r`. If a program is removing a tree, asks in advance for the delegations of
+    /// the directories that the program will probably visit next. Returns the number of the change
+    /// batch that carries this request, so that the caller can wait for the leader's answer.
     ///
-    /// Must be called before a listing, and before a lookup in a delegated directory.
+    /// Must be called before a listing, and before a lookup in a delegated directory. These calls
+    /// show where the program goes next.
     pub fn prefetch_delegations_for_rm_tree(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
         let (last, _) =
             self.last_unlink_dir_and_time.filter(|(_, at)| now < *at + DELEGATION_IDLE_TIMEOUT)?;
@@ -209,9 +212,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         Some(dirs)
     }
 
-    /// Tries to make `shard` the one metadata shard in which this client has directory delegations.
-    /// Returns `false` if the client can't switch, because it still has delegations or unanswered
-    /// change batches in another shard.
+    /// Tries to select `shard` as the metadata shard for this client's directory delegations. Only
+    /// one shard is allowed at a time, because the client has a single ordered queue of changes.
+    /// Returns `false` if the client still has delegations or unconfirmed changes in another shard.
     fn try_select_delegation_shard(&mut self, shard: u8) -> bool {
         let is_free = !self.shard_state.may_hold_delegations
             && self.batch_queue.last_finished_batch_number()
@@ -375,12 +378,12 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         } else if let Some(held) = self.delegated_dirs.get_mut(&dir) {
             held.recall();
         } else if self.delegation_request_batch_number.is_none() {
-            // The client doesn't have this delegation, so tell the leader at once that the
-            // delegation is given back.
+            // The leader has recalled a delegation that the client doesn't have. Reply at once that
+            // it is given back.
             //
-            // This branch is skipped while the client's own request for delegations is unanswered,
-            // because the recall may have overtaken the reply that grants the delegation. The
-            // leader repeats a recall that was ignored.
+            // While a request for delegations is unanswered, the client ignores such a recall
+            // instead: the recall may have overtaken the reply that grants the delegation. The
+            // leader then sends the recall again.
             self.enqueue_in_delegation_shard(DelegatedChange::delegation_return(dir));
         }
     }
@@ -414,16 +417,16 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
     }
 
-    /// Whether [`Self::return_due_delegations`] must still be called periodically. That is so while
-    /// the client may hold delegations. It is also so while the client counts its recent changes in
-    /// other directories, because that function expires these counts.
+    /// Whether [`Self::return_due_delegations`] must still be called periodically. It has work
+    /// while the client may hold delegations, and while `change_streak_by_dir` has counts that must
+    /// expire.
     pub fn needs_periodic_maintenance(&self) -> bool {
         !self.change_streak_by_dir.is_empty() || self.shard_state.may_hold_delegations
     }
 
-    /// Keeps delegations from being given back as idle while the client is only waiting: for the
-    /// metadata leader, or for a program to close a new file. In that case, advances each
-    /// delegation's time of last use by the time since this function last ran.
+    /// Keeps waiting time from counting as idle time, after which a delegation is given back. The
+    /// client may be waiting for the metadata leader, or for a program to close a new file. If so,
+    /// this function advances each delegation's `last_used_at` by the time since it last ran.
     fn pause_idle_timers_while_waiting(&mut self, now: Instant) {
         let Some((worked, accounted)) = &mut self.idle_timer_instants else { return };
         let end = now.min(*worked + IDLE_TIMER_PAUSE_MAX);
@@ -441,9 +444,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// Drops the count of consecutive changes for each directory that has had no change for
     /// [`DELEGATION_IDLE_TIMEOUT`].
     ///
-    /// The most recently changed directory gets more time while the client keeps sending mutations
-    /// to the leader. On a slow link, the requests for a single file can take longer than that
-    /// timeout.
+    /// On a slow link, the requests for a single file can take longer than that. So while the
+    /// client keeps sending mutations, the most recently changed directory keeps its count for up
+    /// to [`IDLE_TIMER_PAUSE_MAX`].
     fn expire_idle_change_streaks(&mut self, now: Instant) {
         if !self.pending_mutations_by_number.is_empty() {
             self.pending_mutation_seen_at = Some(now);
@@ -461,9 +464,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// Gives the recalled and the idle delegations back to the metadata leader, through the change
     /// queue.
     ///
-    /// A delegation must wait while its directory has open files that the leader doesn't know to be
-    /// open. The result lists these files, as pairs of directory and file. The caller must open
-    /// each file at the leader, and then call [`Self::untrack_handleless_file`].
+    /// A delegation can't be given back while its directory has files that are open without the
+    /// leader's knowledge. The result lists these files, as pairs of directory and file. The caller
+    /// must open each file at the leader, and then call [`Self::untrack_handleless_file`].
     pub fn return_due_delegations(&mut self, now: Instant) -> Vec<(InodeId, InodeId)> {
         self.pause_idle_timers_while_waiting(now);
         self.expire_idle_change_streaks(now);
@@ -487,9 +490,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
         due.iter().for_each(|(dir, _)| _ = self.remove_delegated_dir(*dir));
         for (dir, in_kernel) in due {
-            // If no delegation is left, a single message below gives back all of them. That message
-            // can't list the inodes that the kernel still has cached, so a directory with such
-            // inodes needs a message of its own anyway.
+            // Queue a message that gives back this one delegation. Skip it if no delegations
+            // remain, because one wildcard message after this loop then gives back all of them. But
+            // never skip it if the kernel still caches inodes of this directory: the wildcard
+            // message can't list inodes.
             if !self.delegated_dirs.is_empty() || !in_kernel.is_empty() {
                 self.enqueue_in_delegation_shard(DelegatedChange::early_delegation_return(
                     dir, in_kernel,

@@ -21,7 +21,8 @@ pub struct ChangeBatchQueue {
     last_batch_bytes: usize,
     batch_bytes_max: usize,
     /// The number of the newest batch of metadata changes that this queue has created. Batches are
-    /// numbered consecutively, so this number is never below the next two fields.
+    /// numbered consecutively, so this number is never below `last_sent_batch_number` or
+    /// `last_finished_batch_number`.
     last_created_batch_number: u64,
     last_sent_batch_number: u64,
     last_finished_batch_number: u64,
@@ -86,8 +87,9 @@ impl ChangeBatchQueue {
         batch.push(change);
     }
 
-    /// Attaches `wanted`, a request for directory delegations, to the newest unsent change batch,
-    /// or to a new batch. The metadata leader answers the request in its reply to that batch.
+    /// Asks the metadata leader for the directory delegations in `wanted`. The request travels with
+    /// the newest unsent batch of queued metadata changes, or in a new batch. The leader answers
+    /// the request in its reply to that batch.
     pub(super) fn request_delegations(
         &mut self,
         session: SessionId,
@@ -97,8 +99,8 @@ impl ChangeBatchQueue {
         self.batch_with_room_for(session, shard, 0).delegation_request = wanted;
     }
 
-    /// Takes the next change batch for sending. Returns `None` if there is no unsent batch, or the
-    /// previous batch has no reply yet.
+    /// Takes the next batch of queued metadata changes, for sending to the leader. Returns `None`
+    /// if there is no unsent batch, or the previous batch has no reply yet.
     pub fn take_next_batch(&mut self) -> Option<ChangeBatch> {
         let next = self
             .unsent_batches

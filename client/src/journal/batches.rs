@@ -15,8 +15,8 @@ use std::sync::Arc;
 
 const _: () = assert!(CHANGE_BATCH_BYTES_MAX <= PAYLOAD_SLOT_BYTES);
 
-/// The copy, in the mount's crash recovery journal, of one batch of metadata changes that the
-/// client has made locally and not yet got confirmed by the leader.
+/// The copy of one batch of queued metadata changes in the mount's crash recovery journal. The
+/// client has made these changes locally, but the metadata leader has not confirmed them yet.
 #[derive(Debug)]
 pub(crate) struct JournaledBatch {
     pub(crate) record: ChangeBatchRecord,

@@ -53,10 +53,10 @@ struct SyscallState {
 /// that the kernel now repeats.
 #[derive(Debug, Default)]
 pub(crate) struct AlreadyAppliedEffects {
-    /// The metadata mutations that a crashed server process had already made for this system call.
-    /// Each comes with a guard for its request sequence number, under which the mutation is resent
-    /// to get the same reply. The guard is `None` if the session has expired, so that the
-    /// mutation's outcome is unknown.
+    /// The metadata mutations that a crashed server process had already made for this system call,
+    /// each with its request sequence number. Resending a mutation with the same number returns the
+    /// original reply. The number is `None` if the session has expired, which leaves the mutation's
+    /// outcome unknown.
     pub(crate) mutations: Vec<(SyscallEffectKind, Option<UnansweredSequenceGuard>)>,
     /// The handle number of the file that the call has already opened, and whether the call created
     /// the file.
@@ -90,9 +90,11 @@ impl Syscall {
         CURRENT_SYSCALL.sync_scope(self, work)
     }
 
-    /// Interrupts the call's waits. Returns `true` if the call has had no effect, and will have
-    /// none. Returns `false` if a change is under way: the call then ends with the change's result,
-    /// or with [`ClientError::Interrupted`] if the change could be cancelled.
+    /// Interrupts this system call, so that it stops waiting. Returns `true` if the call has not
+    /// changed the file system, and never will.
+    ///
+    /// Returns `false` if the call has already begun a change. The call then ends with that
+    /// change's result, or with [`ClientError::Interrupted`] if the change could be cancelled.
     pub fn try_interrupt(&self) -> bool {
         let mut state = self.state();
         state.is_interrupted = true;
@@ -214,9 +216,9 @@ pub(crate) async fn run_interruptible_until_side_effect<T>(
     }
 }
 
-/// Classifies what the metadata mutation `op` changes: names, a file's size, or attributes. After a
-/// crash of the mount's server process, this class matches a resent system call with the mutations
-/// that were already made for it.
+/// Classifies what the metadata mutation `op` changes: names, a file's size, or attributes. The
+/// mount's journal records this class with the system call's id. If the kernel resends the call
+/// after a crash, the class tells which of the call's mutations were already made.
 ///
 /// Returns `None` if `op` may safely be repeated, or only reports the result of earlier writes to
 /// the metadata plane.

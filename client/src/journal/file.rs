@@ -32,9 +32,9 @@ pub(crate) const PAYLOAD_SLOT_BYTES: usize = 1 << 20;
 /// The offset that divides the journal file. Below it are the 1 KiB slots for records. From it on
 /// are the 1 MiB payload slots, for data that doesn't fit into a record.
 const PAYLOAD_SLOTS_START_OFFSET: u64 = 1 << 30;
-/// Number of the journal's 1 MiB payload slots that keep their memory pages between uses, until the
-/// client is idle. They are the lowest-numbered slots, and are used for sequential writes and
-/// change batches, to avoid allocating pages again and again.
+/// The journal stores large data in 1 MiB slots. The first this many slots keep their memory pages
+/// between uses, until the client is idle. They are used for sequential writes and for queued
+/// metadata changes, which would otherwise allocate pages again and again.
 const RESIDENT_PAYLOAD_SLOT_COUNT: u32 = 32;
 /// Maximum size in bytes of a takeover note that is stored directly in a journal record. A takeover
 /// note is state that the FUSE layer saves in order to survive a crash. A longer note goes into a
@@ -68,11 +68,11 @@ impl SlotAllocator {
 struct FreeSpace {
     record_slot_allocator: SlotAllocator,
     payload_slot_allocator: SlotAllocator,
-    /// The numbers of the free 1 MiB payload slots among those that keep their memory pages between
-    /// uses. The most recently used slot is last.
+    /// The numbers of the free resident slots, with the most recently used slot last. A resident
+    /// slot is a 1 MiB area of the journal that keeps its memory pages between uses.
     free_resident_payload_slots: Vec<u32>,
-    /// Number of calls of `free_idle_pages` since the last allocation of a resident payload slot, a
-    /// 1 MiB area that keeps its memory pages between uses. `None` if the pages of these slots have
+    /// How long no resident slot has been allocated, counted in calls of `free_idle_pages`.
+    /// Resident slots are the journal's reusable 1 MiB buffers. `None` if their memory has already
     /// been freed.
     resident_slots_idle_tick_count: Option<u32>,
 }
@@ -220,10 +220,9 @@ impl Journal {
         }
     }
 
-    /// Frees the memory pages of the journal's resident payload slots, the 1 MiB areas that
-    /// normally keep their pages between uses. This happens only if all of them are free, and none
-    /// was allocated during the last eight calls of this function. The client's periodic
-    /// maintenance calls it.
+    /// Frees the memory of the journal's reusable 1 MiB buffers (the resident slots) if the client
+    /// is idle. Idle means that none of them is in use, and none was allocated during the last
+    /// eight calls of this function. The client's periodic maintenance calls this.
     pub(crate) fn free_idle_pages(&self) {
         let mut space = self.space();
         space.resident_slots_idle_tick_count = match space.resident_slots_idle_tick_count {
@@ -355,7 +354,8 @@ impl InheritedJournal {
         &self.journal
     }
 
-    /// Whether the mount's previous server process has left a session in the journal.
+    /// Whether the journal records a session with the metadata plane. If so, an earlier server
+    /// process of this mount has opened that session, and this process can take it over.
     pub fn has_session(&self) -> bool {
         self.records_with_guards
             .iter()
@@ -419,8 +419,8 @@ impl Drop for JournalRecordGuard {
 }
 
 /// A 1 MiB area of the mount's journal, for data that is too large for a 1 KiB journal record. A
-/// journal record refers to the area by `slot_index`. Dropping this value frees the area, so drop
-/// that record's guard first.
+/// journal record refers to the area by `slot_index`. Dropping this value frees the area, so first
+/// erase the referring record, by dropping its [`JournalRecordGuard`].
 #[derive(Debug)]
 pub(crate) struct JournalPayloadSlot {
     journal: Arc<Journal>,
@@ -463,8 +463,8 @@ pub struct TakeoverNote {
 }
 
 impl TakeoverNote {
-    /// Replaces this note's content in the journal by `bytes`, atomically. After a crash, the
-    /// process that takes over the mount finds either the old or the new content.
+    /// Atomically replaces the bytes that this guard keeps in the mount's journal. After a crash,
+    /// the process that takes over the mount finds either the old or the new bytes.
     pub fn overwrite(&mut self, bytes: &[u8]) {
         let (record, payload_slot) = self.record_guard.journal.build_takeover_note_record(bytes);
         self.record_guard.overwrite(&record);

@@ -15,7 +15,8 @@ pub(crate) enum ClientJournalRecord {
     /// request may be in flight, and for as long as the reply is still needed.
     RequestSequence(Sequence, MutationPurpose),
     File(OpenFileRecord),
-    /// A lock owner that may hold file locks through the open file `file`.
+    /// Records that the lock owner `owner` has requested a file lock through the open file `file`,
+    /// and so possibly holds one.
     Locker {
         file: u64,
         owner: u64,
@@ -28,8 +29,9 @@ pub(crate) enum ClientJournalRecord {
         len: u32,
     },
     Batch(ChangeBatchRecord),
-    /// Records that queued changes were lost, and that no program has been told yet. The value is a
-    /// change batch's number: that batch and all earlier batches must not be sent again.
+    /// Records that queued metadata changes were lost, and that programs must still get an error
+    /// for that. The value is the number of a batch of queued changes. After a crash, only later
+    /// batches may be sent again.
     ChangesLost(u64),
 }
 
@@ -62,9 +64,11 @@ pub(crate) enum MutationPurpose {
     Repeatable,
     /// The metadata mutation was sent on behalf of the system call with this id.
     Syscall(u64, SyscallEffectKind),
-    /// The mutation reports an open file's new size and attributes to the metadata plane. It covers
-    /// the first `change_count` writes and attribute changes. `inode` is the `journal_key` of the
-    /// file's [`OpenInodeRecord`].
+    /// The mutation reports an open file's new size and attributes to the metadata plane.
+    ///
+    /// - `inode`: not an inode number, but the `journal_key` of the file's [`OpenInodeRecord`].
+    /// - `change_count`: how many writes and attribute changes the client had made to the file when
+    ///   it sent the report.
     Commit { inode: u64, change_count: u64 },
 }
 
@@ -89,9 +93,9 @@ pub(crate) struct OpenFileRecord {
     /// FUSE request.
     pub(crate) open_syscall_id: Option<u64>,
     pub(crate) is_created_by_open: bool,
-    /// How many writes to the inode had failed when the file was opened. If the mount's server
-    /// process dies, its successor reports all later failures again: the fsync reply that reported
-    /// a failure may never have been sent.
+    /// How many writes to the inode had failed when the file was opened. After a crash, the mount's
+    /// next server process reports each failure since the open, even if it was reported before. The
+    /// earlier report may never have reached the kernel.
     pub(crate) write_failure_count_at_open: u64,
 }
 
@@ -119,8 +123,9 @@ pub(crate) struct OpenInodeRecord {
     pub(crate) is_write_through: bool,
 }
 
-/// The journal record of a batch of queued changes. Its payload slot holds each
-/// [`QueuedChangeRecord`], preceded by the record's length (4 bytes).
+/// The journal record of a batch of metadata changes that are queued for the leader. The changes
+/// themselves are in the journal's 1 MiB area `payload_slot_index`. Each is a
+/// [`QueuedChangeRecord`], preceded by its length (4 bytes).
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) struct ChangeBatchRecord {
     pub(crate) session: SessionId,

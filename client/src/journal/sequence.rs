@@ -112,9 +112,9 @@ impl UnansweredSequenceGuard {
 
 impl Drop for UnansweredSequenceGuard {
     fn drop(&mut self) {
-        // Erase the journal record first, because the metadata plane may forget its reply once the
-        // number counts as answered. If this process died in between, its successor would find the
-        // record and still need that reply.
+        // Erase the request's journal record before marking the request as answered. Once the
+        // request counts as answered, the metadata plane may forget the reply. In the other order,
+        // a crash in between would leave a record whose reply the next process needs but can't get.
         self.journal_record = None;
         lock(&self.allocator_state).unanswered_sequences.remove(&self.sequence);
     }

@@ -45,10 +45,12 @@ impl CachedFileContent {
 
     /// Returns whether these cached bytes are still valid for a file with the attributes `attr`.
     ///
-    /// A writer's close or fsync, a truncate, and a change by another S3 writer all change the etag
-    /// or the object lineage. A writer that dies changes neither. So the bytes of a clean file also
-    /// become invalid when its write generation changes, and those of a dirty file after
-    /// [`READAHEAD_AGE_MAX`].
+    /// A writer's close or fsync, a truncate, and a change by another S3 writer all change `etag`
+    /// or `object_lineage`. A writer that dies changes neither, so there are two more rules:
+    ///
+    /// - The bytes become invalid when `write_generation` changes, which counts the file's flushes
+    ///   to S3.
+    /// - The bytes of a dirty file expire after [`READAHEAD_AGE_MAX`].
     pub(crate) fn matches_version(&self, attr: &Attr) -> bool {
         let version = |a: &Attr| (a.inode, a.object_lineage, a.write_generation, a.etag, a.ctime);
         version(&self.file_attr) == version(attr)
@@ -88,8 +90,8 @@ impl SmallFileCache {
     /// Inserts a small file's bytes into the cache, replacing any earlier entry of the same file.
     pub(crate) fn insert(&self, content: &CachedFileContent) {
         let (mut all, Attr { inode, size, .. }) = (self.lock_entries(), &content.file_attr);
-        // The old entry is removed first. Otherwise the cache would keep counting the old version's
-        // size, which may be smaller.
+        // Remove the old entry first. An insert over an existing entry keeps the old size in the
+        // cache's accounting, so a file that has grown would be undercounted.
         all.remove(*inode);
         all.insert(*inode, content.clone(), *size as usize + ENTRY_OVERHEAD_BYTES);
         all.rotate_if_due(Instant::now(), CONTENT_CACHE_BYTES_MAX, CONTENT_AGE_MAX);
@@ -112,9 +114,11 @@ impl SmallFileCache {
         self.lock_entries().remove(attr.inode).filter(|content| content.matches_version(attr))
     }
 
-    /// Locks the file's cache entry, so that the caller can fetch the bytes while other readers
-    /// wait. Returns `None` if the bytes are cached, another task is fetching them, or the file is
-    /// empty or too large.
+    /// Locks the file's cache entry, so that the caller can fetch the bytes. Other readers of the
+    /// file wait until the returned guard is dropped.
+    ///
+    /// Returns `None` if the caller has nothing to fetch: the bytes are already cached, another
+    /// task is fetching them, or the file is empty or too large for this cache.
     pub(crate) fn try_lock_for_fetch(&self, attr: &Attr) -> Option<ContentFetchGuard> {
         self.get_or_insert(attr)?.bytes.try_lock_owned().ok().filter(|bytes| bytes.is_none())
     }

@@ -40,9 +40,12 @@ pub enum CacheInvalidationCause {
     All,
 }
 
-/// Stands in for an open lease (the leader's in-memory record of an open for reading) of the
-/// mount's previous server process. No leader ever issues this cache epoch. So the lease always
-/// counts as outdated, and the client replaces it by a handle in the Raft log.
+/// A dummy lease for a file that the mount's previous server process had open for reading under a
+/// lease. The real lease was lost with that process.
+///
+/// No leader ever issues the `cache_epoch` value `u64::MAX`, so the dummy always counts as
+/// outdated. That makes the client open the file properly, with a handle that the leader records in
+/// its Raft log.
 pub(crate) const PLACEHOLDER_OPEN_LEASE: CacheLease =
     CacheLease { cache_epoch: u64::MAX, lease_number: 0 };
 
@@ -51,8 +54,8 @@ pub(crate) const PLACEHOLDER_OPEN_LEASE: CacheLease =
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OpenFileLease {
     pub(crate) lease: CacheLease,
-    /// The cache's logical time just before the lease was requested. It lets the cache detect that
-    /// the lease was recalled since.
+    /// Marks the moment just before the lease was requested. The cache compares later invalidations
+    /// with this mark, to detect that the lease was recalled since.
     pub(crate) request_start: RequestStart,
 }
 
@@ -67,21 +70,27 @@ pub(crate) enum ReadOpenPlan {
     NoLease,
 }
 
-/// Lets the metadata cache reach a file system's open files. A file can be open under just an open
-/// lease or a delegation. Before the client gives either back, the file needs a handle in the Raft
-/// log, so that the leader still knows of the open.
+/// Lets the metadata cache reach a file system's open files.
+///
+/// An open is normally recorded in the leader's Raft log, as a handle. An open under a lease, or in
+/// a delegated directory, skips that. Before the client gives the lease or delegation back, it must
+/// get the handle, so that the leader still knows of the open.
 pub(crate) trait OpenFileTable: Send + Sync {
-    /// Gives the leader back the open leases on the `recalled` inodes. Also gives back the open
-    /// leases that the same metadata shard granted in cache epochs other than `epoch`. For files
-    /// that are still open, first gets handles in the Raft log to replace the leases.
+    /// Gives the metadata leader back the leases that allow reading the `recalled` inodes. `epoch`
+    /// identifies the client's current cache at one metadata shard. Leases that this shard granted
+    /// to an earlier cache are given back, too.
+    ///
+    /// A file that is still open first gets an ordinary handle from the leader, to replace its
+    /// lease.
     fn return_recalled_open_leases(
         self: Arc<Self>,
         recalled: &HashSet<InodeId>,
         epoch: u64,
     ) -> BoxFuture<'_, Result<()>>;
 
-    /// Registers each open of `file` in the leader's Raft log, unless that open already has a
-    /// handle there. Does nothing if the file isn't open.
+    /// Makes sure that the metadata leader has a durable record (a handle) of each local open of
+    /// `file`. Opens under a lease or in a delegated directory have none at first. Does nothing if
+    /// the file isn't open.
     fn acquire_remote_handles(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>>;
 }
 
@@ -92,9 +101,10 @@ pub(crate) struct InvalidatedForMutation {
     /// The inodes of which the client no longer caches anything, each with the serial number of the
     /// lease under which it was cached.
     pub(crate) dropped_leases: Vec<(InodeId, u64)>,
-    /// All inodes that the mutation changes, each with this client's cache epoch. While that epoch
-    /// is current, the leader needn't recall the inode from this client. These inodes are not
-    /// cached again until [`MetadataCache::end_local_mutation`].
+    /// All inodes that the mutation changes. The leader needn't recall them from this client,
+    /// because the client doesn't cache them until [`MetadataCache::end_local_mutation`]. Each
+    /// inode is paired with the cache epoch, a number that changes when the client's cache is
+    /// reset. The exemption holds only in that epoch.
     pub(crate) recall_exemptions: Vec<(InodeId, u64)>,
 }
 
@@ -119,7 +129,8 @@ impl OpTargetInodes {
     }
 }
 
-/// The cache of metadata, and the client's open leases.
+/// The client's cache of names and attributes. It also tracks the leases under which the client may
+/// open files for reading.
 #[derive(Default)]
 pub(crate) struct MetadataCache {
     cache: Mutex<LeasedMetadataCache>,
@@ -127,12 +138,14 @@ pub(crate) struct MetadataCache {
     /// caches.
     invalidation_callbacks: RwLock<Vec<InvalidationCallback>>,
     /// The time until which the kernel may still use directory entries that this cache has dropped.
-    /// The mutex is held while entries are dropped. Otherwise a watch call (the long poll that
-    /// renews the cache lease) could confirm their removal to the leader too early.
+    ///
+    /// The client reports this time to the leader when it confirms that entries were dropped. The
+    /// mutex is held while entries are dropped, so that no confirmation goes out before the time is
+    /// updated.
     kernel_cache_expires_at: Mutex<Option<Instant>>,
     pub(crate) small_file_cache: SmallFileCache,
-    /// The file systems of this client. They may have files open under leases, which a recall must
-    /// reach.
+    /// The tables of open files, one for each `FileSystem` that uses this cache. When the leader
+    /// recalls a lease, the affected open files are found through these tables.
     open_file_tables: Mutex<Vec<Weak<dyn OpenFileTable>>>,
     /// Held by the task that gives recalled leases on open files back to the leader, so that only
     /// one such task runs.
@@ -163,8 +176,8 @@ impl MetadataCache {
     }
 
     /// Records that this process has restored the files that were open when the mount's previous
-    /// server process died. From now on the client obeys the leader's recalls of leases on open
-    /// files and of delegations.
+    /// server process died. Until then, the client ignores the leader's recalls of delegations, and
+    /// of leases on open files. From now on it obeys them.
     pub(crate) fn finish_restoring_open_files(&self) {
         self.is_restoring_open_files.store(false, Ordering::SeqCst);
     }
@@ -173,8 +186,9 @@ impl MetadataCache {
         self.is_restoring_open_files.load(Ordering::SeqCst)
     }
 
-    /// Registers a placeholder lease for a file that the mount's previous server process had open
-    /// under a lease alone, without a handle in the Raft log.
+    /// Restores a read-only open of the mount's previous server process, for which the leader had
+    /// granted only an in-memory lease and no handle. That lease was lost with the process. Returns
+    /// a dummy lease, [`PLACEHOLDER_OPEN_LEASE`], which the client soon replaces by a handle.
     pub(crate) fn restore_open_lease(&self, inode: InodeId) -> OpenFileLease {
         let mut cache = self.cache();
         cache.retain_open_lease(inode, 0);
@@ -293,8 +307,9 @@ impl MetadataCache {
         self.cache().end_local_mutation(&inodes, store_reply);
     }
 
-    /// Caches the changed attributes from the reply to this client's mutation `op`. Also calls
-    /// [`Self::end_local_mutation`], so that the mutation's inodes may be cached again.
+    /// Caches the changed attributes from the reply to this client's mutation `op`. While `op` was
+    /// in flight, caching was suspended for the inodes that it changes. This function resumes it,
+    /// by calling [`Self::end_local_mutation`].
     pub(crate) fn store_mutation_reply(
         &self,
         invalidated: &mut InvalidatedForMutation,
@@ -318,8 +333,9 @@ impl MetadataCache {
         });
     }
 
-    /// Begins an open for reading, and says whether the open needs a request. A cached lease saves
-    /// the request only if the leader has revalidated the file against S3 within `age_max`.
+    /// Begins an open for reading, and says whether the client must ask the metadata leader. No
+    /// request is needed if the client has a cached lease on the file, and the leader has
+    /// revalidated the file against S3 within `age_max`.
     pub(crate) fn plan_read_open(&self, inode: InodeId, age_max: Duration) -> ReadOpenPlan {
         let mut cache = self.cache();
         if cache.cache_epoch(0) == 0 {
@@ -337,7 +353,11 @@ impl MetadataCache {
     }
 
     /// Caches the leader's reply to an open for reading, and opens the file under the lease from
-    /// that reply. Removes from `fetched.prefetched_files` the files whose leases may not be used.
+    /// that reply.
+    ///
+    /// The reply may also have leases on prefetched files. Some may already be invalid, for example
+    /// because a recall has overtaken the reply. Those files are removed from
+    /// `fetched.prefetched_files`.
     pub(crate) fn store_open_reply(
         &self,
         request_start: RequestStart,
@@ -421,14 +441,15 @@ impl MetadataCache {
         self.cache().requeue_returned_open_leases(watch);
     }
 
-    /// Registers a file system, so that the leader's recalls of leases and delegations reach the
-    /// files that are open in it.
+    /// Registers a `FileSystem`'s table of open files, so that the leader's recalls of leases and
+    /// delegations reach those files.
     pub(crate) fn add_open_file_table(&self, files: Weak<dyn OpenFileTable>) {
         self.open_file_tables.lock().unwrap_or_else(PoisonError::into_inner).push(files);
     }
 
-    /// Starts a task that gives open leases (the leader's in-memory record of an open for reading)
-    /// back to the leader: the `recalled` leases, and those from before the current `cache_epoch`.
+    /// Starts a task that gives the leader back leases under which files were opened for reading.
+    /// These are the `recalled` leases, and all outdated ones. A lease is outdated unless it was
+    /// granted in `cache_epoch`, a number that changes with a new leader or a reset of the cache.
     pub(crate) fn spawn_open_lease_return(
         self: &Arc<Self>,
         recalled: &[(InodeId, u64)],
@@ -466,8 +487,9 @@ impl MetadataCache {
         all.clone()
     }
 
-    /// Registers each open of `file` in the leader's Raft log, unless that open already has a
-    /// handle there. Covers every `FileSystem` that shares this cache.
+    /// Makes sure that the metadata leader has a durable record (a handle) of each local open of
+    /// `file`. Opens under a lease or in a delegated directory have none at first. Covers every
+    /// `FileSystem` that shares this cache.
     pub(crate) async fn acquire_remote_handles(&self, file: InodeId) -> Result<()> {
         for files in self.open_file_tables() {
             if let Some(files) = files.upgrade() {
@@ -477,7 +499,7 @@ impl MetadataCache {
         Ok(())
     }
 
-    /// Adds a callback that is called when entries are dropped.
+    /// Adds a callback that runs whenever this cache drops the attributes or names of inodes.
     pub(crate) fn on_invalidation(&self, forget: InvalidationCallback) {
         self.invalidation_callbacks.write().unwrap_or_else(PoisonError::into_inner).push(forget);
     }
@@ -537,9 +559,9 @@ impl MetadataCache {
     ) -> InvalidatedForMutation {
         let mut invalidated = InvalidatedForMutation::default();
         let mut cache = self.cache();
-        // If the mutation removes a directory that still has cached entries, keep the directory
-        // cached. Removing a non-empty directory will fail, and the kernel may go on using the
-        // entries.
+        // `ends` is the inode that the mutation unlinks, and that is dropped from the cache
+        // completely. A directory with cached children is exempt: removing a non-empty directory
+        // will fail, so the kernel may go on using its entries.
         let ends = named.unlinked_inode.filter(|inode| !cache.has_cached_children(*inode));
         let stay = named
             .removed_and_added_inodes
@@ -568,8 +590,9 @@ impl MetadataCache {
             let shard = lease.map_or(shard, |(number, _)| issuing_shard_of(number));
             invalidated.recall_exemptions.push(cache.begin_local_mutation(*inode, shard));
         }
-        // The mutation may reach any metadata shard. A shard recognises a mutation as this client's
-        // own by the client's cache epoch at that shard, so list the epochs of all shards (R171).
+        // The mutation may reach any metadata shard. Each shard knows this client's cache by a
+        // different number, the cache epoch. List the epochs of all shards, so that any shard
+        // recognises the mutation as this client's own (R171).
         if let Some(first) = leases.keys().next() {
             for other in cache.shards_with_cache_epoch() {
                 if invalidated
@@ -587,9 +610,9 @@ impl MetadataCache {
         invalidated
     }
 
-    /// Drops the cache entries that a queued change in a delegated directory modifies, as
-    /// [`Self::begin_local_mutation`] does for a request. If nothing of an inode stays cached, adds
-    /// the inode and its lease number to `dropped_leases`.
+    /// Drops the cached names and attributes that `change` modifies. `change` is a create, removal
+    /// or attribute change that the client has queued in a delegated directory. If nothing of an
+    /// inode stays cached, adds the inode and its lease number to `dropped_leases`.
     pub(crate) fn invalidate_for_queued_change(
         &self,
         change: &DelegatedChange,
@@ -624,12 +647,12 @@ impl MetadataCache {
         self.kernel_cache_expires_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Builds the next watch call (the long poll that renews the cache lease) to a metadata shard's
-    /// leader. The call confirms what the cache has dropped, and says how long the kernel may still
+    /// Builds the next watch call: the long poll at a metadata shard's leader that renews the cache
+    /// lease. The call confirms what the cache has dropped, and says how much longer the kernel may
     /// use the dropped entries.
     ///
-    /// `Err(time)`: the kernel keeps those entries for too long, so the caller must wait until
-    /// `time`.
+    /// The leader accepts only a limited delay. `Err(time)` means that the delay is still above the
+    /// limit, and the caller must wait until `time`.
     pub(crate) fn build_watch_call(&self, shard: u8) -> std::result::Result<WatchRequest, Instant> {
         let kernel_cache_expiry = self.lock_kernel_cache_expiry();
         self.small_file_cache.evict_expired();

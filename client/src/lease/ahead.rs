@@ -1,5 +1,5 @@
-//! Decides which other files are prefetched by the request for an open (docs/change/PROTOCOL.md,
-//! R59).
+//! Decides which further files to prefetch when the client asks the leader to open a file
+//! (docs/change/PROTOCOL.md, R59).
 //!
 //! A program that reads a tree opens files in the order of their listings. Such consecutive opens
 //! form a *streak*. An open that needs a request prefetches twice as many files as the streak has,
@@ -21,7 +21,8 @@ use std::time::{Duration, Instant};
 /// Opens or lookups count as one sequential scan of a directory only while the pauses between them
 /// are shorter than this.
 const SEQUENTIAL_ACCESS_GAP_MAX: Duration = Duration::from_secs(1);
-/// Minimum number of consecutive opens in listing order, before an open prefetches further files.
+/// Prefetching starts once a program has opened this many files in a row, in the order in which
+/// their directory lists them.
 const OPENS_BEFORE_PREFETCH_MIN: u32 = 2;
 /// Minimum number of consecutive lookups in name order, before a lookup prefetches further entries.
 /// It is higher than [`OPENS_BEFORE_PREFETCH_MIN`], because resolving any path takes a few lookups.
@@ -113,11 +114,12 @@ impl LeasedMetadataCache {
         before.find(|(_, kind)| *kind == FileKind::File).map(|(file, _)| file)
     }
 
-    /// Chooses what the request to open `inode` should prefetch. Walks the cached listings depth
-    /// first, starting after `inode`. Picks the files whose open would need a request, and the
-    /// directories without a cached listing.
+    /// Predicts which files a program will open after `inode`, so that the client can prefetch them
+    /// in the same request. Walks the cached listings depth first, starting after `inode`. Picks
+    /// the directories without a cached listing, and the files that can't be opened from the cache.
     ///
-    /// A cached file needs a request if it was not revalidated against S3 within `age_max`.
+    /// A file can't be opened from the cache if it has no cached lease, or was not revalidated
+    /// against S3 within `age_max`.
     pub fn plan_open_prefetch(
         &self,
         inode: InodeId,

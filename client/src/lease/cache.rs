@@ -24,8 +24,11 @@ const CACHED_DIR_ENTRIES_MAX: usize = 100_000;
 /// it within the last minute.
 const ATTRS_TTL: Duration = Duration::from_secs(30);
 /// How long the cached attributes of a dirty file (one that is not in S3 yet) are used without a
-/// request. This time is short, because the file may be flushed at any moment. The leader starts to
-/// revalidate the new S3 object only after a client's next request.
+/// request.
+///
+/// The file may be flushed at any moment. The leader starts to watch the new S3 object for other
+/// writers' changes only when a client next asks for the file. This time is short, so that the
+/// client asks soon.
 const DIRTY_ATTRS_TTL: Duration = Duration::from_secs(4);
 /// How long the cache trusts that a name doesn't exist, or that a directory listing is complete.
 /// Another S3 writer may create the name meanwhile, and the leader checks the bucket only when it
@@ -90,7 +93,7 @@ pub struct RequestStart {
 }
 
 impl RequestStart {
-    /// Returns the time at which this value was created, just before its metadata request was sent.
+    /// Returns the time just before the request was sent to the metadata leader.
     pub fn started_at(self) -> Instant {
         self.started_at
     }
@@ -105,7 +108,7 @@ pub struct MetadataCacheStats {
     pub miss_count: u64,
     /// Number of inodes whose leases the metadata leader has recalled from this client.
     pub recall_count: u64,
-    /// How often the cache was cleared.
+    /// Number of times that the cache was cleared.
     pub reset_count: u64,
 }
 
@@ -120,9 +123,9 @@ pub struct LeasedMetadataCache {
     pub(super) sequential_open_counter: SequentialAccessCounter,
     pub(super) sequential_lookup_counter: SequentialAccessCounter,
     dir_entry_count: usize,
-    /// Number of metadata shards whose leases must all be valid for the root directory's cached
-    /// attributes to be used. 0 until a reply has brought those attributes with a lease from every
-    /// shard.
+    /// The number of metadata shards, as reported with the root directory's attributes; 0 until
+    /// such a reply is cached. All shards share the root directory. So its cached attributes are
+    /// valid only while the client has a lease from every shard.
     root_dir_shard_count: u8,
     is_full: bool,
     /// A logical clock that advances each time an inode is dropped from the cache. Each request
@@ -130,20 +133,20 @@ pub struct LeasedMetadataCache {
     /// the noted value.
     last_invalidation_number: u64,
     invalidation_number_by_inode: HashMap<InodeId, u64>,
-    /// For recently invalidated inodes: the number of the latest lease that arrived in a reply too
-    /// late to be cached. The leader keeps that lease on record until this client reports the
-    /// number (R84).
+    /// For each recently invalidated inode: the number of the latest lease that the client was
+    /// granted but didn't use. That happens if the inode is invalidated while the reply is in
+    /// flight. The leader keeps the lease on record until this client reports its number (R84).
     unused_lease_number_by_inode: HashMap<InodeId, u64>,
     /// For each inode, the number of this client's operations in flight that change it. Replies
     /// about such an inode are not cached.
     local_mutations_in_flight: HashMap<InodeId, u32>,
-    /// The value of the logical clock `last_invalidation_number` when all inodes were last
-    /// invalidated at once. Replies to requests that began earlier are not cached.
+    /// The value that `last_invalidation_number` had at the last invalidation of all inodes.
+    /// Replies to requests that began before that are not cached.
     last_full_invalidation_number: u64,
     stats: MetadataCacheStats,
-    /// The highest number that the mount's previous server process may have given to a watch call
-    /// (the long poll that renews the cache lease). The session is the same, so this cache uses
-    /// higher numbers.
+    /// This cache numbers its watch calls (the long polls that renew the cache lease) from above
+    /// this value. After a crash, the mount continues the session of its dead server process, and
+    /// must not reuse that process's numbers.
     initial_watch_call_number: u64,
 }
 
@@ -173,13 +176,13 @@ impl LeasedMetadataCache {
         watch
     }
 
-    /// Builds the next watch call (the long poll that renews the cache lease), and tells the leader
-    /// in it that the kernel may use dropped names until `used_until`. The leader delays other
+    /// Builds the next watch call, the long poll that renews the cache lease. The call tells the
+    /// leader that the kernel may use dropped names until `used_until`. The leader delays other
     /// clients' changes for that long, up to a limit (R171).
     ///
-    /// `Err(time)`: `used_until` is beyond that limit, so the caller must wait until `time`. While
-    /// the client has no cache epoch at this shard, the limit is zero, because such a call ends all
-    /// leases at once.
+    /// `Err(time)`: `used_until` is beyond that limit, so the caller must wait until `time`. The
+    /// limit is zero for the call that registers a new cache with the shard (`cache_epoch` is 0),
+    /// because that call ends all earlier leases at once.
     pub fn try_build_watch_call(
         &mut self,
         shard: u8,
@@ -201,8 +204,8 @@ impl LeasedMetadataCache {
         })
     }
 
-    /// Returns the metadata shards that have given this client a cache epoch, so that the client
-    /// may cache their data.
+    /// Returns the metadata shards whose data this client may cache. These are the shards that have
+    /// registered the client's cache, by assigning it a non-zero number (the cache epoch).
     pub fn shards_with_cache_epoch(&self) -> Vec<u8> {
         self.leases_by_shard
             .iter()
@@ -211,9 +214,12 @@ impl LeasedMetadataCache {
             .collect()
     }
 
-    /// Returns the directories whose entries [`Self::handle_watch_reply`] will drop for `answer`:
-    /// all cached directories if the reply begins a new cache epoch, else none. The kernel must be
-    /// told, because it may still use entries under another metadata shard's lease.
+    /// Returns the directories whose entries [`Self::handle_watch_reply`] will drop for `answer`.
+    /// Normally there are none. But a changed `cache_epoch` in the reply voids all leases from this
+    /// metadata shard, and then all cached directories are dropped.
+    ///
+    /// The caller must invalidate them in the kernel, too. The kernel may still use entries that
+    /// came from other shards, whose leases have not expired.
     pub fn dirs_invalidated_by_reply(&self, shard: u8, answer: &WatchReply) -> Vec<InodeId> {
         match answer.cache_epoch == self.cache_epoch(shard) {
             true => Vec::new(),
@@ -243,8 +249,9 @@ impl LeasedMetadataCache {
                 accepted_watch_call_number_min,
                 ..ShardLeaseState::default()
             };
-            // The shard has begun a new cache epoch, so all data cached from that shard is invalid.
-            // For simplicity the data of other shards is cleared, too; this happens rarely.
+            // A changed `cache_epoch` means that the metadata shard has voided all of this client's
+            // leases. So all data cached from that shard is invalid. For simplicity the data of
+            // other shards is cleared, too; this happens rarely.
             self.clear();
         }
         if answer.cache_epoch == 0 {
@@ -418,8 +425,8 @@ impl LeasedMetadataCache {
     }
 
     /// Returns whether a reply about `inode` is fresh enough to be cached
-    /// ([`Self::can_cache_reply`]). If not, records the number of the lease in the reply. The
-    /// client later tells the leader that it caches nothing under that lease.
+    /// ([`Self::can_cache_reply`]). If not, remembers that `lease`, which came with the reply, is
+    /// unused. The client later tells the leader that it caches nothing under that lease.
     fn can_cache_or_record_unused_lease(
         &mut self,
         request_start: RequestStart,
@@ -681,8 +688,8 @@ impl LeasedMetadataCache {
     /// Removes the entry `name` and the attributes of `dir` from the cache, before a mutation
     /// changes both. With an empty `name`, removes only the attributes.
     ///
-    /// Returns the serial number of the latest lease on `dir`, and whether other entries of `dir`
-    /// stay cached.
+    /// Returns the number by which the leader identifies this client's latest lease on `dir`, and
+    /// whether other entries of `dir` stay cached. If none do, the caller can give that lease back.
     pub fn invalidate_dir_entry(&mut self, dir: InodeId, name: &[u8]) -> Option<(u64, bool)> {
         self.record_invalidation(dir);
         self.drop_cached_open_lease(dir);
@@ -709,8 +716,9 @@ impl LeasedMetadataCache {
     /// Stops caching an inode until [`Self::end_local_mutation`], because this client is about to
     /// change the inode. The caller must already have invalidated what was cached for it.
     ///
-    /// Returns the inode with the client's cache epoch at `shard`. The request carries this pair,
-    /// so that the leader doesn't recall the inode from this client.
+    /// Returns a pair for the mutation's request: `inode`, and the number by which `shard` knows
+    /// this client's cache (the cache epoch). The pair tells the leader not to recall the inode
+    /// from this client.
     pub fn begin_local_mutation(&mut self, inode: InodeId, shard: u8) -> (InodeId, u64) {
         *self.local_mutations_in_flight.entry(inode).or_default() += 1;
         (inode, self.cache_epoch(shard))

@@ -6,12 +6,12 @@
 //! lease, and names the inodes that the leader recalls.
 //!
 //! A lookup first asks the [`LeasedMetadataCache`] (`cache`). On a miss the caller takes a
-//! [`RequestStart`], sends the request, and stores the reply together with that value. If the inode
-//! was recalled in between, the reply may be stale, and the cache refuses it.
+//! [`RequestStart`], sends the request, and then passes the reply and the `RequestStart` to the
+//! cache. If the inode was recalled in between, the reply may be stale, and the cache refuses it.
 //!
 //! An open for reading needs no request if `open_leases` has a cached lease on the file. Otherwise
-//! `ahead` decides which other files the request prefetches. `recent` is the table in which the
-//! unused leases on files expire.
+//! `ahead` decides which other files the request prefetches. `recent` has the map that stores these
+//! cached leases, and evicts the old ones.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

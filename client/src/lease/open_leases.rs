@@ -1,10 +1,9 @@
-//! Tracks the client's *open leases*. An open lease is an open for reading that is only in the
-//! leader's memory, so it costs no Raft log entry (docs/change/PROTOCOL.md, R59).
+//! Tracks the client's *open leases*. An open lease lets the client open a file for reading. The
+//! leader records it only in memory, so it costs no Raft log entry (docs/change/PROTOCOL.md, R59).
 //!
-//! Each open lease is reference-counted, and each open of the file is one *use*. The
-//! [`LeasedMetadataCache`] holds one more use, the *cached open lease*. It keeps the file's signed
-//! access grant, so that the next open needs no request. When the last use ends, the client gives
-//! the lease back.
+//! Each open lease is reference-counted. Each open of the file holds one reference. The
+//! [`LeasedMetadataCache`] holds another, together with the file's signed access grant, so that the
+//! next open needs no request. When the last reference is dropped, the client gives the lease back.
 
 use super::{LeasedMetadataCache, RequestStart, TwoGenerationCache};
 use ebb_dataplane_protocol::hash::HashMap;
@@ -16,9 +15,9 @@ use ebb_metaplane_protocol::lease::{
 use ebb_metaplane_protocol::query::{DirEntry, FileWithOpenLease};
 use std::time::{Duration, Instant};
 
-/// Maximum number of cached open leases, each of which allows opening one file without a request. A
-/// lease that comes with a small file's bytes counts once more for each KiB. The leader allows a
-/// session twice as many open leases in all.
+/// Maximum number of files that the client can open from cached leases, without a request. If a
+/// lease carries a small file's bytes, each KiB counts as one more file. The leader's limit on a
+/// session's leases of this kind is twice as high.
 const CACHED_LEASES_MAX: usize = 32_768;
 /// How long the cache may keep a lease that allows opening a file without a request. An older lease
 /// is evicted.
@@ -39,30 +38,30 @@ pub(super) struct CachedOpenLease {
 pub struct FileOpenedUnderLease {
     /// The file's attributes, and the signed access grant for reading the file on the data nodes.
     pub attr_and_grant: FileWithOpenLease,
-    /// Identifies the lease under which the file is open, by the client's cache epoch and the
-    /// lease's serial number.
+    /// Identifies the lease under which the file is open, as the metadata leader has numbered it.
     pub lease: CacheLease,
-    /// The cache's logical time at the open. It lets [`LeasedMetadataCache::is_open_lease_valid`]
-    /// detect that the leader has recalled the lease since.
+    /// Marks the moment of the open. [`LeasedMetadataCache::is_open_lease_valid`] compares later
+    /// invalidations with this mark, to detect that the leader has recalled the lease since.
     pub request_start: RequestStart,
 }
 
-/// A client's open leases: its opens for reading that are only in the leader's memory. Includes the
-/// leases that the client no longer uses, but has not given back yet.
+/// The leases under which this client may open files for reading, without a Raft log entry.
+/// Includes the leases that the client no longer uses, but has not given back yet.
 #[derive(Default)]
 pub(super) struct OpenLeases {
     /// For each file: the reference count of its lease, and the highest lease number granted for
-    /// the file. If two metadata shards have granted a lease on the file, the client gives back
-    /// only one of the leases. The other shard has to recall its lease.
+    /// the file. Only that number is remembered and given back. So if two metadata shards have
+    /// granted a lease on the file, one of them has to recall its lease.
     usage_by_inode: HashMap<InodeId, (usize, u64)>,
     pub(super) cached_leases: TwoGenerationCache<CachedOpenLease>,
-    /// The leases (inode and lease number) that the client will give back with its next watch call
-    /// (the long poll that renews the cache lease). The list is bounded, because the leader grants
-    /// no more open leases while it has too many on record.
+    /// The unused leases on files (inode and lease number) that the client will give back with its
+    /// next long poll at the leader. The list needs no limit of its own: these leases still count
+    /// toward the leader's limit for this session.
     leases_to_return: Vec<(InodeId, u64)>,
-    /// For each metadata shard: a cache epoch in which the shard is known to have granted all
-    /// leases that this client's open files use. No lease from an earlier leader is left then. Set
-    /// by [`LeasedMetadataCache::mark_all_open_leases_in_epoch`].
+    /// For each metadata shard: the cache epoch to which all leases of this client's open files are
+    /// known to belong. A cache epoch is a number that changes with a new leader or a reset of the
+    /// cache. If the value is the current epoch, no open file relies on an outdated lease. Set by
+    /// [`LeasedMetadataCache::mark_all_open_leases_in_epoch`].
     sole_lease_epoch_by_shard: HashMap<u8, u64>,
     #[cfg(test)]
     pub(super) uses_replies_from_before_a_return: bool,
@@ -76,9 +75,9 @@ impl LeasedMetadataCache {
         (*uses, *latest) = (*uses + 1, lease_number.max(*latest));
     }
 
-    /// Drops one reference to the inode's open lease (the leader's in-memory record of an open for
-    /// reading). Called when the file is closed, or when a handle in the Raft log replaces the
-    /// lease. After the last reference, the client gives the lease back.
+    /// Drops one reference to the lease under which the inode is open for reading. Called when the
+    /// file is closed, or when the client replaces the lease by an ordinary file handle from the
+    /// leader. After the last reference, the client gives the lease back.
     pub fn release_open_lease(&mut self, inode: InodeId) {
         let Some((uses, number)) = self.open_leases.usage_by_inode.get_mut(&inode) else { return };
         *uses -= 1;
@@ -96,8 +95,10 @@ impl LeasedMetadataCache {
         self.record_invalidation(inode);
     }
 
-    /// Returns whether a file may be opened under `lease`. The current leader must have granted the
-    /// lease. Since `request_start`, no lease on the file may have been recalled or given back.
+    /// Returns whether a file may be opened under `lease`. That requires two things:
+    ///
+    /// - The current leader has granted the lease.
+    /// - No lease on the file was recalled or given back since `request_start`.
     pub fn is_open_lease_valid(
         &self,
         request_start: RequestStart,
@@ -171,8 +172,9 @@ impl LeasedMetadataCache {
         self.open_under_new_lease(FileWithOpenLease { attr, grant }, now)
     }
 
-    /// Returns a file's attributes if a cached lease allows opening the file. Records the access
-    /// for prefetching, but takes no reference to the lease, so the caller has nothing to close.
+    /// Acts like an open that is closed at once, without a request. Returns the file's attributes,
+    /// or `None` if the client has no usable cached lease on the file. The access counts for
+    /// prefetching. The caller has nothing to release.
     pub fn open_and_close_from_cache(
         &mut self,
         inode: InodeId,
@@ -187,9 +189,12 @@ impl LeasedMetadataCache {
         self.unexpired_attr(inode, now)
     }
 
-    /// Opens a file under the lease that [`Self::try_store_open_lease`] has just cached. Unlike
-    /// [`Self::open_cached`], this doesn't check how old the attributes and the last revalidation
-    /// against S3 are. So it also works after a slow request.
+    /// Opens a file under the lease that has just arrived from the leader, and that
+    /// [`Self::try_store_open_lease`] has cached.
+    ///
+    /// Unlike [`Self::open_cached`], this doesn't check the age of the attributes, or of the last
+    /// revalidation against S3. Both ages count from when the request was sent, so after a slow
+    /// reply the check would fail.
     pub fn open_under_new_lease(
         &mut self,
         attr_and_grant: FileWithOpenLease,
@@ -207,7 +212,7 @@ impl LeasedMetadataCache {
     }
 
     /// Records that the leader has revalidated the files in `entries` against S3 at the time `at`.
-    /// These files can then be opened without a request for longer.
+    /// This extends the period in which the client may open these files from its cache.
     pub(super) fn mark_files_revalidated(&mut self, entries: &[DirEntry], at: Instant) {
         // Skip files with several hard links. Their S3 object may be in another directory, and the
         // leader has revalidated only the directory that `entries` came from.
@@ -237,47 +242,48 @@ impl LeasedMetadataCache {
         dropped.into_iter().for_each(|inode| self.release_open_lease(inode));
     }
 
-    /// Handles the leader's recall of open leases (the leader's in-memory record of an open for
-    /// reading), each given by inode and lease number. If a file isn't open, its lease is queued to
-    /// be given back.
+    /// Handles the leader's recall of leases that allow opening files for reading.
+    /// `recalled_leases` has pairs of inode and lease number. If a file isn't open, its lease is
+    /// queued to be given back.
     pub fn handle_open_lease_recall(&mut self, recalled_leases: &[(InodeId, u64)]) {
         for &(inode, number) in recalled_leases {
             self.retain_open_lease(inode, number);
-            // The leader recalls these leases mostly for unlinked files, but not only (R143). So
-            // the cache may still hold a reference to the lease. Drop that reference, or the lease
-            // would never be given back.
+            // Drop the cache's own reference to the recalled lease, or the lease would never be
+            // given back. The cache may still have one, because the leader recalls leases not only
+            // for unlinked files (R143).
             self.drop_cached_open_lease(inode);
             self.release_open_lease(inode);
         }
     }
 
-    /// Records that this client's open files no longer use any lease from an earlier leader: all
-    /// their leases from one metadata shard were granted in `cache_epoch`. The epoch's value
-    /// identifies the shard.
+    /// Records that this client's open files no longer use any outdated lease from one metadata
+    /// shard. All their leases from that shard belong to `cache_epoch`, a number that changes with
+    /// a new leader or a reset of the cache. The shard's number is encoded in `cache_epoch`.
     pub fn mark_all_open_leases_in_epoch(&mut self, cache_epoch: u64) {
         self.open_leases
             .sole_lease_epoch_by_shard
             .insert(issuing_shard_of(cache_epoch), cache_epoch);
     }
 
-    /// Returns whether this client's open files are known to use no lease from before
-    /// `cache_epoch`, at the metadata shard that issued this epoch. See
-    /// [`Self::mark_all_open_leases_in_epoch`].
+    /// Returns whether [`Self::mark_all_open_leases_in_epoch`] has recorded `cache_epoch`, the
+    /// number by which a metadata shard knows this client's cache. If so, no open file still relies
+    /// on an older lease from that shard, such as a previous leader's.
     pub fn are_all_open_leases_in_epoch(&self, cache_epoch: u64) -> bool {
         self.open_leases.sole_lease_epoch_by_shard.get(&issuing_shard_of(cache_epoch))
             == Some(&cache_epoch)
     }
 
-    /// Handles a watch call (the long poll that renews the cache lease) that got no reply. Queues
-    /// the leases again that the call was to give back, so that the next watch call carries them.
+    /// Handles a watch call (the long poll that renews the cache lease) that got no reply. The call
+    /// listed leases that the client gives back, and may not have arrived. So this queues those
+    /// leases again, for the next watch call.
     pub fn requeue_returned_open_leases(&mut self, watch: &WatchRequest) {
         self.open_leases.leases_to_return.extend_from_slice(&watch.returned_open_leases);
     }
 }
 
 impl OpenLeases {
-    /// Adds the leases that the client wants to give back to `shard` to `watch`, the next long poll
-    /// to that metadata shard. Removes those leases from the queue.
+    /// Fills in the leases that the client gives back in `watch`, the next long poll to the
+    /// metadata shard `shard`. Removes those leases from the queue.
     pub(super) fn add_returned_leases_to_watch(&mut self, shard: u8, watch: &mut WatchRequest) {
         let own =
             self.leases_to_return.extract_if(.., |(_, number)| issuing_shard_of(*number) == shard);

@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 pub struct TwoGenerationCache<V> {
     young_entries: HashMap<InodeId, V>,
     old_entries: HashMap<InodeId, V>,
-    /// The total weight of the values that were inserted into `young_entries`. The caller chooses
-    /// the unit, such as bytes.
+    /// The total size of the values that were inserted since the last rotation, which are in
+    /// `young_entries`. The caller gives each value's size (its weight) in a unit of its choice,
+    /// such as bytes.
     young_total_weight: usize,
     /// When `young_entries` last replaced `old_entries`, and started empty again.
     last_rotated_at: Option<Instant>,
@@ -56,9 +57,11 @@ impl<V> TwoGenerationCache<V> {
         earlier.or_else(|| self.old_entries.remove(&inode))
     }
 
-    /// Evicts the older of the cache's two maps, if the younger map has reached half of
-    /// `weight_max` or half of `age_max`. The young entries then become the old ones. Returns the
-    /// evicted inodes.
+    /// Rotates the cache's two maps if that is due: evicts all of `old_entries`, and moves
+    /// `young_entries` there. Returns the evicted inodes.
+    ///
+    /// A rotation is due when the young entries weigh half of `weight_max`, or when half of
+    /// `age_max` has passed since the last rotation.
     pub fn rotate_if_due(
         &mut self,
         now: Instant,

@@ -43,9 +43,9 @@ impl AppendLock {
         }
     }
 
-    /// Creates the append lock that the leader has granted with its reply to an open. `is_shared`
-    /// means that other clients write the file, and so may change its size before the first append.
-    /// That append then asks for the size again (R71).
+    /// Records the exclusive right to append to a file, which the leader has granted with its reply
+    /// to an open. `is_shared` means that other clients write the file, too, and may change its
+    /// size. The first append then asks the leader for the size again (R71).
     pub(crate) fn from_open_reply(epoch: u64, is_shared: bool) -> Self {
         Self { is_end_offset_outdated: is_shared, ..Self::new(epoch, is_shared) }
     }
@@ -62,8 +62,9 @@ pub struct AppendResult {
 }
 
 impl InodeState {
-    /// Returns whether this client holds the append lock in the session with this `epoch`, and
-    /// knows the file's end offset. No other client can then move the end of the file.
+    /// Returns whether this client has the exclusive right to append to the file, and knows the
+    /// file's end offset. No other client can then move the end of the file. `epoch` identifies the
+    /// client's current session; a right from an earlier session doesn't count.
     fn has_current_append_lock(&self, epoch: u64) -> bool {
         self.append_lock
             .as_ref()
@@ -126,8 +127,9 @@ impl OpenInode {
         if self.state().has_current_append_lock(epoch) {
             return Ok(());
         }
-        // The leader's reply must have the file's true size. So first finish this client's earlier
-        // writes, and report the resulting size to the leader.
+        // The leader will grant the append lock together with the file's size, and that size must
+        // be up to date. So first finish this client's earlier writes, and report the resulting
+        // size to the leader.
         self.drain_write_buffer().await;
         self.commit_size_and_attrs().await?;
         let (opened, epoch) = self
@@ -152,8 +154,9 @@ impl OpenInode {
         let committed = self.commit_size_and_attrs().await;
         let current = self.fs_state.inode(self.id);
         if current.is_some_and(|i| !Arc::ptr_eq(&i, self) && i.state().append_lock.is_some()) {
-            // The file's S3 object was replaced, and the file was opened again. The append lock now
-            // belongs to that newer `OpenInode`, so it must not be released.
+            // The file's S3 object was replaced, and this client has opened the file again, with a
+            // new `OpenInode`. That newer open now uses the file's append lock at the leader, so
+            // don't release the lock.
             return committed;
         }
         let op = Op::Lock {

@@ -22,8 +22,8 @@ pub(crate) type SegmentId = u64;
 /// Maximum number of unsent segments in one file's write buffer, because each segment has its own
 /// overhead. Beyond this, all segments are sent.
 const DIRTY_SEGMENTS_MAX: usize = 1024;
-/// If the first write into a segment has at least this many bytes, more writes will probably
-/// follow. So the segment's memory is allocated at its full size.
+/// If a write that begins a new buffered range has at least this many bytes, more writes will
+/// probably follow. So the memory for the range's maximum size is allocated at once.
 const STREAMING_WRITE_BYTES_MIN: usize = 256 << 10;
 
 struct DirtySegment {
@@ -37,9 +37,10 @@ struct InFlightSegment {
     id: SegmentId,
     data: Bytes,
     journal_copy: Option<JournaledSegment>,
-    /// The request sequence number under which the mount's server may already have sent these bytes
-    /// before it died. This process resends them under the same number, so that the write is
-    /// applied only once.
+    /// Set if this segment was restored from the journal after a crash of the mount's server
+    /// process. The crashed process may already have sent the bytes under this request sequence
+    /// number. The new process resends them under the same number, so that the write is applied
+    /// only once.
     restored_request_sequence: Option<UnansweredSequenceGuard>,
 }
 
@@ -68,8 +69,9 @@ pub(crate) struct WriteBuffer {
     dirty_by_offset: BTreeMap<u64, DirtySegment>,
     in_flight_by_offset: BTreeMap<u64, InFlightSegment>,
     next_id: SegmentId,
-    /// Buffered byte ranges with an id up to this one are sent as soon as possible, even if they
-    /// have not reached `segment_bytes_max`.
+    /// Each segment (a contiguous range of buffered bytes) has an increasing id. Segments with an
+    /// id up to this value are sent as soon as possible, even if they have not reached
+    /// `segment_bytes_max`.
     last_segment_to_force_send: SegmentId,
     /// Turns off [`Self::send_first_write_early`], which sends a file's first short write to a data
     /// node at once. Set for a new file whose bytes may go to the metadata plane instead, as inline
@@ -110,9 +112,9 @@ impl WriteBuffer {
         grown
     }
 
-    /// Copies into the buffer a write that crosses no multiple of `segment_bytes_max`. `boundary`
-    /// is the first such multiple after `start`. Returns the number of bytes by which the buffer
-    /// grew.
+    /// Copies into the buffer a write that fits into one segment. Segments end at multiples of
+    /// `segment_bytes_max`, and `boundary` is the first such offset after `start`. Returns the
+    /// number of bytes by which the buffer grew.
     fn write_within_segment(
         &mut self,
         start: u64,
@@ -285,9 +287,9 @@ impl WriteBuffer {
                 );
             }
         }
-        // Resend the writes that already have a sequence number first. A data node remembers only a
-        // limited range of sequence numbers, so it may hold back newer writes until the older ones
-        // have arrived.
+        // Order the writes for resending: first those that got a sequence number before the crash,
+        // then the others. A data node remembers only a limited range of sequence numbers, so it
+        // may hold back newer writes until the older ones have arrived.
         ready.sort_by_key(|(is_new, ..)| *is_new);
         Ok((ready.into_iter().map(|(_, start, data)| (start, data)).collect(), bytes))
     }
@@ -311,9 +313,10 @@ impl WriteBuffer {
         sequence_guard
     }
 
-    /// Marks the file's very first write for sending at once, if the write is short. Most new files
-    /// are written in one call and then closed. This way their data travels while the program still
-    /// sets times and modes. Later writes are buffered as usual.
+    /// Marks the file's very first write for sending at once, if it has less than
+    /// [`STREAMING_WRITE_BYTES_MIN`] bytes. Most new files are written in one call. Sending early
+    /// overlaps the transfer with the program's chmod and utimes calls before the close. Later
+    /// writes are buffered as usual.
     pub(crate) fn send_first_write_early(&mut self) {
         let first = self.next_id == 2
             && self.last_segment_to_force_send == 0
@@ -324,15 +327,15 @@ impl WriteBuffer {
         }
     }
 
-    /// Keeps the file's first short write in the buffer, instead of sending it to a data node at
-    /// once. Used for a new file whose bytes may go to the metadata plane at the close, as inline
-    /// data.
+    /// Turns off the optimisation that sends a file's first write to a data node at once
+    /// ([`Self::send_first_write_early`]). Used for a new file whose bytes may instead go to the
+    /// metadata plane at the close, as inline data.
     pub(crate) fn disable_early_first_send(&mut self) {
         self.is_early_first_send_disabled = true;
     }
 
-    /// Marks all buffered segments for sending, even those that aren't full. Returns the newest
-    /// segment's number, for [`Self::has_segments_up_to`].
+    /// Marks all buffered byte ranges (segments) for sending to the data nodes, even those that
+    /// could still grow. Returns the newest segment's id, for [`Self::has_segments_up_to`].
     pub(crate) fn force_send_all_segments(&mut self) -> SegmentId {
         self.last_segment_to_force_send = self.next_id - 1;
         self.last_segment_to_force_send

@@ -25,12 +25,13 @@ impl OpenInode {
         self.state().build_pending_commit()
     }
 
-    /// Sends `op`, which reports the file's first `change_count` local changes to the metadata
-    /// plane. Uses only the session with this `epoch`.
+    /// Sends `op`, which reports the file's new size and attributes to the metadata plane.
+    /// `change_count` is the number of local changes that `op` covers. `epoch` identifies the
+    /// client's session; the call fails if that session has expired.
     ///
-    /// The returned guard keeps the request's sequence number in the journal. Hold the guard until
-    /// the result is stored in the inode's state. If this process dies earlier, the mount's next
-    /// server process uses the number to learn whether `op` was applied.
+    /// The returned guard keeps the request's sequence number in the mount's crash recovery
+    /// journal. Hold the guard until the result is stored in the inode's state. After a crash
+    /// before that, the next server process uses the number to learn whether `op` was applied.
     async fn send_commit(
         &self,
         op: &Op,
@@ -74,9 +75,10 @@ impl OpenInode {
     /// `change_count` is the inode's count of local changes at that time.
     fn clear_committed_changes(&self, done: &WriteCommitRequest, change_count: u64) {
         let mut state = self.state();
-        // If a data node has acknowledged another write since `done` was built, keep the newest end
-        // offset pending, even if the file has not grown. The next commit must carry an end offset,
-        // because only that tells other clients that the file's bytes have changed (R153).
+        // A data node may have acknowledged another write while the size update `done` was in
+        // flight. Then keep the newest end offset for the next size update, even if the file has
+        // not grown. Only an update with an end offset tells other clients that the file's bytes
+        // have changed (R153).
         let still_pending = state
             .uncommitted_end_offsets
             .keys()
@@ -127,9 +129,9 @@ impl OpenInode {
         let _guard = lock_with_deadline(&self.commit_lock, deadline).await?;
         let covered = {
             let state = self.state();
-            // A new file's first fsync or close goes on even without changes, in order to clear
-            // `is_create_uncommitted`. While that flag is set, the client holds back attribute
-            // changes such as chmod, and that must end with the close.
+            // Skip the rest if the metadata plane already has all changes. But never skip a new
+            // file's first fsync or close, which must clear `is_create_uncommitted`. Otherwise the
+            // client would go on holding back attribute changes, such as chmod, after the close.
             !state.is_create_uncommitted && state.committed_change_count >= wanted
         };
         if covered { Ok(()) } else { self.commit_size_and_attrs_locked(deadline).await }
@@ -143,9 +145,10 @@ impl OpenInode {
         self.commit_size_and_attrs_with_op(&|commit, _| Op::Commit(commit), deadline).await
     }
 
-    /// Reports the file's pending size and attribute changes to the metadata plane, inside an
-    /// operation of the caller's choice. `op_of` builds that operation from the changes and a
-    /// handle of the file. The caller must hold `commit_lock`.
+    /// Reports the file's pending size and attribute changes to the metadata plane. `op_of` builds
+    /// the request from these changes and the file's handle at the leader. This lets a caller
+    /// combine the report with another operation, such as giving the file its name. The caller must
+    /// hold `commit_lock`.
     #[boxed]
     pub(crate) async fn commit_size_and_attrs_with_op(
         &self,
@@ -158,8 +161,9 @@ impl OpenInode {
             let lost = state.is_stale && state.has_uncommitted_changes();
             return if lost { Err(ClientError::Stale) } else { Ok(()) };
         };
-        // The commit needs a handle that is open in the current session. If the session expires
-        // meanwhile, the next attempt opens a new handle (PROTOCOL §5).
+        // The metadata leader accepts a size update only for a file that is open there in the
+        // client's current session. If the session expires meanwhile, the next attempt opens the
+        // file again (PROTOCOL §5).
         for _ in 0..3 {
             let remote = self.get_or_open_remote_handle(true, deadline).await.inspect_err(|e| {
                 if matches!(e, ClientError::Stale) {
@@ -184,9 +188,9 @@ impl OpenInode {
                 }
                 Ok(_) => return Err(ClientError::Metadata("no attributes in the reply".into())),
                 Err(ClientError::Fs(FsError::SessionExpired)) => {}
-                // `Op::Publish` gives a complete file its name, so its `NotFound` is about the
-                // target name or directory. The file itself is still valid, and is not marked as
-                // stale.
+                // `Op::Publish` gives a complete file its name. For this operation, `NotFound`
+                // means that the target name or directory is missing, not the file. So don't treat
+                // the file as lost, as the next match arm does.
                 Err(e @ ClientError::Fs(FsError::NotFound)) if matches!(op, Op::Publish(_)) => {
                     return Err(e);
                 }
@@ -221,8 +225,8 @@ impl OpenInode {
     /// cp -p, rsync).
     pub(crate) fn try_defer_setattr(self: &Arc<Self>, set: SetAttr) -> bool {
         let mut state = self.state();
-        // If the file is open only for reading under leases, its close sends no request to the
-        // metadata plane. Attribute changes that were held back until the close would then never be
+        // Don't hold the changes back if the file is open only for reading, under leases. The close
+        // of such a file sends no request to the metadata plane, so the changes would never be
         // sent.
         if !state.can_defer_setattr_to_commit()
             || state.registrations_by_open_file.values().all(RegistrationAtLeader::is_leased)
@@ -236,8 +240,9 @@ impl OpenInode {
             TimeChange::Now => TimeChange::At(crate::base::now()),
             at => at,
         };
-        // The changes are merged as if applied in order: a later chown clears the set-ID bits of an
-        // earlier deferred mode, but not those of a mode that is set afterwards.
+        // Merge the new attribute changes with those already held back, as if they were applied in
+        // order. So a chown clears the set-ID bits from an earlier chmod, but not from a later
+        // chmod.
         state.deferred_setattr.mode = state
             .deferred_setattr
             .mode
@@ -272,8 +277,10 @@ impl OpenInode {
         Ok(())
     }
 
-    /// Truncates or extends the file. This client's writes wait meanwhile: earlier writes are
-    /// acknowledged first, and later writes get the file's new write generation (PROTOCOL §4).
+    /// Truncates or extends the file. First waits until the data nodes have acknowledged this
+    /// client's earlier writes, and blocks new writes meanwhile. Later writes carry a new
+    /// generation number, by which the data nodes tell them from writes before the truncate
+    /// (PROTOCOL §4).
     pub(crate) async fn truncate(self: &Arc<Self>, set: SetAttr) -> Result<()> {
         self.block_writes().await;
         self.drain_write_buffer().await;

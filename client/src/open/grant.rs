@@ -18,8 +18,9 @@ use std::sync::Arc;
 pub(crate) struct CachedAccessGrant {
     pub(crate) signed_grant: SignedGrant,
     pub(crate) decoded_grant: FileAccessGrant,
-    /// Identifies the client session for which this access grant was issued. The epoch changes when
-    /// an expired session is replaced, and the grant is then no longer used.
+    /// The session epoch at the time when the access grant was issued. The session epoch is a
+    /// counter that rises each time the client replaces an expired session. A grant from an earlier
+    /// session is not used.
     pub(crate) session_epoch: u64,
 }
 
@@ -51,9 +52,12 @@ impl CachedAccessGrant {
 }
 
 impl OpenInode {
-    /// Returns a grant for a read or write: the cached grant if that is sufficient, otherwise a new
-    /// grant from the leader. `write_end` is a write's end offset, or `None` for a read. `refused`
-    /// is a grant that a data node has refused, and that is not used again.
+    /// Returns a signed access grant: the metadata leader's permission to read or write this file
+    /// on the data nodes. Uses the cached grant if that is sufficient, and otherwise asks the
+    /// leader.
+    ///
+    /// `write_end` is a write's end offset, or `None` for a read. `refused` is a grant that a data
+    /// node has rejected, and that must not be used again.
     pub(crate) async fn get_or_request_grant(
         &self,
         write_end: Option<u64>,
@@ -78,8 +82,9 @@ impl OpenInode {
             return Ok(grant);
         }
         let write = write_end.is_some();
-        // Make sure that the file has a handle at the leader. If a new handle must be opened, the
-        // reply also brings a signed access grant, and no further request is needed.
+        // The metadata leader issues a signed access grant only for a file that is open there. So
+        // open the file at the leader if necessary. The reply to that open includes a grant, which
+        // may save the request below.
         self.get_or_open_remote_handle(write, deadline).await?;
         if let Some(grant) = self.usable_cached_grant(write_end, refused)? {
             return Ok(grant);
@@ -97,8 +102,9 @@ impl OpenInode {
     }
 
     /// Sends a metadata operation that needs an open handle of this file, and whose reply has a
-    /// signed access grant. `op` builds the operation for the given handle. Retries if the session
-    /// expires. Returns the reply and the session's epoch.
+    /// signed access grant. `op` builds the operation for the given handle. Retries in a new
+    /// session if the session expires. Returns the reply, and the epoch number that identifies the
+    /// session that was used.
     pub(crate) async fn send_op_with_handle(
         &self,
         write: bool,
@@ -144,7 +150,9 @@ impl OpenInode {
         !handles.any(|r| r.handle == remote.handle && r.session_epoch == remote.session_epoch)
     }
 
-    /// The cached grant, if it is of the current session, allows the request, and was not refused.
+    /// Returns the cached signed access grant, the permission to use this file on the data nodes.
+    /// Returns `None` if the grant is from an earlier session, doesn't allow the request, or is
+    /// `refused`, the grant that a data node has rejected.
     fn usable_cached_grant(
         &self,
         write_end: Option<u64>,
@@ -184,8 +192,9 @@ impl OpenInode {
                 .registrations_by_open_file
                 .values()
                 .filter_map(RegistrationAtLeader::remote_handle);
-            // Prefer a handle that is open for writing. If a read-only handle were used to get
-            // permission to write, the file's flush to S3 would be delayed (R107).
+            // Prefer a handle that is open for writing. The leader delays a file's flush to S3
+            // while a handle that got permission to write is open (R107). A reader's handle may
+            // stay open long after the writer has closed the file.
             if let Some(r) =
                 handles.filter(|r| r.session_epoch == epoch).min_by_key(|r| !r.is_open_for_write)
             {
@@ -197,9 +206,9 @@ impl OpenInode {
         let remote = self.open_new_handle(write, deadline).await?.ok_or(ClientError::Stale)?;
         let old = {
             let mut state = self.state();
-            // Attach the new handle to one of the inode's open files, so that a later close
-            // releases the handle. Prefer `file_handle`. If that file was closed during the
-            // request, use another open file.
+            // `remote` is the leader's new handle for this file. Assign it to one of the local
+            // opens, whose close will release it. Prefer the local open `file_handle`. If that was
+            // closed during the request, use another local open.
             let owner =
                 state.registrations_by_open_file.contains_key(&file_handle).then_some(file_handle);
             let owner =
@@ -257,9 +266,9 @@ impl OpenInode {
         epoch: u64,
     ) -> Result<Arc<CachedAccessGrant>> {
         let grant = Arc::new(CachedAccessGrant::new(opened.grant.clone(), epoch)?);
-        // Stop using the cached bytes of a small file. The request may have been made for a file
-        // lock, after which the file must be read again. Or the reply may bring a newer access
-        // grant than the cached bytes were read with.
+        // Drop the cached bytes of a small file, for two reasons. The program may be taking a file
+        // lock, and must then see the latest data. Also, the reply may bring a newer signed access
+        // grant than the one with which the bytes were read.
         self.fs_state.cluster.metadata_cache.drop_open_lease_and_content(&opened.attr);
         let mut state = self.state();
         state.cached_content = None;

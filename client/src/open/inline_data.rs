@@ -2,8 +2,8 @@
 //! it. The file's bytes go to no data node. They join the client's queue of changes as *inline
 //! data*, which the metadata plane keeps until the flush to S3 (docs/change/PROTOCOL.md, R142).
 //!
-//! Such a file has no handle in the metadata plane's log. If the file needs a data node or a lock,
-//! it gets a handle, and is then treated like any other file.
+//! The metadata leader doesn't know that such a file is open. If the file needs a data node or a
+//! lock, the client opens it at the leader, and then treats it like any other file.
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -17,8 +17,8 @@ use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
 impl InodeState {
     /// Returns whether only this client knows that the file is open. All of these must hold:
     ///
-    /// - the file is open at most once;
-    /// - it has no handle at the leader, and no signed access grant;
+    /// - this client has no more than one `FileHandle` for the file;
+    /// - the file is not open at the leader, and has no signed access grant;
     /// - no truncate is running, and the inode isn't stale.
     pub(crate) fn has_only_local_opens(&self) -> bool {
         let is_unknown = self
@@ -32,9 +32,9 @@ impl InodeState {
             && !self.is_stale
     }
 
-    /// Returns whether the file's bytes can be sent to the metadata plane as inline data, instead
-    /// of to a data node. That needs a small, locally created file, none of whose bytes have been
-    /// sent yet.
+    /// Returns whether the file's bytes can be stored in the metadata plane (inline), instead of on
+    /// a data node. The file must be small, and none of its bytes may have been sent yet. Also, the
+    /// client must have created it in a delegated directory, without asking the leader.
     pub(crate) fn can_inline(&self) -> bool {
         self.registrations_by_open_file.values().any(RegistrationAtLeader::awaits_inline_data)
             && self.has_only_local_opens()
@@ -66,9 +66,9 @@ impl OpenInode {
     /// Returns `false` if that is not possible. The caller must then write the bytes to the data
     /// nodes, and commit the size.
     ///
-    /// `is_last_close` says that the file has no other descriptor. If it has, and is still empty,
-    /// its bytes may be queued at a later close: a shell closes one descriptor before it writes
-    /// through another.
+    /// `is_last_close` says that the file has no other descriptor. Before the last close, an empty
+    /// file's content is not queued, so that a later close can still queue it. A shell, for
+    /// example, closes one descriptor before it writes through another.
     pub(crate) async fn try_queue_inline_data(&self, is_last_close: bool) -> Result<bool> {
         {
             let mut state = self.state();
@@ -96,9 +96,9 @@ impl OpenInode {
                 // The file's bytes are now journaled as part of a queued change batch. So the write
                 // buffer can drop its own copies, in memory and in the journal.
                 self.release_buffer(state.buffer.discard_dirty_segments());
-                // If no bytes were queued now, note that a later close may still queue them. The
-                // loop changes at most one entry, because only a file that is open just once gets
-                // here.
+                // Record whether the file's content is still to come. If only the attributes were
+                // queued, a later close may queue the content. The loop changes at most one entry,
+                // because `can_inline` requires that the file has a single open.
                 for registration in state.registrations_by_open_file.values_mut() {
                     if let RegistrationAtLeader::Queued { awaits_inline_data } = registration {
                         *awaits_inline_data = !has_data;

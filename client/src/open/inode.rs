@@ -41,12 +41,14 @@ pub(crate) struct RemoteFileHandle {
     pub(crate) is_open_for_write: bool,
 }
 
-/// Maximum number of write calls in [`InodeState::write_offsets_by_syscall`], so that the inode's
-/// journal record fits into its fixed-size slot.
+/// Maximum number of unanswered write(2) calls that the mount's journal records for one file, in
+/// [`InodeState::write_offsets_by_syscall`]. The limit keeps the inode's journal record within its
+/// fixed size.
 ///
-/// Beyond this, the oldest call is forgotten, and may be executed again after a crash of the
-/// mount's server. That does no harm, because the write has a fixed offset. An append is never
-/// forgotten: the kernel begins no other write to the file while an append waits for its reply.
+/// Beyond this, the oldest call is forgotten. After a crash of the mount's server, that write may
+/// be applied twice, which is harmless at a fixed offset. It would harm an append. But an append is
+/// never forgotten, because the kernel sends no other write to the file until the append is
+/// answered.
 const JOURNALED_WRITE_SYSCALLS_MAX: usize = 32;
 
 /// A shared future for the bytes of one readahead block, which may still be in flight.
@@ -86,8 +88,9 @@ pub(crate) struct InodeState {
     /// The cached bytes of a small file. Set when the file is opened for reading under a lease from
     /// the metadata leader.
     pub(crate) cached_content: Option<CachedFileContent>,
-    /// Identifies the session in which this client last took a file lock on the inode. If that
-    /// session has expired since, the client's session epoch differs, and the locks are lost.
+    /// The number (epoch) of the client session in which this client last took a file lock on the
+    /// inode. If the current session has another number, the old session has expired, and the locks
+    /// are lost.
     pub(crate) session_epoch_of_file_locks: Option<u64>,
     /// How the metadata leader knows of each open of this inode: by a handle in its log, a lease or
     /// a delegation. The key is the number of the client's own `FileHandle`.
@@ -100,18 +103,19 @@ pub(crate) struct InodeState {
     /// as if it still had them.
     pub(crate) is_stale: bool,
     /// The parent directory, if the client has created this file by itself while the directory was
-    /// delegated to it. The delegation tracks such a file until the close. The close needs this
-    /// field to report that, so the field stays set even after the file has got a handle at the
-    /// leader.
+    /// delegated to it. The delegation table lists such a file as open, and the close uses this
+    /// field to remove the file from that list. So the field stays set even after the file was
+    /// opened at the leader.
     pub(crate) delegated_parent_dir: Option<InodeId>,
-    /// The number of the change batch that carries this small new file's bytes to the metadata
-    /// plane. Every fsync of the file must report a loss of that batch, so the field stays set even
-    /// after the file has got a handle at the leader.
+    /// Set if this small new file's bytes were queued for the metadata plane: the number of the
+    /// batch of queued changes that has them. An fsync uses the number to check whether that batch
+    /// was lost. Every fsync must check that, so the field stays set even after the file was opened
+    /// at the leader.
     pub(crate) inline_data_batch_number: Option<u64>,
     pub(crate) buffer: WriteBuffer,
-    /// The highest end offset of the writes that data nodes have acknowledged, but that the
-    /// metadata plane doesn't know yet. There is one entry for each write generation (the number of
-    /// the flush to S3 that a write belongs to).
+    /// The end offsets of acknowledged writes that the client must still report to the metadata
+    /// plane, which derives the file's size from them. Each flush to S3 begins a new write
+    /// generation, and the map keeps the highest end offset of each generation.
     pub(crate) uncommitted_end_offsets: BTreeMap<Generation, u64>,
     /// Time of the last uncommitted write.
     pub(crate) mtime: Option<UnixNanos>,
@@ -125,14 +129,13 @@ pub(crate) struct InodeState {
     /// Number of local changes to this open inode so far. Each write, each acknowledgement of a
     /// write, and each attribute change counts as one.
     pub(crate) local_change_count: u64,
-    /// The position of the program's last write among this inode's local changes, as counted by
-    /// `local_change_count`.
+    /// The value of the change counter `local_change_count` just after the program's last write.
     pub(crate) change_count_at_last_write: u64,
-    /// The position of the last write acknowledgement from a data node among this inode's local
-    /// changes, as counted by `local_change_count`.
+    /// The value of the change counter `local_change_count` just after a data node last
+    /// acknowledged a write.
     pub(crate) change_count_at_last_write_ack: u64,
-    /// The position of the last held-back chmod, chown or utimes among this inode's local changes,
-    /// as counted by `local_change_count`.
+    /// The value of the change counter `local_change_count` just after the last chmod, chown or
+    /// utimes that was stored in `deferred_setattr`.
     pub(crate) change_count_at_last_setattr: u64,
     /// How many of this inode's local changes (`local_change_count`) have been reported to the
     /// metadata plane. An fsync whose changes are all among them needs no request.
@@ -152,19 +155,19 @@ pub(crate) struct InodeState {
     /// Whether a reply of the leader has said that the file is write-through: fsync and close must
     /// wait until S3 has the data (PROTOCOL R109).
     pub(crate) is_write_through: bool,
-    /// For a write-through file: how many local changes the metadata plane had when this client
-    /// last asked for a flush to S3. If nothing has changed since, the close needs no flush. `None`
-    /// after a truncate.
+    /// For a write-through file: the value of `committed_change_count` when this client last asked
+    /// for a flush to S3. If the file has not changed since, the close needs no further flush.
+    /// `None` after a truncate.
     pub(crate) change_count_at_last_flush: Option<u64>,
     /// Whether a truncate of this file is running. Writes wait until it has ended.
     pub(crate) is_truncating: bool,
     /// The blocks that were read ahead, or are being read ahead.
     pub(crate) readahead_blocks: ReadaheadBlocks<ReadaheadFuture>,
-    /// The write calls whose data is buffered, but whose reply may not have reached the kernel.
-    /// Each entry is (system call, its id, file offset).
+    /// The write(2) calls whose data is buffered, but which the mount may not have answered yet.
+    /// Each entry is (system call, system call id, file offset).
     ///
-    /// The list is journaled. After a crash of the mount's server the kernel repeats unanswered
-    /// calls, and their data must not be written twice.
+    /// The list is saved in the mount's journal. After a crash of the mount's server, the kernel
+    /// resends unanswered calls. The list keeps their data from being written twice.
     pub(crate) write_offsets_by_syscall: Vec<(Weak<Syscall>, u64, u64)>,
     /// The mount's journal, and the number that identifies this open inode in the journal.
     journal_and_key: Option<(Arc<Journal>, u64)>,
@@ -371,15 +374,16 @@ impl InodeState {
         self.attr.size.max(self.local_end_offset())
     }
 
-    /// The attributes as last reported by the metadata plane, or as set by a queued change. They
-    /// lack this client's uncommitted changes.
+    /// Returns the stored attributes, without the effect of buffered writes or held-back attribute
+    /// changes. They come from the metadata plane's last reply. In a delegated directory they may
+    /// also come from a change that the client has queued for the metadata plane.
     pub(crate) fn last_known_attr(&self) -> &Attr {
         &self.attr
     }
 
     /// Stores the attributes that result from a change which the client has queued in a delegated
-    /// directory. That change also carries the inode's pending times and attribute changes to the
-    /// metadata plane, so they are cleared here.
+    /// directory. Also clears the inode's pending times and attribute changes. They are part of the
+    /// queued change, and needn't be reported separately.
     pub(crate) fn set_attr_after_queued_change(&mut self, attr: &Attr) {
         (self.attr, self.attr_fetched_at, self.is_create_uncommitted) =
             (attr.clone(), Instant::now(), false);
@@ -435,14 +439,15 @@ impl InodeState {
     /// plane. Also returns the count of local changes that the request covers. Returns `None` if
     /// there is nothing to report, or if the inode is stale.
     pub(crate) fn build_pending_commit(&self) -> Option<(WriteCommitRequest, u64)> {
-        // Nothing is reported for a stale inode. Its writes belong to an S3 object that was
-        // replaced, and must not change the size of the new object.
+        // If `is_stale` is set, send nothing to the metadata plane. The writes then belong to an S3
+        // object that was replaced, and must not change the size of the new object.
         let pending = || {
             let mut set = self.deferred_setattr;
             if self.ctime != self.mtime {
-                // The last local change was to an attribute, and the program that made it may have
-                // read the file's mtime. So set that mtime explicitly, or the metadata plane would
-                // change it when it applies this request.
+                // The last local change was a chmod, chown or utimes, not a write. The program may
+                // already have seen the file's mtime, so the mtime must stay. Set it explicitly,
+                // because the metadata plane would otherwise change it when it applies this
+                // request.
                 let written = self.mtime.or(self.is_create_uncommitted.then_some(self.attr.mtime));
                 set.mtime = set.mtime.or(written.map(TimeChange::At));
             }

@@ -1,10 +1,11 @@
 //! Open files and their bytes: buffers, signed access grants, transfers and commits.
 //!
 //! A write comes through an open file (`file.rs`) to its inode (`inode.rs`). `shared.rs` has the
-//! tables of both, and `phase.rs` says what keeps a file open at the metadata plane. Then:
+//! tables of all open files and open inodes. `phase.rs` says what keeps a file open at the metadata
+//! plane. Then:
 //!
-//! 1. `writer.rs` copies the bytes into the inode's `buffer.rs`. For O_APPEND, `append.rs` first
-//!    takes the file's append lock.
+//! 1. `writer.rs` copies the bytes into the inode's write buffer (`buffer.rs`). For O_APPEND,
+//!    `append.rs` first takes the file's append lock.
 //! 2. `grant.rs` gets the leader's signed permission for the write.
 //! 3. `transfer.rs` sends each buffered range to its primary, and `status.rs` decides about
 //!    retries.

@@ -1,8 +1,8 @@
 //! Files that are open for reading under a lease (docs/change/PROTOCOL.md, R59 and R167).
 //!
-//! Such a file has no handle in the metadata plane's log. Only the leader's memory has a record of
-//! the open: the *open lease*. In two cases, the client must replace the lease of a file that is
-//! still open by a handle:
+//! An ordinary open is recorded in the metadata plane's Raft log, as a *handle*. An open under a
+//! lease is recorded only in the leader's memory, as an *open lease*. While the file is open, the
+//! client must exchange the lease for a handle in two cases:
 //!
 //! - the leader recalls the lease, because it wants to delete the unlinked file;
 //! - a new leader was elected, which doesn't know the lease.
@@ -30,7 +30,7 @@ impl FileSystemState {
     }
 
     /// Releases `registration`, the handle or lease by which the metadata leader knows that `inode`
-    /// is open. No open file may use the registration any more.
+    /// is open. The caller must make sure that no open file still uses the registration.
     pub(crate) fn release_handle_or_lease(
         self: &Arc<Self>,
         inode: InodeId,
@@ -61,12 +61,12 @@ impl FileSystemState {
         self.open_files_by_handle().values().filter(has).cloned().collect()
     }
 
-    /// Replaces open leases (the leader's in-memory record of an open for reading) by handles in
-    /// the Raft log, so that the leases can be given back. Affects:
+    /// Opens files at the metadata leader that so far are open only under a lease, so that the
+    /// leases can be given back. This affects:
     ///
     /// - leases on the `recalled` inodes;
-    /// - leases from a cache epoch other than `epoch`, if the same metadata shard issued both
-    ///   epochs;
+    /// - leases that one metadata shard granted before its leader changed or the client's cache was
+    ///   reset. `epoch` identifies that shard and the current cache;
     /// - leases of the mount's previous server process.
     pub(crate) async fn return_open_leases(
         self: &Arc<Self>,
@@ -110,16 +110,17 @@ impl OpenInode {
         Ok(())
     }
 
-    /// Asks the metadata leader for a handle for the open file `file_handle`, unless it already has
-    /// one. If the file no longer exists, later calls on the inode fail with ESTALE.
+    /// Registers the local open `file_handle` in the metadata leader's Raft log. Does nothing if
+    /// that open is already registered there. If the file no longer exists, later calls on the
+    /// inode fail with ESTALE.
     async fn acquire_remote_handle(
         &self,
         file_handle: u64,
         deadline: ebb_rpc::awake::Instant,
     ) -> Result<()> {
-        // If the leader doesn't know of this open yet, don't wait for `grant_request_lock`. A write
-        // may hold that lock for a long time, and other clients are blocked until this file has its
-        // handle at the leader.
+        // If the leader doesn't know of this open yet, don't wait for `grant_request_lock`, which a
+        // write may hold for a long time. The directory's delegation can't be given back until the
+        // leader knows of the open, and other clients may be waiting for that.
         let is_local = self
             .state()
             .registrations_by_open_file

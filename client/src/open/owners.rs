@@ -26,12 +26,12 @@ pub(crate) struct LockHolder {
 
 /// A table entry which says that one lock owner may hold file locks on one file.
 struct LockHolderRecord {
-    /// A logical timestamp of this lock owner's latest lock request. It gets a new value before and
-    /// after each request.
+    /// A logical timestamp of this lock owner's latest lock request. It is updated when the request
+    /// is sent, and again when the reply arrives.
     ///
-    /// All threads of a process are one owner, so one thread may take a lock while another's unlock
-    /// is in flight. The unlock's reply proves that the owner has no locks only if this timestamp
-    /// is older than the unlock request.
+    /// All threads of a process are one owner. So one thread may take a lock while another thread's
+    /// unlock is in flight. After an unlock, this record may be removed only if the timestamp is
+    /// older than the unlock request.
     lock_request_number: u64,
     journal_record: Option<JournalRecordGuard>,
 }
@@ -41,8 +41,8 @@ struct LockHolderRecord {
 #[derive(Clone, Copy)]
 pub(crate) struct LockHolderUpdate {
     pub(crate) lock_request_number: u64,
-    /// Whether the table of possible lock holders had no entry for this lock owner and open file
-    /// before.
+    /// Whether the call has added this pair of lock owner and open file to the client's table,
+    /// instead of updating an existing entry.
     pub(crate) is_new_holder: bool,
 }
 
@@ -119,8 +119,9 @@ impl FileLockTracker {
         LockHolderUpdate { lock_request_number, is_new_holder }
     }
 
-    /// Forgets the lock owners that are known to hold no file locks on `inode`. `has_no_locks`
-    /// decides that for each owner, given the logical timestamp of the owner's latest lock request.
+    /// Forgets the lock owners that are known to hold no file locks on `inode`. The closure
+    /// `has_no_locks` decides that for each owner. Its second argument is the number of the owner's
+    /// latest lock request; later requests have higher numbers.
     pub(crate) fn remove_holders_without_locks(
         &self,
         inode: &OpenInode,
@@ -131,17 +132,18 @@ impl FileLockTracker {
         all.retain(|locker, noted| !has_no_locks(*locker, noted.lock_request_number));
         if all.is_empty() {
             lock_holders.remove(&inode.id);
-            // The inode has no file locks left, so a session's expiry no longer needs to make its
-            // calls fail with ESTALE. `lock_holders` is still locked, so no new file lock can be
-            // recorded in between.
+            // The inode has no file locks left. So if the session expires, no lock is lost, and
+            // reads and writes of the file needn't fail with ESTALE. `lock_holders` is still
+            // locked, so no new file lock can be recorded in between.
             inode.state().session_epoch_of_file_locks = None;
         }
     }
 }
 
 impl OpenInode {
-    /// Fails with ESTALE, and marks the inode as stale, if the inode had file locks in a session
-    /// before `epoch`. Those locks were lost with that session.
+    /// Fails with ESTALE, and marks the inode as stale, if its file locks were lost with an expired
+    /// session. `epoch` is the number of the client's current session; locks from any other session
+    /// are lost.
     pub(crate) fn fail_if_locks_lost(&self, epoch: u64) -> Result<()> {
         let mut state = self.state();
         if state.session_epoch_of_file_locks.is_some_and(|of| of != epoch) {

@@ -1,20 +1,25 @@
-//! How an open file is registered at the metadata leader, so that the file stays while it is open
-//! (docs/change/PROTOCOL.md, R49, R59 and R133).
+//! How an open file is registered at the metadata leader, so that the file isn't deleted while it
+//! is open (docs/change/PROTOCOL.md, R49, R59 and R133).
 //!
 //! ```text
-//! create in a delegated directory ──► Queued ────┐
-//! open for reading under a lease ───► Leased ────┤
-//! takeover that finds no handle ────► Restored ──┤
-//! any other open or create ─────────► Handle ◄───┘
+//! create in a delegated directory ─────────► Queued ────┐
+//! open for reading under a lease ──────────► Leased ────┤
+//! crash recovery, open unknown to leader ──► Restored ──┤
+//! any other open or create ────────────────► Handle ◄───┘
 //! ```
 //!
-//! A registration changes only to `Handle`, and never back. The file gets its handle when it needs
-//! a signed access grant, a commit of its size or a file lock. It also gets one before its
-//! delegation or its open lease is given back. A close ends any registration.
+//! `Handle` means that the open is recorded in the leader's Raft log. A registration changes only
+//! to `Handle`, and never back. That happens when the client:
 //!
-//! The registration belongs to an open file, not to its inode: one program may write a queued file
-//! while another reads it under a lease. The access grant, the write buffer and the cached bytes
-//! are shared by all open files of an inode, and so are kept elsewhere.
+//! - needs permission to access the file on the data nodes;
+//! - reports the file's size, or takes a file lock;
+//! - gives back the delegation or the lease that covered the open.
+//!
+//! A close ends any registration.
+//!
+//! Each open has its own registration: one program may write a newly created file while another
+//! reads it under a lease. The signed access grant, the write buffer and the cached bytes are
+//! shared by all opens of an inode, and so are kept elsewhere.
 
 use crate::known::leased::OpenFileLease;
 use crate::open::inode::RemoteFileHandle;
@@ -28,8 +33,9 @@ pub(crate) enum RegistrationAtLeader {
     /// leader doesn't know of the open, but no other client can delete the file while the
     /// delegation lasts.
     Queued {
-        /// Whether the close may still send the file's bytes to the metadata plane with the queued
-        /// changes, instead of to a data node ([`crate::open::inline_data`]).
+        /// Whether the close may still store the file's bytes in the metadata plane, instead of on
+        /// a data node. The metadata plane accepts the content of a small new file, and keeps it
+        /// until the flush to S3 ([`crate::open::inline_data`]).
         awaits_inline_data: bool,
     },
     /// The file is open for reading under an open lease, which is recorded only in the leader's
@@ -39,9 +45,10 @@ pub(crate) enum RegistrationAtLeader {
     /// handle for it. If the handle's session has expired, the client opens a new handle at the
     /// next use.
     Handle(RemoteFileHandle),
-    /// The open was restored after the mount's server died, but the leader no longer knows of it:
-    /// the old session has expired, or the file is gone. Until the client opens the file at the
-    /// leader again, nothing keeps the file from being deleted.
+    /// The mount's server process has crashed, and its successor has restored this open file from
+    /// the journal. But the leader no longer knows that the file is open: the old session has
+    /// expired, or the file is gone. Until the client opens the file at the leader again, nothing
+    /// keeps the file from being deleted.
     Restored,
 }
 
@@ -63,8 +70,8 @@ impl RegistrationAtLeader {
         matches!(self, Self::Leased(_))
     }
 
-    /// Returns whether the metadata leader has no record of this open: neither a handle in its log
-    /// nor a lease in its memory.
+    /// Returns whether the metadata leader doesn't know that this file is open, so that only the
+    /// client has a record of the open.
     pub(crate) fn is_unknown_to_leader(&self) -> bool {
         match self {
             Self::Queued { .. } | Self::Restored => true,

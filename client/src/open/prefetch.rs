@@ -2,8 +2,9 @@
 //! files in listing order, the leader's reply to one open also has leases and access grants for the
 //! following files (docs/change/PROTOCOL.md, R169).
 //!
-//! All requests to one data node core are sent together, and none is retried. If a prefetch fails,
-//! the file's first read sends its own request, and reports any error.
+//! All requests that go to the same thread (core) of a data node are sent together, and none is
+//! retried. If a prefetch fails, the file's first read sends its own request, and reports any
+//! error.
 
 use crate::connection::cluster::ClusterClientState;
 use crate::connection::pool::DataNodeCoreAddress;
@@ -26,8 +27,8 @@ use std::time::{Duration, Instant};
 /// the missing files send their own requests.
 const PREFETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The prepared request that prefetches all bytes of one small file, with the cache entry that gets
-/// them.
+/// A planned prefetch of one small file: the request that reads the whole file, and the locked
+/// cache entry in which the bytes will be stored.
 struct SmallFilePrefetch {
     access_grant: CachedAccessGrant,
     request: Frame,

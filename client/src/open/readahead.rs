@@ -141,9 +141,11 @@ impl<F: Clone> ReadaheadBlocks<F> {
     /// its bytes as read. Returns the future for the block's data, and the number of bytes of
     /// memory that this call has freed.
     ///
-    /// A block that ends before `end`, or was created before `oldest`, is dropped and not returned.
-    /// A block whose bytes have now all been read is returned and dropped, because the kernel's
-    /// page cache will have them.
+    /// A block is removed from the cache in two cases:
+    ///
+    /// - It ends before `end`, or was created before `oldest`. Then no future is returned.
+    /// - All its bytes have now been read. The future is still returned, and the kernel's page
+    ///   cache will keep the bytes.
     pub(crate) fn get(
         &mut self,
         start: u64,

@@ -22,19 +22,20 @@ use tokio::sync::Semaphore;
 
 /// Maximum number of open files that are checked for changes by other clients at the same time.
 const CONCURRENT_FILE_REFRESHES_MAX: usize = 16;
-/// Timeout of one request during a file's refresh, so that one slow file doesn't hold up the
-/// refreshes of other files.
+/// Timeout of each request with which the client checks an open file for changes by other clients.
+/// It keeps one slow file from holding up the checks of other files.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the invalidation of a file's cached pages waits for a read of the file's last byte.
 /// That byte is needed when another client has made the file longer: storing it in the page cache
 /// makes the kernel raise the file's size.
 const LAST_BYTE_READ_WAIT_MAX: Duration = Duration::from_millis(100);
-/// Pause before the client again asks the leader whether an open file has changed. Applies if the
-/// last reply brought no lease, so that no recall would announce a change.
+/// Interval at which the client polls the leader for changes of an open file on which it has no
+/// lease. With a lease no polling is needed, because the leader announces a change by recalling the
+/// lease.
 const REFRESH_INTERVAL_WITHOUT_LEASE: Duration = Duration::from_millis(750);
-/// The longest time that a restart of the mount's server is assumed to take. A new server drops the
-/// kernel's pages of each open file whose ctime is less than this long ago, because the change may
-/// have gone unnoticed.
+/// The longest time that a restart of the mount's server is assumed to take. Another client may
+/// change a file unnoticed during the restart. So the new server drops the kernel's cached pages of
+/// each open file whose ctime is more recent than this.
 const MOUNT_RESTART_DURATION_MAX: Duration = Duration::from_secs(3_600);
 
 /// A callback that drops the cached bytes of an open file. If the file has grown, the callback also
@@ -95,16 +96,18 @@ impl FileRefreshState {
     }
 }
 
-/// Keeps the prediction of a file's next etag in force, while this client's own change of the file
-/// is in flight. When the predicted etag arrives, the client then doesn't drop its cached bytes.
-/// Hold the guard until the reply's attributes are stored.
+/// A guard that exists while this client's own change of a file is in flight. Meanwhile the inode
+/// remembers the etag that the change will produce. If a reply shows that etag, the client knows
+/// that the change is its own, and keeps its cached bytes. Hold the guard until the reply's
+/// attributes are stored.
 #[must_use]
 pub(crate) struct PredictedEtagGuard<'a>(&'a OpenInode);
 
 impl Drop for PredictedEtagGuard<'_> {
     fn drop(&mut self) {
-        // Forget the predicted etag. If this client's change has failed, another client's change
-        // could produce that same etag, and must not be mistaken for this client's own.
+        // Forget the etag that this client's own change was expected to produce. If the change has
+        // failed, another client's change could produce that same etag, and must not be mistaken
+        // for this client's own.
         self.0.state().refresh_state.predicted_etag = None;
     }
 }
@@ -139,8 +142,9 @@ impl InodeState {
 
 impl OpenInode {
     /// Predicts and records the etag that the file will have after a change by this client. The
-    /// metadata plane derives each new etag from the previous one. `etag_change_count` computes how
-    /// many such derivations the change causes.
+    /// metadata plane computes each new etag from the previous one, so the client can do the same.
+    /// One change may advance the etag several times. The closure `etag_change_count` returns how
+    /// many times, given the current attributes.
     fn predict_etag_after_local_change(
         &self,
         etag_change_count: impl FnOnce(&Attr) -> usize,
@@ -154,8 +158,9 @@ impl OpenInode {
     }
 
     /// Predicts the file's etag after the metadata plane has applied `commit`, the report of this
-    /// client's writes. The metadata plane derives a new etag for each reported end offset that
-    /// makes the file longer. It derives one more if `commit` has any end offset.
+    /// client's writes. `commit` lists the file offsets at which these writes end. The metadata
+    /// plane advances the etag once if that list isn't empty, and once more for each offset that
+    /// makes the file longer.
     pub(crate) fn predict_etag_after_commit(
         &self,
         commit: &WriteCommitRequest,
@@ -172,16 +177,18 @@ impl OpenInode {
     }
 
     /// Predicts and records the etag that the file will have after this client extends it to `end`
-    /// bytes. A truncate needs no prediction, because it drops all cached bytes anyway.
+    /// bytes. The client then doesn't mistake the new etag for another client's change, and keeps
+    /// its cached bytes. A truncate needs no prediction, because it drops all cached bytes anyway.
     pub(crate) fn predict_etag_after_extend(&self, end: u64) -> PredictedEtagGuard<'_> {
         self.predict_etag_after_local_change(|known| usize::from(end > known.size))
     }
 
-    /// Fetches the file's attributes, unless that could needlessly recall a delegation.
+    /// Fetches the file's attributes, but avoids a needless recall of another client's delegation.
     ///
-    /// First asks only for the file's version, which recalls nothing. If that reply has no lease,
-    /// the file's directory may be delegated to another client. If the version is also unchanged,
-    /// returns `None` without asking for the full attributes.
+    /// A normal request for attributes recalls the delegation of the file's directory. So this
+    /// first sends `Query::Version`, which recalls nothing. A reply without a lease means that the
+    /// directory may be delegated. If such a reply shows that the file is unchanged, this returns
+    /// `None` and asks no further.
     async fn fetch_attr_avoiding_recall(&self) -> Result<Option<Attr>> {
         let cluster = &self.fs_state.cluster;
         if cluster.metadata_cache.attr(self.id).is_none()
@@ -245,10 +252,12 @@ impl OpenInode {
         let attr_and_last_byte =
             match tokio::time::timeout(LAST_BYTE_READ_WAIT_MAX, &mut attr_and_last_byte).await {
                 Ok(attr_and_last_byte) => attr_and_last_byte,
-                // The read of the grown file's last byte is slow. Invalidate the cached pages now,
-                // so that a slow data node doesn't keep outdated data in use. Keep polling that
-                // read meanwhile, to avoid a deadlock: the invalidation may wait for a page whose
-                // read needs a lock that the last byte's read holds.
+                // Fetching the grown file's last byte takes too long. Invalidate the kernel's
+                // cached pages now, so that a slow data node doesn't keep outdated data in use.
+                //
+                // The fetch must go on meanwhile, to avoid a deadlock. The invalidation may wait
+                // for a page that the kernel is reading, and the kernel's read may need a lock that
+                // the fetch holds.
                 Err(_) => {
                     futures::join!(self.run_data_invalidation_callbacks(None), attr_and_last_byte).1
                 }

@@ -48,8 +48,8 @@ pub(crate) struct FileSystemState {
     pub(crate) write_request_permits: Semaphore,
     open_inodes: Mutex<HashMap<InodeId, Arc<OpenInode>>>,
     open_files_by_handle: Mutex<HashMap<u64, Arc<OpenFile>>>,
-    /// The counter from which `FileHandle` numbers and the journal keys of open inodes are
-    /// allocated.
+    /// The counter that numbers `FileHandle`s and open inodes. An open inode's number identifies it
+    /// in the mount's crash-recovery journal.
     next_handle_or_journal_key: AtomicU64,
     /// The first handle number of this process. Files with lower numbers were opened by earlier
     /// server processes of the mount.
@@ -116,9 +116,9 @@ impl FileSystemState {
         shared
     }
 
-    /// Allocates a number for a `FileHandle`, or for an open inode's journal key. No earlier server
-    /// process of the mount has used the number. It is even, because bit 0 of a handle is reserved
-    /// to mean "open for writing".
+    /// Allocates a unique number, for a `FileHandle` or to identify an open inode in the mount's
+    /// crash-recovery journal. No earlier server process of the mount has used the number. The
+    /// number is even, because bit 0 of a handle means "open for writing".
     pub(crate) fn allocate_handle_or_journal_key(&self) -> u64 {
         self.next_handle_or_journal_key.fetch_add(2, Ordering::Relaxed)
     }
@@ -282,14 +282,15 @@ async fn run_maintenance(shared: Weak<FileSystemState>) {
                 let freed = inode.state().readahead_blocks.evict_older_than(limit);
                 shared.read_budget.release(freed as usize);
             }
-            // Report changes of size and attributes that have been pending for too long to the
-            // metadata plane. Skip that if such a request is already running, because it includes
-            // them. If it fails, the next tick tries again.
+            // Report overdue changes of size and attributes to the metadata plane. Skip this if a
+            // report for the file is already running, because that report includes the changes.
+            // After a failed report, the next tick tries again.
             if commit_due && inode.commit_lock.try_lock().is_ok() {
                 let inode = Arc::clone(&inode);
                 tokio::spawn(async move {
-                    // Waits briefly for buffered writes, so that the commit includes them. Readers
-                    // on other clients learn only of committed writes.
+                    // Wait briefly for buffered writes, so that the size and times sent to the
+                    // metadata plane cover them. Readers on other clients learn of a write only
+                    // through that report.
                     let _ = tokio::time::timeout(MAINTENANCE_INTERVAL, inode.drain_write_buffer())
                         .await;
                     if let Err(e) = inode.commit_size_and_attrs().await {

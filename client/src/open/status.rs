@@ -31,8 +31,8 @@ pub(crate) enum RetryAction {
     SendAgain,
     /// Close the connection to the data node, connect again, and send the request again.
     Reconnect,
-    /// Retry a few times, because the session or the cluster map may just be changing. Then fail
-    /// with EIO.
+    /// Send the request again a few times, then fail with EIO. The refusal may be temporary, caused
+    /// by a change of the session or the cluster map.
     RetryLimited,
     /// Fail with EIO now.
     Fail,

@@ -111,9 +111,9 @@ pub(crate) async fn write_chunk_range(
         let span = tracing::debug_span!(target: RequestId::LOG_TARGET, "write", request = %t.id());
         tracing::debug!(target: RequestId::LOG_TARGET, parent: &span, inode = inode.id.0, start, end, "sent");
         let (frame, grant) = t.send_with_retries().instrument(span).await?;
-        // Return the write generation (the number of the flush that the write belongs to) from the
-        // node's reply. The current access grant may name a later generation, but a retried write
-        // belongs to that of its first attempt.
+        // Return the write generation from the node's reply, not from the access grant. The
+        // generation says which flush to S3 includes the write. A retried write keeps the
+        // generation of its first attempt, while the current grant may name a later one.
         //
         // The write's end offset must be reported to the metadata plane under the reply's
         // generation. Otherwise the report could undo a truncate that came between the attempts
@@ -242,8 +242,8 @@ struct FreeSpaceWaitState {
     /// make progress.
     deadline: Instant,
     flush_progress_polled_at: Instant,
-    /// The cluster's dirty bytes and its upload progress count at the last poll. The count rises
-    /// while uploads send bytes to S3. A change in either value shows that flushes make progress.
+    /// Two cluster-wide values from the last poll: the dirty bytes, and a counter that rises while
+    /// uploads send bytes to S3. A change in either value shows that flushes make progress.
     last_flush_progress: Option<(u64, u64)>,
 }
 
@@ -275,7 +275,8 @@ impl<'a> ChunkTransfer<'a> {
     }
 
     /// Records that the last attempt of a write got no reply, and so may have been applied. The
-    /// record is never cleared, because a refusal of a later attempt doesn't rule that out.
+    /// record is never cleared: even if a later attempt is refused, the earlier attempt may have
+    /// been applied.
     fn record_unanswered_attempt(&mut self) {
         self.pg_epoch_of_first_lost_reply.get_or_insert(self.pg_epoch_of_last_attempt);
     }
@@ -341,9 +342,9 @@ impl<'a> ChunkTransfer<'a> {
         self.cluster.map.refresh(&self.cluster.meta, map.version, starts_nodes, deadline).await
     }
 
-    /// Chooses which of the connections to the data node's core carries this request. Small reads
-    /// have their own connection, so that they don't wait behind a large reply, and so that many of
-    /// them share a system call on both sides.
+    /// Chooses which of the client's several connections to the primary carries this request. Small
+    /// reads have their own connection, so that they don't wait behind a large reply, and so that
+    /// many of them share a system call on both sides.
     fn connection_index(&self, chunk: ChunkIndex) -> u32 {
         let small =
             self.write_payload.is_none() && self.end_offset - self.start_offset <= SMALL_READ_BYTES;
@@ -503,8 +504,8 @@ impl<'a> ChunkTransfer<'a> {
         }
     }
 
-    /// Polls the cluster map until the primary of the placement group `pg` is no longer the core
-    /// `from`.
+    /// Polls the cluster map until `from`, one thread of a data node, is no longer the primary of
+    /// the placement group `pg`.
     #[boxed]
     async fn wait_for_new_primary(&self, map: &ClusterMap, pg: PgId, from: CoreRef) {
         let mut known = map.version;
@@ -578,9 +579,9 @@ impl<'a> ChunkTransfer<'a> {
         match action {
             RetryAction::Present => {
                 link.set_sent_grant_version(self.inode.id, None);
-                // The data node has asked for the file's signed access grant. If it asks a second
-                // time, it holds a different grant for the file, which only a newer grant replaces.
-                // So get a new grant from the leader.
+                // The data node has asked for the file's signed access grant. A second refusal
+                // means that the node keeps a different grant for this file, and won't replace it
+                // with ours. The node accepts only a newer grant, so get one from the leader.
                 if self.grant_refusal_count > 0 {
                     self.grant_refused_by_node = Some(grant);
                 }
@@ -665,9 +666,9 @@ impl<'a> ChunkTransfer<'a> {
         {
             space_wait.flush_progress_polled_at = Instant::now();
             if let Ok(QueryReply::StatFs(s)) = self.cluster.query(Query::StatFs).await {
-                // Full data nodes take no new data. So any change in the cluster's dirty bytes or
-                // upload progress count means that flushes to S3 make progress. In that case,
-                // postpone the deadline for ENOSPC.
+                // Postpone the deadline for ENOSPC while flushes to S3 make progress. Progress
+                // shows as a change in the cluster's dirty bytes or in its upload progress counter.
+                // New writes don't explain such a change, because full data nodes refuse them.
                 let flush_progress = (s.dirty_bytes, s.upload_progress_count);
                 if space_wait
                     .last_flush_progress

@@ -26,9 +26,9 @@ const SEND_WITHOUT_TASK_BYTES_MAX: usize = 64 << 10;
 /// Segments of the write buffer that are ready to be sent, as pairs of file offset and data.
 pub(crate) type SendableWriteSegments = Vec<(u64, Bytes)>;
 
-/// Limits one user's part of a client's write buffer and of its writes in flight. A user can make
-/// their own writes wait indefinitely for the leader's permission. Without this limit, those writes
-/// could block all other users of the same client (R126).
+/// Limits one user's part of a client's write buffer and of its writes in flight. One user's writes
+/// may wait indefinitely, for example for space in that user's quota. Without this limit, those
+/// writes could fill the buffer and block all other users of the same client (R126).
 #[derive(Debug)]
 pub struct UserWriteBudget {
     buffer_budget: MemoryBudget,
@@ -140,8 +140,8 @@ impl OpenInode {
         if already_written_offset().is_some() {
             return Ok(());
         }
-        // The data is buffered in pieces of one segment, so that a write can be larger than the
-        // whole buffer.
+        // Buffer the data in pieces of at most `write_segment_bytes`, so that a write can be larger
+        // than the whole buffer.
         for (i, piece) in
             data.chunks(self.fs_state.cluster.config.write_segment_bytes.max(1)).enumerate()
         {

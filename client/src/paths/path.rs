@@ -94,8 +94,8 @@ impl FileSystem {
     /// Returns whether an ESTALE for `inode` means that the inode was removed. Returns `false` if
     /// the file may still exist, for one of two reasons:
     ///
-    /// - the inode number dates from before an `ebb down`, and the cluster has since given its
-    ///   files new numbers;
+    /// - the cluster was shut down with `ebb down` and started anew, which gave its files new inode
+    ///   numbers;
     /// - the client's token has lost access to `volume`.
     ///
     /// Pass [`VolumeId::NONE`] if the volume is unknown. Sends up to two requests.
@@ -271,7 +271,8 @@ impl FileSystem {
         released.map(|()| bytes)
     }
 
-    /// Reads a range of any length into one buffer; less at the end of the file.
+    /// Reads a byte range of any length into one buffer. The result is shorter than the range if
+    /// the file ends first.
     pub async fn read_range(&self, handle: FileHandle, range: Range<u64>) -> Result<Bytes> {
         let block = self.state.cluster.config.readahead_request_bytes;
         let end = range.end.min(self.file(handle)?.inode.state().size());
@@ -289,8 +290,8 @@ impl FileSystem {
         Ok(all.into())
     }
 
-    /// Gives the bytes of a range to `take`, in order and piece by piece; fewer at the end of the
-    /// file.
+    /// Passes the bytes of a range to `take`, in order and piece by piece. Stops early if the file
+    /// ends before the range does.
     pub async fn read_range_with_callback(
         &self,
         handle: FileHandle,

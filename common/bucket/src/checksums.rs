@@ -146,8 +146,8 @@ pub(crate) enum ChecksumVerdict {
 #[derive(Debug)]
 pub(crate) enum ChecksumVerifier {
     Nothing,
-    /// Compares the MD5 of the whole object with the etag. A mismatch is only inconclusive, because
-    /// an etag can look like an MD5 without being one.
+    /// Compares the MD5 of the whole object with the etag. A mismatch doesn't prove corruption,
+    /// because an etag can look like an MD5 without being one.
     Whole {
         md5: Md5,
         etag: Etag,

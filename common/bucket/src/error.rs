@@ -34,11 +34,15 @@ pub enum ErrorKind {
     Throttled,
     /// The server answered a read with a 5xx status.
     Server,
-    /// A GET, HEAD or LIST got no reply in time. Also used if S3 has rejected any request as too
-    /// slow or too old, without executing it. A mutation without a reply is `Ambiguous` instead.
+    /// The request has timed out, in one of two ways:
+    ///
+    /// - a GET, HEAD or LIST got no reply in time;
+    /// - S3 rejected a request, of any kind, as too slow or too old, and did not execute it.
+    ///
+    /// A mutation without a reply is `Ambiguous` instead.
     Timeout,
-    /// A PUT was not sent, because it had waited behind other requests until its backdated
-    /// signature was about to expire.
+    /// A PUT was not sent, because it had waited behind other requests until shortly before its
+    /// deadline. The deadline is the expiry of the PUT's signature, which the caller has set.
     Late,
     /// There was no connection, so nothing was sent.
     Connect,
@@ -60,8 +64,8 @@ pub enum RetryAdvice {
     TryAgain,
     /// S3 will give the same answer until a person changes something.
     Never,
-    /// Whether a retry makes sense depends on the object's current state. Look the object up in S3
-    /// first.
+    /// The caller must look the object up in S3 first. The object's current state decides whether
+    /// to retry.
     CheckObject,
 }
 

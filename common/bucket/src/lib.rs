@@ -1,18 +1,22 @@
-//! The S3 client: conditional requests, file attributes as object metadata, and a test of servers'
-//! conditions.
+//! The S3 client. It sends conditional requests, stores file attributes as object metadata, and
+//! tests which preconditions an S3 server supports.
 //!
-//! [`Bucket`] is a thin layer over the AWS SDK. It keeps I3 (a lost reply is `Ambiguous`, a 5xx is
-//! never success) and I10 (it compares lengths, etags and checksums of every read).
+//! [`Bucket`] is a thin layer over the AWS SDK, with two guarantees:
 //!
-//! A caller opens a bucket with a [`config`], and asks [`probe`] which conditions its server
+//! - A mutation never counts as done without S3's confirmation. A lost reply is `Ambiguous`, and a
+//!   5xx is never success (I3).
+//! - The length, etag and checksums of every read are verified (I10).
+//!
+//! A caller opens a bucket with a [`config`], and asks [`probe`] which preconditions the server
 //! supports. For a PUT, [`attributes`] and [`checksums`] make the object's metadata, `content_type`
 //! chooses its type, and [`client`] sends it. A failure is an [`error`] that names its
-//! [`operation`]; `outcome` translates it for the planes' protocol.
+//! [`operation`]. `outcome` converts errors for the messages between data nodes and the metadata
+//! leader.
 //!
 //! The tests that need a server are in `controller/local-s3/tests`.
 //!
-//! The crate decides nothing about files: the metadata plane chooses keys and generations, and what
-//! to do after a 412 (docs/change/PROTOCOL.md, section 8).
+//! The crate decides nothing about files. The metadata plane chooses what to upload to which key,
+//! and what to do after a 412 (docs/change/PROTOCOL.md, section 8).
 
 pub mod attributes;
 pub mod checksums;

@@ -1,7 +1,8 @@
 //! The S3 operations of this crate, with their names for errors, logs and fault injection.
 //!
-//! `is_mutation` decides how a lost reply is treated: a mutation then counts neither as done nor as
-//! failed. So a file never counts as clean without S3's confirmation (I3).
+//! `is_mutation` decides how a lost reply is treated. A mutation without a reply counts neither as
+//! done nor as failed. This matters because a file may be marked as stored in S3 only after S3 has
+//! confirmed the upload (I3).
 
 use std::fmt;
 

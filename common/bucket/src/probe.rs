@@ -5,8 +5,9 @@
 //! the request *and* leave the object unchanged. The test objects are under `.ebb/probe/<random>/`
 //! and are deleted afterwards. PROTOCOL §8 says how Ebbtide copes with an unsupported precondition.
 //!
-//! The probe also finds out which optional permissions are missing. Without the permission to
-//! delete, each Ebbtide server reuses one folder, so that its test objects don't pile up.
+//! The probe also finds out which optional permissions are missing. If deletes are denied, the test
+//! objects can't be removed. Each caller then uses a fixed prefix instead of a random one, so that
+//! a new probe overwrites the objects of the last.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -286,9 +287,9 @@ impl S3CapabilityProbe<'_> {
             self.abort_or_complete_upload(&key, &upload, &parts).await?;
         }
         if honoured && tests_true_if_match {
-            // Store the test object again to get its current etag. Without the permission to abort
-            // uploads, the cleanup above has completed the upload, and so has overwritten the
-            // object.
+            // Store the test object again, to get its current etag. If aborts are denied,
+            // `abort_or_complete_upload` has completed the refused upload, and so has overwritten
+            // the object.
             let etag = self.put_test_object(name).await?;
             let (upload, parts) = self.start_upload(name).await?;
             let condition = WritePrecondition::IfMatch(etag);
@@ -401,8 +402,9 @@ impl S3CapabilityProbe<'_> {
         let key = self.key("get");
         let bad = self.bucket.get(&key, Some(&etag_of_no_object()), None).await;
         if bad.as_ref().is_err_and(|e| e.kind == ErrorKind::Integrity) {
-            // The server has ignored the false If-Match, and sent the object. The `Integrity` error
-            // comes from this client, which has noticed that the reply has another etag.
+            // The GET had a wrong etag in If-Match, yet the server sent the object. So the server
+            // ignores If-Match. The `Integrity` error comes from this client, which has noticed
+            // that the reply has another etag.
             return Ok(false);
         }
         let good = self.bucket.get(&key, Some(&etag), None).await.map(drop);

@@ -97,7 +97,8 @@ pub enum CallerRole {
     Client,
     /// A metadata server. It may send control requests, such as those for a flush, to data nodes.
     Meta,
-    /// A data node.
+    /// A data node that calls a metadata server, for example with a heartbeat. Calls between data
+    /// nodes use [`Self::Node`].
     Data,
     /// The controller, or an operator's tool. It may ask a data node for its statistics.
     Controller,
@@ -151,11 +152,12 @@ impl AuthProof {
 /// list with their heartbeats, and stop serving the token sessions that have ended (R118).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct LiveSessions {
-    /// The version of this list of live sessions. It changes when a session that was opened with a
-    /// user's token ends, and when the user table changes.
+    /// A version number by which an outdated copy of this list is detected. It changes whenever a
+    /// token-authenticated session ends, or the user table changes.
     pub list_version: u64,
-    /// The number of the newest session that existed when `live` was compiled. A session with a
-    /// higher number may be alive, although `live` doesn't have it.
+    /// The highest session number that had been assigned when this list was made. Session numbers
+    /// count up. A session with a higher number is newer than the list, so it may be alive although
+    /// `live` lacks it.
     pub newest_session_number: u64,
     /// The token-authenticated sessions that the metadata plane has not ended, sorted by id.
     pub live: Vec<SessionId>,
@@ -176,8 +178,8 @@ pub struct ConnectionAddresses {
     caller: SocketAddr,
     server: SocketAddr,
     /// Identifies the kernel and the network namespace of the process that has recorded these
-    /// addresses, if known. Equal values on both sides show that a loopback connection is really
-    /// local.
+    /// addresses, if known. If the caller and the server have the same value, their loopback
+    /// connection is really local.
     network_namespace: Option<String>,
 }
 
@@ -198,19 +200,21 @@ pub struct HelloRequest {
     pub cluster: ClusterId,
     /// The caller's role.
     pub caller_role: CallerRole,
-    /// The caller's session, or 0. A data node core keeps only one connection for each pair of
-    /// session and `connection_index`. When a newer one is authenticated, the core closes the older
-    /// connection before it accepts a write (PROTOCOL §5).
+    /// The caller's client session, or 0 if the caller has none.
+    ///
+    /// A data node's port keeps only one connection for each pair of session and
+    /// `connection_index`. When a second connection authenticates, the node closes the first before
+    /// accepting a write (PROTOCOL §5).
     pub session: SessionId,
     /// The caller's node id if it is a data node.
     pub node: NodeId,
     /// The index of this connection among the session's parallel connections to this core.
     pub connection_index: u32,
-    /// Identifies the calling data node core. Set only for [`CallerRole::Node`].
+    /// Identifies the data node core (thread) that calls. Set only for [`CallerRole::Node`].
     ///
     /// The called core keeps only one connection for each pair of calling core and
-    /// `connection_index`. When a newer one is authenticated, it closes the older connection before
-    /// it accepts a request.
+    /// `connection_index`. When a second connection authenticates, the called core closes the first
+    /// before accepting a request.
     pub peer: Option<PeerHello>,
     /// If set, the caller proposes to continue without TLS. The value has the connection's two
     /// addresses as the caller sees them. The server compares them with its own view, to detect a
@@ -219,8 +223,9 @@ pub struct HelloRequest {
 }
 
 impl HelloRequest {
-    /// Whether the caller's proof is valid for this cluster key and this connection. Only the role
-    /// `Client` may use a token or a session's secret.
+    /// Returns whether the MAC in `auth_proof` is valid for this cluster key and this TLS
+    /// connection. Any role may authenticate with the cluster key. Only a `Client` may instead use
+    /// a user's token, or the data node credential that was issued for its session.
     pub fn is_authenticated(&self, key: &ClusterKey, binding: &[u8; 32]) -> bool {
         let is_by = |secret: &ClusterKey, mac| secret.verify(&[b"ebb-hello", binding], mac);
         match &self.auth_proof {
@@ -261,7 +266,7 @@ impl HelloRequest {
 pub struct HelloReply {
     /// The cluster the server belongs to.
     pub cluster: ClusterId,
-    /// Whether all later frames on the connection are sent without TLS.
+    /// Whether both sides stop using TLS on this connection after this reply.
     pub skips_tls: bool,
 }
 

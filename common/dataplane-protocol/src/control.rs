@@ -14,9 +14,9 @@ pub const INODES_PER_REQUEST_MAX: usize = 1000;
 /// Maximum number of files that a data node core lists when the leader asks how much space each
 /// file takes there. A core with more files reports a sample of this size.
 pub const USAGE_SCAN_FILES_MAX: usize = 4_096;
-/// Writes to jobs' temporary files wait while a core has used more than this share of its space for
-/// dirty data, in thousandths ([`CoreStats::pressure_permille`]). So jobs can't take the remaining
-/// space from ordinary files, even while S3 is unavailable (R90).
+/// The limit for writes to jobs' temporary files, in thousandths of the space that a core allows
+/// for dirty data ([`CoreStats::pressure_permille`]). Above this level, those writes wait. The rest
+/// of the space thus stays free for ordinary files, even while S3 is unavailable (R90).
 pub const JOB_WRITE_SPACE_PRESSURE_MAX: u16 = 900;
 
 /// Maximum number of write deduplication entries in one message, when a placement group moves to
@@ -26,53 +26,58 @@ pub const DEDUP_ENTRIES_PER_PAGE_MAX: usize = 1024;
 /// A request of the metadata leader to one core of a data node.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ControlRequest {
-    /// Starts the flush of these files to S3, by sealing a write generation of each file (PROTOCOL
-    /// §3). For each file, the core:
+    /// Starts the flush of these files to S3 (PROTOCOL §3). Each write carries a per-file number,
+    /// its write generation. A flush uploads all writes up to one generation. For each file, the
+    /// core:
     ///
     /// 1. durably records that it refuses further writes of that generation and older ones;
     /// 2. pins the blocks written so far, so that they stay unchanged until they are uploaded.
     ///
-    /// A repeated request returns the same pinned ranges. The request applies to each placement
-    /// group that may have data of the file, if the core is its primary in the given cluster map
-    /// version or a newer one. Reply [`ControlReply::Sealed`].
+    /// The core does so in each placement group that may have data of the file, if the core is that
+    /// group's primary. It decides by a cluster map of at least the given version.
+    ///
+    /// A repeated request returns the same pinned ranges. Reply [`ControlReply::Sealed`].
     Seal(MapVersion, Vec<InodeSealRequest>),
-    /// Uploads whole files to S3, each with a single PUT. Each file has at most 16 MiB (one
-    /// stripe), so all its data is on this core. Reply [`ControlReply::Stored`], with one result
-    /// per file.
+    /// Uploads whole files to S3, each with a single PUT. Each file has at most 16 MiB. Files are
+    /// spread over placement groups in stripes of that size, so the receiver has all of the file's
+    /// data. Reply [`ControlReply::Stored`], with one result per file.
     PutObjects(Vec<PutObject>),
     /// Uploads one 16 MiB stripe of a file that is being flushed, as one part of an S3 multipart
     /// upload. Reply [`ControlReply::Part`].
     UploadPart(UploadPart),
-    /// Tells the core that these files' flushes are complete: S3 has confirmed the new objects, so
+    /// Tells the core that these files' flushes are complete. S3 has confirmed the new objects, so
     /// their data may count as clean (I3). For each file, the core:
     ///
-    /// - marks the dirty data up to the flushed write generation as clean data of the new object;
-    /// - keeps its cached data of the old object for the new one, truncated at
+    /// - marks the flushed data as clean;
+    /// - keeps the cached data that the new object shares with the old one, up to
     ///   `new_object_valid_bytes`;
-    /// - unpins the blocks that it has kept unchanged for flushes up to that generation.
+    /// - unpins the blocks that it kept for this flush and earlier ones.
     ///
-    /// Applies to the placement groups whose primary the core is in the given cluster map version
-    /// or a newer one. Reply [`ControlReply::Done`]. If a group has changed its primary since that
-    /// version, the reply is `Refused`, and the sender must find the new primaries.
+    /// The core does so only in placement groups where it is the primary. It decides by a cluster
+    /// map of at least the given version.
+    ///
+    /// Reply [`ControlReply::Done`]. If a group has changed its primary since that version, the
+    /// reply is `Refused`, and the sender must find the new primaries.
     FlushDone(MapVersion, Vec<FlushCommitNotification>),
-    /// Tells the core that these files' flushes to S3 were aborted. The core unpins the blocks that
-    /// it has kept unchanged for flushes up to the given write generation. The data stays dirty,
-    /// and writes of that generation stay refused.
+    /// Tells the core that these files' flushes to S3 were aborted. Each flush is identified by its
+    /// write generation, a per-file number that writes carry. The core unpins the blocks that it
+    /// kept for that flush and earlier ones. The data stays dirty, and writes of that generation
+    /// stay refused.
     ///
     /// Reply `Done`, or `Refused` if a placement group has changed its primary since the given
     /// cluster map version.
     FlushAborted(MapVersion, Vec<(InodeId, Generation)>),
-    /// Makes the core apply pending truncates. Each signed access grant is a read grant that
-    /// carries a file's newer layout, which lists the truncates. The core journals them, and drops
-    /// the truncated data. Reply `Done`.
+    /// Makes the data node apply files' pending truncates: the node journals them, and drops the
+    /// truncated data. Each entry is a signed read permission for one file, which also lists that
+    /// file's truncates. Reply `Done`.
     ApplyLayouts(Vec<SignedGrant>),
     /// Makes the core drop all data and state of deleted inodes. Reply `Done`, or `Refused` if a
     /// placement group has changed its primary since the given cluster map version.
     DropInodes(MapVersion, Vec<InodeId>),
     /// Drops clean chunks of these inodes, or of all inodes if the list is empty. Reply `Done`.
     EvictClean(Vec<InodeId>),
-    /// Freezes a placement group durably: the core refuses writes to the group with `Frozen` until
-    /// the group's epoch changes. Reply `Done`.
+    /// Freezes a placement group at its primary. The primary records this durably, and refuses
+    /// writes to the group with `Frozen` until the group's epoch changes. Reply `Done`.
     Freeze(PgId, PgEpoch),
     /// Makes the primary stop serving the placement group in this epoch, even for reads, because
     /// another member takes over (PROTOCOL R44). Sent after `Freeze`, which stops only writes.
@@ -88,12 +93,13 @@ pub enum ControlRequest {
     /// Reply [`ControlReply::Windows`], with the page of entries after the given session and
     /// sequence number. The last page has fewer than [`DEDUP_ENTRIES_PER_PAGE_MAX`] entries.
     Windows(PgId, PgEpoch, Option<(SessionId, Sequence)>),
-    /// Gives the new primary of a migrating placement group up to [`DEDUP_ENTRIES_PER_PAGE_MAX`]
-    /// write deduplication entries, so that it recognises retries of writes that the old primary
-    /// has applied. Reply `Done` or `Refused`.
+    /// Passes records of applied writes to the new primary of a migrating placement group. With
+    /// them, the new primary recognises retries of writes that the old primary has applied. One
+    /// request has at most [`DEDUP_ENTRIES_PER_PAGE_MAX`] records. Reply `Done` or `Refused`.
     ///
-    /// The epoch is the one in which the group moves to this core. The core journals the entries
-    /// before that epoch is committed. A late `ReleasePg` of an older epoch doesn't remove them.
+    /// `PgEpoch` is the group's first epoch with the new primary. That primary journals the records
+    /// before the epoch is committed. They survive a delayed [`Self::ReleasePg`] from an older
+    /// epoch.
     TakeWindows(PgId, PgEpoch, Vec<DedupEntry>),
     /// Asks how much unflushed data the core has in a placement group, and whether the group
     /// refuses writes. Reply [`ControlReply::Pg`].
@@ -105,15 +111,15 @@ pub enum ControlRequest {
     /// Reply `Done`, or `Refused` if the core still has dirty data of the group, or blocks pinned
     /// for a flush.
     ReleasePg(PgId, PgEpoch),
-    /// Makes the core drop a placement group, even its dirty data and its blocks pinned for a
-    /// flush. Other cores have had the group since the given epoch, perhaps without this node's
-    /// acknowledgement, because it was unreachable (R24).
+    /// Makes the core drop all its data of a placement group, even dirty data and blocks pinned for
+    /// a flush. The group was reassigned to other cores in the given epoch. This node may have been
+    /// unreachable then, and so may never have acknowledged the change (R24).
     ///
     /// The `bool` is true if this core was in sync until that epoch. The new members may then read
-    /// its clean data for a while.
+    /// this core's clean data for a while.
     ///
-    /// Reply `Done`, or `Refused` if the core's own cluster map lists it as a member in that epoch
-    /// or a later one.
+    /// Reply `Done`. Reply `Refused` if the core's own cluster map lists the core as a member in
+    /// that epoch or a later one.
     DiscardPg(PgId, PgEpoch, bool),
     /// Makes the core fetch a byte range of a file into its cache. The signed access grant has mode
     /// `Read`, and names the file and its S3 object. Reply `Done`.
@@ -123,23 +129,26 @@ pub enum ControlRequest {
     UsageScan(UsageScanCursor),
     /// Asks for the core's counters. Reply [`ControlReply::Stats`].
     Stats,
-    /// Asks how many bytes of a file are on this core, from the given chunk on. Counts only the
-    /// placement groups whose primary the core is. Clean data counts only if it is of the file
-    /// version that the content id names. Reply [`ControlReply::FileUsage`].
+    /// Asks one thread (core) of a data node how many bytes of a file it stores, from the given
+    /// chunk on. Only placement groups with this core as primary count. `ContentId` names a version
+    /// of the file's S3 object, and cached data of other versions doesn't count. Reply
+    /// [`ControlReply::FileUsage`].
     FileUsage(InodeId, ContentId, ChunkIndex),
     /// Makes the node fetch this version of the cluster map, if the node's map is older. Reply
     /// `Done`, once the node has that version.
     AwaitMap(MapVersion),
 }
 
-/// Asks a data node core to prepare one file for a flush to S3, by refusing further writes of its
-/// current write generation. Part of [`ControlRequest::Seal`].
+/// Asks a data node to prepare one file for a flush to S3. The node closes the set of writes that
+/// the flush will upload, so that later writes go into the next flush. Part of
+/// [`ControlRequest::Seal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct InodeSealRequest {
     /// The file that is about to be flushed to S3.
     pub inode: InodeId,
-    /// The file's write generation (the number of the flush that a write belongs to) that will be
-    /// flushed. From now on the core refuses writes of this generation.
+    /// The write generation to flush. Each write carries such a per-file number, and the flush
+    /// uploads all writes up to this one. From now on the data node refuses writes with this
+    /// number.
     pub generation_to_seal: Generation,
     /// The file offset beyond which no client was ever allowed to write. It tells the core which
     /// placement groups may have data of the file.
@@ -152,22 +161,22 @@ pub struct InodeSealRequest {
 pub struct InodeSealReply {
     /// The file that is being flushed, as named in the request.
     pub inode: InodeId,
-    /// The file's write generation (the number of the flush that a write belongs to) whose writes
-    /// the core now refuses, as named in the request.
+    /// The request's `generation_to_seal`. The flush uploads the file's writes up to this write
+    /// generation, and the data node now refuses further writes with this number.
     pub sealed_generation: Generation,
-    /// The file's byte ranges that are dirty on this core, and that this flush must upload: those
-    /// written in `sealed_generation` or earlier. Adjacent ranges are merged.
+    /// The file's byte ranges that are dirty on this core, and that this flush must upload. Writes
+    /// made for a later flush are not included. Adjacent ranges are merged.
     pub dirty_ranges: Vec<ByteRange>,
-    /// The highest end offset among the writes that this flush covers, as far as this data node
-    /// core has received them. A later truncate lowers the value. 0 if nothing was written.
+    /// The highest end offset of the writes in this flush, or 0 if there are none. Only writes that
+    /// the replying core has received count. A later truncate lowers the value.
     pub written_end_offset: u64,
 }
 
 /// The precondition of an S3 request that writes or deletes an object.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum PutPrecondition {
-    /// The request has no precondition. Used if the S3 server supports none, or if a lookup of the
-    /// key just before the request takes the precondition's place.
+    /// The request has no precondition. Used if the S3 server supports none. Also used if the
+    /// sender instead checks the key with a lookup, just before the request.
     None,
     /// The key must not exist.
     IfAbsent,
@@ -175,7 +184,7 @@ pub enum PutPrecondition {
     IfMatch(String),
 }
 
-/// The arguments for uploading one whole file, of at most one stripe, with a single PUT.
+/// The arguments for uploading one whole file, of at most 16 MiB, with a single PUT.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PutObject {
     /// When the PUT's signature expires, in seconds since 1970 by S3's clock. S3 refuses the
@@ -227,7 +236,7 @@ pub struct UploadPart {
 /// The result of one S3 mutation.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum S3UploadOutcome {
-    /// S3 confirmed the request.
+    /// The upload has succeeded: S3 has confirmed that it stored the object or the part.
     Stored {
         /// The object's (or part's) etag.
         etag: String,
@@ -244,9 +253,9 @@ pub enum S3UploadOutcome {
     /// The upload needs unchanged bytes from the file's existing S3 object, but that object was
     /// deleted or replaced.
     BaseGone,
-    /// This core doesn't have the blocks that were pinned for this flush, because the placement
-    /// group has moved or the core has restarted without its data. The leader must repeat the
-    /// flush's `Seal` request.
+    /// The data node no longer has the blocks that it had pinned for this flush. Either the
+    /// placement group has moved, or the node has restarted without its data. The leader must have
+    /// the blocks pinned again, with [`ControlRequest::Seal`].
     NotSealed,
     /// A device error, or a checksum mismatch that could not be repaired.
     Damaged(String),
@@ -260,14 +269,15 @@ pub enum S3UploadOutcome {
 pub struct FlushCommitNotification {
     /// The inode.
     pub inode: InodeId,
-    /// The file's write generation (the number of the flush that a write belongs to) that S3 now
-    /// has, together with all earlier generations.
+    /// Identifies the completed flush. Each write to the file carries a write generation, and S3
+    /// now has all writes up to this one.
     pub flushed_generation: Generation,
-    /// The id of the file's content in the new S3 object. The core labels the file's clean data
-    /// with this id, to tell it from cached data of other versions.
+    /// The content id of the new S3 object: a number that names this version of the file's bytes.
+    /// The data node labels clean data with this id, to tell it from cached data of other versions.
     pub new_content_id: ContentId,
-    /// The id of the file's content before the flush. Cached data with this id stays valid for the
-    /// new object. Cached data of any other version is dropped.
+    /// The content id that named the file's bytes in S3 before the flush. The data node keeps
+    /// cached data that is labelled with this id, as data of the new object. Cached data with any
+    /// other id is dropped.
     pub old_content_id: ContentId,
     /// Number of bytes of the new S3 object that belong to the file. Clean data past this offset is
     /// dropped.
@@ -288,13 +298,13 @@ pub struct DedupEntry {
     pub lowest_unanswered_sequence: Sequence,
     /// Sequence number of the write.
     pub request_sequence: Sequence,
-    /// The file's write generation (the number of the flush that a write belongs to) under which
-    /// the write was applied. The reply to a retry reports this generation again.
+    /// The write generation that the write was applied with, which says which flush to S3 includes
+    /// the write. The reply to a retry reports the same generation.
     pub write_generation: Generation,
     /// The inode that was written.
     pub inode: InodeId,
-    /// The 4 MiB chunk that was written. During a backfill, this deduplication entry is stored
-    /// together with that chunk's data. So no member treats a write as applied without having its
+    /// The 4 MiB chunk that was written. During a backfill, a replica stores this `DedupEntry`
+    /// together with that chunk's data. So no replica treats a write as applied without having its
     /// bytes (R46).
     pub chunk: ChunkIndex,
 }
@@ -313,7 +323,7 @@ pub struct PgDirtyState {
     pub is_frozen: bool,
 }
 
-/// Counters of a core.
+/// The counters of one data node core: a thread with its own port and device file.
 #[derive(
     Clone,
     Copy,
@@ -330,9 +340,10 @@ pub struct PgDirtyState {
 pub struct CoreStats {
     /// Bytes of the core's device file that are available for file data.
     pub capacity_bytes: u64,
-    /// Number of bytes on this core that are not in S3 yet, including those that are being flushed.
+    /// Bytes in this thread's device file that are not in S3 yet, including those that are being
+    /// flushed.
     pub dirty_bytes: u64,
-    /// Clean bytes (cache).
+    /// Bytes of cached data on the device. S3 has this data too, so it may be evicted.
     pub clean_bytes: u64,
     /// Number of files whose blocks the core keeps unchanged, because a flush to S3 is in progress.
     pub pins: u64,
@@ -352,7 +363,7 @@ pub struct CoreStats {
     /// Number of records that the core has written to its journal. Includes client writes, and the
     /// records for control requests and for cached data.
     pub journal_records: u64,
-    /// Syncs of the device whose duration was measured.
+    /// Number of completed device syncs. `sync_ms` has their total duration.
     pub syncs: u64,
     /// Total duration of the device syncs that `syncs` counts, in ms.
     pub sync_ms: u64,
@@ -374,15 +385,16 @@ pub struct CoreStats {
     /// only while the thread is saturated: a thread with idle time keeps no request waiting for
     /// long.
     pub wait_ms: u64,
-    /// Time in which the core's device was saturated, in ms: 16 or more reads and writes waited for
-    /// it.
+    /// Total time during which the device was saturated, in ms. Saturated means that 16 or more
+    /// reads and writes were outstanding.
     pub device_ms: u64,
     /// Number of messages that the core has refused: malformed, from a peer with a wrong cluster
     /// key, or with a forged or stale access grant (I12).
     pub refused_frames: u64,
     /// Handshakes that failed.
     pub refused_handshakes: u64,
-    /// Number of signed access grants that the core has refused as forged or stale.
+    /// Number of times that a client's signed access grant for a file was refused as forged or
+    /// stale.
     pub refused_grants: u64,
     /// Number of times that the core has found file data that didn't match its checksum (I10).
     pub checksum_errors: u64,
@@ -420,7 +432,7 @@ pub struct CoreStats {
     pub pressure_permille: u16,
 }
 
-/// A data node core's reply to a [`ControlRequest`] from the metadata leader.
+/// A data node's reply to a [`ControlRequest`] from the metadata leader.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "short-lived; one at a time")]
 pub enum ControlReply {
@@ -437,7 +449,8 @@ pub enum ControlReply {
     /// One page of a placement group's write deduplication entries, in reply to
     /// [`ControlRequest::Windows`].
     Windows(Vec<DedupEntry>),
-    /// Reply to `PgStatus`.
+    /// How much unflushed data the placement group has here, and whether the group refuses writes.
+    /// Reply to [`ControlRequest::PgStatus`].
     Pg(PgDirtyState),
     /// One page of the list of files on this core, with the space that each takes. Reply to
     /// [`ControlRequest::UsageScan`].
@@ -456,14 +469,18 @@ pub enum ControlReply {
 pub struct UsageScanCursor {
     /// The inode at which the next page of the core's file list begins.
     pub first_inode: InodeId,
-    /// A core with many files reports only a sample of its small files. This byte offset determines
-    /// which of them are picked. The caller starts a scan with a random value, and each reply has
-    /// the value for the next page.
+    /// The running byte total by which small files are sampled. If there are many files, the scan
+    /// adds up the sizes of the small ones. It reports a small file only when the total crosses the
+    /// sampling interval.
+    ///
+    /// The caller starts a scan with a random value, and each reply has the value for the next
+    /// page.
     pub sampling_phase_bytes: u64,
 }
 
-/// The space that a file takes on a data node core. A core with many files reports only some of its
-/// small files. Such an entry then also counts the bytes of small files that were left out.
+/// The space that a file takes on a data node core. A core with many files reports only a sample of
+/// its small files. The entry of a sampled file then also counts the bytes of small files that were
+/// left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FileUsage {
     /// The file whose space this entry reports.

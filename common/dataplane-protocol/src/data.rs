@@ -17,9 +17,11 @@ use crate::ids::*;
 /// Bytes of an encoded [`DataRequestContext`].
 pub const DATA_REQUEST_CONTEXT_BYTES: usize = 64;
 
-/// The fixed fields at the start of a read or write request's body. The versions let the data node
-/// detect a client with an outdated cluster map or access grant. The session and sequence number
-/// let it detect a retried write (PROTOCOL §2, §4–6, §9).
+/// The fixed fields at the start of a read or write request's body (PROTOCOL §2, §4–6, §9).
+///
+/// The first five fields say which versions of the file and of the cluster map the client knows.
+/// With them, the data node detects an outdated client. The session and sequence number let the
+/// node detect a retried write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DataRequestContext {
     /// The file's write generation (the number of the flush that a write belongs to), copied from
@@ -28,8 +30,8 @@ pub struct DataRequestContext {
     /// The version of the file's layout (its backing S3 object and pending truncates), copied from
     /// the caller's signed access grant.
     pub layout_version: LayoutVersion,
-    /// The version of the caller's cluster map. It is at least the `min_map_version` of the
-    /// caller's signed access grant.
+    /// The version of the cluster map by which the caller chose this data node. The caller's map
+    /// must be at least as new as the map under which its signed access grant was issued.
     pub cluster_map_version: MapVersion,
     /// The placement group's epoch in the caller's cluster map.
     pub pg_epoch: PgEpoch,
@@ -90,11 +92,11 @@ impl DataRequestContext {
 /// The body of a write's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteReply {
-    /// The write generation (the number of the flush that a write belongs to) under which the write
-    /// was applied. For a retried write, this is the generation of the first attempt.
+    /// The write generation that the write was applied with: a per-file number that rises with each
+    /// flush or truncate. A retried write gets the generation of its first attempt.
     ///
-    /// The client names this generation when it reports the file's new size, so that the metadata
-    /// plane can order the write against truncates (R15, R19).
+    /// The client sends this number when it reports the file's new size. The metadata plane can
+    /// then tell whether the write came before or after a truncate (R15, R19).
     pub write_generation: Generation,
 }
 

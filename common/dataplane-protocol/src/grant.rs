@@ -23,8 +23,8 @@ pub struct BackingObject {
     /// The object's size in bytes.
     pub length: u64,
     /// The smallest size to which the file was truncated since the object was written. The object's
-    /// bytes from this offset on are no longer part of the file. No read and no part copy goes past
-    /// [`Self::valid_bytes`].
+    /// bytes from this offset on are no longer part of the file. Neither a read nor a server-side
+    /// copy (UploadPartCopy) goes past [`Self::valid_bytes`].
     pub truncated_to_bytes: u64,
 }
 
@@ -54,12 +54,13 @@ impl std::fmt::Debug for InlineData {
 }
 
 /// A truncate that the data nodes have yet to apply. It removes the bytes from `new_size_bytes` on,
-/// but only those that were written before the truncate: in write generations up to
-/// `last_affected_generation`.
+/// but only those that were written before the truncate. `last_affected_generation` tells the
+/// earlier writes from the later ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
 pub struct PendingTruncate {
-    /// The file's last write generation before the truncate. Writes of higher generations came
-    /// after the truncate, and are kept.
+    /// Each write carries a per-file number, its write generation, which rises with each truncate
+    /// or flush. Writes up to this generation came before the truncate, and are cut. Writes of
+    /// higher generations are kept.
     pub last_affected_generation: Generation,
     /// The file's size after the truncate, in bytes.
     pub new_size_bytes: u64,
@@ -68,7 +69,7 @@ pub struct PendingTruncate {
 /// A half-open range of bytes of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
 pub struct ByteRange {
-    /// First byte.
+    /// The file offset of the range's first byte.
     pub start: u64,
     /// One past the last byte.
     pub end: u64,
@@ -88,19 +89,22 @@ pub struct FileLayout {
     /// A counter of how often another S3 writer has replaced the file's object. Handles that were
     /// opened at a lower value get ESTALE.
     pub object_lineage: Lineage,
-    /// The newest write generation (the number of the flush that a write belongs to) whose writes
-    /// are in the S3 object.
+    /// Says which writes the S3 object contains: all those up to this write generation. The
+    /// generation is a per-file number that each write carries.
     pub last_flushed_generation: Generation,
     /// The S3 object with the file's clean bytes, if the file has an object.
     pub backing_object: Option<BackingObject>,
-    /// The file's truncates that some primary data node with data of the file may not have
-    /// journaled yet, oldest first.
+    /// The file's pending truncates, oldest first. A truncate stays in this list until every
+    /// primary with data of the file is known to have journaled it.
     pub truncates: Vec<PendingTruncate>,
-    /// Length of the inline data, which takes the place of an object. 0 if the file has none.
+    /// The length of `inline_data`, or 0 if the file has none. A small new file has no S3 object
+    /// yet, and the metadata plane keeps its bytes instead.
     pub inline_data_bytes: u32,
-    /// The bytes of a small new file that the metadata plane keeps until the flush. In the metadata
-    /// state machine and its log, this field is empty. It must be filled in before the layout goes
-    /// to a data node, or the node refuses the layout.
+    /// The bytes of a small new file that is not in S3 yet.
+    ///
+    /// The metadata plane stores these bytes apart from the `FileLayout`, and leaves this field
+    /// empty in its state machine and log. It must fill the field in before the layout goes to a
+    /// data node, or the node refuses the layout.
     pub inline_data: InlineData,
 }
 
@@ -127,8 +131,8 @@ impl FileLayout {
 pub enum GrantMode {
     /// The client may read the file, but not write it.
     Read,
-    /// The client may read and write the file. Each write must carry the grant's
-    /// `write_generation`.
+    /// The client may read and write the file. Each write must carry
+    /// [`FileAccessGrant::write_generation`], which says which flush to S3 will include the write.
     Write,
 }
 
@@ -150,36 +154,39 @@ pub struct FileAccessGrant {
     /// The file's backing S3 object and pending truncates, at the time when the metadata plane
     /// signed this permission.
     pub layout: FileLayout,
-    /// The cluster map's version when this grant was issued. A primary that took over its placement
-    /// group at a later version (`since_map_version`) refuses the grant.
+    /// The cluster map's version when this grant was issued. A primary refuses the grant if it took
+    /// over its placement group at a later version (`since_map_version`).
     ///
-    /// The new primary may not know which write generations the old one has closed for a flush.
-    /// Refusing old grants keeps such writes out.
+    /// The reason: a flush may have begun at the old primary, which then refused writes under older
+    /// grants. The new primary may not know of that flush, and would otherwise accept those writes.
     pub min_map_version: MapVersion,
-    /// The file offset at or below which all writes under this grant must end. The limit grows by
-    /// doubling. It tells the leader which placement groups may have data of the file, so that
-    /// flushes and truncates need to contact only those.
+    /// The client may write the file only below this offset. The metadata plane raises the limit by
+    /// doubling it.
+    ///
+    /// The limit tells the leader which placement groups may have data of the file. Flushes and
+    /// truncates contact only those groups.
     pub write_offset_limit: u64,
 }
 
-/// The fields of a signed access grant that a data node checks requests against. A newer grant
-/// compares as greater.
+/// The version of a signed access grant: the fields that a data node checks requests against. A
+/// newer grant has a greater `GrantVersion`.
 ///
-/// Data node and client each keep only the greatest grant for an inode and session. If two grants
-/// differ only in their mode, the write grant is the greater.
+/// Data node and client each keep only the newest grant for an inode and session. If all other
+/// fields are equal, a grant for writing counts as newer than a grant for reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GrantVersion {
-    /// The version of the file's backing S3 object and pending truncates that the access grant
-    /// names ([`FileAccessGrant::layout`]).
+    /// The version of the access grant's [`FileAccessGrant::layout`]. The number rises whenever the
+    /// file's backing S3 object or its pending truncates change.
     pub layout_version: LayoutVersion,
-    /// The write generation (the number of the flush that a write belongs to) that the access grant
-    /// allows writing in ([`FileAccessGrant::write_generation`]).
+    /// The number that each write under this access grant must carry
+    /// ([`FileAccessGrant::write_generation`]). It says which flush to S3 will include the write.
     pub write_generation: Generation,
     /// The file offset beyond which the access grant doesn't allow the client to write
     /// ([`FileAccessGrant::write_offset_limit`]).
     pub write_offset_limit: u64,
-    /// The cluster map's version when the metadata plane issued the access grant
-    /// ([`FileAccessGrant::min_map_version`]).
+    /// The cluster map's version when the access grant was issued
+    /// ([`FileAccessGrant::min_map_version`]). The client must use a map of at least this version
+    /// with the grant.
     pub min_map_version: MapVersion,
     /// The access that the client is permitted: read only, or read and write
     /// ([`FileAccessGrant::mode`]).
@@ -213,7 +220,7 @@ impl FileAccessGrant {
 pub struct SignedGrant {
     /// The encoded [`FileAccessGrant`].
     pub encoded_grant: Vec<u8>,
-    /// HMAC-SHA256 of the bytes with the cluster key.
+    /// The HMAC-SHA256 of `encoded_grant`, computed with the cluster key.
     pub mac: [u8; MAC_BYTES],
 }
 

@@ -1,19 +1,19 @@
 //! The 64-byte frame header, little-endian, the same on every port.
 //!
 //! ```text
-//!  0 u32 magic "EBB1"      4 u8 version   5 u8 opcode   6 u16 flags
+//!  0 u32 magic "EBB1"   4 u8 version   5 u8 opcode   6 u16 flags
 //!  8 u64 request id (chosen by the caller, echoed)
-//! 16 u32 body bytes       20 u32 payload bytes
-//! 24 u16 status (replies) 26 u16 placement group       28 u32 feature bits
-//! 32 u64 inode            40 u32 chunk index           44 u32 byte offset in the chunk
-//! 48 u32 byte length      52 u32 retry-after ms (replies)
-//! 56 u32 CRC-32C of the body                           60 u32 CRC-32C of bytes 0..60
+//! 16 u32 body bytes    20 u32 payload bytes
+//! 24 u16 status (replies) 26 u16 placement group    28 u32 feature bits
+//! 32 u64 inode   40 u32 chunk index     44 u32 byte offset in the chunk
+//! 48 u32 byte length   52 u32 retry-after ms (replies)
+//! 56 u32 CRC-32C of the body         60 u32 CRC-32C of bytes 0..60
 //! ```
-//! Replies of a metadata port have no inode. Instead, the field has the log index of the last
-//! change of the voters that the server knows (0: not set).
+//! A metadata server's reply has no inode. That field instead has the log index of the server's
+//! latest Raft membership change (0: not set).
 //!
-//! The payload's checksums are in the body (one per block piece), so that they can be stored in the
-//! index and returned to readers (I10).
+//! The body has the payload's checksums, one for each 4 KiB block that the payload touches. So a
+//! data node can store them in its index, and return them to readers (I10).
 
 use crate::checksum::crc32c;
 use crate::ids::{ChunkIndex, InodeId, PgId};
@@ -58,8 +58,9 @@ pub enum Opcode {
     // --- data ports, clients -----------------------------------------------
     /// Presents a signed grant: body is a [`crate::grant::SignedGrant`] encoded by `codec`.
     PresentGrant = 0x10,
-    /// Reads a range: body [`crate::data::DataRequestContext`]; reply: the blocks' checksums in the
-    /// body, the blocks in the payload.
+    /// Reads a byte range of a file from a data node. The request's body is a
+    /// [`crate::data::DataRequestContext`]. The reply has the 4 KiB blocks as its payload, and
+    /// their checksums as its body.
     Read = 0x11,
     /// Writes a byte range. The body is a [`crate::data::DataRequestContext`], followed by one
     /// CRC-32C for each 4 KiB block that the write touches. The payload has the bytes. The reply's
@@ -103,8 +104,8 @@ impl Opcode {
     }
 }
 
-/// Why a received frame header is invalid. The receiver closes the connection, because it speaks
-/// only to peers that follow the protocol (I12).
+/// Why a received frame header is invalid. After any of these errors the receiver closes the
+/// connection, because the sender may not be a genuine peer (I12).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadHeader {
     /// Wrong magic: another protocol, or garbage.

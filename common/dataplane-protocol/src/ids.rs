@@ -4,12 +4,16 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// Bytes in a block: the unit of checksums and of allocation.
 pub const BLOCK_BYTES: u32 = 4096;
-/// Bytes in a chunk: the unit of addressing on the wire.
+/// The size of a chunk in bytes (4 MiB). Files are divided into chunks, and each read or write
+/// request to a data node stays within one chunk.
 pub const CHUNK_BYTES: u32 = 4 << 20;
-/// Chunks in a stripe, the unit of placement. One node holds a whole stripe, so that it can upload
-/// it as one multipart part.
+/// Number of chunks in a stripe, the part of a file that is assigned to one placement group. A
+/// single node thus has the whole stripe, and can upload the stripe as one part of a multipart
+/// upload.
 pub const CHUNKS_PER_STRIPE: u32 = 4;
-/// Bytes in a stripe (16 MiB): also the multipart part size and the limit of a single PUT.
+/// The size of a stripe in bytes (16 MiB). Files are spread over placement groups in stripes. This
+/// is also the size of a multipart upload's parts, and the largest file that is uploaded with a
+/// single PUT.
 pub const STRIPE_BYTES: u64 = CHUNK_BYTES as u64 * CHUNKS_PER_STRIPE as u64;
 /// Largest file: 5 TiB, which is S3's limit for an object.
 pub const FILE_BYTES_MAX: u64 = 5 << 40;
@@ -41,8 +45,13 @@ macro_rules! id {
 }
 
 id!(
-    /// An inode number: 4 bits for the pool of placement groups, 8 bits for the metadata shard, 16
-    /// bits for the cluster incarnation, and 36 bits of a persisted counter. Never reused.
+    /// An inode number, which is never reused. From the highest bits down:
+    ///
+    /// - 4 bits: the file's pool of placement groups, which sets its replica count;
+    /// - 8 bits: the metadata shard;
+    /// - 16 bits: the cluster incarnation, which rises each time that a new cluster takes over the
+    ///   bucket;
+    /// - 36 bits: a persisted counter.
     InodeId(u64)
 );
 id!(/// The generation of an inode: fences writes against flushes and truncates.
@@ -152,13 +161,14 @@ impl VolumeId {
     pub const fn all_jobs_pseudo_volume(owner: UserId) -> Self {
         Self::for_job(owner, 0)
     }
-    /// Returns whether this id stands for one job's directory of temporary files. Returns `false`
-    /// for ordinary volumes, and for [`Self::all_jobs_pseudo_volume`].
+    /// Returns whether this is the volume id of a single job. A job is a directory of temporary
+    /// files, and counts as a volume of its own. Returns `false` for ordinary volumes, and for the
+    /// id that stands for all of a user's jobs ([`Self::all_jobs_pseudo_volume`]).
     pub fn is_job_volume(self) -> bool {
         self.owner_if_job_volume().is_some_and(|owner| self != Self::all_jobs_pseudo_volume(owner))
     }
-    /// If this id belongs to a job's directory of temporary files, returns the user who owns the
-    /// job. Returns `None` for an ordinary volume.
+    /// Returns the user who owns the job with this volume id, or `None` for an ordinary volume. A
+    /// job is a directory of temporary files, and counts as a volume of its own.
     pub fn owner_if_job_volume(self) -> Option<UserId> {
         (self.0 & Self::JOB_VOLUME_FLAG != 0)
             .then_some(UserId(((self.0 ^ Self::JOB_VOLUME_FLAG) >> Self::JOB_NUMBER_BITS) as u32))
@@ -171,15 +181,17 @@ impl InodeId {
     /// Number of low bits of an inode id that hold its serial number, which counts up with each new
     /// inode.
     pub const INODE_COUNTER_BITS: u32 = 36;
-    /// Number of bits of an inode id that hold the cluster incarnation, which rises each time that
-    /// a cluster is started on the bucket.
+    /// Number of bits of an inode id that hold the cluster incarnation. That counter rises each
+    /// time that a new cluster takes over the bucket, as after `ebb down`.
     pub const CLUSTER_INCARNATION_BITS: u32 = 16;
     /// Number of high bits of an inode id that name the file's pool of placement groups (4 bits)
     /// and its metadata shard (8 bits). See [`Self::pool_and_shard`].
     const POOL_AND_SHARD_BITS: u32 = 12;
-    /// Number of low bits of `st_ino` that have a fixed meaning ([`Self::to_st_ino`]). 12 bits name
-    /// the pool of placement groups and the metadata shard. 4 bits give the width of the next
-    /// field, the cluster incarnation, which has a variable length.
+    /// Number of low bits of `st_ino` that hold fixed-width fields ([`Self::to_st_ino`]):
+    ///
+    /// - 12 bits are [`Self::pool_and_shard`];
+    /// - 4 bits give the width of the variable-width field above them, which holds
+    ///   [`Self::cluster_incarnation`].
     const ST_INO_LOW_FIELDS_BITS: u32 = Self::POOL_AND_SHARD_BITS + 4;
 
     /// Builds an inode id from its fields. Only the low 12 bits of `pool_and_shard` are used.
@@ -194,7 +206,8 @@ impl InodeId {
         )
     }
 
-    /// The upper 12 bits: the pool and the metadata shard in which the inode was made.
+    /// Returns the upper 12 bits of the inode id. They name the pool of placement groups for the
+    /// file's data, and the metadata shard in which the inode was created.
     pub const fn pool_and_shard(self) -> u16 {
         (self.0 >> (Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BITS)) as u16
     }
@@ -231,13 +244,15 @@ impl InodeId {
     /// Returns the inode number that programs see (`st_ino`). Each id has its own number, which is
     /// the same on every mount.
     ///
-    /// JavaScript and others store `st_ino` in a double, which is exact only below 2^53. An
-    /// `InodeId` can exceed that, because its fields have fixed widths, although their values are
-    /// mostly small. So `st_ino` packs the fields: the cluster incarnation (the count of cluster
-    /// starts) takes only the bits that it needs, and the inode's serial number follows above it.
+    /// `st_ino` is a more compact encoding of the id. JavaScript and others store `st_ino` in a
+    /// double, which is exact only below 2^53, and an `InodeId` can exceed that.
     ///
-    /// The result is below 2^53 for the first 2^36 files of a cluster's first incarnation, and for
-    /// 2^27 files of its thousandth.
+    /// The space is saved in the cluster incarnation, which counts the clusters that have run on
+    /// this bucket. That field takes only the bits that its value needs. The inode's serial number
+    /// follows above it.
+    ///
+    /// The result is below 2^53 for the first 2^36 files of the first cluster, and for 2^27 files
+    /// of the thousandth.
     pub const fn to_st_ino(self) -> u64 {
         if self.0 == Self::ROOT.0 {
             return Self::ROOT.0;
@@ -248,12 +263,12 @@ impl InodeId {
         upper << Self::POOL_AND_SHARD_BITS | self.pool_and_shard() as u64
     }
 
-    /// Returns the non-canonical `st_ino` values that [`Self::from_st_ino`] also decodes to this
-    /// id.
+    /// Returns the other numbers, besides [`Self::to_st_ino`], that [`Self::from_st_ino`] decodes
+    /// to this id.
     ///
-    /// The encoding of [`Self::to_st_ino`] has a variable-length field, the cluster incarnation. An
-    /// alias stores that field in more bits than needed, or sets unused high bits. The root
-    /// directory has no aliases.
+    /// They exist because the encoding has a field of variable width. Each of them stores that
+    /// field in more bits than needed, or sets unused high bits. The result is empty for the root
+    /// directory.
     pub fn st_ino_aliases(self) -> impl Iterator<Item = u64> {
         let counter = self.0 & ((1 << Self::INODE_COUNTER_BITS) - 1);
         let lengths = significant_bits(self.cluster_incarnation())..=Self::CLUSTER_INCARNATION_BITS;
@@ -287,13 +302,14 @@ impl InodeId {
     }
 }
 
-/// Bits of a number without leading zeros; at least one.
+/// Returns how many binary digits `n` has without leading zeros. Returns 1 for 0.
 const fn significant_bits(n: u64) -> u32 {
     if n == 0 { 1 } else { u64::BITS - n.leading_zeros() }
 }
 
 impl Generation {
-    /// Returns the next generation. Saturates at the maximum, so that a generation never decreases.
+    /// Returns a file's next write generation, which begins after a flush or a truncate. Saturates
+    /// at the maximum, so that the number never decreases.
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
@@ -315,7 +331,7 @@ impl ChunkIndex {
 }
 
 impl StripeIndex {
-    /// The stripe that holds byte `offset` of a file.
+    /// Returns the index of the file's 16 MiB stripe that contains the byte at `offset`.
     pub const fn of_offset(offset: u64) -> Self {
         Self((offset / STRIPE_BYTES) as u32)
     }
@@ -360,9 +376,9 @@ impl PgCount {
     pub const PER_POOL_MAX: u16 = 256;
     const HAS_POOLS_FLAG: u16 = 1 << 15;
 
-    /// Returns the placement group count for a new cluster with `groups` placement groups per pool.
-    /// If `groups` is at most [`Self::PER_POOL_MAX`], the cluster gets one pool for each
-    /// replication setting. Otherwise it gets a single pool.
+    /// Builds the `PgCount` of a new cluster. Placement groups come in pools of `groups` each, and
+    /// all groups of a pool have the same replica count. The cluster gets several pools if `groups`
+    /// is at most [`Self::PER_POOL_MAX`], and otherwise only one.
     pub const fn new(groups: u16) -> Self {
         match groups {
             1..=Self::PER_POOL_MAX => Self(groups | Self::HAS_POOLS_FLAG),
@@ -459,8 +475,12 @@ impl ReplicationPolicy {
 }
 
 impl PgId {
-    /// The placement group of a stripe: `pool * groups + hash(inode, stripe) mod groups`. This
-    /// function is part of the format: after a change of it, stored data isn't found.
+    /// Returns the placement group that stores one 16 MiB stripe of a file. The inode id selects a
+    /// pool of placement groups. A hash of inode id and stripe index selects the group in that
+    /// pool: `pool * per_pool + hash mod per_pool`.
+    ///
+    /// This function is part of the storage format. If it changed, stored data would no longer be
+    /// found.
     pub fn of_stripe(inode: InodeId, stripe: StripeIndex, pg_count: impl Into<PgCount>) -> Self {
         let pg_count = pg_count.into();
         let h =

@@ -27,9 +27,9 @@ pub enum NodeState {
     Active,
     /// The node's placement groups are being moved away.
     Draining,
-    /// The node has left the cluster for good. Before that, it acknowledged a cluster map in which
-    /// it has no placement group. It also reported that it has no dirty data, and no blocks kept
-    /// for a running flush.
+    /// The node has left the cluster for good. A node gets this state only after two steps. It has
+    /// acknowledged a cluster map that gives it no placement group. It has also reported no dirty
+    /// data, and no blocks pinned for a flush.
     Gone,
     /// The node's process was told to stop, for example by SIGTERM. It will go anyway, so its
     /// placement groups are moved away even if the cluster then has too few nodes (PROTOCOL R136).
@@ -64,7 +64,8 @@ pub struct NodeInfo {
     pub state: NodeState,
     /// Host name or address clients connect to.
     pub host: String,
-    /// One port per core.
+    /// The TCP ports on which the node serves requests. Each of the node's worker threads (cores)
+    /// has its own port, indexed by `CoreId`.
     pub ports: Vec<u16>,
     /// Bytes of the node's device that may hold chunks.
     pub capacity_bytes: u64,
@@ -76,8 +77,8 @@ pub struct NodeInfo {
 pub enum StorageMedium {
     /// The node stores data on a device, so the data survives a reboot.
     Device,
-    /// The node keeps data in RAM, so a reboot loses the data. Therefore such a node holds only
-    /// jobs' temporary files (PROTOCOL R92).
+    /// The node keeps data in RAM, so a reboot loses the data. Therefore such a node holds only the
+    /// temporary files of programs run with `ebb job run` (PROTOCOL R92).
     Memory,
 }
 
@@ -158,9 +159,11 @@ pub struct PgEntry {
     pub since_map_version: MapVersion,
     /// The placement group is moving to other members: its primary refuses writes.
     pub moving: bool,
-    /// The epoch since which the placement group's primaries have an unbroken record of applied
-    /// writes, by which they recognise retries. The record breaks when an unreachable primary is
-    /// replaced by an empty node (PROTOCOL R24, R27).
+    /// The oldest epoch from which the current primary can recognise retried writes.
+    ///
+    /// A primary remembers which writes it has applied, and passes that knowledge to its successor.
+    /// The knowledge is lost when an unreachable primary is replaced by an empty node (PROTOCOL
+    /// R24, R27).
     ///
     /// A client must not retry a write that got no reply in an older epoch, because the write might
     /// be applied twice.
@@ -210,13 +213,15 @@ pub struct ClusterMap {
     pub incarnation: Incarnation,
     /// All data nodes of the cluster, without those that have left for good.
     pub nodes: Vec<NodeInfo>,
-    /// Number of placement groups in each pool, fixed when the cluster is formatted. 0: one pool
-    /// has all groups.
+    /// Number of placement groups in each pool, a set of groups with the same replica count. Fixed
+    /// when the cluster is formatted. 0 means that all groups are in one pool.
     pub per_pool: u16,
-    /// The placement groups, indexed by `PgId`, one pool after the other. A pool comes into use
-    /// when a directory is given that pool's replication setting. The list ends with the last pool
-    /// in use. Unused pools before it have groups without members, which [`Self::pgs_in_use`]
-    /// skips.
+    /// The placement groups, indexed by `PgId`. They are ordered by pool, a set of groups with the
+    /// same replica count.
+    ///
+    /// A pool comes into use when a directory is configured with that pool's replication setting.
+    /// The list ends with the last pool in use. The groups of unused pools earlier in the list have
+    /// no members, and [`Self::pgs_in_use`] skips them.
     pub pgs: Vec<PgEntry>,
 }
 
@@ -242,7 +247,8 @@ impl ClusterMap {
         Some((id, self.pgs.get(usize::from(id.0))?))
     }
     /// Returns the entry of the placement group `pg`. Returns `None` if the group doesn't exist, or
-    /// belongs to a pool whose replication setting no directory has asked for yet.
+    /// is not in use yet. A group with a non-default replica count comes into use when a directory
+    /// is configured with that setting.
     pub fn pg(&self, pg: PgId) -> Option<&PgEntry> {
         self.pgs.get(usize::from(pg.0)).filter(|_| self.is_pg_pool_in_use(pg))
     }
@@ -255,17 +261,19 @@ impl ClusterMap {
     /// applies.
     pub fn replication_policy(&self, pg: PgId) -> Option<ReplicationPolicy> {
         match (pg.0.checked_div(self.per_pool)?, self.pg(pg).map(|e| e.min_in_sync)) {
-            // Before wire version 21, the pool with the index `MEMORY_POOL_INDEX` was not for nodes
-            // in RAM, but had five replicas. A cluster from that time shows this by a `min_in_sync`
-            // of 5, and keeps its five replicas.
+            // Compatibility with clusters from before wire version 21. Today the placement groups
+            // at `MEMORY_POOL_INDEX` are for nodes that keep data in RAM, and have one replica. In
+            // those old clusters they were ordinary groups with five replicas. A `min_in_sync` of 5
+            // identifies such a cluster, which keeps its five replicas.
             (PgCount::MEMORY_POOL_INDEX, Some(5)) => {
                 Some(ReplicationPolicy { replica_count: 5, min_in_sync: 5 })
             }
             (pool, _) => ReplicationPolicy::of_pool(pool),
         }
     }
-    /// Returns whether the placement group may be assigned to a data node that keeps its data in
-    /// RAM. Nodes with devices may be assigned any group.
+    /// Returns whether `pg` is one of the placement groups for latency-sensitive temporary files. A
+    /// data node that keeps its data in RAM may hold only these groups. A node with a device may
+    /// hold any group, including these.
     pub fn is_memory_pool_pg(&self, pg: PgId) -> bool {
         pg.0.checked_div(self.per_pool) == Some(PgCount::MEMORY_POOL_INDEX)
             && self.replica_count_or_default(pg, 0) == 1
@@ -279,9 +287,10 @@ impl ClusterMap {
     pub fn replica_count_or_default(&self, pg: PgId, default_count: u8) -> u8 {
         self.replication_policy(pg).map_or(default_count, |copies| copies.replica_count)
     }
-    /// Returns whether `pg` belongs to a pool of placement groups that is in use. The first pool
-    /// always is. Another pool comes into use when a directory asks for its replication setting,
-    /// and its groups then have a `min_in_sync` above 0.
+    /// Returns whether the pool of placement groups that contains `pg` is in use. The first pool
+    /// always is. Each other pool provides one replication setting, and comes into use when a
+    /// directory is configured with that setting. A `min_in_sync` above 0 shows that this has
+    /// happened.
     fn is_pg_pool_in_use(&self, pg: PgId) -> bool {
         let asked = |e: &PgEntry| e.min_in_sync > 0;
         self.per_pool == 0

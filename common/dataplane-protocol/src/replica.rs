@@ -1,11 +1,14 @@
-//! Requests of a placement group's primary to its other members (PROTOCOL R41–R48): opcode
-//! [`crate::header::Opcode::Replicate`], role `Node` only.
+//! The requests by which a placement group's primary replicates to the other members (PROTOCOL
+//! R41–R48). They have the opcode [`crate::header::Opcode::Replicate`], and only data nodes may
+//! send them.
 //!
 //! Each request is one mutation of the group, in the order in which the primary journaled them. The
-//! reply means that the mutation is durable at the member. All requests of a group use one
-//! connection. When it closes, the stream ends. The next stream starts with a *backfill*, which
-//! copies the group's unflushed data to the member ([`ReplicationOp::Begin`] to
-//! [`ReplicationOp::End`]). Blocks are sent as the payload, their checksums in the body.
+//! reply means that the mutation is durable at the member. Blocks are sent as the payload, and
+//! their checksums in the body.
+//!
+//! A group's requests to one member form a *replication stream* on a single connection. The stream
+//! ends when that connection closes. The next stream starts with a *backfill*, which copies the
+//! group's unflushed data to the member ([`ReplicationOp::Begin`] to [`ReplicationOp::End`]).
 
 use crate::control::{DedupEntry, FlushCommitNotification};
 use crate::grant::PendingTruncate;
@@ -50,17 +53,20 @@ pub enum ReplicationOp {
     /// During a backfill, the member must not store an entry before the data of that write. So it
     /// keeps each entry in memory until one of these arrives:
     ///
-    /// - the last extent list of the entry's chunk;
+    /// - the last [`ReplicationOp::Chunk`] message for the entry's chunk;
     /// - a [`ReplicationOp::Inode`] that omits the chunk;
     /// - [`ReplicationOp::End`].
     ///
-    /// Outside of a backfill, the message replicates `ControlRequest::TakeWindows`.
+    /// Outside of a backfill, the message forwards entries that a new primary has got from its
+    /// predecessor (`ControlRequest::TakeWindows`).
     Windows(Vec<DedupEntry>),
     /// Starts the backfill of one inode. Lists the inode's chunks in this placement group that have
     /// unflushed data at the primary: dirty blocks, or blocks pinned for a flush.
     ///
-    /// For each chunk that is not listed, the member drops its own unflushed data. It also replaces
-    /// that chunk's write deduplication entries by those from the primary.
+    /// For each chunk that is not listed, the receiving member:
+    ///
+    /// - drops its own unflushed data;
+    /// - replaces its write deduplication entries with the primary's.
     ///
     /// The `bool` is true if the list continues in another `Inode` message.
     Inode(InodeId, Vec<ChunkIndex>, bool),
@@ -74,28 +80,32 @@ pub enum ReplicationOp {
         /// The CRC-32C of each 4 KiB block in the message's payload.
         crcs: Vec<u32>,
     },
-    /// Tells the receiving replica, during a backfill, where in a chunk the transferred blocks
-    /// belong. The list replaces the replica's own. A chunk has one such list for its current data,
-    /// and one for each running flush that has pinned blocks in it.
+    /// Sends a list of block ranges during a backfill. The list says where in a chunk the blocks
+    /// from [`ReplicationOp::Stage`] belong, and replaces the replica's own list.
+    ///
+    /// The primary sends one list for the chunk's current data. It sends another for each running
+    /// flush that has pinned blocks in the chunk.
     Chunk(BackfillExtentList),
-    /// Sends the per-file state, such as the lowest writable generation, that the primary has for
-    /// an inode in this placement group. Follows the inode's chunks, and ends the inode's backfill.
+    /// Ends the backfill of one inode, after its chunks were sent. Carries the primary's state for
+    /// the file in this placement group, such as which flushes are running and which writes are
+    /// refused as outdated.
     InodeState(BackfillInodeState),
     /// Ends the backfill. The receiving replica drops everything of the placement group that the
     /// primary has not sent since [`ReplicationOp::Begin`].
     End,
     /// A client's write, which the primary has extended to whole blocks.
     Write(ReplicatedWrite),
-    /// Replicates the start of a file's flush to S3 (`ControlRequest::Seal`). The replica accepts
-    /// no more writes of the given write generation, and keeps the blocks written so far unchanged
-    /// for the upload.
+    /// Replicates the start of a file's flush to S3 (`ControlRequest::Seal`). Each write carries a
+    /// per-file number, its generation, and the flush covers the writes up to the given one. The
+    /// replica refuses further writes of that generation, and keeps the blocks written so far
+    /// unchanged for the upload.
     Seal(InodeId, Generation),
     /// Replicates the completion of a file's flush to S3 (`ControlRequest::FlushDone`). The replica
     /// marks the flushed data as clean.
     FlushDone(FlushCommitNotification),
-    /// Replicates the abort of a file's flush to S3 (`ControlRequest::FlushAborted`). The replica
-    /// unpins the blocks that it kept for flushes up to the given write generation. The data stays
-    /// dirty.
+    /// Replicates the abort of a file's flush to S3 (`ControlRequest::FlushAborted`). `Generation`
+    /// identifies the flush. The replica unpins the blocks that it kept for that flush and earlier
+    /// ones. The data stays dirty.
     FlushAborted(InodeId, Generation),
     /// Replicates a change of a file's layout: the file has a new version of its content in S3, or
     /// truncates that the replica must apply.
@@ -108,16 +118,18 @@ pub enum ReplicationOp {
         /// Names the current version of the file's bytes in S3. Cached data with another id is
         /// stale.
         content_id: ContentId,
-        /// Number of bytes of the S3 object that belong to the file.
+        /// How many leading bytes of the file's backing S3 object are still part of the file. After
+        /// a truncate, this can be less than the object's size.
         object_valid_bytes: u64,
-        /// The file's truncates that data nodes may not have applied yet. The replica drops the
-        /// data that they remove.
+        /// The file's truncates that data nodes may not have applied yet. The replica applies each
+        /// truncate by dropping the data beyond its new size.
         truncates: Vec<PendingTruncate>,
     },
     /// Makes the replica drop all its data and state of this inode, because the inode was deleted.
     Drop(InodeId),
-    /// Makes the replica record that the placement group refuses writes until the given epoch ends,
-    /// because it is about to migrate or change its primary. Replicates `ControlRequest::Freeze`.
+    /// Makes the replica record that the placement group refuses writes until the given epoch ends.
+    /// The group is about to migrate, or to change its primary. Replicates
+    /// `ControlRequest::Freeze`.
     Freeze(PgEpoch),
 }
 
@@ -161,27 +173,29 @@ impl ReplicatedWrite {
     }
 }
 
-/// Describes to a replica, during a backfill, which block ranges of one chunk have unflushed data.
-/// The list has either the chunk's current dirty blocks, or the blocks that are kept unchanged for
-/// one running flush to S3.
+/// A list of the block ranges in one chunk that have unflushed data. A primary sends it to a
+/// replica during a backfill.
+///
+/// A list describes either the chunk's current dirty data, or the snapshot of the chunk that one
+/// running flush uploads to S3.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct BackfillExtentList {
     /// The inode.
     pub inode: InodeId,
     /// The index of the file's 4 MiB chunk that this list describes.
     pub chunk: ChunkIndex,
-    /// If set, the list has the blocks that are kept unchanged for a running flush to S3, and this
-    /// is the write generation being flushed. `None`: the list has the chunk's current data.
+    /// Says which version of the chunk `extents` describes. `None`: the chunk's current data.
+    /// `Some`: the blocks pinned for a running flush to S3, which this write generation identifies.
     pub sealed_generation: Option<Generation>,
     /// The ranges of blocks in the chunk, sorted and without overlaps.
     pub extents: Vec<BackfillExtent>,
-    /// Whether this is the last extent list that the backfill sends for this chunk. If so, the
-    /// receiving replica:
+    /// Whether this is the backfill's last `BackfillExtentList` for this chunk. If so, the
+    /// receiving replica finishes the chunk:
     ///
-    /// - frees the transferred blocks that none of the chunk's lists uses;
-    /// - unpins the blocks that it kept for any flush that none of the lists has named;
-    /// - journals the chunk's write deduplication entries in the same record as this list, so that
-    ///   it never has the entries without the data (R46).
+    /// - It frees the transferred blocks that no list uses.
+    /// - It unpins the blocks of each flush for which no list has arrived.
+    /// - It journals the chunk's write deduplication entries in the same record as this list. So it
+    ///   never has the entries without the data (R46).
     pub is_last_list: bool,
 }
 
@@ -196,23 +210,29 @@ pub struct BackfillExtent {
     pub block_count: u16,
     /// Number of valid bytes in the extent's last 4 KiB block, which may be only partly filled.
     pub last_block_bytes: u16,
-    /// The file's write generation (the number of the flush that a write belongs to) under which
-    /// the blocks were written.
+    /// The write generation of these blocks: a per-file number that says which flush to S3 will
+    /// include them.
     pub write_generation: Generation,
-    /// Where this extent's data begins: an index into the data blocks that the primary has sent for
-    /// this chunk before ([`ReplicationOp::Stage`]).
+    /// Where to find the data of this run of blocks. The primary has already sent the chunk's
+    /// blocks, with [`ReplicationOp::Stage`]. This is the position of the run's first block among
+    /// those.
     pub index_in_transferred_blocks: u16,
 }
 
 /// The per-file state that a primary sends to a replica during a backfill, for one placement group.
-/// It says which writes are still accepted, which version of the S3 content is current, which
-/// flushes are running, and how far the file was written.
+/// It says:
+///
+/// - which writes are still accepted;
+/// - which version of the S3 content is current;
+/// - which flushes are running;
+/// - the highest file offsets that unflushed writes have reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct BackfillInodeState {
     /// The file whose state this is.
     pub inode: InodeId,
-    /// The lowest write generation in which clients may still write the file. It rises when a flush
-    /// begins, when the file is truncated, and when its writers are fenced.
+    /// Each write carries a per-file number, its write generation. Writes with a number below this
+    /// one are refused as outdated. The minimum rises when a flush begins, when the file is
+    /// truncated, and when its writers are fenced.
     pub min_writable_generation: Generation,
     /// The newest version of the file's layout (its backing S3 object and pending truncates) that
     /// the primary has applied.
@@ -220,8 +240,9 @@ pub struct BackfillInodeState {
     /// Names the newest version of the file's bytes in S3 that the primary knows. Cached data with
     /// another id is stale.
     pub content_id: ContentId,
-    /// One entry for each running flush of the file: the write generation being flushed, and the
-    /// highest end offset written in that generation or earlier.
+    /// One entry for each running flush of the file. The first value is the write generation, the
+    /// number that identifies the flush. The second is the highest end offset of the writes that
+    /// the flush uploads.
     pub end_offset_by_sealed_generation: Vec<(Generation, u64)>,
     /// For each write generation (the number of the flush that a write belongs to) that is not in
     /// S3 yet: the highest end offset of its writes.
@@ -233,10 +254,11 @@ pub struct BackfillInodeState {
 /// in later heartbeats.
 pub const MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX: usize = 1024;
 
-/// Membership changes that a node's cores request, as primaries of their placement groups. Each
-/// heartbeat repeats the requests until they are done or obsolete. A request changes nothing by
-/// itself: a command of the metadata plane changes the members, and only if the group is still in
-/// the request's epoch (R43).
+/// The membership changes that a data node requests for the placement groups in which it is the
+/// primary. Each heartbeat repeats the requests until they are done or obsolete.
+///
+/// A request changes nothing by itself. A command of the metadata plane changes the members, and
+/// only if the group is still in the request's epoch (R43).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PgMembershipRequests {
     /// Replicas that have caught up, and should be added to the end of their placement group's list
@@ -252,12 +274,12 @@ pub struct PgMembershipRequests {
     /// The metadata plane removes the replica, unless it finds that the primary itself is cut off.
     /// Until that decision, the primary acknowledges no write.
     pub members_to_remove: Vec<PgMembershipRequest>,
-    /// Cores that ask to begin a new term as the primary of all their placement groups, each with
-    /// the cluster map version for which the request is valid.
+    /// Data node cores that ask to be appointed anew as the primary of all their placement groups,
+    /// in order to free memory. Each request is valid only for the given cluster map version.
     ///
-    /// A core remembers each file's lowest writable generation, to refuse outdated writes, even
-    /// after the file's data is evicted. A new term voids all older access grants, so the core can
-    /// then free those entries (R96).
+    /// To refuse outdated writes, a primary keeps a small record for each file, even after the
+    /// file's data is evicted. A newly appointed primary refuses all older access grants anyway,
+    /// and so can free those records (R96).
     pub primary_term_requests: Vec<(CoreRef, MapVersion)>,
 }
 
@@ -266,9 +288,9 @@ pub struct PgMembershipRequests {
 pub struct PgMembershipRequest {
     /// The placement group whose list of members should change.
     pub pg: PgId,
-    /// The epoch in which the request is valid.
+    /// The placement group's epoch when the request was made. The request is void in any other
+    /// epoch.
     pub epoch: PgEpoch,
-    /// The replica that should be marked as in sync or be removed, depending on which list of
-    /// [`PgMembershipRequests`] has this request.
+    /// The replica to mark as in sync, or to remove.
     pub member: CoreRef,
 }

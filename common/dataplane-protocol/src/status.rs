@@ -9,7 +9,9 @@ pub enum ReplyStatus {
     Ok = 0,
     /// Malformed request; the connection closes.
     BadRequest = 1,
-    /// The peer didn't prove that it has the key, or the grant is forged. Refused and counted.
+    /// The request was refused for one of two reasons: the peer didn't prove that it has the
+    /// cluster key, or its signed access grant for the file is forged. The server counts these
+    /// refusals.
     Forbidden = 2,
     /// The data node doesn't have the signed access grant that the request refers to. The client
     /// sends its grant for the file, and retries.
@@ -18,8 +20,8 @@ pub enum ReplyStatus {
     /// object or truncate of the file. The client gets a new grant from the metadata plane.
     StaleLayout = 4,
     /// The write was refused, because a flush or a truncate of the file has begun since the
-    /// client's signed access grant was issued. The client gets a new grant, with the next write
-    /// generation.
+    /// client's signed access grant was issued. The client gets a new grant, and sends the write
+    /// again.
     StaleGeneration = 5,
     /// The placement group has another epoch or another primary than the request assumes. The
     /// client fetches the cluster map.
@@ -52,8 +54,8 @@ pub enum ReplyStatus {
     NotLeader = 16,
     /// The checksum of a received payload does not match: send again.
     Corrupt = 17,
-    /// The write is refused as a delayed duplicate: the client has already confirmed that it got
-    /// the reply for this sequence number. So no client is expected to see this status.
+    /// The write is refused as a delayed duplicate. The client has already confirmed that it got
+    /// the reply for this sequence number, so nothing should be waiting for this reply.
     Answered = 18,
     /// This core doesn't have the clean data that another node's core asked for. The caller reads
     /// the data from S3.

@@ -187,7 +187,8 @@ impl Token {
         Self { secret: claims.secret(key), claims, server_public_key }
     }
 
-    /// Rebuilds a token from the parts that a gateway has sent.
+    /// Builds a token from its three fields, without verifying them. Used, for example, when the S3
+    /// gateway returns these fields in its reply to a login.
     pub fn of_parts(claims: Claims, secret: [u8; MAC_BYTES], server_public_key: [u8; 32]) -> Self {
         Self { claims, secret, server_public_key }
     }
@@ -203,7 +204,8 @@ impl Token {
             .ok_or(BadToken::Form)
     }
 
-    /// Returns the token's public part: user, epoch and caveats.
+    /// Returns the token's public part: the user, the caveats, and the number by which the user's
+    /// tokens are revoked.
     pub fn claims(&self) -> &Claims {
         &self.claims
     }

@@ -51,8 +51,9 @@ fn unsigned_header<'h>(query: &str, headers: &'h HeaderMap) -> Option<&'h str> {
         lists.extend(rests.filter_map(|rest| rest.split(',').next()).map(str::to_owned));
     }
     let is_signed = |name: &str| lists.iter().all(|list| list.split(';').any(|n| n == name));
-    // `x-amz-content-sha256` needn't be among the signed headers. Either the body's hash is part of
-    // the signed text anyway, or adding the header only causes an extra check of the body.
+    // `x-amz-content-sha256` needn't be among the signed headers, because an attacker gains nothing
+    // by setting it. If the signature covers the body's hash, this header can't be changed.
+    // Otherwise the header only causes an extra check of the body.
     let matters = |name: &str| name.starts_with("x-amz-") && name != "x-amz-content-sha256";
     headers.keys().map(|name| name.as_str()).find(|name| matters(name) && !is_signed(name))
 }

@@ -1,12 +1,13 @@
 //! An HTTP listener that limits its number of connections.
 //!
-//! At the limit, the listener closes another connection to admit a new one (R83):
+//! At the limit, the listener closes another connection to admit a new one (R83). A connection is
+//! *unauthenticated* until it has sent a correctly signed request.
 //!
-//! 1. Normally it closes the oldest unauthenticated connection, which has sent no correctly signed
-//!    request yet.
-//! 2. If less than a quarter of the limit is unauthenticated, it closes the longest idle connection
-//!    instead. That gives new connections time for their first request.
-//! 3. If all connections are busy, the new connection waits.
+//! 1. If unauthenticated connections take at least a quarter of the limit, the listener closes the
+//!    oldest of them.
+//! 2. Otherwise it prefers to close the longest idle connection. That gives new connections time
+//!    for their first request.
+//! 3. If all connections are authenticated and busy, the new connection waits.
 
 use std::{
     collections::BTreeMap,
@@ -54,9 +55,11 @@ const STALLED_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that a connection gets to finish its last reply, when it is closed to admit a new
 /// connection.
 const CONNECTION_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of connections that may finish their last reply, after they were chosen to be
-/// closed to make room for new ones. Further connections are closed at once. Until a connection has
-/// ended, the new connection must wait for its slot.
+/// Maximum number of evicted connections that may finish their last reply at the same time. Further
+/// evicted connections are closed at once.
+///
+/// A connection is evicted to admit a new client at the connection limit. The new client must wait
+/// until the evicted connection has ended.
 const DRAINING_CONNECTIONS_MAX: usize = 4;
 /// How long a shutdown waits for requests in progress.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);

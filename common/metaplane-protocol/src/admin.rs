@@ -24,8 +24,8 @@ pub const SHUTDOWN_CONFIRM_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request of an operator or the controller.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum AdminCall {
-    /// Gives up the pending renames, deletes and attribute changes that S3 refuses, so that the
-    /// namespace shows the bucket's objects again as they are. Reply `Flushed`.
+    /// Undoes the pending renames, deletes and attribute changes that S3 refuses. Afterwards the
+    /// namespace matches the bucket again. Reply `Flushed`.
     Revert,
     /// Flushes one file to S3 at once, without waiting for other files. Used in write-through
     /// directories, where a close waits until S3 has the file (PROTOCOL R109). Reply `Done`.
@@ -125,8 +125,8 @@ pub enum AdminCall {
         /// only reports what would be lost.
         yes: bool,
     },
-    /// Removes a data node whose store was wiped from the cluster map. The node must have no lease
-    /// and be in no placement group. Reply `Done`.
+    /// Removes a data node from the cluster map, after the node's disk was wiped. The node must
+    /// have no lease and be in no placement group. Reply `Done`.
     ForgetNode {
         /// The data node to remove from the cluster map.
         node: NodeId,
@@ -145,9 +145,9 @@ pub enum AdminCall {
     /// Applies repairs that a consistency check proposed, at most
     /// [`crate::check::FINDINGS_PER_CALL_MAX`]. Reply `Done`.
     Repair(Vec<Repair>),
-    /// Finds dirty data on the data nodes whose file the metadata plane doesn't list as dirty. Such
-    /// data would never be flushed, and must not exist (I2). The data of a file whose deletion is
-    /// still in progress is reported, too. Reply [`AdminReply::StrayData`].
+    /// Searches the data nodes for dirty data of files that the metadata plane doesn't list as
+    /// dirty. Such data would never be flushed, and must not exist (I2). The data of a file whose
+    /// deletion is still in progress is reported, too. Reply [`AdminReply::StrayData`].
     StrayData,
     /// Fetches a page of a dump of the namespace. The argument `None` starts a new dump, and asks
     /// for its first page. `Some((dump number, position))` asks for the next page. Reply
@@ -165,7 +165,8 @@ pub enum AdminCall {
     /// server has caught up with the log, and the caller repeats it. Refused if another server has
     /// the same id. Reply `Done`.
     AddVoter {
-        /// The voter id that the server was started with.
+        /// The Raft id of the metadata server to add. It must be the id that this server was
+        /// started with.
         id: u64,
         /// The server's address, as host:port.
         address: String,
@@ -197,8 +198,8 @@ pub enum AdminCall {
         /// Restricts the bill to the user of this name.
         user: Option<String>,
     },
-    /// Flushes a subtree, compares it with the bucket, and drops its data from the cache. Reply
-    /// `Done`.
+    /// Resets a subtree to what the bucket has. Flushes the subtree, revalidates it against S3 to
+    /// find changes by other writers, and drops its data from the data nodes' caches. Reply `Done`.
     Clear {
         /// The inode at the top of the subtree.
         inode: InodeId,
@@ -352,7 +353,7 @@ pub struct NodeStatus {
     pub clock_ahead_ms: i64,
     /// Version of the cluster map that the node has acknowledged.
     pub acked_map: u64,
-    /// The counters of each core of the node.
+    /// The counters of each worker thread (core) of the data node.
     pub cores: Vec<CoreStats>,
     /// The node's last S3 request that failed or got no reply, as (description, age in ms).
     pub s3_error: Option<(String, u64)>,
@@ -448,7 +449,8 @@ impl ClusterStatus {
     }
 
     /// Counts the placement groups that involve `node` and are not fully replicated. A group
-    /// involves the node if the node is a member, or is meant to become one of a replicated group.
+    /// involves the node if the node is a member. A group with several replicas also involves each
+    /// node that the placement has chosen as a future member.
     pub fn count_unsynced_pgs_of_node(&self, node: NodeId) -> usize {
         let active: Vec<&NodeInfo> =
             self.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
@@ -568,8 +570,8 @@ pub struct ClusterStatus {
     pub jobs: JobTotals,
     /// Whether the cluster is shutting down.
     pub shutting_down: bool,
-    /// Whether the cluster is read-only. Then nothing is written to the bucket, and only jobs'
-    /// temporary files can be changed.
+    /// Whether the cluster is read-only. Then nothing is written to the bucket, and only the
+    /// temporary files of `ebb job run` can be changed.
     pub read_only: bool,
     /// Whether `ebb down` has confirmed the shutdown ([`AdminCall::ConfirmShutdown`]). The leader
     /// then no longer cancels it on a timeout, so the servers may stop.
@@ -602,7 +604,8 @@ pub struct RequestTotals {
 }
 
 impl RequestTotals {
-    /// Sums up the counters of one process's cores, and adds the process's S3 requests.
+    /// Sums up the counters of all worker threads (cores) of one data node. `s3` has the S3
+    /// requests of that node's process.
     pub fn from_core_stats(cores: &[CoreStats], s3: S3Requests) -> Self {
         let sum = |of: fn(&CoreStats) -> u64| cores.iter().map(of).fold(0, u64::saturating_add);
         Self {

@@ -76,9 +76,9 @@ impl FileKind {
         self.is_special() || matches!(self, Self::Symlink)
     }
 
-    /// Returns the value of [`Attr::size`] for an inode of this kind with the content `text`. That
-    /// value is the text's length in bytes. For a device, the size field carries the device number
-    /// instead.
+    /// Returns [`Attr::size`] for a symbolic link or a special file, whose content `text` is stored
+    /// in the inode itself. The size is the length of `text` in bytes. For a character or block
+    /// device, `text` is "MAJOR:MINOR", and the result is that device number instead.
     pub fn stat_size_from_content(self, text: &[u8]) -> u64 {
         match self {
             Self::CharDevice | Self::BlockDevice => parse_device_number(text).map_or(0, u64::from),
@@ -162,7 +162,8 @@ pub struct Attr {
     pub is_dirty: bool,
     /// Whether the inode has extended attributes ([`crate::xattr`]).
     pub has_xattrs: bool,
-    /// Whether the inode is in a job's directory (docs/use/JOBS.md).
+    /// Whether the inode is in a job's temporary directory, which is deleted when the job ends
+    /// (docs/use/JOBS.md).
     pub is_in_job_dir: bool,
     /// The volume that contains the inode. When an existing directory becomes a volume, the inodes
     /// below it are updated in the background, and show their old volume id until then.

@@ -14,19 +14,22 @@ pub const CHANGES_PER_BATCH_MAX: usize = 512;
 /// Maximum size of a [`ChangeBatch`] in bytes, as [`DelegatedChange::encoded_bytes_max`] counts
 /// them.
 pub const CHANGE_BATCH_BYTES_MAX: usize = 768 << 10;
-/// Maximum size in bytes of a [`ChangeBatch`] from a client that authenticates with a user's token,
-/// not with the cluster key. All requests of these clients have a lower size limit.
+/// Maximum size in bytes of a [`ChangeBatch`] from a client that authenticates with a user's token.
+/// It is below [`CHANGE_BATCH_BYTES_MAX`], because all requests of these clients must be smaller
+/// than those of clients with the cluster key.
 pub const TOKEN_USER_BATCH_BYTES_MAX: usize = 160 << 10;
 /// Maximum number of directories whose delegation a client can request with one [`ChangeBatch`].
 pub const DELEGATION_REQUEST_DIRS_MAX: usize = 32;
-/// Limits how much one [`ChangeBatch`] request can get delegated: the newly delegated directories
-/// have at most this many entries in total.
+/// Maximum total number of entries in the directories that the leader delegates in reply to one
+/// [`ChangeBatch`].
 pub const DELEGATED_ENTRIES_PER_BATCH_MAX: u32 = 4_096;
-/// Limits the S3 key of a file that a client creates in a delegated directory without asking the
-/// leader. The key may be at most this many bytes longer than the directory's key prefix.
+/// How many bytes a client may add to a delegated directory's S3 key prefix, when it creates a file
+/// there without asking the leader. The leader delegates a directory only if its prefix leaves this
+/// much room below S3's limit on key length.
 pub const DELEGATED_S3_KEY_HEADROOM_BYTES: usize = 400;
-/// A placeholder for a directory id that means all delegations of a session in a metadata shard.
-/// The root directory's id is free for this purpose, because the root is never delegated.
+/// A wildcard that is used in place of a directory's id. It stands for all directories that are
+/// delegated to a session in one metadata shard. The root directory's id is free for this purpose,
+/// because the root is never delegated.
 pub const ALL_DELEGATED_DIRS_WILDCARD: InodeId = InodeId::ROOT;
 /// The text of an `Again` error when the directory is delegated to another session.
 pub const RETRY_REASON_DIR_DELEGATED: &str = "delegated";
@@ -36,9 +39,9 @@ const CHANGE_OVERHEAD_BYTES: usize = 160;
 /// Maximum number of inodes that a client can report as still cached by its kernel when it gives
 /// back one delegation ([`DelegatedChangeKind::Return`]).
 pub const DELEGATION_RETURN_INODES_MAX: usize = 1_000;
-/// Maximum number of inodes that one [`ChangeBatch`] can report as still cached by the client's
-/// kernel, over all delegations that the batch gives back. More wouldn't fit into
-/// [`CHANGE_BATCH_BYTES_MAX`].
+/// Maximum total number of `kernel_cached_inodes` in one [`ChangeBatch`]. A client lists these
+/// inodes when it gives delegations back, because its kernel may still have them cached. More
+/// wouldn't fit into [`CHANGE_BATCH_BYTES_MAX`].
 pub const RETURNED_INODES_PER_BATCH_MAX: usize = CHANGE_BATCH_BYTES_MAX / CHANGE_OVERHEAD_BYTES;
 const _: () = assert!(
     (1 + DELEGATION_RETURN_INODES_MAX) * CHANGE_OVERHEAD_BYTES <= TOKEN_USER_BATCH_BYTES_MAX
@@ -82,10 +85,12 @@ pub struct DelegatedChange {
 /// The kinds of change that a client can queue in a delegated directory, each with its arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum DelegatedChangeKind {
-    /// Creates a file, directory or symbolic link. The client chooses the inode id: the lower bits
-    /// are a number reserved for its session ([`ReservedInodeRanges`]), and the upper bits come
-    /// from the parent directory ([`InodeId::pool_and_shard`]). A new directory is delegated to the
-    /// session, too.
+    /// Creates a file, directory or symbolic link. A new directory is delegated to the session,
+    /// too.
+    ///
+    /// The client chooses the new inode id. It takes a number that is reserved for its session
+    /// ([`ReservedInodeRanges`]), and copies the upper 12 bits from the parent directory's id
+    /// ([`InodeId::pool_and_shard`]).
     Make {
         /// The name of the new inode.
         name: EntryName,
@@ -101,9 +106,8 @@ pub enum DelegatedChangeKind {
     },
     /// Sets the inode's attributes, unless another program has replaced its object in S3.
     Set {
-        /// The inode's object lineage as the client knows it. This counter rises when another S3
-        /// writer replaces the inode's object, so a mismatch makes the state machine skip the
-        /// change.
+        /// A counter of how often another S3 writer has replaced the inode's object, as the client
+        /// knows it. If the state machine has another value, it skips this `Set`.
         lineage: Lineage,
         /// The new attributes.
         stat: DelegatedInodeAttrs,
@@ -118,9 +122,8 @@ pub enum DelegatedChangeKind {
         name: EntryName,
         /// The new mtime and ctime of the directory.
         at: UnixNanos,
-        /// The inode's object lineage as the client knows it. This counter rises when another S3
-        /// writer replaces the inode's object, so a mismatch makes the state machine skip the
-        /// change.
+        /// A counter of how often another S3 writer has replaced the inode's object, as the client
+        /// knows it. If the state machine has another value, it skips this removal.
         lineage: Lineage,
     },
     /// Gives the directory's delegation back to the leader. With [`ALL_DELEGATED_DIRS_WILDCARD`] as
@@ -194,8 +197,8 @@ pub struct DelegationRequest {
     pub dirs: Vec<InodeId>,
     /// Whether the leader should also delegate the subdirectories, depth first.
     pub includes_subdirs: bool,
-    /// Maximum number of entries that the directories delegated for this request may have in total.
-    /// At most [`DELEGATED_ENTRIES_PER_BATCH_MAX`].
+    /// Limits how much the leader delegates: the delegated directories together have at most this
+    /// many entries. At most [`DELEGATED_ENTRIES_PER_BATCH_MAX`].
     pub total_dir_entries_max: u32,
 }
 
@@ -224,15 +227,16 @@ pub struct ChangeBatch {
 }
 
 impl ChangeBatch {
-    /// Whether the batch's changes were made in an earlier session than `sender`, the session that
-    /// sends the batch. A session id of 0 in the batch stands for `sender`.
+    /// Returns whether the batch's changes were made in an earlier session than `sender`, the
+    /// session that sends the batch. Returns `false` if the batch's `session` is 0, which means the
+    /// current session.
     pub fn is_from_ended_session(&self, sender: SessionId) -> bool {
         ![SessionId(0), sender].contains(&self.session)
     }
 
-    /// Returns the inodes that the client's kernel may still have cached, from all changes that
-    /// give back a delegation. Ignores inodes beyond the number that fits into a batch of
-    /// `bytes_max` bytes.
+    /// Returns the inodes that the client's kernel may still have cached. They are listed in the
+    /// batch's [`DelegatedChangeKind::Return`] changes. Takes only as many inodes as fit into a
+    /// batch of `bytes_max` bytes.
     pub fn kernel_cached_inodes(&self, bytes_max: usize) -> BTreeSet<InodeId> {
         let lists = self.changes.iter().filter_map(|change| match &change.kind {
             DelegatedChangeKind::Return { kernel_cached_inodes } => Some(kernel_cached_inodes),
@@ -249,15 +253,19 @@ impl ChangeBatch {
         })
     }
 
-    /// Appends `change` to the batch. A `Set` of the same inode as the batch's last change may be
-    /// merged into that last change instead. The last change must be a `Set` or a file's `Make`,
-    /// and carry no file content yet.
+    /// Appends `change` to the batch. An attribute change (`Set`) may instead be merged into the
+    /// batch's last change. That happens only if the last change:
+    ///
+    /// - is for the same inode;
+    /// - is also a `Set`, or creates a regular file (`Make`);
+    /// - carries no file content yet.
     pub fn push(&mut self, mut change: DelegatedChange) {
         if let DelegatedChangeKind::Set { stat: new, inline_data: given, .. } = &mut change.kind
             && let Some(last) = self.changes.last_mut().filter(|last| last.inode == change.inode)
-            // A file's etag is derived from the ctime of the change that creates the file or brings
-            // its content. Merging a `Set` without content into a `Make` would alter that ctime,
-            // and so the etag.
+            // Merge an attribute change (`Set`) into a create (`Make`) only if the `Set` carries
+            // the file's bytes. The file's etag is derived from the ctime of the create, or of the
+            // change that carries the bytes. Any other merge would overwrite that ctime, and so
+            // alter the etag.
             && (given.is_some() || matches!(last.kind, DelegatedChangeKind::Set { .. }))
             && matches!(last.kind, DelegatedChangeKind::Make { kind: FileKind::File, .. } | DelegatedChangeKind::Set { .. })
             && let DelegatedChangeKind::Make { stat, inline_data, .. } | DelegatedChangeKind::Set { stat, inline_data, .. } = &mut last.kind
@@ -271,8 +279,10 @@ impl ChangeBatch {
 }
 
 /// Inode numbers that are reserved for one session, so that its client can create files locally.
-/// The ranges are ascending and half-open. A number becomes a full inode id when
-/// [`InodeId::pool_and_shard`] is added as the upper bits.
+/// The ranges are ascending and half-open.
+///
+/// The numbers lack the upper 12 bits of an inode id. The client copies those bits from the parent
+/// directory's id ([`InodeId::pool_and_shard`]).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ReservedInodeRanges(pub Vec<(u64, u64)>);
 
@@ -300,8 +310,8 @@ impl ReservedInodeRanges {
         }
     }
 
-    /// Uses up the inode number `number`, and all lower reserved numbers. Returns whether `number`
-    /// was reserved.
+    /// Takes `number` out of the session's reserved inode numbers, for a new inode. Also discards
+    /// all lower numbers. Returns whether `number` was among the reserved ones.
     pub fn try_take_number(&mut self, number: u64) -> bool {
         self.discard_numbers_below(number);
         let is_there = self.first() == Some(number);
@@ -346,7 +356,8 @@ pub struct BatchReply {
     pub outcome: BatchOutcome,
     /// The attributes and entries of each directory that this reply newly delegates to the client.
     pub listings: Vec<DelegatedDirListing>,
-    /// The leader's time.
+    /// The leader's clock when it made this reply. The client estimates the leader's time from it,
+    /// for the timestamps of changes that it makes locally.
     pub leader_time: UnixNanos,
     /// Whether S3 refuses the cluster's deletes. The client must then not queue removals in a
     /// change batch, but ask the leader for each removal, so that the leader can refuse it
@@ -357,9 +368,12 @@ pub struct BatchReply {
     pub is_memory_node_space_low: bool,
 }
 
-/// Returns the upper bits of the inode id for a new file in `dir` that must be stored on devices,
-/// not in a data node's RAM. These bits select the pool of placement groups and the metadata shard
+/// Returns the upper 12 bits of the inode id for a new file in `dir`, such that the file's data
+/// isn't kept in RAM. These bits select the pool of placement groups and the metadata shard
 /// ([`InodeId::pool_and_shard`]).
+///
+/// The result equals `dir`'s own bits, except that the pool for RAM-backed nodes is replaced by the
+/// default pool.
 pub fn non_memory_pool_and_shard(dir: InodeId) -> u16 {
     if dir.pg_pool_index() == PgCount::MEMORY_POOL_INDEX {
         dir.pool_and_shard() & 0xFF

@@ -4,9 +4,9 @@ use crate::attr::UnixNanos;
 use ebb_dataplane_protocol::{UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Maximum number of lines of the bill in one reply. Each volume and each job (a temporary
-/// directory) has a line. If there are too many, the lines of the smallest jobs are merged into one
-/// line per user.
+/// Maximum number of lines in one reply with the storage bill. Each volume and each job (a
+/// temporary directory) has a line. If there are too many lines, the jobs with the least usage are
+/// merged into one line per user.
 pub const BILL_LINES_MAX: usize = 10_000;
 
 /// Converts a time to whole hours since 1970.
@@ -14,7 +14,8 @@ pub fn hours_since_epoch(time: UnixNanos) -> u64 {
     (time.0 / 3_600_000_000_000).max(0) as u64
 }
 
-/// What a volume has used, in bytes times milliseconds.
+/// The storage that a volume has used over time, in bytes times milliseconds. File sizes, space on
+/// devices and space in RAM are counted separately.
 #[derive(
     Clone,
     Copy,
@@ -85,14 +86,16 @@ pub struct BillLine {
     pub owner: UserId,
     /// The name of the user who pays; empty for [`UserId::OPERATOR`].
     pub user: String,
-    /// The path of the volume or the job, with a slash at its start.
+    /// The path of the billed directory, with a slash at its start. That directory is a volume, or
+    /// a job's temporary directory.
     pub path: String,
     /// The storage that the volume or job has used, in byte-milliseconds.
     pub used: ByteMillisUsage,
 }
 
-/// The lines of a metadata shard's storage bill that are possibly not yet saved in the S3 bucket.
-/// The lines are grouped by hour, counted from 1970.
+/// The storage usage that a metadata shard has recorded for billing, and may not yet have saved in
+/// the S3 bucket. Each entry has an hour, as the number of hours since 1970, and the usage in that
+/// hour.
 pub type BillLinesByHour = Vec<(u64, Vec<BillLine>)>;
 
 /// The result of a usage scan: the bytes that data nodes hold of each volume.

@@ -53,8 +53,9 @@ pub enum Invariant {
     /// Invariant: the queue of inodes that wait for a flush to S3 has all dirty inodes, and no
     /// others (I2).
     Queue,
-    /// Invariant: each placement group has a correct list of the files whose dirty data may exist
-    /// only in that group. The list decides whether a lost member can be replaced (R23).
+    /// Invariant: for each placement group, the metadata correctly lists the files that may have
+    /// dirty data there. The leader needs this list to know whether the group's lost member can be
+    /// replaced without data loss (R23).
     Held,
     /// Invariant: if an S3 object holds an inode's bytes, then that inode, and no other, is
     /// recorded as the owner of the object's key.
@@ -144,17 +145,20 @@ pub enum Repair {
     /// Marks an inode as dirty, so that it is flushed again. Repairs an inode that is recorded as
     /// clean although S3 doesn't have it.
     Dirty(InodeId),
-    /// Aborts the inode's flush to S3, if the state machine has no record of the flush's S3
-    /// request.
+    /// Aborts the inode's flush to S3, if the flush is stuck. It is stuck if the inode is marked as
+    /// being flushed, but the state machine has no record of an S3 request for it.
     Flush(InodeId),
-    /// Repairs the state of this S3 key. Restores the index that finds the key's S3 requests by
-    /// their random ids (nonces). Also decides again whether the key's object must be deleted.
+    /// Repairs the state machine's records about this S3 key:
+    ///
+    /// - restores the index entries by which the key's S3 requests are found from their random ids
+    ///   (nonces);
+    /// - decides again whether the key's object must be deleted.
     Key(String),
     /// Deletes the record with this database key. The record is derived data, such as an index
     /// entry, and contradicts the record that it was derived from.
     Record(Vec<u8>),
-    /// Writes the tombstone of this deleted S3 key both into the table by key and into the table by
-    /// age.
+    /// Repairs the tombstone of this deleted S3 key. Tombstones are stored in two tables, one
+    /// indexed by key and one by age. The repair writes the tombstone into both.
     Tombstone(String),
     /// Raises an id counter, so that it allocates no id that is in use. The fields are the
     /// counter's id and its new minimum value.
@@ -170,8 +174,8 @@ pub enum Repair {
         /// changed, this repair is skipped, so it can't be applied twice.
         repairs: u64,
     },
-    /// Rebuilds the state machine's volume records from the user table and the list of jobs
-    /// (temporary directories). Also checks each inode's volume id.
+    /// Rewrites the state machine's volume records from the user table and the list of jobs
+    /// (temporary directories). Also starts a background pass that corrects each inode's volume id.
     Volumes,
     /// Corrects the usage totals of a volume.
     Usage {
@@ -215,20 +219,20 @@ impl FsckScanCounts {
     }
 }
 
-/// Dirty data that a data node core holds, although the namespace doesn't list the inode as dirty
-/// there.
+/// Dirty data on a data node that the metadata plane doesn't know of, and so would never flush. The
+/// namespace doesn't list the inode as dirty in the data's placement group.
 #[derive(
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct StrayDirtyData {
-    /// The core that has the dirty data.
+    /// The data node, and the thread (core) on that node, that has the unexpected dirty data.
     pub core: CoreRef,
-    /// The placement group in which the core holds the dirty data.
+    /// The placement group in which a data node has the unexpected dirty data.
     pub pg: PgId,
-    /// The inode that the stray dirty data belongs to.
+    /// The file of which a data node has dirty data that the namespace doesn't list.
     pub inode: InodeId,
-    /// Whether the inode exists in the namespace. If true, the namespace wrongly considers the
-    /// inode clean.
+    /// Whether the inode exists in the namespace. If it does, the namespace is wrong: it doesn't
+    /// list the dirty data that a data node has of this file.
     pub known: bool,
 }
 
@@ -237,7 +241,8 @@ pub struct StrayDirtyData {
     Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct StrayDataReport {
-    /// Number of inodes with dirty data on data nodes that were checked against the namespace.
+    /// Number of dirty inodes that the data nodes have reported. Each was checked against the
+    /// namespace.
     pub compared: u64,
     /// The dirty data on data nodes that the namespace doesn't list as dirty, sorted.
     pub strays: Vec<StrayDirtyData>,

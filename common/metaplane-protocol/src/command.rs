@@ -52,8 +52,8 @@ pub enum Command {
         cluster: ClusterId,
         /// Number of placement groups in each pool.
         pg_count: u16,
-        /// The cluster incarnation: a number that rises each time that a cluster takes this bucket.
-        /// Part of every inode id.
+        /// The cluster incarnation: a count of the clusters that have owned this bucket, one after
+        /// another. Part of every inode id.
         incarnation: Incarnation,
         /// Whether the root directory's entries must be listed from S3.
         lists_root_from_s3: bool,
@@ -74,7 +74,8 @@ pub enum Command {
     },
     /// Opens a session for a client. If the client already has a session, returns that session.
     OpenSession {
-        /// Identity of the client.
+        /// A random id that the client has chosen for itself, so that a retry finds the same
+        /// session.
         client: u128,
         /// A description of the client, shown in `ebb status`.
         label: String,
@@ -99,9 +100,11 @@ pub enum Command {
     /// writes (PROTOCOL R27). The leader sends the entries of live sessions page by page, and then
     /// removes the last member with `SetPg`.
     SaveDedupWindows {
-        /// The placement group that is about to have no member.
+        /// The placement group whose deduplication entries are saved. Its last member is about to
+        /// be removed, as when the cluster is scaled to zero.
         pg: PgId,
-        /// The placement group's epoch in which its last primary stopped accepting writes.
+        /// The placement group's epoch in which the entries were collected. The group's primary
+        /// already refuses writes in this epoch, so no further entries can arise.
         from: PgEpoch,
         /// One deduplication entry for each write that the placement group's last primary applied
         /// in its final epoch.
@@ -122,35 +125,39 @@ pub enum Command {
     /// Refused if the lost node may have the only copy of any data (PROTOCOL R23, R24). The new
     /// member doesn't get the deduplication entries by which the group recognised retried writes.
     ReplaceMember {
-        /// The placement group that has lost its member.
+        /// The placement group whose only in-sync member is lost.
         pg: PgId,
         /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
         /// The placement group's new members, primary first.
         members: Vec<CoreRef>,
-        /// The number of commands that the state machine had applied when the lease of the member
-        /// being replaced had ended. That member can't have data of writes that were granted later.
+        /// The state machine's count of applied commands, taken when the lost node's lease had
+        /// expired. If a later command allowed a client to write a file, the lost node can't have
+        /// data of those writes.
         command_sequence_at_lease_end: u64,
     },
-    /// Abandons dirty data that may exist only on an unreachable data node, so that data is lost.
+    /// Discards dirty data that may exist only on an unreachable data node. This loses data.
     /// Applies only to the listed inodes, and skips those that can't have such data.
     AbandonInodes {
         /// The unreachable data node whose dirty data is abandoned.
         node: NodeId,
-        /// The number of commands that the state machine had applied when the node's lease had
-        /// ended. The node can't have data of writes that were granted later.
+        /// The state machine's count of applied commands, taken when the unreachable node's lease
+        /// had expired. If a later command allowed a client to write a file, the node can't have
+        /// data of those writes.
         command_sequence_at_lease_end: u64,
-        /// The inodes that lose their unflushed writes, if the unreachable node may have the only
-        /// copy.
+        /// The inodes whose unflushed writes are discarded. An inode is skipped if `node` can't
+        /// have the only copy of any of its data.
         inodes: Vec<InodeId>,
     },
     /// Removes an unreachable data node from the cluster map. Refused while the node may have the
-    /// only copy of any data. Afterwards the node's store can't register again.
+    /// only copy of any data. Afterwards no node can register with the data on the removed node's
+    /// disk.
     RemoveNode {
         /// The unreachable data node to remove.
         node: NodeId,
-        /// The number of commands that the state machine had applied when the node's lease had
-        /// ended. The node can't have data of writes that were granted later.
+        /// The state machine's count of applied commands, taken when the unreachable node's lease
+        /// had expired. If a later command allowed a client to write a file, the node can't have
+        /// data of those writes.
         command_sequence_at_lease_end: u64,
     },
     /// Sets the cluster's default replication of dirty data (R42). The state machine stores both
@@ -194,9 +201,10 @@ pub enum Command {
         /// The command is then refused if too few in-sync members would remain (R48).
         is_planned: bool,
     },
-    /// Promotes an in-sync backup to primary of its placement group (R44). This begins a new epoch,
-    /// as each change of members does, and also a new primary term (the time for which one core is
-    /// primary). The metadata leader first makes sure that the old primary has stopped serving.
+    /// Promotes an in-sync backup to primary of its placement group, in a new epoch (R44). The new
+    /// primary refuses access grants that were issued before its promotion.
+    ///
+    /// The metadata leader first makes sure that the old primary has stopped serving.
     TakeOver {
         /// The placement group that gets a new primary.
         pg: PgId,
@@ -212,10 +220,14 @@ pub enum Command {
     /// Starts (`true`) or cancels a shutdown of the cluster. During a shutdown, the state machine
     /// issues no new access grants for file data, creates no files, and lets no nodes join.
     SetShutdown(bool),
-    /// Begins to flush inodes to S3 (PROTOCOL §2). Each dirty inode enters the phase Sealing, in
-    /// which the leader tells the primaries to refuse further writes for this flush. The inode's
-    /// write generation doesn't change yet. Other inodes are skipped. Reply
-    /// [`CommandReply::Tickets`].
+    /// The first step of a flush to S3 (PROTOCOL §2). Each dirty inode enters the phase Sealing,
+    /// and other inodes are skipped.
+    ///
+    /// In that phase the leader tells the primaries to close the set of writes that the flush will
+    /// upload. The file's write generation, the number that its writes carry, rises only in the
+    /// next step.
+    ///
+    /// Reply [`CommandReply::Tickets`], with one entry for each flush that has begun.
     FlushBegin {
         /// The inodes to flush.
         inodes: Vec<InodeId>,
@@ -224,13 +236,17 @@ pub enum Command {
         /// or if an unlinked open file still uses the key.
         via_temporary_key: bool,
     },
-    /// The second step of a flush: records that all primaries now refuse further writes of the
-    /// write generation being flushed. Each inode goes from the phase Sealing to Flushing, and
-    /// writers may go on in the next generation. Also plans the S3 requests, and logs a random id
-    /// (nonce) for each. Reply [`CommandReply::Plans`].
+    /// The second step of a flush to S3, after all primaries have closed the set of writes to
+    /// upload. Each inode goes from the phase Sealing to Flushing. Clients may write again, and
+    /// their writes go into the next flush.
+    ///
+    /// The command also plans each inode's S3 request, and logs a random id (nonce) for the
+    /// request. If S3's reply is lost, that id shows whether the request succeeded. Reply
+    /// [`CommandReply::Plans`].
     FlushSealed(Vec<InodeSealResult>),
-    /// Aborts flushes to S3 in their first phase, because stopping writes at the primaries failed
-    /// or took too long. Each inode is dirty again, and gets a new write generation.
+    /// Aborts flushes to S3 in their first phase, in which the primaries must close the set of
+    /// writes to upload. That step has failed or taken too long. Each inode is dirty again, and its
+    /// write generation (the number that new writes carry) rises.
     FlushAbort(Vec<InodeId>),
     /// The last step of a flush: records the results of the uploads to S3 (PROTOCOL §2, §9, §10).
     /// An inode becomes clean only if no client was granted write access since the flush began.
@@ -242,15 +258,19 @@ pub enum Command {
     /// Deletes queued messages to primaries ([`crate::flush::NotificationToPrimary`]) that every
     /// primary has acknowledged. The numbers are their keys in the queue.
     NoticesDone(Vec<u64>),
-    /// Begins to delete S3 objects, given as (S3 key, random request id). Records each id, and
-    /// marks the key as having a request in flight. Reply [`CommandReply::Keys`]: the keys whose
-    /// DELETE the leader may send.
+    /// Records that the leader is about to delete S3 objects. Each pair is an S3 key, and a random
+    /// id for its DELETE request. The command marks each key as having a request in flight. Reply
+    /// [`CommandReply::Keys`]: the keys whose DELETE the leader may send.
     ///
-    /// A HEAD of a key needs no such first step. Only its result is recorded, with `KeyDone`.
+    /// The leader later reports the results with [`Self::KeyDone`]. It reports the results of HEAD
+    /// requests that way too, but needn't announce those.
     KeyBegin(Vec<(String, u128)>),
-    /// Begins a last lookup of S3 keys to which the leader sent requests that got no reply. The
-    /// signatures of these requests have expired by now, so the lookup shows for certain whether a
-    /// request took effect (R32). The arguments and the reply are those of `KeyBegin`.
+    /// Records that the leader is about to look up S3 keys, to settle earlier requests that got no
+    /// reply. The signatures of those requests have expired by now, so the lookup shows for certain
+    /// whether a request took effect (R32).
+    ///
+    /// Each pair is an S3 key and a random request id. Reply [`CommandReply::Keys`]: the keys that
+    /// the leader may look up.
     FinalCheckBegin(Vec<(String, u128)>),
     /// Records the results of the leader's DELETE and HEAD requests to S3. Each result comes with
     /// the random id (nonce) of the request that it belongs to.
@@ -286,15 +306,17 @@ pub enum Command {
     /// directories as dirty, so that flushes move their objects to the new S3 keys.
     ContinueDirRenames(u32),
     /// Records that the leader got no reply to these S3 mutations. The leader then looks each key
-    /// up in S3, and reports the result with `FlushCommit` or `KeyDone`.
+    /// up in S3. It reports the result with [`Self::FlushCommit`] for a flush, and otherwise with
+    /// [`Self::KeyDone`].
     ///
-    /// If the lookup doesn't find the request's object, S3 may still execute the request until its
-    /// signature expires. While the leader waits for that expiry, it repeats this command with the
-    /// remaining time. So a new leader needn't start the wait anew.
+    /// Even if the lookup finds nothing, S3 may still execute the request until its signature
+    /// expires. The leader waits for that expiry. Meanwhile it repeats this command with the
+    /// remaining time, so that a new leader needn't start the wait anew.
     RecordLostReplies(Vec<LostS3ReplyRecord>),
     /// Applies repairs that `ebb fsck` proposed. Skips those that are no longer needed.
     Repair(Vec<Repair>),
-    /// Loads a part of a dump.
+    /// Carries out one step of `ebb meta load`, which restores the namespace from a dump file. The
+    /// records are the next paths to add.
     Load(DumpLoadStep, Vec<DumpRecord>),
     /// Allows this session to use open leases: opens for reading that only the leader's memory
     /// records ([`crate::query::Query::Fetch`]). The state machine can't see these opens. So from
@@ -304,14 +326,16 @@ pub enum Command {
     /// them (an open for reading that isn't in the Raft log). A file with open handles stays until
     /// the handles are closed.
     DeleteUnlinked(Vec<InodeId>),
-    /// Continues to correct the volume ids of inodes, after a volume was created or removed. The
-    /// number limits how many inodes this command handles.
+    /// Continues the background pass that updates the volume id stored in each inode. Those ids are
+    /// outdated after a directory has become a volume, or has ceased to be one. The number limits
+    /// how many inodes this command handles.
     UpdateVolumeIds(u32),
     /// Records the result of the leader's usage scan: how many bytes of each volume the data nodes
     /// hold. Also adds the usage so far to the users' storage bill.
     UsageScan(crate::bill::CachedBytesByVolume),
-    /// Revokes the clients' permission to write these files on data nodes. The files may be deleted
-    /// already (PROTOCOL R123).
+    /// Revokes the clients' permission to write these files on data nodes, so that a client can't
+    /// keep writing far beyond a quota (PROTOCOL R123). The list may include deleted files, because
+    /// a client can still write to those.
     EndGrants(Vec<InodeId>),
     /// Deletes one hour's lines of the storage bill from the state machine, because they are now
     /// saved in the S3 bucket. The argument is the hour, counted from 1970.
@@ -336,8 +360,8 @@ pub enum Command {
         /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
     },
-    /// Forgets S3 keys that were recorded as being no valid path (PROTOCOL R77). The leader has
-    /// found that their objects are no longer in the bucket.
+    /// Removes entries from the list of S3 keys that can't be shown as paths (PROTOCOL R77). The
+    /// leader has found that these keys' objects are no longer in the bucket.
     UnmappableGone(Vec<String>),
     /// Records that a flush has started this multipart upload in S3. A leader aborts only recorded
     /// uploads, so it never aborts the upload of another S3 writer (R97).
@@ -347,8 +371,8 @@ pub enum Command {
     /// Undoes changes that S3 keeps refusing, so that the namespace matches the bucket again (R98).
     /// Forgets the unflushed changes of `inodes`, and cancels the pending `deletes`.
     Revert {
-        /// The inodes whose unflushed changes are undone. An inode is skipped unless S3 has all its
-        /// bytes.
+        /// The inodes whose unflushed renames and attribute changes are undone. A file with
+        /// unflushed data is skipped, so that no bytes are lost.
         inodes: Vec<InodeId>,
         /// The S3 keys whose pending deletes are cancelled. Their objects stay in the bucket.
         deletes: Vec<String>,
@@ -361,9 +385,11 @@ pub enum Command {
     /// any longer. Then removes files of ended jobs. The argument is the maximum number of
     /// directory entries to remove.
     CleanUpJobs(u32),
-    /// Treats this core as newly promoted in each placement group of which it is the primary:
-    /// begins a new epoch and a new primary term there (PROTOCOL R96). Refused unless the second
-    /// argument is the cluster map's current version.
+    /// Appoints a data node thread (core) anew as the primary of the placement groups that it
+    /// already leads, each in a new epoch. The primary then refuses all older access grants, and so
+    /// can free its per-file records against outdated writes (PROTOCOL R96).
+    ///
+    /// Refused unless the second argument is the cluster map's current version.
     NewPrimaryTerm(CoreRef, MapVersion),
     /// Extends the lifetime of all jobs by this many milliseconds. The leader has stalled, so the
     /// clients that hold the jobs couldn't renew them (PROTOCOL R101).
@@ -382,7 +408,8 @@ pub enum ShardCommand {
     /// Updates this metadata shard's copy of the cluster map and of the wanted number of nodes. The
     /// first metadata shard has the originals.
     CopyClusterState {
-        /// The first metadata shard's cluster map. `None`: this shard's copy is up to date.
+        /// The current cluster map, copied from metadata shard 0, which owns the map. `None`: this
+        /// shard's copy is up to date.
         map: Option<ClusterMap>,
         /// The wanted number of data nodes, and the last wanted number that was above zero.
         nodes: (u32, u32),
@@ -402,8 +429,9 @@ pub enum ShardCommand {
     /// Creates the pool of placement groups with this index, because another metadata shard needs
     /// it. A pool is a set of groups with the same replica count and storage medium.
     OpenPool(u16),
-    /// Registers the Raft group with this name as the metadata shard with this number, unless
-    /// another Raft group is registered for that shard (PROTOCOL R68).
+    /// Records which Raft group serves a metadata shard. The arguments are the shard's number and
+    /// the group's name. Refused if another Raft group is already registered for that shard
+    /// (PROTOCOL R68).
     RegisterShard(u8, String),
     /// Prepares a rename from this metadata shard to another: the first phase of a two-phase commit
     /// (PROTOCOL R64).
@@ -412,9 +440,11 @@ pub enum ShardCommand {
     /// has prepared it. The command carries the client's session and sequence number, so a retry of
     /// the client gets the same result. Reply [`CommandReply::Committed`].
     Commit {
-        /// The id of the rename transaction, and the number of commands that this shard had applied
-        /// when the transaction began. That number lets the shard refuse a transaction that
-        /// `Decide` may have reported as aborted.
+        /// The id of the rename transaction, and this shard's count of applied commands when the
+        /// transaction began.
+        ///
+        /// The count guards against a late commit. If [`ShardCommand::Decide`] may have reported
+        /// the transaction as aborted since then, the shard refuses to commit.
         tx: (u128, u64),
         /// The encoded records of the inodes that move, as the source shard prepared them.
         payload: Vec<u8>,
@@ -486,8 +516,9 @@ pub struct S3ListingPageRange {
     pub next_cursor: Option<String>,
 }
 
-/// The state machine's result of a client's operation. The server turns it into an `OpReply`, and
-/// signs any grant in it.
+/// The state machine's result of a client's operation. The server turns it into an `OpReply`. If
+/// the result permits the client to access a file on data nodes, the server also signs that
+/// permission.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum OpOutcome {
     /// The request succeeded, and has no further result.
@@ -533,14 +564,18 @@ pub enum CommandReply {
     /// The reply to [`Command::FlushSealed`]: how the leader should continue each inode's flush to
     /// S3, in the order of the command's inodes.
     Plans(Vec<FlushPlan>),
-    /// The reply to [`Command::KeyBegin`] and [`Command::FinalCheckBegin`]: the S3 keys that the
-    /// leader may now delete or look up.
+    /// The S3 keys for which the leader may now send its request: a DELETE after
+    /// [`Command::KeyBegin`], or a lookup after [`Command::FinalCheckBegin`].
     Keys(Vec<String>),
     /// The reply to [`ShardCommand::Decide`]: whether the rename between metadata shards was
     /// committed.
     Decided(bool),
-    /// The reply to [`ShardCommand::Commit`], for a rename between metadata shards. The first field
-    /// is the result for the client. The flag says whether this transaction performed the rename.
-    /// If not, the result is an error, or the recorded reply of an earlier attempt.
+    /// The reply to [`ShardCommand::Commit`], for a rename between metadata shards. The fields are:
+    ///
+    /// 1. the result for the client;
+    /// 2. whether this very command performed the rename.
+    ///
+    /// With `false`, the result is either an error, or the recorded reply to an earlier attempt of
+    /// the same request.
     Committed(FsResult<OpOutcome>, bool),
 }

@@ -18,8 +18,8 @@ pub const DUMP_VERSION: u32 = 1;
 /// Maximum number of records that one request or reply carries while a namespace is dumped or
 /// loaded. Chosen so that this many of the longest records fit into one network frame.
 pub const RECORDS_PER_PAGE_MAX: usize = 500;
-/// Maximum size of a record's line in bytes: enough for a path, an S3 key and a symlink target, all
-/// escaped.
+/// Maximum length in bytes of one line of a namespace dump. That is enough for a [`DumpRecord`]
+/// with a path, an S3 key and a symlink target, all escaped.
 pub const RECORD_BYTES_MAX: usize = 64 << 10;
 
 fn is_false(b: &bool) -> bool {
@@ -124,8 +124,8 @@ pub struct DumpRecord {
     /// from the object.
     #[serde(default, skip_serializing_if = "is_false")]
     pub unseen: bool,
-    /// Whether the inode's S3 object is outdated: its key doesn't match the path, or its metadata
-    /// lacks the inode's current attributes.
+    /// Whether the inode has a rename or an attribute change that its S3 object doesn't reflect
+    /// yet.
     #[serde(default, skip_serializing_if = "is_false")]
     pub dirty: bool,
     /// Whether data nodes had bytes of the file that the bucket didn't have.
@@ -141,7 +141,8 @@ pub struct DumpRecord {
     /// ([`crate::flush::AttrsFromS3Object::has_foreign_metadata`]).
     #[serde(default, skip_serializing_if = "is_false")]
     pub foreign: bool,
-    /// Extended attributes, in the text form of an object's metadata ([`crate::xattr::text`]).
+    /// Extended attributes, in the text form that S3 object metadata uses
+    /// ([`crate::xattr::encode_xattrs`]).
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub xattrs: String,
 }
@@ -149,7 +150,8 @@ pub struct DumpRecord {
 /// One reply of the leader to `ebb meta dump`, with the next records of the namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct DumpPage {
-    /// The number that identifies this dump. The caller passes it to get the next page.
+    /// The number that identifies this run of `ebb meta dump`. The caller passes it to get the next
+    /// page of the namespace.
     pub dump_id: u64,
     /// The cluster's id, as text.
     pub cluster_id: String,

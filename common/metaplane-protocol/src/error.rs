@@ -110,7 +110,8 @@ pub enum FsError {
         /// Number of metadata shards.
         count: u8,
     },
-    /// ENOENT: no live job has this number.
+    /// ENOENT: the request names a job (a temporary directory) that has ended or never existed. The
+    /// value is the job's number.
     #[error("job {0} has ended, or never existed")]
     NoJob(u64),
     /// EROFS: the cluster is read-only, so only the temporary files of jobs can be changed.

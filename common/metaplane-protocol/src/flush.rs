@@ -7,17 +7,21 @@ use ebb_dataplane_protocol::control::{PutPrecondition, S3UploadOutcome};
 use ebb_dataplane_protocol::{ContentId, FileLayout, Generation, InodeId, Lineage, STRIPE_BYTES};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// An inode whose flush to S3 has begun. Has all that the leader needs for the next step: to stop
-/// further writes for this flush at the primaries.
+/// An inode whose flush to S3 has begun. The leader's next step is to tell the file's primaries to
+/// close the set of writes that the flush will upload. This struct has all that the leader needs
+/// for that step.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct StartedFlush {
     /// The inode that is being flushed to S3.
     pub inode: InodeId,
     /// The kind of inode.
     pub kind: FileKind,
-    /// The write generation whose writes this flush uploads (files only). If `may_have_dirty_data`
-    /// is set, the leader tells the file's primaries to refuse further writes of this generation.
-    /// That concerns the primary of every stripe below `write_offset_limit`.
+    /// Identifies the writes that this flush uploads (files only). Each write carries such a
+    /// per-file number.
+    ///
+    /// If `may_have_dirty_data` is set, the leader tells the primaries to refuse further writes
+    /// with this number. It contacts each primary that stores a part of the file below
+    /// `write_offset_limit`.
     pub write_generation: Generation,
     /// Whether data nodes may have dirty data of the inode. If false, only the attributes or the
     /// name changed, so the leader needn't stop writes at the primaries.
@@ -31,8 +35,10 @@ pub struct StartedFlush {
 /// Validity of the signature of a small object's PUT, in seconds. S3 refuses the PUT afterwards,
 /// which bounds how late a lost request can take effect (R32).
 pub const SHORT_LIVED_PUT_SIGNATURE_TTL_S: u64 = 40;
-/// Maximum size in bytes of a PUT for which the expiry of its signature limits how late it can take
-/// effect. S3 checks the signature before it reads the request's body. So a larger PUT may complete
+/// Maximum size in bytes of a PUT that is assumed to finish soon after its signature expires, if at
+/// all.
+///
+/// S3 checks the signature only before it reads the request's body. So a larger PUT may complete
 /// long after its signature has expired, unless the sender is known to have stopped.
 pub const SHORT_LIVED_PUT_BYTES_MAX: u64 = 1 << 20;
 /// The time in ms within which a PUT with a short-lived signature takes effect, if it ever does.
@@ -40,16 +46,18 @@ pub const SHORT_LIVED_PUT_BYTES_MAX: u64 = 1 << 20;
 /// on a request that it has accepted.
 pub const SHORT_LIVED_PUT_DELAY_MAX_MS: u64 = (SHORT_LIVED_PUT_SIGNATURE_TTL_S + 10) * 1_000;
 
-/// The combined replies of a file's primaries after a seal. A seal makes the primaries refuse
-/// further writes of one write generation, for example before a flush to S3.
+/// The combined replies of a file's primaries after a seal. A seal closes the set of writes made so
+/// far, for example before a flush to S3. The primaries then refuse further writes under the
+/// existing access grants.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct InodeSealResult {
-    /// The file whose primaries have replied to the seal request.
+    /// The file whose primaries have closed its current set of writes, for example for a flush to
+    /// S3.
     pub inode: InodeId,
-    /// The write generation (the number of a flush) for which the primaries now refuse further
-    /// writes.
+    /// Identifies the closed set of writes. Each write carries such a per-file number, and the
+    /// primaries now refuse further writes with this one.
     pub sealed_generation: Generation,
-    /// Whether any primary of the file has dirty data of the write generation that was sealed.
+    /// Whether any primary has data from the closed set of writes that is not in S3 yet.
     pub has_dirty_data: bool,
     /// The highest end offset of a write at any primary, in bytes. This offset gives the file's
     /// size if a writer's session expired before the writer reported its writes to the leader.
@@ -62,24 +70,30 @@ pub struct InodeSealResult {
     pub signature_expires_at_unix_s: Option<u64>,
 }
 
-/// What the leader must do next to flush an inode, once the primaries refuse further writes for
-/// this flush. The Raft log has the plan, and the random id of its S3 request, before the leader
-/// calls S3.
+/// What the leader must do next to flush an inode, once the set of writes to upload is closed.
+///
+/// The plan is written to the Raft log before the leader calls S3. So is the random id that
+/// identifies the planned S3 request.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum FlushPlan {
     /// No S3 request is needed: S3 already has the whole inode, and the state machine has marked it
     /// clean.
     Clean,
-    /// The flush can't write its target S3 key yet, so the inode is dirty again. Either another
-    /// request to that key is in flight, or the inode `blocker` still needs the object at that key.
-    /// The leader flushes `blocker` first, to a temporary key if `blocker` is blocked too, and then
-    /// starts over.
+    /// The flush can't write its target S3 key yet, so the inode is dirty again. There are two
+    /// possible causes:
+    ///
+    /// - Another S3 request to that key is in flight.
+    /// - Another inode, `blocker`, still needs the object at that key.
+    ///
+    /// The leader flushes `blocker` first, and then starts over. If `blocker`'s own target key is
+    /// occupied too, `blocker` is flushed to a temporary key.
     Blocked {
         /// The inode whose object still occupies the target S3 key. Flushing that inode frees the
         /// key. `None`: the flush is blocked by an S3 request to the key that is still in flight.
         blocker: Option<InodeId>,
     },
-    /// Write or copy the object.
+    /// The leader must write the inode's object to S3: by an upload, or by a server-side copy of
+    /// the inode's existing object.
     Store(Box<ObjectUploadPlan>),
     /// The file can't be uploaded whole, because the S3 object with its unmodified bytes is lost
     /// (R36). The leader uploads each dirty range as a separate object, `<key of the
@@ -107,8 +121,8 @@ pub struct ObjectUploadPlan {
     /// The random id of this upload, which goes into the object's metadata. If S3's reply is lost,
     /// the leader looks for this id to learn whether the upload succeeded.
     pub request_nonce: u128,
-    /// The file's backing S3 object and pending truncates before this flush. The upload takes the
-    /// bytes that weren't rewritten from that object.
+    /// The file's backing S3 object and pending truncates before this flush. That old object
+    /// supplies the parts of the file that were not rewritten.
     pub layout_before_flush: FileLayout,
     /// Whether the file's data or size has changed, so that the object's bytes must be uploaded. S3
     /// may still copy unchanged parts from the old object. If false, a server-side copy with new
@@ -121,17 +135,21 @@ pub struct ObjectUploadPlan {
     pub inline_body: Option<Vec<u8>>,
     /// Extended attributes, for the object's metadata.
     pub xattrs: Xattrs,
-    /// Identifies a file with hard links. Each name of the file has an S3 object of its own, and a
-    /// mark in each object's metadata shows that they are one file. `None` for a file with one
-    /// name.
+    /// Set for a file with hard links, and `None` for a file with one name.
+    ///
+    /// Each name of such a file has an S3 object of its own. The leader derives a signed metadata
+    /// entry from this value. That entry shows which objects are the same version of one file.
     pub hard_link_version: Option<HardLinkVersion>,
-    /// Whether the old object has headers or metadata from other programs, or is a directory marker
-    /// with content. The new object keeps all of these (R76).
+    /// Whether the S3 object that this upload replaces has something that Ebbtide didn't write:
+    /// headers, metadata, or a body in a directory's `dir/` object. The new object must preserve
+    /// what the old one had (R76).
     pub has_foreign_metadata: bool,
-    /// Whether to use a multipart upload even for a small object, so that the object gets a
-    /// different form of etag. An earlier request that got no reply may still reach S3. If a plain
-    /// PUT produced the etag in that request's If-Match, the stale request would succeed
-    /// (docs/change/PROTOCOL.md, R79).
+    /// Whether to use a multipart upload even for a small object, to guard against an earlier
+    /// request that got no reply.
+    ///
+    /// That request may still reach S3, with an old etag in If-Match. A plain PUT of the old bytes
+    /// would produce the same etag again, so the stale request would succeed. A multipart upload
+    /// gives a different etag (docs/change/PROTOCOL.md, R79).
     pub forces_multipart: bool,
     /// When the PUT's signature expires, in seconds since 1970 by S3's clock. An early expiry
     /// limits how late a lost request can take effect. `None`: the PUT gets an ordinary signature.
@@ -174,8 +192,9 @@ impl ObjectUploadPlan {
         } else if !self.is_nonempty_non_inline_file() {
             UploadMethod::LeaderPut
         } else if size > STRIPE_BYTES {
-            // An object larger than one 16 MiB stripe is always uploaded in parts. Readers rely on
-            // this rule: from the object's size they know where to find its checksums.
+            // An object larger than 16 MiB is always uploaded in parts, and its checksums go into a
+            // separate object. Readers rely on this rule: the size tells them whether to look there
+            // or in the object's metadata.
             UploadMethod::Multipart
         } else if !self.has_changed_data && self.layout_before_flush.backing_object.is_some() {
             UploadMethod::Copy
@@ -223,8 +242,9 @@ pub enum S3MutationResult {
     },
     /// The request had no effect, for this reason. The inode is dirty again and retried later.
     Failed(String),
-    /// Another writer's object is at the target S3 key. That object isn't overwritten, and the
-    /// file's path now refers to it (PROTOCOL §9).
+    /// Another writer's object is at the target S3 key, and wasn't overwritten. For a file, both
+    /// versions are kept: the object appears under the file's path, and the cluster's own file is
+    /// renamed to `name.conflict-<id>` (PROTOCOL §9).
     Foreign(ForeignObject),
     /// The request expected this cluster's earlier object at the S3 key, but another program has
     /// deleted that object. The state machine records the key as empty. The inode stays dirty, and
@@ -286,7 +306,7 @@ pub struct BackingObjectChange {
     pub actual_content: UnexpectedS3KeyContent,
 }
 
-/// What an S3 key holds in place of the object that a file expects there.
+/// What was found at an S3 key, when the file's expected object wasn't there.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum UnexpectedS3KeyContent {
     /// An object from an earlier request of this cluster. The leader had stopped waiting for that
@@ -302,7 +322,8 @@ pub enum UnexpectedS3KeyContent {
 /// uploaded whole, because the S3 object that held the rest of its bytes is lost.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct RescuedDirtyRanges {
-    /// The file whose dirty ranges were uploaded as separate S3 objects.
+    /// The file whose backing S3 object is lost. The file can't be uploaded whole, so each dirty
+    /// range was uploaded as a separate object.
     pub inode: InodeId,
     /// The write generation (the number of the flush) whose dirty ranges were uploaded.
     pub sealed_generation: Generation,
@@ -317,7 +338,8 @@ pub struct RescuedDirtyRange {
     pub file_offset: u64,
     /// The range's length in bytes.
     pub length: u64,
-    /// The etag of the S3 object that holds this dirty range of the file.
+    /// The etag of the S3 object in which this range was saved. The range has an object of its own,
+    /// because the rest of the file is lost.
     pub object_etag: String,
 }
 
@@ -355,11 +377,11 @@ pub struct AttrsFromS3Object {
     pub has_foreign_metadata: bool,
 }
 
-/// The attributes that few S3 objects have: a symlink target, extended attributes, or a hard link
-/// tag.
+/// The attributes that few S3 objects have: a symlink target, extended attributes, or a tag that
+/// marks several objects as hard links of one file.
 ///
-/// They share one field of [`AttrsFromS3Object`] so that old Raft log entries stay readable. In
-/// those entries the field was an `Option` with only the symlink target.
+/// These attributes share one field of [`AttrsFromS3Object`], so that old Raft log entries stay
+/// readable. In those entries the field was an `Option` with only the symlink target.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum ExtraObjectAttrs {
     /// The S3 object has no symlink target, no extended attributes and no hard link tag.
@@ -368,14 +390,14 @@ pub enum ExtraObjectAttrs {
     Target(Vec<u8>),
     /// The S3 object has these extended attributes, and is neither a symlink nor a hard link.
     Xattrs(Xattrs),
-    /// The S3 object has both a symlink target and extended attributes, or is one of several hard
-    /// links of a file.
+    /// Holds all of these attributes, for the cases that no other variant covers. The object either
+    /// is one of several hard links of a file, or is a symlink with extended attributes.
     CombinedExtraAttrs(Box<CombinedExtraAttrs>),
 }
 
-/// The symlink target, extended attributes and hard link tag of an S3 object. Used if the object is
-/// a hard link, or has both a target and extended attributes
-/// ([`ExtraObjectAttrs::CombinedExtraAttrs`]).
+/// All rare attributes of an S3 object together ([`ExtraObjectAttrs::CombinedExtraAttrs`]). Used in
+/// two cases: the object stores one name of a file with hard links, or the object is a symlink with
+/// extended attributes.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CombinedExtraAttrs {
     /// Target of a symlink.
@@ -387,9 +409,11 @@ pub struct CombinedExtraAttrs {
     pub hard_link_tag: Option<HardLinkTag>,
 }
 
-/// Identifies one flushed version of a file with hard links. Each name of the file has an S3 object
-/// of its own. From this version the leader derives a signed mark for each object's metadata, which
-/// shows that the objects are one file (docs/change/PROTOCOL.md, R58).
+/// Identifies one flushed version of a file with hard links.
+///
+/// Each name of the file has an S3 object of its own. The leader derives a signed entry from this
+/// version, and puts it into each object's metadata. These entries show that the objects are one
+/// file (docs/change/PROTOCOL.md, R58).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct HardLinkVersion {
     /// The file's inode.
@@ -457,9 +481,12 @@ impl ExtraObjectAttrs {
 pub struct DirEntryFromS3 {
     /// Name in the directory.
     pub name: Vec<u8>,
-    /// The entry's S3 object. A directory may have no object `dir/` of its own. The field is then
-    /// either `None`, or the key `dir/` with an empty etag. That key records where the directory
-    /// was found, because a parent directory may have been renamed since.
+    /// The entry's S3 object.
+    ///
+    /// A directory may have no object `dir/` of its own. The field is then either `None`, or a
+    /// placeholder with an empty etag. The placeholder's key says under which prefix the
+    /// directory's objects are in S3. That prefix may differ from the path, if a parent directory
+    /// has been renamed since.
     pub object: Option<ListedS3Object>,
     /// The inode's attributes.
     pub attrs: AttrsFromS3Object,
@@ -501,13 +528,14 @@ pub enum NotificationToPrimary {
         /// The id of the file's version in S3 before the flush. Chunks that data nodes cached
         /// earlier are tagged with this id.
         old_content: ContentId,
-        /// Number of bytes of the new S3 object that belong to the file.
+        /// How many leading bytes of the new S3 object are still part of the file. This is less
+        /// than the object's size if the file was truncated during the flush.
         valid_bytes: u64,
         /// How many bytes of the file's previous S3 object or inline data were still valid when the
         /// upload was planned. A truncate had cut off the rest.
         old_valid_bytes: u64,
-        /// An upper bound on the file offsets that clients were allowed to write, in bytes. The
-        /// notification goes to each primary that stores a part of the file below this offset.
+        /// No client was allowed to write the file beyond this byte offset. So the leader reports
+        /// the completed flush only to the primaries that store parts of the file below it.
         write_offset_limit: u64,
     },
     /// A flush to S3 was aborted.
@@ -516,41 +544,43 @@ pub enum NotificationToPrimary {
         inode: InodeId,
         /// The write generation (the number of the flush) that the aborted flush was to upload.
         generation: Generation,
-        /// An upper bound on the file offsets that clients were allowed to write, in bytes. The
-        /// notification goes to each primary that stores a part of the file below this offset.
+        /// No client was allowed to write the file beyond this byte offset. So the leader reports
+        /// the aborted flush only to the primaries that store parts of the file below it.
         write_offset_limit: u64,
     },
-    /// Tells the primaries to apply a truncate of the file. The state machine keeps the truncate as
-    /// pending until every primary has recorded it in its journal.
+    /// Tells the data nodes that store a file to apply a truncate. They get the file's new layout,
+    /// which lists its pending truncates. The state machine keeps the truncate as pending until
+    /// every primary has journaled it.
     ApplyLayout {
         /// The file that was truncated.
         inode: InodeId,
-        /// The write generation of the truncate. Once all primaries have acknowledged the
-        /// notification, the file's pending truncates up to this generation count as applied.
+        /// Identifies the truncate, by a per-file counter that rises with each truncate or flush.
+        /// Once all primaries have acknowledged this `ApplyLayout`, the file's pending truncates up
+        /// to this number count as applied.
         generation: Generation,
-        /// An upper bound on the file offsets that clients were allowed to write, in bytes. The
-        /// notification goes to each primary that stores a part of the file below this offset.
+        /// No client was allowed to write the file beyond this byte offset. So the leader sends the
+        /// truncate only to the primaries that store parts of the file below it.
         write_offset_limit: u64,
     },
     /// Tells the primaries to discard all data of a file that was deleted.
     Drop {
         /// The deleted file.
         inode: InodeId,
-        /// An upper bound on the file offsets that clients were allowed to write, in bytes. The
-        /// notification goes to each primary that stores a part of the file below this offset.
+        /// No client was allowed to write the file beyond this byte offset. So the leader reports
+        /// the deletion only to the primaries that store parts of the file below it.
         write_offset_limit: u64,
     },
-    /// Fences a writer whose session has expired: tells the primaries to refuse further writes of
-    /// the writer's write generation. The primaries reply how far the file was written, which gives
-    /// the file's size.
+    /// Fences a writer whose session has expired: tells the primaries to refuse further writes
+    /// under that writer's access grant. The primaries reply how far the file was written, which
+    /// gives the file's size.
     Fence {
-        /// The file that the expired session had open for writing.
+        /// The file to fence. A client had it open for writing when that client's session expired.
         inode: InodeId,
-        /// The write generation in which the expired session was allowed to write. The primaries
-        /// must refuse further writes with this number.
+        /// The number that the fenced client's writes carry, from its access grant for the file.
+        /// The primaries must refuse further writes with this number.
         generation: Generation,
-        /// An upper bound on the file offsets that clients were allowed to write, in bytes. The
-        /// notification goes to each primary that stores a part of the file below this offset.
+        /// No client was allowed to write the file beyond this byte offset. So the leader sends the
+        /// fence only to the primaries that store parts of the file below it.
         write_offset_limit: u64,
     },
 }
@@ -586,11 +616,14 @@ pub struct PendingS3KeyOp {
 pub enum PendingS3KeyOpKind {
     /// The leader must delete the S3 object at the key.
     Delete,
-    /// The leader must look the S3 key up a last time. Earlier requests to the key got no reply,
-    /// and their signatures have now expired.
+    /// The leader must look the S3 key up, to settle earlier requests that got no reply. Their
+    /// signatures have now expired, so the result is final.
     ///
-    /// The leader first submits the command `FinalCheckBegin`. It then reports `LateObject` if one
-    /// of the requests took effect, `Failed` if the lookup failed, and otherwise `Deleted`.
+    /// The leader first submits the command `FinalCheckBegin`. It then reports:
+    ///
+    /// - `LateObject` if one of the requests took effect;
+    /// - `Failed` if the lookup failed;
+    /// - `Deleted` otherwise, which here only means that the key has no object from those requests.
     FinalCheck,
     /// The leader must find out whether an S3 request took effect, because the reply was lost or
     /// the previous leader died. The leader sends a HEAD, looks for the request's random id in the
@@ -605,13 +638,14 @@ pub enum PendingS3KeyOpKind {
         /// The write generation (the number of the flush) that the unanswered S3 request was to
         /// upload.
         generation: Generation,
-        /// The object's length in bytes, if the unanswered S3 request has succeeded.
+        /// The length in bytes of the object that the unanswered request was to write. Used if the
+        /// lookup shows that the request succeeded.
         length: u64,
-        /// The kind of S3 request that wrote the object. `None`: the request was a delete.
+        /// How the unanswered request was to write the object. `None`: the request was a delete.
         method: Option<UploadMethod>,
-        /// For how many more ms S3 may execute the unanswered request. This is the last value that
-        /// a leader wrote to the Raft log ([`LostS3ReplyRecord::remaining_signature_ttl_ms`]).
-        /// `None`: no leader has logged a value yet.
+        /// How long S3 could still execute the unanswered request, in ms from when a leader last
+        /// logged this value ([`LostS3ReplyRecord::remaining_signature_ttl_ms`]). `None`: no leader
+        /// has logged a value yet.
         remaining_signature_ttl_ms: Option<u64>,
     },
 }
@@ -625,8 +659,8 @@ pub struct LostS3ReplyRecord {
     pub remaining_signature_ttl_ms: u64,
 }
 
-/// A change that another program made to a file's object in S3, and that the namespace should take
-/// over.
+/// A change that another program made to a file's object in S3. The namespace must be updated to
+/// match.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct OutsideS3Change {
     /// The file whose S3 object another writer has replaced or deleted.

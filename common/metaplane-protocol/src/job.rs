@@ -11,13 +11,17 @@ pub const RESERVED_DIR_NAME: &[u8] = b".ebb";
 /// is [`RESERVED_DIR_NAME`].
 pub const JOBS_DIR_NAME: &[u8] = b"jobs";
 /// The S3 key prefix for the temporary files of jobs, which are uploaded only when data nodes can't
-/// keep them. The prefix is followed by the cluster's incarnation number and a slash.
+/// keep them. The prefix is followed by a number and a slash. That number, the cluster incarnation,
+/// differs for each cluster that has run on this bucket.
 pub const SPILL_S3_KEY_PREFIX: &str = ".ebb/jobs/";
-/// Maximum number of jobs, including those whose files are being removed.
+/// Maximum number of jobs (temporary directories), including ended jobs whose files are being
+/// removed.
 pub const JOBS_MAX: usize = 1_024;
-/// How long the leader waits after an unreachable node's lease has ended, in ms. The leader then
-/// declares the temporary files of jobs on that node lost. The lease is over 3.5 s after the last
-/// heartbeat, so the total is 10 s.
+/// How long the leader waits, after an unreachable node's lease has ended, before it gives up the
+/// temporary job files on that node. In ms.
+///
+/// The lease ends 3.5 s after the node's last heartbeat, so the files are given up after 10 s of
+/// silence.
 pub const JOB_FILE_ABANDON_DELAY_MS: u64 = 6_500;
 /// Maximum length of a job's label in bytes. A label has letters, digits, `.`, `_` and `-`.
 pub const JOB_LABEL_BYTES_MAX: usize = 64;
@@ -35,8 +39,8 @@ pub const JOB_HOLD_MS_MAX: u64 = 30 * 24 * 3_600 * 1_000;
 pub enum TmpfileDestination {
     /// The tmpfile is meant for an ordinary directory, whose files are flushed to the S3 bucket.
     Bucket,
-    /// The tmpfile is meant for a job: a temporary directory whose files are deleted when the job
-    /// ends.
+    /// The tmpfile is meant for the temporary directory of a job. That directory's files are
+    /// deleted when the job ends.
     Job,
     /// The tmpfile is meant for the temporary directory of a latency-sensitive job, whose files are
     /// kept on RAM-backed data nodes (PROTOCOL R92).
@@ -44,7 +48,8 @@ pub enum TmpfileDestination {
 }
 
 impl TmpfileDestination {
-    /// Returns the destination for a tmpfile that will get its name in the directory `dir`.
+    /// Returns what kind of directory `dir` is: ordinary, or a job's temporary directory on devices
+    /// or in RAM. A nameless file (O_TMPFILE) that will be linked into `dir` is stored accordingly.
     pub fn from_dir_attr(dir: &Attr) -> Self {
         match (dir.is_in_job_dir, dir.inode.pg_pool_index()) {
             (false, _) => Self::Bucket,
@@ -66,14 +71,14 @@ pub struct JobHints {
     pub latency_sensitive: bool,
     /// Expected number of the job's parallel workers.
     pub concurrency: u32,
-    /// Expected total size of the job's files, in bytes.
+    /// Expected total size of the files in the job's temporary directory, in bytes.
     pub capacity_bytes: u64,
     /// Expected peak throughput of the job's reads and writes together, in bytes per second.
     pub peak_bytes_per_s: u64,
 }
 
-/// The state of a job: a temporary directory that exists as long as a client's session, or a time
-/// limit, keeps it alive.
+/// The state of a job: a temporary directory for one run of a program. The job lasts while the
+/// client session that holds it lives, and at least until `hold_expires_at`.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct JobInfo {
     /// The job's number, which is never reused.
@@ -82,7 +87,8 @@ pub struct JobInfo {
     pub label: String,
     /// The job's directory.
     pub dir: InodeId,
-    /// The job's volume id, which also encodes the job's owner.
+    /// The id under which the job's files count for quotas and access rights, as if the job were a
+    /// volume. The id also encodes the job's owner.
     pub volume: VolumeId,
     /// The label of the client session that keeps this job alive. `None`: that session has ended.
     pub holding_session_label: Option<String>,
@@ -96,19 +102,20 @@ pub struct JobInfo {
     /// The storage that the job's files have used so far, in byte-milliseconds, for the user's
     /// bill.
     pub billed_usage: crate::bill::ByteMillisUsage,
-    /// The peak total size of the job's files, in bytes.
+    /// The highest total size that the files in the job's temporary directory have reached, in
+    /// bytes.
     pub peak_total_file_bytes: u64,
     /// Whether the job has ended, so that its temporary directory and files are being removed.
     pub has_ended: bool,
 }
 
 impl JobInfo {
-    /// The name of the job's directory: `LABEL-NUMBER`.
+    /// Returns the name of this job's temporary directory: `LABEL-NUMBER`.
     pub fn name(&self) -> String {
         format!("{}-{}", self.label, self.id)
     }
 
-    /// The absolute path of the job's directory within the file system.
+    /// Returns the absolute path of this job's temporary directory within the file system.
     pub fn path(&self) -> String {
         format!("/.ebb/jobs/{}", self.name())
     }
@@ -121,8 +128,8 @@ impl JobInfo {
 pub struct JobTotals {
     /// Number of jobs, including those whose files are being removed.
     pub jobs: u32,
-    /// Number of live jobs that asked to keep their temporary files in RAM
-    /// ([`JobHints::latency_sensitive`]).
+    /// Number of jobs (temporary directories) that have not ended, and asked to keep their files in
+    /// RAM ([`JobHints::latency_sensitive`]).
     pub latency_sensitive: u32,
     /// Sum of [`JobHints::capacity_bytes`] of the live jobs.
     pub capacity_bytes: u64,

@@ -40,29 +40,32 @@ pub const OPEN_LEASES_PER_SESSION_MAX: usize = 65_536;
 /// gives back in one [`WatchRequest`].
 pub const RETURNED_LEASES_PER_WATCH_MAX: usize = 8_192;
 
-/// The bit position at which lease numbers, and the epochs of clients' caches, contain the index of
-/// the metadata shard that issued them. A client needs the shard's index because its cache has data
-/// from several shards.
+/// The bit position of the issuing metadata shard's index, within a lease number or a
+/// [`CacheLease::cache_epoch`]. A client caches data from several shards, and so must know which
+/// shard issued each number.
 pub const LEASE_NUMBER_SHARD_SHIFT: u32 = 56;
-/// The bit position at which lease numbers, and the epochs of clients' caches, contain the leader's
-/// Raft term. Including the term ensures that successive leaders issue different numbers.
+/// The bit position of the leader's Raft term, within a lease number or a
+/// [`CacheLease::cache_epoch`]. Because of the term, successive leaders never issue the same
+/// number.
 pub const LEASE_NUMBER_RAFT_TERM_SHIFT: u32 = 32;
 
-/// Returns the metadata shard that issued `number`, which is a lease number or the epoch of a
-/// client's cache.
+/// Returns the metadata shard that issued `number`, which is a [`CacheLease::lease_number`] or a
+/// [`CacheLease::cache_epoch`].
 pub fn issuing_shard_of(number: u64) -> u8 {
     number.to_be_bytes()[0]
 }
 
-/// Maximum length of each of the two inode lists in a [`crate::Request::Mutate`]: the inodes that
-/// the client has dropped from its cache, and the inodes that it keeps without a recall.
+/// Maximum length of each of the two inode lists in a [`crate::Request::Mutate`]. One lists the
+/// inodes that the client has dropped from its cache. The other lists the inodes that the leader
+/// needn't recall from this client because of the mutation.
 pub const DROPPED_INODES_PER_MUTATION_MAX: usize = crate::batch::CHANGES_PER_BATCH_MAX;
 
 /// Permission to keep the contents of a reply in a cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CacheLease {
-    /// The epoch of the client's cache in which the lease was issued. A new epoch voids all leases
-    /// of the client at this metadata shard.
+    /// The number that the leader had assigned to the client's whole cache when it issued this
+    /// lease. By assigning a new epoch, the leader voids all of the client's leases at this
+    /// metadata shard.
     pub cache_epoch: u64,
     /// The lease's number. Later leases have higher numbers.
     pub lease_number: u64,
@@ -87,22 +90,22 @@ pub struct WatchRequest {
     /// The epoch of the client's cache, from the leader's previous reply. A new epoch voids all of
     /// the client's leases. 0: the cache is empty.
     pub cache_epoch: u64,
-    /// Counts the session's watch calls, from 1, so that the leader can recognise a delayed older
-    /// call. A client without a cache always sends 0.
+    /// The position of this request among the session's `WatchRequest`s, from 1. It lets the leader
+    /// recognise a delayed older request. A client without a cache always sends 0.
     pub watch_call_number: u64,
     /// Number of the last recall that the client has carried out.
     pub completed_recall_number: u64,
-    /// For how many more ms the client's kernel may use cached names of the directories that the
-    /// leader has recalled. At most [`KERNEL_CACHE_GRACE_PERIOD_MAX`]. Must be 0 if `cache_epoch`
-    /// is 0.
+    /// For how many more ms the client's kernel may still use cached names, in directories whose
+    /// leases the leader has recalled. At most [`KERNEL_CACHE_GRACE_PERIOD_MAX`]. Must be 0 if the
+    /// client's cache is empty, which it shows by a `cache_epoch` of 0.
     pub kernel_cache_grace_ms: u32,
     /// The open leases (opens for reading that aren't in the Raft log) that the client gives back.
     /// Each pair is a file and a lease number, and covers the file's leases up to and including
     /// that number. At most [`RETURNED_LEASES_PER_WATCH_MAX`] pairs.
     pub returned_open_leases: Vec<(InodeId, u64)>,
-    /// Tells the leader that all open leases (opens for reading that aren't in the Raft log) that
-    /// the client still uses date from this epoch of the client's cache. 0: the client doesn't know
-    /// of such an epoch.
+    /// The `cache_epoch` in which the client got all open leases that it still uses, or 0 if it
+    /// knows of no single such epoch. An open lease is an open for reading that isn't in the Raft
+    /// log.
     pub cache_epoch_of_open_leases: u64,
 }
 
@@ -116,8 +119,8 @@ pub struct WatchReply {
     /// How long the client's metadata cache stays valid, in ms from the moment when the client sent
     /// its [`WatchRequest`].
     pub cache_lease_ms: u32,
-    /// Inodes that the client must remove from its cache. For a directory that includes the
-    /// entries.
+    /// The inodes that the client must remove from its cache. If an inode is a directory, the
+    /// client must remove its cached entries too.
     pub recalled_inodes: Vec<InodeId>,
     /// The leader numbers its recalls of cached inodes; this is the highest number in this reply.
     /// The client confirms the recalls by sending the number back in

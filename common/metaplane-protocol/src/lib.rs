@@ -1,20 +1,31 @@
 //! Requests, commands and replies of the metadata plane. No I/O.
 //!
-//! A request on a metadata port is one frame of opcode `Meta` whose body is an encoded [`Request`];
-//! the reply's body is an encoded [`Response`]. Client mutations ([`op::Op`]) carry
-//! `(session, sequence)` and take effect exactly once (I7). [`command::Command`] is what goes into
-//! the Raft log: an operation, or a result of the leader's own work (flush, S3, sessions, nodes).
+//! A request on a metadata port is one frame of opcode `Meta`, whose body is an encoded
+//! [`Request`]. The reply's body is an encoded [`Response`]. Client mutations ([`op::Op`]) carry
+//! `(session, sequence)`, and take effect exactly once (I7). A [`command::Command`] is what goes
+//! into the Raft log: a client's operation, or a result of the leader's own work.
 //!
-//! A create, for example, is an `Op::Create` (`op`) in a `Request::Mutate`. `shards` says which
-//! metadata shard gets it. There `rights` says what a token needs for it, according to the users
-//! and volumes of `user_table`, and `touches` lists the names that it concerns. The leader wraps it
-//! in a `command` for the log. The reply has the file's `attr`, or an `error`, and `lease` lets the
-//! client cache it. Later the leader stores the file in S3, with the plans and results of `flush`.
-//! In a delegated directory, the same create is one change of a `batch`.
+//! For example, the creation of a file uses the modules in this order:
 //!
-//! Reads are in `query`, the calls of data nodes in `node`, and those of operators in `admin`, with
-//! their data in `bill`, `check`, `dump` and `history`. `job`, `lock`, `object` and `xattr` each
-//! have the types of one feature, and `placement` decides which cores should have a group.
+//! 1. [`op`]: the client sends an `Op::Create` in a `Request::Mutate`.
+//! 2. [`shards`]: chooses the metadata shard that gets the request.
+//! 3. [`rights`], [`user_table`]: decide whether the caller's token allows the request.
+//! 4. [`touches`]: lists the names that the operation affects.
+//! 5. [`command`]: the leader writes the operation to the Raft log.
+//! 6. [`attr`], [`error`], [`lease`]: the reply has the file's attributes or an error, and a lease
+//!    for the client's cache.
+//! 7. [`flush`]: later the leader uploads the file to S3.
+//!
+//! In a delegated directory, the client instead queues the create in a change batch ([`batch`]).
+//!
+//! The other modules:
+//!
+//! - [`query`]: reads.
+//! - [`node`]: the calls of data nodes.
+//! - [`admin`]: the calls of operators, with their data in [`bill`], [`check`], [`dump`] and
+//!   [`history`].
+//! - [`job`], [`lock`], [`object`], [`xattr`]: the types of one feature each.
+//! - [`placement`]: assigns placement groups to data nodes.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -75,9 +86,12 @@ pub enum Request {
         /// with the id of the lease under which it was cached ([`lease`]). At most
         /// [`lease::DROPPED_INODES_PER_MUTATION_MAX`] inodes.
         dropped_from_cache: Vec<(InodeId, u64)>,
-        /// Inodes that stay in the client's cache: the leader needn't recall them from this client
-        /// because of this operation. Each inode comes with the current epoch of the client's
-        /// cache. At most [`lease::DROPPED_INODES_PER_MUTATION_MAX`] inodes.
+        /// Inodes that the leader needn't recall from this client because of this operation, so
+        /// they stay in the client's cache. Each inode comes with the client's current
+        /// [`lease::CacheLease::cache_epoch`].
+        ///
+        /// This list has the same length limit as `dropped_from_cache`:
+        /// [`lease::DROPPED_INODES_PER_MUTATION_MAX`].
         recall_exempt: Vec<(InodeId, u64)>,
     },
     /// A linearizable read.

@@ -37,9 +37,9 @@ pub struct RangeLockRequest {
 /// file ([`crate::op::Op::Append`]). Append locks conflict only with each other.
 pub const APPEND_LOCK_OWNER: u64 = u64::MAX;
 
-/// The placeholder id of the open file description in an append lock, which gives one session the
-/// sole right to append to a file. An append lock belongs to the whole session, so it has no real
-/// open file description.
+/// The value that append locks have in place of the id of an open file description. An append lock
+/// gives one session the sole right to append to a file. It belongs to the whole session, not to
+/// one open file.
 pub const APPEND_LOCK_DUMMY_FILE_ID: u64 = 0;
 
 /// Builds the request that takes or releases a file's append lock, depending on `mode`. The append

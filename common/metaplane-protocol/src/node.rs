@@ -1,4 +1,5 @@
-//! Requests of data nodes.
+//! The requests that data nodes send to the metadata leader (registration and heartbeats), and the
+//! leader's replies.
 
 use crate::attr::UnixNanos;
 use ebb_dataplane_protocol::auth::LiveSessions;
@@ -11,8 +12,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// A request of a data node to the leader.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum NodeCall {
-    /// Registers a data node and its address when the node starts. A node with a known store keeps
-    /// its node id. Reply `Registered`.
+    /// Registers a data node and its address when the node starts. If the cluster already knows the
+    /// id on the node's disk (`store`), the node keeps its node id. Reply `Registered`.
     Register {
         /// The random identity of the node's store, chosen when the store was formatted.
         store: u128,
@@ -29,7 +30,7 @@ pub enum NodeCall {
         host: String,
         /// The TCP ports on which the node serves file data: one port for each of its cores.
         ports: Vec<u16>,
-        /// The node's space for chunks, in bytes.
+        /// The node's space for file data, in bytes.
         capacity_bytes: u64,
         /// A random id of this start of the node's process. A newer process replaces an older
         /// process of the same node.
@@ -49,8 +50,8 @@ pub enum NodeCall {
         /// The placement groups in which the node has dirty data, or blocks that it keeps unchanged
         /// for a running flush to S3.
         dirty_groups: Vec<PgId>,
-        /// Membership changes that the node's cores request for the placement groups of which they
-        /// are primary.
+        /// The membership changes that this node requests, for the placement groups in which it is
+        /// the primary.
         membership_requests: PgMembershipRequests,
         /// The node's last S3 request that failed or got no reply, as (description, age in ms).
         s3_error: Option<(String, u64)>,

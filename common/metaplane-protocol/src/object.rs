@@ -13,8 +13,9 @@ use std::collections::BTreeMap;
 /// The extended attribute that stores a file's S3 object headers, such as the content type and user
 /// metadata ([`S3ObjectHeaders`]). Mounts don't list this attribute.
 pub const HEADERS_XATTR: &[u8] = b"trusted.ebb.s3";
-/// The name of a stored header that holds the file's etag from when the headers were saved. If the
-/// etag has changed since, the headers in [`HEADERS_CLEARED_ON_WRITE`] are outdated.
+/// The name of an internal entry among a file's S3 headers, which are kept in [`HEADERS_XATTR`].
+/// The entry has the file's etag at the time when that attribute was written. If the etag has
+/// changed since, the headers in [`HEADERS_CLEARED_ON_WRITE`] are outdated.
 const CONTENT_ETAG_HEADER: &str = "ebb-of";
 /// The name of the stored header with the checksum that an S3 client sent with its upload.
 pub const CHECKSUM_HEADER: &str = "ebb-sum";
@@ -40,7 +41,7 @@ pub const STORED_HTTP_HEADERS: [&str; 6] = [
 /// the file is flushed to the bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
 pub struct Etag {
-    /// The MD5 of the file's bytes if `parts` is 0. Otherwise an opaque hash.
+    /// The MD5 of the file's bytes if `part_count` is 0. Otherwise an opaque hash.
     pub hash: [u8; 16],
     /// The number after the dash in the etag of a multipart upload; 0 for an etag without a dash.
     /// An etag that Ebbtide makes up without knowing the MD5 has 1 here, so that no client mistakes
@@ -126,7 +127,7 @@ impl S3ObjectHeaders {
     }
 }
 
-/// The etag and headers that an S3 PUT through the gateway gives a file.
+/// The etag and HTTP headers for a new file that an S3 client has uploaded through the gateway.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct GatewayPutMetadata {
     /// The new file's etag.
@@ -145,8 +146,8 @@ pub enum DeleteTarget {
     /// Deletes only the S3 object `dir/` that marks a directory. The directory itself stays while
     /// it has entries.
     Marker,
-    /// Deletes a directory that is empty and has no object `dir/` of its own in S3. For any other
-    /// directory, the operation fails with `NotEmpty`.
+    /// The target must be an implied directory, which has no object `dir/` of its own in S3. The
+    /// directory must also be empty. For any other directory, the delete fails with `NotEmpty`.
     Implied,
 }
 

@@ -24,7 +24,8 @@ pub struct OpenMode {
     /// that the metadata plane knows this before a data node gets any bytes (I2).
     pub write: bool,
     /// Whether to truncate the file to size zero (O_TRUNC). The truncate also raises the file's
-    /// write generation, which tells earlier writes from later writes.
+    /// write generation, a number that each write carries. So data nodes can drop the writes from
+    /// before the truncate, and keep the later ones.
     pub truncate: bool,
 }
 
@@ -62,7 +63,7 @@ pub enum Op {
     ///
     /// - after a data node has replied `NeedGrant`, `StaleLayout` or `StaleGeneration`
     /// - after a change of the cluster map
-    /// - for the first write through a handle that was opened for reading
+    /// - before its first write through a handle whose grant so far allows only reads
     ///
     /// Fails with `Stale` if another S3 writer has replaced the file's object. Reply
     /// [`OpReply::Opened`].
@@ -114,9 +115,11 @@ pub enum Op {
         /// The name in the directory.
         name: EntryName,
     },
-    /// Renames a file or directory. If the new name exists, the same log entry removes that target,
-    /// and arranges the cleanup of its S3 object and dirty data. So the cleanup can't hit the
-    /// renamed file (I6). Reply [`OpReply::Done`].
+    /// Renames a file or directory. Reply [`OpReply::Done`].
+    ///
+    /// If the new name exists, the same log entry removes the replaced file, and schedules the
+    /// deletion of its S3 object and dirty data. That deletion is tied to the replaced file, not to
+    /// the name, so it never hits the renamed file (I6).
     Rename {
         /// The directory that contains the entry before the rename.
         parent: InodeId,
@@ -152,7 +155,8 @@ pub enum Op {
         /// metadata shard, that shard creates the file.
         dir: InodeId,
     },
-    /// Gives a name to a complete file, so that the file appears atomically with all its bytes.
+    /// Creates a file under a name, so that it appears atomically with all its bytes. The bytes are
+    /// either in the request, or already written to a nameless file from [`Op::CreateTmpfile`].
     /// Reply [`OpReply::Attr`].
     Publish(PublishFileRequest),
     /// Locks or unlocks a byte range of a file that the session has open. If another owner's lock
@@ -228,7 +232,7 @@ pub enum Op {
     /// Creates a job: a temporary directory that exists as long as this session keeps it alive
     /// ([`crate::job`]). Reply [`OpReply::Job`].
     BeginJob {
-        /// The job's label.
+        /// A text chosen by the user. It becomes part of the name of the new temporary directory.
         label: String,
         /// The capacity, throughput and latency that the job will probably need.
         hints: JobHints,
@@ -245,8 +249,8 @@ pub enum Op {
         /// client's session ends.
         hold_ms: u64,
     },
-    /// Ends a job. From now on no session can add a name in the job's directory, and the job's
-    /// files are removed. Reply [`OpReply::Done`].
+    /// Ends a job, and so deletes its temporary directory. From now on no session can add a name in
+    /// that directory, and its files are removed. Reply [`OpReply::Done`].
     EndJob {
         /// The job's number.
         job: u64,
@@ -256,7 +260,7 @@ pub enum Op {
     Extend {
         /// The file to grow.
         inode: InodeId,
-        /// The file's minimum size, in bytes.
+        /// The size in bytes to which the file grows. A file that is already larger keeps its size.
         size: u64,
     },
     /// Creates a directory like [`Op::Mkdir`], but writes no marker object `dir/` to S3
@@ -273,8 +277,10 @@ pub enum Op {
         /// The owning group's id.
         gid: u32,
     },
-    /// Removes a directory entry with the semantics of S3's DELETE. Unlike an unlink, the operation
-    /// writes no object `dir/` to S3 to preserve the parent directory. Reply [`OpReply::Done`].
+    /// Removes a directory entry with the semantics of S3's DELETE. Reply [`OpReply::Done`].
+    ///
+    /// An unlink may write a marker object `dir/` to S3, so that the emptied parent directory
+    /// survives there. This operation never writes that marker.
     Delete {
         /// The directory that contains the entry to delete.
         parent: InodeId,
@@ -289,7 +295,7 @@ pub enum Op {
     /// If this metadata shard has already decided the operation, the client gets the operation's
     /// reply. Otherwise the reply is `Invalid`, and the shard will never carry the operation out.
     Cancel {
-        /// The metadata shard in which the earlier operation is to be cancelled.
+        /// The metadata shard that got the operation which is being cancelled.
         shard: u8,
     },
     /// Applies the changes that the client made locally in its delegated directories, and requests
@@ -321,9 +327,9 @@ pub enum ReplaceCondition {
 /// (docs/change/PROTOCOL.md, R50).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PublishFileRequest {
-    /// Whether the published file may replace an existing file of the same name, and which.
+    /// Says which existing file of the same name, if any, the new file may replace.
     pub replace_condition: ReplaceCondition,
-    /// The directory in which the published file appears.
+    /// The directory in which the new file appears.
     pub parent_dir: InodeId,
     /// The name in the directory.
     pub name: EntryName,
@@ -348,13 +354,13 @@ pub enum NewFileContentSource {
     /// The client has already written the new file's bytes to data nodes, into a file without a
     /// name that [`Op::CreateTmpfile`] created.
     Reserved {
-        /// The client's handle of the nameless file that holds the bytes.
+        /// The client's handle of the nameless file to which it has written the new file's content.
         handle: HandleId,
-        /// How far and when the client has written the nameless file. This gives the file's size
-        /// and times.
+        /// The end offsets and the time of the client's writes to the file, as reported at a close.
+        /// They give the new file's size and times.
         commit: WriteCommitRequest,
-        /// The etag and HTTP headers, if the file comes from a PUT through the S3 gateway. As with
-        /// a PUT to S3 itself, no object `dir/` is then written for the parent directory.
+        /// The etag and HTTP headers, if the file comes from a PUT through the S3 gateway. Such a
+        /// PUT doesn't create a marker object for the parent directory, just as in S3 itself.
         object: Option<Box<GatewayPutMetadata>>,
     },
 }
@@ -395,7 +401,8 @@ pub struct WriteCommitRequest {
     pub attr_changes: SetAttr,
 }
 
-/// An opened file.
+/// The reply to an open: the file's attributes, its handle, and the permission to access its data
+/// on data nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct OpenFileReply {
     /// The file's attributes after the open.
@@ -432,8 +439,8 @@ pub enum OpReply {
     /// session now keeps the job alive.
     Job(Box<JobInfo>),
     /// The file's attributes after [`Op::Commit`] or [`Op::Publish`], if the file is write-through.
-    /// Each fsync and close of this file must wait for S3, so the client has to end them with
-    /// [`AdminCall::Store`](crate::AdminCall::Store).
+    /// Each fsync and close of such a file must wait for S3. So before that call returns, the
+    /// client must have the file flushed with [`AdminCall::Store`](crate::AdminCall::Store).
     WriteThrough(Attr),
     /// The reply to [`Op::Batch`]: the batch is in the Raft log.
     Batched(Box<BatchReply>),

@@ -1,18 +1,21 @@
-//! Which cores should have which placement groups.
+//! Decides which data node cores (threads) should hold which placement groups.
 //!
-//! * Groups with one copy: [`assign_unreplicated_pgs`] gives each core its exact share, and
+//! - Groups with one replica: [`assign_unreplicated_pgs`] gives each core its exact share, and
 //!   moves as few groups as that takes. The fullest core decides when the cluster must grow, so an
 //!   uneven spread costs nodes.
-//! * Groups with several copies: [`choose_replica_cores`] uses weighted rendezvous hashing. Its
-//! result doesn't depend on the present members, which change many times during one move. * Memory
-//! nodes get the groups of latency-sensitive jobs, and no others (PROTOCOL R92).
+//! - Groups with several replicas: [`choose_replica_cores`] uses weighted rendezvous hashing. Its
+//!   result doesn't depend on the present members, which change many times during one migration.
+//! - Nodes that keep their data in RAM get only the groups for latency-sensitive jobs (PROTOCOL
+//!   R92).
 //!
-//! In this crate because two others use it: the controller plans the primaries, and the leader the
-//! members. The state machine doesn't use it, because scores are floating-point numbers.
+//! The module is in this shared crate because it has two users: the controller plans the primaries,
+//! and the metadata leader plans the members. The state machine doesn't use it, because scores are
+//! floating-point numbers.
 //!
-//! Score = -w / ln(u), u uniform in (0,1) from a hash of (group, node, core): Thaler and
-//! Ravishankar, "Using Name-Based Mappings to Increase Hit Rates" (1998), in the weighted form of
-//! Schindelhauer and Schomaker (2005).
+//! A core's score for a group is `-w / ln(u)`. `w` is the core's share of its node's capacity. `u`
+//! is uniform in (0,1), from a hash of group, node and core. See Thaler and Ravishankar, "Using
+//! Name-Based Mappings to Increase Hit Rates" (1998), in the weighted form of Schindelhauer and
+//! Schomaker (2005).
 
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, NodeInfo, PgId, StorageMedium};
 use std::collections::BTreeMap;
@@ -47,9 +50,9 @@ pub fn assign_unreplicated_pgs(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMa
             .into_iter()
             .flat_map(|(core, vacancies)| std::iter::repeat_n(core, vacancies));
         for ((pg, now), to) in surplus.into_iter().zip(free) {
-            // If the chosen core is on the placement group's current node, the group stays on its
-            // current core. A node can't have two members of one group, so the group's dirty data
-            // would have to be flushed to S3 first.
+            // Never move a placement group between two cores of the same node. A node can't have
+            // two members of one group, so the dirty data couldn't be copied to the new core. It
+            // would have to be flushed to S3 before the move.
             placed.insert(pg, now.filter(|now| now.node == to.node).unwrap_or(to));
         }
     }

@@ -13,8 +13,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Maximum number of entries in one page of a directory.
 pub const DIR_PAGE_ENTRIES_MAX: u32 = 1000;
 
-/// Maximum number of further files that a client can prefetch in the request that looks up or opens
-/// one file.
+/// Maximum number of files that a client can prefetch with one lookup or open, in addition to the
+/// file that the request is for.
 pub const PREFETCH_FILES_MAX: u32 = 64;
 
 /// A linearizable read of the metadata.
@@ -27,8 +27,9 @@ pub enum Query {
         parent: InodeId,
         /// The name in the directory.
         name: EntryName,
-        /// How many following entries to prefetch, at most [`PREFETCH_FILES_MAX`]. If not 0, the
-        /// reply may be a [`QueryReply::LeasedPage`] with the entry and some of those after it.
+        /// How many of the directory's entries that follow `name` to prefetch, at most
+        /// [`PREFETCH_FILES_MAX`]. If not 0, the reply may be a [`QueryReply::LeasedPage`] that
+        /// begins with `name`.
         prefetch: u32,
     },
     /// Looks up a path from the root directory; doesn't follow symbolic links. Reply
@@ -69,24 +70,28 @@ pub enum Query {
     /// Finds a lock on the file that conflicts with the given lock, as F_GETLK does. Reply
     /// [`QueryReply::Locked`].
     Locked(InodeId, RangeLockRequest),
-    /// Announces that the client has closed a descriptor of a locked file, so its request to
-    /// release the locks may be on the way. For a moment, another client's conflicting lock request
-    /// isn't refused because of this session's locks (docs/change/PROTOCOL.md, R74). Reply
+    /// Announces that the client has closed a descriptor of a locked file, and so may be about to
+    /// release the file's locks.
+    ///
+    /// For a moment, the leader then delays other lock requests that conflict only with this
+    /// session's locks, instead of refusing them at once (docs/change/PROTOCOL.md, R74). Reply
     /// [`QueryReply::Locked`] with `None`.
     AnnounceClose(InodeId),
     /// Reads an inode's extended attributes. Reply [`QueryReply::Xattrs`].
     Xattrs(InodeId),
-    /// Whether an inode is write-through (docs/change/PROTOCOL.md, R109). Reply
-    /// [`QueryReply::IsWriteThrough`].
+    /// Asks whether an inode is write-through, which means that fsync and close wait until S3 has
+    /// the data (docs/change/PROTOCOL.md, R109). Reply [`QueryReply::IsWriteThrough`].
     IsWriteThrough(InodeId),
     /// Opens a file for reading without a Raft log entry. Instead of a handle the client gets an
     /// *open lease*, which only the leader's memory records (docs/change/PROTOCOL.md, R59). The
     /// reply may also have open leases on files that the client is likely to open next. Only for
     /// sessions with a cache. Reply [`QueryReply::Fetched`].
     Fetch(InodeId, PrefetchRequest),
-    /// Looks up a name, and opens its file for reading without a Raft log entry, as
-    /// [`Query::Fetch`] does. The client may also cache the directory entry, under the reply's
-    /// lease. If the file can't be opened in this way, the reply is that of [`Query::Lookup`].
+    /// Looks up a name and opens its file for reading, in one request. As with [`Query::Fetch`],
+    /// only the leader's memory records the open, so the client gets a lease instead of a handle.
+    /// The client may also cache the directory entry under that lease.
+    ///
+    /// If the file can't be opened in this way, the reply is that of [`Query::Lookup`].
     FetchName {
         /// The directory in which the name is looked up.
         parent: InodeId,
@@ -121,10 +126,12 @@ pub enum Query {
         /// The last handle of the previous page.
         after: Option<(InodeId, HandleId)>,
     },
-    /// Reads a file's attributes like [`Query::GetAttr`], but recalls no delegation. So a reply
-    /// without a lease may lack changes that the delegation's holder has queued. Only `etag` and
-    /// `object_lineage` are reliable then, because queued changes can't alter these two
-    /// (docs/change/PROTOCOL.md, R153).
+    /// Reads a file's attributes like [`Query::GetAttr`], but recalls no delegation. A client uses
+    /// this to learn whether an open file's content has changed.
+    ///
+    /// If the reply has no cache lease, another client may have queued changes that the attributes
+    /// lack. Only [`Attr::etag`] and [`Attr::object_lineage`] are reliable then, because queued
+    /// changes can't alter them (docs/change/PROTOCOL.md, R153).
     Version(InodeId),
 }
 
@@ -132,9 +139,10 @@ pub enum Query {
 /// [`Query::Fetch`], to save later requests. The leader may send fewer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PrefetchRequest {
-    /// The files that the client expects to open next, and the directories that the leader should
-    /// list and descend into, depth first. The leader ignores all after the first
-    /// [`PREFETCH_FILES_MAX`].
+    /// The inodes to prefetch. For a file, the client expects to open it next. For a directory, the
+    /// leader should list it and descend into it, depth first.
+    ///
+    /// The leader looks only at the first [`PREFETCH_FILES_MAX`] inodes.
     pub candidate_inodes: Vec<InodeId>,
     /// Maximum number of files to prefetch. The same limit applies separately to the number of
     /// directories that are listed. Capped at [`PREFETCH_FILES_MAX`].
@@ -217,7 +225,7 @@ pub enum QueryReply {
     /// The file that [`Query::Fetch`] has opened for reading without a Raft log entry. `None`: that
     /// wasn't possible, and the client must send an ordinary `Op::Open`.
     Fetched(Option<Box<OpenWithLeaseReply>>),
-    /// All jobs, at most [`JOBS_MAX`](crate::job::JOBS_MAX).
+    /// All jobs (temporary directories), at most [`JOBS_MAX`](crate::job::JOBS_MAX).
     Jobs(Vec<JobInfo>),
     /// What a token allows.
     Rights(TokenRights),
@@ -257,8 +265,10 @@ pub struct FileWithOpenLease {
 /// the client can open the files without a further check.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct OpenWithLeaseReply {
-    /// The lease under which the client may cache the whole reply. Its lease number also identifies
-    /// the open lease (the permission to read without a handle) on each file in the reply.
+    /// The lease under which the client may cache the whole reply.
+    ///
+    /// The reply also permits the client to read each of its files without a handle. The same lease
+    /// number identifies those permissions, the open leases.
     pub cache_lease: CacheLease,
     /// The file that the client asked to open.
     pub opened_file: FileWithOpenLease,

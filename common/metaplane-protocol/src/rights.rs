@@ -110,9 +110,12 @@ impl UserTable {
             .is_none_or(|user| session_token.user_table_version < user.lost_at)
     }
 
-    /// Whether a token without an operator's rights may make `change` to the user table. The only
-    /// such change is that a volume's owner gives another user more access to the volume. Reducing
-    /// access needs an operator, because a user who loses a right also loses all sessions (R118).
+    /// Returns whether a token without an operator's rights may make `change` to the user table.
+    /// Only one kind of change is allowed: a volume's owner may give another user more access to
+    /// that volume.
+    ///
+    /// Reducing access needs an operator, because a user who loses a right also loses all sessions
+    /// (R118).
     pub fn is_allowed_for_volume_owner(
         &self,
         rights: &TokenRights,
@@ -190,12 +193,13 @@ pub struct SessionTokenInfo {
 /// A permission that a token must have for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequiredRight {
-    /// A right in an inode's volume.
+    /// The token needs this right in the volume that contains the inode.
     Inode(InodeId, AccessRight),
     /// The token needs this right for an open file, which is given by a handle of the session. The
     /// right is checked in the file's volume.
     Handle(HandleId, AccessRight),
-    /// The token needs the right to keep alive or end the job (a temporary directory) with this id.
+    /// The token needs the right to manage the job with this id: to renew its temporary directory,
+    /// or to end it.
     Job(u64),
     /// The right to begin a job.
     NewJob,
@@ -283,7 +287,8 @@ impl Op {
         )
     }
 
-    /// Whether the operation's reply may contain a write grant.
+    /// Returns whether the operation's reply may contain a signed permission to write the file on
+    /// data nodes.
     pub fn may_return_write_grant(&self) -> bool {
         match self {
             Self::Create { open, .. } | Self::Open { open, .. } => open.write,

@@ -157,8 +157,8 @@ pub fn split_op_by_shard(op: &Op, count: u8) -> Option<Vec<Op>> {
         Op::ReleaseLocks { .. } => None,
         Op::MkdirWithoutMarker { .. } | Op::Delete { .. } | Op::Cancel { .. } => None,
         Op::BeginJob { .. } | Op::HoldJob { .. } | Op::EndJob { .. } => None,
-        // A change batch needs no splitting: the client builds a separate batch for each metadata
-        // shard.
+        // A batch of changes in delegated directories never spans metadata shards, because the
+        // client builds a separate batch for each shard.
         Op::Batch(_) => None,
     }
 }
@@ -213,8 +213,9 @@ pub const fn redirect_shard_and_count(response: &Response) -> Option<(u8, u8)> {
 pub struct RenamingClient {
     /// The session of the client that requests the rename.
     pub session: SessionId,
-    /// The epoch of the client's cache at the rename's source shard, from when the client sent the
-    /// rename. 0: the client had no cache there.
+    /// The client's [`CacheLease::cache_epoch`] at the rename's source shard, when the client sent
+    /// the rename. That number identifies the client's current set of cache leases. 0: the client
+    /// had no cache there.
     pub cache_epoch: u64,
 }
 
@@ -229,11 +230,11 @@ pub enum ShardCall {
     /// Asks how much each volume uses in the metadata shard: the total size of its files, and the
     /// number of its directory entries. Reply `VolumeUsage`.
     VolumeUsage,
-    /// Asks for the metadata shard's lines of the hourly storage bill that are possibly not yet
-    /// saved in the S3 bucket. Reply `Hours`.
+    /// Asks for the storage usage that the metadata shard has recorded for billing, by hour. The
+    /// reply has only the hours that may not be saved in the S3 bucket yet. Reply `Hours`.
     Hours,
-    /// Tells the metadata shard to save its part of the hourly storage bill in the S3 bucket. Reply
-    /// `Done`.
+    /// Tells the metadata shard to save its billing records in the S3 bucket. They say how much
+    /// storage each volume has used in each hour. Reply `Done`.
     StoreHours,
     /// Checks that no file has hard links both inside and outside of the directory with this path,
     /// and fails otherwise. Reply `Done`.
@@ -263,28 +264,35 @@ pub enum ShardCall {
     /// Asks how many commands the metadata shard's state machine has applied. The count is up to
     /// date: it covers every command whose reply was sent before this call. Reply `Number`.
     Sequence,
-    /// Asks which of these placement groups can't replace their lost member, because that member
-    /// may have the only copy of dirty data. The number beside each group is how many commands the
-    /// asked shard had applied when the member's lease ended. Reply `Groups`.
+    /// Asks which of these placement groups must wait for their lost member, because that member
+    /// may have the only copy of dirty data. Reply `Groups`.
+    ///
+    /// The number beside each group is the receiving shard's count of applied commands, taken when
+    /// the member's lease had expired. Writes that were permitted by later commands can't have
+    /// reached that member.
     GroupsAwaitingLostMember(Vec<(PgId, u64)>),
     /// Flushes these inodes to S3. Reply `Number`: how many failed.
     Flush(Vec<InodeId>),
-    /// Uploads inodes to temporary S3 keys, so that their data nodes can drop the data (R89).
-    /// Applies only to listed inodes that normally have no S3 object, such as the temporary files
-    /// of jobs. Reply `Number`: how many failed.
+    /// Uploads the given inodes to S3, so that their data nodes can drop the data (R89). Applies
+    /// only to files that normally have no S3 object, such as the temporary files of `ebb job run`.
+    /// Their objects get temporary keys, which don't match their paths. Reply `Number`: how many
+    /// failed.
     Spill(Vec<InodeId>),
-    /// Declares temporary files of jobs lost, if only an unreachable node had their data (R91). The
+    /// Gives up the temporary files of jobs whose data was only on an unreachable node (R91). The
     /// arguments are:
     ///
-    /// 1. the unreachable node
-    /// 2. how many commands the asked shard had applied when the node's lease ended
-    /// 3. the version of the cluster map that lists the node's placement groups
+    /// 1. the unreachable node;
+    /// 2. the receiving shard's count of applied commands when the node's lease had expired. Writes
+    ///    that were permitted later can't have reached the node;
+    /// 3. the version of the cluster map that lists the node's placement groups.
     ///
     /// Reply `Done`.
     GiveUpJobFiles(NodeId, u64, MapVersion),
-    /// Flushes an inode in order to free the S3 key of its old object, because another inode needs
-    /// that key. If the flag is `true`, the inode is uploaded to a temporary key. Reply `Number`: 0
-    /// if the flush succeeded.
+    /// Flushes an inode whose object is still at an old S3 key, because another inode needs that
+    /// key. The flush moves the object away.
+    ///
+    /// The `bool` says where to: a temporary key if `true`, and otherwise the key that matches the
+    /// inode's path. Reply `Number`: 0 if the flush succeeded.
     UnblockKey(InodeId, bool),
     /// Asks for each pair whether the inode is dirty in the placement group. Reply `Dirty`.
     Dirty(Vec<(PgId, InodeId)>),
@@ -293,11 +301,12 @@ pub enum ShardCall {
     Abandon {
         /// The unreachable data node.
         node: NodeId,
-        /// How many commands the asked shard had applied when the unreachable node's lease ended.
-        /// The node can't have data of writes that were granted later.
+        /// The receiving shard's count of applied commands, taken when the unreachable node's lease
+        /// had expired. If a later command allowed a client to write a file, the node can't have
+        /// data of those writes.
         command_sequence_at_lease_end: u64,
-        /// The version of the cluster map from which the caller knows the unreachable node's
-        /// placement groups. The call waits until the asked shard has this version.
+        /// The version of the caller's cluster map, which says which placement groups the
+        /// unreachable node has. The receiving shard first waits until it has this version too.
         map: MapVersion,
         /// Whether to really discard the dirty data that only the unreachable node has. If false,
         /// this is a dry run that only reports what would be lost.
@@ -318,19 +327,22 @@ pub enum ShardCall {
     /// arguments are the transaction's id, whether it was committed, and the renaming client. The
     /// client is given only if its request has just committed the transaction. Reply `Done`.
     Finish(u128, bool, Option<RenamingClient>),
-    /// Asks whether the metadata shard has committed a rename transaction. If not, the shard will
-    /// never commit it. Reply `Decided`.
+    /// Settles the outcome of a rename transaction between metadata shards. If the receiving shard
+    /// hasn't committed the transaction yet, this call aborts it for good. Reply `Decided`: whether
+    /// the transaction was committed.
     Decide(u128),
     /// Delivers another metadata shard's queued messages about renamed inodes. The first argument
     /// is the number of the sending shard. Reply `Done`.
     Messages(u8, Vec<ShardMessage>),
-    /// Recalls the open leases (opens for reading that aren't in the Raft log) on these files. The
-    /// files were renamed from the asked shard into another metadata shard, and have been unlinked
-    /// there (R95). Reply `Inodes`: the files that a session may still have open.
+    /// Tells the receiving shard to recall its clients' open leases on these files. An open lease
+    /// is an open for reading that isn't in the Raft log.
+    ///
+    /// The files were renamed from the receiving shard into another metadata shard, and have been
+    /// unlinked there (R95). Reply `Inodes`: the files that a session may still have open.
     RecallOpenLeases(Vec<InodeId>),
-    /// Asks for the metadata shard's own view of the root directory's attributes, which reflects
-    /// only the root's entries in that shard. The argument is the session of the client that will
-    /// cache the attributes. Reply `Root`.
+    /// Asks for the root directory's attributes as this metadata shard has them. The root's entries
+    /// are spread over all shards, and the attributes reflect only this shard's entries. The
+    /// argument is the session of the client that will cache the attributes. Reply `Root`.
     Root(SessionId),
     /// Reads a page of the root directory's entries that this metadata shard has. Reply `Names`.
     Names {
@@ -343,8 +355,8 @@ pub enum ShardCall {
     },
 }
 
-/// A message to another metadata shard about an inode that was renamed into that shard. The sender
-/// repeats the message until the receiver has applied it (PROTOCOL R66).
+/// A message to another metadata shard about an inode that was renamed between the two shards. The
+/// sender repeats the message until the receiver has applied it (PROTOCOL R66).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ShardMessage {
     /// The message's number, which rises with each message of the sending metadata shard.
@@ -360,8 +372,10 @@ pub struct ShardMessage {
 pub enum ShardMessageEvent {
     /// The inode was deleted.
     Ended(InodeId),
-    /// The sending shard no longer needs the S3 object at `key`. That object belongs to an inode
-    /// that was renamed between the two metadata shards.
+    /// The S3 object at `key` is no longer needed, so the receiving shard may delete it.
+    ///
+    /// The object's inode was renamed out of the receiving shard, which stayed responsible for the
+    /// old key. The sending shard kept using the object there until now.
     Released {
         /// The S3 key of the object that the sending shard no longer needs.
         key: String,
@@ -372,13 +386,15 @@ pub enum ShardMessageEvent {
         /// left again.
         tx: u128,
     },
-    /// A session has closed its handle of a file. The file was renamed into the metadata shard that
-    /// receives this message.
+    /// Forwards the close of a file handle. The session sent its close to the metadata shard in
+    /// which it had opened the file. But a rename has since moved the file, with its handles, into
+    /// the shard that receives this message.
     Closed(SessionId, HandleId),
 }
 
 impl ShardMessageEvent {
-    /// Returns the S3 key whose object the sender no longer needs, if the message is `Released`.
+    /// Returns the S3 key that a [`Self::Released`] event reports as no longer needed. Returns
+    /// `None` for other events.
     pub fn unneeded_s3_key(&self) -> Option<&str> {
         match self {
             Self::Released { key, .. } => Some(key),
@@ -420,7 +436,8 @@ pub struct ShardStats {
     pub dirty_inode_count: u64,
     /// When the oldest dirty inode became dirty.
     pub oldest_dirtied_at: Option<UnixNanos>,
-    /// Number of S3 keys with a pending delete or lookup.
+    /// Number of S3 keys for which the leader has work left: a delete, or a HEAD to learn the
+    /// outcome of a request that got no reply.
     pub pending_s3_key_op_count: u64,
     /// Number of files that lost unflushed data because the cluster gave up on an unreachable data
     /// node.
@@ -498,7 +515,7 @@ pub enum ShardReply {
     Names {
         /// The entries, in name order.
         entries: Vec<DirEntry>,
-        /// Whether these are the last names.
+        /// Whether this is the last page of the root directory's entries in this metadata shard.
         end: bool,
     },
 }

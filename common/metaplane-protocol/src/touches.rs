@@ -42,9 +42,9 @@ pub struct OpEffects<'a> {
     pub needs_s3_revalidation: bool,
     /// Whether the operation may make a file shorter.
     pub may_truncate: bool,
-    /// Whether the operation makes the metadata grow, so that the leader refuses it while the Raft
-    /// log is nearly full. The leader makes an exception if the name that the operation adds exists
-    /// already.
+    /// Whether the operation makes the metadata grow. The leader refuses such an operation while
+    /// the Raft log is nearly full. It still allows the operation if `added_name` exists already,
+    /// because no new entry is then needed.
     pub grows_metadata: bool,
     /// Whether the operation changes nothing that other sessions see. If the session ends before
     /// the reply arrives, the client may safely repeat the operation in a new session.
@@ -131,8 +131,9 @@ impl Op {
                 grows_metadata: true,
                 ..none
             },
-            // A batch of changes in delegated directories reports no effects. The leader already
-            // checked and recalled what was needed when it delegated these directories.
+            // A batch of changes in delegated directories lists no names or inodes here. The leader
+            // has already done its checks, and recalled other clients' leases, when it delegated
+            // those directories.
             Self::Batch(_) => none,
             Self::Open { inode, open } => OpEffects {
                 target_inode: Some(*inode),

@@ -106,8 +106,9 @@ pub struct User {
     pub id: UserId,
     /// The user's name.
     pub name: String,
-    /// The epoch that the user's tokens must have to be valid. It is the version of the user table
-    /// at which the user was added or last revoked.
+    /// The number that each of the user's tokens must contain to be valid. Changing the number
+    /// revokes all of those tokens. It is set to the user table's version when the user is added or
+    /// revoked.
     pub epoch: u64,
     /// The user table's version when an access right of this user was last revoked or reduced. The
     /// user's sessions from before that version are ended, because they may still rely on that
@@ -179,9 +180,11 @@ pub fn is_path_within(path: &str, dir: &str) -> bool {
     serde::Deserialize,
 )]
 pub struct UserTable {
-    /// The table's version; 0 before the first change. Each change raises the version to at least
-    /// the current time in ms since 1970. Users' token epochs are taken from the version, so even a
-    /// table that is created anew never reuses an epoch.
+    /// The version of this table of users and volumes; 0 before the first change. Each change
+    /// raises the version to at least the current time in ms since 1970.
+    ///
+    /// [`User::epoch`], which invalidates revoked tokens, is taken from this version. So even a
+    /// table that is created anew never makes an old token valid again.
     pub version: u64,
     /// The id of the most recently created volume.
     pub last_volume: VolumeId,
@@ -191,7 +194,7 @@ pub struct UserTable {
     pub volumes: Vec<Volume>,
 }
 
-/// A change of the user table. Each change is safe to repeat.
+/// A change of the cluster's table of users and volumes. Each change is safe to repeat.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum UserTableChange {
     /// Adds a user, or changes an existing user. If the user was revoked, this change reinstates
@@ -222,8 +225,10 @@ pub enum UserTableChange {
     /// Turns the volume at the given path back into an ordinary directory. Its files stay.
     RemoveVolume(String),
     /// Removes the volume at the given path, for a caller that deletes the volume's files too.
-    /// `RemoveVolume` ends the sessions of the volume's users, because they lose a right (R118).
-    /// This change lets their sessions continue.
+    ///
+    /// The sessions of the volume's users continue, because no files are left to protect. In
+    /// contrast, [`Self::RemoveVolume`] ends those sessions, because the users lose their right to
+    /// files that stay (R118).
     DeleteVolume(String),
     /// Sets what a user may do in a volume.
     Share {
@@ -446,7 +451,8 @@ pub struct VolumeStatus {
     pub bytes: u64,
     /// Number of directory entries in the volume.
     pub names: u64,
-    /// Whether `bytes` and `names` are final. If false, the volume's files are still being counted.
+    /// Whether the volume's usage, in the fields `bytes` and `names`, is complete. If false, the
+    /// volume's existing files are still being counted.
     pub counted: bool,
 }
 

@@ -17,8 +17,9 @@ pub type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// Maximum length of an extended attribute's name in bytes, as in Linux.
 pub const XATTR_NAME_BYTES_MAX: usize = 255;
-/// Maximum length of an extended attribute's value in bytes, as in Linux. The limit for all
-/// attributes of a file together is lower: [`XATTRS_TEXT_BYTES_MAX`].
+/// Linux's limit on the length of an extended attribute's value, in bytes. A longer value fails
+/// with E2BIG. In practice the much lower [`XATTRS_TEXT_BYTES_MAX`] applies first, because all
+/// attributes of a file must fit into S3 metadata.
 pub const XATTR_VALUE_BYTES_MAX: usize = 64 << 10;
 /// Maximum length in bytes of all extended attributes of a file, encoded as text for the S3
 /// object's metadata. The limit ensures that an object's whole metadata, including the header

@@ -1,15 +1,18 @@
 //! The clock for timeouts of peers (PROTOCOL R101). It counts only time in which this process runs.
 //!
 //! A process that was stopped, swapped out or frozen with its machine has received nothing
-//! meanwhile. By the machine's clock all its peers would have timed out. So a thread ticks, and
-//! this clock never gets more than [`CLOCK_ADVANCE_PER_TICK_MAX`] ahead of the last tick. The time
-//! is thus correct right after a stall, even before the next tick.
+//! meanwhile. By the machine's clock, all its peers would have timed out.
 //!
-//! An overloaded server also reads its peers' messages too late, or not at all. So in a server the
-//! tokio runtime ticks instead of the thread, and only while its tasks run without much delay.
+//! So a background thread regularly records that the process is running. Each such record is a
+//! *tick*. This clock stops [`CLOCK_ADVANCE_PER_TICK_MAX`] after the last tick. The time is thus
+//! correct right after a stall, even before the next tick.
 //!
-//! This clock is never fast, so it may also time the wait for the end of another process's lease. A
-//! lease that this process holds must use the machine's clock.
+//! An overloaded server also reads its peers' messages too late, or not at all. So in a server, a
+//! tokio task ticks instead of the thread. That task skips most ticks while the runtime is
+//! overloaded.
+//!
+//! This clock never runs faster than real time. So it is safe for waiting until another process's
+//! lease has ended. A lease that this process holds must use the machine's clock.
 //!
 //! A forked child doesn't inherit the thread. So a caller that finds the clock stopped starts the
 //! thread, if this process has none. No lock is used, because it could be held at the time of the
@@ -20,39 +23,41 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-/// Interval at which a thread or a runtime task ticks the clock, which proves that the process is
-/// running.
+/// Interval at which a thread or a tokio task records that the process is running. Without these
+/// *ticks*, the clock that measures timeouts stops.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum time for which one stall of the process counts against timeouts. While the process runs,
-/// it regularly confirms that with a *tick*. The timeout clock stops this long after the last tick.
+/// Maximum time for which one stall of the process counts against timeouts. A background thread or
+/// task regularly records that the process is running. If it doesn't for this long, the clock that
+/// measures timeouts stops.
 const CLOCK_ADVANCE_PER_TICK_MAX: Duration = Duration::from_secs(1);
 
-/// The threshold for detecting an overloaded tokio runtime. A probe task goes through the scheduler
-/// [`TASK_YIELDS_PER_OVERLOAD_CHECK`] times; if that takes longer than this delay, the runtime is
-/// overloaded.
+/// The tokio runtime counts as overloaded if a probe task needs longer than this to be scheduled
+/// [`TASK_YIELDS_PER_OVERLOAD_CHECK`] times.
 ///
-/// The probe imitates a data node's heartbeat. Connecting and sending a heartbeat takes as many
-/// trips through the scheduler, and must finish within twice this delay.
+/// The probe imitates a data node's heartbeat. To connect and send a heartbeat, a task must be
+/// scheduled equally often, and must finish within twice this delay.
 const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(500);
 const TASK_YIELDS_PER_OVERLOAD_CHECK: usize = 5;
-/// Number of consecutive late ticks after which the server logs that it is overloaded. A single
-/// stall causes only one late tick.
+/// The server logs that it is overloaded after its periodic clock task has run late this many times
+/// in a row. A single stall of the process makes the task late only once.
 const LATE_TICKS_BEFORE_WARNING: u64 = 3;
-/// Slows the timeout clock while the tokio runtime is overloaded: only one in this many periodic
-/// ticks lets the clock advance. That leaves enough time to hear from a live peer.
+/// The factor by which timeouts slow down while the tokio runtime is overloaded. The periodic task
+/// that keeps their clock running then does so only once in this many runs. That leaves enough time
+/// to hear from a live peer.
 ///
-/// The clock must not stop for good, because a dead peer must be noticed eventually. The retries of
+/// Timeouts must not stop for good, because a dead peer must be noticed eventually. The retries of
 /// that peer's clients may be the cause of the overload.
 const LATE_TICKS_PER_CLOCK_ADVANCE: u64 = 8;
-/// Minimum pause between two checks whether a deadline has passed. The timeout clock stands still
-/// while the process is overloaded, so without this pause a nearly expired timeout would spin.
+/// Minimum pause between two checks whether a deadline has passed. Time in which the process is
+/// overloaded doesn't count towards deadlines. So a nearly expired deadline may not get closer, and
+/// without this pause the check would spin.
 const DEADLINE_RECHECK_PAUSE_MIN: Duration = Duration::from_millis(50);
 
 /// A clock that excludes the time in which the process was stalled. Callers pass in the system's
 /// monotonic time, in ns.
 struct StallExcludingClock {
-    /// Total time in ns that this clock has excluded because the process wasn't running. Updated by
-    /// each call of `tick`.
+    /// Total time in ns for which the process was stalled. This clock shows the system's monotonic
+    /// time minus this value. Updated by each call of `tick`.
     total_stalled_ns: AtomicU64,
     /// The highest time in ns that this clock can show. Each call of `tick` moves this limit
     /// forward, so the clock stops when the process stalls and the ticks cease.
@@ -69,9 +74,9 @@ impl StallExcludingClock {
 
     /// Returns how long the process has been running, and how long it has been stalled, both in ns.
     ///
-    /// The order of the reads matters: first the limit, then the stall total, then the system time.
-    /// With this order the running time never goes back, even if the calling thread is suspended
-    /// between two reads.
+    /// The order of the reads matters: first `stops_at_ns`, then `total_stalled_ns`, then the
+    /// system time. With this order the running time never goes back, even if the calling thread is
+    /// suspended between two reads.
     fn running_and_stalled_ns(&self, monotonic_ns: impl FnOnce() -> u64) -> (u64, u64) {
         let (limit, stalled) = (self.stops_at_ns.load(SeqCst), self.total_stalled_ns.load(SeqCst));
         let machine = monotonic_ns();
@@ -79,8 +84,9 @@ impl StallExcludingClock {
         (awake, machine - awake)
     }
 
-    /// Records that the process is running now. The clock may then advance for another
-    /// [`CLOCK_ADVANCE_PER_TICK_MAX`] before it stops. Only one thread at a time may call this.
+    /// Records that the process is running now. The next [`CLOCK_ADVANCE_PER_TICK_MAX`] then count
+    /// as running time. Any time beyond that, without another call, counts as a stall. Only one
+    /// thread at a time may call this.
     fn tick(&self, monotonic_ns: impl FnOnce() -> u64) {
         let (awake, stalled) = self.running_and_stalled_ns(monotonic_ns);
         self.total_stalled_ns.store(stalled, SeqCst);
@@ -145,8 +151,8 @@ impl ProcessClock {
         }
     }
 
-    /// Records that the process is running, so that the timeout clock keeps advancing. Does nothing
-    /// if another thread of this process is doing the same right now.
+    /// Records that the process is running, so that the current time counts towards timeouts and
+    /// not as a stall. Does nothing if another thread of this process is doing the same right now.
     fn tick(&self) {
         let pid = std::process::id();
         if self.tick_in_progress_pid.swap(pid, SeqCst) != pid {
@@ -156,12 +162,11 @@ impl ProcessClock {
     }
 }
 
-/// Spawns a task that keeps the process-wide timeout clock running, in place of the dedicated
-/// thread. Timeouts then exclude not only stalls of the process, but also time in which the
-/// caller's tokio runtime is blocked or overloaded. Typical causes are logging to a disk that
-/// hangs, and too many clients.
+/// Makes all timeouts of this module also exclude the time in which the caller's tokio runtime is
+/// blocked or overloaded. Typical causes are logging to a disk that hangs, and too many clients.
 ///
-/// The runtime must live as long as the process.
+/// By default, a background thread regularly confirms that the process is running. This function
+/// spawns a tokio task that replaces that thread. The runtime must live as long as the process.
 pub fn spawn_clock_tick_task() {
     tokio::spawn(async {
         PROCESS_CLOCK.is_driven_by_tokio_task.store(true, SeqCst);
@@ -194,12 +199,14 @@ pub fn total_stall_time() -> Duration {
 pub struct Instant(Duration);
 
 impl Instant {
-    /// The present time.
+    /// Returns the current time on a clock that stands still while this process is stopped, swapped
+    /// out or overloaded.
     pub fn now() -> Self {
         Self(Duration::from_nanos(PROCESS_CLOCK.running_and_stalled_ns().0))
     }
 
-    /// Returns the time that this process has run since this instant, without stalls.
+    /// Returns the time since this instant. Time in which this process was stopped, swapped out or
+    /// overloaded doesn't count.
     pub fn elapsed(self) -> Duration {
         Self::now().0.saturating_sub(self.0)
     }

@@ -278,12 +278,14 @@ impl Connection {
     }
 
     /// Checks that the peer is alive, and returns the peer's reply. A metadata server replies with
-    /// the addresses of all voters, separated by commas; earlier versions reply with an empty body.
+    /// the addresses of all voters, separated by commas. Earlier versions reply with an empty body.
+    ///
     /// Returns `None` without sending if the limit of calls in flight is reached, because the peer
     /// might then not read the ping.
     ///
-    /// On a slow link the ping and its reply wait behind large frames. So `timeout` counts only
-    /// time in which no byte arrives (R144). While a request arrives, the server sends keepalives.
+    /// `timeout` counts only time in which no byte arrives from the peer (R144). The reason: on a
+    /// slow link, the ping and its reply wait behind large frames. A server that is still receiving
+    /// a large request sends keepalives meanwhile.
     pub async fn ping(&self, timeout: Duration) -> Result<Option<Frame>, RpcError> {
         let ConnectionState { call_permits, non_renewal_call_permits, .. } = &*self.inner;
         if call_permits.available_permits().min(non_renewal_call_permits.available_permits()) == 0 {
@@ -372,9 +374,12 @@ fn require_ok(reply: Frame) -> Result<Frame, RpcError> {
     }
 }
 
-/// Whether a request is a periodic call that must not wait behind other requests: a client's
-/// session renewal, a data node's heartbeat or registration, or a shard's poll of the first
-/// metadata shard.
+/// Returns whether a request is a periodic call that must not wait behind other requests. These
+/// are:
+///
+/// - a client's session renewal;
+/// - a data node's heartbeat or registration;
+/// - a metadata shard's poll for the cluster map and other cluster-wide state.
 fn is_lease_renewal(request: &Request) -> bool {
     matches!(
         request,

@@ -1,12 +1,13 @@
-//! The secret with which a caller authenticates: the cluster key, a user's token, or the
-//! per-session secret that a token's user shows to data nodes (R115, R117).
+//! The secrets with which a caller can authenticate (R115, R117). Servers and operators have the
+//! cluster key. A user shows a token to metadata servers, and a per-session secret to data nodes.
 
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::{AuthProof, ClusterKey};
 use ebb_dataplane_protocol::token::Token;
 use std::path::{Path, PathBuf};
 
-/// The secret with which a caller authenticates, and the means to verify the server's public key.
+/// The secret with which a caller authenticates. Each variant also yields the servers' public TLS
+/// key, by which the caller recognises a genuine server.
 #[derive(Clone, Debug)]
 pub enum Credential {
     /// The cluster key, which servers and operators have.
@@ -24,7 +25,9 @@ pub enum Credential {
     Pass {
         /// The session's user.
         user: UserId,
-        /// The secret that the metadata server issued for the session.
+        /// The secret that the metadata server issued for the session. The client proves to data
+        /// nodes that it has this secret. It is not the cluster key: the type `ClusterKey` is used
+        /// only to compute the HMAC.
         pass: ClusterKey,
         /// The public TLS key that all servers of the cluster share. The client uses it to verify
         /// the data node.

@@ -15,12 +15,12 @@ pub(crate) const CLIENT_READ_BUFFER_BYTES: usize = 64 << 10;
 pub(crate) const SERVER_READ_BUFFER_BYTES: usize = 16 << 10;
 
 /// Maximum length in bytes of a request's body from a client that authenticates with a user's
-/// token. The limit has room for the largest valid request: a watch call that gives back the leases
-/// of 8,192 open files.
+/// token. The limit has room for the largest valid request: a lease renewal that also gives back
+/// the leases of 8,192 open files.
 const TOKEN_USER_BODY_BYTES_MAX: u32 = 192 << 10;
 /// Maximum time for transferring one request or reply, on the connection of a client that
-/// authenticates with a user's token. The server then closes the connection, so that a slow client
-/// can't tie up its memory (R122).
+/// authenticates with a user's token. After this time the server closes the connection, so that a
+/// slow client can't tie up the server's memory (R122).
 pub(crate) const TOKEN_USER_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of payload bytes that are read at a time when checksums are needed. This many
@@ -80,8 +80,10 @@ impl Frame {
         Self::read_body_and_payload(from, Header::decode(&head, body_bytes_max)?).await.map(Some)
     }
 
-    /// Reads a frame from a caller with a token, under stricter limits: the frame must have a small
-    /// body and no payload, and must be complete soon after its header.
+    /// Reads a frame from a caller that has authenticated with a user's token. Such a caller must
+    /// not be able to tie up the server's memory, so the limits are stricter than in
+    /// [`Self::read`]. The frame must have a small body and no payload, and must be complete soon
+    /// after its header.
     pub(crate) async fn read_from_token_user(
         from: &mut (impl AsyncRead + Unpin),
     ) -> Result<Option<Self>, ReadError> {

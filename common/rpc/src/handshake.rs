@@ -48,7 +48,7 @@ pub struct CallerIdentity {
     pub role: CallerRole,
     /// The caller's session, 0 if none.
     pub session: SessionId,
-    /// The caller's node id, if it is a data node.
+    /// The caller's node id if the caller is a data node, and otherwise 0.
     pub node: NodeId,
     /// The index of this connection among the session's parallel connections. The server closes the
     /// connection when a newer connection has the same index.
@@ -61,9 +61,10 @@ pub struct CallerIdentity {
 }
 
 impl CallerIdentity {
-    /// Builds a minimal identity: no session, no node id, connection index 0, and any cluster that
-    /// accepts `credential`. Connections with this identity stay encrypted. `role` applies only
-    /// with the cluster key; any other credential gets the role `Client`.
+    /// Builds a minimal identity: no session, no node id, and connection index 0. The caller
+    /// expects no particular cluster id, and doesn't offer to drop TLS after the handshake.
+    ///
+    /// `role` applies only with the cluster key. Any other credential gets the role `Client`.
     pub fn new(credential: impl Into<Credential>, role: CallerRole) -> Self {
         let credential = credential.into();
         let role = if matches!(credential, Credential::Key(_)) { role } else { CallerRole::Client };
@@ -80,8 +81,9 @@ impl CallerIdentity {
     }
 }
 
-/// Describes a connection by its two addresses, and by the kernel and network namespace of the
-/// calling thread.
+/// Collects the facts by which a data node decides whether a connection may drop TLS. These are the
+/// connection's two addresses, and the ids of this thread's kernel boot and network namespace. If
+/// both ends have the same ids, a loopback connection is really local.
 pub fn describe_connection_addresses(
     caller: SocketAddr,
     server: SocketAddr,
@@ -350,8 +352,8 @@ pub struct ServerHandshake {
 }
 
 impl ServerHandshake {
-    /// Returns the bytes that must be sent to the caller next, and removes them from the buffer.
-    /// After an error, the bytes explain the refusal, if the caller is an ebb program. Other
+    /// Returns the bytes that must be sent to the connecting peer next, and removes them from the
+    /// buffer. After an error, the bytes explain the refusal if the peer is an ebb program. Other
     /// programs get no bytes.
     pub fn take_outgoing_bytes(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.transport.outgoing_bytes)

@@ -23,8 +23,9 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct KeepaliveSender<'w> {
     received_bytes: Arc<AtomicU64>,
     writer: &'w FrameWriter,
-    /// When the last keepalive was sent. Until the first keepalive, this is when a partly received
-    /// frame was first noticed, so the first keepalive also waits a full interval.
+    /// When the last keepalive was sent. Before the first keepalive, this is when the server first
+    /// had to wait for the rest of an incoming request. So the first keepalive also waits a full
+    /// interval.
     last_sent_at: Option<Instant>,
 }
 
@@ -33,8 +34,8 @@ impl<'w> KeepaliveSender<'w> {
         Self { received_bytes: Arc::clone(&read.received_bytes), writer, last_sent_at: None }
     }
 
-    /// Runs the read of one frame, and sends keepalives as long as bytes arrive without completing
-    /// the frame.
+    /// Awaits `read`, which receives one request frame. While the frame's bytes keep trickling in,
+    /// sends keepalives to the client, so that the client doesn't consider the server dead.
     pub(crate) async fn send_during_read<T>(&mut self, read: impl Future<Output = T>) -> T {
         let mut read = pin!(read);
         poll_fn(|cx| {
@@ -55,7 +56,8 @@ impl<'w> KeepaliveSender<'w> {
         }
         self.last_sent_at = Some(now);
         let header = Header::request(Opcode::Ping, 0).reply(ReplyStatus::Ok);
-        // A busy writer may drop the keepalive: the client then receives other bytes anyway.
+        // Don't wait if the connection is busy sending other frames. The keepalive may then be
+        // dropped, which is harmless: those frames also show the client that the server is alive.
         self.writer.send([Frame::new(header, Bytes::new(), Bytes::new())], false).now_or_never();
     }
 }

@@ -3,16 +3,17 @@
 //! reactor uses them, too.
 //!
 //! A [`Connection`] carries many calls at once. A call returns the reply, or an [`RpcError`] that
-//! says whether the request may have taken effect. Only [`MetaClient`] retries: its requests are
-//! exactly-once by session and sequence number, or idempotent (I7).
+//! says whether the request may have taken effect. Only [`MetaClient`] retries. That is safe,
+//! because each of its requests is either idempotent, or deduplicated by session and sequence
+//! number (I7).
 //!
 //! A metadata request takes this path:
 //!
 //! 1. `shards.rs` selects the metadata shard, and `meta.rs` finds its leader and retries.
 //! 2. `connection.rs` connects: `socket.rs` runs the [`handshake`] over [`tls`], with a secret from
 //!    `credential.rs`.
-//! 3. `writer.rs` sends the request as a frame (`frame.rs`). Its timeout runs on the clock of
-//!    [`awake`].
+//! 3. `writer.rs` sends the request as a frame (`frame.rs`). The request's timeout excludes time in
+//!    which this process is stalled ([`awake`]).
 //! 4. [`server`] reads the frame, and `keepalive.rs` sends keepalives if that takes long.
 //!    `users.rs` limits the resources of each user, and the server's handler makes the reply.
 //! 5. `connection.rs` matches the reply to its call by the request id.

@@ -191,8 +191,9 @@ impl LeaderClient {
         self.inner.lock_known_servers().addresses.clone()
     }
 
-    /// Accepts the next list of voters even if its log index is lower, because a new cluster starts
-    /// a new log.
+    /// Forgets the Raft log index of the last known membership change. The client normally ignores
+    /// a list of voters that has a lower index than that. A new cluster starts a new log, so its
+    /// list would be ignored without this reset.
     pub fn reset_membership_log_index(&self) {
         self.inner.lock_known_servers().membership_log_index = 0;
     }

@@ -200,7 +200,7 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
                 Some(Arc::new((claims, principal)))
             }
             // Unreachable, because the handshake has refused both cases: a token with malformed
-            // claims, and a session's secret for data nodes.
+            // claims, and a `Pass`, which is a credential that only data nodes accept.
             AuthProof::Token(..) | AuthProof::Pass(..) => return,
         };
         let mut user = None;

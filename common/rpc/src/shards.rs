@@ -156,9 +156,9 @@ impl MetaClient {
                 self.shard(*shard).call_and_detect_lost_reply(request, left).await?;
             has_lost_reply |= doubted;
             match redirect_shard_and_count(&response) {
-                // The redirects lead in a circle: `next` has already redirected this mutation. That
-                // shard has stored its redirect as the reply to this sequence number, and would
-                // only repeat it. So return the redirect error to the caller.
+                // The redirects lead in a circle: shard `next` has already redirected this mutation
+                // once. A shard remembers its reply to each request sequence number, so `next`
+                // would only repeat its redirect. Return the redirect error to the caller instead.
                 Some((next, _)) if is_mutation && path.contains(&next) => {
                     return Ok((response, false));
                 }

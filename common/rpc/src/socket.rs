@@ -159,7 +159,8 @@ impl ReadHalf {
 pub(crate) struct WriteHalf {
     socket: OwnedWriteHalf,
     tls: Option<Arc<Mutex<Tls>>>,
-    /// Encrypted TLS records that the socket hasn't accepted yet; at most one batch.
+    /// Encrypted TLS records that the socket hasn't accepted yet. They hold at most
+    /// [`ENCRYPT_BATCH_BYTES`] of plaintext.
     unsent_tls_records: VecDeque<Bytes>,
 }
 

@@ -1,8 +1,9 @@
-//! TLS 1.3 with rustls: the servers' key, and the records of a connection (R110). No I/O.
+//! TLS 1.3 with rustls: derives the servers' key, and encrypts and decrypts a connection's bytes
+//! (R110). No I/O.
 //!
 //! All servers of a cluster have one Ed25519 key, which is derived from the cluster key. They send
-//! its public half raw (RFC 7250), and a caller accepts no other. So there are no certificates,
-//! names or dates. Callers have no key here: `handshake` says how they prove themselves.
+//! the raw public key (RFC 7250), and a client accepts no other key. So there are no certificates,
+//! names or dates. Clients have no TLS key: the module `handshake` says how they authenticate.
 
 use bytes::BufMut;
 use ebb_dataplane_protocol::auth::ClusterKey;
@@ -54,7 +55,8 @@ pub fn public_key(key: &ClusterKey) -> [u8; 32] {
     *server_key(key).1.last_chunk().expect("it ends with the key")
 }
 
-/// The configuration of a server's port.
+/// Returns the TLS configuration for a server. The server's TLS key is derived from the cluster
+/// key.
 pub fn server_config(key: &ClusterKey) -> Arc<ServerConfig> {
     let (private, public) = server_key(key);
     let raw = Arc::new(CertifiedKey::new(vec![public], private));
@@ -122,7 +124,7 @@ impl ServerCertVerifier for PinnedKeyVerifier {
     }
 }
 
-/// The configuration of a caller, who accepts only servers with this public key.
+/// Returns the TLS configuration for a client that accepts only servers with this public key.
 pub fn client_config_for_server_key(
     server_public_key: [u8; 32],
 ) -> Result<Arc<ClientConfig>, TlsError> {

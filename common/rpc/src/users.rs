@@ -30,7 +30,8 @@ pub(crate) struct UserLimiter {
 /// `Arc`.
 pub(crate) type PerConnectionUserLimiter = Arc<Arc<UserLimiter>>;
 
-/// Two weak references to one user's [`UserLimiter`]. The first counts the user's connections. The
+/// Two weak references to one user's [`UserLimiter`]. The first points to the outer `Arc`, which
+/// only connections hold, so its `strong_count()` is the number of the user's connections. The
 /// second stays valid as long as the user has connections or running requests.
 type WeakUserLimiterRefs = (Weak<Arc<UserLimiter>>, Weak<UserLimiter>);
 

@@ -181,9 +181,10 @@ impl FrameWriter {
         }
     }
 
-    /// Sends frames together, in order. `crowded` says that other callers probably send at the same
-    /// time, so that small frames are queued to share a system call. After an error the connection
-    /// has ended.
+    /// Sends frames together, in order. After an error the connection has ended.
+    ///
+    /// Set `crowded` if other callers probably send at the same time. Small frames are then queued,
+    /// to share one system call.
     pub(crate) async fn send<const N: usize>(
         &self,
         frames: [Frame; N],

@@ -9,9 +9,10 @@
 //!    recommends a number of nodes.
 //! 3. [`ebb_controller::pods`] compares status and StatefulSet, and returns the next steps.
 //! 4. [`run`] carries the steps out: it changes the nodes' states at the leader, and scales the
-//!    StatefulSet or deletes pods and claims through [`api`].
+//!    StatefulSet or deletes pods and PVCs through [`api`].
 //!
-//! [`uninstall`] is Helm's hook, which flushes everything before the volumes are deleted.
+//! [`uninstall`] is Helm's hook, which flushes everything to S3 before the persistent volumes are
+//! deleted.
 
 mod api;
 mod run;

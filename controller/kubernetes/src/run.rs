@@ -21,7 +21,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Pause between two iterations of the controller's loop.
+/// Pause after an iteration of the controller's loop that had nothing to change.
 const RECONCILE_INTERVAL_IDLE: Duration = Duration::from_millis(200);
 /// Pause after an iteration of the controller's loop that had changes to make to nodes or pods. It
 /// is shorter than [`RECONCILE_INTERVAL_IDLE`], because more changes often follow.
@@ -64,12 +64,13 @@ struct Controller {
     /// Kubernetes API server. `None` unless this controller holds the leader-election Lease.
     stateful_set_snapshot: Option<StatefulSetSnapshot>,
     next_poll_at: Instant,
-    /// Whether the last poll of the Kubernetes API server failed. A planned change that needs the
-    /// StatefulSet's current state then waits for the next regular poll, and doesn't trigger an
-    /// early poll.
+    /// Whether the last poll of the Kubernetes API server failed. Normally the controller polls at
+    /// once when it wants to change pods or the node count. While this is true, it waits for
+    /// `next_poll_at` instead.
     is_api_unreachable: bool,
     holds_lease: bool,
-    /// This controller has read the cluster's status once, and resumed the cluster if it was down.
+    /// Whether this controller has checked that the cluster isn't shut down (`ebb down`). It checks
+    /// once, and resumes a shut-down cluster unless Helm is uninstalling it.
     has_checked_for_down_cluster: bool,
     /// When each warning was last reported as a Kubernetes event. The key is the warning's text
     /// without its numbers.
@@ -180,9 +181,8 @@ impl Controller {
         }
         let copies = u32::from(status.replicas);
         let calls = match nodes {
-            // Set a nonzero node count before setting 0. When a client needs data, a cluster
-            // without nodes starts as many nodes as its last nonzero count, so that count must
-            // exist.
+            // Set a nonzero node count before setting 0. The cluster remembers its last nonzero
+            // count, and starts that many nodes when a client next needs data.
             Some(0) => {
                 vec![
                     AdminCall::SetDesiredNodes { nodes: copies },

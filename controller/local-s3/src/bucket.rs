@@ -263,8 +263,8 @@ impl BucketStore {
         self.check_preconditions(key, &place, if_match, if_none_match)
     }
 
-    /// Renames a fully written temporary file into place as the object of its key, if the request's
-    /// If-Match and If-None-Match hold. Returns when that is durable.
+    /// Stores an object by renaming its fully written temporary file into place, if the request's
+    /// If-Match and If-None-Match hold. Returns when the rename is durable.
     pub(super) async fn commit_staged_object(
         self: &Arc<Self>,
         staged: StagedFile,

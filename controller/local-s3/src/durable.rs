@@ -50,7 +50,8 @@ impl SharedDirSync {
 
     /// Returns when every earlier change in the folder is durable.
     pub(super) async fn sync(&self) -> io::Result<()> {
-        // The caller made its change before this line, so each sync that starts later covers it.
+        // The caller has already done its rename or unlink. So any fsync of the directory that
+        // starts after this line makes that change durable.
         let ticket = self.syncs_requested.fetch_add(1, Ordering::SeqCst) + 1;
         let mut done = Arc::clone(&self.last_synced_request_number).lock_owned().await;
         if self.has_failed.load(Ordering::SeqCst) {

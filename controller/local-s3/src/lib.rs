@@ -1,17 +1,24 @@
 //! The embedded S3 server: serves a directory as S3, for tests and for machines without S3.
 //!
 //! The server is safe for real data: one file per object, durable before it is acknowledged, and
-//! atomic conditions. A kill -9 at any time leaves the old object or the new one. An object with a
-//! damaged header is reported and not served (I3, I4, I10). The server is one process on one disk:
-//! no replication, no versions, one access key. See docs/adr/0006-embedded-s3-server.md.
+//! atomic preconditions. A kill -9 at any time leaves the old object or the new one. An object with
+//! a damaged header is reported and not served (I3, I4, I10). The server is one process on one
+//! disk: no replication, no versions, one access key. See docs/adr/0006-embedded-s3-server.md.
 //!
-//! A PUT arrives at `ebb_http::port`, which has the connections. `http` applies the [`fault`] that
-//! a test has set, if any. s3s checks the signature and parses the request, and `service` passes it
-//! to `objects`, or to `multipart` for a part. `stage` writes the body to a synced file without a
-//! key, with the header of `format`. `bucket` (for a part: `uploads`) takes the key's lock, checks
-//! the condition, renames the file, and replies when `durable` has synced the folder. A GET streams
-//! the file through `body`; a LIST walks the index in `listing`. `store` has the directory with all
-//! buckets.
+//! A PUT passes through these modules:
+//!
+//! 1. `ebb_http::port` accepts the connection.
+//! 2. `http` injects a [`fault`], if a test has set one.
+//! 3. The s3s crate checks the signature and parses the request.
+//! 4. `service` passes the request to `objects`, or to `multipart` if it uploads a part.
+//! 5. `stage` writes the body to a temporary file, and syncs it. `format` defines the file's
+//!    header.
+//! 6. `bucket` locks the key, checks the precondition, and renames the file into place. For a part,
+//!    `uploads` does the rename.
+//! 7. `durable` syncs the folder. Only then does the server reply.
+//!
+//! Other modules: `body` streams the file for a GET, `listing` walks the index for a LIST, and
+//! `store` manages the directory with all buckets.
 //!
 //! The tests in `tests/` run the client of `ebb-bucket` against this server, and so test both.
 

@@ -270,7 +270,8 @@ impl S3RequestHandler {
         Ok(S3Response::with_headers(output, headers))
     }
 
-    /// Opens the source of a copy and checks its conditions.
+    /// Opens the source object of a copy, and checks it against the request's
+    /// `x-amz-copy-source-if-*` preconditions.
     pub(super) async fn open_copy_source(
         &self,
         source: &CopySource,

@@ -38,13 +38,13 @@ use super::{
 /// Maximum size of a request body that is collected in memory and written at once. Larger bodies
 /// are streamed to the file.
 const BUFFERED_BODY_BYTES_MAX: u64 = 1024 * 1024;
-/// Maximum number of received pieces of one request body that wait for the thread that writes them
-/// to disk.
+/// Maximum number of received segments of one request body that wait for the thread that writes
+/// them to disk.
 const QUEUED_BODY_SEGMENTS_MAX: usize = 8;
 /// Maximum number of large request bodies that are streamed to disk at the same time. Each occupies
 /// one of tokio's 512 blocking threads, and the rest must stay free for other work.
 const STREAMED_BODIES_MAX: usize = 64;
-/// How long the server waits for the next piece of a request body before it fails the request.
+/// How long the server waits for the next segment of a request body before it fails the request.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Objects up to this size in bytes are written even if the disk is nearly full. So a cluster can
 /// still renew its owner object, the small S3 object that says which cluster owns the bucket.
@@ -358,8 +358,10 @@ impl StagingDir {
         .await
     }
 
-    /// Concatenates ranges of existing files into a synced temporary file. With `hash`, the MD5 of
-    /// the result becomes the etag. Otherwise `head` has the etag, and the kernel copies the bytes.
+    /// Concatenates ranges of existing files into a synced temporary file.
+    ///
+    /// If `hash` is true, computes the MD5 of the result, which becomes the etag. Otherwise the
+    /// caller must have set `head.etag`, and the kernel copies the bytes.
     pub(super) async fn stage_concatenation(
         &self,
         head: ObjectFileHeader,
@@ -408,7 +410,7 @@ fn copy_hashed(from: &mut impl Read, to: &mut StagedFileWriter) -> io::Result<u6
     }
 }
 
-/// The next piece of a received body; `None` at its end.
+/// Returns the next segment of a request body; `None` at its end.
 async fn next_body_segment(body: &mut StreamingBlob) -> S3Result<Option<Bytes>> {
     match tokio::time::timeout(BODY_IDLE_TIMEOUT, body.next()).await {
         Ok(None) => Ok(None),

@@ -197,8 +197,8 @@ impl Buf {
 }
 
 fn heap_layout(len: usize) -> Layout {
-    // `len` is a multiple of BLOCK below isize::MAX, so this can't fail. A fallback would only hide
-    // a bug.
+    // `len` is a multiple of `IO_BLOCK_BYTES` below `isize::MAX`, so this can't fail. A fallback
+    // would only hide a bug.
     Layout::from_size_align(len, IO_BLOCK_BYTES).expect("block-aligned layout")
 }
 

@@ -59,9 +59,13 @@ impl ReactorConfig {
         self.device_files_max + self.listeners_max + self.conns_max
     }
 
-    /// The most operations alive at once; this is the size of the operation slab. Counts every
-    /// device operation, and per connection one receive, one send (or a connect and its time
-    /// limit), and one cancel.
+    /// Returns the maximum number of io_uring operations in flight, which is the size of the
+    /// operation slab. It is the sum of:
+    /// - all device operations
+    /// - 3 per connection: a receive, a send and a cancel. A connect and its timeout take the place
+    ///   of the first two.
+    /// - 2 per listener: an accept and a cancel
+    /// - 8 spare
     pub(crate) fn ops_in_flight_max(&self) -> u32 {
         self.disk_ops_in_flight_max + self.conns_max * 3 + self.listeners_max * 2 + 8
     }

@@ -37,7 +37,7 @@ const EARLY_SUBMIT_READ_BYTES_MIN: usize = 64 << 10;
 /// waits for others. Fast devices need up to 16 at a time to reach their speed.
 const DISK_SATURATION_QUEUE_DEPTH: u32 = 16;
 
-/// A device file of this reactor.
+/// Identifies one of the reactor's open device files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileId(pub(crate) SlabKey);
 

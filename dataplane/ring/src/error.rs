@@ -37,7 +37,7 @@ pub enum SetupError {
     ArenaTooSmall {
         /// The configured size of the arena, in bytes.
         have: usize,
-        /// The minimum size of the arena, in bytes.
+        /// The minimum size in bytes of the arena, the memory for all I/O buffers.
         need: usize,
     },
     /// ENOMEM from ring setup or registration.
@@ -275,7 +275,8 @@ pub enum DiskError {
         /// The device's error.
         errno: Errno,
     },
-    /// A write stopped early, at a position where it can't continue because of the alignment.
+    /// A short write can't be continued, for example because it stopped at an offset that isn't
+    /// aligned for direct I/O.
     #[error("device write at {offset} stopped after {got} of {len} bytes")]
     Stuck {
         /// The byte offset on the device at which the operation started.

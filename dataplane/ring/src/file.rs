@@ -100,8 +100,8 @@ fn unsupported_file_kind(t: FileType) -> Option<&'static str> {
 }
 
 impl DeviceFile {
-    /// Opens `path` for reading and writing with O_DIRECT and an exclusive lock (O_EXCL as well on
-    /// a block device, which refuses a mounted one).
+    /// Opens `path` for reading and writing with O_DIRECT, and locks it exclusively. A block device
+    /// is also opened with O_EXCL, so the open fails if the device is mounted.
     pub fn open(path: &Path, mode: OpenMode) -> Result<DeviceFile, FileError> {
         let os = |what, source| FileError::Os { path: path.to_owned(), what, source };
         // Checked before opening, because opening a pipe or a terminal has side effects.

@@ -11,9 +11,9 @@ use crate::config::ReactorConfig;
 /// Alignment of everything that reaches a device, in bytes.
 pub const IO_BLOCK_BYTES: usize = 4096;
 
-/// Extra bytes (two blocks) in each 1 MiB and 4 MiB buffer. A payload for an unaligned file offset
-/// starts at byte `offset % 4096` of its buffer, so it may reach into one more block than its
-/// length needs.
+/// Extra bytes in each 1 MiB and 4 MiB buffer. A payload for an unaligned file offset starts at
+/// byte `offset % 4096` of its buffer, so the payload may extend past the buffer's nominal size.
+/// Two blocks leave enough room for that.
 pub const UNALIGNED_PAYLOAD_EXTRA_BYTES: usize = 2 * IO_BLOCK_BYTES;
 
 /// Maximum number of bytes in one io_uring fixed buffer (the kernel's limit).
@@ -142,9 +142,9 @@ pub(crate) fn compute_arena_layout(cfg: &ReactorConfig) -> Result<ArenaLayout, u
             counts[class.index()][pool.index()] = slot_count(cfg, class, pool);
         }
     }
-    // `slot_count` gives a pool at least one buffer of a size class, even if the pool's percentage
-    // is worth less. So the total can exceed `arena_bytes`. While it does, remove one buffer from
-    // the pair of size class and pool that occupies the most bytes.
+    // `slot_count` rounds up to at least one buffer for each size class and pool. So the total can
+    // exceed `arena_bytes`. While it does, decrement the entry of `counts` whose buffers take the
+    // most bytes.
     let mut plan = lay_out_slots(&counts);
     while plan.total_bytes > cfg.arena_bytes {
         let fattest = BufferSizeClass::ALL

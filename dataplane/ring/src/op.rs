@@ -78,7 +78,8 @@ pub(crate) enum Op {
     },
     Connect(ConnectOp),
     ConnectTimeout(ConnectTimeoutOp),
-    /// The read of the eventfd that is always pending, so that other threads can wake the reactor.
+    /// A read of the reactor's eventfd. One such read is always in flight, so other threads can
+    /// wake the reactor by writing to the eventfd.
     Wake {
         word: Box<[u8; 8]>,
     },

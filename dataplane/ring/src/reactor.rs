@@ -248,10 +248,9 @@ impl Reactor {
         };
         if std::mem::take(&mut self.has_urgent_disk_op) && !self.conns_with_queued_sends.is_empty()
         {
-            // Submit durable writes and large reads in an `io_uring_enter` of their own, before the
-            // sends. The kernel holds device operations back until it has started all operations of
-            // the same call. Starting a send includes all the work of that send, so the device
-            // would have to wait.
+            // Submit durable writes and large reads first, in a separate `io_uring_enter`, so that
+            // the device doesn't wait for the network sends. Within one call, the kernel does the
+            // work of all sends before it passes any I/O to the device.
             self.fill_submission_queue();
             if matches!(self.ring.enter(0, None).map_err(EventLoopError::Enter)?, EnterResult::Busy)
             {
@@ -455,8 +454,8 @@ impl Reactor {
                 None
             }
             Op::ConnectTimeout(l) => {
-                // Ignore the timeout's own result. If it expired, the completion of its connect
-                // reports that.
+                // Ignore the result of the linked timeout operation. If the timeout expired, the
+                // connect operation completes too, and `on_connect_completion` reports ETIMEDOUT.
                 self.on_conn_op_finished(l.conn);
                 None
             }

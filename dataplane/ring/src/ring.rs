@@ -42,12 +42,12 @@ pub(crate) struct Ring {
 }
 
 impl Ring {
-    /// Queues entries that belong together, all or none. `false`: the submission queue has no room
-    /// for them.
+    /// Adds all of `entries` to the submission queue. Returns `false`, and adds none, if the queue
+    /// has no room for all of them.
     ///
     /// # Safety
-    /// Every address in `entries` must stay valid, and unaliased as far as the kernel writes there,
-    /// until the final completion of the operation its `user_data` names.
+    /// All memory that an entry points to must stay valid until the final completion of the entry's
+    /// operation. If the kernel writes to that memory, nothing else may access it meanwhile.
     pub(crate) unsafe fn push(&mut self, entries: &[squeue::Entry]) -> bool {
         // SAFETY: the caller guarantees that every address in `entries` stays valid until its
         // operation completes.

@@ -31,7 +31,8 @@ const RING_SETUP_FLAG_CANDIDATES: [RingSetupFlags; 3] = [
         no_sqarray: false,
         defer_taskrun: true,
     },
-    // SINGLE_ISSUER and DEFER_TASKRUN came with 6.0 and 6.1.
+    // The fallback for kernels before Linux 6.1. It omits the flags `SINGLE_ISSUER` (Linux 6.0) and
+    // `DEFER_TASKRUN` (Linux 6.1).
     RingSetupFlags {
         missing_flags: "DEFER_TASKRUN (Linux 6.1)",
         no_sqarray: false,
@@ -162,8 +163,9 @@ fn build_ring(builder: &io_uring::Builder, cfg: &ReactorConfig) -> Result<IoUrin
 
 fn register_files(uring: &IoUring, cfg: &ReactorConfig) -> Result<(), SetupError> {
     let wanted = cfg.fixed_file_slot_count();
-    // Raise the open-files limit first: the kernel applies it to the size of the fixed-file table,
-    // and each entry also has an ordinary descriptor in this process.
+    // Raise the open-files limit first, for two reasons. The kernel refuses a fixed-file table
+    // larger than that limit. And each file in the table also has an ordinary descriptor in this
+    // process.
     let limit = sys::raise_open_files_limit(u64::from(wanted) + 128);
     match uring.submitter().register_files_sparse(wanted) {
         Ok(()) => Ok(()),
@@ -177,8 +179,9 @@ fn register_files(uring: &IoUring, cfg: &ReactorConfig) -> Result<(), SetupError
 /// Registers the memory of all I/O buffers (the arena) with io_uring as fixed buffers. If the
 /// memlock limit or the kernel forbids that, adds a warning to `warnings` and returns `false`.
 fn register_arena(uring: &IoUring, arena: &Arena, warnings: &mut Vec<SetupWarning>) -> bool {
-    // SAFETY: the entries cover exactly the arena's mapping. The reactor owns ring and arena, drops
-    // the ring first, and the kernel pins the pages of a registered buffer until then.
+    // SAFETY: the iovecs cover exactly the arena's memory mapping. The kernel keeps those pages
+    // pinned until the ring is dropped. The reactor owns both the ring and the arena, and drops the
+    // ring first.
     let result = unsafe { uring.submitter().register_buffers(&arena.registration_iovecs()) };
     match result {
         Ok(()) => true,

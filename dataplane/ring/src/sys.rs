@@ -42,9 +42,9 @@ pub(crate) fn register_ring_fd(ring: BorrowedFd<'_>) -> Result<i32, Errno> {
     Ok(update.offset as i32)
 }
 
-/// `io_uring_enter` with extended arguments. `fd` is the ring's descriptor, or its registered index
-/// if `flags` says so. The io-uring crate's wrapper isn't used, because it forgets the registered
-/// index each time a submitter is borrowed.
+/// Calls `io_uring_enter` with extended arguments. `fd` is the ring's descriptor, or the index from
+/// [`register_ring_fd`] if `flags` says so. The io-uring crate's own wrapper isn't used, because it
+/// doesn't remember that index from one `submitter()` call to the next.
 pub(crate) fn enter(
     fd: i32,
     to_submit: u32,

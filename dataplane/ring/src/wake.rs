@@ -41,7 +41,7 @@ impl Waker {
         Ok(Waker { shared: Arc::new(WakerState { wake_flags: WakeFlags::new(), eventfd }) })
     }
 
-    /// Ends the reactor's sleep, or prevents it, with a `Woken` event. Cheap while the core is
+    /// Ends the reactor's sleep, or prevents it, with a `Woken` event. Cheap while the reactor is
     /// awake. Does nothing once the reactor is gone.
     pub fn wake(&self) {
         if self.shared.wake_flags.wake() {
@@ -53,13 +53,14 @@ impl Waker {
         }
     }
 
-    /// Announces that the core is about to sleep. Returns `false` if the core must not sleep,
-    /// because a wake-up is pending.
+    /// Announces that the reactor's thread is about to sleep. Returns `false` if the thread must
+    /// not sleep, because a wake-up is pending.
     pub(crate) fn try_announce_sleep(&self) -> bool {
         self.shared.wake_flags.try_announce_sleep()
     }
 
-    /// Records that the core is awake again, so that senders need not write the eventfd.
+    /// Records that the reactor's thread is awake again, so that senders need not write the
+    /// eventfd.
     pub(crate) fn announce_awake(&self) {
         self.shared.wake_flags.announce_awake();
     }
@@ -80,12 +81,12 @@ pub enum MailboxSendError<T> {
     /// The mailbox is full; retry later.
     #[error("the core's mailbox is full")]
     Full(T),
-    /// The core dropped its mailbox.
+    /// The receiving thread has dropped its end of the channel, the [`Mailbox`].
     #[error("the core is gone")]
     Gone(T),
 }
 
-/// Sends messages to a core from any thread.
+/// Sends messages to a reactor's thread from any other thread.
 #[derive(Debug)]
 pub struct MailboxSender<T> {
     queue: Sender<T>,
@@ -99,7 +100,7 @@ impl<T> Clone for MailboxSender<T> {
 }
 
 impl<T> MailboxSender<T> {
-    /// Puts `message` into the mailbox and wakes the core. Never blocks.
+    /// Puts `message` into the mailbox and wakes the receiving reactor. Never blocks.
     pub fn try_send(&self, message: T) -> Result<(), MailboxSendError<T>> {
         match self.queue.try_send(message) {
             Ok(()) => {

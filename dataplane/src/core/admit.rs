@@ -7,9 +7,9 @@
 //! 3. The version of the file layout (the file's backing S3 object and pending truncates). This
 //!    comes last, because a layout without a grant permits nothing.
 //!
-//! The on-device store makes the remaining checks: whether a flush has already ended the write's
-//! generation, whether the placement group is frozen (refuses writes), and whether the write is a
-//! duplicate.
+//! The on-device store makes the remaining checks. It detects duplicate writes. It refuses a write
+//! if its placement group is frozen, as during a migration. It also refuses a write that is meant
+//! for a flush to S3 that has already begun.
 
 use super::placement::{RequestRefusal, RequestRouting};
 use super::{Buffer, Core, PeerInfo};
@@ -19,9 +19,10 @@ use ebb_dataplane_protocol::{
 };
 use std::sync::Arc;
 
-/// A client's read or write that this core may serve. The core is the chunk's primary, the client
-/// has a valid signed access grant, and the client's view of the file's S3 object and truncates is
-/// current.
+/// A client's read or write that has passed these checks:
+/// - This data node thread is the primary for the requested chunk of the file.
+/// - The client has a valid signed access grant.
+/// - The client knows the file's current layout: its backing S3 object and pending truncates.
 pub(crate) struct ValidatedClientRequest {
     pub(crate) context: DataRequestContext,
     pub(crate) routing: RequestRouting,
@@ -68,9 +69,10 @@ impl<B: Buffer> Core<B> {
         let Some(held) = self.grant_cache.find_grant(header.inode, context.session) else {
             return Err(RequestRefusal::from_status(ReplyStatus::NeedGrant));
         };
-        // Refuse a signed access grant that was issued before this core became the placement
-        // group's primary. A flush or fence may have revoked the grant since, and this core's store
-        // may have no record of that. The client then gets a new grant (R26, R96).
+        // Refuse the client's signed access grant if it was issued before this core became the
+        // placement group's primary. The grant may have been revoked in between, for example by a
+        // flush to S3, without this core learning of it. The client then asks for a new grant (R26,
+        // R96).
         if held.min_map_version < since {
             self.stats.refused_grants += 1;
             return Err(RequestRefusal::from_status(ReplyStatus::StaleEpoch));
@@ -99,13 +101,14 @@ impl<B: Buffer> Core<B> {
         context: &DataRequestContext,
         end: u64,
     ) -> Result<(), RequestRefusal> {
-        // Compare the write with the session's signed access grant:
+        // Compare the write with the session's signed access grant. Both carry a write generation:
+        // the number of the flush that a write belongs to.
         //
-        // - A write of an older write generation (flush number) than the grant's has been fenced
-        //   off.
-        // - A write of a newer write generation needs a grant for that generation.
-        // - A write past `write_offset_limit` needs a grant with a higher limit, because flushes
-        //   and truncates reach only the primaries of the bytes below the limit (I2).
+        // - A write of an older generation than the grant's is stale, and is refused.
+        // - A write of a newer generation needs a grant for that generation.
+        // - A write past the grant's `write_offset_limit` needs a grant with a higher limit. The
+        //   metadata leader expects no data beyond that offset, so flushes and truncates could miss
+        //   the write (I2).
         if context.write_generation < held.write_generation {
             self.stats.refused_grants += 1;
             return Err(RequestRefusal::from_status(ReplyStatus::StaleGeneration));

@@ -30,8 +30,8 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Maximum size of a device read into a temporary buffer. Larger reads go only directly into the
-/// buffer for the result.
+/// Maximum size in bytes of a device read that may use a temporary buffer. A larger read always
+/// goes directly into the result buffer.
 const SCRATCH_READ_BUFFER_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of temporary buffers that the read of one block range may hold at a time.
 const SCRATCH_BUFFERS_PER_READ_MAX: usize = 32;
@@ -47,9 +47,8 @@ pub(crate) struct BlockRangeRequest {
     pub(crate) chunk: ChunkIndex,
     pub(crate) blocks: Range<u32>,
     pub(crate) file_layout: Arc<FileLayout>,
-    /// For a flush to S3: the write generation being flushed. The read then returns the data as it
-    /// was when that generation was sealed (closed to further writes). `None`: read the current
-    /// data.
+    /// `None` reads the file's current data. A flush to S3 sets this to its write generation, the
+    /// number that tags the writes belonging to that flush. The read then ignores all later writes.
     pub(crate) sealed_generation: Option<Generation>,
     /// Whether to read the clean data that this core still keeps of a placement group that has
     /// migrated to other nodes.
@@ -107,8 +106,8 @@ pub(crate) struct BlockRangeRead<B> {
     /// The buffer for the result. `None` before it is allocated, and while the kernel reads into
     /// it.
     result_buf: Option<B>,
-    /// The requested blocks, shared with the RAM cache of frequently read blocks, if that cache has
-    /// the whole range. Then `result_buf` is not needed. Otherwise this list is empty.
+    /// If the RAM cache has the whole range, this list has shared references to the cached blocks,
+    /// and `result_buf` is not needed. Otherwise the list is empty.
     dram_cache_blocks: Vec<PayloadSegment<B>>,
     block_crcs: Vec<u32>,
     unread_segments: VecDeque<DeviceReadSegment>,
@@ -474,9 +473,9 @@ impl<B: Buffer> Core<B> {
         if a.device_reads_in_flight == 0 && a.unread_segments.is_empty() {
             if let Some(guard) = a.store_read_guard.take() {
                 self.store.release_read_guard(guard);
-                // Until now, the guard stopped the store from reusing the device blocks that were
-                // being read, even if they were freed meanwhile. Writes that wait for space may fit
-                // now, so retry them.
+                // The read guard that was just released kept the store from reusing the device
+                // blocks being read, even if they had been freed. Writes that wait for space may
+                // fit now, so retry them.
                 self.should_retry_waiting_writes = true;
             }
             if a.pending_cache_fill_count == 0 {
@@ -602,8 +601,9 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Starts the read of a block range again from the beginning, or queues it if no buffer is
-    /// free.
+    /// Retries the block range read `id`, for example after a checksum mismatch: looks its blocks
+    /// up again, and reads them anew. If no buffer for the result is free, queues the read until
+    /// one is.
     pub(crate) fn restart_block_range_read(&mut self, id: BlockRangeReadId) {
         if !self.try_dispatch_block_range_read(id) {
             self.wait_for_buffer(BufferWaiter::Assembly(id));
@@ -617,9 +617,11 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Fails a block range read with `Busy`, after it has waited too long for a buffer. If the
-    /// blocks are read for an upload to S3, returns `false` instead, and the read keeps waiting.
-    /// That is because the metadata leader waits longer for an upload than the timeout for buffers.
+    /// Fails a block range read with `Busy`, because it has waited too long for a buffer.
+    ///
+    /// A read for an upload to S3 is exempt: it keeps waiting, and the function returns `false`.
+    /// The metadata leader requested that upload, and its own timeout is longer than the timeout
+    /// for buffers.
     pub(crate) fn try_time_out_block_range_read(&mut self, id: BlockRangeReadId) -> bool {
         match self.block_range_reads.get(&id).map(|a| a.result_consumer) {
             Some(BlockRangeConsumer::Upload(..)) => false,
@@ -657,8 +659,10 @@ fn zero_past_eof_and_set_crcs(piece: &DeviceReadSegment, bytes: &mut [u8], crcs:
 }
 
 /// Verifies the checksums of blocks that were just read from the device, and returns `false` on a
-/// mismatch. Reports correct blocks to the RAM cache `dram`, which keeps a copy of those that are
-/// read repeatedly. Then zeroes the invalid end of the last block, and fills `crcs`.
+/// mismatch. Otherwise:
+/// - Offers the blocks to the RAM cache `dram`, which keeps those that are read repeatedly.
+/// - Zeroes the last block past `piece.last_block_valid_bytes`, for example after a truncate.
+/// - Stores the resulting checksums in `crcs`.
 fn verify_and_cache_read_blocks<B: Buffer>(
     piece: &DeviceReadSegment,
     bytes: &mut [u8],

@@ -55,16 +55,17 @@ impl JournalBatchCache {
         }
     }
 
-    /// Whether the core should now start moving file data from the journal to data blocks, so that
-    /// the journal batches kept in memory can be dropped. True if these batches take half of their
-    /// memory limit or more, and no such move is running.
+    /// Whether this cache is so full that file data should now be moved from the journal to data
+    /// blocks. The move lets the cache drop its journal batches. True if the cache is at least half
+    /// full, and no move is running.
     pub(crate) fn needs_journal_data_relocation(&self) -> bool {
         self.relocating_batches_by_offset.is_empty()
             && self.cached_bytes >= CACHED_BYTES_TO_START_RELOCATION
     }
 
-    /// Records that file data starts moving from the journal to data blocks. Marks all journal
-    /// batches that are in memory now, so that `end_journal_data_relocation` drops them.
+    /// Records that file data starts moving from the journal to data blocks. The move covers all
+    /// journal batches (groups of records) that are cached now. They aren't needed after the move,
+    /// so `end_journal_data_relocation` drops them.
     pub(crate) fn begin_journal_data_relocation(&mut self) {
         self.relocating_batches_by_offset.append(&mut self.unrelocated_batches_by_offset);
     }

@@ -78,8 +78,8 @@ pub struct PeerRpcResult<B> {
     /// The connection on which the call was sent.
     pub conn_id: PeerConnId,
     /// The reply's header and body, or the reason why there is no reply. The reply's payload is in
-    /// `payload_buf`, at the start of the call's `ReplyPayloadBuffer::writable_range`. The header
-    /// gives the payload's length.
+    /// `payload_buf`. It starts at the call's `writable_range.start`, and the header gives its
+    /// length.
     pub reply: Result<(Header, Vec<u8>), PeerRpcError>,
     /// The buffer that the caller supplied in `PeerRpcCall::reply_buffer`, handed back. After a
     /// successful call, it contains the reply's payload.

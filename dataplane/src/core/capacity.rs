@@ -1,8 +1,8 @@
 //! Manages the space of a core's device and index:
 //!
 //! - Evicts clean data in advance, to keep some space free.
-//! - Makes writes to the temporary files of jobs wait when space is low, so that other files can
-//!   still be written (R90).
+//! - Makes writes to temporary files (those of `ebb job run`) wait when space is low, so that other
+//!   files can still be written (R90).
 //! - Removes the index entries of files that have no data left here. Such an entry only serves to
 //!   refuse outdated writes (R96).
 
@@ -11,8 +11,7 @@ use ebb_dataplane_protocol::control::JOB_WRITE_SPACE_PRESSURE_MAX;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion};
 use ebb_store::StoreStats;
 
-/// The core evicts clean data to keep 1/32 of the device's capacity free: the capacity divided by
-/// this number.
+/// Clean data is evicted in advance to keep 1/32 of the device's capacity free.
 const FREE_SPACE_TARGET_DIVISOR: u64 = 32;
 /// Upper limit, in bytes, of the space that the core keeps free by evicting clean data in advance.
 const FREE_SPACE_TARGET_BYTES_MAX: u64 = 256 << 20;
@@ -21,17 +20,18 @@ const SPACE_CHECK_INTERVAL_MS: u64 = 20;
 
 impl<B: Buffer> Core<B> {
     /// Whether writes to the temporary files of jobs must wait, to leave the last 10 % of the space
-    /// to other files (R90). This limit is lifted shortly after any write was refused for lack of
-    /// space. Otherwise a fast writer of other files could keep a job waiting until that writer is
-    /// done.
+    /// to other files (R90).
+    ///
+    /// Returns `false` for a short time after any write was refused for lack of space. Otherwise a
+    /// fast writer of other files could keep the space above 90 % full, and starve the jobs.
     pub(crate) fn should_throttle_job_writes(&self) -> bool {
         self.now_ms >= self.space_reclaim.max_space_pressure_until_ms
             && self.store.unevictable_permille() > JOB_WRITE_SPACE_PRESSURE_MAX
     }
 
     /// Returns how full of dirty data this core is, in thousandths, for
-    /// `CoreStats::pressure_permille`. Shortly after a write was refused for lack of space, the
-    /// result is always 1000.
+    /// `CoreStats::pressure_permille`. For a short time after a write was refused for lack of
+    /// space, the result is always 1000.
     pub(crate) fn space_pressure_permille(&self, s: &StoreStats) -> u16 {
         if self.now_ms < self.space_reclaim.max_space_pressure_until_ms {
             1000
@@ -40,14 +40,13 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Returns a request that the metadata leader appoint this core anew as primary of its
-    /// placement groups (new primary terms). Returns `None` unless the index has too many entries
-    /// of files without data.
+    /// Builds a request for new primary terms, in which the metadata leader reappoints this core as
+    /// primary of its placement groups. Returns `None` unless the index has too many entries of
+    /// files without data.
     ///
-    /// Each file that was written here leaves an entry with its lowest writable generation, even
-    /// after its data is evicted. The entry makes the core refuse writes under old signed access
-    /// grants. In a new primary term the core refuses all older grants anyway, so it can then
-    /// remove the entries.
+    /// Each file that was written here keeps an index entry, even after its data is evicted. The
+    /// entry only serves to refuse writes under outdated signed access grants. A reappointed
+    /// primary refuses all earlier grants anyway, so the core can then remove these entries.
     pub(crate) fn build_new_primary_terms_request(&self) -> Option<(CoreRef, MapVersion)> {
         let settled = self
             .space_reclaim
@@ -60,21 +59,22 @@ impl<B: Buffer> Core<B> {
         Some((me, self.map_view.map_version()))
     }
 
-    /// Removes the index entries of files without data here, if all of this core's terms as primary
-    /// began after `previous_map`. Called with each cluster map, before any request is served under
-    /// that map.
+    /// Removes the index entries of files that have no data left here. Does so only if this core
+    /// was appointed primary of all its placement groups after `previous_map`. Called with each new
+    /// cluster map, before any request is served under that map.
     ///
-    /// These entries only serve to refuse outdated signed access grants. Removing them is safe:
-    /// each such grant was issued under `previous_map` or an older map, and a primary refuses all
-    /// grants from before its term (R26).
+    /// These entries only serve to refuse outdated signed access grants. Those grants date from
+    /// `previous_map` or earlier. A primary refuses all grants from before its appointment anyway
+    /// (R26), so removing the entries is safe.
     pub(crate) fn forget_dataless_inodes(&mut self, previous_map: Option<&ClusterMap>) {
         let Some(previous_map) =
             previous_map.filter(|map| map.version < self.map_view.map_version())
         else {
             return;
         };
-        // If the journal is too busy to take the record, the index entries stay. The core then asks
-        // the metadata leader again for new terms as primary, and retries with a later cluster map.
+        // The removal needs a journal record. If the journal is too busy to take that record,
+        // nothing is removed. The core then asks the metadata leader once more to reappoint it as
+        // primary, and retries with a later cluster map.
         if self.map_view.are_all_primary_terms_newer_than(previous_map.version)
             && let Ok(Some(ticket)) = self.store.forget_dataless_inodes()
         {

@@ -33,9 +33,9 @@ pub(crate) enum ControlRequestStep {
     FlushDone(PgId, FlushCommitNotification),
     FlushAborted(FileScope, Generation),
     Layout(FileLayoutUpdate),
-    /// Caches a new file layout (the file's backing S3 object and pending truncates), under which
-    /// the inode's reads and writes are served from now on. Runs only when the request's earlier
-    /// journal records are durable.
+    /// Starts serving the inode's reads and writes under a new file layout: its backing S3 object
+    /// and pending truncates. This step waits until the journal records of all earlier steps are
+    /// durable.
     Install(InodeId, Arc<FileLayout>),
     /// Forgets a deleted inode's cached access grants and S3 object details (its file layout), so
     /// that no further read or write of the inode is served.
@@ -64,8 +64,8 @@ impl ControlRequestStep {
         }
     }
 
-    /// Returns the placement group that this step of a control request changes, and the message
-    /// that makes the group's backups apply the same change. `None` if the step is not replicated.
+    /// Returns the message that replicates this change to the backups, and the placement group that
+    /// the change belongs to. `None` if the change is not replicated.
     fn replication_message(&self) -> Option<(PgId, ReplicationOp)> {
         Some(match self {
             ControlRequestStep::Seal(scope, g) => (scope.pg, ReplicationOp::Seal(scope.inode, *g)),
@@ -128,8 +128,8 @@ pub(crate) struct PendingControlRequest {
     awaited_pg_mutations: Vec<AwaitedPgMutations>,
 }
 
-/// The mutations of one placement group that its backups must have before a reply is sent. Valid
-/// only while this core's term as primary, `primary_term`, lasts.
+/// Changes in one placement group that the backups must have before a control request is answered.
+/// Valid only while this core stays the group's primary; `primary_term` identifies that period.
 #[derive(Clone, Copy, Debug)]
 struct AwaitedPgMutations {
     pg: PgId,
@@ -142,8 +142,8 @@ struct AwaitedPgMutations {
 pub(crate) struct RequestAwaitingMap {
     needed_map_version: MapVersion,
     reply_to: ReplyTo,
-    /// The client that sent the request, if the request delivers a signed access grant to this
-    /// core. `None` for a control request, such as a command of the metadata plane.
+    /// `Some(client)` if the waiting request is from a client that presents its signed access
+    /// grant. `None` if it is a control request, such as a command of the metadata plane.
     peer: Option<PeerInfo>,
     body: Vec<u8>,
     parked_at_ms: u64,
@@ -183,9 +183,9 @@ impl<B: Buffer> Core<B> {
         if let Some(v) = routing_version.filter(|v| self.map_view.map_version() < *v) {
             return self.await_cluster_map(v, reply_to, None, body);
         }
-        // A core that has just restarted has no cluster map yet. Wait for a map before dropping a
-        // placement group's data, because the request may be outdated: this core may have become a
-        // member of the group again, even an in-sync one (R45).
+        // After a restart, this node has no cluster map yet. Wait for a map before dropping a
+        // placement group's data, because the request may be outdated. This node may have rejoined
+        // the group, and may even be in sync (R45).
         if let ControlRequest::ReleasePg(pg, epoch) | ControlRequest::DiscardPg(pg, epoch, _) =
             &control
         {
@@ -194,14 +194,12 @@ impl<B: Buffer> Core<B> {
             if self.map_view.map().is_none() {
                 return self.await_cluster_map(MapVersion(1), reply_to, None, body);
             }
-            // The request would drop the placement group's data. If this core's cluster map is
-            // older than the request and still lists this core as a member, wait for a newer map
-            // first. Otherwise:
+            // The request would drop the placement group's data. If our cluster map still lists us
+            // as a member, in an epoch before the request's, wait for a newer map first. Otherwise:
             //
-            // - As a backup, this core would go on getting mutations that build on data that it no
-            //   longer has.
-            // - As the primary, it would backfill its empty state to members with the same old map,
-            //   and they would lose the data too.
+            // - As a backup, we would keep getting changes that build on the dropped data.
+            // - As the primary, we would backfill our empty state to members with the same old map.
+            //   They would lose the data too.
             if known.is_some_and(|known| known < *epoch) {
                 let next = MapVersion(self.map_view.map_version().0 + 1);
                 return self.await_cluster_map(next, reply_to, None, body);
@@ -293,10 +291,14 @@ impl<B: Buffer> Core<B> {
                     steps,
                     ControlReplyKind::Done,
                 );
-                // This request may be a retry. An earlier attempt may have deleted the inode's data
-                // on this core, but not yet on all backups. The store then no longer knows which
-                // placement groups had the inode. So the reply waits for the backups of every
-                // placement group whose primary is this core.
+                // This request may be a retry. An earlier attempt may have dropped the inode's data
+                // here, but not yet on all backups. The store then no longer knows which placement
+                // groups had the inode. So the reply waits for the backups of every group whose
+                // primary is this core.
+                //
+                // It always waits for changes from earlier terms (earlier periods as primary). If
+                // the inode was dropped recently (`again`), it also waits for those of the current
+                // term.
                 self.await_backups_for_earlier_terms(id);
                 if again {
                     self.await_backups_for_current_terms(id);
@@ -472,9 +474,11 @@ impl<B: Buffer> Core<B> {
     }
 
     /// Delays the reply to control request `id` until the backups have all changes from before this
-    /// core's current term as primary. This applies to each placement group whose primary is this
-    /// core. The core may already have carried out the same request before a restart or in an
-    /// earlier term, and may not remember that.
+    /// core last became primary. This applies to each placement group whose primary is this core.
+    ///
+    /// The request may be a retry of one that this core carried out earlier, for example before a
+    /// restart. The retry then changes nothing here, but the backups may still lack the original
+    /// change.
     fn await_backups_for_earlier_terms(&mut self, id: ControlRequestId) {
         let all = self.replication.primary_pgs_with_backups().into_iter().filter_map(|pg| {
             let replication_barrier = ReplicationBarrier::All(0);
@@ -508,7 +512,7 @@ impl<B: Buffer> Core<B> {
 
     fn run_control_request_steps(&mut self, id: ControlRequestId) {
         // Check again that the request was routed to the right core: the cluster map may have
-        // changed while the request was parked.
+        // changed while the request was waiting.
         let routing_version =
             self.pending_control_requests.get(&id).and_then(|task| task.routing_map_version);
         if routing_version.is_some_and(|v| self.map_view.is_any_primary_term_newer_than(v)) {
@@ -520,15 +524,16 @@ impl<B: Buffer> Core<B> {
             let Some(step) = task.steps.get(task.next_step_index).cloned() else { break };
             if let ControlRequestStep::Install(inode, layout) = step {
                 if !task.are_journal_records_durable {
-                    // Serve under the new file layout only after the request's earlier journal
-                    // records, such as the layout's truncates, are durable.
-                    // `on_control_request_durable` then resumes the request here.
+                    // Don't serve the file's reads and writes with its new S3 object and truncates
+                    // (its file layout) yet. This request's earlier journal records, such as those
+                    // truncates, must be durable first. `on_control_request_durable` then resumes
+                    // the request here.
                     return self.wait_for_control_request_records(id);
                 }
                 if task.primary_term_count_at_start != self.primary_term_count {
-                    // This core became primary of another placement group after the request began.
-                    // The request's file layout, with its pending truncates, was not journaled in
-                    // that group. Reply `Busy`, so that the caller retries.
+                    // While this request was waiting, this core became the primary of one more
+                    // placement group. The file's truncates were not journaled for that new group.
+                    // Reply `Busy`, so that the caller retries.
                     let Some(task) = self.pending_control_requests.remove(&id) else { return };
                     return self.io.refuse(
                         task.reply_to,
@@ -614,9 +619,9 @@ impl<B: Buffer> Core<B> {
     fn wait_for_control_request_records(&mut self, id: ControlRequestId) {
         let Some(task) = self.pending_control_requests.get_mut(&id) else { return };
         match task.last_journal_ticket {
-            // The request's newest journal record may have become durable while the request was
-            // waiting to append its next record. No further notification would come for that
-            // record, so continue now.
+            // The last journal record that this request appended is durable already. That can
+            // happen while the request is blocked on a later step. No durability notification will
+            // come any more, so continue now.
             Some(ticket) if !task.are_journal_records_durable && self.store.is_durable(ticket) => {
                 self.on_control_request_durable(id);
             }
@@ -659,7 +664,8 @@ impl<B: Buffer> Core<B> {
             ControlRequestStep::TakeWindows(pg, epoch, entries) => {
                 self.store.import_pg_dedup_entries(*pg, *epoch, entries)
             }
-            // Check the epoch again: the cluster map may have changed while the request was parked.
+            // Check the epoch again: the cluster map may have changed while the request was
+            // waiting.
             ControlRequestStep::Freeze(pg, epoch) if self.map_view.epoch(*pg) != Some(*epoch) => {
                 Err(ControlError::Malformed("the group is in another epoch"))
             }
@@ -671,7 +677,7 @@ impl<B: Buffer> Core<B> {
                 Ok(ticket)
             }
             // Check again that this core has not rejoined the placement group: the cluster map may
-            // have changed while the request was parked.
+            // have changed while the request was waiting.
             ControlRequestStep::DiscardPg(pg, epoch, _)
                 if self.map_view.is_local_core_member_since(*pg, *epoch) =>
             {
@@ -707,10 +713,13 @@ impl<B: Buffer> Core<B> {
             return;
         };
         let replication_barrier = match step {
-            // For a file layout update, wait until the backups have two things: all mutations since
-            // this core became primary, up to this update, and this inode's older data. Don't wait
-            // for older data of other inodes. Otherwise opening a file would wait until the whole
-            // placement group is backfilled.
+            // This step updates one file's S3 object and pending truncates, as happens when the
+            // file is opened. Wait until the backups have:
+            // - all changes since this core became primary, up to this update
+            // - this file's data from before this core became primary
+            //
+            // Don't wait for such older data of other files. Otherwise an open would wait until the
+            // whole placement group is backfilled.
             ControlRequestStep::Layout(update) => {
                 ReplicationBarrier::Inode(newest, update.file_scope.inode)
             }
@@ -767,8 +776,8 @@ impl<B: Buffer> Core<B> {
                         vec![DurabilityWaiter::Control(id)],
                     );
                 }
-                // All backups of `pg` have the mutations that `replication_barrier` demands, and
-                // will keep them. Remove the barrier, so that it isn't checked again.
+                // All backups of `pg` now have the changes that this entry was waiting for, and
+                // that can't be undone. Remove the entry, so that it isn't checked again.
                 barriers.pop();
             }
         }
@@ -796,18 +805,19 @@ impl<B: Buffer> Core<B> {
     ///
     /// - Groups in which this core is a backup. A backup must get all changes from its primary, in
     ///   order (R41).
-    /// - Groups that this core has left. Other cores may have overwritten their data since, so the
-    ///   result of a flush must not mark the leftovers here as clean.
+    /// - Groups that this core has left. The data still stored here may be outdated, so a finished
+    ///   flush to S3 must not mark it as clean.
     pub(crate) fn file_scopes_where_primary(&self, inode: InodeId) -> Vec<FileScope> {
         let mut scopes = self.store.file_scopes_of_inode(inode);
         scopes.retain(|s| self.map_view.epoch_if_primary(s.pg).is_some());
         scopes
     }
 
-    /// Returns the (inode, placement group) pairs in which this core must journal a truncate, or
-    /// the seal that ends a write generation for a flush. Only groups whose primary is this core
-    /// count. A group is included if it already has state of `inode`, or if it may get any of the
-    /// file's bytes below `end_offset`.
+    /// Returns the placement groups in which this core must refuse outdated writes to `inode`,
+    /// after a truncate or at the start of a flush. Each group comes paired with `inode`.
+    ///
+    /// Only groups whose primary is this core count. A group is included if it already has state of
+    /// `inode`, or may get any of the file's bytes below `end_offset`.
     pub(crate) fn file_scopes_to_fence(&self, inode: InodeId, end_offset: u64) -> Vec<FileScope> {
         let mut scopes = self.file_scopes_where_primary(inode);
         let held = self.map_view.primary_pgs_of_file(inode, end_offset);
@@ -817,7 +827,7 @@ impl<B: Buffer> Core<B> {
         scopes
     }
 
-    /// Parks a request until this core has cluster map `version`. Only that map tells which
+    /// Queues a request until cluster map `version` has arrived. Only that map tells which
     /// placement groups the request applies to.
     pub(crate) fn await_cluster_map(
         &mut self,
@@ -865,9 +875,9 @@ impl<B: Buffer> Core<B> {
     }
 
     fn build_generation_seal_result(&self, item: &InodeSealRequest) -> InodeSealReply {
-        // The metadata leader may repeat its request to seal (end) a write generation after that
-        // generation was flushed. The store then has no record of the sealed generation any more,
-        // and the reply lists no dirty ranges.
+        // A flush to S3 begins with a seal request, whose reply lists the dirty ranges to upload.
+        // The metadata leader may repeat that request after the flush has finished. The store has
+        // then forgotten the flush, and the reply lists no ranges.
         let scopes = self.file_scopes_where_primary(item.inode).into_iter();
         let (mut dirty_ranges, mut written_end_offset) = (Vec::new(), 0);
         for sealed in scopes

@@ -23,9 +23,8 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Number of block numbers in each bucket of `recent_reads_hash_table`, the table that remembers
-/// which blocks were read recently. The table has about one bucket for each block that fits into
-/// the RAM cache.
+/// Number of entries in each bucket of `recent_reads_hash_table`, which remembers the recently read
+/// blocks. The table has about one bucket for each block that fits into the RAM cache.
 const RECENT_READS_PER_HASH_BUCKET: usize = 4;
 /// Maximum value of a cached block's use counter: the number of times that the block can escape
 /// eviction without a new use.
@@ -67,8 +66,9 @@ pub(crate) struct DramBlockCache<B> {
     free_entry_indexes: Vec<u32>,
     clock_hand: usize,
     entries_max: usize,
-    /// The table of recently read blocks, indexed by the low bits of the block number; each slot
-    /// has the newest first. A value is the block number + 1, or 0 if unused.
+    /// A hash table of the recently read blocks. The low bits of a block's number select the
+    /// bucket. Within a bucket, the most recently added entry comes first. An entry is the block
+    /// number + 1, or 0 if unused.
     recent_reads_hash_table: Vec<[u32; RECENT_READS_PER_HASH_BUCKET]>,
 }
 

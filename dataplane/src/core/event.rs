@@ -12,7 +12,8 @@ use ebb_store::AlignedBuf;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The id that `reactor_glue` gives a connection. Never reused in the life of a process.
+/// Identifies a connection that a client or another server has opened to this data node. Never
+/// reused in the life of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct IncomingConnId(pub u64);
 
@@ -39,7 +40,7 @@ pub struct Request<B> {
     pub conn: IncomingConnId,
     /// The sender.
     pub peer: PeerInfo,
-    /// The header, already checked.
+    /// The frame's header; its checksum, wire version and lengths were verified.
     pub header: Header,
     /// The body; its checksum was verified.
     pub body: Vec<u8>,
@@ -58,13 +59,13 @@ pub enum BufferPurpose {
     Edge,
     /// A buffer for blocks that are fetched from S3 after a cache miss.
     Fill,
-    /// A buffer for the body of an upload to S3. The data node core itself limits the total size of
-    /// these buffers.
+    /// A buffer for the body of an upload to S3. The allocator takes it from the heap, without a
+    /// limit. So the caller must limit the total size of these buffers.
     Flush,
     /// A buffer for backfill: blocks that a primary copies to another member of its placement
     /// group.
     Copy,
-    /// A block in the `dram` tier, the in-memory cache of blocks that are read often.
+    /// A buffer for one block in the RAM cache of frequently read blocks (the `dram` tier).
     Dram,
 }
 
@@ -75,7 +76,8 @@ pub trait BufferAllocator<B> {
     fn try_alloc(&mut self, bytes: usize, purpose: BufferPurpose) -> Option<B>;
 }
 
-/// Something that happened outside of the core.
+/// An input to the logic of a data node thread: a request, the completion of an I/O command, or a
+/// new cluster map or lease.
 #[derive(Debug)]
 pub enum CoreEvent<B> {
     /// A frame arrived on an authenticated connection.
@@ -116,7 +118,7 @@ pub enum CoreEvent<B> {
 /// A part of a reply's payload.
 #[derive(Debug)]
 pub enum PayloadSegment<B> {
-    /// A byte range of a buffer that belongs to this payload segment alone.
+    /// A buffer that this segment owns, and the byte range to send from it.
     Buf(B, Range<usize>),
     /// A byte range of a buffer that is shared with other readers.
     Shared(Arc<B>, Range<usize>),
@@ -208,7 +210,7 @@ pub struct Reply<B> {
     pub payload: Vec<PayloadSegment<B>>,
 }
 
-/// An S3 call for `crate::mover`, which runs it on another thread.
+/// A request to S3. The tokio threads in `crate::mover` send it, and return an [`S3Completion`].
 #[derive(Debug)]
 pub struct S3Request<B> {
     /// Identifies this S3 request; returned in its [`S3Completion`].

@@ -60,8 +60,8 @@ pub(crate) type CacheFillKey = (InodeId, ChunkIndex, ContentId);
 /// needs the old bytes of a partly written block, or a request to warm the cache.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CacheFillWaiter {
-    /// The waiter is the read of a block range. The `bool` is true if that read serves a client,
-    /// and false if it serves an upload or another node.
+    /// A read of a block range waits for the missing blocks. The `bool` is true if that read serves
+    /// a client, and false if it serves an upload or another node.
     Assembly(BlockRangeReadId, bool),
     Edge(WriteTaskId, usize),
     Warm(CacheWarmTaskId),
@@ -73,10 +73,9 @@ enum CacheFillState<B> {
     Fetching,
     /// The fetched bytes are in memory, and are being written to the device and journaled.
     InMemory { buf: Arc<B>, crcs: Vec<u32> },
-    /// The fetched bytes are on the device, but not in the index yet, and their buffer was given to
-    /// another fetch. Until the index has the bytes, a client's read gets `Busy` and retries. Other
-    /// waiters, such as uploads and writes, can't retry, so they start a new fetch of the same
-    /// bytes.
+    /// The fetched bytes were written to the device, and their memory buffer was released. They
+    /// can't be read until the store's index lists them. Meanwhile a client's read gets `Busy`, and
+    /// retries. Uploads and writes can't retry, so they fetch the same bytes again.
     OnDeviceOnly,
 }
 
@@ -86,8 +85,9 @@ pub(crate) struct CacheFillTask<B> {
     pub(crate) file_layout: Arc<FileLayout>,
     /// The block numbers, within the chunk, that are being fetched.
     pub(crate) blocks_in_chunk: Range<u32>,
-    /// Number of valid bytes that the S3 object has within `blocks_in_chunk`. The rest of the last
-    /// block is zeros.
+    /// Number of bytes to fetch. It is less than the size of `blocks_in_chunk` if the S3 object
+    /// ends in the last of these blocks, or a truncate cut it there. The rest of that block is
+    /// filled with zeros.
     bytes_to_fetch: u32,
     waiters_with_block_ranges: Vec<(CacheFillWaiter, Range<u32>)>,
     state: CacheFillState<B>,
@@ -102,8 +102,8 @@ pub(crate) struct CacheFillTask<B> {
 /// A notification to a [`CacheFillWaiter`] about the missing blocks that it requested: a fetch is
 /// under way, the blocks have arrived, or the fetch has failed.
 pub(super) enum CacheFillUpdate<B> {
-    /// The waiter was attached to a fetch of missing blocks. It must count this fetch as
-    /// outstanding until the matching `Served` or `Failed` arrives.
+    /// A fetch of the missing blocks is under way. The task that requested the blocks must count
+    /// this fetch as outstanding until `Served` or `Failed` follows.
     Waits,
     /// The requested blocks have arrived. They are in `buf`, starting at byte `at`.
     Served {
@@ -116,9 +116,12 @@ pub(super) enum CacheFillUpdate<B> {
 }
 
 impl<B> CacheFillTask<B> {
-    /// Returns what to tell a waiter that needs `blocks`, a part of the range being fetched: the
-    /// data, or `Busy` if the data is no longer in memory. Returns `None` if the bytes have not
-    /// arrived yet.
+    /// Returns the result of this fetch for a task that needs `blocks`, a part of the fetched
+    /// range:
+    /// - `None` if the bytes have not arrived yet.
+    /// - The data, if it is in memory.
+    /// - `Busy` if the data is only on the device. The store's index doesn't list it yet, so the
+    ///   task must retry.
     fn result_for_blocks(&self, blocks: Range<u32>) -> Option<CacheFillUpdate<B>> {
         let (buf, crcs) = match &self.state {
             CacheFillState::Fetching => return None,
@@ -136,7 +139,7 @@ impl<B> CacheFillTask<B> {
     }
 }
 
-/// All cache fills (fetches of missing blocks) that are in progress on a core.
+/// All cache fills (fetches of missing blocks) that one data node thread has in progress.
 pub(super) struct CacheFillTable<B> {
     pub(super) tasks: HashMap<CacheFillTaskId, CacheFillTask<B>>,
     task_ids_by_s3_fetch_unit:
@@ -256,9 +259,9 @@ impl<B: Buffer> CacheFiller<'_, B> {
                 return;
             };
             if end <= at {
-                // The running fetch ends before block `at`, because that fetch knows of a later
-                // truncate, which left fewer valid bytes in the S3 object. So the caller's file
-                // layout (its view of the object and the truncates) is stale.
+                // The running fetch ends before block `at`, because the file was truncated there.
+                // The caller still expects data from S3 at `at`, so it hasn't seen that truncate.
+                // Report its view of the file as stale.
                 return self.fail_cache_fill_waiter(
                     waiter,
                     RequestRefusal::from_status(ReplyStatus::StaleLayout),
@@ -274,7 +277,8 @@ impl<B: Buffer> CacheFiller<'_, B> {
     }
 
     /// Starts fetching the blocks after file offset `from` for a sequential reader. Stops at the
-    /// end of the stripe, since the next stripe may be on another core.
+    /// end of the file's current 16 MiB stripe, because another node or thread may serve the next
+    /// stripe.
     fn start_readahead(&mut self, inode: InodeId, layout: &Arc<FileLayout>, from: u64) {
         let stripe_end = (ChunkIndex::of_offset(from.saturating_sub(1)).0 / CHUNKS_PER_STRIPE + 1)
             * CHUNKS_PER_STRIPE;
@@ -381,8 +385,12 @@ impl<B: Buffer> CacheFiller<'_, B> {
         Ok(fill_id)
     }
 
-    /// Allocates a buffer for the missing blocks of `fill_id`, and starts fetching them: from the
-    /// file's inline data, the former primary, or S3. Returns `false` if no buffer is free.
+    /// Allocates a buffer for the missing blocks of `fill_id`, and starts fetching them. Returns
+    /// `false` if no buffer is free. The blocks come from the first source that applies:
+    /// - the content that the metadata plane sent for a small file that isn't in S3 yet (inline
+    ///   data)
+    /// - the node that served the placement group before a recent migration
+    /// - S3
     pub(crate) fn try_start_cache_fill(&mut self, fill_id: CacheFillTaskId) -> bool {
         let Some(fill) = self.cache_fills.tasks.get(&fill_id) else { return true };
         let layout = Arc::clone(&fill.file_layout);
@@ -583,9 +591,9 @@ impl<B: Buffer> CacheFiller<'_, B> {
     }
 
     pub(crate) fn on_cache_fill_durable(&mut self, fill_id: CacheFillTaskId) {
-        // The store's index has the fetched blocks now, so `fill_id` no longer waits for the
-        // journal. Journal records become durable in order, so `fill_id` is near the front of
-        // `cache_fills_awaiting_journal`.
+        // The journal record for the fetched blocks is durable, so the store's index now lists
+        // them. Remove this fetch from the queue of fetches that wait for the journal. It is near
+        // the front, because journal records become durable in order.
         self.cache_fills.readahead.cache_fills_awaiting_journal.retain(|other| *other != fill_id);
         self.end_cache_fill(fill_id);
     }

@@ -41,14 +41,15 @@ pub(crate) enum FileLayoutVersionComparison {
     Stale,
     /// The core has already cached this version of the file layout, so there is nothing to do.
     Same,
-    /// The received file layout is new to this core, or its cached copy was invalidated. The layout
-    /// must be applied and cached.
+    /// The received file layout must be applied and cached. It is new to this core, or its cached
+    /// copy was invalidated.
     ///
-    /// If a layout was cached before, `lineage` has two facts about that old layout:
+    /// `lineage` describes the previously cached layout, if any. It lets the caller tell whether
+    /// another writer has replaced the file's S3 object since:
     ///
-    /// - Its object lineage, a number that rises when another writer replaces the S3 object.
-    /// - The cluster map version at which it was cached. The object lineage proves nothing for
-    ///   placement groups whose primary this core became after that version.
+    /// - The object lineage, a counter that rises with each such replacement.
+    /// - The cluster map version at which that layout was cached. If this core became a placement
+    ///   group's primary after that version, it may have missed a replacement.
     Newer { lineage: Option<(Lineage, MapVersion)> },
 }
 
@@ -78,8 +79,9 @@ pub(crate) struct GrantCache {
     /// The inodes whose entry in `file_layouts` contains the file's whole content (inline data).
     /// Such entries are large, so this list limits how many of them are cached.
     inodes_with_inline_data: Lru<InodeId, ()>,
-    /// An entry of `file_layouts` counts as missing if it was cached under a cluster map older than
-    /// this version. A client must then send that file layout again.
+    /// Cached file layouts (a file's S3 object and pending truncates) are valid only if they were
+    /// cached under this cluster map version or a later one. An older entry of `file_layouts`
+    /// counts as missing, so a client must send it again.
     layouts_valid_from_map_version: MapVersion,
 }
 
@@ -124,9 +126,9 @@ impl GrantCache {
         }
     }
 
-    /// Caches the layout (backing S3 object and pending truncates) under which `inode` is served,
-    /// unless a newer layout of the inode is cached. `at` is the core's current cluster map
-    /// version.
+    /// Caches the file layout of `inode` (its backing S3 object and pending truncates), unless a
+    /// newer layout is cached. `at` is the current cluster map version, which
+    /// [`Self::invalidate_layouts_before`] compares later.
     pub(crate) fn insert_file_layout(
         &mut self,
         inode: InodeId,
@@ -182,9 +184,13 @@ impl GrantCache {
         self.file_layouts.remove(&inode);
     }
 
-    /// Invalidates each file layout that was cached before cluster map version `at`, so that
-    /// clients must send it again. The invalid layouts stay in `file_layouts`: comparing an old
-    /// layout with its successor shows whether another writer has replaced the S3 object.
+    /// Invalidates each file layout (a file's S3 object and pending truncates) that was cached
+    /// before cluster map version `at`. Called when that map makes this core primary of a further
+    /// placement group. Clients must then send the layouts again, so that their truncates are
+    /// journaled in that group too.
+    ///
+    /// The invalid layouts stay in `file_layouts`. Comparing an old layout with its successor shows
+    /// whether another writer has replaced the S3 object.
     pub(crate) fn invalidate_layouts_before(&mut self, at: MapVersion) {
         self.layouts_valid_from_map_version = at;
     }

@@ -30,8 +30,8 @@ const JOURNAL_RELOCATION_READS_MAX: usize = 16;
 struct JournalRelocationWrite {
     device_offset: u64,
     bytes: AlignedBuf,
-    /// Number of journal ranges whose file data is still missing in `bytes`. When this reaches 0,
-    /// `bytes` is written to the data blocks.
+    /// Number of reads from the journal that must still complete before this write has all its
+    /// data. At 0, the write to the data blocks starts.
     unread_journal_range_count: usize,
 }
 
@@ -96,8 +96,8 @@ fn plan_journal_relocation_io(
     (lengths.into_iter().map(merged).collect(), parts)
 }
 
-/// Copies bytes that were read from the journal into the write that relocates them. Returns that
-/// write once it has all its bytes.
+/// Copies file data that was read from the journal into the buffer of the device write that moves
+/// it to data blocks. Returns that write once its buffer is complete.
 fn copy_into_relocation_write(
     merged_writes: &mut [Option<JournalRelocationWrite>],
     m: JournalRelocationRead,

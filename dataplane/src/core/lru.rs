@@ -16,7 +16,7 @@ pub(crate) struct Lru<K, V> {
 }
 
 impl<K: Copy + Eq + Hash, V> Lru<K, V> {
-    /// Creates a table that holds at most `max` entries, but at least one.
+    /// Creates an empty table with a capacity of `max` entries. A `max` of 0 is treated as 1.
     pub(crate) fn new(max: usize) -> Self {
         Self {
             values_with_use_sequence: HashMap::default(),

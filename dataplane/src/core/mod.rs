@@ -141,7 +141,8 @@ impl Default for CoreLimits {
     }
 }
 
-/// What a core reports to the heartbeat.
+/// The state of one data node thread, which the node sends to the metadata leader in its next
+/// heartbeat.
 #[derive(Clone, Debug, Default)]
 pub struct CoreHeartbeatReport {
     /// The core's counters of requests, bytes and space.
@@ -176,10 +177,11 @@ pub struct Core<B> {
     grant_cache: GrantCache,
     recently_dropped_inodes: Lru<InodeId, ()>,
     map_view: ClusterMapView,
-    /// A counter that rises by one whenever a new cluster map starts a new term of this core as
-    /// primary, in one or more placement groups.
+    /// Counts the cluster maps that appointed or reappointed this core as primary of any placement
+    /// group.
     primary_term_count: u64,
-    /// The core's counters. `reactor_glue` updates those that count connections and frames.
+    /// The statistics counters of this data node thread. The I/O layer (`reactor_glue`) updates the
+    /// counters of connections and frames.
     pub stats: CoreStats,
     now_ms: u64,
     io: io::IoTracker<B>,
@@ -274,10 +276,11 @@ impl<B: Buffer> Core<B> {
                 let before = self.map_view.map();
                 self.map_view.update(me, map, lease_until_ms);
                 if self.map_view.has_begun_primary_term_since(before.as_deref()) {
-                    // This core has become primary of another placement group. The cached file
-                    // layouts, with their pending truncates, were never journaled in that group. So
-                    // clients must send every layout again. That includes layouts that are still
-                    // being journaled now: the new `primary_term_count` makes these requests fail.
+                    // We have become primary of a further placement group. The pending truncates of
+                    // our cached files were never journaled in that group. So make clients send
+                    // each file's layout (its S3 object and truncates) again. A layout that is
+                    // being journaled right now must be sent again too: raising
+                    // `primary_term_count` fails the request that brought it.
                     self.grant_cache.invalidate_layouts_before(self.map_view.map_version());
                     self.primary_term_count += 1;
                 }
@@ -293,15 +296,17 @@ impl<B: Buffer> Core<B> {
     }
 
     /// Allows writes again in placement groups with an outdated freeze. A group is frozen (refuses
-    /// writes) while it migrates. If this core is the group's primary in a later epoch, the group
-    /// has stayed or come back before its data here was released, so the freeze no longer applies.
-    /// If a freeze cannot be lifted now, the next heartbeat tries again.
+    /// writes) while it migrates away.
+    ///
+    /// The freeze is outdated if this core is the group's primary in a later epoch. Then the
+    /// migration was cancelled, or the group has come back. If a freeze cannot be lifted now, the
+    /// next heartbeat tries again.
     fn thaw_pgs_frozen_in_older_epoch(&mut self) {
         for pg in self.map_view.pg_ids() {
             let Some(frozen) = self.store.pg_frozen_epoch(pg) else { continue };
             if self.map_view.epoch_if_primary(pg).is_some_and(|own| own > frozen) {
-                // Ignore the result. While the placement group is still frozen, only clients'
-                // writes are refused, and clients retry them.
+                // Ignore a failure: the next heartbeat tries again. Until then the placement group
+                // only refuses clients' writes, and clients retry them.
                 drop(self.store.thaw_pg_writes(pg, frozen));
             }
         }
@@ -324,13 +329,13 @@ impl<B: Buffer> Core<B> {
         self.expire_waiting_requests();
     }
 
-    /// Tells the core early that the device write with `token` has succeeded, so that the next
-    /// journal batch can start at once. Calling this is optional.
+    /// Starts the next journal batch as early as possible. Call this when the device write with
+    /// `token` has succeeded, before passing that completion to [`Core::handle_event`]. The call is
+    /// optional.
     ///
     /// Returns `true` if that write was a journal batch, and the I/O for the next batch is now
-    /// queued. The caller should then submit the queued [`IoCommand`]s before it passes the
-    /// completion to [`Core::handle_event`]. So the device works while the core handles the
-    /// completion.
+    /// queued. The caller should then submit the queued [`IoCommand`]s at once, so that the device
+    /// works while the completion is handled.
     pub fn try_start_next_journal_batch(&mut self, token: IoCommandToken) -> bool {
         self.with_journal(|journal| journal.try_start_next_batch_early(token))
     }
@@ -627,7 +632,7 @@ impl<B: Buffer> Core<B> {
         self.fail_requests_on_store_failure();
     }
 
-    // --- waiting ---------------------------------------------------------------------------------
+    // --- tasks that wait for a buffer, and their timeouts ----------------------------------------
 
     fn wait_for_buffer(&mut self, waiter: BufferWaiter) {
         self.buffer_wait_queue.push_back((waiter, self.now_ms));

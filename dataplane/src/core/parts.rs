@@ -40,9 +40,9 @@ pub(super) struct CacheFiller<'a, B> {
     pub(super) map_view: &'a ClusterMapView,
     pub(super) now_ms: u64,
     pub(super) waiter_updates: Vec<(CacheFillWaiter, CacheFillUpdate<B>)>,
-    /// Fetches of missing blocks that completed at once, without S3, because the metadata plane had
-    /// sent the small file's whole content along (inline data). The core writes these bytes to the
-    /// device after the waiting tasks have got them.
+    /// Fetches of missing blocks that completed at once, without S3. They are for small files whose
+    /// whole content came with the client's signed access grant (inline data). The bytes go to the
+    /// waiting tasks first, and are then written to the device.
     pub(super) fills_served_from_inline_data: Vec<CacheFillTaskId>,
 }
 
@@ -94,9 +94,10 @@ impl<B: Buffer> Core<B> {
         result
     }
 
-    /// Completes the fetch of missing blocks `fill_id`. The closure `take` passes the fetch's
-    /// result to the [`CacheFiller`]. The waiting tasks get the bytes first; then the bytes are
-    /// written to the device.
+    /// Handles the end of a fetch of missing blocks, in three steps:
+    /// 1. Runs `take`, which must pass the result of fetch `fill_id` to the [`CacheFiller`].
+    /// 2. Gives the bytes to the waiting tasks.
+    /// 3. Writes the bytes to the device.
     pub(super) fn handle_cache_fill_result(
         &mut self,
         fill_id: CacheFillTaskId,
@@ -183,9 +184,9 @@ impl<B: Buffer> Core<B> {
             (DurabilityWaiter::Control(id), ReplicationOutcome::TermEnded) => {
                 self.refuse_control_request(id, stale)
             }
-            // A backup has no space for the write, so the client gets `NoSpace`. The client may
-            // safely retry: the write is journaled here and recorded as applied. A retry isn't
-            // applied again, and only waits once more for the backups' acks.
+            // A backup has no space for the write, so the client gets `NoSpace`, although the write
+            // is already applied on this primary. The client may safely retry. The retry is
+            // recognised as a duplicate, and only waits once more for the backups' acks.
             (DurabilityWaiter::Write(key), ReplicationOutcome::MemberFull) => {
                 self.finish_write_on_replication_error(
                     key,

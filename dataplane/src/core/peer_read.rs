@@ -1,16 +1,16 @@
 //! Peer reads: after a placement group has migrated, its new primary reads clean data from the
 //! former primary before it asks S3.
 //!
-//! **The new primary** remembers for a while which core was each group's primary before, according
-//! to the cluster maps that it saw. A fetch of missing blocks first asks that core, once. After any
-//! answer without the bytes (not there, busy, no connection), the fetch goes to S3 with the same
-//! buffer. A former primary that cannot be reached, or repeatedly has nothing, is forgotten.
+//! **The new primary** remembers each group's former primary for a while, from the cluster maps
+//! that it saw. A fetch of missing blocks first asks the former primary, once. After any answer
+//! without the bytes (not there, busy, no connection), the fetch goes to S3 with the same buffer. A
+//! former primary that cannot be reached, or repeatedly has nothing, is forgotten.
 //!
-//! **The former primary** keeps the clean data of a migrated placement group in space that counts
-//! as free. It also serves a group whose data it has not been told to release yet. It checks
-//! neither lease nor epoch, because its answer cannot be stale: the request names the version of
-//! the file's content (content id, R34), and how many bytes of that content are valid. The request
-//! carries no signed access grant, so only cores of other nodes may send it (I12).
+//! **The former primary** keeps the clean data of a migrated placement group, in space that counts
+//! as free. It answers peer reads even before the metadata leader has told it that the migration is
+//! complete. It checks neither lease nor epoch, because its answer cannot be stale: the request
+//! names the exact version of the file's content, and how many of its bytes are valid (R34). The
+//! request carries no signed access grant, so only other data nodes may send it (I12).
 //!
 //! Checksums travel with the blocks: they come from the former primary's index, and the new primary
 //! verifies them (I10).
@@ -221,7 +221,7 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Answers a request for cached blocks from a placement group's new primary. This core was the
+    /// Answers a placement group's new primary, which asks for cached blocks. This core was the
     /// group's primary before, and may still have the blocks. Replies `NotHere` if it doesn't.
     pub(crate) fn serve_peer_read(&mut self, reply_to: ReplyTo, body: &[u8]) {
         let h = reply_to.header;

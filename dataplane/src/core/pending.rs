@@ -46,11 +46,11 @@ pub(crate) struct ReplyTo {
 /// this value by the command's id, and resumes the task that it names.
 #[derive(Debug)]
 pub(crate) enum PendingIo {
-    /// A device read for a block range read. The blocks go directly into the buffer that collects
-    /// the whole range.
+    /// A device read that fetches one segment of a requested block range, directly into the buffer
+    /// for the whole range.
     ResultBufferRead(BlockRangeReadId, DeviceReadSegment),
-    /// A device read for a block range read. The blocks go into a scratch buffer first, and are
-    /// copied later into the buffer that collects the whole range.
+    /// A device read that fetches one segment of a requested block range into a scratch buffer. The
+    /// segment is copied into the buffer for the whole range later.
     ScratchBufferRead(BlockRangeReadId, DeviceReadSegment),
     /// A device read of a block's current content, for a client's write that overwrites only a part
     /// of that block. The `usize` selects which of the write's partly written blocks this is.
@@ -88,15 +88,15 @@ pub(crate) enum DurabilityWaiter {
     Write(WriteTaskId),
     Control(ControlRequestId),
     Fill(CacheFillTaskId),
-    /// The core waits for the journal record of an eviction. Once that record is durable, writes
-    /// that lacked space are retried.
+    /// An eviction of clean data, whose space is free only once its journal record is durable.
+    /// Writes that lacked space are then retried.
     Space,
     /// A block range read that found damaged clean data, and had that data evicted. Once the
     /// eviction is durable, the read starts again and fetches the data from S3.
     Repair(BlockRangeReadId),
-    /// A write that must merge its bytes into a clean block, and found that block damaged. The
-    /// file's clean data is being evicted. Once the eviction is durable, the write starts again and
-    /// fetches the block from S3.
+    /// A partial-block write that waits for a repair. The cached block that it had to merge with
+    /// was damaged, so the file's clean data is being evicted. Once the eviction is durable, the
+    /// write starts again and fetches the block from S3.
     RepairWrite(WriteTaskId),
     /// On a backup: a mutation from the primary that is not acknowledged yet. The ack is sent once
     /// the mutation's journal record is durable.
@@ -106,8 +106,8 @@ pub(crate) enum DurabilityWaiter {
     Read(u64),
 }
 
-/// A run of blocks that are adjacent on the device, and that a block range read gets with one
-/// device read.
+/// A part of a requested block range. Its blocks are adjacent on the device, so one device read
+/// gets them all.
 #[derive(Clone, Debug)]
 pub(crate) struct DeviceReadSegment {
     pub(crate) device_offset: u64,
@@ -133,8 +133,8 @@ impl DeviceReadSegment {
 /// variant describes what is true once the command has completed.
 #[derive(Debug)]
 pub(crate) enum JournalIoKind {
-    /// The fdatasync before a journal batch has completed. The data blocks that the batch's records
-    /// refer to are now durable, so the batch can be written.
+    /// An fdatasync has made durable the data blocks that the next journal batch refers to. So that
+    /// batch can now be written.
     Synced,
     /// The write of the journal batch with this id has completed, so the batch's records are
     /// durable.
@@ -144,7 +144,7 @@ pub(crate) enum JournalIoKind {
     Checkpoint(CheckpointIoId),
     /// A range of file data was read from the journal, in order to be copied to data blocks.
     RelocationReadDone(JournalRelocationRead),
-    /// A device write has completed that copies file data from the journal to adjacent data blocks.
+    /// File data from the journal was written to a contiguous run of data blocks.
     RelocationWriteDone,
     /// An fdatasync has made durable all file data that the checkpoint step with this id copied
     /// from the journal to data blocks.
@@ -169,16 +169,16 @@ pub(crate) enum ReplicationRequestKind {
     Begin,
     Op(u64),
     Copy,
-    /// The request that completes the backfill of one chunk. The `u64` is the placement group's
-    /// next mutation sequence number when the request was queued. After the ack, the backup has all
-    /// mutations of the chunk with lower numbers.
+    /// The request that completes the backfill of one chunk. Its ack confirms that the backup has
+    /// all changes to the chunk with a sequence number below the `u64`. Those are the changes made
+    /// before this request was queued.
     Chunk(InodeId, ChunkIndex, u64),
-    /// The request that completes the backfill of one inode. The `u64` is the placement group's
-    /// next mutation sequence number when the request was queued. After the ack, the backup has all
-    /// mutations of the inode with lower numbers.
+    /// The request that completes the backfill of one inode. Its ack confirms that the backup has
+    /// all changes to the inode with a sequence number below the `u64`. Those are the changes made
+    /// before this request was queued.
     Scope(InodeId, u64),
-    /// The request that completes the backfill of the whole placement group. The `u64` is the
-    /// group's next mutation sequence number when the request was queued. After the ack, the backup
-    /// has all mutations with lower numbers.
+    /// The request that completes the backfill of the whole placement group. Its ack confirms that
+    /// the backup has all changes with a sequence number below the `u64`. Those are the changes
+    /// made before this request was queued.
     End(u64),
 }

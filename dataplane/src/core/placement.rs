@@ -1,5 +1,5 @@
-//! This core's view of the cluster map and of its node's lease: which placement groups it may
-//! serve, and until when (PROTOCOL §6, I5).
+//! The cluster map and the node's lease, as one core (serving thread) of a data node sees them.
+//! They say which placement groups the core may serve, and until when (PROTOCOL §6, I5).
 //!
 //! A client's request is served only if all of this holds:
 //!
@@ -122,8 +122,9 @@ impl ClusterMapView {
         self.map.as_ref()?.pgs.get(usize::from(pg.0))
     }
 
-    /// Whether a placement group that this core leads would still have enough in-sync members after
-    /// one member is removed. `in_sync` says whether that member is in sync (R56, R48).
+    /// Whether placement group `pg` would still have `min_in_sync` in-sync members after one member
+    /// is removed. With fewer, the group refuses writes (R56, R48). `in_sync` says whether the
+    /// removed member is in sync. Returns `false` unless this core is the group's primary.
     pub(crate) fn keeps_min_in_sync_after_removal(&self, pg: PgId, in_sync: bool) -> bool {
         let enough = |e: &PgEntry| {
             let left = e.members.len() - usize::from(in_sync);
@@ -132,9 +133,9 @@ impl ClusterMapView {
         self.entry_if_primary(pg).is_some_and(enough)
     }
 
-    /// Whether the current cluster map starts a new term of this core as primary of any placement
-    /// group, compared with `previous_map`. That is so if the group had another primary there, or
-    /// if this core was appointed anew.
+    /// Whether this data node core has begun a new term as primary of any placement group since
+    /// `previous_map`. A term begins when the core replaces another primary, or when the metadata
+    /// leader reappoints the core.
     pub(crate) fn has_begun_primary_term_since(&self, previous_map: Option<&ClusterMap>) -> bool {
         let Some(map) = &self.map else { return false };
         map.pgs.iter().enumerate().any(|(n, entry)| {
@@ -146,8 +147,8 @@ impl ClusterMapView {
         })
     }
 
-    /// Whether each of this core's current terms as primary began later than cluster map `version`.
-    /// Also true if the core is primary of no placement group.
+    /// Whether this core was appointed primary of each of its placement groups by a cluster map
+    /// newer than `version`. Also true if the core is primary of no group.
     pub(crate) fn are_all_primary_terms_newer_than(&self, version: MapVersion) -> bool {
         self.pg_ids()
             .filter_map(|pg| self.entry_if_primary(pg))
@@ -227,9 +228,9 @@ impl ClusterMapView {
         entry.is_some_and(|e| e.epoch >= epoch) && members.any(|m| Some(*m) == self.local_core)
     }
 
-    /// Checks that this core may serve a request now: it is the placement group's primary in the
-    /// epoch that the request names, and has a valid lease. Returns the cluster map version since
-    /// which this core is the primary.
+    /// Checks that this data node thread may serve a request now. The thread must be the placement
+    /// group's primary in the epoch that the request names, and the node's lease must be valid.
+    /// Returns the version of the cluster map that made the thread primary.
     pub(crate) fn check_routing_and_lease(
         &self,
         routing: &RequestRouting,

@@ -1,11 +1,12 @@
 //! Handles a signed access grant that a client sends before it reads or writes a file. The core
-//! checks the signature, journals the file's pending truncates, and caches the grant and its file
-//! layout (the backing S3 object and these truncates).
+//! checks the signature, and journals the file's pending truncates. Then it caches the grant and
+//! its file layout (the backing S3 object and these truncates).
 //!
-//! The truncates of a newer layout are durable before the inode is served under that layout
-//! (PROTOCOL §4). Nothing is journaled if the layout has no truncates and the store has no layout
-//! of the inode. That is safe because each read names the version of the file's content (its
-//! content id), so clean data of an older version is never used.
+//! Reads and writes may use a new layout only after its truncates are durable (PROTOCOL §4).
+//!
+//! A layout without truncates isn't journaled, unless the store already has a layout of the inode.
+//! Skipping the journal is safe, because each read names the version of the file's content that it
+//! wants. So cached data of an older version is never returned.
 
 use super::control::{ControlReplyKind, ControlRequestStep};
 use super::grants::{FileLayoutVersionComparison, to_backing_object_layout};
@@ -79,18 +80,22 @@ impl<B: Buffer> Core<B> {
         grant
     }
 
-    /// Whether `layout` describes a version of the file's S3 object (`content_id`) that is at least
-    /// as new as the newest version that the store knows. Under an older layout, data that was
-    /// flushed since would look like a hole, and be read as zeros (I4). So code that uses a cached
-    /// layout must call this each time.
+    /// Whether `layout`, which names the file's backing S3 object, is up to date: the store must
+    /// know no newer version of that object (`content_id`).
+    ///
+    /// Call this before each use of a cached layout. An outdated layout names an object that lacks
+    /// the most recently flushed data. That data would look like a hole, and be read as zeros (I4).
     pub(crate) fn is_layout_current(&self, inode: InodeId, layout: &FileLayout) -> bool {
         self.store.newest_content_id(inode) <= layout.content_id
     }
 
-    /// Plans what this core must do before it serves a file under the layout (backing S3 object and
-    /// pending truncates) in `grant`. The returned steps journal the layout where needed, in the
-    /// placement groups whose primary is this core, and then cache it. There are no steps if the
-    /// layout is already cached.
+    /// Returns the steps that put the file layout in `grant` (backing S3 object and pending
+    /// truncates) into effect on this core:
+    /// 1. Journal the layout, if needed. This is done for each affected placement group whose
+    ///    primary is this core.
+    /// 2. Cache the layout.
+    ///
+    /// Returns no steps if the layout is already cached.
     pub(crate) fn plan_file_layout_install(
         &self,
         grant: &FileAccessGrant,
@@ -142,10 +147,12 @@ impl<B: Buffer> Core<B> {
         Ok(steps)
     }
 
-    /// Plans how to answer a request whose file layout (backing S3 object and pending truncates)
-    /// the store already has. The returned steps append no journal record. They only delay the
-    /// reply until the layout is durable here and, where needed, on the backups. Otherwise a
-    /// failover could lose a truncate that was confirmed (R14, R42).
+    /// Handles a request that brings a file layout (backing S3 object and pending truncates) that
+    /// is already journaled here. Returns control request steps that change nothing, and only delay
+    /// the reply.
+    ///
+    /// The reply must wait until the layout is durable here and, where needed, on the backups.
+    /// Otherwise a failover could lose a truncate that was confirmed (R14, R42).
     pub(crate) fn plan_file_layout_durability_wait(
         &self,
         grant: &FileAccessGrant,
@@ -166,15 +173,16 @@ impl<B: Buffer> Core<B> {
         scopes.into_iter().map(again).collect()
     }
 
-    /// Decides whether to drop dirty data whose flush has ended without this core being told (a
-    /// lost `FlushDone`). Such data still hides the bytes of the file's S3 object.
+    /// Decides whether to drop data that is still marked dirty because this core missed the end of
+    /// its flush (a lost `FlushDone`). Reads return such data instead of the bytes of the file's S3
+    /// object.
     ///
-    /// - If the object is still the one that the flush wrote, the data is correct and stays. The
-    ///   result is `None`.
-    /// - If another writer has replaced the object since (`object_lineage` differs from `known`),
-    ///   returns a step that drops the data.
-    /// - The data is also dropped if that is unknown, as after a restart or after this core became
-    ///   primary.
+    /// - If the object is still the one that the flush wrote, the data is correct and stays.
+    ///   Returns `None`.
+    /// - If another writer has replaced the object since, returns a step that drops the data. A
+    ///   changed `object_lineage` shows that.
+    /// - If this core can't tell whether the object was replaced, it drops the data too. That
+    ///   happens after a restart, or after the core became primary.
     fn plan_stale_dirty_data_drop(
         &self,
         scope: FileScope,
@@ -192,9 +200,9 @@ impl<B: Buffer> Core<B> {
             inode: scope.inode,
             flushed_generation: g,
             new_content_id: layout.content_id,
-            // Make the store keep none of the file's old data. No cached data has this content id
-            // (content version), so no clean data is adopted for the new S3 object. With 0 valid
-            // bytes, the dirty data of the flushed write generation is dropped too.
+            // These values make the store drop all of the file's old data. No cached data has the
+            // content version `u64::MAX`, so no clean data is kept. And with 0 valid bytes, the
+            // flushed dirty data isn't kept either.
             old_content_id: ContentId(u64::MAX),
             new_object_valid_bytes: 0,
             old_object_valid_bytes: 0,

@@ -1,11 +1,14 @@
-//! Scrub: regularly reads every block on the device and compares it with its checksum (I10). So
-//! damage is found early. Clean data can then still be fetched from S3, and the program that wrote
-//! dirty data may still be running and able to write it again.
+//! Scrub: regularly reads every block on the device and compares the block with its checksum (I10).
+//! The aim is to find damage while the data can still be replaced. Clean data can be fetched from
+//! S3 again. Dirty data can perhaps be written again, if its program still runs.
 //!
 //! The scrub reads small runs of blocks one after another, in the order of the index, at a limited
-//! rate. After a full pass it rests. Blocks that don't match their checksums are read again. Clean
-//! data that stays wrong is dropped, so that the next read fetches it from S3; damaged dirty data
-//! is counted and logged. If a chunk changes during a pass, the next pass checks it.
+//! rate. After a full pass it rests. Blocks that don't match their checksums are read a second
+//! time. If they are still wrong:
+//! - Clean data is dropped, so that the next read fetches it from S3.
+//! - Dirty data is counted and logged.
+//!
+//! If a chunk changes during a pass, the next pass checks that chunk.
 
 use super::pending::PendingIo;
 use super::{Buffer, BufferPurpose, Core, IoCommand};
@@ -81,9 +84,8 @@ impl<B: Buffer> Core<B> {
 
     pub(crate) fn on_scrub_read_done(&mut self, piece: ScrubReadPlan, buf: &B, ok: bool) {
         self.store.release_read_guard(piece.block_reuse_guard);
-        // Until now, the guard stopped the store from reusing the device blocks that the scrub was
-        // reading, even if they were freed meanwhile. Writes that wait for space may fit now, so
-        // retry them.
+        // Releasing the read guard lets the store reuse any blocks that were freed while the scrub
+        // was reading them. Writes that wait for space may fit now, so retry them.
         self.should_retry_waiting_writes = true;
         let bytes = (piece.expected_block_crcs.len() * BLOCK_SIZE) as u64;
         let blocks = buf.bytes().chunks(BLOCK_SIZE).zip(&piece.expected_block_crcs);

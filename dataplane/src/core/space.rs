@@ -25,8 +25,9 @@ pub(crate) struct SpaceReclaimState {
     /// Until this time, in ms, the core reports itself as completely full of dirty data, because it
     /// recently refused a write for lack of space.
     pub(super) max_space_pressure_until_ms: u64,
-    /// The number of the latest journal record that removed the index entries of files without
-    /// data. The core prepares no further cleanup until that record is durable.
+    /// A cleanup removes files that have no data from the store's index. This is the number of the
+    /// latest cleanup's journal record. No further cleanup is prepared until that record is
+    /// durable.
     pub(super) dataless_inode_cleanup_ticket: Option<JournalTicket>,
     pub(super) evicted_bytes: u64,
 }

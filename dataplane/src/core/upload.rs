@@ -51,8 +51,8 @@ impl PutObjectsTask {
     }
 }
 
-/// The request from the metadata leader that an S3 upload belongs to, and that gets the upload's
-/// outcome: one item of a `PutObjects` request, or an `UploadPart` request.
+/// Says where to report an S3 upload's outcome. The metadata leader asked for the upload either in
+/// one item of a `PutObjects` request, or in an `UploadPart` request.
 #[derive(Clone, Copy, Debug)]
 enum UploadRequester {
     Put(u64, usize),
@@ -291,9 +291,9 @@ impl<B: Buffer> Core<B> {
         let Some(upload) = self.uploads.get_mut(&id) else { return };
         upload.body_segments =
             chunks.iter().map(|(_, len)| Some(PayloadSegment::Zeros(*len as usize))).collect();
-        // Count one extra unread segment until the loop below has requested all chunks. Otherwise
-        // reads that complete at once could start the S3 request before the remaining chunks are
-        // requested.
+        // The S3 request starts when this count of outstanding chunk reads reaches zero. Add one
+        // until the loop below has requested all chunks, so that reads that complete at once cannot
+        // start the S3 request too early.
         upload.unread_segment_count = chunks.len() + 1;
         for (part, (chunk, len)) in chunks.into_iter().enumerate() {
             let wanted = BlockRangeRequest {

@@ -2,9 +2,9 @@
 //! fetches at a time.
 //!
 //! The metadata plane asks for this (`ebb warm`), and so do clients that know what they will read.
-//! A core fetches only the chunks of placement groups whose primary it is. The request is answered
-//! when all fetches for the range have ended. A failed fetch is skipped, because a later read will
-//! report the error.
+//! Each thread of a data node fetches only the chunks for which that thread is the primary. The
+//! request is answered when all fetches for the range have ended. A failed fetch is skipped,
+//! because a later read will report the error.
 
 use super::fill::CacheFillWaiter;
 use super::grants::to_backing_object_layout;

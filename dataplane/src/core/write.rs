@@ -271,9 +271,11 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Translates the store's error for a write into the reply to the client. A retry of an applied
-    /// write counts as success. Its reply names the write generation (flush number) of the first
-    /// attempt, so that the client orders the write correctly against later truncates (R19).
+    /// Translates the store's error for a write into the reply to the client.
+    ///
+    /// A retry of an applied write counts as success. Its reply has the first attempt's write
+    /// generation: the number of the flush to S3 that the write belongs to. The client needs that
+    /// number to order the write against later truncates (R19).
     fn write_error_to_outcome(&mut self, e: WriteError) -> Result<Generation, RequestRefusal> {
         Err(match e {
             WriteError::Duplicate { generation } => return Ok(generation),
@@ -305,7 +307,7 @@ impl<B: Buffer> Core<B> {
         })
     }
 
-    // --- edges -----------------------------------------------------------------------------------
+    // --- Reading the old bytes of blocks that a write covers only partly ---
 
     /// Starts getting the old bytes of a block that a write covers only partly (an edge), from the
     /// device or from S3. Returns `false` if no buffer is free.
@@ -387,9 +389,10 @@ impl<B: Buffer> Core<B> {
         } else {
             self.stats.checksum_errors += 1;
             task.partial_block_read_retry_count += 1;
-            // The old block could not be read, or has a wrong checksum. `write_data_blocks` sees
-            // this failure and restarts the write, which reads the block again. If that read fails
-            // too, a clean block is evicted and fetched from S3.
+            // The write covers this block only partly, and the block's old bytes could not be read
+            // or have a wrong checksum. `write_data_blocks` sees this failure and restarts the
+            // write, which reads the block again. If that read fails too, and S3 has the block, it
+            // is evicted and fetched from S3.
             task.failure = Some(RequestRefusal::from_status(ReplyStatus::Io));
         }
         self.finish_partial_block_read(key);
@@ -524,7 +527,7 @@ impl<B: Buffer> Core<B> {
         self.should_retry_waiting_writes = true;
     }
 
-    // --- data, journal, answer -------------------------------------------------------------------
+    // --- The last steps of a write: once its data is on the device, journal it, then reply ---
 
     pub(crate) fn on_data_written(&mut self, key: WriteTaskId) {
         let Some(task) = self.writes.get_mut(&key) else { return };
@@ -537,9 +540,9 @@ impl<B: Buffer> Core<B> {
     fn journal_write(&mut self, key: WriteTaskId) {
         let Some(task) = self.writes.get_mut(&key) else { return };
         // Refuse the write if the placement group's epoch has changed since the write was
-        // validated. In a new epoch, the store may have dropped the index entries by which it
-        // recognises writes that a flush has fenced off. So the store's own check is not enough
-        // (R96).
+        // validated. The store's own check for stale writes is not enough here. That check needs
+        // index entries that say which write generations a flush has closed, and a new epoch may
+        // have dropped those entries (R96).
         if self.map_view.epoch_if_primary(task.pg) != Some(task.routing.pg_epoch) {
             return self
                 .finish_write(key, Err(RequestRefusal::from_status(ReplyStatus::StaleEpoch)));
@@ -634,9 +637,9 @@ impl<B: Buffer> Core<B> {
         match task.state {
             WriteState::Waiting => self.finish_write(key, Err(refusal)),
             WriteState::ReadingEdges if task.ios_in_flight > 1 => {
-                // A write can have two partly covered blocks, its first and its last, and the old
-                // data of the other one is still being read. Remember the error: it is sent when
-                // that read is done.
+                // The write covers both its first and its last block only partly, so it reads the
+                // old bytes of both. One of the two reads is still running. Remember the error, and
+                // send it when that read is done.
                 task.failure = Some(refusal);
                 task.ios_in_flight -= 1;
             }
@@ -674,8 +677,7 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    // --- waiting writes
-    // ------------------------------------------------------------------------------
+    // --- Retrying and expiring the writes that wait in the queue of their chunk ---
 
     /// Retries the queued writes of each chunk in order of arrival, if something has happened that
     /// may let them start.
@@ -751,8 +753,8 @@ impl<B: Buffer> Core<B> {
     }
 }
 
-/// Whether a control request that the store has told to wait, for the reason `wait`, can simply be
-/// retried after the next journal batch.
+/// Returns whether a delayed control request can simply be retried after the next journal batch.
+/// `wait` is the reason why the store delayed the request.
 pub(crate) fn is_retried_after_journal_batch(wait: MutationWaitReason) -> bool {
     matches!(
         wait,

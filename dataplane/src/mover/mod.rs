@@ -105,7 +105,8 @@ pub(crate) async fn probe_if_match_etag_form(bucket: Bucket, node: NodeId) {
     }
 }
 
-/// Runs the queued S3 requests, each in its own task, until every core has ended.
+/// Runs the queued S3 requests, each in its own task. Returns when all of the data node's I/O
+/// threads, which fill the queue, have ended.
 pub(crate) async fn run_s3_requests(
     mut jobs: S3RequestReceiver,
     bucket: watch::Receiver<Option<Bucket>>,

@@ -87,8 +87,8 @@ impl CoreEventLoop {
             }
             IoCommand::Call(call) => self.peers.call(&mut self.net, call, self.now_ms),
             IoCommand::RefreshMap => {
-                // Publish the core's report first, so that the heartbeat that is triggered now
-                // carries current data.
+                // First update the statistics and state that this thread shares with the heartbeat
+                // task. The heartbeat that is triggered below then carries current data.
                 if self.heartbeat_report_updated_at_ms < self.now_ms {
                     self.update_heartbeat_report();
                 }

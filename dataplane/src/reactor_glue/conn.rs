@@ -12,9 +12,10 @@ pub(super) const RECEIVE_BUFFER_BYTES: usize = 16 << 10;
 /// Maximum number of requests of one connection whose reply is not sent yet. At this limit the
 /// connection is not read.
 pub(super) const REQUESTS_PER_CONN_MAX: usize = 256;
-/// If fewer than this many connection slots are free after an accept, the core closes its oldest
-/// unauthenticated connection, so that silent peers can't lock clients out (R83). But it closes
-/// none while it has at most half this number of unauthenticated connections, so that real peers
+/// If fewer than this many connection slots are free after an accept, the oldest unauthenticated
+/// connection is closed. So silent peers can't lock clients out (R83).
+///
+/// A few unauthenticated connections (half this constant) are always tolerated, so that real peers
 /// can finish their handshakes.
 const FREE_CONN_SLOTS_LOW_WATERMARK: usize = 64;
 /// How long a new connection may take to authenticate itself before it is closed, in ms.
@@ -50,7 +51,7 @@ pub(super) struct PartialFrame {
     pub(super) payload: PayloadReceiveState,
 }
 
-/// The state of a partial frame's payload.
+/// How far the receiving of a request's payload (its file data) has got.
 #[derive(Debug)]
 pub(super) enum PayloadReceiveState {
     /// No buffer has been requested for a payload. Either the frame has no payload, or the
@@ -61,12 +62,14 @@ pub(super) enum PayloadReceiveState {
     /// A receive of the payload's next bytes (up to 256 KiB) is in flight, and was started at
     /// `since_ms`. The reactor owns the payload's buffer meanwhile.
     Receiving { since_ms: u64 },
-    /// No buffer was free for too long: the payload is dropped, and then the reply is `Busy`.
+    /// The payload has timed out while waiting for a free buffer. Its remaining `left` bytes are
+    /// read and discarded, and then the reply is `Busy`.
     Discarding { left: usize },
 }
 
-/// Identifies one of the parallel connections of a client's session or of another core. A new
-/// connection with the same caller and index replaces the older connection, which is closed.
+/// Identifies one of a caller's parallel connections. The caller is a client's session, or a thread
+/// of another data node. A new connection with the same caller and index replaces the older
+/// connection, which is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum CallerAndConnIndex {
     /// A client's connection: the session, and the connection's number within the session.
@@ -95,12 +98,12 @@ pub(super) struct IncomingConn {
     /// When the header of the partly received frame arrived, in ms.
     pub(super) frame_started_at_ms: u64,
     /// This connection's key in `CoreEventLoop::conn_by_caller_and_index`. If the same peer
-    /// connects again with the same key, this connection is closed. `None` before the handshake has
-    /// ended, and for a peer that is neither a core nor has a session.
+    /// connects again with the same key, this connection is closed. Only clients with a session and
+    /// other data nodes get a key, at the end of their handshake; otherwise this is `None`.
     pub(super) caller_and_conn_index: Option<CallerAndConnIndex>,
-    /// The token user behind this connection, if the peer authenticated with the secret that the
-    /// metadata plane issued for the user's session. `None`: the peer authenticated with the
-    /// cluster key.
+    /// The user behind this connection, if the peer is a client with a user's access token. Such a
+    /// client authenticates with a secret that the metadata plane issued for its session. `None` if
+    /// the peer authenticated with the cluster key.
     pub(super) user: Option<UserId>,
     /// This connection's requests in progress that count against its user's limits.
     pub(super) user_request_counts: super::users::RequestCountsBySizeClass,
@@ -263,9 +266,11 @@ impl CoreEventLoop {
         }
     }
 
-    /// Closes connections that took too long to authenticate or to complete a frame. Also closes
-    /// connections whose peer has stopped sending or reading, but only if the buffer pool for
-    /// clients has run out of some size, or the peer's user is at a limit.
+    /// Closes connections that took too long to authenticate or to complete a frame.
+    ///
+    /// Also closes a connection whose peer has stopped sending or reading, but only in these cases:
+    /// - One of the buffer sizes in the clients' buffer pool has no free buffer left.
+    /// - The peer's user has reached a per-user limit.
     pub(super) fn close_timed_out_conns(&mut self) {
         let now = self.now_ms;
         let arena = self.net.reactor.arena();

@@ -33,8 +33,8 @@ enum ParseResult {
     /// A complete frame: its header, its body, and its payload if it has one. The whole payload had
     /// already arrived, so no further receive is needed.
     Frame(Header, Vec<u8>, Option<Buf>),
-    /// Parsing is paused: the payload is still being received, or the frame waits for a buffer or
-    /// for its user's request limit.
+    /// Parsing is paused. Either the payload is still being received, or no buffer is free for it,
+    /// or the sending user already has too many requests in progress.
     Paused,
     /// More bytes are needed.
     NeedsMoreBytes,
@@ -201,8 +201,9 @@ impl CoreEventLoop {
         }
     }
 
-    /// Gets a buffer for the payload of a frame whose body is complete, and copies the payload
-    /// bytes that have already arrived into it.
+    /// Gets a buffer for a frame's payload, and copies the payload bytes that have already arrived
+    /// into it. A frame consists of a header, a body (the request's parameters) and a payload (file
+    /// data). The first two are already parsed.
     fn parse_frame_payload(&mut self, key: IncomingConnId) -> ParseResult {
         let now_ms = self.now_ms;
         let Some(conn) = self.conns.get_mut(&key) else { return ParseResult::Paused };
@@ -319,7 +320,7 @@ impl CoreEventLoop {
 }
 
 /// Returns the byte range that a frame's payload takes in its buffer. The range starts at
-/// `offset % 4096`, so that whole blocks are aligned.
+/// `header.offset_in_chunk % 4096`, so that whole 4 KiB blocks are aligned in the buffer.
 fn payload_range_in_buffer(header: &Header) -> Range<usize> {
     let head = header.offset_in_chunk as usize % BLOCK_SIZE;
     head..head + header.payload_bytes as usize

@@ -83,9 +83,10 @@ impl CoreEventLoop {
         self.live_sessions = sessions;
     }
 
-    /// If the caller is another node's core, checks that the caller has reached the core that it
-    /// meant to reach, and returns the caller's identity. A caller with an old cluster map may
-    /// expect another core at this address, or this core with an earlier on-device store.
+    /// If the caller is another data node, checks that it has reached the node, thread and store
+    /// that it meant to reach, and returns the caller's identity. A caller with an old cluster map
+    /// can be wrong in two ways. Another node or thread may have this address now, or this node may
+    /// have a new store.
     fn verify_calling_core(&self, hello: &HelloRequest) -> Result<Option<PeerHello>, String> {
         match (hello.caller_role, hello.peer) {
             (CallerRole::Node, Some(peer)) => {

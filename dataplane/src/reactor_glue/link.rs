@@ -1,4 +1,4 @@
-//! Parses the replies on one outgoing connection to another node's core, after the handshake. A
+//! Parses the replies on one outgoing connection to another data node, after the handshake. A
 //! reply's payload is received directly into the buffer that its call supplied.
 //!
 //! This module decides nothing about calls. It only tells `peers.rs` what the parser has found or
@@ -259,7 +259,8 @@ pub(crate) struct CoreIdentity {
 }
 
 impl CoreIdentity {
-    /// The identity that this core sends in its hello to another core.
+    /// Returns the identity that this thread sends in its hello message when it connects to
+    /// `callee_core`, a thread of another data node.
     pub(super) fn to_handshake_identity(
         &self,
         callee_core: CoreRef,

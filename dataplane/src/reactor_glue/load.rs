@@ -14,7 +14,8 @@ const SATURATION_IDLE_TIME_DIVISOR: u64 = 10;
 /// A sample of the counters of a core's thread, each counted from the thread's start.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CoreLoadSample {
-    /// When this sample of the thread's load was taken, in ms on the core's clock.
+    /// When this sample of the thread's load was taken, in ms on the event loop's clock
+    /// (`CoreEventLoop::now_ms`).
     pub(super) sampled_at_ms: u64,
     /// Time that the thread ran or waited for a processor.
     total_runnable_ms: u64,

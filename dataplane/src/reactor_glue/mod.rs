@@ -84,7 +84,7 @@ pub(crate) struct CoreEventLoopParams {
     pub(crate) heartbeat_report: Arc<Mutex<CoreHeartbeatReport>>,
     /// Notifying this makes the node send a heartbeat at once.
     pub(crate) heartbeat_trigger: Arc<tokio::sync::Notify>,
-    /// The identity with which this core authenticates itself to other cores.
+    /// The identity with which this thread authenticates itself to other data nodes.
     pub(crate) identity: CoreIdentity,
     /// Whether file data from and to other machines is encrypted.
     pub(crate) should_encrypt_file_data: bool,
@@ -131,7 +131,7 @@ pub enum CoreError {
     Device {
         /// The core's index.
         core: u16,
-        /// Which device operation failed.
+        /// A short description of the failure, for the error message.
         why: &'static str,
     },
 }
@@ -148,9 +148,9 @@ pub(crate) struct CoreEventLoop {
     device_file: FileId,
     listener: Option<ListenerId>,
     conns: HashMap<IncomingConnId, IncomingConn>,
-    /// Maps each caller and connection number to the connection that is open for it now. A caller
-    /// is a client's session or another node's core. When a caller reconnects, this map finds the
-    /// old connection, which must be closed.
+    /// The open connections, by caller and connection index. A caller is a client's session or a
+    /// thread of another data node; it opens several parallel connections, and gives each an index.
+    /// When a caller reconnects, this map finds the old connection, which must be closed.
     conn_by_caller_and_index: HashMap<CallerAndConnIndex, IncomingConnId>,
     usage_by_user: HashMap<UserId, users::UserUsage>,
     /// Users whose connections were paused at the per-user limit on requests, and who have had a
@@ -175,8 +175,8 @@ pub(crate) struct CoreEventLoop {
     next_tick_at_ms: u64,
     /// When the last request came.
     last_request_at_ms: u64,
-    /// When `heartbeat_report`, the statistics that this core shares with the heartbeat task, was
-    /// last updated, in ms.
+    /// The value of `now_ms` when `heartbeat_report` was last updated. That report has the
+    /// statistics that this thread shares with the heartbeat task.
     heartbeat_report_updated_at_ms: u64,
     last_load_sample: load::CoreLoadSample,
     disk_sync_latency: DiskSyncLatency,

@@ -49,13 +49,15 @@ const PEER_CONN_SETUP_TIMEOUT_MS: u64 = 5000;
 /// each further failure, up to `RECONNECT_DELAY_MS_MAX`.
 const RECONNECT_DELAY_INITIAL_MS: u64 = 20;
 const RECONNECT_DELAY_MS_MAX: u64 = 2000;
-/// The slowest network speed that must not cause timeouts, in bytes per ms (2 MB/s). Calls on a
-/// connection wait while an earlier call's payload is sent. So when a call is answered, later calls
-/// get extra time: as long as the answered call's payload takes at this speed.
+/// The slowest network speed that must not cause timeouts, in bytes per ms (2 MB/s).
+///
+/// Sending a large payload delays the later calls on the same connection. So when a call is
+/// answered, the deadlines of later calls are extended by its payload's size divided by this speed.
 const SLOWEST_TOLERATED_BYTES_PER_MS: usize = 2_000;
-/// An answered call extends the deadlines of later calls on its connection only if its payload had
-/// at least this many bytes. Smaller payloads delay later calls too little to matter: even at the
-/// slowest tolerated speed, all small calls to a core together take less than a timeout.
+/// The size in bytes from which a call's payload counts as large. Sending a large payload delays
+/// the later calls on the same connection, so their deadlines are extended. Smaller payloads need
+/// no extension: even at the slowest tolerated speed, all small calls to a peer together take less
+/// than a timeout.
 const LARGE_RPC_PAYLOAD_BYTES_MIN: usize = 16 << 10;
 
 /// Identifies an outgoing connection by the other core and by its kind (replication or bulk reads).
@@ -79,7 +81,8 @@ struct UnsentPeerRpc {
     expires_at_ms: u64,
 }
 
-/// Another core's host, port and store id, as the cluster map lists them.
+/// The address of one thread of another data node, and the id of that node's store, as the cluster
+/// map lists them. Each thread has its own port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PeerAddress {
     host: String,
@@ -152,7 +155,8 @@ impl PeerConnPool {
         self.next_timeout_check_at_ms
     }
 
-    /// Installs a newer cluster map, and closes the connections to cores whose address has changed.
+    /// Installs a newer cluster map. Closes each connection to another data node whose host, port
+    /// or store id has changed in that map.
     pub(super) fn set_map(&mut self, net: &mut TlsReactor, map: Arc<ClusterMap>, now_ms: u64) {
         if self.map.as_ref().is_some_and(|known| known.version >= map.version) {
             return;
@@ -198,10 +202,10 @@ impl PeerConnPool {
         });
     }
 
-    // --- calls -----------------------------------------------------------------------------------
+    // --- Queuing and sending calls to other data nodes ---
 
-    /// Queues a call to another core, and connects to that core if needed. A call that can't be
-    /// queued gets an error as its answer.
+    /// Queues a call to a thread of another data node, and connects to that thread's port if
+    /// needed. A call that can't be queued gets an error as its answer.
     pub(super) fn call(&mut self, net: &mut TlsReactor, start_rpc: PeerRpcCall<Buf>, now_ms: u64) {
         let key = (start_rpc.target_core, start_rpc.conn_kind);
         let unreachable =
@@ -325,7 +329,7 @@ impl PeerConnPool {
         }
     }
 
-    // --- the making of a link --------------------------------------------------------------------
+    // --- Opening a connection to another data node: DNS lookup, connect, handshake ---
 
     fn open_conn(&mut self, net: &mut TlsReactor, key: PeerKey, now_ms: u64) {
         let Some(address) = self.address_of_core(key.0) else {
@@ -436,7 +440,7 @@ impl PeerConnPool {
         }
     }
 
-    // --- the ring's events -----------------------------------------------------------------------
+    // --- Handling the io_uring reactor's events for these connections ---
 
     pub(super) fn on_bytes_received(
         &mut self,
@@ -595,7 +599,7 @@ impl PeerConnPool {
         }
     }
 
-    // --- the end of a link -----------------------------------------------------------------------
+    // --- Closing a connection to another data node, after a failure or a timeout ---
 
     /// Closes the connection to another core. Calls that are not sent yet fail at once. Calls that
     /// were already sent fail later, in `on_conn_closed`, once the reactor has closed the socket.

@@ -14,9 +14,9 @@ use ebb_store::BLOCK_SIZE;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RequestCountsBySizeClass([usize; 1 + BufferSizeClass::ALL.len()]);
 
-/// Returns the index in [`RequestCountsBySizeClass`] under which a request is counted. For a read
-/// or write, that is 1 plus the size class of the smallest buffer that holds its data. For all
-/// other requests it is 0.
+/// Returns the index in [`RequestCountsBySizeClass`] under which a request is counted. Index 0 is
+/// for all requests other than reads and writes. A read or write gets an index from 1 up, by the
+/// smallest buffer size that holds its data.
 fn request_size_class_index(header: &Header) -> usize {
     let bytes = (header.offset_in_chunk as usize % BLOCK_SIZE + header.length_in_chunk as usize)
         .next_multiple_of(BLOCK_SIZE);
@@ -25,7 +25,8 @@ fn request_size_class_index(header: &Header) -> usize {
     class.map_or(0, |class| 1 + class as usize)
 }
 
-/// The connections and requests in progress that one user has on a core.
+/// The open connections and the requests in progress that one user has on one thread of a data
+/// node.
 #[derive(Debug, Default)]
 pub(super) struct UserUsage {
     open_conn_count: usize,
@@ -67,9 +68,9 @@ impl CoreEventLoop {
             let size = arena.total_buffer_count(BufferSizeClass::ALL[class], BufferPool::Clients);
             let used =
                 size - arena.free_buffer_count(BufferSizeClass::ALL[class], BufferPool::Clients);
-            // A request may not have its buffer yet, for example a read that waits for S3, but will
-            // need one. So assume that at least `own` buffers are in use, one for each of this
-            // user's requests of this size.
+            // This user has `own` requests in progress that need a buffer of the same size as the
+            // new request. Some may not have their buffer yet, for example a read that waits for
+            // S3. So count at least `own` buffers as in use.
             fair_share_allows_entry(size, used.max(own), own)
         });
         if !has_slot
@@ -85,9 +86,11 @@ impl CoreEventLoop {
         true
     }
 
-    /// Subtracts one answered request from its user's counts of requests in progress. These counts
-    /// are kept by buffer size, but the reactor doesn't say which request's reply was sent. So this
-    /// assumes that it was the connection's smallest request.
+    /// Subtracts one answered request from its user's counts of requests in progress.
+    ///
+    /// There is one count per buffer size, but the reactor doesn't say which request was answered.
+    /// So this subtracts the connection's smallest request. That errs on the safe side: the larger
+    /// buffers stay counted.
     pub(super) fn end_user_request(&mut self, key: IncomingConnId) {
         let Some(conn) = self.conns.get_mut(&key) else { return };
         let Some(id) = conn.user else { return };

@@ -11,8 +11,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 const REGION_BLOCKS: u32 = CHUNK_BLOCKS;
-/// An allocation of at least this many blocks (256 KiB) counts as large, and is placed in an unused
-/// region.
+/// An allocation of at least this many blocks (256 KiB) counts as large. The device's data area is
+/// divided into regions of 4 MiB, and large allocations are placed in previously unused regions.
 const LARGE_REQUEST_BLOCKS_MIN: u32 = 64;
 
 #[derive(Debug)]
@@ -64,10 +64,10 @@ impl Allocator {
     pub(crate) fn memory_bytes(&self) -> usize {
         self.used_bitmap.len() * 8 + self.free_blocks_by_region.len() * 2
     }
-    /// Sets aside consecutive free regions, so that a background thread can fill them with zeros.
-    /// They start with the region of block `first`, counted from the start of the data area. A
-    /// region that is set aside is allocated only after the thread has written it, or when no other
-    /// block is free.
+    /// Sets aside consecutive free 4 MiB regions of the device, so that a background thread can
+    /// fill them with zeros. The first of these regions contains block `first`, counted from the
+    /// start of the data area. A region that is set aside is allocated only after the thread has
+    /// written it, or when no other block is free.
     pub(crate) fn reserve_for_zero_fill(
         &mut self,
         first: u32,
@@ -107,10 +107,10 @@ impl Allocator {
         self.free_blocks_by_region[regions].iter().map(|&free| u32::from(free)).sum()
     }
 
-    /// Takes back regions that were set aside for the background thread that fills a new device
-    /// file with zeros, so that they can be allocated. Prefers the regions that the thread has
-    /// finished; otherwise takes one unwritten region from the end. Returns `false` if no region is
-    /// set aside, or if the thread is writing the only remaining region right now.
+    /// Makes more 4 MiB regions available for allocation, by taking them back from the thread that
+    /// fills a new device file with zeros. Prefers the regions that the thread has finished;
+    /// otherwise takes one unwritten region from the end. Returns `false` if no region is set aside
+    /// for the thread, or if the thread is writing the only remaining region right now.
     fn reclaim_regions_from_zero_fill(&mut self) -> bool {
         let Some((regions, shared)) = &mut self.regions_awaiting_zero_fill else { return false };
         let written = shared.first_unwritten_region().min(regions.end);
@@ -193,8 +193,9 @@ impl Allocator {
         if let Some(run) = self.alloc_in_region(open, n) {
             return Some(vec![run]);
         }
-        // Large requests take an unused region. Small ones take the next partly used region, or
-        // else an unused one.
+        // The current 4 MiB region of the device has no room, so pick another. A large allocation
+        // takes an unused region. A small allocation takes the next partly used region, or else an
+        // unused one.
         let pick = |a: &Self| {
             let fresh = |r: &usize| u32::from(a.free_blocks_by_region[*r]) == REGION_BLOCKS;
             let order = || {

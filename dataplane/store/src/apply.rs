@@ -105,9 +105,10 @@ impl StoreIndex {
                 Ok(i) => x.written_end_offsets[i].1 = x.written_end_offsets[i].1.max(end),
                 Err(i) => x.written_end_offsets.insert(i, (w.write_generation, end)),
             }
-            // The list has, for each unflushed write generation (flush number), the highest file
-            // offset written. Bound it to 16 entries by merging the two oldest. That is safe: the
-            // merged entry keeps the higher offset, so it never hides written bytes.
+            // `written_end_offsets` has one entry for each future or running flush to S3: the
+            // highest file offset written for that flush. Keep at most 16 entries, by merging the
+            // two oldest. That is safe: the merged entry keeps the higher offset, so it never hides
+            // written bytes.
             while x.written_end_offsets.len() > 16 {
                 let (_, low) = x.written_end_offsets.remove(0);
                 x.written_end_offsets[0].1 = x.written_end_offsets[0].1.max(low);
@@ -142,8 +143,8 @@ impl StoreIndex {
             f.last_block_valid_bytes,
         );
         self.change_chunk_entry((f.inode, f.chunk), |chunk, dropped| {
-            // First put all device blocks of the fetched data on the list of blocks to free. The
-            // last step below takes those off the list that the chunk really uses.
+            // `dropped` lists the device blocks to free. Start with all blocks of the fetched data.
+            // The last step below removes from `dropped` every block that the chunk ends up using.
             dropped.extend(f.device_runs.iter().copied());
             if stale {
                 return;
@@ -182,9 +183,11 @@ impl StoreIndex {
 
     fn apply_seal_record(&mut self, scope: FileScope, g: Generation) {
         self.raise_min_writable_generation(scope, g.next());
-        // A seal record closes write generation `g` for a flush to S3. Do nothing more if `g` is
-        // already sealed, or if the inode has too many sealed generations. Only a forged journal
-        // has too many, and a checkpoint could not hold them.
+        // This record seals write generation `g`: it ends the set of writes that one flush uploads
+        // to S3. Do nothing more if `g` is already sealed.
+        //
+        // Also stop if the inode has more sealed generations than a checkpoint can hold. That
+        // cannot happen unless the journal is forged.
         let done = |i: &InodeIndexEntry| {
             i.sealed_end_offsets().len() > SEALED_GENERATIONS_PER_INODE_MAX
                 || i.sealed_end_offsets().iter().any(|s| s.0 == g)
@@ -202,9 +205,9 @@ impl StoreIndex {
                 .collect();
             if !pinned.is_empty() {
                 self.change_chunk_entry(key, |chunk, dropped| {
-                    // The chunk may already have extents pinned (kept for the flush) under this
-                    // write generation, left by an interrupted backfill from another core. Drop
-                    // those before pinning the current dirty extents.
+                    // A flush pins the chunk's dirty extents: they are kept unchanged until they
+                    // are uploaded. An interrupted backfill may have left pinned extents for the
+                    // same flush, `g`. Drop those first.
                     unpin_generations_where(chunk, |p| p == g, dropped);
                     chunk.pinned_for_flush.push(ExtentsPinnedForFlush {
                         sealed_generation: g,
@@ -221,8 +224,9 @@ impl StoreIndex {
         });
     }
 
-    /// Releases the extents that were kept unchanged for the inode's flushes of write generations
-    /// up to `g`, and removes these generations from the inode's list of sealed generations.
+    /// Forgets the inode's flushes to S3 whose number (write generation) is `g` or lower. Releases
+    /// the extents that were kept unchanged for these flushes, and removes the flushes from
+    /// `sealed_end_offsets`.
     fn unpin_generations_up_to(&mut self, scope: FileScope, g: Generation) {
         if self
             .inode_entries
@@ -244,8 +248,9 @@ impl StoreIndex {
     fn apply_flush_done(&mut self, pg: PgId, d: &FlushCommitNotification) {
         let scope = FileScope { inode: d.inode, pg };
         let Some(inode) = self.inode_entries.get(&scope) else { return };
-        // Only write generations that this core closed for the flush are in the new S3 object. A
-        // generation that can still be written here was never closed, so its data stays dirty.
+        // Decide which dirty data the new S3 object contains. Each write has a generation: the
+        // number of the flush that it belongs to. If this store still accepts writes of a
+        // generation, it took no part in that flush. The data of that generation stays dirty.
         let flushed = |e: Generation, min_generation: Generation| {
             e <= d.flushed_generation && e < min_generation
         };
@@ -345,12 +350,12 @@ impl StoreIndex {
         }
     }
 
-    /// Applies a backfill record, which has one list of a chunk's extents as copied from another
-    /// core. The list replaces either the chunk's dirty extents, or the extents pinned for the
-    /// flush of one write generation.
+    /// Applies a backfill record, which has extents of one chunk that were copied from another data
+    /// node. They replace either the chunk's dirty extents, or the extents that are kept for one
+    /// running flush to S3.
     ///
-    /// Replacing the dirty extents also drops the chunk's clean data, because the two cores may
-    /// have had different dirty data on top of the clean data.
+    /// Replacing the dirty extents also drops the chunk's clean data. That data may be outdated,
+    /// because the two nodes may have received different writes to the chunk.
     fn apply_backfill_extents(&mut self, c: &BackfillExtentsRecord, batch_sequence: u64) {
         if let Some(entries) = &c.dedup_entries {
             self.replace_chunk_dedup_entries((c.inode, c.chunk), entries, batch_sequence);
@@ -390,10 +395,10 @@ impl StoreIndex {
             x.sealed_end_offsets.clone_from(&state.end_offset_by_sealed_generation);
             x.written_end_offsets.clone_from(&state.written_end_offsets);
         });
-        // Drop cached data of other versions of the file, left from this core's earlier membership
-        // in the placement group. That data lacks the writes that only the other members got. If it
-        // stayed, a repeated notification of a finished flush would relabel it as data of the new
-        // S3 object.
+        // Drop cached data of other versions of the file. That data is left from this node's
+        // earlier membership in the placement group, and lacks the writes that only the other
+        // members got. It must not stay: a repeated notification of a finished flush would mark it
+        // as a valid copy of the new S3 object.
         for key in self.chunk_keys_of_inode_in_pg(scope) {
             self.change_chunk_entry(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |e| match e.dirty_state {
@@ -441,9 +446,10 @@ impl StoreIndex {
                 unpin_chunk_up_to_generation(chunk, Generation(u64::MAX), dropped);
             });
         }
-        // Also clear what the group's inodes record about unflushed data: their generations sealed
-        // for a flush, and their highest written offsets. Leftover sealed generations would count
-        // against the inode's limit. A leftover offset would make a file grow again.
+        // Also clear two lists in each of the placement group's inodes. `sealed_end_offsets` has
+        // the inode's running flushes to S3; leftovers would count against
+        // `SEALED_GENERATIONS_PER_INODE_MAX`. `written_end_offsets` has the highest written
+        // offsets; a leftover would make the file grow again.
         let known = self.inode_entries.iter().filter(|(scope, _)| scope.pg == pg);
         for scope in known.map(|(scope, _)| *scope).collect::<Vec<_>>() {
             self.change_unflushed_generations(scope, |extra| {

@@ -33,9 +33,10 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 /// S3-FIFO's small queue, which new chunks enter, may hold 1/10 of all clean blocks. From that size
 /// on, evictions take chunks from the small queue instead of the main queue.
 const SMALL_QUEUE_SHARE_DIVISOR: u64 = 10;
-/// The eviction queue of chunks that were read again after an eviction may hold 1/25 of all clean
-/// blocks. From that size on, its oldest chunk is evicted or promoted. The queue must be long
-/// enough that a reader can finish a chunk before then.
+/// Limits the `Returning` eviction queue to 1/25 of all clean blocks. That queue holds chunks that
+/// were evicted and then read again. When the queue is full, its oldest chunk is evicted or moves
+/// to the main queue. The queue must be long enough that a reader can finish a chunk before that
+/// happens.
 const RETURNING_QUEUE_SHARE_DIVISOR: u64 = 25;
 /// Maximum number of extra passes through S3-FIFO's main queue that a chunk can earn by being read
 /// again.
@@ -46,15 +47,16 @@ const READS_TO_PROMOTE: u8 = 1;
 /// the next chunk is evicted regardless. Each chunk can earn three skips, so without this limit one
 /// eviction could walk through all chunks three times.
 const SECOND_CHANCES_PER_EVICTION_MAX: u32 = 4096;
-/// Two reads of a chunk count as one use if they are at most this many ticks apart. The cache's
-/// clock ticks once for each use of any chunk. This applies only in the queue of chunks that were
-/// read again after an eviction.
+/// Two reads of a chunk count as a single access if they are at most this many ticks apart. The
+/// cache's clock ticks once for each access to any chunk. The rule applies only to the `Returning`
+/// queue, whose chunks were evicted and then read again.
 const SAME_ACCESS_TICKS_MAX: u32 = 16;
-/// Bound on the absolute value of [`AccessPatternClassifier::recency_score`], which each repeated
-/// read changes by at most 1. So the cache notices a change of the access pattern after about this
-/// many reads.
+/// The limit, in both directions, of the counter [`AccessPatternClassifier::recency_score`]. That
+/// counter tells a skewed workload (positive) from a cyclic scan (negative). Each repeated read
+/// changes it by at most 1. So the cache notices a new access pattern after about this many reads.
 const RECENCY_SCORE_MAX: i8 = 16;
-/// Number of outdated entries that the eviction queues may always have without causing a cleanup.
+/// The eviction queues are not cleaned up while they have at most this many outdated entries, such
+/// as those of deleted chunks.
 const STALE_QUEUE_ENTRIES_TOLERATED: usize = 4096;
 
 /// A time on the cache's logical clock, which advances by one with each use of a chunk. The clock
@@ -86,8 +88,9 @@ pub(crate) enum EvictionQueueKind {
 pub(crate) struct ChunkEvictionState {
     pub(crate) current_queue: EvictionQueueKind,
     second_chances_left: u8,
-    /// The block after the last block that the chunk's latest read covered. A read that starts at a
-    /// lower block counts as another use of the chunk. Any other read continues the same use.
+    /// The block at which the chunk's latest read ended (exclusive). Only a read that starts below
+    /// this block counts as a repeated access. So one sequential pass over the chunk counts once,
+    /// however many reads it takes.
     last_read_end_block: u16,
     /// When the chunk was last used, on the cache's logical clock.
     last_used_at: AccessClockTick,
@@ -102,20 +105,25 @@ pub(crate) trait EvictionStateLookup {
     ) -> Option<(&mut ChunkEvictionState, u32)>;
 }
 
-/// Classifies the workload by watching repeated reads of the chunks in one eviction queue. The
-/// workload is *skewed* if mostly recently used chunks are read again. It is *cyclic* if mostly
-/// long unused chunks are read, as in training epochs over a data set.
+/// Classifies the workload by watching which chunks of one eviction queue are read again.
+///
+/// - The workload is *skewed* if most repeated reads hit chunks that were used recently.
+/// - The workload is *cyclic* if most repeated reads hit chunks that have been idle for long, as in
+///   training epochs over a data set.
 #[derive(Debug, Default)]
 struct AccessPatternClassifier {
-    /// When this queue's latest eviction candidate was last used. The candidate's idle time is the
-    /// yardstick by which other chunks count as cold or warm.
+    /// When the chunk that this queue last offered for eviction was last used. Another chunk counts
+    /// as long idle (cold) or recently used (warm) by comparison with that chunk's idle time.
     eviction_candidate_last_used_at: AccessClockTick,
-    /// When a cold chunk was last read. A chunk is *cold* if it has been idle at least half as long
-    /// as the queue's eviction candidate.
+    /// The last time that a read hit a cold chunk of this queue. *Cold* means idle for long: at
+    /// least half as long as the chunk that is next to be evicted.
     last_cold_chunk_read_at: AccessClockTick,
-    /// When a warm chunk was last read. A chunk is *warm* if its idle time is between 1/16 and 1/4
-    /// of the idle time of the queue's eviction candidate. Hotter chunks don't count, so that a few
-    /// of them can't hide a repeated scan of the whole data set.
+    /// The last time that a read hit a warm chunk of this queue. *Warm* means recently used, but
+    /// not among the hottest chunks. The hottest don't count, so that a few of them can't hide a
+    /// repeated scan of the whole data set.
+    ///
+    /// Precisely: if the next chunk to be evicted has been idle for a time T, a warm chunk has been
+    /// idle for T/16 to T/4.
     last_warm_chunk_read_at: AccessClockTick,
     /// A saturating counter: +1 for each read of a recently used (warm) chunk, -1 for each read of
     /// a long unused (cold) chunk. It is negative while a data set is scanned again and again, as
@@ -175,16 +183,16 @@ impl EvictionPolicy {
         }
     }
 
-    /// Records that blocks `first..end` of a chunk were read from the device. A read that continues
-    /// where the last read ended belongs to the same use; otherwise one pass over a file would look
-    /// like many uses.
+    /// Records, for the eviction policy, that blocks `first..end` of a chunk were read from the
+    /// device. A read that continues where the last read ended is not counted as a repeated access.
+    /// Otherwise one sequential pass over a file would make its chunks look popular.
     pub(crate) fn record_chunk_read(&mut self, r: &mut ChunkEvictionState, first: u32, end: u32) {
         if first < u32::from(r.last_read_end_block) {
             let now = self.advance_access_clock();
-            // A repeated use gives the chunk one more second chance against eviction. But the
-            // requests of one sequential read may arrive out of order, and then look like a
-            // repeated use. So in the queue of previously evicted chunks, count the read only if
-            // some time has passed since the chunk's last read.
+            // A chunk that is read again earns one more pass through its queue before it is
+            // evicted. But the requests of one sequential read may arrive out of order, and then
+            // look like a repeated read. So a chunk in the `Returning` queue earns that pass only
+            // if some time has gone by since its last read.
             if r.current_queue != EvictionQueueKind::Returning
                 || now - r.last_used_at
                     > SAME_ACCESS_TICKS_MAX.min(self.returning_queue.len() as u32 + 1)
@@ -225,8 +233,9 @@ impl EvictionPolicy {
         if queue_kind == EvictionQueueKind::Small {
             self.last_small_queue_insert_at = used;
         }
-        // The read or write that brought the chunk into the cache was its first use. So mark at
-        // least block 0 as read: the next read from block 0 then counts as a second use.
+        // The read or write that brought the chunk into the cache was its first access. Set
+        // `last_read_end_block` to at least 1, so that the next read from the chunk's start counts
+        // as a repeated access.
         *r = ChunkEvictionState {
             current_queue: queue_kind,
             last_read_end_block: r.last_read_end_block.max(1),
@@ -244,9 +253,11 @@ impl EvictionPolicy {
             return EvictionQueueKind::Returning;
         }
         // The workload favours recently used chunks, so follow plain S3-FIFO: a chunk that is read
-        // again soon after its eviction enters the main queue. "Soon" is an idle time below 3/4 of
-        // that of the main queue's eviction candidate. This limit imitates S3-FIFO's ghost queue,
-        // which forgets evicted chunks sooner than this cache does.
+        // again soon after its eviction enters the main queue.
+        //
+        // To judge "soon", take the idle time of the main queue's next victim. This chunk must have
+        // been idle for less than 3/4 of that time. The limit imitates S3-FIFO's ghost queue, which
+        // forgets evicted chunks sooner than this cache does.
         if away < (self.now - main.eviction_candidate_last_used_at) / 4 * 3 {
             EvictionQueueKind::Main
         } else {
@@ -297,9 +308,9 @@ impl EvictionPolicy {
         self.returning_queue.retain(|(key, _)| stays(key, EvictionQueueKind::Returning));
     }
 
-    /// Removes the next chunk to evict from its queue. Returns the chunk, its number of clean
-    /// blocks and its former queue, or `None` if no clean data is left. `clean_blocks` is the total
-    /// of all chunks.
+    /// Picks the next chunk to evict, and takes the chunk out of its eviction queue. Returns
+    /// (chunk, number of clean blocks in the chunk, former queue), or `None` if no clean data is
+    /// left. `clean_blocks` is the number of clean blocks in the whole cache.
     pub(crate) fn pop_victim(
         &mut self,
         clean_blocks: u64,
@@ -396,9 +407,11 @@ impl EvictionPolicy {
         victim: ChunkEvictionState,
     ) -> bool {
         let age = |at: AccessClockTick| self.now - at;
-        // Keep the previously evicted chunk if it was read again since its return, or if it was
-        // used twice since `victim`, the other eviction candidate, was last used. Neither happens
-        // in a repeated scan of a data set.
+        // Keep the chunk that was evicted earlier and is now cached again, in two cases. Neither
+        // case occurs in a repeated scan of a data set.
+        // - The chunk was read once more after it was cached again.
+        // - Its last two uses before the eviction are both more recent than the last use of
+        //   `victim`, the other candidate for eviction.
         if r.second_chances_left >= READS_TO_PROMOTE
             || uses.previously_used_at != uses.last_used_at
                 && age(victim.last_used_at) > age(uses.previously_used_at)
@@ -406,16 +419,17 @@ impl EvictionPolicy {
             return true;
         }
         match victim.current_queue {
-            // `victim` is in S3-FIFO's small queue. Evict it if new chunks keep entering that
-            // queue, because they would soon push it out anyway. Otherwise keep `victim`, because
-            // it may still be read.
+            // `victim`, the chunk that S3-FIFO would evict next, is in the small queue. If new
+            // chunks keep entering that queue, they will soon push `victim` out anyway, so evict it
+            // now (`true`). Otherwise `victim` may still be read, so keep it.
             EvictionQueueKind::Small => {
                 age(self.last_small_queue_insert_at)
                     < age(self.small_queue_access_pattern.last_cold_chunk_read_at)
             }
-            // `victim` is in S3-FIFO's main queue. Evict it if the cold chunks of that queue seem
-            // to be out of use: neither `victim` nor any other cold chunk was read since
-            // `uses.last_used_at`, the competing chunk's last use before its eviction.
+            // `victim`, the chunk that S3-FIFO would evict next, is in the main queue. Evict it
+            // (`true`) if that queue's long idle chunks seem to be out of use. That is so if
+            // neither they nor `victim` were read since `uses.last_used_at`. At that time the
+            // returning chunk was last used before its own eviction.
             _ => {
                 age(victim.last_used_at)
                     .min(age(self.main_queue_access_pattern.last_cold_chunk_read_at))
@@ -489,12 +503,12 @@ impl EvictionPolicy {
         }
     }
 
-    /// Estimates, for one cache miss, how many misses a cache with `extra_cache_blocks` more blocks
-    /// would have avoided.
+    /// Estimates how many cache misses `extra_cache_blocks` more blocks of cache would have
+    /// avoided. Call this at each miss, and add up the results: only the sum is accurate.
     ///
     /// Only a sample of the evicted chunks is tracked. If the missed chunk is in the sample, and
     /// the larger cache would still hold it, the result is the inverse of the sampling rate.
-    /// Otherwise the result is 0. So only the sum over many misses is accurate.
+    /// Otherwise the result is 0.
     pub(crate) fn estimate_larger_cache_hits(
         &mut self,
         key: &ChunkKey,

@@ -43,9 +43,8 @@ const ENCODED_FLUSH_PIN_HEADER_BYTES: usize = 16;
 const ENCODED_INDEX_HEADER_BYTES: usize = 32;
 const ENCODED_PG_STATE_BYTES: usize = 24;
 
-/// Returns the bytes that a chunk's entry takes in a checkpoint, not counting the extents that
-/// reads see. What remains is the entry's header, and the extent lists that are kept for running
-/// flushes to S3.
+/// Returns the checkpoint bytes of a chunk's entry header, plus those of the extent lists that are
+/// kept for running flushes to S3. The chunk's current extents (`c.extents`) are not included.
 pub(crate) fn chunk_overhead_bytes(c: &ChunkIndexEntry) -> usize {
     let list = |l: &ExtentList| l.0.iter().map(ChunkExtent::encoded_len).sum::<usize>();
     ENCODED_CHUNK_HEADER_BYTES
@@ -271,9 +270,9 @@ impl StoreIndex {
         let end = matches!(capture.index_cursor, IndexScanCursor::End);
         let mut bytes = capture.take_pages_to_write(end);
         while bytes.is_none() && !matches!(capture.index_cursor, IndexScanCursor::End) {
-            // The loop above can end without a full page, because it skips index entries that were
-            // encoded early, just before they changed. Keep scanning the index: returning `None`
-            // would end the checkpoint.
+            // An index entry that changes during a checkpoint is encoded ahead of the scan, and the
+            // scan then skips it. So the loop above can use up its budget without filling a page.
+            // Keep scanning: returning `None` would end the checkpoint.
             self.encode_next_checkpoint_entry(&mut capture);
             bytes =
                 capture.take_pages_to_write(matches!(capture.index_cursor, IndexScanCursor::End));

@@ -1,6 +1,7 @@
 //! The steps of a checkpoint (docs/change/FORMAT.md §6):
 //!
-//! 1. Move the live file data that small writes stored in the journal to the device's data area.
+//! 1. Move file data out of the journal. Small writes store their data there; what is still live
+//!    goes to the device's data area.
 //! 2. Write the index to the inactive one of the device's two checkpoint areas.
 //! 3. Sync the device.
 //! 4. Rewrite the four copies of the superblock, one after another.
@@ -26,8 +27,8 @@ const BLOCKS_MOVED_PER_STEP_MAX: u32 = 256;
 #[derive(Debug)]
 pub(crate) enum CheckpointState {
     Idle,
-    /// Live file data that is stored in the journal before position `until` is being moved to data
-    /// blocks.
+    /// Live file data is being moved from the journal to the device's data area. `until` is the
+    /// journal position, in pages, before which all such data must be moved.
     Relocating {
         until: u64,
         step: JournalDataRelocationState,
@@ -43,8 +44,9 @@ pub(crate) enum CheckpointState {
         saving: CheckpointWriteProgress,
         in_flight: Option<CheckpointIoId>,
     },
-    /// The copies of the superblock are being rewritten one by one, and `copy` is the index of the
-    /// current one. `in_flight` is set once its write has been issued.
+    /// The copies of the superblock are being rewritten one by one. The field `copy` is the index
+    /// of the current copy. The field `in_flight` is set once the write of that copy has been
+    /// issued.
     Superblocks {
         saving: CheckpointWriteProgress,
         copy: usize,
@@ -59,8 +61,9 @@ pub(crate) enum JournalDataRelocationState {
         token: CheckpointIoId,
         moves: BTreeMap<ChunkKey, Vec<BlockMove>>,
     },
-    /// File data has been copied from the journal to the data area. The journal record with the
-    /// data's new block addresses has this ticket, and must be durable before the next step.
+    /// File data has been copied from the journal to the data area, and its new block addresses
+    /// have been appended to the journal. The next step waits until the journal record with this
+    /// number is durable.
     Recorded(JournalTicket),
 }
 
@@ -180,9 +183,9 @@ impl Store {
             return wait(self, JournalDataRelocationState::Next);
         }
         let Some(moves) = self.plan_moves_out_of_journal(until) else {
-            // No file data is left to move out of the journal. A checkpoint now writes the index.
-            // If only the move was requested, the work is done: `checkpoint_step` has already reset
-            // the state to `Idle`.
+            // No file data is left to move out of the journal. A checkpoint (`then_save`) now
+            // writes the index. A move that `begin_journal_data_relocation` started ends here;
+            // `checkpoint_step` has already reset the state to `Idle`.
             return if then_save { self.begin_writing_index(until) } else { CheckpointStep::Idle };
         };
         if moves.is_empty() {
@@ -273,9 +276,9 @@ impl Store {
 
     fn begin_writing_index(&mut self, relocated_up_to_page: u64) -> CheckpointStep {
         if self.index.usage.checkpoint_encoded_bytes > self.index_bytes_max() {
-            // The index doesn't fit into the device region reserved for a checkpoint, because
-            // running flushes to S3 keep too many extents. Wait until flushes finish. Meanwhile
-            // writers wait for journal space.
+            // The index doesn't fit into the device region reserved for a checkpoint. The reason is
+            // that each running flush to S3 adds to the index a copy of the extent lists that it
+            // uploads. Wait until flushes finish. Meanwhile writers wait for journal space.
             let step = JournalDataRelocationState::Next;
             self.checkpoint =
                 CheckpointState::Relocating { until: relocated_up_to_page, step, then_save: true };

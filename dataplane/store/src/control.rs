@@ -18,8 +18,8 @@ use ebb_dataplane_protocol::control::{
 use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
 use ebb_dataplane_protocol::*;
 
-/// Index entries of inodes that have no data in this store may take at most 1/4 of the index space
-/// that is available to writes.
+/// Limits the index entries of inodes that have no data in this store. The limit is the index space
+/// that writes may use, divided by this number.
 const DATALESS_INODES_SHARE_DIVISOR: u64 = 4;
 
 impl Store {
@@ -31,10 +31,15 @@ impl Store {
         self.append_control_record(JournalRecord::Node { node }, true, |_| {}).map(Some)
     }
 
-    /// Returns the lowest write generation (flush number) in which the store still accepts writes
-    /// to this inode. A flush or a truncate raises the minimum past its own generation. An accepted
-    /// write raises the minimum to the write's generation (R7). Journal records that are not
-    /// durable yet count too.
+    /// Returns the lowest write generation in which the store still accepts writes to this inode. A
+    /// file's write generation is a counter, and each write carries the value that its access grant
+    /// named.
+    ///
+    /// - A flush to S3 or a truncate ends a generation, and raises the minimum past that
+    ///   generation.
+    /// - An accepted write raises the minimum to that write's generation (R7).
+    ///
+    /// Journal records that are not durable yet count too.
     pub fn min_writable_generation(&self, scope: FileScope) -> Generation {
         let durable = self
             .index
@@ -47,9 +52,12 @@ impl Store {
             .map_or(Generation(0), |t| t.highest_write_generation);
         self.lowest_unfenced_generation(scope).max(durable).max(appended)
     }
-    /// Returns the lowest write generation that no flush, truncate or fencing of writers has
-    /// closed. Unlike `min_writable_generation`, this ignores that accepted writes raise the
-    /// minimum too. Dirty data of lower generations counts as sealed for a flush.
+    /// Returns the inode's lowest write generation that was not explicitly ended. A generation is
+    /// ended by a flush to S3, by a truncate, or by fencing off old writers. Dirty data of lower
+    /// generations counts as final, and ready for a flush.
+    ///
+    /// `min_writable_generation` can be higher than this, because an accepted write also raises
+    /// that minimum.
     fn lowest_unfenced_generation(&self, scope: FileScope) -> Generation {
         let durable = self
             .index
@@ -59,9 +67,10 @@ impl Store {
         self.pending_inode_changes.get(&scope).map_or(durable, |h| h.min_writable_generation)
     }
     /// Returns the placement groups in which the store knows this inode, as ascending (inode,
-    /// placement group) pairs. An inode is known by an index entry, by a journal record of a
-    /// control operation that is not durable yet, or by a write or a fetch of missing blocks in
-    /// flight.
+    /// placement group) pairs. The store knows an inode if the inode has any of these:
+    /// - an index entry;
+    /// - a change, such as a truncate, whose journal record is not durable yet;
+    /// - a write or a fetch of missing blocks in flight.
     pub fn file_scopes_of_inode(&self, inode: InodeId) -> Vec<FileScope> {
         let all = FileScope { inode, pg: PgId(0) }..=FileScope { inode, pg: PgId(u16::MAX) };
         let pending_controls = self.pending_inode_changes.range(all).map(|(scope, _)| *scope);
@@ -85,8 +94,9 @@ impl Store {
     /// Returns the newest content id that the store has durably recorded for the inode, in any
     /// placement group. A content id names one version of the file's bytes in S3.
     ///
-    /// A request that names an older version can't tell which bytes are holes: data that was dirty
-    /// on top of that version may have been flushed since, and be clean now.
+    /// A request that names an older version must not be served. Data that was written on top of
+    /// that version may have been flushed since, and no longer be dirty. The request could then
+    /// mistake that data for a hole.
     pub fn newest_content_id(&self, inode: InodeId) -> ContentId {
         self.index.newest_content_id(inode)
     }
@@ -102,14 +112,14 @@ impl Store {
         }
     }
 
-    /// Seals write generation `g` of an inode, as the first step of a flush to S3. From now on the
-    /// store refuses writes of generations up to `g`, and keeps a snapshot of their dirty data for
-    /// the upload. Once the seal is durable, [`Store::sealed_dirty_ranges`] returns the snapshot's
-    /// byte ranges.
+    /// Seals an inode's write generation `g`, the set of writes that one flush uploads to S3. This
+    /// is the flush's first step. From now on the store refuses writes of generations up to `g`,
+    /// and keeps a snapshot of their dirty data for the upload. Once the seal is durable,
+    /// [`Store::sealed_dirty_ranges`] returns the snapshot's byte ranges.
     ///
     /// The caller must first journal the file's pending truncates with `update_file_layout`. A
-    /// truncate applied after the seal would shorten the current data but not the snapshot, and
-    /// `record_flush_done` would wrongly take the two to be equal.
+    /// truncate applied after the seal would shorten the current data but not the snapshot.
+    /// `record_flush_done` would then wrongly assume that the current data is what was uploaded.
     pub fn seal_write_generation(
         &mut self,
         scope: FileScope,
@@ -143,9 +153,10 @@ impl Store {
         .map(Some)
     }
 
-    /// Returns the dirty byte ranges that the flush of write generation `g` must upload from this
-    /// store, and the highest file offset written up to that generation. Returns `None` unless
-    /// `seal_write_generation` has durably closed `g` here.
+    /// Returns the dirty byte ranges that the inode's flush number `g` must upload from this store
+    /// to S3. Also returns the highest file offset written for that flush or earlier ones. Returns
+    /// `None` unless `seal_write_generation` has begun that flush here, and its journal record is
+    /// durable.
     pub fn sealed_dirty_ranges(
         &self,
         scope: FileScope,
@@ -169,9 +180,11 @@ impl Store {
     /// Records that a flush has uploaded the inode's writes, up to `done.flushed_generation`, as a
     /// new S3 object:
     ///
-    /// - Dirty data up to that write generation becomes clean data of the new object.
-    /// - So does clean data of the old object below `done.old_object_valid_bytes`.
-    /// - Other clean data is dropped, and so are the extents that were kept for the upload.
+    /// - The uploaded dirty data becomes clean data of the new object.
+    /// - Clean data of the old object below `done.old_object_valid_bytes` also becomes clean data
+    ///   of the new object.
+    /// - Other clean data is dropped.
+    /// - The snapshot of the dirty data, from which the upload was reading, is released.
     pub fn record_flush_done(
         &mut self,
         pg: PgId,
@@ -208,9 +221,9 @@ impl Store {
                 .any(|w| w.file_scope == scope && w.op.write_generation <= g)
     }
 
-    /// Records that the flush of write generation `g` to S3 was aborted. Releases the extents that
-    /// were kept unchanged for flushes up to `g`. The file's data stays dirty, and the store still
-    /// refuses writes of these generations.
+    /// Records that the inode's flush number `g` to S3 was aborted. Releases the snapshots of dirty
+    /// data that were taken for the flushes up to `g`. The file's data stays dirty, and the store
+    /// still refuses late writes that belong to these flushes.
     pub fn record_flush_aborted(
         &mut self,
         scope: FileScope,
@@ -237,8 +250,9 @@ impl Store {
     ///
     /// - Each truncate cuts off dirty data, and makes the store refuse writes that were authorised
     ///   before the truncate.
-    /// - Clean data of older S3 objects is dropped, and so is clean data past the backing object's
-    ///   valid bytes.
+    /// - Clean data of older S3 objects is dropped.
+    /// - Clean data past `object_valid_bytes` is dropped. Only that many bytes of the backing
+    ///   object are still part of the file.
     ///
     /// Returns `Ok(None)` if there is nothing to wait for, because the layout is already durable,
     /// or changes nothing here.
@@ -332,32 +346,36 @@ impl Store {
         Ok(Some(ticket))
     }
 
-    /// Removes the index entries of inodes that have no data in this store. Such an entry has only
-    /// version numbers: the lowest writable generation, the layout version and the content id.
-    /// These serve to refuse requests under outdated access grants. So from now on the caller must
-    /// itself refuse all such grants (R96).
+    /// Removes the index entries of inodes that have no data in this store.
+    ///
+    /// Such an entry has only version numbers, by which the store recognises and refuses requests
+    /// with an outdated access grant. After this call the store can't do so for these inodes. So
+    /// the caller must itself refuse all outdated grants from now on (R96).
     pub fn forget_dataless_inodes(&mut self) -> Result<Option<JournalTicket>, ControlError> {
         if self.index.usage.dataless_inode_count == 0 {
             return Ok(None);
         }
         self.append_control_record(JournalRecord::ForgetEmptyScopes, true, |_| {}).map(Some)
     }
-    /// Whether the durable index has nothing of this inode in this placement group except version
-    /// numbers: no file data, no running flush, and no end offset of unflushed writes.
+    /// Whether the durable index has no data for this inode in this placement group. That means: no
+    /// blocks, no running flush to S3, and no record of how far unflushed writes have extended the
+    /// file. An index entry may still exist, with only the counters that identify stale requests.
     pub fn is_inode_dataless(&self, scope: FileScope) -> bool {
         self.index.inode_entries.get(&scope).is_none_or(InodeIndexEntry::is_dataless)
     }
-    /// Whether it is time to call `forget_dataless_inodes`. That is so if inodes that have no data
-    /// left in this store take too much of the index, in a checkpoint or in RAM.
+    /// Whether it is time to call `forget_dataless_inodes`, because too many index entries belong
+    /// to inodes without data. These entries are checked against two limits: one for their size in
+    /// a checkpoint, and one for their size in RAM.
     pub fn has_too_many_dataless_inodes(&self) -> bool {
         let scaled_count = self.index.usage.dataless_inode_count * DATALESS_INODES_SHARE_DIVISOR;
-        // Writes may use only half of the index's space in a checkpoint, hence the division by 2.
-        // The other half is reserved for the extent lists that running flushes keep.
+        // The index must fit into a checkpoint, so its size is limited to `index_bytes_max`. Writes
+        // may use only half of that, hence the division by 2. The other half is reserved for the
+        // snapshots that running flushes to S3 add to the index.
         scaled_count * crate::capture::ENCODED_INODE_BYTES as u64 > self.index_bytes_max() / 2
             || scaled_count * crate::memory::INODE_INDEX_ENTRY_BYTES > self.index_memory_bytes_max
     }
 
-    // --- placement groups ------------------------------------------------------------------------
+    // --- Freezing, thawing and dropping a placement group, for its migration to other nodes ---
 
     fn check_pg_exists(&self, pg: PgId) -> Result<(), ControlError> {
         if usize::from(pg.0) < self.index.pgs.len() {
@@ -403,8 +421,10 @@ impl Store {
     }
     /// Drops the clean data of a placement group that has migrated to other nodes as of `epoch`.
     /// Fails while the group has dirty data, data kept for a running flush, or writes in flight
-    /// here. The store refuses writes to the group until the journal record is durable; then the
-    /// group's frozen state is cleared too.
+    /// here.
+    ///
+    /// The store refuses writes to the group until the drop is durable in the journal. Then the
+    /// drop also undoes the migration's `freeze_pg_writes`.
     pub fn release_migrated_pg(
         &mut self,
         pg: PgId,
@@ -419,11 +439,12 @@ impl Store {
         }
         self.append_pg_removal_record(pg, epoch, JournalRecord::Release { pg, epoch })
     }
-    /// Drops all data of a placement group that was given to other nodes as of `epoch`, without
-    /// this node's acknowledgement (R24). Even the group's unflushed data may go: it is in S3 or on
-    /// other nodes by now, or was abandoned. Fails only while writes to the group are in flight.
+    /// Drops all data of a placement group that has belonged to other nodes since `epoch`. This is
+    /// for a group that was reassigned without this node's acknowledgement (R24). Even the group's
+    /// unflushed data may go: it is in S3 or on other nodes by now, or was abandoned. Fails only
+    /// while writes to the group are in flight.
     ///
-    /// `was_in_sync` says that this core had a complete replica until that epoch. Then the clean
+    /// `was_in_sync` says that this store had a complete replica until that epoch. Then the clean
     /// data moves to `migrated_pg_cache`, from which the new primary can read it. An incomplete
     /// replica's clean data is not kept, because it may be labelled with the wrong version of its
     /// file.
@@ -486,7 +507,7 @@ impl Store {
         }
     }
 
-    // --- eviction --------------------------------------------------------------------------------
+    // --- Evicting clean data, which S3 also has, to free space on the device ---
 
     /// Evicts about `bytes` of clean chunks, in the eviction policy's order. Returns the number of
     /// bytes evicted, and the ticket with which the caller can wait for the eviction's last journal

@@ -164,11 +164,13 @@ pub enum WriteError {
     /// doesn't match the size that was given when the write began.
     #[error("malformed write: {0}")]
     Malformed(&'static str),
-    /// The write belongs to a write generation (flush number) that the inode no longer accepts, for
-    /// example because a flush or a truncate has closed that generation.
+    /// The write comes too late. Each write carries a write generation, a per-file counter from its
+    /// access grant, and the inode no longer accepts that value. For example, a flush to S3 or a
+    /// truncate has ended that generation.
     #[error("generation is below the minimum generation {min_generation}")]
     StaleGeneration {
-        /// The lowest write generation (flush number) in which the inode still accepts writes.
+        /// The lowest write generation that the inode still accepts. The refused write carried a
+        /// lower value of this per-file counter.
         min_generation: Generation,
     },
     /// The placement group refuses writes, because it is migrating to other nodes or changing its
@@ -181,11 +183,12 @@ pub enum WriteError {
         epoch: PgEpoch,
     },
     /// The write is a retry: a write with this session and request sequence number is already
-    /// applied and durable. The caller should reply with success, and report the write generation
-    /// of the original write, so that the client credits the write to the right flush (R19).
+    /// applied and durable. The caller should reply with success, and report `generation`. That
+    /// tells the client which flush to S3 includes the write (R19).
     #[error("already applied under generation {generation}")]
     Duplicate {
-        /// The write generation (flush number) in which the original write was applied.
+        /// The refused write is a retry, and this is the write generation of its first attempt: the
+        /// number of the flush to S3 that includes the write.
         generation: Generation,
     },
     /// The write is a late duplicate: its session has already confirmed that it received the reply
@@ -239,8 +242,9 @@ pub enum ControlError {
     /// The mutation has to wait for the given event.
     #[error("must wait: {0:?}")]
     Wait(MutationWaitReason),
-    /// A flush to S3 was reported as done, but this store never sealed (closed) the flushed write
-    /// generation, and has dirty data of it. That data can't be in the uploaded object.
+    /// A flush to S3 was reported as done, but this store never took part in it
+    /// (`seal_write_generation`). The store has dirty data that belongs to that flush, and that
+    /// data can't be in the uploaded object.
     #[error("inode {inode}: generation {generation} is not sealed here")]
     NotSealed {
         /// The inode that was flushed.
@@ -248,8 +252,8 @@ pub enum ControlError {
         /// The write generation (flush number) whose flush was reported as done.
         generation: Generation,
     },
-    /// The inode has too many unfinished flushes, each with its own sealed write generation. One of
-    /// the flushes must finish or abort first.
+    /// The inode has too many unfinished flushes to S3. One of them must finish or abort before
+    /// another can begin.
     #[error("inode {inode} has too many sealed generations")]
     TooManySeals {
         /// The inode for which another flush could not begin.
@@ -263,8 +267,9 @@ pub enum ControlError {
         pg: PgId,
         /// Number of dirty bytes that the placement group still has here.
         dirty_bytes: u64,
-        /// Number of the group's inodes with data kept for a running flush. If writes in flight
-        /// caused the error instead, this is the number of those writes.
+        /// What else prevents the drop, as one of two counts:
+        /// - normally, the number of the placement group's inodes that have a running flush to S3;
+        /// - if writes in flight to the group caused the error, the number of those writes.
         pins: u64,
     },
     /// A placement group's deduplication entries were requested while the group still accepts
@@ -273,8 +278,8 @@ pub enum ControlError {
     NotFrozen {
         /// The placement group whose deduplication entries were requested.
         pg: PgId,
-        /// The epoch that the request named. Writes to the placement group must have been stopped
-        /// in this epoch.
+        /// The epoch that the request named. The request is allowed only after `freeze_pg_writes`
+        /// was called with this epoch.
         epoch: PgEpoch,
     },
     /// The index has no room for the deduplication entries of a placement group that moves here.

@@ -26,13 +26,13 @@ pub(crate) struct EvictionSample {
     /// The remembered evictions, oldest first, as (hash of the chunk, sequence number of the
     /// eviction). They are the sample of the chunks that a larger cache would still hold.
     hashes_with_eviction_numbers: VecDeque<(u64, u64)>,
-    /// Maps the hash of each remembered chunk to (sequence number of its latest eviction, its size
-    /// in blocks). The size is set to 0 when the chunk is cached again.
+    /// The sample of recently evicted chunks. Maps a chunk's hash to (sequence number of its latest
+    /// eviction, its size in blocks). The size is set to 0 when the chunk is cached again.
     last_eviction_by_chunk_hash: HashMap<u64, (u64, u64)>,
     /// Counts the evictions that were added to the sample, and so gives each of them a sequence
     /// number.
     last_eviction_number: u64,
-    /// Total size, in blocks, of the evicted chunks that are remembered here.
+    /// Total size, in blocks, of the evicted chunks in the sample.
     sampled_block_count: u64,
     /// How many more blocks the hypothetical larger cache has than the real one. The estimate says
     /// which misses that larger cache would have avoided.
@@ -92,13 +92,15 @@ impl EvictionSample {
         }
     }
 
-    /// Estimates, for one cache miss, how many misses a cache with `extra_blocks` more blocks would
-    /// have avoided. If the chunk with this hash is among the remembered evictions, the larger
-    /// cache would still hold it, and the result is the inverse of the sampling rate. Otherwise the
+    /// Estimates how many cache misses `extra_blocks` more blocks of cache would have avoided. Call
+    /// this at each miss, and add up the results.
+    ///
+    /// If the missed chunk's `hash` is in the sample of evicted chunks, the larger cache would
+    /// still hold the chunk. The result is then the inverse of the sampling rate. Otherwise the
     /// result is 0.
     ///
-    /// The chunk is assumed to be cached again after the miss. Further misses in the same chunk
-    /// count as well.
+    /// The miss brings the chunk back into the real cache, so its size no longer counts in the
+    /// sample. But its hash stays there, so that misses of the chunk's other blocks count too.
     pub(crate) fn estimate_larger_cache_hits(&mut self, hash: u64, extra_blocks: u64) -> u64 {
         self.larger_cache_extra_blocks = extra_blocks;
         let Some((_, blocks)) = self.last_eviction_by_chunk_hash.get_mut(&hash) else { return 0 };

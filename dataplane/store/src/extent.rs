@@ -150,7 +150,9 @@ impl ChunkExtent {
     }
 }
 
-/// A sorted, non-overlapping list of extents.
+/// Says where the blocks of one 4 MiB chunk of a file are on the device. Each entry (extent) is one
+/// contiguous run of blocks. The entries are sorted by their position in the chunk, and don't
+/// overlap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ExtentList(pub(crate) Vec<ChunkExtent>);
 
@@ -162,7 +164,8 @@ impl ExtentList {
     pub(crate) fn find(&self, block: u32) -> Option<&ChunkExtent> {
         self.0.get(self.first_index_ending_after(block)).filter(|e| e.first_block() <= block)
     }
-    /// Splits the extent that contains `block`, if any, so that an extent starts at `block`.
+    /// Makes sure that no extent (contiguous run of blocks) in the list crosses the start of
+    /// `block`. An extent that does is split in two there.
     pub(crate) fn split_at(&mut self, block: u32) {
         let i = self.first_index_ending_after(block);
         if self.0.get(i).is_some_and(|e| e.first_block() < block) {
@@ -241,8 +244,9 @@ impl ExtentList {
         }
         self.coalesce();
     }
-    /// Reserves memory for one more extent, growing the list only by a quarter. Most chunks are
-    /// small files with one extent, and `Vec`'s own growth would reserve four for each.
+    /// Reserves memory for one more extent. A full list grows by 25 %, or by at least one slot.
+    /// `Vec`'s own growth would waste memory: it starts with four slots, and most lists belong to
+    /// small files and have one extent.
     fn reserve_one_extent(&mut self) {
         if self.0.len() == self.0.capacity() {
             self.0.reserve_exact((self.0.len() / 4).max(1));
@@ -281,8 +285,9 @@ impl ExtentList {
         out.shrink_to_fit();
         self.0 = out;
     }
-    /// Whether the extents are sorted, don't overlap, lie inside the chunk, and have valid
-    /// last-block lengths. Checked when a store is opened, and after every change in debug builds.
+    /// Whether the list is valid. Its runs of blocks (extents) must be sorted, must not overlap,
+    /// and must lie inside the chunk. The last block of each run must have 1 to 4096 valid bytes.
+    /// Checked when a store is opened, and after every change in debug builds.
     pub(crate) fn is_well_formed(&self) -> bool {
         self.0.windows(2).all(|w| w[0].end_block() <= w[1].first_block())
             && self.0.iter().all(|e| {

@@ -19,7 +19,8 @@ pub const JOURNAL_BYTES_MIN: u64 = 1 << 20;
 const AUTO_SIZED_JOURNAL_BYTES_MAX: u64 = 256 << 20;
 /// Minimum size in bytes of a checkpoint area, the device region to which the index is saved.
 pub const CHECKPOINT_BYTES_MIN: u64 = 256 << 10;
-/// Size in bytes of a checkpoint area that holds the index of about two million small files.
+/// Limits how large [`Geometry::for_device`] makes a checkpoint area for the sake of small files,
+/// in bytes. An area of this size holds the index of about two million small files.
 pub const SMALL_FILES_INDEX_BYTES_MAX: u64 = 512 << 20;
 /// Maximum size of a device in bytes (16 TiB), since block numbers have 32 bits.
 pub const DEVICE_BYTES_MAX: u64 = (u32::MAX as u64) * BLOCK_SIZE as u64;
@@ -40,15 +41,17 @@ pub struct Geometry {
 }
 
 impl Geometry {
-    /// Returns the default geometry for a device of this size:
+    /// Returns the default geometry for a device of this size.
     ///
-    /// - The journal takes 1/64 of the device, but at least 1 MiB and at most 256 MiB.
-    /// - Each of the two checkpoint areas, which hold the saved index, is sized for a device full
-    ///   of one-block files. Such a file takes about 115 bytes of index, and half of the area is
-    ///   reserved for the extents that running flushes keep.
-    /// - That rule stops at [`SMALL_FILES_INDEX_BYTES_MAX`], because no node has the RAM for a
-    ///   larger index of small files. But an area always has at least 16 bytes per data block;
-    ///   large extents need 4.
+    /// The journal takes 1/64 of the device, but at least 1 MiB and at most 256 MiB.
+    ///
+    /// Each of the two checkpoint areas holds a saved index, and gets the larger of these sizes:
+    ///
+    /// - Enough for a device full of one-block files, at about 115 bytes of index per file. This
+    ///   includes a reserve of half the area for running flushes to S3. This size is capped at
+    ///   [`SMALL_FILES_INDEX_BYTES_MAX`], because no node has the RAM for a larger index of small
+    ///   files.
+    /// - 16 bytes per data block. Large contiguous files need 4.
     pub fn for_device(device_bytes: u64) -> Result<Self, GeometryError> {
         let device_bytes = device_bytes / BLOCK_BYTES_U64 * BLOCK_BYTES_U64;
         let journal_bytes = (device_bytes / 64 / BLOCK_BYTES_U64 * BLOCK_BYTES_U64)
@@ -131,7 +134,8 @@ pub struct StoreIdentity {
     pub cluster_id: ClusterId,
     /// A random id of this store. A device that is wiped and formatted again gets a new id.
     pub store_id: u128,
-    /// The node; `NodeId(0)` until the metadata plane assigned an id (`Store::persist_node_id`).
+    /// The data node that this device belongs to. It is `NodeId(0)` until the metadata plane has
+    /// assigned the node an id (`Store::persist_node_id`).
     pub node_id: NodeId,
     /// The core that owns this store.
     pub core_id: CoreId,

@@ -10,14 +10,15 @@ use crate::cache::AccessClockTick;
 
 /// Number of slots in each set of the set-associative table of evicted chunks.
 const SLOTS_PER_SET: usize = 8;
-/// The table of evicted chunks has this many slots for each chunk in the cache. If a data set that
-/// is read again and again has more chunks than the table has slots, the cache can't tell these
-/// reads from a one-time scan.
+/// The table of evicted chunks has this many slots for each chunk in the cache. This limits how
+/// large a data set the cache can recognise as being read repeatedly. With more chunks than slots,
+/// the repeated reads look like a one-time scan.
 const GHOST_SLOTS_PER_CACHED_CHUNK: usize = 4;
 /// Maximum number of evicted chunks whose last uses are remembered.
 pub(crate) const GHOST_ENTRIES_MAX: usize = 524_288;
 
-/// The last two uses of a chunk that was evicted.
+/// The times of the last two accesses to a chunk before it was evicted, on the cache's logical
+/// clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LastTwoAccessTimes {
     pub(crate) last_used_at: AccessClockTick,

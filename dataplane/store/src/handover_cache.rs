@@ -1,14 +1,15 @@
 //! Keeps the clean data of placement groups that have migrated to other nodes. The new primary can
 //! then fetch that data from this node instead of from S3.
 //!
-//! When the store gives up a placement group, the group's clean data leaves the index, and a
-//! journal record makes that durable. So a restart, a checkpoint or a return of the group doesn't
-//! see the data. But if this core had a complete replica, this cache keeps the data's device blocks
-//! readable. The blocks count as free, and are the first to be reused when space is needed (I11).
+//! When the store gives up a placement group, the group's clean data is durably removed from the
+//! index. So the data is in no checkpoint, and is gone after a restart. It is also not used if the
+//! group later migrates back here. But if this store had a complete replica, this cache keeps the
+//! data's device blocks readable. The blocks count as free, and are the first to be reused when
+//! space is needed. So they never cause a write to be refused (I11).
 //!
-//! Cached data can't be stale or silently damaged: each entry names the version of its file by a
-//! content id (R34), and has checksums (I10). Nothing changes an entry, not even a flush or a
-//! truncate of the same inode in another placement group.
+//! Cached data can't be stale: each entry has a content id, which names one version of its file
+//! (R34). Checksums detect damage (I10). Nothing changes an entry, not even a flush or a truncate
+//! of the same inode in another placement group.
 //!
 //! The numbers of chunks and blocks are limited (I9). The oldest entries are dropped first.
 
@@ -24,9 +25,9 @@ use std::ops::Range;
 /// Maximum number of chunks in the cache that keeps clean data readable for the new primary after a
 /// placement group has migrated away.
 const MIGRATED_PG_CACHE_CHUNKS_MAX: usize = 16_384;
-/// Maximum number of extents in the cache that keeps clean data readable for the new primary after
-/// a placement group has migrated away. That many extents, with their checksums, take less than 16
-/// MiB of memory.
+/// Maximum number of contiguous block runs (extents) in [`MigratedPgCache`]. That cache keeps a
+/// migrated placement group's clean data readable for the new primary. That many extents, with
+/// their checksums, take less than 16 MiB of memory.
 const MIGRATED_PG_CACHE_EXTENTS_MAX: usize = 65_536;
 /// Maximum number of blocks (4 GiB) in the cache that keeps clean data readable for the new primary
 /// after a placement group has migrated away. This limits the memory for the blocks' checksums.
@@ -42,9 +43,10 @@ pub(crate) struct MigratedPgCache {
     /// leaves its old entry in this queue. An entry is current only if `numbered_extents_by_chunk`
     /// has the same number for the chunk.
     chunks_in_insertion_order: VecDeque<(u64, ChunkKey)>,
-    /// Placement groups whose `Discard` journal record is not applied yet, and of which this core
-    /// was an in-sync member. When that record is applied, the group's clean data moves into this
-    /// cache instead of being freed.
+    /// Placement groups that `discard_pg` is about to drop, but whose clean data should stay
+    /// readable for the new primary. This store had a complete replica of each of them. When the
+    /// drop's journal record is applied, the clean data moves into `numbered_extents_by_chunk`
+    /// instead of being freed.
     pgs_keeping_clean_data: BTreeSet<PgId>,
     last_insertion_number: u64,
     block_count: u64,
@@ -92,9 +94,9 @@ impl MigratedPgCache {
 }
 
 impl Store {
-    /// Returns the clean extents that should stay readable for a placement group's new primary, if
-    /// the journal record removes that group from this store. Call this before applying the record.
-    /// For other records the result is empty.
+    /// Call this before applying the journal record `record`. If the record removes a placement
+    /// group from this store, returns the clean extents that should stay readable for the group's
+    /// new primary. For other records the result is empty.
     ///
     /// Extents whose data is stored in the journal are left out, because the journal will overwrite
     /// their blocks.
@@ -125,10 +127,12 @@ impl Store {
             .collect()
     }
 
-    /// Updates the cache of migrated placement groups' clean data, after the journal record was
-    /// applied to the index. Adds `migrated_extents`, the result of
-    /// [`Self::collect_migrated_pg_extents`]. If the record drops or evicts inodes, removes these
-    /// inodes' data from the cache instead.
+    /// Updates `migrated_pg_cache`, which keeps clean data of placement groups that have moved to
+    /// other nodes. Call this after `record` was applied to the index.
+    ///
+    /// - If `record` drops or evicts inodes, their data is removed from the cache.
+    /// - `migrated_extents`, the result of [`Self::collect_migrated_pg_extents`], are added to the
+    ///   cache.
     pub(crate) fn update_migrated_pg_cache(
         &mut self,
         migrated_extents: Vec<(ChunkKey, ExtentList)>,
@@ -218,10 +222,12 @@ impl Store {
         self.free_released_blocks();
     }
 
-    /// Plans a read on behalf of the new primary of a placement group that has migrated away from
-    /// this core. The read returns only clean data of the S3 object that `base` names. The data
-    /// comes from `migrated_pg_cache`, or from the index if the store has not dropped the group
-    /// yet. Returns `None` if any part of the range is missing.
+    /// Plans a read for the new primary of a placement group that has migrated away from this
+    /// store. The read returns only clean data of one S3 object, which the parameter `base` names.
+    /// Returns `None` if any part of the range is missing.
+    ///
+    /// The data comes from `migrated_pg_cache`. If the store has not removed the placement group
+    /// yet, the data comes from the store's normal index of chunks.
     pub fn plan_migrated_pg_read(
         &mut self,
         inode: InodeId,
@@ -241,9 +247,9 @@ impl Store {
         let whole = pieces.iter().all(|p| match &p.data_source {
             BlockDataSource::Zero => true,
             BlockDataSource::Miss => false,
-            // The last block must have exactly as many valid bytes as the requested S3 object has
-            // in that block. Otherwise the cached block is from a time when the file had another
-            // length, and must not be served.
+            // The last cached block may be only partly filled. Its data must end exactly where the
+            // requested S3 object's data ends in that block. Otherwise the block is from a time
+            // when the file had another length, and must not be served.
             BlockDataSource::Device { last_block_valid_bytes, .. } => {
                 let last = chunk.start_offset() + u64::from(p.blocks.end - 1) * BLOCK_SIZE as u64;
                 let counts = base.object_valid_bytes.saturating_sub(last).min(BLOCK_SIZE as u64);

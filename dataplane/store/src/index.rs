@@ -27,14 +27,14 @@ use std::ops::Range;
 
 pub(crate) type ChunkKey = (InodeId, ChunkIndex);
 
-/// Maximum number of client sessions whose applied writes are remembered to recognise retries. A
-/// further session replaces the session that was idle longest. This relies on the idle session
-/// having expired, so that its writes are fenced and no retry is accepted.
+/// Maximum number of client sessions whose applied writes are remembered to recognise retries. At
+/// the limit, a new session replaces the session that was idle longest. That is safe only if the
+/// idle session has expired: its writes are then refused anyway, and so are its retries.
 pub(crate) const SESSION_DEDUP_WINDOWS_MAX: usize = 65_536;
 
-/// A snapshot of one chunk's dirty extents, taken when a flush to S3 sealed (closed) a write
-/// generation. The flush uploads from this snapshot, so the blocks stay readable even if newer
-/// writes replace them.
+/// A snapshot of where one chunk's dirty blocks were on the device when a flush to S3 began. The
+/// flush uploads from this snapshot, so the blocks stay readable even if newer writes replace them.
+/// `sealed_generation` is the number of that flush.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ExtentsPinnedForFlush {
     pub(crate) sealed_generation: Generation,
@@ -143,7 +143,8 @@ pub(crate) struct ChunkSummaryCache(HashMap<ChunkKey, ChunkSummary>);
 /// Minimum number of extents for which a chunk's summary is cached. For fewer, computing it each
 /// time is fast enough.
 const CACHED_SUMMARY_EXTENTS_MIN: usize = 32;
-/// Maximum number of cached chunk summaries; they take 128 KiB.
+/// Maximum number of chunks whose counts of blocks and memory are cached in [`ChunkSummaryCache`].
+/// That many take 128 KiB.
 const CACHED_CHUNK_SUMMARIES_MAX: usize = 2048;
 
 impl ChunkSummaryCache {
@@ -176,13 +177,15 @@ impl ChunkSummaryCache {
 /// separate entry, with its own content id, for each placement group of the inode.
 #[derive(Debug)]
 struct NewestContentIdCache {
-    /// Rises whenever the index changes the S3 version (content id) of any inode. A slot of this
-    /// cache is valid only if it was filled at the current count, so each such change invalidates
-    /// all slots.
+    /// A counter that invalidates all of `direct_mapped_slots` at once. It rises whenever the store
+    /// records another S3 version (content id) for any inode. A slot is valid only if it was filled
+    /// at the counter's current value.
     invalidation_count: u64,
-    /// The cache's slots, indexed by the low bits of the inode number. A slot holds (inode,
-    /// `invalidation_count` when the slot was filled, id of the newest version of the inode's S3
-    /// object).
+    /// The cache's slots, indexed by the low bits of the inode number. A slot holds:
+    /// - the inode;
+    /// - the value of `invalidation_count` when the slot was filled; the slot is stale once that
+    ///   counter has risen;
+    /// - the id of the newest version of the inode's S3 object.
     direct_mapped_slots: [Cell<(InodeId, u64, ContentId)>; CONTENT_ID_CACHE_ENTRIES],
 }
 
@@ -203,8 +206,8 @@ impl Default for NewestContentIdCache {
 /// running flush to S3. It is allocated separately to keep the entries of other inodes small.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UnflushedGenerations {
-    /// One entry for each running flush to S3, in ascending order: (the write generation that the
-    /// flush uploads, the highest file offset written up to that generation).
+    /// One entry for each running flush of the inode to S3, in ascending order. An entry is (the
+    /// flush's number, the highest file offset that was written before the flush began).
     pub(crate) sealed_end_offsets: Vec<(Generation, u64)>,
     /// One entry for each write generation (flush number) with writes that are not in S3 yet, in
     /// ascending order: (the generation, the highest end offset of its writes in the file).
@@ -235,15 +238,18 @@ impl InodeIndexEntry {
     pub(crate) fn content_id(&self) -> ContentId {
         self.content_id
     }
-    /// Returns the highest write generation (flush number) among the inode's unflushed writes. The
-    /// store refuses writes of lower generations, so that generations never go backwards (R7).
+    /// Returns the highest write generation among the inode's unflushed writes. A write's
+    /// generation is the number of the flush to S3 that will upload it.
+    ///
+    /// The store refuses writes of lower generations, so that generations never go backwards (R7).
     /// Flushed writes needn't count here, because their flush has already raised
     /// `min_writable_generation` past them.
     pub(crate) fn newest_unflushed_generation(&self) -> Generation {
         self.written_end_offsets().last().map_or(Generation(0), |m| m.0)
     }
     /// Whether the inode has no chunks, unflushed writes or running flush in this placement group.
-    /// The entry then holds only version numbers, by which the store refuses outdated requests.
+    /// The entry then only serves to refuse outdated requests, by `min_writable_generation`,
+    /// `layout_version` and `content_id`.
     pub(crate) fn is_dataless(&self) -> bool {
         self.chunk_count == 0 && self.unflushed_generations.is_none()
     }
@@ -266,9 +272,10 @@ impl InodeIndexEntry {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PgIndexEntry {
     pub(crate) frozen_epoch: Option<PgEpoch>,
-    /// The latest epoch in which this placement group migrated to this core, bringing along the
-    /// records of applied writes by which retries are recognised. A late order to drop the group as
-    /// of this or an older epoch must keep those records.
+    /// The latest epoch in which this store received the placement group's deduplication entries,
+    /// during a migration to this store. These entries identify retried writes. A delayed request
+    /// to drop the group may still arrive. If that request names this epoch or an older one, the
+    /// entries must stay.
     pub(crate) dedup_import_epoch: PgEpoch,
     pub(crate) dirty_block_count: u64,
     /// For each inode, the number of its chunks in this placement group that have dirty data.
@@ -380,8 +387,9 @@ impl StoreIndex {
         self.inode_entries.range(all).map(|(scope, _)| *scope)
     }
 
-    /// Returns the id of the newest version of the file's S3 object that the index knows. The inode
-    /// has one index entry per placement group, so this is the highest content id of these entries.
+    /// Returns the inode's newest content id. A content id is a rising number that names one
+    /// version of the file's S3 object. The index has one for each placement group of the inode,
+    /// and this returns the highest.
     pub(crate) fn newest_content_id(&self, inode: InodeId) -> ContentId {
         let newest = || {
             let all =
@@ -435,8 +443,9 @@ impl StoreIndex {
             ..InodeIndexEntry::default()
         })
     }
-    /// Calls `f` to change the end offsets that the index keeps for an inode's running flushes and
-    /// unflushed writes. Frees the memory of these two lists if both end up empty.
+    /// Calls `f` to change an inode's [`UnflushedGenerations`]: its list of running flushes to S3,
+    /// and its list of how far unflushed writes reach in the file. Frees the memory of the two
+    /// lists if both end up empty.
     pub(crate) fn change_unflushed_generations(
         &mut self,
         scope: FileScope,
@@ -636,9 +645,9 @@ impl StoreIndex {
         true
     }
 
-    /// Removes an inode's index entry if nothing in it must be remembered: the inode has no data
-    /// and no running flush here, and no old writes have to be refused (`min_writable_generation`
-    /// is 0).
+    /// Removes an inode's index entry if nothing in it must be remembered. The inode must have no
+    /// data and no running flush here. Also, `min_writable_generation` must be 0: a higher value is
+    /// needed to refuse delayed writes from before a flush or a truncate.
     pub(crate) fn remove_inode_entry_if_unused(&mut self, scope: FileScope) {
         let idle =
             |i: &InodeIndexEntry| i.is_dataless() && i.min_writable_generation == Generation(0);
@@ -682,8 +691,8 @@ impl StoreIndex {
     }
 
     /// Frees a range of device blocks that the index no longer refers to. Blocks of the data area
-    /// are queued in `runs_pending_free`. Blocks inside the journal are only forgotten, so that the
-    /// next checkpoint doesn't copy them out.
+    /// are queued in `runs_pending_free`. Blocks inside the journal are just removed from
+    /// `chunk_by_journal_block`, so that the next checkpoint doesn't copy them to the data area.
     pub(crate) fn free_run(&mut self, run: BlockRun) {
         if self.journal_device_blocks.contains(&run.first_block) {
             assert!(

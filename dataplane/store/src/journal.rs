@@ -126,8 +126,8 @@ pub(crate) enum JournalSpaceClass {
     /// Records of control operations, such as the steps of a flush, truncates and evictions. They
     /// may fill the journal up to seven eighths, so that flushes to S3 continue while writers wait.
     Control,
-    /// Records that a checkpoint writes when it moves file data out of the journal. They may fill
-    /// the whole journal, so that a checkpoint can always finish.
+    /// The class of the records that a checkpoint appends when it moves file data out of the
+    /// journal. These records may fill the whole journal, so that a checkpoint can always finish.
     Internal,
 }
 
@@ -141,7 +141,8 @@ pub(crate) struct Journal {
     batch_pages_max: u32,
     /// The position of the oldest journal page that is still in use.
     pub(crate) oldest_used_page_position: u64,
-    /// The position of the next free journal page.
+    /// The position of the next free journal page, counted in 4 KiB pages. Positions keep growing
+    /// when the journal wraps around.
     next_free_page_position: u64,
     /// The journal position after the last batch that is durable on the device. The store applies a
     /// batch to the index as soon as the batch is durable, so the index is up to date to this
@@ -247,7 +248,8 @@ impl Journal {
     pub(crate) fn queued_record_counts(&self) -> (usize, usize) {
         (self.queued_records.len(), self.records_with_waiter_count)
     }
-    /// Whether too many records wait for a batch.
+    /// Whether too many appended records are still queued in memory, waiting to be written to the
+    /// journal on the device.
     pub(crate) fn is_backlogged(&self) -> bool {
         self.queued_page_count() > 4 * self.batch_pages_max || self.queued_records.len() > 16_384
     }

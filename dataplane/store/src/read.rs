@@ -35,7 +35,8 @@ pub struct ScrubReadPlan {
     pub is_dirty: bool,
     /// Where the scrub continues.
     pub resume_position: ScrubPosition,
-    /// Keeps the blocks from being reused.
+    /// Keeps the store from reusing the device blocks that the scrub is about to read. Pass it to
+    /// [`Store::release_read_guard`] when the read has ended.
     pub block_reuse_guard: BlockReadGuard,
 }
 
@@ -69,10 +70,10 @@ impl Store {
         self.read_plan_with_reuse_guard(pieces)
     }
 
-    /// Plans a read for a flush to S3: a read of the chunk as it was when the flush sealed (closed)
-    /// `generation`. Dirty blocks come from the snapshot that was taken then, and other blocks from
-    /// clean data. Returns `None` if this store has not sealed that generation; the caller then
-    /// answers `NotSealed`.
+    /// Plans a read for a flush to S3: a read of the chunk as it was when the file's flush number
+    /// `generation` began. Dirty blocks come from the snapshot that was taken then, and other
+    /// blocks from clean data. Returns `None` if `seal_write_generation` has not begun that flush
+    /// in this store; the caller then answers `NotSealed`.
     pub fn plan_read_of_sealed_generation(
         &mut self,
         inode: InodeId,
@@ -86,9 +87,9 @@ impl Store {
         known.sealed_end_offsets().iter().find(|s| s.0 == generation)?;
         let empty = ExtentList::default();
         let pieces = match self.index.chunks.get(&(inode, chunk)) {
-            // The flush's snapshot has only dirty blocks, so the other blocks come from the chunk's
-            // current clean data. If a newer write has replaced such a clean block, the block is
-            // reported as a miss, and is fetched from S3.
+            // `pin` lists the blocks that were dirty when the flush began. All other blocks come
+            // from the chunk's current clean data. If a block was clean then but has been
+            // overwritten since, it is reported as a miss, and is fetched from S3.
             Some(c) => {
                 let pin = c.pinned_extents(generation).unwrap_or(&empty);
                 split_blocks_by_source(pin, Some(&c.extents), chunk, blocks, base)
@@ -145,10 +146,16 @@ impl Store {
     }
 }
 
-/// Splits a range of a chunk's blocks into segments by where their data is. Each block is looked up
-/// in the extent list `top` first, and then among the clean extents of the fallback list `under`. A
-/// block that neither list has is a cache miss, or a hole if it lies past the valid bytes of the S3
-/// object `base`.
+/// Splits a range of a chunk's blocks into segments by where their data is. The first match
+/// decides:
+///
+/// 1. On the device, if the extent list `top` has the block. `top` is the chunk's current data, or
+///    a flush's snapshot of the dirty data.
+/// 2. On the device, if `under` has the block as clean data. Only a flush's read passes `under`,
+///    which is then the chunk's current data.
+/// 3. A hole, if the block lies past the part of the S3 object that still belongs to the file
+///    (`base.object_valid_bytes`).
+/// 4. Otherwise a cache miss.
 pub(crate) fn split_blocks_by_source(
     top: &ExtentList,
     under: Option<&ExtentList>,
@@ -157,8 +164,9 @@ pub(crate) fn split_blocks_by_source(
     base: BackingObjectLayout,
 ) -> Vec<ReadPlanSegment> {
     let end = blocks.end.min(CHUNK_BLOCKS);
-    // Compute how many blocks of this chunk the file's S3 object has, and how many bytes of the
-    // last one.
+    // `valid_blocks` is the number of this chunk's blocks that have data in the file's S3 object.
+    // The last of these blocks may be only partly filled; `valid_tail` returns a block's number of
+    // filled bytes.
     let in_chunk = base.object_valid_bytes.saturating_sub(chunk.start_offset());
     let valid_blocks = in_chunk.div_ceil(BLOCK_SIZE as u64).min(u64::from(CHUNK_BLOCKS)) as u32;
     let valid_tail = |block: u32| -> u32 {

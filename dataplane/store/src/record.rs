@@ -20,8 +20,8 @@ use ebb_dataplane_protocol::{
 
 /// Bytes of a record's header.
 pub(crate) const RECORD_HEADER_BYTES: usize = 8;
-/// Maximum number of deduplication entries, each for one applied write, in the journal record that
-/// installs a chunk backfilled from another core. The limit makes the record fit into a single
+/// Maximum number of deduplication entries in one [`BackfillExtentsRecord`]. Each entry identifies
+/// an applied write, so that a retry is recognised. The limit makes the record fit into a single
 /// journal write.
 pub(crate) const BACKFILL_DEDUP_ENTRIES_MAX: usize = 20_000;
 /// Maximum number of block ranges that one `Relocate` record moves from the journal to the data
@@ -133,40 +133,48 @@ pub(crate) enum JournalRecord {
         node: NodeId,
     },
     /// Removes the index entries of all inodes that have no data and no running flush in this
-    /// store. Otherwise the version numbers of long evicted files would fill the index (R96).
+    /// store. Such entries stay behind when a file's data is evicted, to refuse outdated requests.
+    /// Without this cleanup they would fill the index (R96).
     ForgetEmptyScopes,
     Windows {
         pg: PgId,
         epoch: PgEpoch,
         entries: Vec<DedupEntry>,
     },
-    /// Installs one list of a chunk's extents that was backfilled from another core. The list is
-    /// either the chunk's dirty data, or the snapshot that a running flush to S3 uploads.
+    /// Installs data of one chunk that a backfill has copied from another data node. The record
+    /// says where the copied blocks are on this device. They become either the chunk's current
+    /// dirty data, or the data that a running flush uploads to S3.
     CopyList(BackfillExtentsRecord),
-    /// Installs an inode's index entry in one placement group, as backfilled from another core. The
-    /// entry has the version numbers by which outdated requests are refused, and the state of
-    /// unfinished flushes.
+    /// Installs an inode's index entry in one placement group, which a backfill has copied from
+    /// another data node. The entry has no file data. It has the inode's unfinished flushes, and
+    /// the counters against which the store checks whether a request is outdated.
     CopyScope {
         pg: PgId,
         state: BackfillInodeState,
     },
 }
 
-/// The journal record that replaces one list of a chunk's extents with a list backfilled from
-/// another core. With `pinned_generation` set, the list is the snapshot that the flush of that
-/// write generation uploads. Otherwise the list is the chunk's dirty data.
+/// The journal record that installs data of one chunk, which a backfill has copied from another
+/// data node. `extents` says where the copied blocks are on this device.
+///
+/// - If `pinned_generation` is `None`, the blocks replace the chunk's current dirty data.
+/// - Otherwise they replace the data that the running flush with that number uploads to S3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BackfillExtentsRecord {
     pub(crate) inode: InodeId,
     pub(crate) chunk: ChunkIndex,
     pub(crate) pinned_generation: Option<Generation>,
     pub(crate) extents: Vec<ChunkExtent>,
-    /// The write generations (flush numbers) whose snapshots of the chunk stay; all other flush
-    /// snapshots are dropped. A chunk is backfilled in one or more records, and only the last one
-    /// has `Some`.
+    /// The numbers of the running flushes to S3 for which the chunk keeps its data. Data that was
+    /// kept for any other flush is dropped.
+    ///
+    /// The backfill of one chunk can take several journal records. This field is `None` in all but
+    /// the last.
     pub(crate) generations_to_keep_pinned: Option<Vec<Generation>>,
-    /// The writes that were applied to the chunk, kept so that retries of them are recognised. A
-    /// chunk is backfilled in one or more records, and only the last one has `Some`.
+    /// The writes that were applied to the chunk, kept so that retries of them are recognised.
+    ///
+    /// The backfill of one chunk can take several [`BackfillExtentsRecord`]s. This field is `None`
+    /// in all but the last.
     pub(crate) dedup_entries: Option<Vec<DedupEntry>>,
 }
 

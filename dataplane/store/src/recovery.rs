@@ -1,4 +1,5 @@
-//! Format and recovery (docs/change/FORMAT.md §7). Blocking: it runs before the reactor.
+//! Formats a new device, and recovers the store from an existing one (docs/change/FORMAT.md §7).
+//! This code uses blocking I/O, because it runs before the io_uring event loop starts.
 //!
 //! The device is synced before anything is read. A killed process may have left completed writes in
 //! the device's cache, and what recovery reads must survive a power cut.

@@ -20,16 +20,17 @@ use ebb_dataplane_protocol::replica::{BackfillExtent, BackfillExtentList, Backfi
 use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgId, Sequence, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What must be sent to backfill one chunk to another core: the device blocks to read, and the
-/// chunk's lists of extents. A block that several lists share is read only once.
+/// What must be sent to backfill one chunk to another data node: the device blocks to read, and
+/// lists that say where in the chunk they belong. There is one list for the chunk's current dirty
+/// data, and one for each running flush to S3. A block that several lists share is read only once.
 #[derive(Debug)]
 pub struct ChunkBackfillPlan {
     /// The device offset in bytes and the checksum of each block to read and send. The entries of
     /// `extent_lists` refer to a block by its index in this vector.
     pub block_offsets_and_crcs: Vec<(u64, u32)>,
-    /// Says where in the chunk the sent blocks belong. There is one list for the snapshot of each
-    /// running flush to S3. The last list, marked with `is_last_list`, has the chunk's current
-    /// dirty data.
+    /// Says where in the chunk the sent blocks belong. Each running flush to S3 has a list of its
+    /// own, with the data that was dirty when that flush began. The last list, marked with
+    /// `is_last_list`, has the chunk's current dirty data.
     pub extent_lists: Vec<BackfillExtentList>,
     /// Keeps the blocks from being reused. Pass it to [`Store::release_read_guard`] once the blocks
     /// are read.
@@ -48,7 +49,7 @@ pub struct StagedBackfillBlocks {
 }
 
 impl Store {
-    // --- the source of a backfill ---------------------------------------------------------------
+    // --- Reading the state that a backfill sends to another data node ---
 
     /// Lists the inodes that the index knows in placement group `pg`, starting after `after`. One
     /// call scans at most `budget` inode entries of the index, including those of other groups. The
@@ -109,8 +110,8 @@ impl Store {
         self.index.chunk_keys_of_inode_in_pg(scope).into_iter().filter(holds).map(|k| k.1).collect()
     }
 
-    /// Lists the blocks and extents that must be sent to copy a chunk's unflushed data to another
-    /// core.
+    /// Plans the copying of a chunk's unflushed data to another data node. The plan lists the
+    /// device blocks to read and send, and says where in the chunk each block belongs.
     pub fn plan_chunk_backfill(&mut self, inode: InodeId, chunk: ChunkIndex) -> ChunkBackfillPlan {
         let mut number: BTreeMap<u32, u16> = BTreeMap::new();
         let mut blocks: Vec<(u64, u32)> = Vec::new();
@@ -161,8 +162,8 @@ impl Store {
                     is_last_list: false,
                 });
             };
-            // List the snapshots of running flushes first, and the current dirty extents last. The
-            // target core is told that a flush's write generation is sealed only after it has all
+            // List the data of running flushes to S3 first, and the chunk's current dirty data
+            // last. The receiving node is told that these flushes are running only after it has all
             // of these lists.
             for p in &c.pinned_for_flush {
                 copied(Some(p.sealed_generation), &p.extents.0);
@@ -210,7 +211,7 @@ impl Store {
         entries.filter(past).take(DEDUP_ENTRIES_PER_RECORD_MAX).collect()
     }
 
-    // --- the target of a backfill ---------------------------------------------------------------
+    // --- Installing the state that a backfill receives from another data node ---
 
     /// Allocates device blocks for data that is copied from another core. Pass the result to
     /// [`Store::install_backfill_extents`], or free it with [`Store::free_unused_backfill_blocks`].
@@ -234,10 +235,11 @@ impl Store {
         })
     }
 
-    /// Frees the device blocks that were allocated for a backfill that was then aborted. The blocks
-    /// of `staged` are numbered consecutively from 0. Those with a number in `used` stay allocated,
-    /// because a journal record already refers to them. No device I/O on the blocks may be in
-    /// flight.
+    /// Frees the device blocks that were allocated for a backfill that was then aborted. No device
+    /// I/O on the blocks may be in flight.
+    ///
+    /// `used` lists the blocks that must stay allocated, because a journal record already refers to
+    /// them. It names each block by its position among all blocks of `staged`, starting at 0.
     pub fn free_unused_backfill_blocks(
         &mut self,
         staged: Vec<StagedBackfillBlocks>,
@@ -255,18 +257,21 @@ impl Store {
         }
     }
 
-    /// Journals one list of a chunk's extents that was received in a backfill. The list replaces
-    /// the chunk's dirty extents, or the snapshot of one running flush. The caller has already
-    /// written the data to the blocks in `staged`, and `crcs` has one checksum for each of these
-    /// blocks.
+    /// Journals data of one chunk that was received in a backfill. The data replaces either the
+    /// chunk's current dirty data, or the data that one running flush uploads to S3.
     ///
-    /// With the chunk's last list, the same journal record does two more things:
+    /// - `list` says which of the two it is, and where in the chunk each block belongs.
+    /// - `staged` has the device blocks, which the caller has already written.
+    /// - `crcs` has one checksum for each of these blocks.
     ///
-    /// - It drops the chunk's flush snapshots, except those of the write generations in
+    /// A chunk can take several calls. In the last call, the same journal record does two more
+    /// things:
+    ///
+    /// - It drops the data that the chunk keeps for flushes, except for the flushes in
     ///   `generations_to_keep_pinned`.
     /// - It replaces the chunk's deduplication entries with `entries`.
     ///
-    /// After the last list, the caller must call [`Store::finish_chunk_backfill`].
+    /// After the last call, the caller must call [`Store::finish_chunk_backfill`].
     pub fn install_backfill_extents(
         &mut self,
         list: &BackfillExtentList,
@@ -381,8 +386,8 @@ impl Store {
     }
 
     /// Journals an inode's index entry in one placement group, as received in a backfill from
-    /// another core. The entry has the version numbers by which outdated requests are refused, and
-    /// the state of unfinished flushes.
+    /// another data node. The entry has no file data. It has the inode's unfinished flushes, and
+    /// the counters against which the store checks whether a request is outdated.
     pub fn install_backfill_inode_state(
         &mut self,
         pg: PgId,

@@ -23,9 +23,9 @@ use std::sync::Arc;
 
 /// Maximum bytes of RAM for the index, unless [`Store::set_memory_limit`] sets another limit.
 pub const INDEX_MEMORY_BYTES_DEFAULT: u64 = 144 << 20;
-/// Maximum number of encoded index bytes that may wait in memory for their device write while a
-/// checkpoint is being saved. Changes to the index can add to these bytes, so above the limit no
-/// new journal batch is started.
+/// While a checkpoint is being saved, encoded index entries wait in memory for their device write.
+/// This limits their total size, in bytes. Each change to the index may encode another entry, so
+/// above the limit no new journal batch is started.
 const CHECKPOINT_BACKLOG_BYTES_MAX: usize = 8 << 20;
 
 /// A write that `begin_write` has accepted, and that is not durable yet.
@@ -71,8 +71,9 @@ pub(crate) struct PendingInodeChanges {
 /// placement group.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PendingWrites {
-    /// The highest write generation (flush number) among the tracked writes. The value doesn't fall
-    /// when one of the writes becomes durable: the whole entry is removed when all of them are.
+    /// The highest write generation among the writes that `write_count` counts. A write's
+    /// generation is the number of the flush to S3 that will upload it. The value never falls; the
+    /// whole `PendingWrites` is removed when its last write becomes durable.
     pub(crate) highest_write_generation: Generation,
     write_count: u32,
 }
@@ -84,8 +85,8 @@ impl PendingWrites {
     }
 }
 
-/// Data blocks or journal space that can be reused only after all reads that were running when it
-/// was released have ended.
+/// Space that was freed but can't be reused yet: data blocks, or a part of the journal. The space
+/// becomes reusable when all reads that began before the freeing have ended.
 #[derive(Debug)]
 pub(crate) enum DeferredFreeSpace {
     Blocks(BlockRun),
@@ -121,8 +122,9 @@ pub struct Store {
     /// writes were stopped; `None` for other groups. Unlike the index, this includes journal
     /// records that are not durable yet.
     pub(crate) frozen_epoch_by_pg: Vec<Option<PgEpoch>>,
-    /// For each placement group, the number of journal records that stop its writes, allow them
-    /// again, or remove the group, and that are not durable yet.
+    /// For each placement group, the number of its `Freeze`, `Thaw`, `Release` and `Discard`
+    /// journal records that are not durable yet. These records stop the group's writes, allow them
+    /// again, or remove the group.
     pub(crate) pending_record_count_by_pg: Vec<u32>,
     /// Number of data blocks that are reserved for small writes in flight. A small write stores its
     /// data in the journal. A checkpoint later moves the data to data blocks, and must not run out
@@ -154,8 +156,8 @@ pub struct Store {
 }
 
 impl Store {
-    /// Recovers the store from superblock, checkpoint and journal, and rebuilds the bitmap. Returns
-    /// the reason if the device can't be opened.
+    /// Recovers the store from superblock, checkpoint and journal, and rebuilds the bitmap of used
+    /// device blocks. Returns the reason if the device can't be opened.
     pub fn open(device: &mut dyn BlockingDeviceIo, cluster: ClusterId) -> Result<Self, OpenError> {
         let recovered = crate::recovery::recover(device, Some(cluster))?;
         crate::recovery::repair_superblocks(device, &recovered)?;
@@ -294,9 +296,11 @@ impl Store {
             self.index.pgs.len(),
         )
     }
-    /// Returns the number of free data blocks that aren't reserved. Small writes store their data
-    /// in the journal, and a checkpoint must move that data to data blocks. So one data block is
-    /// reserved for each such block; otherwise a full device could never complete a checkpoint.
+    /// Returns the number of free data blocks that aren't reserved.
+    ///
+    /// Small writes store their data in the journal, and a checkpoint must move that data to the
+    /// data area. So one data block is reserved for each block of file data in the journal.
+    /// Otherwise a full device could never complete a checkpoint.
     pub(crate) fn available_blocks(&self) -> u32 {
         self.alloc
             .free_block_count()
@@ -304,7 +308,7 @@ impl Store {
             .saturating_sub(self.blocks_reserved_for_relocation)
     }
 
-    // --- the journal ----------------------------------------------------------------------------
+    // --- Writing batches of records to the journal, and applying them to the index ---
 
     /// Returns how many records wait to be written to the journal, and whether any request waits
     /// for one of them to become durable. Nothing waits for the records of newly cached blocks, for
@@ -321,8 +325,11 @@ impl Store {
         self.journal.applied_position.next_batch_sequence
     }
 
-    /// Returns the next journal batch for the caller to write. `None`: no record waits, a batch is
-    /// in flight, or the checkpoint must make progress first.
+    /// Returns the next batch of journal records for the caller to write to the device. Returns
+    /// `None` if no record is queued, or if the previous batch is still in flight.
+    ///
+    /// Also returns `None` if a checkpoint must make progress first: the journal is full, or too
+    /// much of the checkpoint waits in memory to be written.
     pub fn take_batch(&mut self) -> Option<JournalBatch> {
         let backlog =
             self.index.checkpoint_encoder.as_ref().map_or(0, |c| c.pending_encoded_bytes.len());
@@ -384,8 +391,9 @@ impl Store {
     fn clear_pending_state_of_record(&mut self, ticket: JournalTicket, record: &JournalRecord) {
         match record {
             JournalRecord::Write(w) => {
-                // Pending writes are tracked only so that `min_writable_generation` can see them
-                // before they reach the index. This write is in the index now, so stop tracking it.
+                // This write is in the index now, so remove it from `pending_writes_by_file_scope`.
+                // That map exists only so that the check for outdated writes
+                // (`min_writable_generation`) also covers writes that are not in the index yet.
                 let scope = self.index.file_scope_of_chunk((w.inode, w.chunk));
                 if let Some(pending_writes) = self.pending_writes_by_file_scope.get_mut(&scope) {
                     pending_writes.write_count -= 1;
@@ -446,7 +454,7 @@ impl Store {
         Some(w)
     }
 
-    // --- freeing space ------------------------------------------------------------------------
+    // --- Freeing device blocks once no running read can use them any more ---
 
     /// Frees the blocks that the index no longer refers to, as soon as no running read can use them
     /// (I11).
@@ -486,7 +494,7 @@ impl Store {
         self.run_deferred_frees();
     }
 
-    // --- appending -------------------------------------------------------------------------------
+    // --- Appending records to the journal, and checking that it has room for them ---
 
     /// Appends the journal record of a control operation, such as a truncate or the start of a
     /// flush.

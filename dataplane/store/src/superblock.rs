@@ -14,7 +14,8 @@ use ebb_dataplane_protocol::{ClusterId, CoreId, NodeId, PgCount, crc32c};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"EBBSUPER");
 const BODY_BYTES: usize = 136;
-/// The checksum is the block's last four bytes, in every version.
+/// The byte offset of the checksum in a superblock: the block's last four bytes. This offset is the
+/// same in every version of the device format.
 const CRC_OFFSET: usize = BLOCK_SIZE - 4;
 const _: () = assert!(BODY_BYTES <= CRC_OFFSET);
 
@@ -29,9 +30,9 @@ pub(crate) struct Superblock {
     pub(crate) checkpoint_bytes: u64,
     /// The journal page at which replay starts: that of the first batch after the checkpoint.
     pub(crate) replay_start_page: u32,
-    /// Number of journal pages, directly before the page where replay starts, that must not be
-    /// overwritten yet. They may hold file data of small writes to which the checkpoint's index
-    /// still refers.
+    /// Number of journal pages directly before `replay_start_page` that must not be overwritten
+    /// yet. Small writes store their file data in the journal, and the checkpoint may still refer
+    /// to such data in these pages.
     pub(crate) pages_retained_before_replay: u32,
     /// The sequence number of the first journal batch after the checkpoint.
     pub(crate) replay_start_batch_sequence: u64,

@@ -24,20 +24,21 @@ pub const DEDUP_ENTRIES_PER_SESSION_MAX: usize = 4096;
 /// A record of that size fits into a single journal write, even with a journal of the minimum size.
 pub const DEDUP_ENTRIES_PER_RECORD_MAX: usize =
     ebb_dataplane_protocol::control::DEDUP_ENTRIES_PER_PAGE_MAX;
-/// Maximum number of unfinished flushes to S3 that one inode may have in a placement group. Each
-/// flush seals (closes) one write generation, and keeps a snapshot of its dirty data.
+/// Maximum number of unfinished flushes to S3 that one inode may have in a placement group. For
+/// each of these flushes, the store keeps a snapshot of the file's dirty data.
 pub const SEALED_GENERATIONS_PER_INODE_MAX: usize = 4;
 
 /// The part of a file that lies in one placement group.
 ///
-/// The store keeps a file's version numbers and flush state separately for each placement group.
-/// That is because groups migrate one by one, and a core may be the primary of one group and a
-/// backup of another.
+/// The store keeps a file's index entry, with the state of its flushes and truncates, separately
+/// for each placement group. That is because groups migrate one by one, and the same store may be
+/// the primary of one group and a backup of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileScope {
     /// The inode.
     pub inode: InodeId,
-    /// One of the placement groups over which the file's 16 MiB stripes are spread.
+    /// The placement group that holds this part of the file. A large file has parts in many groups,
+    /// because each of its 16 MiB stripes is assigned to a group separately.
     pub pg: PgId,
 }
 
@@ -81,26 +82,28 @@ pub struct CheckpointIoId(pub u64);
 /// Whether the store has already seen a write with a given session and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteDedupStatus {
-    /// The write was not applied here.
+    /// This store has no record of the write, so the write is not a retry and should be applied.
     New,
-    /// The write was already applied. The value is the write generation (flush number) that the
-    /// write was applied in.
+    /// The write was already applied, so this request is a retry. The value is the first attempt's
+    /// write generation: the number of the flush to S3 that includes the write.
     Applied(Generation),
     /// The session has confirmed that it got the reply to this write, or gave the write up, so
     /// nobody waits for a reply.
     Answered,
 }
 
-/// Says which version of a file is in S3, and how many bytes of that object count. The caller
-/// passes this with each read and write, so that the store can tell cache misses from holes.
+/// Says which version of a file is in S3, and how many leading bytes of that S3 object are still
+/// part of the file. A truncate can make that fewer than the object's size. The caller passes this
+/// with each read and write, so that the store can tell cache misses from holes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackingObjectLayout {
     /// Names the version of the file that the S3 object holds. Cached clean data of any other
     /// version is ignored.
     pub content_id: ContentId,
-    /// Number of bytes of the file that its S3 object supplies; 0 without an object. At or past
-    /// this offset, blocks that are not dirty are holes (I4). Below it, blocks that the store lacks
-    /// are cache misses.
+    /// Number of bytes at the start of the file that its S3 object supplies; 0 without an object.
+    ///
+    /// - Below this offset, a block that the store lacks is a cache miss.
+    /// - From this offset on, a block that is not dirty is a hole (I4).
     pub object_valid_bytes: u64,
 }
 
@@ -183,18 +186,21 @@ pub struct PartialBlock {
     /// The parts of this block that the write doesn't cover, as byte ranges counted from the
     /// block's start. The caller fills them from `old_data_source`.
     pub preserved_byte_ranges: Vec<Range<usize>>,
-    /// Where to get the block's contents from before the write.
+    /// Where to get the block's old contents, which fill the parts that the write doesn't cover.
     pub old_data_source: OldBlockDataSource,
 }
 
 /// Where to get the old bytes of a block that a write covers only partly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OldBlockDataSource {
-    /// The old bytes are a hole, so they are zeros.
+    /// The parts of the block that the write doesn't cover are zeros, as in a hole. Nothing has to
+    /// be read.
     Zero,
-    /// The block's previous contents are on the device, and stay readable until the write is
-    /// committed or aborted. The caller must read the block, verify all 4096 bytes against `crc`,
-    /// and then treat everything past the first `valid` bytes as zeros.
+    /// The old contents of the partly overwritten block are on the device. They stay readable until
+    /// the write is committed or aborted.
+    ///
+    /// The caller must read the block, and verify all 4096 bytes against the field `crc`. The field
+    /// `valid` says how many leading bytes are file data; the rest must be treated as zeros.
     Device {
         /// Device offset of the block.
         offset: u64,
@@ -203,10 +209,11 @@ pub enum OldBlockDataSource {
         /// Bytes of the block that are valid; the rest reads as zeros.
         valid: u32,
     },
-    /// The block's previous contents are not cached. The caller must fetch the block's first
-    /// `valid` bytes from the file's S3 object; the rest is zeros.
+    /// The old contents of the partly overwritten block are not cached. The caller must fetch the
+    /// block's first `valid` bytes from the file's S3 object; the rest is zeros.
     Miss {
-        /// Number of bytes, from the start of the block, that the file's S3 object has.
+        /// Number of bytes to fetch, from the start of the block. It is below 4096 if the S3
+        /// object's data ends inside this block.
         valid: u32,
     },
 }
@@ -305,26 +312,26 @@ pub struct BlockReadGuard(pub(crate) u64);
 pub struct FileLayoutUpdate {
     /// The file, and the placement group in which the store applies the update.
     pub file_scope: FileScope,
-    /// The version of this description of the file's S3 object and truncates. The store ignores an
-    /// update whose version is not higher than the one that it has.
+    /// The version number of this file layout. The store ignores the update unless this number is
+    /// higher than that of the layout that it already has.
     pub version: LayoutVersion,
-    /// The version of the file that its S3 object now holds, and how many bytes of that object
-    /// count.
+    /// The file's current S3 object: which version of the file it holds, and how many of its
+    /// leading bytes are still part of the file after truncates.
     pub backing_object: BackingObjectLayout,
     /// The truncates of the file that not all data nodes have applied yet. There are at most
     /// `PENDING_TRUNCATES_MAX`.
     pub truncates: Vec<PendingTruncate>,
 }
 
-/// Describes the dirty data of one file that a flush must upload from this store. It is the state
-/// at the moment when the flush sealed (closed) its write generation.
+/// Describes the dirty data of one file that a flush must upload from this store to S3. This is the
+/// state at the moment when the flush began; later writes belong to the next flush.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealedDirtyRanges {
     /// The file's dirty byte ranges that the flush must upload. Adjacent ranges are merged.
     pub byte_ranges: Vec<ByteRange>,
-    /// The highest file offset that the flushed writes reached, not counting bytes that were
-    /// truncated before the flush began. This includes writes of earlier write generations that are
-    /// still unflushed. 0 if there are no such bytes.
+    /// The highest file offset reached by any write that this flush uploads, or 0 if there is none.
+    /// That includes older writes that earlier flushes have not brought to S3. Bytes that were
+    /// truncated before the flush began don't count.
     pub written_end_offset: u64,
 }
 
@@ -380,7 +387,8 @@ pub enum CheckpointStep {
     /// not stop a checkpoint. The caller should sync the copies separately from any journal batch;
     /// otherwise every write of that batch would wait for the copies.
     Relocate {
-        /// Identifies this I/O. Pass it to `checkpoint_done` once all copies are durable.
+        /// Identifies this I/O. Pass it to `checkpoint_done` once all data in `moves` is durable at
+        /// its new place.
         token: CheckpointIoId,
         /// The ranges of file data to copy from the journal to the data area, at most 1 MiB in all.
         moves: Vec<JournalToDataAreaCopy>,
@@ -440,11 +448,13 @@ pub struct StoreStats {
     pub inode_entry_count: u64,
     /// Number of chunks in the index.
     pub chunk_count: u64,
-    /// Number of extents in the index, over all chunks.
+    /// Number of extents in the index, over all chunks. An extent is a run of a file's blocks that
+    /// is contiguous on the device.
     pub extent_count: u64,
     /// Serialised size of the index: what a checkpoint takes.
     pub index_bytes: u64,
-    /// The maximum of `index_bytes`: what fits into a checkpoint area.
+    /// The maximum size in bytes of the serialised index. The index must fit into the device area
+    /// that is reserved for a checkpoint.
     pub index_bytes_max: u64,
     /// Estimated bytes of RAM for the index and the block bitmap, within 15 % of the true value.
     pub memory_bytes: u64,
@@ -455,24 +465,26 @@ pub struct StoreStats {
     pub journal_batches_written: u64,
     /// Number of journal records written since the store was opened.
     pub journal_records_written: u64,
-    /// Checkpoints completed since open.
+    /// Number of checkpoints completed since the store was opened.
     pub checkpoints_completed: u64,
     /// Bytes of blocks that are freed, but can't be reused until running reads have ended.
     pub deferred_free_bytes: u64,
 }
 
 impl StoreStats {
-    /// How much of the capacity for dirty data is used, in thousandths. This is the larger of two
-    /// shares: that of the blocks, and that of the index (on the device and in RAM), which many
-    /// small files fill first. Clean data doesn't count, because it is evicted when dirty data
-    /// needs the space.
+    /// Returns how full of dirty data the store is, in thousandths. Clean data doesn't count,
+    /// because it is evicted when dirty data needs the space.
+    ///
+    /// Dirty data takes both device blocks and index space (on the device and in RAM). The result
+    /// is for whichever is fuller. With many small files, that is the index.
     pub fn dirty_permille(&self) -> u16 {
         let of = |part: u64, whole: u64| part.saturating_mul(1000) / whole.max(1);
         // Writes may use only half of `index_bytes_max`, hence the division by 2. The other half is
-        // reserved for the extent lists that running flushes keep.
+        // reserved for running flushes to S3, which each add a snapshot of a file's index entries.
         let index = of(self.index_bytes, self.index_bytes_max / 2)
             .max(of(self.memory_bytes, self.memory_bytes_max));
-        // The index doesn't count dirty and clean entries separately: estimate by their bytes.
+        // Only the part of the index that describes dirty data should count, but that part isn't
+        // measured. So assume that it is proportional to the dirty share of the stored file data.
         let held = (self.dirty_bytes + self.clean_bytes).max(1);
         let index = (u128::from(index) * u128::from(self.dirty_bytes) / u128::from(held)) as u64;
         of(self.dirty_bytes, self.capacity_bytes).max(index).min(1000) as u16
@@ -489,8 +501,8 @@ pub struct JournalBacklog {
     pub has_durability_waiter: bool,
 }
 
-/// The blocks that bytes `[offset, offset + len)` of a chunk touch; `None` if empty or past its
-/// end.
+/// Returns the blocks that the byte range `[offset, offset + len)` of a chunk touches. Returns
+/// `None` if `len` is 0, or if the range reaches past the end of the chunk.
 pub(crate) fn block_range(offset: u32, len: u32) -> Option<Range<u32>> {
     let end = offset.checked_add(len)?;
     if len == 0 || end > ebb_dataplane_protocol::CHUNK_BYTES {

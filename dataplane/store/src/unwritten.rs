@@ -1,9 +1,12 @@
-//! The part of a new device file that was never written.
+//! Tracks the part of a new device file that was never written.
 //!
-//! A file system journals the first write to reserved space, which makes it up to three times as
-//! slow as a later one. So a background writer fills a new file with zeros, from the front. The
-//! store doesn't wait for it: it uses the written regions, and if it needs more, it takes unwritten
-//! regions from the back. No region is ever taken by both.
+//! The first write to preallocated space is up to three times as slow as a later write, because the
+//! underlying file system has to journal it. So a background thread fills a new device file with
+//! zeros, from the front, in regions of 4 MiB.
+//!
+//! The store doesn't wait for that thread. The store first uses the regions that are already
+//! zeroed. If it needs more, it takes unwritten regions from the back of the file. The thread and
+//! the store never take the same unwritten region.
 
 use crate::types::{BLOCK_SIZE, CHUNK_BLOCKS};
 use std::ops::Range;

@@ -1,11 +1,14 @@
 //! The usage scan, which reports how much space each file takes in a store, so that users can be
 //! billed (docs/change/PROTOCOL-USERS.md, R124).
 //!
-//! A store may have millions of files, so small files are only sampled. The *sampling interval* is
-//! 1/4,096 of the stored bytes. A file of at least that size is reported exactly. Think of the
-//! smaller files as laid end to end: the file at the end of each interval is reported, with the
-//! size of the whole interval. For any set of files, the expected sum of the reported sizes equals
-//! the true sum.
+//! A store may have millions of files, so small files are only sampled. Let N be the stored bytes
+//! divided by 4,096; the code calls N the *sampling interval*.
+//!
+//! - A file of at least N bytes is reported exactly.
+//! - The sizes of smaller files are added up. Each time the sum passes a multiple of N, the current
+//!   file is reported, as if it had N bytes.
+//!
+//! For any set of files, the expected sum of the reported sizes equals the true sum.
 
 use crate::Store;
 use crate::extent::ExtentDirtyState;

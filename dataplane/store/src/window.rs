@@ -1,6 +1,7 @@
 //! Recognises retried writes, so that each write takes effect once (R19, R27, I7). For each client
-//! session, a *deduplication window* lists the writes that were applied, each with its write
-//! generation (flush number) and its placement group.
+//! session, a *deduplication window* lists the writes that were applied. Each entry has the write's
+//! placement group, and its write generation: the number of the flush to S3 that includes the
+//! write.
 //!
 //! A retry is not applied again, but answered with the write generation of the original write. An
 //! entry is removed when the client confirms that it has the write's reply. When a placement group
@@ -8,7 +9,8 @@
 //!
 //! A window doesn't limit its own size: `write.rs` refuses new writes at
 //! `DEDUP_ENTRIES_PER_SESSION_MAX`. Entries that arrive with a migrating placement group are exempt
-//! from that limit, because the sum over all cores stays the same.
+//! from that limit. They only move between nodes, so the cluster's total number of entries doesn't
+//! grow.
 
 use crate::error::ControlError;
 use crate::index::{ChunkKey, StoreIndex};
@@ -22,9 +24,12 @@ use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgEpoch, PgId, Seq
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DedupWindowEntry {
     pub(crate) request_sequence: u64,
-    /// The write generation (flush number) in which the write was applied. The reply to a retry has
-    /// this generation. The client needs it to report the write's end offset for the right
-    /// generation, so that a later truncate still cuts the write off (R15).
+    /// The write's generation: the number of the flush to S3 that includes the write. The reply to
+    /// a retry repeats this number.
+    ///
+    /// The client uses the number when it reports how far the write has extended the file. With a
+    /// newer number, the write would seem to come after a truncate that should have cut it off
+    /// (R15).
     pub(crate) write_generation: Generation,
     /// The placement group of the written chunk. When that group migrates, this record of the write
     /// is sent along, so that the new primary recognises a retry too.
@@ -43,8 +48,8 @@ pub(crate) struct DedupWindow {
     /// client has confirmed, those below `lowest_unanswered_sequence`, are removed.
     pub(crate) applied_writes: Vec<DedupWindowEntry>,
     pub(crate) last_checkpoint_number: u64,
-    /// The sequence number of the journal batch that last changed this deduplication window. If the
-    /// store knows too many sessions, it forgets the session with the lowest value.
+    /// The sequence number of the journal batch that last changed this session's list of applied
+    /// writes. If the store knows too many sessions, it forgets the session with the lowest value.
     pub(crate) last_used_in_journal_batch: u64,
 }
 
@@ -219,10 +224,10 @@ impl Store {
     }
 
     /// Journals up to [`DEDUP_ENTRIES_PER_RECORD_MAX`] deduplication entries of a placement group
-    /// that migrates to this core in `epoch`. Call this before that epoch begins.
+    /// that migrates to this store in `epoch`. Call this before that epoch begins.
     ///
-    /// An order to drop the group may still arrive late, from an earlier migration away from this
-    /// core. Such an order names an older epoch, and doesn't remove these entries.
+    /// The group may have migrated away from this store earlier, and the request to drop it may
+    /// still arrive late. That request names an older epoch, and doesn't remove these entries.
     pub fn import_pg_dedup_entries(
         &mut self,
         pg: PgId,

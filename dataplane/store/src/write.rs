@@ -1,7 +1,12 @@
-//! Stores clients' writes, and caches blocks that were fetched from S3. For each operation, the
-//! store checks it and allocates space, the caller writes the data to the device, and then the
-//! caller commits or aborts it. Fenced writes are refused (I5), a retried write is applied only
-//! once (I7), and each block gets a checksum (I10).
+//! Stores clients' writes, and caches blocks that were fetched from S3. Both take three steps:
+//!
+//! 1. The store checks the request and allocates space.
+//! 2. The caller writes the data to the device.
+//! 3. The caller commits or aborts the operation.
+//!
+//! A write is refused if a flush or a truncate has made it outdated, or if its placement group is
+//! frozen for a migration (I5). A retried write is applied only once (I7). Each block gets a
+//! checksum, so that damage is detected (I10).
 //!
 //! A write's blocks are locked from `begin_write` until the write is durable. So the old bytes of a
 //! partly written block can't change meanwhile, and overlapping writes take effect in the order in
@@ -27,9 +32,10 @@ struct WriteReservation {
     journal_pages: u32,
 }
 
-/// A reduced limit on the applied writes that the store remembers per session to recognise retries.
-/// It applies to sessions that authenticated with a user's access token, while the remembered
-/// writes of all sessions take more than 1/16 of the index.
+/// The store remembers each write until the client confirms the reply, to recognise retries. This
+/// is a reduced limit on such unconfirmed writes per session. It applies only while they take more
+/// than 1/16 of the index in total, and only to sessions that authenticated with a user's access
+/// token.
 const THROTTLED_DEDUP_ENTRIES_MAX: usize = 8;
 
 impl Store {
@@ -224,9 +230,10 @@ impl Store {
             && bytes > self.index_bytes_max().min(self.index_memory_bytes_max) / 16;
         let most =
             if is_crowded { THROTTLED_DEDUP_ENTRIES_MAX } else { DEDUP_ENTRIES_PER_SESSION_MAX };
-        // Refuse the write if the session's deduplication window is full, but allow one extra entry
-        // for the session's oldest write without a reply. The client confirms replies in order, so
-        // the window can't shrink before that write is done. Refusing it would deadlock.
+        // Refuse the write if the session already has too many writes whose replies it has not
+        // confirmed. But allow one extra for the session's oldest write without a reply. The client
+        // confirms replies in order, so it can confirm nothing until that write is done. Refusing
+        // that write would deadlock.
         if applied + in_flight
             >= most + usize::from(op.request_sequence == op.lowest_unanswered_sequence)
         {
@@ -237,8 +244,8 @@ impl Store {
     }
 
     /// Checks that the index may grow by `bytes`, both in a checkpoint and in RAM. Writes may use
-    /// only half of the space for a checkpoint. The other half is reserved for the extent lists
-    /// that running flushes to S3 keep.
+    /// only half of the space for a checkpoint. The other half is reserved for running flushes to
+    /// S3, which each add a snapshot of a file's index entries.
     pub(crate) fn check_index_room(
         &self,
         bytes: u64,
@@ -302,8 +309,9 @@ impl Store {
                     valid as usize
                 }
             };
-            // Use the old block only if some of its valid bytes survive the write. Otherwise the
-            // rest of the block is zeros, and nothing has to be read.
+            // The block's old contents have `valid` bytes of file data, followed by zeros. Read
+            // them only if the write leaves some of that file data in place. Otherwise all bytes
+            // that the write doesn't cover are zeros.
             if e.preserved_byte_ranges.iter().any(|r| r.start < valid) {
                 e.old_data_source = source;
             }
@@ -420,8 +428,11 @@ impl Store {
             return Err(WriteError::Malformed("in-journal bytes do not match the plan"));
         }
         // Repeat the check of `begin_write`, because the write may have become outdated during its
-        // device I/O. That happens if a flush or a truncate closed its write generation, if a write
-        // of a later generation was committed, or if the placement group stopped taking writes.
+        // device I/O. That happens in three cases:
+        // - The flush to S3 that should have included the write has begun, or the file was
+        //   truncated.
+        // - A write that belongs to a later flush was committed.
+        // - The placement group stopped taking writes.
         if !w.is_from_primary {
             self.check_write_not_fenced(w.file_scope, w.op.write_generation)?;
         }

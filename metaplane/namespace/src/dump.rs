@@ -95,10 +95,12 @@ impl StateReader<'_> {
             first = first.min((self.path_of(id)?, id));
         }
         let holder = self.inode(first.1)?;
-        // Each name of a hard-linked file has its own object in S3. `own` is the file itself, and
-        // `holder` is the name that comes first in the dump, and so gets the file's record. If both
-        // of their objects are up to date, each name keeps the object at its own key. Otherwise
-        // these two names swap objects, so that the file's record has the file's real object.
+        // Choose the S3 object for this name's record. Each name of a hard-linked file has its own
+        // object. `own` is the file itself, and `holder` is the name that comes first in the dump.
+        //
+        // - If both have up-to-date objects, each name keeps its own object.
+        // - Otherwise the two records exchange objects. The record of `holder` describes the file
+        //   in the dump, so it needs the object of `own`.
         let alike = own.is_s3_object_up_to_date() && holder.is_s3_object_up_to_date();
         if n.id == holder.id {
             let mut record = self.dump_record_of_inode(&own, path)?;

@@ -10,9 +10,10 @@ use std::hash::{DefaultHasher, Hasher};
 /// Returns the inode that a record of the key-value store belongs to. A directory entry belongs to
 /// its directory.
 ///
-/// A reply that is stored for answering retries gets a made-up id that no real inode has. The
-/// leader holds a command's reply back until other clients have dropped the changed inodes from
-/// their caches. The made-up id makes a retry of that command wait too.
+/// The leader delays a command's reply until other clients have dropped the changed inodes from
+/// their caches. A retry of the command must not get that reply any earlier. So the record that
+/// stores the reply for retries also counts as a changed inode, with a made-up id that no real
+/// inode has.
 pub fn inode_of_record_key(key: &[u8]) -> Option<InodeId> {
     match *key.first()? {
         INODE_TABLE | DIR_ENTRY_TABLE => u64_at(key, 1).ok().map(InodeId),
@@ -37,8 +38,8 @@ pub fn is_change_invisible_to_clients(key: &[u8], before: &[u8], after: &[u8]) -
     }
     if key.first() == Some(&DIR_ENTRY_TABLE) {
         // Compare only the first 8 bytes of a directory entry, which are the inode id that clients
-        // see. An additional hard link's entry also has the id of an internal inode, and clients
-        // never see that id.
+        // see. A hard link's entry has a second id after these, which only the metadata server
+        // uses.
         return before.get(..8) == after.get(..8);
     } else if key.first() != Some(&INODE_TABLE) {
         return false;

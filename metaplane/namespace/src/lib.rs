@@ -104,23 +104,24 @@ pub mod why {
     /// Reason for a retry: the operation affects a whole subtree, in which some directories may be
     /// delegated. The leader recalls the delegations of all sessions in the volume, and retries.
     pub const RETRY_REASON_SUBTREE_DELEGATED: &str = "delegated below";
-    /// Prefix of a reason for a retry: the directory can't be removed or renamed, because an S3 key
-    /// below it is no valid path. That key follows the prefix. The leader checks whether the key
-    /// still exists in S3, and retries.
+    /// Reason for a retry: a directory can't be removed or renamed, because an S3 key below it is
+    /// no valid path. The key is appended to this text. The leader checks whether the key still
+    /// exists in S3, and then proposes the operation again.
     pub const RETRY_REASON_UNMAPPABLE_S3_KEY: &str = "unmappable ";
-    /// Reason for a retry of a rename to another metadata shard: the metadata plane holds too many
-    /// bytes of the subtree's small files (inline data) to send them along. The leader flushes the
-    /// files that [`crate::StateReader::subtree_files_with_inline_data`] returns, and retries.
+    /// Reason for a retry: a rename to another metadata shard would have to transfer too much
+    /// inline data (small files' bytes that the metadata plane keeps). The leader first flushes
+    /// these files to S3, and then retries. [`crate::StateReader::subtree_files_with_inline_data`]
+    /// lists them.
     pub const RETRY_REASON_EXCESS_INLINE_DATA: &str = "inline data";
     /// Reason for a retry: the quota is used up by unlinked files that are still open. The
     /// operation can succeed once these files are closed.
     pub const RETRY_REASON_UNLINKED_FILE_QUOTA: &str = "unlinked files";
-    /// Prefix of a reason for a retry: the remaining quota is reserved for clients that create
-    /// files locally in delegated directories. The operation can succeed once these clients return
-    /// their delegations. The id of the quota account follows the prefix.
+    /// Reason for a retry: the remaining quota is reserved for clients that create files locally in
+    /// delegated directories. The operation can succeed once these clients return their
+    /// delegations. The id of the quota account is appended to this text.
     pub const RETRY_REASON_QUOTA_RESERVED: &str = "reserved ";
-    /// Reason for a retry: the requested file lock conflicts with a lock of another owner, and must
-    /// wait for it.
+    /// Reason for a retry: another owner holds a file lock that conflicts with the requested lock.
+    /// The request must wait until that owner unlocks.
     pub use ebb_metaplane_protocol::lock::RETRY_REASON_LOCKED;
 }
 

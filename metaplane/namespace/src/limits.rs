@@ -1,4 +1,5 @@
-//! Every bound of the state machine (I9), in one place.
+//! The limits of the metadata state machine, such as the maximum numbers of sessions, handles and
+//! locks. Every table and queue must have a limit (invariant I9 in ARCHITECTURE.md).
 
 use ebb_metaplane_protocol::batch::DELEGATED_S3_KEY_HEADROOM_BYTES;
 
@@ -25,8 +26,8 @@ pub const SESSION_TTL_MS: u64 = 30_000;
 /// An entry records one applied write, so that a retry is recognised. The metadata plane takes the
 /// entries over when a group loses its last data node, as in a scale to zero.
 ///
-/// A group with more entries stays on its node, until clients acknowledge these writes or their
-/// sessions end.
+/// A group with more entries stays on its node until it has fewer. An entry is dropped when the
+/// client confirms that it got the write's reply, or when the session ends.
 pub const SAVED_DEDUP_ENTRIES_PER_PG_MAX: usize = 65_536;
 /// Maximum length of a session's label, in bytes.
 pub const SESSION_LABEL_BYTES_MAX: usize = 256;
@@ -41,9 +42,9 @@ pub const KEY_BYTES_MAX: usize = 1_024;
 pub const TOMBSTONES_MAX: u64 = 100_000;
 /// How long a deleted S3 key is remembered, in nanoseconds.
 pub const TOMBSTONE_TTL_NS: i64 = 15 * 60 * 1_000_000_000;
-/// Maximum number of past truncates that an inode remembers. A client may report the end offset of
-/// a write only after the file was truncated. The remembered truncates cap that offset, so that the
-/// file doesn't grow again.
+/// Maximum number of past truncates that an inode remembers. A client's report of how far it has
+/// written can arrive after a later truncate. The remembered truncates cap the reported offset, so
+/// that the file doesn't grow again.
 pub const REMEMBERED_TRUNCATES_MAX: usize = 64;
 /// Maximum number of dangling requests per S3 key. A dangling request got no reply and was given
 /// up, but S3 may still execute it. At the limit, no new request for the key starts.

@@ -21,15 +21,15 @@ use ebb_metaplane_protocol::{Attr, FsResult, JobTotals, UnixNanos};
 pub enum FlushStage {
     /// The inode waits for its flush to begin.
     Dirty,
-    /// The flush has begun, and the primaries are being told to refuse further writes of this write
-    /// generation (flush number). The leader then proposes `FlushSealed` to plan the upload, or
-    /// `FlushAbort`.
+    /// The flush has begun, and the primaries are being told to accept no more writes for it. The
+    /// value is the flush's number (write generation), which each of these writes carries. The
+    /// leader then proposes `FlushSealed` to plan the upload, or `FlushAbort`.
     Sealing(Generation),
-    /// The file is being uploaded to S3. The values are the write generation (flush number) that is
-    /// uploaded, and the nonce that identifies the S3 request.
+    /// The file is being uploaded to S3. The first value says which of the file's flushes this is.
+    /// The second is the random nonce that identifies the S3 request.
     ///
-    /// The leader records the result with `FlushCommit`. If S3's reply was lost, it looks the
-    /// object up, and records the result with `KeyDone`.
+    /// The leader records the result with `FlushCommit`. If S3's reply was lost, the leader looks
+    /// the object up, and records the result with `KeyDone`.
     Flushing(Generation, u128),
 }
 
@@ -74,12 +74,11 @@ pub struct S3RevalidationInfo {
     pub expected_etag: String,
     /// When the file was last compared with its object in S3.
     pub revalidated_at: UnixNanos,
-    /// The file's object lineage, which rises each time that another S3 writer replaces the file's
-    /// object.
+    /// A counter that rises each time that another S3 writer replaces the file's object.
     ///
-    /// If the check finds a change, the caller passes this value back in
-    /// [`ebb_metaplane_protocol::flush::OutsideS3Change::object_lineage`]. The change is then
-    /// ignored if the lineage has risen meanwhile.
+    /// A caller that finds the object changed in S3 reports this value in
+    /// [`ebb_metaplane_protocol::flush::OutsideS3Change::object_lineage`]. The report is ignored if
+    /// the counter has risen meanwhile.
     pub object_lineage: Lineage,
 }
 
@@ -129,8 +128,8 @@ pub struct NamespaceStatus {
 /// Counts of the background work that applied commands have left for the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PendingWorkCounts {
-    /// Number of S3 keys for which the leader must delete the object, or look up the outcome of a
-    /// request that got no reply.
+    /// Number of S3 keys that need work from the leader. Either the key's object must be deleted,
+    /// or an S3 request got no reply and its outcome must be looked up.
     pub pending_s3_key_op_count: u64,
     /// Number of notifications that the leader must still deliver to data nodes, such as about a
     /// finished flush, a truncate or a delete.
@@ -237,9 +236,12 @@ impl StateReader<'_> {
         Ok(after.map(|(_, id)| id).filter(|id| self.needs_attrs_from_s3(*id)).collect())
     }
 
-    /// Returns the S3 key and the expected etag for the HEAD request that completes an inode's
-    /// attributes. `None`: they are complete. For a directory without a known marker object,
-    /// returns the marker's key and an empty etag.
+    /// Returns the S3 key and the expected etag for a HEAD request that loads an inode's
+    /// attributes. An S3 listing lacks most of them, such as mode and owner. Returns `None` if they
+    /// are already loaded.
+    ///
+    /// For a directory without a known marker object `dir/`, returns the marker's key and an empty
+    /// etag.
     pub fn key_and_etag_for_s3_head_request(
         &self,
         inode: InodeId,
@@ -359,17 +361,18 @@ impl StateReader<'_> {
             dirty.extend(self.dirty_inode(id)?);
             let file = self.resolve_hard_link(id)?;
             if file != id {
-                // This entry is an additional hard link, whose S3 object is only a copy. Also
-                // include the file that it links to, because that file's primary name may be
-                // outside the subtree.
+                // This entry is an additional hard link. Also include the linked file, which holds
+                // the data. The walk could miss that file, because the file's own directory entry
+                // may be outside the subtree.
                 dirty.extend(self.dirty_inode(file)?);
             }
         }
         Ok(dirty)
     }
 
-    /// Returns those additional hard links of these files that are dirty. Each such link has its
-    /// own copy of the file in S3, and that copy must be made again after each upload of the file.
+    /// Returns the dirty hard links that point to any of `files`. S3 has no hard links, so each
+    /// additional name of a file has its own copy of the file's object. That copy must be made
+    /// again after each upload of the file.
     pub fn hard_links_needing_flush(&self, files: &[InodeId]) -> FsResult<Vec<InodeId>> {
         let mut dirty = Vec::new();
         for &file in files {

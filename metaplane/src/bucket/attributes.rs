@@ -167,8 +167,9 @@ fn is_default_metadata_entry(key: &str, name: &str, value: &str) -> bool {
     }
 }
 
-/// Whether an object's metadata differs from what Ebbtide would write. If so, a flush reads that
-/// metadata again before it replaces the object.
+/// Whether an object's metadata differs from what Ebbtide would write. If so, a flush fetches the
+/// metadata before it replaces the object, in order to keep the entries that other programs have
+/// set.
 fn has_foreign_metadata(key: &str, metadata: &Metadata) -> bool {
     ObjectOriginTag::from_metadata(metadata).is_none()
         || !foreign_metadata_entries(metadata)
@@ -225,9 +226,9 @@ pub(crate) fn s3_metadata_for_upload(
     };
     tag.write_to_metadata(&mut metadata);
     if let Some(version) = plan.hard_link_version {
-        // A hard-linked file needs an extra signed entry, which identifies the objects of its other
-        // names. S3 limits the size of metadata, so make room by removing the user agent entry,
-        // which nothing reads.
+        // Each name of a hard-linked file has its own S3 object. Add a signed entry by which these
+        // objects are recognised as one file. S3 limits the size of metadata, so make room by
+        // removing the user agent entry, which nothing reads.
         metadata.remove(USER_AGENT_METADATA_KEY);
         metadata.insert(
             HARD_LINK_METADATA_KEY.to_owned(),
@@ -237,7 +238,8 @@ pub(crate) fn s3_metadata_for_upload(
     headers::add_xattrs_to_s3_metadata(metadata, plan)
 }
 
-/// The time at which S3 wrote an object, rounded down to whole seconds, as a HEAD reports it.
+/// Rounds an S3 object's modification time down to whole seconds. A HEAD reply has only that
+/// precision, while a listing may have more.
 pub(crate) fn round_down_to_whole_seconds(at: TimestampNanos) -> UnixNanos {
     const NANOS_PER_SECOND: i64 = 1_000_000_000;
     UnixNanos(at.0.div_euclid(NANOS_PER_SECOND).saturating_mul(NANOS_PER_SECOND))

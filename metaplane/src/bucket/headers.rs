@@ -47,9 +47,9 @@ pub(super) fn import_headers_into_xattrs<'a>(
     }
 }
 
-/// Returns the object metadata `ours` with the file's extended attributes added. HTTP headers that
-/// are kept in those attributes become real headers of the object, except for any header that S3
-/// would refuse.
+/// Returns `own_metadata`, the metadata for an S3 object, with the file's extended attributes
+/// added. HTTP headers that are kept in those attributes become real headers of the object, except
+/// for any header that S3 would refuse.
 pub(super) fn add_xattrs_to_s3_metadata(
     own_metadata: Metadata,
     plan: &ObjectUploadPlan,
@@ -65,9 +65,9 @@ pub(super) fn add_xattrs_to_s3_metadata(
     let mut xattrs = plan.xattrs.clone();
     try_store_headers_in_xattrs(&mut xattrs, &S3ObjectHeaders(kept), plan.attr.etag);
     let metadata = with(own_metadata.clone().into_iter().chain(sent).collect(), &xattrs);
-    // S3's size limit for metadata also counts a name prefix for each header. Many short headers
-    // can therefore exceed the limit. In that case, store them all in the one entry for extended
-    // attributes.
+    // Many short headers can exceed S3's size limit for metadata, because the limit also counts a
+    // name prefix for each header. In that case, send no separate headers. They stay among the
+    // file's extended attributes, which are all encoded in a single metadata entry.
     match metadata_bytes(&metadata) <= METADATA_BYTES_MAX {
         true => metadata,
         false => with(own_metadata, &plan.xattrs),

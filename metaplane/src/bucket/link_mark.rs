@@ -20,8 +20,9 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 /// file. Entries of version 1 had no signature, and are ignored.
 const HARD_LINK_MARK_VERSION_PREFIX: &str = "2.";
 
-/// Returns the link mark (the signed metadata entry of a hard-linked file) for the object at `key`.
-/// `key` is relative to the cluster's prefix in the bucket.
+/// Returns a signed metadata entry which proves that the S3 object at `key` is one of the names of
+/// a hard-linked file. `version` identifies that file and its current version. `key` is relative to
+/// the cluster's prefix in the bucket.
 pub(super) fn sign_hard_link_mark(
     secret: &ClusterKey,
     version: HardLinkVersion,
@@ -35,12 +36,13 @@ pub(super) fn sign_hard_link_mark(
     format!("{HARD_LINK_MARK_VERSION_PREFIX}{}", BASE64.encode(bytes))
 }
 
-/// Verifies `mark`, the signed metadata entry of a hard-linked file's S3 object. Returns a hash
-/// that is equal for the objects of all names of that file. `None`: the entry is damaged, or wasn't
-/// signed for `key`.
+/// Verifies `mark`, the signed metadata entry which says that an S3 object is one name of a
+/// hard-linked file. Returns a hash that is equal for the objects of all names of that file.
+/// `None`: the entry is damaged, or wasn't signed for `key`.
 ///
-/// The hash covers the object's size, mode and owner. So if another writer replaces one object and
-/// keeps its mark, the file's other names get neither the new size nor the new owner.
+/// The hash covers the object's size, mode and owner. If another writer changes one of these but
+/// keeps the entry, the object gets a different hash. It is then imported as a separate file, and
+/// can't affect the other names.
 pub(super) fn verify_hard_link_mark(
     mark: &str,
     key: &str,

@@ -1,9 +1,11 @@
 //! Lists a directory's S3 prefix, page by page, and commits the names to the state machine.
 //!
 //! Only one listing of a directory runs at a time. Other tasks wait for that listing, and then
-//! check the state again. Each page carries the state machine's sequence number from before the
-//! LIST, so that names which changed since then are skipped. In a long listing, the LIST of the
-//! next page is in flight while a page is committed.
+//! check the state again. In a long listing, the LIST of the next page is in flight while a page is
+//! committed.
+//!
+//! A page may be outdated when it is committed. So the leader notes how many commands had been
+//! applied before the LIST, and the state machine skips names that later commands have changed.
 
 use super::{BucketManager, attributes, fair_queue};
 use crate::base::increment_counter;
@@ -180,8 +182,8 @@ impl BucketManager {
             // that the names in the directory stay visible.
             Ok((_, true)) => self.fetch_attrs_where_s3_permits(vec![dir]).await.map(drop),
             // Either the attributes are already loaded, or the directory's inode couldn't be read.
-            // That error can be ignored here: the caller's import into the directory fails for the
-            // same reason.
+            // That error can be ignored here: the caller gets it again when it adds the names from
+            // S3 to the directory.
             Ok((_, false)) | Err(_) => Ok(()),
         }
     }

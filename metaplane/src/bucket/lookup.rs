@@ -147,8 +147,9 @@ impl BucketManager {
         let is_enough =
             self.voter.read_local_state(|_, r| self.is_s3_listing_enough_for_stat(r, dir));
         if is_enough.map_err(crate::base::fs_error)? && !self.is_first_page_imported(dir)? {
-            // Lists the first page instead of sending a HEAD: in most directories that page has all
-            // names.
+            // `stat` in this directory needs only what an S3 listing shows. So fetch the first page
+            // of the directory's listing, instead of sending a HEAD for this one name. Most
+            // directories fit into one page.
             return self.try_finish_listing_with_next_page(dir).await.map(|_| true);
         }
         self.load_directory_attrs(dir).await?;
@@ -157,8 +158,9 @@ impl BucketManager {
             .voter
             .read_local_state(|_, r| r.command_sequence())
             .map_err(crate::base::fs_error)??;
-        // While this lookup waits for an S3 permit, another request may find the name. So each S3
-        // request below first checks that it is still needed (R150).
+        // The S3 requests below may have to wait in a queue, and meanwhile another client's lookup
+        // may find the name. So each request checks just before it is sent that it is still needed
+        // (R150).
         let (is_answered, is_file) = (AtomicBool::new(false), AtomicBool::new(false));
         let is_unknown = || {
             let state = self.voter.read_local_state(|_, r| r.lookup_without_s3(dir, name));

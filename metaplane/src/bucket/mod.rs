@@ -8,8 +8,10 @@
 //! 2. `attributes.rs` converts the object's metadata, with `headers.rs` and `link_mark.rs`.
 //! 3. Meanwhile `list.rs` lists the directory, so that later lookups need no request. `hydrate.rs`
 //!    fetches the attributes that a listing lacks.
-//! 4. When the result grows old, `outside.rs` scans the bucket, and `seen.rs` records which keys
-//!    were compared. `revalidate.rs` checks a single file, and `relist.rs` a large directory.
+//!
+//! Other programs may change the bucket later, so imported names are checked again after some time.
+//! `outside.rs` scans the bucket for changes, and `seen.rs` records when each range of keys was
+//! last scanned. `revalidate.rs` checks a single file, and `relist.rs` a large directory.
 //!
 //! `owner.rs`, `user_table.rs` and `sweep.rs` maintain the cluster's own objects below `.ebb/`.
 
@@ -61,9 +63,9 @@ pub(crate) struct BucketManager {
     /// The Raft term in which this process took ownership of the bucket, or 0 if it doesn't own the
     /// bucket. The process may change the bucket only while it leads in that term.
     pub(crate) bucket_owned_in_raft_term: AtomicU64,
-    /// The last Raft term in which this process, as the new leader, finished recording which S3
-    /// requests of the previous leader have an unknown outcome. Uploads may start only when this
-    /// equals the current term.
+    /// The last Raft term in which this process has finished its recovery as a new leader. In that
+    /// recovery it records which S3 requests of the previous leader have an unknown outcome.
+    /// Uploads may start only when this is the current term.
     pub(crate) s3_requests_recovered_in_term: AtomicU64,
     pub(crate) ownership: owner::BucketOwnership,
     /// The version of the user table that this process has last seen in the bucket.

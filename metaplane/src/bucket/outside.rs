@@ -39,18 +39,21 @@ const KEY_RANGE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// writers. Key ranges beyond this limit are listed later, at the latest when a client uses them
 /// again.
 const BUCKET_SCANS_PER_TICK_MAX: usize = 16;
-/// Maximum number of concurrent background LISTs that clients' requests start, to detect changes by
-/// other S3 writers. More LISTs would queue up at a busy S3. A result's age is measured from when
-/// its LIST was sent, so their results would be too old on arrival.
+/// Maximum number of background LISTs that clients' requests may have running at once. These LISTs
+/// detect changes by other S3 writers.
+///
+/// More would only queue up at a busy S3. A listing's age counts from when its request was sent, so
+/// a delayed listing would already be too old when it arrives.
 const BACKGROUND_BUCKET_SCANS_MAX: usize = 4;
-/// Number of keys that are compared in one read of the state machine. That takes about a
-/// millisecond; then other tasks run.
+/// Number of S3 keys for which a listing is compared with the known files, in one read of the state
+/// machine. That takes about a millisecond; then other tasks run.
 const KEYS_REVALIDATED_PER_BATCH: usize = 200;
 /// Maximum number of concurrent HEAD requests for the files that one page of an S3 listing shows as
 /// changed.
 const CONCURRENT_REVALIDATIONS_MAX: usize = 16;
-/// Maximum number of inodes in each cache of when an inode was last checked against S3. A full
-/// cache is cleared. That only costs one more read of the state machine for each inode.
+/// Maximum number of entries in each of the per-inode maps in `S3RevalidationState`, which remember
+/// recent checks against S3. A full map is cleared. That only costs one more read of the state
+/// machine for each inode.
 const REVALIDATION_CACHE_INODES_MAX: usize = 100_000;
 /// The extended attribute `user.ebb.outside` sets how often a directory is checked for changes by
 /// other S3 writers, in ms. This value stands for its setting `never`.
@@ -66,16 +69,16 @@ pub(crate) struct S3RevalidationTracker(Mutex<S3RevalidationState>);
 #[derive(Debug, Default)]
 struct S3RevalidationState {
     revalidated_key_ranges: RevalidatedS3KeyRanges,
-    /// When each inode was last checked against S3. This is a cache for `revalidated_key_ranges`,
-    /// which can only be searched after looking up the inode's S3 key.
+    /// When each inode was last checked against S3. `revalidated_key_ranges` knows this too, but by
+    /// S3 key. This cache saves looking up the inode's key.
     inode_revalidated_at: HashMap<InodeId, Instant>,
-    /// The start time and duration of each large directory's last listing from S3. Only directories
-    /// whose subtree doesn't fit into one LIST of 1,000 keys are listed separately, and recorded
-    /// here.
+    /// The start time and duration of each large directory's last listing from S3. A directory is
+    /// large if its subtree has more than 1,000 keys, so that one recursive LIST can't check it. It
+    /// then gets a listing of only its direct entries.
     last_listing_timing_by_dir: HashMap<InodeId, (Instant, Duration)>,
-    /// For each file, a Last-Modified time of its S3 object that has already been checked with a
-    /// HEAD. S3's clock may be ahead of the leader's, and the same old write would then look like a
-    /// new change each time.
+    /// For each file, the Last-Modified time that a HEAD has already seen on its S3 object. This is
+    /// needed if S3's clock is ahead of the leader's. Without it, an old write would seem newer
+    /// than the last check, and be taken for a new change again and again.
     revalidated_s3_mtime_by_inode: HashMap<InodeId, UnixNanos>,
     /// The start keys of the background LISTs that are currently looking for changes by other S3
     /// writers.
@@ -108,9 +111,9 @@ impl S3RevalidationTracker {
         )
     }
 
-    /// Filters an S3 object's Last-Modified time `at`, so that a write which was already checked
-    /// doesn't look like a new change. Returns `i64::MIN`, the oldest possible time, if `at` is
-    /// recorded as checked for this inode. Otherwise returns `at`.
+    /// Hides an S3 object's Last-Modified time `at` if a HEAD has already seen this time for the
+    /// inode. Returns `i64::MIN`, the oldest possible time, in that case, so that the same write
+    /// doesn't look like a new change. Otherwise returns `at`.
     pub(super) fn mask_already_revalidated_mtime(
         &self,
         inode: InodeId,
@@ -120,8 +123,8 @@ impl S3RevalidationTracker {
         if known { UnixNanos(i64::MIN) } else { at }
     }
 
-    /// Records that a HEAD has examined the inode's S3 object with the Last-Modified time `at`.
-    /// Later listings that show the same time then don't count as a change by another writer.
+    /// Records that a HEAD has seen the Last-Modified time `at` on the inode's S3 object. Later
+    /// listings that show the same time then don't count as a change by another writer.
     pub(super) fn record_s3_mtime_revalidated(&self, inode: InodeId, at: UnixNanos) {
         let written = &mut self.lock_state().revalidated_s3_mtime_by_inode;
         if written.len() >= REVALIDATION_CACHE_INODES_MAX {
@@ -169,9 +172,12 @@ impl BucketManager {
         self.revalidation_tracker.lock_state().inode_revalidated_at.clear();
     }
 
-    /// Whether a file's attributes, or a directory's names, may be sent to a client before the
-    /// client asks for them. The client may use them up to a second later. So no check against S3
-    /// may be due, and the inode's maximum metadata age must not be shorter than the default.
+    /// Whether a file's attributes, or a directory's names, are fresh enough to be sent to a client
+    /// before it asks for them. The client may use them up to a second later. Two conditions must
+    /// hold:
+    ///
+    /// - The inode is not due to be checked for changes by other S3 writers.
+    /// - The inode isn't configured to be checked more often than the default.
     pub(crate) fn is_metadata_fresh_for_prefetch(&self, inode: InodeId, is_dir: bool) -> bool {
         self.has_no_short_revalidation_interval(inode)
             && match is_dir {
@@ -183,8 +189,8 @@ impl BucketManager {
             }
     }
 
-    /// Whether the inode's metadata needs checking against S3 only at the default interval, or less
-    /// often. Also returns `false` if this metadata shard doesn't have the inode.
+    /// Whether the default interval, or a longer one, is enough for checking this inode for changes
+    /// by other S3 writers. Returns `false` if this metadata shard doesn't have the inode.
     pub(crate) fn has_no_short_revalidation_interval(&self, inode: InodeId) -> bool {
         self.has_short_revalidation_interval(inode) == Some(false)
     }
@@ -304,12 +310,12 @@ impl BucketManager {
         Ok(true)
     }
 
-    /// Adds the files of a readdir reply to the key ranges that are periodically listed from S3. A
-    /// client may cache these files' attributes under a lease, so changes by other S3 writers must
-    /// be noticed without a request.
+    /// Makes sure that the files in a readdir reply are covered by the periodic LISTs that detect
+    /// changes by other S3 writers. A client may cache these files' attributes under a lease, so a
+    /// change must be noticed even if the client sends no request.
     ///
-    /// The files may be in no such range yet: the directory may be new, or may only have been
-    /// listed on its own, which records no key range.
+    /// The periodic LISTs cover only recorded ranges of S3 keys. The files may be in no such range
+    /// yet, because neither creating a directory nor listing its direct entries records one.
     pub(crate) fn include_entries_in_bucket_scans(&self, dir: InodeId, page: &[DirEntry]) {
         let is_dir = |entry: &&DirEntry| entry.attr.kind == FileKind::Directory;
         let object = |entry: &&DirEntry| {
@@ -322,8 +328,9 @@ impl BucketManager {
                 .ok()?
                 .ok()?
         };
-        // `oldest_revalidation_in_range` has a side effect that is needed here. It marks the key
-        // range as in use, so that `run_bucket_scans` keeps listing the range from S3.
+        // Whether the S3 keys `from..=to` have been checked for changes by other writers. The call
+        // also has a needed side effect: it records a client access to these keys. The background
+        // loop `run_bucket_scans` then keeps listing them from S3.
         let is_seen = |from: &str, to: &str| {
             self.revalidation_tracker
                 .oldest_revalidation_in_range(from, Some(&lexicographic_successor_key(to)))
@@ -337,8 +344,9 @@ impl BucketManager {
         };
         let mut by_key = Vec::from_iter(page);
         by_key.sort_by_cached_key(|e| [&e.name[..], if is_dir(e) { b"/" } else { b"" }].concat());
-        // Files with no subdirectory between them in key order have adjacent S3 keys. So treat each
-        // such group as one key range, and register its first file that is in no known range yet.
+        // Files with no subdirectory between them in key order have adjacent S3 keys, so one LIST
+        // can check them together. In each such group, find the first file that no periodic LIST
+        // covers yet. Record its key in the tracker, so that a periodic LIST starts there.
         for files in by_key.split(is_dir) {
             let ends = files.iter().find_map(object).zip(files.iter().rev().find_map(object));
             if ends
@@ -464,19 +472,19 @@ impl BucketManager {
     }
 
     /// Whether the directory was checked against S3 so recently that opening one of its files needs
-    /// no new check. Always false if the directory has its own maximum metadata age, set with the
-    /// extended attribute `user.ebb.outside`.
+    /// no new check.
+    ///
+    /// This uses a cache that only has directories with the default check interval. So the result
+    /// is false if the extended attribute `user.ebb.outside` sets another interval.
     pub(crate) fn is_dir_recently_revalidated(&self, dir: InodeId) -> bool {
         self.revalidation_tracker.is_revalidated_within(dir, self.default_revalidation_interval())
     }
 
-    /// Checks a directory against S3 without listing its first keys twice, if a recent LIST of the
-    /// bucket has ended partway through the directory. That is typical when a program descends a
-    /// tree.
+    /// Checks a directory for changes by other S3 writers, reusing a recent LIST of the bucket that
+    /// stopped in the middle of the directory. That is typical when a program descends a tree.
     ///
-    /// Lists the directory's direct entries, and in the background continues the earlier LIST where
-    /// it ended. Returns `false`, and does nothing, if no recent LIST has ended within the
-    /// directory.
+    /// Continues that LIST in the background, from where it stopped. Also lists the directory's
+    /// direct entries. Returns `false`, and does nothing, if there is no such LIST.
     async fn try_continue_bucket_scan(
         self: &Arc<Self>,
         dir: InodeId,
@@ -485,7 +493,8 @@ impl BucketManager {
     ) -> bool {
         let next = Instant::now().checked_sub(age_max / 2).and_then(|recent| {
             let state = self.revalidation_tracker.lock_state();
-            // Continue an earlier LIST only the first time that a directory is listed. Each
+            // Find the first key in the directory that recent LISTs haven't reached, so that a new
+            // LIST can continue there. Skip this if the directory was listed before. Each
             // continuation adds a key range that is then listed periodically, so a huge directory
             // would cause ever more LISTs.
             state
@@ -499,13 +508,14 @@ impl BucketManager {
         true
     }
 
-    /// Checks a directory for changes by other S3 writers now:
+    /// Checks a directory for changes by other S3 writers now. If a client is waiting for a lookup,
+    /// `name` is the S3 key that it looks for.
     ///
-    /// 1. Lists the first 1,000 keys below the directory's prefix. If these are all its keys, the
-    ///    check is done.
-    /// 2. If a client waits for the S3 key `name`, and step 1 didn't reach that key, lists 1,000
-    ///    keys from there.
-    /// 3. Lists the directory's direct entries. With `name`, this step runs in the background.
+    /// 1. Lists the first 1,000 keys below the directory's prefix. If the directory has no more,
+    ///    the check is done.
+    /// 2. If step 1 didn't reach `name`, lists 1,000 keys starting at `name`.
+    /// 3. Lists the directory's direct entries. A lookup doesn't wait for this step, which then
+    ///    runs in the background.
     async fn revalidate_dir_now(
         self: &Arc<Self>,
         dir: InodeId,
@@ -595,8 +605,8 @@ impl BucketManager {
     /// Lists 1,000 S3 keys, beginning at `from`, and applies the changes that other writers made to
     /// those keys. If a LIST from the same key is already running, waits for its end first.
     ///
-    /// Doesn't record a client access to the key range. The periodic checks call this function, and
-    /// would otherwise keep the range from ever becoming idle.
+    /// This doesn't count as a client's use of the keys. [`Self::run_bucket_scans`] calls this
+    /// function periodically for recently used keys, and would otherwise never stop listing them.
     async fn scan_bucket_from_key(&self, from: &str) -> FsResult<()> {
         let asked = Instant::now();
         let lock = self.scan_locks_by_start_key.mutex_for_key(from.to_owned());
@@ -708,8 +718,9 @@ impl BucketManager {
             let Some(last) = last else { break };
             at = lexicographic_successor_key(&last);
             if changed.len() > KEYS_REVALIDATED_PER_BATCH {
-                // Each file that doesn't match the S3 listing needs a HEAD, and there are already
-                // many. So end the checked key range here. A later LIST checks the remaining keys.
+                // Many files differ from the S3 listing, and each needs a HEAD. So stop comparing
+                // here, and report only the keys up to this point as checked. A later LIST checks
+                // the remaining keys.
                 end = Some(at);
                 break;
             }

@@ -53,8 +53,8 @@ pub(crate) struct BucketOwnerObject {
     /// When the owning cluster last wrote `.ebb/owner`, in ms since 1970.
     renewed_ms: i64,
     /// Identifies the Raft group of metadata servers that owns the bucket, by the data directory of
-    /// one of its founding voters. If the servers lose their state and found a new Raft group, the
-    /// cluster id is the same but this value differs. The new group is then refused.
+    /// one of its founding voters. If the servers lose their state, they create a new Raft group
+    /// with the same cluster id. This value then differs, so the new group is refused.
     #[serde(default)]
     group: String,
     /// The leader's host name and data directory. Only error messages use this field.
@@ -68,15 +68,16 @@ const S3_CAPABILITY_PROBE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The kind of write to `.ebb/owner`, the S3 object that names the bucket's owning cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BucketOwnershipUpdate {
-    /// Confirms that this cluster still owns the bucket. If `.ebb/owner` says that the cluster has
-    /// shut down, the object stays as it is.
+    /// Confirms that this cluster still owns the bucket. Writes nothing if `.ebb/owner` says that
+    /// the cluster has shut down, so that a renewal doesn't undo the shutdown.
     Renew,
     MarkShutDown,
     MarkRunning,
 }
 
-/// This leader's copy of the S3 object `.ebb/owner`. It is the version that the leader last wrote,
-/// or the version that it read if the cluster was already marked as shut down.
+/// This leader's copy of the S3 object `.ebb/owner`, which names the cluster that owns the bucket.
+/// Normally it is what the leader last wrote. A leader that is elected after a shutdown only reads
+/// the object, and keeps what it read.
 #[derive(Debug)]
 struct CachedBucketOwnerObject {
     /// The Raft term in which this leader wrote or read `.ebb/owner` in S3. The cached object is
@@ -114,8 +115,9 @@ pub(crate) const BUCKET_LOST_MESSAGE: &str = "another cluster took the bucket \
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OwnershipRenewalOutcome {
     StillOwner,
-    /// `.ebb/owner` still names this cluster, but a delayed write by an earlier leader has replaced
-    /// this leader's version. This leader must take ownership of the bucket again.
+    /// `.ebb/owner` still names this cluster. But S3 has executed an earlier leader's write late,
+    /// over what this leader had written to the object. This leader must take ownership of the
+    /// bucket again.
     ChangedByEarlierLeader,
     /// Another cluster owns the bucket.
     Lost,
@@ -132,11 +134,12 @@ fn now_ms() -> i64 {
     now().0 / 1_000_000
 }
 
-/// Chooses the incarnation number for a new read-only cluster, from the clock.
+/// Derives from the clock the number that distinguishes a new read-only cluster from earlier
+/// clusters on the same bucket (its incarnation).
 ///
-/// Successive clusters on a bucket need different incarnation numbers. Otherwise a mount left over
-/// from the previous cluster could find its session and inode ids reused. A normal cluster
-/// increments a counter in the bucket, which a read-only cluster can't do.
+/// With an equal number, a mount left over from the previous cluster could find its session and
+/// inode ids reused. A normal cluster increments a counter in the bucket, which a read-only cluster
+/// can't do.
 fn incarnation_for_read_only_cluster() -> Incarnation {
     Incarnation(1_024 + (now_ms() / 1_000).rem_euclid(3_072) as u16)
 }
@@ -213,8 +216,8 @@ impl BucketManager {
         Ok(Some((owner, etag)))
     }
 
-    /// Replaces the owner object by compare-and-swap against the etag `from`. Returns `Ok(None)` if
-    /// another process has changed the object.
+    /// Replaces `.ebb/owner`, the S3 object that names the bucket's owning cluster, if it still has
+    /// the etag `from`. Returns `Ok(None)` if another process has changed the object.
     async fn compare_and_swap_owner_object(
         &self,
         from: Option<&Etag>,
@@ -226,8 +229,8 @@ impl BucketManager {
             Err(e) if matches!(e.kind, ErrorKind::PreconditionFailed | ErrorKind::Conflict) => {
                 self.read_back_written_owner_object(&owner).await
             }
-            // AWS answers a PUT with If-Match with 404 if the object was deleted. Treat that like a
-            // failed compare-and-swap.
+            // If the object was deleted, AWS answers 404 to a conditional PUT (If-Match). Treat
+            // that like a failed compare-and-swap.
             Err(e) if e.is_not_found() => Ok(None),
             Err(e) if e.is_ambiguous() => {
                 match self.read_back_written_owner_object(&owner).await? {
@@ -246,10 +249,12 @@ impl BucketManager {
         Ok(self.read_owner_object().await?.filter(|(found, _)| found == owner))
     }
 
-    /// Takes ownership of the bucket by writing `.ebb/owner`. Returns the cluster's incarnation
-    /// number, which rises each time that a new cluster takes the bucket. `ours` is the number in
-    /// this server's state machine, or `None` if the state machine is still empty. Retries for up
-    /// to `s3_start_timeout_s`.
+    /// Takes ownership of the bucket by writing `.ebb/owner`. Retries for up to
+    /// `s3_start_timeout_s`.
+    ///
+    /// Returns the cluster's incarnation, a counter that rises each time that a new cluster takes
+    /// the bucket. `ours` is the incarnation that this server's state machine has stored, or `None`
+    /// if the state machine is still empty.
     pub(crate) async fn acquire_bucket_ownership(
         &self,
         term: u64,
@@ -307,10 +312,10 @@ impl BucketManager {
                         age: format!("{age} s ago at {:?}", owner.place),
                     }));
                 }
-                // Detect lost metadata: `.ebb/owner` names this cluster, but the local state
-                // machine is empty. The exception is an object that this same Raft group wrote.
-                // Then the group only stopped between writing the object and initialising its state
-                // machine.
+                // If `.ebb/owner` names this cluster but the state machine is empty, the metadata
+                // servers have lost their state. There is one harmless case: they stopped after
+                // writing the object, before initialising the state machine. In that case the
+                // object also names the present Raft group.
                 let lost = same && ours.is_none() && owner.group != next.group;
                 if lost && !owner.asleep && !self.config.steal_bucket {
                     let bucket = self.config.bucket.bucket.clone();
@@ -318,8 +323,9 @@ impl BucketManager {
                 }
                 next.n = owner.n + 1;
                 match ours {
-                    // `.ebb/owner` matches this server's state machine, so no other cluster has
-                    // owned the bucket in between. Keep the same incarnation number.
+                    // `.ebb/owner` has the same cluster id and incarnation (count of ownership
+                    // changes) as the state machine. So no other cluster has taken the bucket since
+                    // this one last wrote the object. Keep the incarnation.
                     Some(i) if same && owner.incarnation == i.0 => next.incarnation = i.0,
                     Some(i) => {
                         return Ok(Err(MetaError::OtherCluster {
@@ -493,9 +499,10 @@ impl BucketManager {
                 _ => {}
             }
         }
-        // The write of `.ebb/owner` below may get no reply and still take effect later. A HEAD
-        // would then prove nothing. So zero the cached `renewed_ms`, which makes each later renewal
-        // write the object until one write succeeds.
+        // The write of `.ebb/owner` below may get no reply, and still take effect later. Until
+        // then, a HEAD would show the old etag, and wrongly suggest that nothing is changing. So
+        // make the cached copy look very old. Later renewals then skip the HEAD, and write the
+        // object until one write succeeds.
         held.owner_object.renewed_ms = 0;
         let mut from = Some(held.etag.clone());
         let found = loop {
@@ -522,9 +529,9 @@ impl BucketManager {
             }
         };
         match found {
-            // S3 has executed an earlier, delayed write of this process. That write has the wrong
-            // value for `asleep`, the flag for a cluster that has shut down. So write again,
-            // against the new etag.
+            // S3 has executed an earlier write of this process late. That write has left
+            // `.ebb/owner` with the wrong value of `asleep`, which says whether the cluster has
+            // shut down. So write the object again, expecting its new etag.
             (found, etag) if found.writer == held.owner_object.writer && found.asleep != asleep => {
                 (held.owner_object.n, held.etag) = (found.n, etag);
                 drop(slot);

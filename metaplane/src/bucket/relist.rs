@@ -142,9 +142,9 @@ impl BucketManager {
             page: None,
         };
         match self.submit_server_command(ingest).await {
-            // The listing is too old to import. The state machine has forgotten some deletes since
-            // the LIST was sent, so the import could bring deleted names back. The next listing
-            // finds the new names again.
+            // The listing is too old to import. The state machine remembers deleted names only for
+            // a limited time, and has forgotten some that were deleted after the LIST was sent. The
+            // import could bring those names back. The next listing finds the new names again.
             Err(FsError::Invalid(_)) => Ok(()),
             result => result.map(drop),
         }

@@ -60,8 +60,8 @@ fn is_before_range_end(key: &str, end: Option<&str>) -> bool {
 
 impl RevalidatedS3KeyRanges {
     /// Records that the keys in `from..end` were checked for changes, by an S3 request that was
-    /// sent at `at`. The new range replaces the ranges that it overlaps, and keeps their latest
-    /// time of a client's access.
+    /// sent at `at`. The new range replaces older ranges where it overlaps them. It inherits the
+    /// most recent of their `last_client_access_at` times.
     pub(super) fn record_range_revalidated(
         &mut self,
         from: &str,
@@ -100,9 +100,11 @@ impl RevalidatedS3KeyRanges {
         }
     }
 
-    /// Returns the time of the oldest check against S3 among the keys in `from..end`, or `None` if
-    /// some key was never checked. Also records `now` as a client's access to these ranges, so that
-    /// they keep being checked periodically.
+    /// Returns the time of the oldest check against S3 among the keys in `from..end`. Returns
+    /// `None` if some key was never checked.
+    ///
+    /// As a side effect, records that a client has accessed these keys at `now`. Only recently
+    /// accessed keys are checked again periodically.
     pub(super) fn oldest_revalidation_in_range(
         &mut self,
         from: &str,
@@ -128,7 +130,8 @@ impl RevalidatedS3KeyRanges {
         None
     }
 
-    /// Returns when the key range that includes `key` was last compared with the bucket.
+    /// Returns when the S3 key `key` was last checked for changes by other writers, or `None` if no
+    /// check is recorded.
     pub(super) fn key_revalidated_at(&self, key: &str) -> Option<Instant> {
         let (_, part) = self.0.range(..=key.to_owned()).next_back()?;
         is_before_range_end(key, part.end_key.as_deref()).then_some(part.revalidated_at)

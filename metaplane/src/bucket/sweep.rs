@@ -1,5 +1,6 @@
-//! Deletes temporary S3 objects that earlier clusters have left in the bucket (PROTOCOL R89). A
-//! cluster writes such objects when its data nodes can't keep a job's temporary files.
+//! Deletes temporary S3 objects that earlier clusters have left in the bucket (PROTOCOL R89).
+//! Programs' temporary files (below `.ebb/jobs`) normally stay on the data nodes. A cluster writes
+//! them to such objects only when its nodes can't keep them.
 
 use super::BucketManager;
 use ebb_bucket::{Bucket, ListRequest, S3Error};
@@ -11,8 +12,9 @@ use futures::{StreamExt, TryStreamExt};
 const DELETES_IN_FLIGHT_MAX: usize = 16;
 
 impl BucketManager {
-    /// Starts a background task that deletes the temporary S3 objects which earlier clusters on
-    /// this bucket wrote for their jobs' files. Their keys contain a cluster incarnation number
+    /// Starts a background task that deletes the S3 objects in which earlier clusters on this
+    /// bucket stored temporary files. Each new cluster on a bucket gets a higher number, its
+    /// incarnation, and puts it into the keys of such objects. The task deletes those with a number
     /// below `current_incarnation`.
     pub(crate) fn spawn_delete_of_old_spill_objects(&self, current_incarnation: Incarnation) {
         if current_incarnation == Incarnation(1) {

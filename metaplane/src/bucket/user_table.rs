@@ -22,7 +22,8 @@ fn parse(bytes: &[u8]) -> Result<UserTable, String> {
 }
 
 impl BucketManager {
-    /// Reads the user table that an earlier cluster has left in the bucket.
+    /// Reads the table of users and volumes from `.ebb/users`, where the cluster that last ran on
+    /// this bucket has saved it.
     pub(super) async fn read_user_table(&self) -> Result<Option<UserTable>, MetaError> {
         let found = self.read_ebb_dir_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX).await;
         let found = found.map_err(|e| super::owner::s3_down_error(&self.config, &e))?;
@@ -34,9 +35,9 @@ impl BucketManager {
         })
     }
 
-    /// Writes the present user table to the bucket, unless the bucket already has it. With
-    /// `verify`, reads the object even if this leader has already written this version, because
-    /// another program may have deleted the object.
+    /// Writes the present table of users and volumes to the bucket, unless the bucket already has
+    /// it. With `rereads_object`, reads the object even if this leader has already written this
+    /// version, because another program may have deleted the object.
     pub(crate) async fn upload_user_table(&self, rereads_object: bool) -> FsResult<()> {
         let mut stored = self.user_table_version_in_s3.lock().await;
         let version =

@@ -36,8 +36,8 @@ impl Flusher {
     }
 
     /// Uploads the given files to temporary S3 keys, in whichever metadata shard they are. Applies
-    /// only to files whose path has no S3 key, such as a job's temporary files. Returns the number
-    /// of files that failed.
+    /// only to files that are normally not stored in the bucket, such as those below `.ebb/jobs`.
+    /// Returns the number of files that failed.
     pub(crate) async fn spill_files_and_count_failures(&self, inodes: Vec<InodeId>) -> u64 {
         self.sum_failures_over_all_shards(
             ShardCall::Spill(inodes.clone()),
@@ -59,9 +59,11 @@ impl Flusher {
         own.unwrap_or(1) + others.map_or(1, |all| all.into_iter().map(failed).sum())
     }
 
-    /// Asks another metadata shard to flush `inode`, which was renamed to that shard. The inode's
-    /// S3 object is still at its old key, and blocks the upload of a file of this shard that now
-    /// has that path.
+    /// Asks another metadata shard to flush `inode`, so that its S3 object moves to the key of its
+    /// new path.
+    ///
+    /// `inode` was renamed into that shard, but its object is still at the old key. A file in this
+    /// shard now has the old path, and can't be uploaded until the key is free.
     pub(crate) async fn ask_shard_to_vacate_s3_key(
         &self,
         shard: u8,
@@ -74,8 +76,9 @@ impl Flusher {
         }
     }
 
-    /// Flushes `inode` at the request of another metadata shard, so that the inode's S3 object
-    /// leaves its old key. Returns the number of failures: 0 if the flush succeeded, otherwise 1.
+    /// Flushes a renamed inode, which moves its S3 object from the old key to the new one. Another
+    /// metadata shard has asked for this, because it needs the old key. Returns the number of
+    /// failures: 0 if the flush succeeded, otherwise 1.
     pub(crate) async fn vacate_s3_key_and_count_failures(
         &self,
         inode: InodeId,

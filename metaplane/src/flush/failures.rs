@@ -1,9 +1,11 @@
 //! Records failed S3 uploads and deletes, and decides when each is retried (PROTOCOL R98).
 //!
 //! The retry delay grows with the time since the first failure. It is at most 30 s after a
-//! transient failure, and at most 5 minutes after S3 has refused the request. A file with data that
-//! S3 lacks is retried for ever. If S3 refuses a change that uploads no new bytes, such as a
-//! rename, retries stop after 15 minutes, until a user asks for one.
+//! transient failure, and at most 5 minutes after S3 has refused the request.
+//!
+//! A file with data that S3 lacks is retried for ever. A refused change without new bytes, such as
+//! a rename, is retried automatically for only 15 minutes. After that, a user must request the
+//! retry, for example with `ebb flush`.
 //!
 //! This module reads no clock: the caller passes the time. The records are only in memory, so a new
 //! leader begins without any.

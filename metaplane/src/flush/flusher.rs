@@ -50,15 +50,15 @@ const CONCURRENT_FLUSH_BATCHES_MAX: usize = 4;
 /// the normal delay is longer. The delay isn't zero, because very new data is likely to be
 /// overwritten and uploaded again.
 const SPACE_PRESSURE_FLUSH_DELAY_MS: i64 = 1_000;
-/// After each pass over the queue of dirty inodes, the flush loop pauses for this multiple of the
-/// time that it spent reading the queue. So a long queue takes at most a third of a processor.
+/// The flush loop measures how long it spends reading the queue of dirty inodes, and then pauses
+/// this many times as long. So a long queue takes at most a third of a processor.
 const PAUSE_PER_DIRTY_QUEUE_READ_TIME: u32 = 2;
 /// How often the recorded flush failures are checked against the inodes' present state, to forget
 /// those that no longer apply.
 const STALE_FAILURE_PRUNE_INTERVAL: Duration = Duration::from_secs(1);
-/// PUTs normally use a signature that expires within seconds, so that S3 can't execute a lost
-/// request much later. If a file's flush has been failing for this long, the expiry may be the
-/// cause, and its PUTs get a normal signature.
+/// How long a file's flush may keep failing before its PUTs get signatures with S3's full lifetime.
+/// By default a PUT's signature expires within seconds, so that S3 can't execute a lost request
+/// much later. But that early expiry may be the cause of the failures.
 const SHORT_LIVED_SIGNATURE_RETRY_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum length of a chain of inodes in which each inode needs the S3 key that the next inode's
 /// object occupies.
@@ -69,9 +69,9 @@ const BLOCKED_FLUSH_CHAIN_LENGTH_MAX: usize = 16;
 pub(super) struct ActiveInodeFlush {
     pub(super) started_at: Instant,
     size_class: UploadSizeClass,
-    /// The volume or top-level directory that this flush is charged to. Slots for large uploads are
-    /// shared fairly among these subtrees. `None` if the upload was estimated to be small, because
-    /// small uploads have no such limit.
+    /// The volume or top-level directory that contains the inode. The number of concurrent large
+    /// uploads is limited, and each of these subtrees gets a fair share of that limit. `None` if
+    /// the upload is expected to be small, and so doesn't count.
     fair_share_subtree: Option<FairShareSubtree>,
 }
 
@@ -80,9 +80,9 @@ pub(super) struct ActiveInodeFlush {
 #[derive(Debug)]
 pub(crate) struct FlushTracker {
     active_by_inode: Mutex<HashMap<InodeId, ActiveInodeFlush>>,
-    /// A count that rises while flushes make progress, and when the count was last seen to change.
-    /// It is the sum of `flushed_inodes` and `upload_progress_count`. `ebb status` uses it to warn
-    /// of stalled flushes.
+    /// The last observed progress of flushes, and when it was seen to rise. Progress is the sum of
+    /// the counters `flushed_inodes` and `upload_progress_count`. If the sum stops rising, `ebb
+    /// status` warns of stalled flushes.
     pub(super) last_upload_progress: Mutex<(u64, Instant)>,
     upload_throttle: Mutex<UploadThrottle>,
     pub(crate) flush_failures: FailureTable<InodeId>,
@@ -102,8 +102,8 @@ pub(crate) struct FlushTracker {
     /// when it was found.
     pub(super) recent_s3_write_conflicts: Mutex<VecDeque<(S3KeyConflict, InodeId, Instant)>>,
     batch_permits: Arc<Semaphore>,
-    /// Whether the connection to S3 is fast: the last measured upload by a data node that included
-    /// a large PUT reached `FAST_S3_LINK_BYTES_PER_S`.
+    /// Whether the link to S3 was at least as fast as `FAST_S3_LINK_BYTES_PER_S` when last
+    /// measured. The speed is measured whenever a data node uploads a large file with a single PUT.
     pub(super) is_s3_link_fast: AtomicBool,
     /// While this is set, every dirty inode is flushed, whatever its age.
     pub(crate) is_flushing_everything: AtomicBool,
@@ -230,16 +230,18 @@ impl Drop for FlushingInodesGuard<'_> {
 /// A batch of inodes that are ready for upload to S3, grouped by upload size. Their content is
 /// fixed for this flush, and the state machine has planned each upload.
 struct PlannedFlushBatch<'a> {
-    /// The small uploads. This group also carries the results of the batch's inodes that need no
-    /// upload.
+    /// The flush's small uploads. `small_uploads.results` also has the results of the inodes that
+    /// need no upload at all.
     small_uploads: UploadBatch<'a>,
-    /// The large uploads: one group with all large PUTs, and one group for each multipart upload.
+    /// The flush's large uploads. All large PUTs share one `UploadBatch`, and each multipart upload
+    /// has its own.
     large_upload_batches: Vec<UploadBatch<'a>>,
 }
 
 impl PlannedFlushBatch<'_> {
-    /// Adds an upload to the group for its size class. Every inode starts in `small_uploads`. So
-    /// for a large upload, the inode's in-progress mark and its result slot move to the new group.
+    /// Adds an upload to the `UploadBatch` for its size class. At first, `small_uploads` tracks all
+    /// inodes of the flush. So for a large upload, the inode also moves from there to the other
+    /// batch's `flushing_inodes` and `results`.
     fn add(&mut self, store: PlannedUpload) {
         let (inode, small) = (store.plan.inode, &mut self.small_uploads);
         let lane = if store.is_dirty_range_rescue {
@@ -396,7 +398,8 @@ impl Flusher {
             self.record_flush_results(&failed);
             return failed;
         }
-        // S3 may have refused only one of the objects, so each is tried alone.
+        // The attributes of the inodes were fetched together, and S3 may have refused only one of
+        // the HEAD requests. Fetch them again one by one, to learn which inodes really fail.
         let alone = |inode| async move {
             match self.bucket_manager.fetch_missing_attrs(vec![inode]).await.err()? {
                 FsError::S3Refused(why) => Some((inode, FlushResult::Refused(why))),
@@ -419,11 +422,13 @@ impl Flusher {
         self.flush_by_size_class(inodes, None, |_, _| {}).await
     }
 
-    /// Flushes inodes to S3, with small and large uploads running side by side. If another inode's
-    /// object is still at a needed key, flushes that occupant first.
+    /// Flushes inodes to S3, with small and large uploads running side by side. If an inode's S3
+    /// key still has the object of another, renamed inode, flushes that other inode first.
     ///
-    /// Calls `ended` for each inode as soon as its group of uploads has finished. Only the
-    /// background flush loop passes `slot`, the permit that limits its concurrent batches.
+    /// Calls `ended` with each inode's result, as soon as the inode's `UploadBatch` has finished.
+    ///
+    /// `slot` is the permit that limits how many batches the background flush loop runs at once.
+    /// Other callers pass `None`.
     async fn flush_by_size_class(
         &self,
         inodes: Vec<InodeId>,
@@ -469,8 +474,9 @@ impl Flusher {
     ) -> FlushResult {
         let mut chain = vec![inode];
         let mut next = blocker;
-        // Limit the number of flush attempts, because concurrent renames may keep putting other
-        // objects in the way. At the limit, `inode` is reported as blocked, and is retried later.
+        // Limit the number of flush attempts, because concurrent renames could keep occupying the
+        // S3 keys that these inodes need. At the limit, `inode` is reported as blocked, and is
+        // retried later.
         for _ in 0..BLOCKED_FLUSH_CHAIN_LENGTH_MAX * 4 {
             let Some(at) = next else { break };
             let via_temporary =
@@ -495,16 +501,17 @@ impl Flusher {
                     next = Some(other);
                     continue;
                 }
-                // The object at the needed S3 key belongs to an unlinked file that is still open.
-                // That file has no path to upload to, so move its object to a temporary key.
+                // The blocking inode was skipped, as happens for an unlinked file that is still
+                // open. Its object occupies an S3 key that another file needs, but has no new path
+                // to move to. So move the object to a temporary key.
                 FlushResult::Skipped if !via_temporary => {
                     self.flush_single_inode(at, true, slot).await;
                 }
                 _ => {}
             }
-            // The object of `at` should now have left its old S3 key. Go back one step in the
-            // chain, and flush the inode that was waiting for that key. If the old object is still
-            // there, that flush returns `Blocked` again.
+            // The inode that was just flushed should have freed its old S3 key. So next flush the
+            // inode that was waiting for that key, which is the last one in `chain`. If the key is
+            // still occupied, that flush returns `Blocked` again.
             match chain.pop() {
                 Some(first) if chain.is_empty() => {
                     return self.flush_single_inode(first, false, slot).await;
@@ -552,11 +559,14 @@ impl Flusher {
         self.upload_planned_batch(self.plan_flush_batch(inodes, via_temporary, None).await).await
     }
 
-    /// Runs the steps of a flush before the upload. Marks the inodes as being flushed, has the
-    /// primaries fix their content, and gets each upload's plan from the state machine.
+    /// Runs the steps of a flush before the upload:
     ///
-    /// Only the background flush loop passes `slot`. With it, a file is skipped if too many uploads
-    /// of its size class are running.
+    /// 1. Marks the inodes as being flushed.
+    /// 2. Tells the primaries to keep the files' present content unchanged for the upload.
+    /// 3. Gets each upload's plan from the state machine.
+    ///
+    /// `slot` is the background flush loop's permit to run a batch; other callers pass `None`. With
+    /// a permit, a file is skipped if too many uploads of its size class are running.
     async fn plan_flush_batch(
         &self,
         inodes: Vec<InodeId>,
@@ -622,10 +632,10 @@ impl Flusher {
         [small, large].concat()
     }
 
-    /// Has the primaries refuse further writes of the inodes' current write generations, and then
-    /// has the state machine decide how each S3 object is written. Returns the uploads to make. An
-    /// inode that needs no upload gets its outcome in `results`.
+    /// Tells the primaries to accept no more writes for this flush of the inodes. Then asks the
+    /// state machine how to write each S3 object.
     ///
+    /// Returns the uploads to make. An inode that needs no upload gets its outcome in `results`.
     /// The caller has marked the inodes as being flushed.
     async fn seal_inodes_and_plan_uploads(
         &self,
@@ -654,10 +664,12 @@ impl Flusher {
         let mut seals = Vec::with_capacity(tickets.len());
         let mut seal_results: HashMap<InodeId, SealedFileRanges> = HashMap::new();
         let mut aborted = Vec::new();
-        // Compute the signatures' expiry from S3's clock before the upload requests are recorded in
-        // the Raft log. A leader can give up on a request only after that record exists. So if the
-        // leader then waits for one signature lifetime, the signature has certainly expired, and S3
-        // refuses the request.
+        // Choose when the uploads' signatures expire, by S3's clock. This must happen before the
+        // requests are recorded in the Raft log.
+        //
+        // If a request gets no reply, a leader waits for one signature lifetime, starting at some
+        // time after that record. With this order, the signature has certainly expired by then, and
+        // S3 refuses the request.
         let now_s = self.bucket_manager.bucket.server_time_s();
         let expires_s =
             now_s.filter(|_| self.bucket_manager.probed_s3_capabilities().short_lived_requests);

@@ -23,9 +23,10 @@ use std::time::{Duration, Instant};
 /// Maximum number of files that the leader asks a data node to upload in one `PutObjects` call.
 const FILES_PER_UPLOAD_RPC_MAX: usize = 32;
 const BYTES_PER_UPLOAD_RPC_MAX: u64 = 32 << 20;
-/// The weight of each byte of inline data (file content that the metadata server holds) in the
-/// limit [`BYTES_PER_UPLOAD_RPC_MAX`]. Other file data is already on the data node. Inline data
-/// must be sent in the `PutObjects` message itself, which has 256 KiB at most.
+/// Each byte of inline data counts as this many bytes toward [`BYTES_PER_UPLOAD_RPC_MAX`]. Inline
+/// data is file content that the metadata server holds, so it must be sent to the data node in the
+/// `PutObjects` message itself. That message has 256 KiB at most. Other file data is already on the
+/// data node.
 const RPC_BYTES_CHARGED_PER_INLINE_BYTE: u64 = 512;
 /// Maximum number of concurrent uploads within one [`UploadBatch`]. A `PutObjects` call to a data
 /// node counts as one upload, however many files it has.
@@ -33,8 +34,9 @@ pub(super) const UPLOADS_IN_FLIGHT_MAX: usize = 16;
 /// How long a finished upload waits for other uploads of its batch, so that one Raft log entry can
 /// commit all their outcomes.
 const UPLOAD_RESULT_BATCHING_DELAY: Duration = Duration::from_millis(500);
-/// Appended to the error message of a PUT that may have failed because its signature expired within
-/// seconds. The next attempt looks for this suffix, and then uses a signature of normal lifetime.
+/// Appended to the error message of a PUT that may have failed because its signature had expired.
+/// By default, a PUT's signature is valid for only seconds, so that S3 can't execute a lost request
+/// much later. If the next attempt finds this suffix, it uses a signature with the full lifetime.
 pub(super) const SIGNATURE_EXPIRED_ERROR_SUFFIX: &str = "; the next attempt gets more time";
 /// The upload speed, in bytes per second, from which the link to S3 counts as fast.
 ///
@@ -48,8 +50,9 @@ const FAST_S3_LINK_BYTES_PER_S: f64 = 8e6;
 pub(super) struct PlannedUpload {
     pub(super) plan: ObjectUploadPlan,
     pub(super) seal_result: SealedFileRanges,
-    /// True if the file's previous S3 object is lost, so that the whole file can't be rebuilt. Only
-    /// the dirty ranges are then uploaded, each as a separate object (R36).
+    /// True if the S3 object with the file's unchanged bytes is lost, so that a complete object
+    /// can't be written. To save what is left, each dirty range is then uploaded as a separate
+    /// object below `name.conflict-<id>/` (R36).
     pub(super) is_dirty_range_rescue: bool,
 }
 
@@ -62,9 +65,9 @@ pub(super) struct UploadBatch<'a> {
     /// The flush result of each inode in this batch. A result is `Skipped` until the inode's flush
     /// has ended.
     pub(super) results: HashMap<InodeId, FlushResult>,
-    /// True if no other flush runs, and this flush uploads at most 16 MiB. Its PUTs then finish
-    /// quickly even on a slow link, so they can use signatures that expire within seconds (see
-    /// [`FAST_S3_LINK_BYTES_PER_S`]).
+    /// True if no other flush runs, and this flush uploads at most 16 MiB. The PUTs then finish
+    /// quickly even on a slow link, so their signatures may expire within seconds. Such signatures
+    /// keep S3 from executing a lost request much later (see [`FAST_S3_LINK_BYTES_PER_S`]).
     pub(super) is_small_and_only_flush: bool,
 }
 
@@ -135,9 +138,9 @@ impl Flusher {
         group.results.into_iter().collect()
     }
 
-    /// Saves the unflushed writes of a file whose previous S3 object is lost, so that the whole
-    /// file can't be rebuilt. Uploads each dirty range as its own object,
-    /// `name.conflict-<id>/<offset>-<length>`, and commits the result to the Raft log (R36).
+    /// Saves the unflushed writes of a file whose previous S3 object is lost. A complete object
+    /// can't be written without the old one. So each dirty range is uploaded as its own object,
+    /// `name.conflict-<id>/<offset>-<length>`. Commits the result to the Raft log (R36).
     async fn rescue_dirty_ranges_and_commit(
         &self,
         plan: &ObjectUploadPlan,
@@ -250,9 +253,11 @@ impl Flusher {
         commit_result
     }
 
-    /// Asks a data node to upload a batch of files to S3, and returns their outcomes. If the batch
-    /// has a large file, also updates `is_s3_link_fast` from the measured speed. That flag decides
-    /// whether later large PUTs get signatures that expire within seconds.
+    /// Asks a data node to upload a batch of files to S3, and returns their outcomes.
+    ///
+    /// If the batch has a large file, also measures the speed, and updates `is_s3_link_fast`. Later
+    /// large PUTs get signatures that expire within seconds only if the link is fast, because on a
+    /// slow link the signature could expire during the upload.
     async fn put_on_node_and_measure_bandwidth(
         &self,
         map: &ClusterMap,
@@ -285,9 +290,9 @@ impl Flusher {
         plans.into_iter().zip(outcomes).collect()
     }
 
-    /// Whether a failed PUT may have been refused because its short-lived signature ran out. To be
-    /// safe, this is assumed once a quarter of the signature's lifetime has passed. Always false
-    /// for a normal signature.
+    /// Whether a failed PUT may have been refused because its signature had expired. Only a
+    /// signature that is valid for a few seconds is considered. To be safe, returns `true` as soon
+    /// as a quarter of that time has passed.
     fn is_put_signature_near_expiry(&self, plan: &ObjectUploadPlan) -> bool {
         let times =
             plan.signature_expires_at_unix_s.zip(self.bucket_manager.bucket.server_time_s());
@@ -344,9 +349,9 @@ impl Flusher {
             }
         }
         drop(resolved);
-        // First log which S3 requests got no reply, and only then the flush results. Otherwise the
-        // state machine could treat a key's content as final while S3 may still apply such a
-        // request (R33).
+        // First commit to the Raft log which S3 requests got no reply, and only then the flush
+        // results. Otherwise the state machine could treat a key's content as final while S3 may
+        // still apply such a request (R33).
         self.commit_lost_reply_records(lost_replies).await?;
         self.submit_server_command(Command::FlushCommit(outcomes)).await?;
         for plan in &without_base {

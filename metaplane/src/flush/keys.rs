@@ -4,14 +4,14 @@
 //! A DELETE is conditional on the object's etag, if the server supports that.
 //!
 //! An unanswered upload is checked with a HEAD, because its object would carry the request's random
-//! nonce. If the object isn't there, the leader gives the request up, although S3 may still execute
-//! it until its signature expires. The state machine makes such a late object harmless (R33), and
-//! asks for a final HEAD after the expiry (R32).
+//! nonce. If the object isn't there, the leader gives the request up. S3 may still execute the
+//! request until its signature expires. The state machine makes such a late object harmless (R33).
+//! It also asks for a final HEAD after the expiry (R32).
 //!
-//! If S3 enforces no precondition for a request, a late execution could do harm. Such a request is
-//! given up only after it has expired. To keep that wait short, an unconditional COPY or DELETE
-//! gets a signature that expires in seconds. The remaining wait is logged regularly, so that a new
-//! leader needn't start it over.
+//! If S3 enforces no precondition for a request, a late execution could do harm. So the leader must
+//! wait until the request's signature has expired. To keep that wait short, an unconditional COPY
+//! or DELETE gets a signature that expires in seconds. The leader regularly writes the remaining
+//! time to the Raft log, so that a new leader needn't start the wait over.
 
 use super::Flusher;
 use super::failures::FailureCause;
@@ -47,16 +47,18 @@ const GRACE_AFTER_SIGNATURE_EXPIRY: Duration = Duration::from_secs(10);
 /// reply. The leader waits this long before it checks that upload's outcome again.
 const MULTIPART_ABORT_TIME_ESTIMATE: Duration = Duration::from_millis(200);
 
-/// How often the leader logs the remaining validity of an unanswered S3 request. A new leader
-/// continues from the logged value, and so needn't wait for the request's whole lifetime again.
+/// How often the leader writes to the Raft log for how much longer S3 may execute an unanswered
+/// request. A new leader continues from that value, and so needn't wait for the request's whole
+/// lifetime again.
 const REQUEST_TIME_LEFT_LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Expiry timers for the S3 requests that got no reply and may still take effect, by each request's
 /// random id. An entry is removed after the request's outcome has become known.
 pub(crate) type UnansweredRequestsByNonce = HashMap<u128, RequestExpiryTimer>;
 
-/// This leader's timer for an unanswered S3 request that may still take effect. The timer uses the
-/// monotonic clock. The clocks of two leaders may differ, so only durations go into the Raft log.
+/// Counts down the time until an unanswered S3 request has expired, so that S3 can no longer
+/// execute it. The timer uses this leader's monotonic clock. The clocks of two leaders may differ,
+/// so only durations go into the Raft log.
 #[derive(Clone, Copy)]
 pub(crate) struct RequestExpiryTimer {
     started_at: Instant,
@@ -78,9 +80,9 @@ impl RequestExpiryTimer {
 struct S3RequestOutcome {
     request_nonce: u128,
     result: S3MutationResult,
-    /// An update of how long S3 may still apply this request, which is committed before `result`.
-    /// `Some` if the reply was lost, or if the request has now expired (with a remaining time of
-    /// 0).
+    /// Says for how much longer S3 may still apply this request. Set if S3's reply was lost, or
+    /// with a time of 0 if the request has now expired. It is committed to the Raft log before
+    /// `result`.
     lost_reply_record: Option<LostS3ReplyRecord>,
 }
 
@@ -113,13 +115,16 @@ impl DeleteOutcome {
 impl Flusher {
     /// Cleans up after the previous Raft leader, before this leader changes the bucket. Records
     /// that the outcome of the previous leader's S3 requests is unknown. Aborts the flushes that
-    /// hadn't reached their upload yet. Returns the timers of the requests that were already
-    /// recorded as unanswered.
+    /// hadn't reached their upload yet.
+    ///
+    /// Some requests may already have been recorded as unanswered. For each of those, returns a
+    /// timer that runs until S3 can no longer execute the request.
     pub(crate) async fn recover_from_previous_leader(&self) -> FsResult<UnansweredRequestsByNonce> {
-        // This empty command is a barrier: it changes nothing, and is applied after all earlier
-        // commands. That matters if this process paused as leader for lack of a majority, and now
-        // resumes in the same Raft term. Its own earlier commands may then still be in flight
-        // (R93).
+        // Wait until all earlier commands are applied, so that the scans below miss no S3 request
+        // or flush. This empty command changes nothing, and serves as the barrier.
+        //
+        // Earlier commands can still be in flight if this same process was the leader before: it
+        // stopped serving for lack of a majority, and now resumes in the same Raft term (R93).
         self.submit_command(Command::FlushAbort(Vec::new())).await?;
         let mut unanswered = UnansweredRequestsByNonce::default();
         let mut after: Option<String> = None;
@@ -207,7 +212,8 @@ impl Flusher {
         self.loop_wakeups.s3_key_ops_due.notify_one();
     }
 
-    /// The leader's loop that deletes S3 objects and resolves unanswered S3 requests, until `stop`.
+    /// The leader's loop that deletes S3 objects, and finds out whether S3 has executed the
+    /// requests that got no reply. Runs until `stop`.
     pub(crate) async fn run_s3_delete_and_resolve_loop(
         &self,
         stop: StopSignal,
@@ -215,8 +221,8 @@ impl Flusher {
     ) {
         let tick = self.config.timings.idle_loop_interval();
         let (mut delete_throttle, mut pause) = (DeleteThrottle::default(), tick);
-        // Start the S3 deletes that the previous leader has left at once. Skip `DeleteThrottle`,
-        // which normally postpones deletes while clients are removing files.
+        // The previous leader may have left S3 deletes pending. Start them now, bypassing
+        // `DeleteThrottle`, which normally postpones deletes while clients are removing files.
         self.trigger_s3_deletes_now();
         while !stop.wait_and_check_stop(&self.loop_wakeups.s3_key_ops_due, pause).await {
             let is_awaited =
@@ -401,7 +407,8 @@ impl Flusher {
         tokio::try_join!(requests.map(Ok), commit).map(drop)
     }
 
-    /// Sends an S3 DELETE whose start is already in the Raft log, and returns its outcome.
+    /// Sends an S3 DELETE, and returns its outcome. The caller has already recorded the request in
+    /// the Raft log, so that the next leader knows of it if this one dies.
     async fn send_s3_delete_and_track_result(
         &self,
         w: PendingS3KeyOp,
@@ -431,9 +438,9 @@ impl Flusher {
         }
     }
 
-    /// Checks whether S3 has executed requests that got no reply and were given up (R32). Once
-    /// their signatures have expired, S3 can't execute them any more. So one last HEAD per key
-    /// finds any object that they have written.
+    /// Checks whether S3 has executed requests that got no reply and were given up (R32). S3 can't
+    /// execute a request after its signature has expired. So one last HEAD per key, sent after the
+    /// expiry, finds any object that such a request has written.
     async fn check_s3_keys_for_late_objects(&self, work: &[PendingS3KeyOp]) -> FsResult<()> {
         let due: Vec<(String, u128)> = work
             .iter()
@@ -458,7 +465,8 @@ impl Flusher {
                     },
                     Ok(None) => S3MutationResult::Deleted,
                     // S3 will always refuse a HEAD of this key, so retrying is pointless. Report
-                    // that no object was found, which ends the search for late objects at this key.
+                    // that no object was found. The leader then stops checking whether an
+                    // unanswered request has written to this key.
                     Err(e) if e.is_permanent() => S3MutationResult::Deleted,
                     Err(e) => S3MutationResult::Failed(e.to_string()),
                 };
@@ -591,9 +599,10 @@ impl Flusher {
     }
 
     /// Whether an unanswered S3 request can be given up only after its signature has expired. That
-    /// is the case if nothing else can stop S3 from applying the request late: S3 doesn't enforce
-    /// its If-Match or If-None-Match precondition, and it is no multipart upload that can be
-    /// aborted.
+    /// is so if neither of these stops S3 from applying the request late:
+    ///
+    /// - An If-Match or If-None-Match precondition that S3 enforces.
+    /// - An abort, which is possible only for a multipart upload.
     fn must_wait_for_signature_expiry(
         &self,
         method: Option<UploadMethod>,
@@ -628,9 +637,9 @@ impl Flusher {
             else {
                 continue;
             };
-            // Compute `lands_for`, the time for which S3 may still apply the request, before
-            // sending the HEAD. The HEAD's result is final only if that time was already zero when
-            // the HEAD was sent.
+            // `lands_for` is how much longer S3 may still apply the unanswered request. Compute it
+            // before the HEAD that looks for the request's effect. If the time ran out only after
+            // the HEAD was sent, S3 could have applied the request just after answering the HEAD.
             let lands_for = if self.is_abortable_multipart_upload(*method) {
                 Some(if self.has_open_multipart_upload(&w.key)? {
                     MULTIPART_ABORT_TIME_ESTIMATE
@@ -665,9 +674,10 @@ impl Flusher {
         lands_for: Option<Duration>,
     ) -> Option<S3RequestOutcome> {
         let found = match self.look_up_s3_request_outcome(&w).await {
-            // S3 refuses the HEAD that should show the unanswered request's outcome. Go on as if
-            // the HEAD had found no trace of the request, so that the request is eventually given
-            // up. The next write to the key then reports S3's refusal.
+            // An earlier write or delete got no reply, and now S3 refuses the HEAD that would show
+            // its outcome. Go on as if the HEAD had found no trace of that request, so that the
+            // request eventually counts as failed. The next write to the key then reports S3's
+            // refusal.
             Err(FsError::S3Refused(_)) => Ok(S3MutationResult::Ambiguous),
             found => found,
         };
@@ -681,9 +691,9 @@ impl Flusher {
                 return None;
             }
             (Ok(stored @ S3MutationResult::Stored { .. }), _) => stored,
-            // S3 enforces no precondition for the unanswered request, so it would take effect
-            // whenever it arrives. No other write or delete of this key may be sent until the
-            // request has expired.
+            // S3 may still apply the unanswered request, and no precondition would stop it from
+            // undoing a newer change. So no other write or delete of this key may be sent until the
+            // request's signature has expired.
             (_, Some(left)) if !left.is_zero() => {
                 let why = format!(
                     "a request got no reply, and S3 may still apply it for {} s",
@@ -709,17 +719,19 @@ impl Flusher {
         if let PendingS3KeyOpKind::Resolve { inode: Some(inode), .. } = w.kind {
             self.flush_tracker.flush_failures.retry_no_later_than(&inode, Instant::now());
         }
-        // If S3 can no longer apply the unanswered request, log a remaining time of zero. The state
-        // machine then stops guarding the key against a late execution (R33).
+        // If S3 can no longer apply the unanswered request, write a remaining time of zero to the
+        // Raft log. The state machine then knows that this request can no longer change the object
+        // (R33).
         let lost_reply = (lands_for == Some(Duration::ZERO))
             .then_some(LostS3ReplyRecord { request_nonce, remaining_signature_ttl_ms: 0 });
         Some(S3RequestOutcome { request_nonce, result, lost_reply_record: lost_reply })
     }
 
-    /// Returns the maximum time from sending an S3 request until S3 applies it, for requests whose
-    /// precondition S3 doesn't enforce. The bound comes from the lifetime of the request's
-    /// signature. It is much shorter for a COPY or DELETE (`method` is `None`) with a short-lived
-    /// signature.
+    /// Returns for how long after it was sent S3 may still apply a request. This matters if no
+    /// precondition makes a late execution harmless.
+    ///
+    /// The time follows from the lifetime of the request's signature. A COPY or a DELETE (`method`
+    /// is `None`) gets a much shorter lifetime, if the S3 server supports that.
     fn s3_late_execution_delay_max(&self, method: Option<UploadMethod>) -> Duration {
         let usual = Duration::from_millis(self.config.timings.request_valid_ms);
         let is_short_lived = self.bucket_manager.probed_s3_capabilities().short_lived_requests

@@ -5,15 +5,17 @@
 //!
 //! 1. `round.rs` takes the file from the dirty queue, unless `pace.rs` says that it is still being
 //!    written.
-//! 2. `flusher.rs` has the data nodes fix the file's content for this flush, and gets an upload
-//!    plan from the state machine.
+//! 2. `flusher.rs` tells the data nodes to keep the file's present content unchanged for this
+//!    flush, and gets an upload plan from the state machine.
 //! 3. `lanes.rs` classifies the upload by size, and `group.rs` runs the uploads of one class.
 //! 4. `store.rs` writes the object. A large object goes through `uploads.rs` and `parts.rs`.
-//! 5. `group.rs` commits the outcome. `keys.rs` deletes old objects, and resolves lost replies.
+//! 5. `group.rs` commits the outcome. `keys.rs` deletes old objects, and looks up the outcome of
+//!    requests that got no reply.
 //! 6. After a failure, `failures.rs` decides when to retry, and `overdue.rs` tells the user.
 //!
-//! `rescue.rs` saves the dirty ranges of a file whose object is lost. `spill.rs` uploads files
-//! whose path has no S3 key, and `anywhere.rs` reaches inodes in other metadata shards.
+//! `rescue.rs` saves the dirty ranges of a file whose object is lost. `spill.rs` uploads files that
+//! are normally not stored in the bucket, such as temporary files. `anywhere.rs` reaches inodes in
+//! other metadata shards.
 
 mod anywhere;
 pub(crate) mod failures;

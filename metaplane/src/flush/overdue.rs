@@ -82,10 +82,10 @@ impl Flusher {
             for (inode, now) in some.iter().zip(now?) {
                 let failure = self.flush_tracker.flush_failures.get(inode);
                 match (failure, failed.remove(inode), now) {
-                    // Keep the failure only if it is about the same unflushed change. So the inode
-                    // must not have been clean in between, and must not have been unlinked or newly
-                    // named. Being dirty isn't enough: an unlinked file stays dirty while it is
-                    // open.
+                    // Keep the record of a failed flush only if the same change is still waiting
+                    // for S3. So the inode must have been dirty all the time since the failure. It
+                    // also must not have lost its last name, or got its first one. That needs its
+                    // own check, because an unlinked file stays dirty while it is open.
                     (Some(failure), Some(then), Some(now))
                         if then.dirtied_at == now.dirtied_at
                             && then.target_s3_key.is_some() == now.target_s3_key.is_some() =>
@@ -114,10 +114,13 @@ impl Flusher {
     }
 
     /// Reports a conflict with another S3 writer, in the log and in `ebb status`. Does nothing
-    /// unless the conflict has made the file move to `name.conflict-<id>` (R36).
+    /// unless the conflict has made the file move to `name.conflict-<id>` (R36). There are two
+    /// kinds of conflict:
     ///
-    /// Without `lost_source_key`, the other writer's object is at the file's key `key`. With it,
-    /// the file was being renamed, and its object at that old key was replaced or deleted.
+    /// - `lost_source_key` is `None`: the other writer has put an object at `key`, the file's own
+    ///   key.
+    /// - The file was being renamed from `lost_source_key` to `key`. The other writer has replaced
+    ///   or deleted the object at `lost_source_key`.
     pub(super) fn record_s3_write_conflict_if_any(
         &self,
         inode: InodeId,
@@ -190,8 +193,10 @@ impl Flusher {
 
     /// Returns this metadata shard's problems with writing to S3, for `ebb status`. These are the
     /// uploads and deletes that keep failing, and recent conflicts in which another program changed
-    /// the same object. A conflict without data loss is no longer shown once a user renames or
-    /// removes its `.conflict-<id>` file.
+    /// the same object.
+    ///
+    /// In a conflict, this cluster's version is kept as `name.conflict-<id>`. Once a user renames
+    /// or removes that file, the conflict is no longer shown, unless data was lost in it.
     pub(crate) fn report_overdue_s3_changes(&self) -> WriteBackProblems {
         let now = Instant::now();
         let waited = |failure: &S3WriteFailure| (now - failure.first_failed_at).as_secs();

@@ -75,9 +75,9 @@ impl UploadThrottle {
     /// Starts a cooldown after a file was uploaded to S3 again. The file's next upload waits until
     /// the cooldown ends.
     ///
-    /// The cooldown is twice the previous one, halved for each `flush_after_max_ms` since the last
-    /// upload. So in the long run, a file is uploaded at most once per `flush_after_max_ms` on
-    /// average.
+    /// Each upload doubles the cooldown. Quiet periods shrink it: it is halved for each
+    /// `flush_after_max_ms` that has passed since the last upload. So in the long run, a file is
+    /// uploaded at most once per `flush_after_max_ms` on average.
     pub(super) fn start_cooldown_after_reupload(
         &mut self,
         inode: InodeId,
@@ -111,8 +111,8 @@ const DELETE_DELAY_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct DeleteThrottle {
     last_delete_backlog_count: u64,
-    /// The start of the current burst of file removals, and the last time that the burst added
-    /// pending S3 deletes. `None` while deletes aren't being delayed.
+    /// When the number of pending S3 deletes began to grow, and when it last grew. It grows while
+    /// clients are removing files. `None` while deletes aren't being delayed.
     backlog_growth_period: Option<(Instant, Instant)>,
 }
 

@@ -33,11 +33,12 @@ const PART_ATTEMPTS_MAX: usize = 3;
 /// again.
 pub(super) const PART_RELAY_MEMORY_BYTES_MAX: usize = 128 << 20;
 
-// An object's checksums are stored as one list per `CHECKSUMMED_PART_BYTES`, and uploads produce
-// one list per stripe. So the two sizes must be equal.
+// A multipart upload computes one list of checksums for each 16 MiB stripe of the file. Readers
+// expect one list for each `CHECKSUMMED_PART_BYTES` of the object. So the two sizes must be equal.
 const _: () = assert!(STRIPE_BYTES == ebb_bucket::CHECKSUMMED_PART_BYTES);
 
-/// One list of checksums for each stripe. A list is empty if its checksums are unknown.
+/// The CRC-32C checksums of an S3 object's data, as one list for each 16 MiB stripe of the object.
+/// A list is empty if its checksums are unknown.
 pub(super) type StripeChecksums = Vec<Vec<u32>>;
 
 /// Describes where a multipart upload gets each 16 MiB stripe of the file. Unchanged stripes are
@@ -123,8 +124,8 @@ where
 }
 
 impl Flusher {
-    /// Uploads or copies all parts of a multipart upload. Returns the parts in order, with the
-    /// checksums of the object's stripes.
+    /// Uploads or copies all parts of a multipart upload. Returns the parts in order, and a list of
+    /// checksums for each 16 MiB of the object.
     pub(super) async fn upload_parts(
         &self,
         source: &MultipartUploadSource<'_>,
@@ -240,10 +241,10 @@ impl Flusher {
             )
         };
         let copied = send_part_with_retries(number, copy).await;
-        // Verify with a HEAD that the source object still has the expected etag, unless the copy
-        // has verified that already. It has in two cases: S3 enforced If-Match, or the leader
-        // downloaded the bytes successfully. After a failed copy, the HEAD also shows whether the
-        // cause was that a shorter object has replaced the source.
+        // Verify with a HEAD that the source object still has the expected etag. That isn't needed
+        // if S3 has enforced If-Match on the copy, or if the leader has downloaded the bytes
+        // successfully. After a failed copy, the HEAD also shows whether a shorter object has
+        // replaced the source.
         let is_checked = condition.is_some() || !conditions.part_copy && copied.is_ok();
         if let Some(etag) = from.etag.filter(|_| !is_checked) {
             let found = self
@@ -342,8 +343,8 @@ impl Flusher {
         Ok(Some((part, sums)))
     }
 
-    /// Makes an upload part from one stripe. S3 copies the stripe if it is clean; otherwise the
-    /// stripe is uploaded.
+    /// Makes an upload part from one 16 MiB stripe of the file. If the stripe is unchanged, S3
+    /// copies it from the file's old object. Otherwise its bytes are uploaded.
     async fn make_part_from_single_stripe(
         &self,
         source: &MultipartUploadSource<'_>,
@@ -369,9 +370,10 @@ impl Flusher {
             Err(S3UploadOutcome::ConditionFailed) => {
                 Err(S3UploadOutcome::Failed("another program aborted the upload".into()))
             }
-            // The stripe has no unflushed writes, so its data node wasn't prepared for this flush,
-            // and answers `NotSealed`. The node was asked only because the copy from the file's old
-            // S3 object failed. So report the real cause: the old object is gone.
+            // `NotSealed` means that the data node wasn't told about this flush. That is expected,
+            // because this 16 MiB range of the file has no unflushed writes. The node was asked for
+            // the bytes only because the copy from the file's old S3 object failed. So report the
+            // real cause: the old object is gone.
             Err(S3UploadOutcome::NotSealed) if !source.dirty_stripes.contains(&stripe_index.0) => {
                 Err(S3UploadOutcome::BaseGone)
             }

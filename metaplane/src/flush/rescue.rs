@@ -1,5 +1,5 @@
-//! Saves the unflushed writes of a file whose previous S3 object is lost, so that the whole file
-//! can't be rebuilt (PROTOCOL R36).
+//! Saves the unflushed writes of a file whose previous S3 object is lost (PROTOCOL R36). Without
+//! the unchanged bytes from that object, no complete new object can be written.
 //!
 //! 1. The data nodes upload each 16 MiB stripe with dirty data into one temporary object
 //!    (`parts.rs`). Bytes that aren't dirty are zeros there.
@@ -23,8 +23,9 @@ use futures::{StreamExt, TryStreamExt};
 /// Maximum number of dirty ranges that are saved as separate S3 objects, for a file whose previous
 /// object is lost. A file with more ranges stays dirty, and its flush error says so.
 const RESCUED_RANGES_PER_FILE_MAX: usize = 10_000;
-/// The part size in bytes when S3 copies a file's dirty range into an object of its own. Only the
-/// last part is smaller.
+/// If a file's previous S3 object is lost, each range of its unflushed writes is saved as a
+/// separate object. S3 copies the range from a temporary object, in parts of this many bytes. Only
+/// the last part is smaller.
 const COPY_PART_BYTES: u64 = 1 << 30;
 
 /// Returns the byte ranges sorted, merged where they touch or overlap, and clipped to the file's
@@ -46,8 +47,8 @@ fn merge_ranges(extents: &[ByteRange], size: u64) -> Vec<ByteRange> {
     merged
 }
 
-/// Returns the indexes of the file's 16 MiB stripes that overlap these sorted byte ranges, in
-/// order.
+/// A file is divided into stripes of 16 MiB. Returns the indexes of the stripes that overlap these
+/// sorted byte ranges, in order.
 fn stripes_of(ranges: &[ByteRange]) -> Vec<StripeIndex> {
     let mut stripes: Vec<u32> = ranges
         .iter()
@@ -118,8 +119,9 @@ impl Flusher {
         Ok(stored)
     }
 
-    /// Copies one dirty range of a file to an S3 object of its own. The source is the temporary
-    /// object at the key `staged`, to which the data nodes have uploaded `stripes`.
+    /// Saves one range of a file's unflushed writes as an S3 object of its own, because the rest of
+    /// the file is lost. The bytes are copied from the temporary object at the key `staged`. That
+    /// object consists of the file's 16 MiB sections with the indexes `stripes`.
     async fn copy_rescued_range_to_new_object(
         &self,
         plan: &ObjectUploadPlan,
@@ -168,7 +170,9 @@ impl Flusher {
         })
     }
 
-    /// Returns the S3 precondition for saving a dirty range of a file as its own object at `key`.
+    /// Returns the S3 precondition for writing the object at `key`, which saves one dirty range of
+    /// a file whose other bytes are lost.
+    ///
     /// The write may replace only an object from an earlier attempt for the same file. Fails if any
     /// other object is there, because another program's object must not be overwritten (I13).
     async fn precondition_for_rescued_range(

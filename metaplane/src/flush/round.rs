@@ -20,19 +20,22 @@ use ebb_voter::raft::clock::now;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// The number of inodes that one pass of the flush loop flushes, oldest first, from each volume or
-/// top-level directory. Each upload size class has its own count. [`EXCESS_INODES_FLUSH_ONE_IN`]
-/// applies beyond it.
+/// Each pass of the flush loop flushes the oldest dirty inodes of each volume or top-level
+/// directory, up to this many. Small and large files are counted separately, by
+/// [`UploadSizeClass`]. Of the remaining inodes, only a few are flushed in that pass
+/// ([`EXCESS_INODES_FLUSH_ONE_IN`]).
 const INODES_PER_SUBTREE_PER_PASS: u64 = 400;
-/// After a volume or top-level directory has used up its [`INODES_PER_SUBTREE_PER_PASS`], the pass
-/// still flushes one in this many of its further inodes. That bounds the queue entries read per
-/// flushed inode, even if the dirty queue is very long.
+/// Once a volume or top-level directory has had [`INODES_PER_SUBTREE_PER_PASS`] inodes flushed in
+/// one pass over the dirty queue, only every 64th of its further inodes is flushed. Skipping all of
+/// them could mean reading a very long queue without flushing anything.
 const EXCESS_INODES_FLUSH_ONE_IN: u64 = 64;
-/// Maximum number of entries in `DirtyQueuePass::due_count_by_subtree_and_size`, which bounds that
-/// map's memory. A pass of the flush loop ends early when it reaches this limit.
+/// A pass over the dirty queue keeps a counter for each volume or top-level directory, and for each
+/// size class of uploads. The pass ends early when it has this many counters, which bounds its
+/// memory.
 const SUBTREES_PER_FLUSH_PASS_MAX: usize = 100_000;
 
-/// The unit among which flushes are shared fairly: a volume, or a top-level directory.
+/// A volume, or a top-level directory outside of volumes. The flush loop gives each such subtree a
+/// fair share of the uploads to S3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum FairShareSubtree {
     Volume(VolumeId),
@@ -79,8 +82,8 @@ pub(super) struct InodesDueForFlush {
 pub(super) struct DirtyQueuePass {
     /// The last entry of the dirty queue that was read.
     queue_cursor: Option<(UnixNanos, InodeId)>,
-    /// How many inodes old enough to flush this pass over the dirty queue has seen so far. They are
-    /// counted per volume or top-level directory, and separately for each size class of uploads.
+    /// The number of inodes due for a flush that this pass has seen so far. They are counted per
+    /// volume or top-level directory, and separately for each size class of uploads.
     due_count_by_subtree_and_size: HashMap<(FairShareSubtree, UploadSizeClass), u64>,
     /// Caches the last parent directory that was looked up, with the volume or top-level directory
     /// that it belongs to.
@@ -103,9 +106,9 @@ impl DirtyQueuePass {
         tree
     }
 
-    /// Counts an inode that is old enough to flush against the fair share of its volume or
-    /// top-level directory. Returns `true` if the inode may be flushed now, and `false` if it must
-    /// wait for a later pass over the dirty queue.
+    /// Decides whether an inode that is due may be flushed in this pass over the dirty queue. Each
+    /// volume or top-level directory gets a limited number of flushes per pass, and this call
+    /// counts the inode toward that limit. Returns `false` if the inode must wait for a later pass.
     fn try_admit_within_fair_share(
         &mut self,
         subtree: FairShareSubtree,

@@ -20,16 +20,17 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// When dirty data fills this many thousandths of a data node core's capacity, its temporary files
-/// are moved to S3. The value lies between two other thresholds: autoscaling adds nodes at 80%, and
-/// writes to jobs' files wait at 90% (R90).
+/// When a data node's device is this full of dirty data, in thousandths, the leader frees space by
+/// uploading temporary files to S3. The value lies between two other thresholds. Autoscaling adds
+/// nodes at 80%, and writes to temporary files below `.ebb/jobs` wait at 90% (R90).
 const SPILL_START_PRESSURE_PERMILLE: u16 = 850;
-/// A data node that keeps its data in RAM counts as low on space when dirty data fills this many
-/// thousandths of one of its cores. New files then go to nodes with devices. Files that are already
-/// in RAM may still grow.
+/// A data node that keeps its data in RAM is low on space when any of its threads has filled this
+/// many thousandths of its memory with dirty data. New files then go to nodes with devices. Files
+/// that are already in RAM may still grow.
 const MEMORY_NODE_LOW_SPACE_PERMILLE: u16 = 500;
-/// When a data node core is too full, temporary files are moved to S3 until its dirty data is down
-/// to this many thousandths of its capacity.
+/// The leader frees space on a full data node by uploading temporary files (those below
+/// `.ebb/jobs`) to S3. It aims to reduce the dirty data to this many thousandths of the device's
+/// capacity.
 const SPILL_TARGET_PRESSURE_PERMILLE: u16 = 700;
 /// Maximum bytes of temporary files that are moved to S3 from one full data node core, before the
 /// leader checks the fill level of all cores again.
@@ -44,9 +45,9 @@ const RECENT_SPILL_AGE_MAX: Duration = Duration::from_secs(60);
 const SPACE_PRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Flusher {
-    /// The leader's loop that frees space on data nodes that are nearly full of dirty data. It
-    /// uploads the files that a normal flush skips to temporary S3 keys: files of jobs, and
-    /// unlinked files that are still open.
+    /// The leader's loop that frees space on data nodes that are nearly full of dirty data. A
+    /// normal flush skips the files below `.ebb/jobs`, and unlinked files that are still open. This
+    /// loop uploads those files to temporary S3 keys.
     pub(crate) async fn run_spill_to_s3_loop(&self, stop: StopSignal) {
         if self.config.bucket.read_only {
             return;
@@ -100,9 +101,9 @@ impl Flusher {
         matches!(counts, Ok(Ok(c)) if c.autoscale_limits.is_some_and(|sizing| !sizing.dry_run))
     }
 
-    /// Frees space on a data node core that is nearly full of dirty data, by uploading its
-    /// temporary and unlinked files to temporary S3 keys. Begins with the placement groups that
-    /// have the most dirty data.
+    /// Frees space on a data node core that is nearly full of dirty data. Uploads files that a
+    /// normal flush skips, namely unlinked files and those below `.ebb/jobs`, to temporary S3 keys.
+    /// Begins with the core's placement groups that have the most dirty data.
     async fn spill_dirty_files_of_core(&self, core: CoreRef, stats: &CoreStats) -> FsResult<()> {
         let map = self.cluster_map()?;
         let mut groups = Vec::new();
@@ -130,8 +131,11 @@ impl Flusher {
         Ok(())
     }
 
-    /// Uploads files to temporary S3 keys, and returns the number of failures. Skips inodes that
-    /// are in another metadata shard, and inodes whose path has a regular S3 key.
+    /// Uploads unlinked files and files below `.ebb/jobs` to temporary S3 keys, so that data nodes
+    /// can drop their data. Returns the number of failures.
+    ///
+    /// Skips all other files, because a normal flush stores them under their paths. Also skips
+    /// inodes that are in another metadata shard.
     pub(crate) async fn spill_here_and_count_failures(
         &self,
         mut inodes: Vec<InodeId>,

@@ -37,11 +37,15 @@ use std::time::Duration;
 const COMPLETE_MULTIPART_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Maximum time that a flush waits for data nodes to cache small files whose content only the
-/// metadata server holds. After this time, the upload to S3 starts anyway.
+/// metadata server holds. The server drops that content after the flush, so later reads would
+/// otherwise need S3. After this time, the upload starts anyway.
 const WARM_INLINE_DATA_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of concurrent requests per flush batch that ask data nodes to cache a small file
-/// whose content the metadata server holds. High concurrency is cheap, because a node stores the
-/// files that arrive together with a single sync.
+/// Maximum number of concurrent caching requests to data nodes, per flush batch. Each request gives
+/// a node a small file that the metadata server has held so far, so that reads after the flush need
+/// no S3.
+///
+/// High concurrency is cheap, because a node stores the files that arrive together with a single
+/// sync.
 const CONCURRENT_CACHE_WARM_RPCS_MAX: usize = 64;
 
 /// Whether the S3 server enforces `condition` (If-Match or If-None-Match) for this kind of request.
@@ -137,9 +141,9 @@ impl Flusher {
     /// precondition S3 doesn't enforce. Returns the normal client if the server doesn't support
     /// such signatures.
     ///
-    /// The signatures' lifetime starts first, and then the function confirms that no leader has
-    /// given the request up. So a leader that gives the request up later knows when it can no
-    /// longer take effect (R32).
+    /// The function first sets the expiry time. Only then does it confirm that no other leader has
+    /// recorded the request as failed. So a leader that takes over later needs to wait only one
+    /// signature lifetime until S3 refuses the request (R32).
     pub(super) async fn s3_client_with_short_signature_ttl(
         &self,
         key: &str,
@@ -267,9 +271,9 @@ impl Flusher {
             && self.bucket_manager.probed_s3_capabilities().bare_markers
     }
 
-    /// Creates the empty object `dir/` for a directory, unless that object exists. This variant is
-    /// for S3 servers that can't store metadata on such objects, so there is never a reason to
-    /// rewrite one.
+    /// Creates the empty object `dir/` for a directory, on an S3 server that can't store metadata
+    /// on such objects. If the object exists, it is left alone, because it has no attributes to
+    /// update.
     pub(crate) async fn put_dir_marker_without_metadata(
         &self,
         plan: &ObjectUploadPlan,
@@ -448,10 +452,12 @@ impl Flusher {
         };
         let outcome = to_upload_outcome(self.bucket_manager.s3_health.record_result(completed));
         let S3UploadOutcome::Stored { etag, .. } = &outcome else {
-            // S3 hasn't confirmed the completion, so abort the multipart upload. That makes a
-            // CompleteMultipartUpload that is still in flight fail. If the abort succeeds, a HEAD
-            // of the key shows for certain whether the upload had completed. Returning
-            // `ConditionFailed` makes the caller send that HEAD.
+            // S3 hasn't confirmed the completion, so abort the multipart upload. After a successful
+            // abort, a delayed CompleteMultipartUpload can't take effect any more.
+            //
+            // If the completion's reply was lost, one HEAD then shows for certain whether the
+            // object was written. Return `ConditionFailed` in that case, which makes the caller
+            // send the HEAD and take its answer as final.
             let fenced = self.clean_up_multipart_upload(upload, false).await;
             let is_known = fenced && outcome == S3UploadOutcome::Ambiguous;
             return if is_known { S3UploadOutcome::ConditionFailed } else { outcome };
@@ -475,9 +481,9 @@ impl Flusher {
         }
     }
 
-    /// Determines an upload's result for the Raft log, from `outcome`, the upload's reply. If the
-    /// reply doesn't show what is at the key, checks with a HEAD. The returned flag is true if S3
-    /// may still apply the upload later.
+    /// Finds out what an upload has left at its S3 key, for the Raft log. `outcome` is what the
+    /// uploader has reported. If that report doesn't settle the question, sends a HEAD. Also
+    /// returns whether S3 may still apply the upload later.
     ///
     /// If S3 rejected the upload and also refuses the HEAD, sets `outcome` to `Refused`.
     pub(crate) async fn resolve_upload_outcome(

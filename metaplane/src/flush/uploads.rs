@@ -85,9 +85,11 @@ impl Flusher {
         Ok(begun)
     }
 
-    /// Ends a multipart upload. Aborts the upload unless `is_complete`. If its key is a temporary
-    /// one, also deletes the object. Returns `true` if these S3 requests succeeded, which
-    /// guarantees that the upload can't be completed later.
+    /// Ends a multipart upload. Aborts the upload unless `is_complete`. Also deletes the object if
+    /// it was only needed as the source of a copy, and so is below [`TEMPORARY_OBJECT_PREFIX`].
+    ///
+    /// Returns `true` if these S3 requests succeeded, which guarantees that the upload can't be
+    /// completed later.
     pub(super) async fn clean_up_multipart_upload(
         &self,
         upload: OpenUpload<'_>,

@@ -34,8 +34,8 @@ const CONCURRENT_USAGE_READS_MAX: usize = 16;
 /// quota. This replaces the longer normal interval, `usage_scan_ms`.
 const OVER_QUOTA_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Returns the common prefix of the S3 keys with the billing lines of one hour. The keys sort in
-/// the order of the hours.
+/// Returns the S3 key prefix under which the usage records of one hour are stored for billing. The
+/// prefixes sort in the order of the hours.
 fn billing_prefix_of_hour(hour: u64) -> String {
     format!("{BILLING_KEY_PREFIX}{hour:07}")
 }
@@ -122,9 +122,9 @@ impl MetadataShardService {
                 }
             });
             step.await.map_err(fs_error)?;
-            // Find deleted files that have dirty data on the node, and tell the nodes again to drop
-            // these files. A node eventually forgets that a file was deleted. A client could then
-            // write to the file again, with its old signed access grant.
+            // Find deleted files that still have dirty data on this data node, and repeat the order
+            // to drop these files. Data nodes remember a deletion only for a limited time. After
+            // that, a client with an old signed access grant can write to the deleted file again.
             let read = self.voter.read_local_state(|_, r| {
                 let dirty = files.iter().filter(|file| has_users && file.dirty_bytes > 0);
                 dirty
@@ -235,9 +235,12 @@ impl MetadataShardService {
             let is_asked = |line: &BillLine| of.is_none_or(|user| user == line.owner);
             lines.into_iter().filter(is_asked).for_each(|line| sums.add(line));
         };
-        // Read the metadata shards first, and the bucket second. A shard may move an hour's billing
-        // lines to the bucket in between, and the opposite order would miss them. In this order
-        // they are seen twice, so `known` collects the S3 keys to skip.
+        // Read the usage records from the metadata shards first, and from the bucket second. A
+        // shard may move an hour's records to the bucket in between, and the opposite order would
+        // miss them.
+        //
+        // In this order the same records may be seen twice. So remember the S3 key of each hour
+        // that a shard returns, and skip that key in the bucket.
         for shard in 0..self.shard.shard_count {
             let hours = match shard == self.shard.index {
                 true => self.shard_billing_lines().await?,

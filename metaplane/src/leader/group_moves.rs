@@ -37,8 +37,8 @@ const PG_MIGRATION_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// balancing, which aren't urgent.
 const PRIMARY_HANDOVER_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Whether a data node core is done with a placement group's data: the core has no dirty bytes of
-/// the group, and keeps no blocks for an unfinished flush.
+/// Whether a placement group has nothing left to flush on the data node that reported
+/// `dirty_state`: no dirty bytes, and no blocks kept for an unfinished flush.
 fn is_pg_fully_flushed(dirty_state: &PgDirtyState) -> bool {
     dirty_state.dirty_bytes == 0 && dirty_state.flush_pinned_inode_count == 0
 }
@@ -117,12 +117,12 @@ impl MetadataShardService {
         (targets, steps)
     }
 
-    /// Returns the data nodes whose leases have expired. Each comes with the placement groups that
-    /// can't be moved to other nodes, because that node may have the only copy of their dirty data.
+    /// Returns the data nodes whose leases have expired. For each node, lists the placement groups
+    /// that must wait for its return, because it may have the only copy of their dirty data.
     ///
-    /// Finding these groups needs a reply from every metadata shard. If the replies don't come
-    /// within a second, all groups of the node are listed instead. The timeout keeps a silent shard
-    /// from delaying the promotion of backups.
+    /// Finding these groups needs a reply from every metadata shard. Without all replies after one
+    /// second, all groups of the node are listed instead. So a silent shard can't delay the
+    /// promotion of backups.
     async fn lost_nodes(&self, map: &ClusterMap) -> Vec<UnreachableNode> {
         if let Ok(Ok(known)) = tokio::time::timeout(
             PG_MEMBER_PLANNING_INTERVAL_MAX * 5,
@@ -194,8 +194,9 @@ impl MetadataShardService {
             }
         }
         for primary in copying {
-            // Tells the primary about the new cluster map. Otherwise it would begin to copy to its
-            // new member only after its next heartbeat.
+            // Tell the primary about the new cluster map now, so that it starts copying the
+            // placement group's dirty data to the new member. Otherwise the primary would start
+            // only after its next heartbeat.
             let (nodes, map) = (Arc::clone(&self.nodes), self.cluster_map()?);
             tokio::spawn(async move {
                 nodes
@@ -395,17 +396,17 @@ impl MetadataShardService {
                 break;
             }
             self.flush_dirty_inodes_of_pg(&dirty_state).await;
-            // The old primary keeps the flushed blocks reserved until it learns that the flushes
-            // have ended, and this loop waits for that. So send the pending notifications to the
-            // data nodes at once.
+            // Notify the data nodes of the finished flushes at once. The old primary keeps a
+            // flush's blocks pinned until it is notified, and this loop can't end while any block
+            // is pinned.
             self.loop_wakeups.notifications_to_nodes_pending.notify_one();
             tokio::time::sleep(PG_MIGRATION_DRAIN_POLL_INTERVAL).await;
         }
         self.nodes.transfer_dedup_entries(map, pg, group, to).await?;
         self.commit_new_pg_members(pg, group, to).await?;
-        // Choose how each former member gives up the placement group's data. The primary and the
-        // in-sync backups have seen all flushes, so their data matches S3, and they only release
-        // the group. A member that was still catching up must discard its data.
+        // Choose how each former member drops the placement group's data. The primary and the
+        // in-sync backups have seen all flushes, so they have only clean data to drop (`Release`).
+        // A member that was still catching up must drop its dirty data, too (`Discard`).
         let how = |m| match group.members.contains(&m) {
             true => PgDataCleanupMode::Release,
             false => PgDataCleanupMode::Discard { was_in_sync: false },

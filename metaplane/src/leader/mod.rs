@@ -1,18 +1,22 @@
 //! The leader's background work: flushes, instructions to data nodes, deletes in S3, expiry of
 //! sessions, membership of placement groups, directory renames, and ownership of the bucket.
 //!
-//! Each is a loop that wakes on a notification or a tick. It reads the state, does a bounded part
-//! of the work, and reports by commands. All lasting state is in the state machine. So a loop can
-//! be stopped at any await, and another leader can resume its work.
+//! Each task is a loop that runs when it is woken, or on a timer. The loop reads the state machine,
+//! does a bounded part of the work, and records the result with Raft commands. All lasting state is
+//! in the state machine. So a loop can be stopped at any await, and another leader can resume its
+//! work.
 //!
 //! When this voter is elected, [`run`] waits for a majority and for the end of the last leader's
-//! leases. Then it starts the loops. After a client is killed with an unlinked file open:
+//! leases. Then it starts the loops.
 //!
-//! 1. `sessions.rs` notices that the session isn't renewed, and ends it.
-//! 2. `open_leases.rs` removes the file, since no session has it open under a lease any more.
-//! 3. `run_background_loop_waker` sees the notices and deletes that this leaves, and wakes their
-//!    loops in [`crate::nodes`] and [`crate::flush`].
-//! 4. `walks.rs` removes the files of the client's jobs, a step at a time.
+//! For example, after a client is killed with an unlinked file open:
+//!
+//! 1. `sessions.rs` finds that the session isn't renewed, and ends it.
+//! 2. `open_leases.rs` removes the file, since no session has it open any more.
+//! 3. The removal queues notifications to data nodes, and deletes in S3.
+//!    `run_background_loop_waker` wakes the loops that send them, in [`crate::nodes`] and
+//!    [`crate::flush`].
+//! 4. `walks.rs` removes the temporary files of the client's jobs, a step at a time.
 //!
 //! `group_moves.rs` and `planner.rs` manage the data nodes, `users.rs` and `bill.rs` the users'
 //! limits and usage. `history.rs` samples the status, and `shutdown.rs` undoes an abandoned
@@ -69,9 +73,10 @@ pub(crate) async fn run(service: Arc<MetadataShardService>, shutdown: Cancellati
     let mut changes = service.voter.raft_state_changes();
     let mut lead: Option<Leadership> = None;
     let began = Instant::now();
-    // `is_cluster_starting` tells a leader to bring a cluster that was shut down back into service.
-    // The flag must stay set until some leader has done so. The first election mustn't clear it,
-    // because the leader changes several times while the servers start one after the other.
+    // While `is_cluster_starting` is true, a leader brings a cluster that was shut down back into
+    // service. It must stay true across elections, until some leader has done so. The leader
+    // changes several times while the servers start one after the other, so the first leader may
+    // not get that far.
     let was_down = matches!(service.voter.read_local_state(|_, r| r.namespace_status()), Ok(Ok(c)) if c.is_shutting_down);
     let is_cluster_starting = Arc::new(AtomicBool::new(true));
     loop {
@@ -85,9 +90,9 @@ pub(crate) async fn run(service: Arc<MetadataShardService>, shutdown: Cancellati
             // leadership.
             //
             // The state is kept when serving merely resumes within the same term. No other voter
-            // has led meanwhile, and this voter's pending Raft proposals may still be applied. One
-            // of them may replace a lost data node, so the record that denies that node a lease
-            // must survive (R23).
+            // has led meanwhile, and this voter's pending Raft proposals may still be applied. A
+            // pending proposal may replace a lost data node, so `liveness` must go on refusing that
+            // node a new lease (R23).
             service.nodes.liveness.clear();
             service.nodes.cluster_counters.clear();
             service.voter.leases().reset_if_new_leader_term(service.shard.index, term);
@@ -124,8 +129,8 @@ pub(crate) async fn run(service: Arc<MetadataShardService>, shutdown: Cancellati
                 tracing::info!(term = lead.term, "this voter is the leader");
             }
         }
-        // The sleep ends exactly when the previous leader's client leases expire, because clients
-        // can't be served before that.
+        // Choose the pause before the next iteration. It must end no later than the previous
+        // leader's client leases, so that serving begins as soon as they have expired.
         let left = lead
             .as_ref()
             .and_then(|lead| CACHE_LEASE_DURATION.checked_sub(lead.elected_at.elapsed()));
@@ -237,9 +242,9 @@ impl MetadataShardService {
         false
     }
 
-    /// Whether all cache leases that earlier leaders gave to clients have ended (R55). That is so
-    /// one lease duration after `elected_at`, this leader's election. It is also so if no client
-    /// has a session.
+    /// Whether all cache leases that earlier leaders gave to clients have ended (R55). True if no
+    /// client has a session, or if one lease duration has passed since this leader's election at
+    /// `elected_at`.
     fn have_old_leader_leases_expired(&self, elected_at: Instant) -> bool {
         let sessions = self.voter.read_local_state(|_, r| r.session_count());
         matches!(sessions, Ok(Ok(0))) || elected_at.elapsed() >= CACHE_LEASE_DURATION

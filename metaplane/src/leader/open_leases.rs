@@ -37,10 +37,12 @@ impl MetadataShardService {
             .len() as u64)
     }
 
-    /// Waits until the leader has dealt with the unlinked files that clients may have open under a
-    /// lease. Each file is then either removed, or kept because a client has registered a regular
-    /// handle for it. Stops waiting after twice the lease duration; the caller must treat the
-    /// remaining files as open.
+    /// Waits until the leader has dealt with the unlinked files that clients may have opened under
+    /// a read lease, without a Raft command. Each such file is removed, unless a client now records
+    /// its open in the Raft log.
+    ///
+    /// Stops waiting after twice the lease duration. The caller must then treat the remaining files
+    /// as open.
     async fn wait_for_unlinked_file_removal(&self) -> FsResult<()> {
         let end = Instant::now() + 2 * CACHE_LEASE_DURATION;
         let read = || {
@@ -67,9 +69,9 @@ impl MetadataShardService {
         timeout: Duration,
         which: impl Fn(&str) -> bool,
     ) -> FsResult<Vec<String>> {
-        // Wait for one lease duration before copying any object to a temporary S3 key. Most
-        // unlinked files that still count as open were closed a moment ago. They are removed within
-        // that time, and need no copy.
+        // An unlinked file that is still open frees its S3 key by a copy of its object to a
+        // temporary key. Wait one lease duration before any copy. Most of these files were in fact
+        // closed a moment ago, and are removed within that time.
         let closed_by = Instant::now() + CACHE_LEASE_DURATION;
         self.wait_for_unlinked_file_removal().await?;
         let found =
@@ -99,9 +101,9 @@ impl MetadataShardService {
         Ok(left.into_values().collect())
     }
 
-    /// Returns the sessions that have a handle of an unlinked file whose S3 object still exists.
-    /// With `with_open_leases`, also returns the sessions that have an unlinked file open under a
-    /// lease.
+    /// Returns the sessions that, according to the Raft log, have an unlinked file open whose S3
+    /// object still exists. With `with_open_leases`, also returns the sessions that have opened an
+    /// unlinked file under a read lease, which the log doesn't record.
     pub(crate) fn sessions_using_unlinked_files(
         &self,
         with_open_leases: bool,
@@ -121,8 +123,9 @@ impl MetadataShardService {
         Ok(readers.into_iter().collect())
     }
 
-    /// The leader's loop that removes unlinked files which clients may have open for reading under
-    /// a lease. It recalls these leases, and removes a file when no client holds one any more.
+    /// The leader's loop that removes unlinked files. Clients may still have such a file open under
+    /// a read lease. So the loop recalls the leases, and removes the file when no lease on it
+    /// remains.
     pub(crate) async fn run_unlinked_file_removal(&self, stop: StopSignal) {
         let mut checked = None;
         while !stop
@@ -145,9 +148,11 @@ impl MetadataShardService {
         }
     }
 
-    /// Updates the leader's list of sessions that may have files open for reading under a lease, an
-    /// open that the Raft log doesn't record. Once per leadership, adds the sessions that may have
-    /// such leases from earlier leaders. On each call, drops the sessions that have ended.
+    /// Updates the leader's list of sessions that may hold open leases. An open lease lets a client
+    /// open a file for reading without a Raft command.
+    ///
+    /// Once per leadership, adds the sessions that may have such leases from earlier leaders. On
+    /// each call, drops the sessions that have ended.
     async fn refresh_open_lease_holders(&self) -> FsResult<()> {
         let leases = self.voter.leases();
         if leases.are_prior_term_holders_unknown() {

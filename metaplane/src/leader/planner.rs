@@ -1,6 +1,6 @@
 //! Lets the metadata leader manage the data nodes, in a cluster that runs without a controller
-//! process (`nodes` in the configuration). The leader activates nodes, spreads the placement groups
-//! over them, and removes nodes.
+//! process. Setting `nodes` in the configuration turns this on. The leader activates nodes, spreads
+//! the placement groups over them, and removes nodes.
 //!
 //! The decisions come from the same pure function that a controller would use, which is passed in
 //! as `MetaConfig::planner`. Operators start and stop the nodes' processes themselves.

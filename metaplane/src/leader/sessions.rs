@@ -15,11 +15,13 @@ use std::time::Duration;
 /// How often to check for expired sessions.
 const SESSION_EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(1_000);
 
-/// Maximum number of concurrent commands that end sessions of clients who authenticated with a
-/// user's token. Each such session is ended by commands of its own.
+/// Maximum number of client sessions that the leader ends concurrently. Applies to sessions that
+/// authenticated with a user's token, because these are ended individually, not all in one Raft
+/// command.
 const CONCURRENT_SESSION_ENDS_MAX: usize = 256;
-/// A session with more open handles than this counts as large. Only one Raft command that ends a
-/// large session runs at a time, under `large_session_teardown_lock`.
+/// Sessions with more open handles than this are ended one Raft command at a time, under
+/// `large_session_teardown_lock`. Closing many handles is slow, and other commands must be able to
+/// run in between.
 const LARGE_SESSION_HANDLE_THRESHOLD: u32 = 128;
 
 impl MetadataShardService {
@@ -37,8 +39,8 @@ impl MetadataShardService {
     }
 
     async fn end_expired_sessions(&self) -> FsResult<()> {
-        // The time is taken before the read. A slow read delays renewals, too, so its duration must
-        // not count against the sessions.
+        // Take the time before reading the list of sessions. Whatever slows that read also delays
+        // the clients' lease renewals, so the read's duration must not count against the sessions.
         let now = Instant::now();
         let all = self.voter.read(|_, r| r.session_ids_and_labels()).await.map_err(fs_error)??;
         let gone =
@@ -84,10 +86,10 @@ impl MetadataShardService {
 
     /// Ends sessions, and forgets their leases.
     pub(crate) async fn end_sessions(&self, ended: Vec<SessionId>) -> FsResult<()> {
-        // End all sessions that authenticated with the cluster key in one command. End each session
-        // that authenticated with a user's token separately, because closing its handles may take
-        // several commands. Run those concurrently, because each may wait for clients to answer
-        // cache recalls.
+        // One Raft command ends all sessions that authenticated with the cluster key. A session
+        // that authenticated with a user's token is ended separately, because closing its handles
+        // may take several commands. The token sessions are ended concurrently, because each may
+        // wait for clients to answer cache recalls.
         let (token_sessions, cluster_key_sessions): (Vec<_>, Vec<_>) =
             ended.iter().partition(|id| id.is_token_authenticated());
         let ends = token_sessions.into_iter().map(|session| self.end_session_in_steps(session));

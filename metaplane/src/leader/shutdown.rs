@@ -11,16 +11,16 @@ use ebb_metaplane_protocol::{Command, FsResult};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Pause between two checks whether `ebb down` has stopped renewing the lease of its shutdown.
+/// Pause between two checks whether the `ebb down` command has gone silent in the middle of a
+/// cluster shutdown.
 const SHUTDOWN_LEASE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl MetadataShardService {
     /// The leader's loop that cancels an unfinished cluster shutdown if the `ebb down` command
     /// stops calling, for example because it was killed.
     pub(crate) async fn run_abandoned_shutdown_watchdog(&self, stop: StopSignal) {
-        // Restart the timer since the last call of `ebb down`. A new leader doesn't know when the
-        // previous leader got that call, so it allows the full timeout before cancelling a
-        // shutdown.
+        // Act as if `ebb down` had just called. A new leader doesn't know when the previous leader
+        // last heard from `ebb down`, so it waits the full timeout before cancelling a shutdown.
         drop(self.shutdown_lease.begin_shutdown_call().await);
         while !stop.sleep_and_check_stop(SHUTDOWN_LEASE_POLL_INTERVAL).await {
             if let Err(error) = self.undo_abandoned_shutdown().await {
@@ -46,9 +46,9 @@ impl MetadataShardService {
     /// Cancels a shutdown, so that the cluster accepts changes again.
     pub(crate) async fn cancel_shutdown(&self) -> FsResult<()> {
         self.flusher.flush_tracker.is_flushing_everything.store(false, Ordering::Release);
-        // Rewrite `.ebb/owner` only if this leader no longer owns the bucket, as after the shutdown
-        // was recorded there. Otherwise cancelling needs no request to S3, which may be
-        // unavailable.
+        // The S3 object `.ebb/owner` says which cluster owns the bucket. A shutdown gives up the
+        // ownership by marking that object. Rewrite the object only if the ownership is gone.
+        // Otherwise avoid the request, because S3 may be unavailable.
         if !self.bucket_manager.is_bucket_owner() && !self.config.bucket.read_only {
             self.bucket_manager.mark_owner_object_running().await?;
         }

@@ -21,8 +21,8 @@ use std::time::Duration;
 /// time the client's session is ended. Applies only to clients that authenticated with a user's
 /// token.
 const DELEGATION_RETURN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The batch size for revoking clients' permission to write files. It limits the open handles that
-/// one read of the state machine examines, and the files in one Raft command.
+/// Batch size for revoking clients' permission to write files. One read of the state machine
+/// examines at most this many open handles. One Raft command names at most this many files.
 const GRANT_REVOCATION_BATCH_FILES: usize = 1_000;
 const USER_LIMIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -183,8 +183,8 @@ impl MetadataShardService {
             recalled.retain(|(holder, dir), (stamp, _)| {
                 r.delegation_epoch_if_held(*holder, *dir) == Ok(Some(*stamp))
             });
-            // Queue each delegation recall again. Recalls reach a client in the reply to its watch
-            // call, and that reply may have been lost.
+            // Queue each delegation recall again. Recalls reach a client in the reply to its
+            // long-polling watch call, and that reply may have been lost.
             recalled
                 .keys()
                 .for_each(|(holder, dir)| _ = self.voter.leases().recall_delegation(*holder, *dir));

@@ -13,9 +13,11 @@ use ebb_voter::raft::clock::now;
 const ENTRIES_PER_WALK_STEP: u32 = 500;
 
 impl MetadataShardService {
-    /// The leader's loop for tasks that visit many inodes. It updates the files below renamed
-    /// directories, recomputes the inodes' volumes after volumes have changed, and removes the
-    /// temporary files of ended jobs.
+    /// The leader's loop for tasks that visit many inodes:
+    /// - After a directory rename, it marks the files below, so that their S3 objects move to the
+    ///   new keys.
+    /// - After volumes have changed, it updates the volume id that each inode stores.
+    /// - After a job has ended, it removes the job's temporary files.
     pub(crate) async fn run_background_tree_walks(&self, stop: StopSignal) {
         let tick = self.config.timings.idle_loop_interval() * 4;
         *self.stall_time_added_to_job_holds.lock().await = awake::total_stall_time();

@@ -21,8 +21,9 @@ use std::time::Duration;
 
 /// Maximum number of files that the report of `ebb node abandon` lists by name.
 const LOSS_REPORT_FILES_MAX: usize = 1_000;
-/// Maximum number of files that one Raft command marks as having lost their unflushed writes with a
-/// dead data node. The number is small, because each file may have handles that must be closed.
+/// After a data node has died, the files that lost unflushed writes are marked in batches. This is
+/// the maximum number of files per Raft command. It is small, because each file may have handles
+/// that must be closed.
 const INODES_ABANDONED_PER_COMMAND_MAX: usize = 100;
 /// How long `ebb node abandon` waits for affected files that have an S3 request in flight. Such a
 /// file can't be marked as having lost data until the request's outcome is known.
@@ -44,9 +45,9 @@ impl DataNodeManager {
         }
     }
 
-    /// Declares jobs' temporary files lost on each data node whose lease ended at least
-    /// [`JOB_FILE_ABANDON_DELAY_MS`] ago. `rounds` records when each node was last handled, so that
-    /// a node is handled at most once per that delay.
+    /// Finds data nodes whose lease ended at least [`JOB_FILE_ABANDON_DELAY_MS`] ago, and declares
+    /// the temporary job files on them lost. Waits the same delay before handling a node again;
+    /// `rounds` records when each node was last handled.
     async fn abandon_job_files_on_lost_nodes(
         &self,
         rounds: &mut BTreeMap<NodeId, Instant>,
@@ -64,15 +65,17 @@ impl DataNodeManager {
                 continue;
             }
             self.abandon_job_files_on_node(node).await?;
-            // Record the time, so that this node is handled again after `wait`. That is needed
-            // because files with an S3 request in flight couldn't be declared lost yet.
+            // Record the time, so that a later call repeats this cleanup for the data node after
+            // `JOB_FILE_ABANDON_DELAY_MS`. Files with an S3 request in flight couldn't be declared
+            // lost yet, and need that second pass.
             rounds.insert(node, Instant::now());
         }
         Ok(())
     }
 
-    /// Declares the unflushed data of jobs' temporary files lost, if `node` may have its only copy.
-    /// Covers all metadata shards. Does nothing unless the data node's lease has ended.
+    /// Declares unflushed data lost that may exist only on the data node `node`. Affects only
+    /// temporary files of jobs (`ebb job run`), in all metadata shards. Does nothing unless the
+    /// node's lease has ended.
     pub(crate) async fn abandon_job_files_on_node(&self, node: NodeId) -> FsResult<()> {
         let map = self.cluster_map()?;
         let Some((_, sequence_at_expiry)) = self.lease_expiry_and_command_sequence(node).await?

@@ -9,20 +9,20 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// The timeout for connecting to a data node's core and authenticating.
+/// The timeout for connecting to one of a data node's per-core TCP ports, including authentication.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// How often the leader pings a data node core while waiting for that core's upload to S3. The
 /// upload call fails if a ping gets no reply within `PING_TIMEOUT`.
 const UPLOAD_PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(50);
-/// The timeout of a call that makes a core upload to S3. This is only a last resort: the data node
-/// itself ends each upload much sooner.
+/// The timeout of a call that tells a data node to upload data to S3. This is only a last resort:
+/// the data node itself ends each upload much sooner.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
-/// Maximum number of concurrent `UploadPart` calls to one data node core. The same limit applies
-/// separately to calls with large PUTs.
+/// Maximum number of concurrent `UploadPart` calls on one connection to a data node. Calls that
+/// upload a large object in a single PUT have a separate limit of the same size.
 ///
-/// A connection has at most 256 calls in flight. The limit leaves room for the short calls that
-/// start flushes and upload small files (R146).
+/// A connection carries at most 256 calls at once. Capping the large uploads leaves room for the
+/// short calls that start flushes and upload small files (R146).
 const LARGE_UPLOAD_CALLS_PER_CORE_MAX: usize = 32;
 
 /// The error of a call from the leader to a data node's core.
@@ -34,7 +34,7 @@ pub(crate) enum CoreError {
     /// The RPC failed: connecting, sending, or waiting for the reply.
     #[error("core {}.{}: {source}", core.node, core.core)]
     Call {
-        /// The core that was called.
+        /// The data node that was called, and which of its per-core threads.
         core: CoreRef,
         /// The error of the RPC layer.
         source: RpcError,
@@ -42,9 +42,9 @@ pub(crate) enum CoreError {
     /// The core refused the request, or its reply has the wrong kind.
     #[error("core {}.{}: {why}", core.node, core.core)]
     Refused {
-        /// The core that was called.
+        /// The data node that was called, and which of its per-core threads.
         core: CoreRef,
-        /// The core's reason for the refusal, or a description of the unexpected reply.
+        /// The data node's reason for the refusal, or a description of the unexpected reply.
         why: String,
     },
 }
@@ -178,8 +178,9 @@ pub(crate) fn unexpected_reply(core: CoreRef, reply: &ControlReply) -> CoreError
     CoreError::Refused { core, why: format!("unexpected reply: {reply:?}") }
 }
 
-/// Returns the primaries of all stripes of a file below the byte offset `limit`. A placement group
-/// without members contributes no primary.
+/// Returns the primaries that are responsible for the first `limit` bytes of a file. Each 16 MiB
+/// stripe of the file belongs to one placement group. A group without members contributes no
+/// primary.
 pub(crate) fn primaries_of_file(
     map: &ClusterMap,
     inode: ebb_dataplane_protocol::InodeId,

@@ -26,8 +26,8 @@ use std::time::Duration;
 /// When dirty data fills this many thousandths of a core's capacity, dirty files are flushed
 /// earlier than usual.
 const EARLY_FLUSH_PRESSURE_PERMILLE: u16 = 500;
-/// Maximum age of a heartbeat for its report of the data node's fill level to count. Older reports
-/// are ignored.
+/// Each heartbeat reports how full of dirty data the data node is. Reports older than this are
+/// ignored.
 const SPACE_PRESSURE_REPORT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// What a data node reported in its last heartbeat, and when.
@@ -60,13 +60,12 @@ struct NodeLease {
     /// When the lease was last renewed. The lease has certainly expired at this time plus the lease
     /// duration plus a margin for clock drift.
     renewed_at: Instant,
-    /// The number of commands that the state machine had applied when the leader found this lease
-    /// expired. The data node can't have accepted writes that a later command permitted. So files
-    /// that became dirty later have no data on the node.
+    /// The state machine's count of applied commands, recorded when the leader found this lease
+    /// expired. The data node has accepted no writes since. So files that a later command made
+    /// dirty have no data on the node.
     command_sequence_at_lease_expiry: Option<u64>,
-    /// For each other metadata shard, the number of commands that the shard had applied once this
-    /// data node's lease had expired. The shard's files that became dirty later have no data on the
-    /// node.
+    /// Each other metadata shard's count of applied commands, recorded after this data node's lease
+    /// expired. Files that a later command of that shard made dirty have no data on the node.
     sequence_at_expiry_by_shard: BTreeMap<u8, u64>,
     /// The number of [`DenyLeaseRenewalGuard`] guards for this node. While the number is above
     /// zero, the node gets no lease.
@@ -223,9 +222,8 @@ impl DataNodeLiveness {
         some.map(|(node, h)| (*node, h.membership_requests.clone())).collect()
     }
 
-    /// Returns the data node cores whose backups have all caught up, in each of their placement
-    /// groups. The source is each node's last heartbeat, and each core comes with the cluster map
-    /// version that the node had then.
+    /// Returns the primaries that aren't backfilling any replica, according to their data node's
+    /// last heartbeat. Maps each primary to the cluster map version that the heartbeat reported.
     pub(crate) fn in_sync_cores_with_map_version(&self) -> BTreeMap<CoreRef, MapVersion> {
         let mut fully_replicated = BTreeMap::new();
         for (node, h) in &self.table().heartbeats {
@@ -265,12 +263,12 @@ impl DataNodeLiveness {
         Some((since, table.leases.get(&node).and_then(|l| l.command_sequence_at_lease_expiry)))
     }
 
-    /// Records the state machine's command sequence number, which the caller has read after a data
-    /// node's lease expired. Files that become dirty after that command can't have data on the
-    /// node.
+    /// Records `sequence`, the state machine's count of applied commands. The caller must have read
+    /// the count after the data node's lease expired. Files that a later command makes dirty can't
+    /// have data on the node.
     ///
-    /// Keeps the number from the first call after the expiry, and returns that number. Returns
-    /// `None` if the node has a lease again.
+    /// Keeps the count from the first call after the expiry, and returns that count. Returns `None`
+    /// if the node has a lease again.
     pub(crate) fn record_sequence_at_lease_expiry(
         &self,
         node: NodeId,
@@ -284,18 +282,19 @@ impl DataNodeLiveness {
         Some(*table.lease(node).command_sequence_at_lease_expiry.get_or_insert(sequence))
     }
 
-    /// Returns how many commands the metadata shard `shard` had applied once a data node's lease
-    /// had expired. `None` if [`DataNodeLiveness::record_shard_sequence_at_lease_expiry`] hasn't
-    /// recorded that number yet.
+    /// Returns the count of applied commands that metadata shard `shard` reported after the data
+    /// node's lease expired. Returns `None` if
+    /// [`DataNodeLiveness::record_shard_sequence_at_lease_expiry`] hasn't recorded that count yet.
     pub(crate) fn shard_sequence_at_lease_expiry(&self, node: NodeId, shard: u8) -> Option<u64> {
         self.table().leases.get(&node)?.sequence_at_expiry_by_shard.get(&shard).copied()
     }
 
-    /// Records how many commands another metadata shard had applied once a data node's lease had
-    /// expired. The shard's files that become dirty later can't have data on the node.
+    /// Records `sequence`, another metadata shard's count of applied commands. The shard must have
+    /// reported the count after the data node's lease expired. Files that a later command makes
+    /// dirty can't have data on the node.
     ///
-    /// Keeps the number from the first call after the expiry, and returns that number. Returns
-    /// `None` if the node has a lease again.
+    /// Keeps the count from the first call after the expiry, and returns that count. Returns `None`
+    /// if the node has a lease again.
     pub(crate) fn record_shard_sequence_at_lease_expiry(
         &self,
         node: NodeId,
@@ -325,8 +324,11 @@ impl DataNodeLiveness {
     }
 
     /// Keeps a data node whose lease has expired from getting a new lease, until the returned guard
-    /// is dropped. Returns `None`, and denies nothing, if the lease was renewed within `wait` and
-    /// so may still be valid.
+    /// is dropped.
+    ///
+    /// `wait` is the lease duration plus the margin for clock drift. If the last renewal is more
+    /// recent than that, the lease may still be valid. Then this returns `None`, and denies
+    /// nothing.
     pub(crate) fn deny_lease_renewal(
         &self,
         node: NodeId,

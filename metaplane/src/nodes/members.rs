@@ -55,10 +55,11 @@ pub(crate) struct PgMembershipPlanInput<'a> {
     /// The placement groups whose last membership change is still running, or has just failed.
     /// These groups get a further change only if it handles a node's failure.
     pub(crate) pgs_with_unfinished_change: &'a BTreeSet<PgId>,
-    /// The cores that have reported that no member of their placement groups is still being
-    /// backfilled, each with the cluster map version that the core had then. A replicated group
-    /// gets a planned change of primary only if its primary is listed here. Otherwise the change
-    /// would block writers until the backfill ends.
+    /// The primaries that have reported no running backfill, each with its cluster map version at
+    /// that report.
+    ///
+    /// A replicated placement group changes its primary for rebalancing only if the old primary is
+    /// listed here. Otherwise the change would block writers until the backfill ends.
     pub(crate) fully_replicated_primaries: &'a BTreeMap<CoreRef, MapVersion>,
     /// The number of placement groups whose membership change is still running.
     pub(crate) running_change_count: usize,
@@ -78,8 +79,8 @@ pub(crate) enum PgMembershipChange {
     /// A planned change: the primary stops accepting writes, this backup becomes the primary, and
     /// the old primary stays as a backup.
     HandOver(CoreRef),
-    /// This core becomes a new member, and the primary begins to copy the placement group's data to
-    /// it.
+    /// Adds this data node core to the placement group. The group's primary then begins to backfill
+    /// the new member.
     Add(CoreRef),
     /// This new member now has a complete copy, and becomes an in-sync backup.
     InSync(CoreRef),
@@ -87,12 +88,14 @@ pub(crate) enum PgMembershipChange {
     Lost(CoreRef),
     /// This member is no longer needed, and is removed from the placement group.
     Surplus(CoreRef),
-    /// Replaces all members of the placement group by the given core, without copying data to that
-    /// core. `None` leaves the group without members. All of the group's data must be in S3 before
-    /// the change takes effect.
+    /// Replaces all members of the placement group by the given data node core, without a backfill.
+    /// `None` leaves the group without members. All of the group's data must be in S3 before the
+    /// change takes effect.
     ///
-    /// A replacement by a core is used if the group has no members, if the leases of all members
-    /// have ended, or if the new core is on the primary's own node.
+    /// `Some` is planned in three cases:
+    /// - The group has no members.
+    /// - The leases of all members have ended.
+    /// - The new core is on the same node as the primary.
     Replace(Option<CoreRef>),
     /// Cancels a migration: the placement group keeps its members and accepts writes again. Used if
     /// a membership change has failed, or if the metadata leader that began the change has stopped.
@@ -182,10 +185,10 @@ impl PgMembershipPlanInput<'_> {
                 0 | 1 => Vec::from_iter(spread.get(&pg).copied()),
                 n => choose_replica_cores(pg, &eligible, usize::from(n)),
             };
-            // `want` is empty if no active node with a lease can take the placement group. Then the
-            // group loses its members only if the primary's node is being drained. A node that has
-            // merely stopped sending heartbeats keeps its groups, because the node's process will
-            // be restarted.
+            // The list of desired members, `want`, is empty if no active data node with a lease can
+            // take the placement group. In that case the present members are removed only if the
+            // primary's node is being drained. A node that has merely stopped sending heartbeats
+            // keeps its groups, because its process will be restarted.
             let leaves = self.map.node(entry.primary().map_or(NodeId(0), |p| p.node));
             let leaves =
                 leaves.is_some_and(|n| n.state.is_draining()) && !self.has_no_live_member(entry);
@@ -285,9 +288,10 @@ impl PgMembershipPlanInput<'_> {
         }
         if first != primary {
             // A handover to another primary blocks writers until running backfills end. So the
-            // handover waits until the old primary reports that it backfills no member. A placement
-            // group with one replica doesn't wait for that report: its only backup has just
-            // finished its backfill.
+            // handover waits until the old primary reports that it backfills no member.
+            //
+            // A placement group that is configured for one replica needs no such report. Its only
+            // other member is the target of the migration, which has just finished its backfill.
             let fully_replicated = self
                 .fully_replicated_primaries
                 .get(&primary)

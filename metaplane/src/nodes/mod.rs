@@ -9,11 +9,14 @@
 //!    `move_queue.rs` tracks the running changes.
 //! 3. If the group has an in-sync backup, `replicas.rs` promotes that backup to primary.
 //! 4. Otherwise, if S3 has all of the group's data, `replacement.rs` gives the group to another
-//!    node. (If the old primary is alive, `windows.rs` moves its record of applied writes, too.)
+//!    node.
 //! 5. Otherwise the group waits, until the node returns or `abandon.rs` abandons the node's data.
 //!
-//! For a flush to S3, `seal.rs` makes the primaries refuse further writes of the write generation
-//! that is flushed, and `notices.rs` tells them the flush's outcome. `tally.rs` sums the counters
+//! When a live primary is replaced, `windows.rs` copies the entries by which retried writes are
+//! recognised to the new primary.
+//!
+//! Before a flush to S3, `seal.rs` makes the primaries freeze the version of the file that is
+//! uploaded. Afterwards `notices.rs` tells the primaries the outcome. `tally.rs` sums the counters
 //! that heartbeats bring.
 
 pub(crate) mod abandon;

@@ -30,8 +30,10 @@ pub(crate) struct PgMigrationState {
 pub(crate) enum PgDataCleanupMode {
     /// The former member drops only clean data. S3 has all of that data, so nothing can be lost.
     Release,
-    /// The former member drops both clean and dirty data. Nothing is lost: either other members
-    /// have the dirty data, or this member was a new one whose backfill hadn't finished.
+    /// The node that left the placement group drops the group's clean and dirty data. Nothing is
+    /// lost:
+    /// - If `was_in_sync` is true, the remaining members have the dirty data.
+    /// - Otherwise the node's backfill hadn't finished, so it had only a partial copy.
     Discard { was_in_sync: bool },
 }
 

@@ -22,11 +22,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Number of queued notifications to primaries that are read from the state machine and delivered
-/// together, as one page.
+/// The leader notifies data nodes of flushed, truncated and deleted files. It reads and delivers
+/// the queued notifications in pages of this many.
 const NOTIFICATIONS_PER_PAGE: usize = 1_000;
-/// Maximum number of pages that one pass over the queue of notifications to primaries delivers. The
-/// next pass starts again at the oldest undelivered notification.
+/// Maximum number of pages, of `NOTIFICATIONS_PER_PAGE` notifications each, that the leader
+/// delivers to data nodes in one pass over its queue. The next pass starts again at the oldest
+/// undelivered notification.
 const NOTIFICATION_PAGES_PER_PASS_MAX: usize = 64;
 /// The timeout of a call that notifies a data node core of flushes, truncates or deletes.
 const NOTIFICATION_CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,9 +39,11 @@ struct MessageToPrimary {
     payload: NotificationPayload,
 }
 
-/// Limit on the file layouts (a file's S3 object and pending truncates) in one message to a data
-/// node core. The unit is 2 KiB of encoded layout, rounded up. So a layout that carries a small
-/// file's content counts as several.
+/// Size limit of a message that carries file layouts to a data node, in units of 2 KiB. A layout
+/// describes a file's S3 object and pending truncates.
+///
+/// Each layout's encoded size is rounded up to whole units. So a layout usually takes one unit, but
+/// several if it includes a small file's content.
 const FILE_LAYOUTS_PER_MESSAGE_MAX: usize = 48;
 const _: () = assert!(
     (FILE_LAYOUTS_PER_MESSAGE_MAX + 1) * 2048 + InlineData::BYTES_MAX
@@ -65,8 +68,8 @@ impl NotificationPayload {
             Self::Drop(v) => v.len(),
         }
     }
-    /// Converts the payload into a request to a core. `map` is the version of the cluster map by
-    /// which the receiving cores were chosen.
+    /// Converts these notifications about flushed, truncated or deleted files into one request to a
+    /// data node. `map` is the version of the cluster map by which the recipients were chosen.
     fn into_control_request(self, map: MapVersion) -> ControlRequest {
         match self {
             Self::Done(v) => ControlRequest::FlushDone(map, v),
@@ -199,9 +202,9 @@ impl DataNodeManager {
         Ok(stuck)
     }
 
-    /// Sends each notification in `page` to the primaries of all placement groups that may store
-    /// the file concerned. Returns the ids of the notifications that every such primary has
-    /// acknowledged.
+    /// Sends one page of notifications about flushed, truncated or deleted files. Each goes to the
+    /// primaries of all placement groups that may store the file. Returns the ids of the
+    /// notifications that all their recipients have acknowledged.
     async fn deliver_notification_page(
         &self,
         page: Vec<(u64, NotificationToPrimary)>,
@@ -314,9 +317,9 @@ impl DataNodeManager {
         }))
     }
 
-    /// Fences the writers whose sessions have ended: makes the primaries refuse further writes of
-    /// those writers' write generations, and commits the files' sizes. Returns the ids of the
-    /// `Fence` notifications that failed.
+    /// Fences the clients whose sessions ended while they could write files. For each file, makes
+    /// the primaries refuse further writes under the old permission, and commits the file's size.
+    /// Returns the ids of the `Fence` notifications that failed.
     async fn fence_writes_of_ended_sessions(
         &self,
         fences: &[(u64, FileToSeal)],
@@ -326,9 +329,9 @@ impl DataNodeManager {
         }
         let mut missed = Vec::new();
         let mut reports = Vec::new();
-        // One call of `seal_file_generations` may name an inode only once, because the replies are
-        // matched by inode. So a second `Fence` notification for the same inode waits for the next
-        // iteration of this loop.
+        // `fences` may have several entries for one file. But one call of `seal_file_generations`
+        // may name an inode only once, because the replies are matched by inode. So each iteration
+        // of this loop takes one entry per inode, and leaves the others for later.
         let mut rest: Vec<&(u64, FileToSeal)> = fences.iter().collect();
         while !rest.is_empty() {
             let mut seen = HashSet::new();

@@ -7,9 +7,12 @@
 //! retries of them (R27). The cluster map therefore names the epoch since which retries are
 //! recognised. A client doesn't repeat an unanswered write from an earlier epoch.
 //!
-//! Known limit: a metadata leader may be paused between its last check and its Raft proposal. If
-//! another voter leads meanwhile, and then the first one leads again, the outdated proposal isn't
-//! refused. This can't happen with a single voter.
+//! Known limit, only with several voters: an outdated replacement isn't refused after these steps.
+//!
+//! 1. The metadata leader checks that the old members have no lease, and its process is then
+//!    paused.
+//! 2. Another voter leads for a while.
+//! 3. The first voter leads again, and proposes the replacement to Raft.
 
 use super::DataNodeManager;
 use super::liveness::DenyLeaseRenewalGuard;
@@ -37,8 +40,10 @@ impl DataNodeManager {
     }
 
     /// Returns how long ago a data node's lease ended, and the state machine's count of applied
-    /// commands, read after that end. The node can't have accepted writes that a later command
-    /// permitted. Returns `None` if the node may still have a lease.
+    /// commands. Returns `None` if the node may still have a lease.
+    ///
+    /// The count is read after the lease has ended. So files that a later command made dirty have
+    /// no data on the node.
     pub(crate) async fn lease_expiry_and_command_sequence(
         &self,
         node: NodeId,
@@ -51,8 +56,9 @@ impl DataNodeManager {
         if let Some(sequence_at_expiry) = sequence_at_expiry {
             return Ok(Some((since, sequence_at_expiry)));
         }
-        // This read is linearizable. So the sequence number covers every command that has given a
-        // client access to file data so far.
+        // The count of applied commands will tell which files may have data on the lost node: those
+        // that became dirty up to this count. The read is linearizable, so the count includes every
+        // command that has let a client write so far.
         let command_sequence =
             self.voter.read(|_, r| r.command_sequence()).await.map_err(fs_error)??;
         Ok(self
@@ -62,8 +68,7 @@ impl DataNodeManager {
     }
 
     /// Returns each other metadata shard's count of applied commands, read after the data node's
-    /// lease ended. The node can't have accepted writes that a later command of that shard
-    /// permitted.
+    /// lease ended. Files that a later command of that shard made dirty have no data on the node.
     pub(crate) async fn shard_command_sequences_at_expiry(
         &self,
         node: NodeId,
@@ -137,9 +142,10 @@ impl DataNodeManager {
         self.discard_stale_data_on_new_members(map, pg, group, to).await?;
         let next = PgEpoch(group.epoch.0 + 1);
         for core in to {
-            // Tells the new member the new epoch, by sending it an empty list of write
-            // deduplication entries. Otherwise a delayed `ReleasePg` request from an older epoch
-            // could make the core drop the entries that it records in the new epoch.
+            // Announce the new epoch to the new member, by sending it an empty list of write
+            // deduplication entries. The member may have held this placement group before, and an
+            // order from back then to release the group may still arrive. Without the new epoch,
+            // the member would obey, and drop its new deduplication entries.
             let take = ControlRequest::TakeWindows(pg, next, Vec::new());
             self.send_control_request(map, *core, &take).await?;
         }
@@ -158,9 +164,9 @@ impl DataNodeManager {
             sequence_at_expiry = sequence_at_expiry
                 .max(self.lease_expiry_and_command_sequence(m.node).await?.ok_or_else(back)?.1);
         }
-        // Other metadata shards may permit new writes after this check, but that is harmless. Such
-        // writes need a newer cluster map than the map in which the new members get the placement
-        // group (R26), so the old members can't have them.
+        // Other metadata shards may permit new writes after this check, but that is harmless. The
+        // old members have no lease, so they can't accept these writes. The new members accept only
+        // permissions that were issued under the new cluster map (R26).
         if !self.pgs_dirty_in_other_shards(&[(pg, group)]).await?.is_empty() {
             return Err(FsError::Invalid(format!("group {pg} has data that S3 lacks")));
         }
@@ -256,8 +262,9 @@ impl DataNodeManager {
             let waiting = self.voter.read_local_state(|_, r| -> FsResult<(Vec<PgId>, Vec<_>)> {
                 let (mut waiting, mut others) = (Vec::new(), Vec::new());
                 for (pg, group) in map.pgs_of_node(node) {
-                    // A placement group is blocked only if the leases of all its in-sync members
-                    // have ended. Skips a group in which some member may still have a lease.
+                    // A placement group may have to wait for a lost node only if the leases of all
+                    // its in-sync members have ended. Skip a group in which some member may still
+                    // have a lease.
                     let over = group.members.iter().map(|m| Some(cut_off_nodes.get(&m.node)?.1));
                     let Some(over) = over.collect::<Option<Vec<u64>>>() else { continue };
                     let over = over.into_iter().max().unwrap_or_default();
@@ -272,9 +279,10 @@ impl DataNodeManager {
                 Ok((waiting, others))
             });
             let (mut waiting, others) = waiting.map_err(fs_error)??;
-            // A placement group is also blocked by the lost node if another metadata shard has
-            // dirty files in the group. If a shard doesn't answer, such groups are missing from the
-            // result. That is safe, because `replace_lost_pg_members` asks again before it acts.
+            // A placement group must also wait for the lost node's return if another metadata shard
+            // has dirty files in the group. If a shard doesn't answer, such groups are missing from
+            // the result. That is safe, because `replace_lost_pg_members` asks again before it
+            // acts.
             waiting.extend(self.pgs_dirty_in_other_shards(&others).await.unwrap_or_default());
             waiting.sort_unstable();
             found.push(UnreachableNode { node, since_ms: since.as_millis() as u64, waiting });

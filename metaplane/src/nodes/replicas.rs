@@ -1,14 +1,14 @@
-//! Makes another member of a placement group its primary (docs/change/REPLICATION.md). There are
-//! two ways:
+//! Makes another member of a placement group its primary (docs/change/REPLICATION.md). A Raft
+//! command records the change in the cluster map, as a new epoch. There are two ways:
 //!
 //! - A *promotion* follows a failure. It waits until the old primary's lease has ended, plus a
-//!   margin for clock drift. The old primary gets no new lease until the outcome of the Raft
-//!   command is known, so there are never two primaries (R23, R44).
+//!   margin for clock drift. The old primary gets no new lease until the command's outcome is
+//!   known, so there are never two primaries (R23, R44).
 //! - A *handover* is planned, and waits for no lease. The old primary records in every member's
 //!   journal that it refuses writes. Then it stops serving, and stays in the group as a backup.
 //!
-//! No core has to be told of a new epoch in advance. Primaries learn of the epoch with their next
-//! heartbeat, and backups accept requests of an older epoch as long as the primary is the same.
+//! No member has to be told of the new epoch in advance. A primary learns of it with its next
+//! heartbeat. A backup accepts requests of an older epoch, as long as the primary is the same.
 
 use super::DataNodeManager;
 use crate::base::{increment_counter, retry_later_error};

@@ -1,11 +1,15 @@
-//! Seals a file's write generation: makes the primaries refuse further writes of that generation,
-//! so that it can be flushed to S3 (PROTOCOL §3). The request goes to the primary of every stripe
-//! that clients were allowed to write, whether or not the primary has data.
+//! Seals a file's write generation before a flush to S3 (PROTOCOL §3). Each write carries a
+//! generation number, which says to which flush it belongs. After the seal, the primaries refuse
+//! further writes with that number.
 //!
-//! This reaches all data of the generation. The cluster map is read after `FlushBegin` was applied,
-//! and no client gets write access for the generation after that command. So the writes went to
-//! primaries of this map or of an older one. And a placement group gets a new primary only if that
-//! core has the group's dirty data, or if there is none.
+//! The request goes to the primary of every stripe that clients were allowed to write, whether or
+//! not the primary has data. These primaries have all data of the generation, because:
+//!
+//! 1. No client gets write access for the generation after the `FlushBegin` command.
+//! 2. The cluster map is read after that command. So all writes went to primaries of this map or of
+//!    an older one.
+//! 3. When a placement group changes its primary, the new primary has all of the group's dirty
+//!    data.
 
 use super::DataNodeManager;
 use super::cores::{self, CoreError};
@@ -18,23 +22,23 @@ use ebb_metaplane_protocol::FsResult;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-/// The timeout of a call that tells one primary to refuse further writes of some files' write
-/// generations (to seal them). The calls to all primaries run concurrently.
+/// The timeout of a seal call to one primary. A seal makes the primary freeze the files' present
+/// content for a flush to S3. The calls to all primaries run concurrently.
 const SEAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a file's primaries have reported when they ended (sealed) a write generation, merged over
-/// all primaries.
+/// The dirty byte ranges and the highest written offset of a file. The file's primaries report them
+/// when they freeze (seal) its content for a flush to S3, and this type merges their reports.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SealedFileRanges {
-    /// The file's dirty byte ranges: the writes of the write generation that has just ended, and of
-    /// older generations.
+    /// The file's byte ranges that were written before the seal, and aren't in S3 yet.
     pub(crate) dirty_byte_ranges: Vec<ByteRange>,
     /// The highest end offset of any write to the file, in bytes.
     pub(crate) written_end_offset: u64,
 }
 
-/// A file whose primaries must refuse further writes of `write_generation`, for a flush to S3 or to
-/// fence a writer. The file has no written data at or above `write_offset_limit`.
+/// A request to seal one file, for a flush to S3 or to fence a writer. Each write carries a
+/// generation number, and after the seal the data nodes refuse writes that carry
+/// `write_generation`. The file has no written data at or above `write_offset_limit`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FileToSeal {
     pub(crate) inode: InodeId,
@@ -43,9 +47,11 @@ pub(crate) struct FileToSeal {
 }
 
 impl DataNodeManager {
-    /// Seals each file's `write_generation`: tells all primaries of the file to refuse further
-    /// writes that carry this number. Returns for each file its dirty byte ranges, or an error if a
-    /// primary didn't reply in time.
+    /// Seals files, for a flush to S3 or to fence a writer. Each write carries a generation number.
+    /// This call makes all primaries of a file refuse further writes that carry the item's
+    /// `write_generation`.
+    ///
+    /// Returns for each file its dirty byte ranges, or an error if a primary didn't reply in time.
     pub(crate) async fn seal_file_generations(
         &self,
         items: &[FileToSeal],

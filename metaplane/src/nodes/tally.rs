@@ -59,8 +59,10 @@ impl ClusterCounters {
         state.last_totals_by_process.clear();
     }
 
-    /// Adds the growth of a process's counters to the cluster-wide sum. The first report of a
-    /// process only sets its baseline, so a process that has just started should report zeros.
+    /// Adds to the cluster-wide sum how much a process's counters have grown since its last report.
+    ///
+    /// A process's first report is only the baseline, and adds nothing. To count a newly started
+    /// process in full, call this with zeros first.
     pub(crate) fn record_process_totals(
         &self,
         source: CounterSourceProcess,

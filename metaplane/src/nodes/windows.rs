@@ -55,9 +55,10 @@ impl DataNodeManager {
             if to.is_empty() {
                 let from = group.epoch;
                 let keep = Command::SaveDedupWindows { pg, from, entries: page.clone() };
-                // If the state machine refuses the command, returns `Again` so that the caller
-                // retries. The original error, `Invalid`, would tell the caller that the placement
-                // group can't migrate at all.
+                // The state machine refuses `SaveDedupWindows` with `Invalid`, for example if the
+                // placement group's epoch has changed. The caller would take `Invalid` to mean that
+                // the group can never migrate. So turn the error into `Again`, and the migration is
+                // retried.
                 self.submit_server_command(keep)
                     .await
                     .map_err(|e| retry_later_error(&e.to_string()))?;

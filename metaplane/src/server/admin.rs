@@ -544,8 +544,9 @@ impl MetadataShardService {
                     continue;
                 };
                 if self.flusher.flush_tracker.is_inode_being_flushed(id) {
-                    // Another flush is uploading the file. Restarts the file's failure timer, so
-                    // that a long upload doesn't make this flush report the file as failed.
+                    // A concurrent flush is already uploading the file. Reset `failing_since`, so
+                    // that the time spent waiting for that upload doesn't count towards giving up
+                    // on the file.
                     failures.entry(id).and_modify(|f| f.failing_since = Instant::now());
                 } else if d.needs_attrs_from_s3 {
                     attrs.push(id);
@@ -693,8 +694,10 @@ impl MetadataShardService {
     }
 
     /// Asks for data nodes to be started if a placement group has none. Then waits until the nodes
-    /// are active and no group has to migrate any more. A migration doesn't copy cached data, so
-    /// data that is loaded earlier would stay on the wrong node.
+    /// are active and no group has to migrate any more.
+    ///
+    /// Call this before warming the cache from S3. A migration doesn't copy cached data, so data
+    /// that was warmed before it would stay on the wrong node.
     async fn start_nodes_and_wait(&self) -> FsResult<()> {
         self.nodes.is_node_start_requested.store(true, Ordering::Release);
         if !self.nodes.should_start_nodes(&self.cluster_map()?) {
@@ -766,8 +769,9 @@ impl MetadataShardService {
         }
         if abandon_dirty_data {
             let release = async {
-                // The bucket must get the current user table even now. Otherwise a cluster that
-                // restarts from the bucket would accept revoked tokens again (R119).
+                // Even a shutdown that abandons dirty data must upload the current user table.
+                // Otherwise a cluster that restarts from the bucket would accept revoked tokens
+                // again (R119).
                 self.bucket_manager.upload_user_table(false).await?;
                 self.bucket_manager.mark_owner_object_shut_down().await
             };
@@ -810,8 +814,8 @@ impl MetadataShardService {
                 break FlushReport::default();
             }
             was_done = left == 0;
-            // Replies with a progress report only while the count is above zero. The caller would
-            // take a count of zero to mean that the shutdown is complete.
+            // Send a progress report only while some work is left. The caller would take a
+            // `dirty_inode_count` of zero to mean that the shutdown is complete.
             if !was_done && begun.elapsed() >= SHUTDOWN_PROGRESS_REPLY_INTERVAL {
                 break FlushReport {
                     dirty_inode_count: left,
@@ -864,9 +868,10 @@ impl MetadataShardService {
         }
         let since = *progress.final_phase_started_at.get_or_insert_with(Instant::now);
         let mut left = self.count_unlinked_leased_files()?;
-        // Ends the sessions that have unlinked files open, because the S3 objects of open files
-        // would stay in the bucket. The search for these sessions is rate-limited, because it reads
-        // the record of every open file.
+        // An unlinked file's S3 object is deleted only when the file is closed. So end the sessions
+        // that have unlinked files open, or their objects would stay in the bucket after the
+        // shutdown. The search for these sessions is rate-limited, because it reads the record of
+        // every open file.
         if left == 0
             || progress
                 .open_unlinked_files_checked_at

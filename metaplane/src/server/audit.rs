@@ -78,8 +78,9 @@ fn is_routine_admin_call(call: &AdminCall) -> bool {
         || matches!(call, Check(Some(_)) | Dump(Some(_)) | StrayData | StoreLost { .. } | History)
 }
 
-/// Whether an error counts as a refusal for the audit trail: the token may not access the inode, or
-/// exceeds a quota.
+/// Whether an error counts as a refusal for the audit trail. Refusals are the errors that a caller
+/// gets for lack of access rights, or for exceeding a quota. Some missing rights show as other
+/// errors, such as `Stale`, so those count too.
 fn is_refusal(error: &FsError) -> bool {
     use FsError::*;
     matches!(error, Denied(_) | Stale | NotPermitted(_) | QuotaExceeded | CrossDevice | NoJob(_))
@@ -197,9 +198,10 @@ impl MetadataShardService {
         })
     }
 
-    /// Writes the audit lines of a request that concerns many files: one line for each change of a
-    /// change batch, and one for each file that the reply to an open prefetches. Prefetched files
-    /// are logged now, because the client can open them without another request.
+    /// Writes one audit line per file, for the two kinds of request that concern many files:
+    /// - A batch of changes that a client has queued gets a line for each change.
+    /// - An open gets a line for each extra file that the reply prefetches. The client can later
+    ///   open these files without another request, so they must be logged now.
     pub(super) fn write_per_file_audit_lines(
         &self,
         peer: &Peer,
@@ -267,13 +269,14 @@ impl MetadataShardService {
                 Some(name) => format!("{}/{}", find(*dir).0, String::from_utf8_lossy(name)),
                 None => find(*inode).0,
             };
-            // The path is truncated because the client's names aren't validated yet, and may be of
-            // any length.
+            // Limit the length of the path for the audit line. The path may end in a file name from
+            // the client's request, which isn't validated yet and may be of any length.
             path.truncate(path.floor_char_boundary(ebb_namespace::limits::KEY_BYTES_MAX + 1));
             if let DelegatedChangeKind::Make { kind, .. } = act
-                // Later changes of this batch get their path from `known`. So the client's path
-                // goes there only if the inode really is new. Otherwise a client could have its
-                // changes of an existing inode logged under a false path.
+                // `known` caches each inode's path, for the audit lines of later changes in this
+                // batch. Cache the path that the client gave only if the inode really is new.
+                // Otherwise a client could have its changes of an existing inode logged under a
+                // false path.
                 && !matches!(self.voter.read_local_state(|_, r| r.attr_and_needs_s3_head(*inode)), Ok(Ok(_)))
             {
                 known.entry(*inode).or_insert((path.clone(), *kind == FileKind::Directory));

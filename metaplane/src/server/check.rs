@@ -138,9 +138,10 @@ impl MetadataShardService {
                 }
             };
             found.compared += holding.dirty_inodes.len() as u64;
-            // The namespace is read after the core has replied. A file is marked dirty in the
-            // namespace before any client may write it (I2). So a file that was just written isn't
-            // wrongly reported as unexpected dirty data.
+            // Read the namespace only now, after the data node has listed its dirty inodes. A file
+            // is marked dirty in the namespace before any client may write it (I2). With the
+            // opposite order, a file written between the two reads would be wrongly reported as
+            // stray.
             let strays = self.voter.read_local_state(|_, r| -> FsResult<Vec<StrayDirtyData>> {
                 let mut strays = Vec::new();
                 for inode in holding.dirty_inodes {

@@ -71,9 +71,10 @@ impl MetadataShardService {
             // the Raft log.
             batch.changes.dedup_by_key(|change| change.dir);
             for change in batch.changes.iter_mut().filter(|change| !change.is_delegation_return()) {
-                // Replaces the change by a small invalid one: a symbolic link without a target. The
-                // state machine rejects it, and so still tells the client that changes in this
-                // directory were dropped.
+                // Replace the client's change by a tiny invalid placeholder: a symbolic link
+                // without a target. This keeps the Raft log entry small. The state machine rejects
+                // the placeholder, so the client still learns that its changes in this directory
+                // were dropped.
                 let (name, at, stat, inline_data) = Default::default();
                 change.kind = DelegatedChangeKind::Make {
                     name,
@@ -118,9 +119,12 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Handles the inodes that a client lists when it returns a delegation, because its kernel may
-    /// still have them cached. Starts a short grace period, in which other clients' changes of
-    /// these inodes wait (R171). Then removes the lists from the batch.
+    /// Starts a short grace period for inodes that a client's kernel may still cache after the
+    /// client has returned a delegation. During that period, other clients' changes of these inodes
+    /// wait (R171).
+    ///
+    /// The client lists these inodes in the `Return` entries of `batch`. This function empties
+    /// those lists, so they don't go into the Raft log.
     fn begin_grace_for_returned_inodes(
         &self,
         session: SessionId,
@@ -138,8 +142,9 @@ impl MetadataShardService {
             }
         }
         if !inodes.is_empty() {
-            // A grace period delays other clients' changes of an inode. So only inodes under this
-            // session's own delegations get one, or a client could delay changes of any inode.
+            // After a delegation is returned, other clients' changes of the listed inodes wait for
+            // a short grace period. Apply this only to inodes under this session's own delegations.
+            // Otherwise a client could delay changes of any inode.
             let own =
                 self.voter.read_local_state(|_, r| r.filter_inodes_delegated_to(session, &inodes));
             self.voter.leases().begin_kernel_cache_grace(session, &own.map_err(fs_error)??);
@@ -147,9 +152,9 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Checks a change batch that was queued in a session which has since ended. If delegations
-    /// conflict with the batch, recalls them and fails with `Again`. Otherwise returns whether the
-    /// batch will change anything.
+    /// Checks a batch of directory changes that a client queued in an earlier session, which has
+    /// since ended. If the affected directories are delegated by now, recalls these delegations and
+    /// fails with `Again`. Otherwise returns whether the batch will change anything.
     fn recall_for_ended_session_batch(
         &self,
         session: SessionId,
@@ -173,10 +178,13 @@ impl MetadataShardService {
         }
     }
 
-    /// Before a change batch of an ended session removes files, recalls those files' open leases:
-    /// opens for reading that only the leader's memory records (R59). A client that still has such
-    /// a file open then gets a handle in the Raft log, so the state machine keeps the file. A
-    /// client that doesn't answer delays the batch for `DELEGATION_RETURN_WAIT_MAX` at most.
+    /// Recalls the open leases on the files that `batch` removes (R59). Used for changes that a
+    /// client queued in a session which has since ended.
+    ///
+    /// An open lease lets a client open a file for reading without a Raft log entry. After the
+    /// recall, a client that still has the file open records its open in the log, so the state
+    /// machine keeps the file. A client that doesn't answer delays the batch for
+    /// `DELEGATION_RETURN_WAIT_MAX` at most.
     async fn recall_open_leases_of_removed_files(&self, batch: &ChangeBatch) -> FsResult<()> {
         let files = self
             .voter
@@ -223,10 +231,10 @@ impl MetadataShardService {
         }
     }
 
-    /// Recalls the delegations of `dirs` before a `stat` of these directories. Their parent must
-    /// not be delegated.
+    /// Recalls the delegations of `dirs` before a `stat` of these directories. The caller must
+    /// already have recalled any delegation of their parent directory.
     ///
-    /// Waits only for holders that still have a cache lease, and for `CACHE_LEASE_DURATION` at
+    /// Waits only for holders whose cache lease is still valid, and for `CACHE_LEASE_DURATION` at
     /// most. So a dead holder doesn't block `ls -l` in the parent. At worst, `stat` then shows
     /// outdated timestamps.
     pub(super) async fn recall_delegations_for_stat(
@@ -285,11 +293,13 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Recalls the delegation of `dir`, unless `exempt_session` holds it. `asker` is the session
-    /// whose request caused the recall. If `asker` isn't the holder, the directory isn't delegated
-    /// again for a while.
+    /// Recalls the delegation of `dir`, unless `exempt_session` holds it.
     ///
-    /// Returns whether the holder still has a cache lease, or `None` if there is nothing to recall.
+    /// `asker` is the session whose request caused the recall. If `asker` isn't the holder, the
+    /// directory isn't delegated again for a while.
+    ///
+    /// Returns `None` if there is nothing to recall. Otherwise returns whether the holder's cache
+    /// lease is still valid, that is, whether the holder can be expected to answer.
     pub(crate) fn recall_dir_delegation(
         &self,
         dir: InodeId,
@@ -308,9 +318,11 @@ impl MetadataShardService {
         }))
     }
 
-    /// Recalls all delegations in the inode's volume, because any of them may include the inode or
-    /// its subtree. Returns each session that holds delegations there, with its delegation epoch,
-    /// which tells these delegations from later ones.
+    /// Recalls the delegations that may cover the inode or its subtree. To be safe, this recalls
+    /// all delegations in the inode's volume.
+    ///
+    /// Returns the sessions that hold them, each with its current delegation epoch. The caller can
+    /// compare that epoch later, to see whether the session has returned its delegations.
     pub(crate) fn recall_delegations_of_subtree(
         &self,
         inode: InodeId,
@@ -322,10 +334,12 @@ impl MetadataShardService {
         )
     }
 
-    /// Recalls a volume's delegations if they block a change by quota. Each session with
-    /// delegations reserves a part of the volume's quota of names, and a recall frees that part
-    /// (R152). `why` is the reason for which the state machine has deferred the change. For any
-    /// other reason, nothing is done.
+    /// Recalls a volume's delegations if the quota that they reserve blocks a change. Each session
+    /// with delegations reserves a part of the volume's quota of names, and a recall frees that
+    /// part (R152).
+    ///
+    /// `why` is the state machine's reason for deferring the change. Does nothing unless `why`
+    /// starts with `RETRY_REASON_QUOTA_RESERVED`.
     pub(super) fn recall_delegations_to_free_quota(&self, why: &str) -> FsResult<()> {
         match why
             .strip_prefix(ebb_namespace::why::RETRY_REASON_QUOTA_RESERVED)
@@ -348,9 +362,9 @@ impl MetadataShardService {
         Ok(holders)
     }
 
-    /// Recalls all delegations that may include the inode or its subtree, and waits until the
-    /// clients that hold them have sent their queued changes. Doesn't wait for a client whose cache
-    /// lease has ended.
+    /// Waits until clients have sent the changes that they have queued for the inode or its
+    /// subtree. To make them send, recalls all delegations in the inode's volume. Doesn't wait for
+    /// a client whose cache lease has ended.
     pub(crate) async fn wait_for_queued_changes(&self, inode: InodeId) -> FsResult<()> {
         let holders = self.recall_delegations_of_subtree(inode)?;
         let is_coming = |(holder, delegation_epoch): &(SessionId, u64)| {

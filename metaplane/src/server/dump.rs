@@ -1,7 +1,8 @@
-//! `ebb meta dump`: the namespace as of one moment, one page per call, while commands continue.
+//! Serves `ebb meta dump`, which reads a snapshot of the namespace, one page per call. The file
+//! system stays writable meanwhile.
 //!
-//! The caller sends its position with each call. The leader keeps one snapshot at a time, until no
-//! caller asks for it any more.
+//! Each page comes with a cursor, which the caller sends back to get the next page. The leader
+//! keeps one snapshot at a time, until no caller asks for it any more.
 
 use crate::base::fs_error;
 use crate::service::MetadataShardService;

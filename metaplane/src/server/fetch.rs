@@ -2,9 +2,9 @@
 //! memory, as an *open lease* (docs/change/PROTOCOL.md, R59). The reply also prefetches the files
 //! and listings that the client will probably need next, and so does the reply to a lookup.
 //!
-//! Prefetching must not delay the open. So the leader prefetches only files that need no S3 request
-//! and no recall. It chooses these files first, and then gets them all in one read of the state,
-//! under one cache lease.
+//! Prefetching must not delay the open. So the leader skips files for which it would have to ask
+//! S3, or recall another client's delegation. It chooses the files first, and then gets them all in
+//! one read of the state, under one cache lease.
 
 use super::query::is_dir_delegated_to_other_session;
 use crate::base::fs_error;
@@ -20,7 +20,9 @@ use ebb_metaplane_protocol::{Attr, Command, FileKind, FsError, FsResult, QueryRe
 use ebb_namespace::{LocalLookupResult, S3ListingState, StateReader};
 use std::sync::Arc;
 
-/// No further file is prefetched into a reply once the reply has this many bytes of inline data.
+/// The reply to an open also prefetches other files, including the content of small files that the
+/// metadata plane stores (inline data). Prefetching stops once the reply has this many bytes of
+/// such content.
 const PREFETCH_INLINE_BYTES_MAX: u32 = 512 << 10;
 
 /// The session that asks for files, and the rights of its token (`None` if no rights need
@@ -85,8 +87,8 @@ enum OpenOutcome {
     /// for the data nodes, and the prefetched directory listings. The first file is the opened one;
     /// the others are prefetched.
     Leased(CacheLease, Vec<(Attr, FileAccessGrant)>, Vec<(InodeId, Vec<DirEntry>)>),
-    /// This is the session's first open without a Raft log entry. The log must first record that
-    /// the session may have such opens, which only the leader's memory lists.
+    /// This is the session's first open of this kind. A Raft command must first mark the session as
+    /// one that may have files open without a log entry. Then the open is tried again.
     NeedsRegistration,
     /// The open can't be recorded in the leader's memory alone. The client must send a normal open,
     /// which records a file handle in the Raft log.
@@ -108,9 +110,10 @@ impl MetadataShardService {
         rights: Option<&TokenRights>,
     ) -> FsResult<QueryReply> {
         if self.bucket_manager.has_short_revalidation_interval(inode) == Some(true) {
-            // The file's directory demands frequent revalidation against S3, so the client must use
-            // a normal open. With a lease on the open file, the client could reopen the file
-            // without asking the leader, and nothing would revalidate it.
+            // A setting on the file's directory (`user.ebb.outside`) demands frequent checks
+            // whether another S3 writer has changed the file. So the client must use a normal open.
+            // With an open lease, the client could reopen the file without asking the leader, and
+            // these checks would be skipped.
             return Ok(QueryReply::Fetched(None));
         }
         Box::pin(self.revalidate_file_for_open(inode)).await?;
@@ -179,8 +182,10 @@ impl MetadataShardService {
     }
 
     /// Answers a lookup with the entry for `name`, and prefetches up to `ahead` following entries
-    /// of the directory. Only entries that need no S3 request and no recall are sent. Returns
-    /// `None` unless that holds for `name` and for at least one following entry.
+    /// of the directory. Leaves out entries that would need an S3 request, or the recall of another
+    /// client's delegation.
+    ///
+    /// Returns `None` if `name` itself would be left out, or if no following entry can be sent.
     pub(super) async fn look_up_with_prefetch(
         &self,
         session: SessionId,
@@ -269,10 +274,12 @@ impl MetadataShardService {
         chosen
     }
 
-    /// Reads one file or directory for prefetching to a client. A file qualifies if it can be
-    /// opened without a Raft log entry. A directory qualifies if it has at most `entries_left`
-    /// entries. Returns `None` otherwise, or if the requester may not read the inode, or if S3 must
-    /// be asked first.
+    /// Reads one file's attributes and access grant, or one directory's listing, for prefetching to
+    /// a client. Returns `None` in these cases:
+    /// - The requester may not read the inode.
+    /// - S3 would have to be asked first.
+    /// - Opening the file would need a Raft command.
+    /// - The directory has more than `entries_left` entries.
     fn read_for_prefetch(
         &self,
         r: StateReader<'_>,

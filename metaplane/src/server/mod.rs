@@ -1,12 +1,12 @@
-//! The RPC port: receives frames, dispatches the requests, sends the replies.
+//! The metadata server's RPC port: receives frames, dispatches the requests, sends the replies.
 //!
-//! An open with a user's token:
+//! A request from a client with a user's token takes these steps:
 //!
 //! 1. [`RpcHandler`] decodes the frame. A server that doesn't lead replies with the leader's
 //!    address.
 //! 2. `token_check.rs` checks the token, and its rights to each inode of the request.
-//! 3. A change goes to `mutate.rs`, which submits one command and signs the grant. A read goes to
-//!    `query.rs`, and an open for reading to `fetch.rs`.
+//! 3. A change goes to `mutate.rs`, which submits one Raft command and signs any access grant in
+//!    the reply. A read goes to `query.rs`, and an open for reading to `fetch.rs`.
 //! 4. The request may wait: in `delegations.rs` for a recall, in `mutate.rs` for a lock, in
 //!    `write_through.rs` for S3.
 //! 5. `audit.rs` logs the request with its result.
@@ -16,9 +16,10 @@
 //!
 //! Reads are linearizable and mutations are done exactly once, both by Raft and the state machine.
 //! Everything that a peer sends is checked before use: an invalid request is refused and counted,
-//! and has no other effect (I12). Requests in progress are bounded per connection (in ebb-rpc) and
-//! per user (here). No request waits for a permit that all share, except on its way into the log
-//! (R150).
+//! and has no other effect (I12).
+//!
+//! Requests in progress are limited per connection (in ebb-rpc) and per user (here). The only limit
+//! that all users share is on proposals to the Raft log (R150).
 
 mod admin;
 mod audit;
@@ -96,8 +97,8 @@ impl RpcHandler {
 
 impl RpcRequestHandler for RpcHandler {
     fn is_token_valid(&self, claims: &Claims) -> bool {
-        // A token is valid if any metadata shard accepts it. This server has a current user table
-        // only for the shards in which it votes, and it may vote in a single shard.
+        // A token is valid if any metadata shard accepts it. This server's user table is current
+        // only in the shards in which it is a Raft voter, and that may be just one shard.
         self.services_by_shard.iter().any(|shard| {
             shard.authenticate_token(claims, claims.token_identity_hash(), None).is_ok()
         })
@@ -137,10 +138,10 @@ impl RpcRequestHandler for RpcHandler {
                     Ok(term) => self.handle_metadata_request(service, &peer, &frame, term).await,
                     Err(hint) => {
                         let hint = match hint {
-                            // This server doesn't know the leader. If it has no voter in this
-                            // metadata shard, it asks other servers for the leader's address. It
-                            // does so only for callers that aren't metadata servers, or servers
-                            // could keep forwarding the question to each other.
+                            // This server doesn't know the leader. If this server isn't a voter of
+                            // the metadata shard, ask other servers for the leader's address. Don't
+                            // ask on behalf of another metadata server, because the question could
+                            // then circle among the servers.
                             None if peer.hello.caller_role != CallerRole::Meta => {
                                 service.leader_address_via_other_servers().await
                             }
@@ -298,8 +299,9 @@ fn permits_required_by_request<'t>(
             ..
         } => PERMITS_PER_COSTLY_REQUEST,
         Request::Mutate { op: Op::Batch(batch), .. } => {
-            // When a client returns a delegation, it lists the inodes that its kernel still caches.
-            // Checking one such inode costs about half as much as a change.
+            // Charge permits by the number of changes in the batch. The batch may also list inodes
+            // that the client's kernel still caches. Checking such an inode is about half the work
+            // of applying a change, so each counts as half a change.
             let changes = batch.changes.len()
                 + batch.kernel_cached_inodes(TOKEN_USER_BATCH_BYTES_MAX).len() / 2;
             PERMITS_PER_COSTLY_REQUEST + changes.min(CHANGES_PER_BATCH_MAX) as u32 / 2
@@ -491,16 +493,17 @@ impl MetadataShardService {
             }
             SessionCall::Watch(session, watch) => {
                 if self.shard.is_first_shard() {
-                    // Renews the session before the linearizable read below, because a slow leader
-                    // may not finish that read before the session expires (R101). The session must
-                    // not end before the client's cache lease, because the client uses its
-                    // delegations for as long as that lease lasts.
+                    // Renew the session before the linearizable read below. A slow leader may not
+                    // finish that read before the session expires (R101).
+                    //
+                    // The client relies on its delegations for as long as its cache lease lasts. So
+                    // the session must last at least as long as that lease.
                     self.session_renewals.renew(session);
                 }
                 // This call renews the client's cache lease. The linearizable read proves that a
-                // majority still followed this leader after the client sent the call. So any later
-                // leader starts after that moment, and its initial wait outlasts the renewed lease
-                // (R55).
+                // majority still followed this leader after the client sent the call. So any new
+                // leader is elected after that moment. A new leader waits one lease duration before
+                // it serves, and by then the renewed lease has ended (R55).
                 let lives = self.voter.read(|_, r| r.session_exists(session));
                 let lives = lives.await.map_err(fs_error)??;
                 // The session may exist in the first metadata shard and be unknown in this one.
@@ -513,9 +516,10 @@ impl MetadataShardService {
                 let leases = self.voter.leases();
                 let answer = leases.watch(session, &watch);
                 if answer.cache_epoch != watch.cache_epoch {
-                    // The client's cache epoch differs from this leader's, so all of the client's
-                    // cache leases are void. The client can't use its cache until it learns the new
-                    // epoch. So the reply is sent at once, and isn't held until there is a recall.
+                    // The cache epoch numbers the client's cache, and a new epoch voids all its
+                    // cache leases. This leader has a different epoch than the client, so the
+                    // client can't use its cache until it learns the new one. Reply at once,
+                    // instead of holding the reply until there is a recall.
                     return Ok(SessionReply::Watch(answer));
                 }
                 Ok(SessionReply::Watch(leases.finish_watch_call(session, answer).await))

@@ -37,8 +37,8 @@ const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum pause between two attempts to commit a change that has to wait.
 const MUTATION_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
-/// Maximum number of inodes that a directory rename may load from S3's listing. The rename of a
-/// larger directory fails with EXDEV.
+/// Before a directory is renamed, its whole subtree must be imported from S3's listing, because
+/// every object's key changes. If that imports more inodes than this, the rename fails with EXDEV.
 const DIR_RENAME_IMPORTED_INODES_MAX: u64 = 100_000;
 
 /// Classifies an error that occurred before a mutation was proposed to Raft.
@@ -52,9 +52,9 @@ fn classify_as_final_or_retryable(e: FsError) -> FsResult<FsError> {
         | FsError::NotLeader(_)
         | FsError::ShuttingDown
         | FsError::SessionExpired => Err(e),
-        // `run_mutation_prechecks` has looked up an inode that has moved to another metadata shard.
-        // The operation itself isn't addressed to that inode, so the client must not be redirected.
-        // The client retries here, and the retry finds the inode's new shard.
+        // While preparing the operation, `run_mutation_prechecks` met an inode that has moved to
+        // another metadata shard. The operation itself still belongs to this shard, so don't
+        // redirect the client. The client retries here, and the retry finds the inode's new shard.
         FsError::Elsewhere { .. } => Err(FsError::Again {
             retry_after_ms: 1,
             why: why::RETRY_REASON_MOVED_SHARDS.to_owned(),
@@ -125,8 +125,9 @@ impl MetadataShardService {
                     ));
                 }
                 Err(FsError::Again { why, .. }) if begun.elapsed() < MUTATION_RETRY_TIME_MAX => why,
-                // Files that are unlinked but still open have a quota of their own. That quota is
-                // still used up after `MUTATION_RETRY_TIME_MAX`, so the operation fails for good.
+                // The quota for unlinked but still open files has stayed full for all of
+                // `MUTATION_RETRY_TIME_MAX`. Give up: the next iteration commits `QuotaExceeded` as
+                // the operation's final result.
                 Err(FsError::Again { why, .. }) if why == why::RETRY_REASON_UNLINKED_FILE_QUOTA => {
                     refusal = Some(FsError::QuotaExceeded);
                     continue;
@@ -167,8 +168,9 @@ impl MetadataShardService {
                 self.delegation_backoff.back_off_all_dirs();
                 self.recall_delegations_of_subtree(place.dir)?;
             }
-            // Waits briefly and tries again. Most obstacles, such as the start of a flush of the
-            // file, end in a moment, and waiting here is cheaper than a retry by the client.
+            // The mutation is deferred, perhaps until the data nodes acknowledge a notification, so
+            // wake the loop that sends those. Then pause briefly and try again. Most causes end in
+            // a moment, and waiting here is cheaper than a retry by the client.
             self.loop_wakeups.notifications_to_nodes_pending.notify_one();
             if why == why::RETRY_REASON_LOCKED {
                 let _ =
@@ -212,8 +214,8 @@ impl MetadataShardService {
         };
         if let Some(source) = self.rename_source_shard(op)? {
             // A rename between metadata shards always changes the bucket, so the bucket must allow
-            // writes and deletes. Only the temporary files of jobs have no S3 objects, and they are
-            // all in one shard.
+            // writes and deletes. The only files without S3 objects are jobs' temporary files.
+            // Those are all in one shard, so no rename between shards concerns them.
             if self.config.bucket.read_only {
                 return Err(FsError::ReadOnly);
             }
@@ -252,9 +254,9 @@ impl MetadataShardService {
     ) -> FsResult<FsResult<OpOutcome>> {
         let MutationRequestId { session, request_sequence, lowest_unanswered_sequence } = call;
         if error == FsError::NoSpace {
-            // `NoSpace` isn't committed, because the Raft log must not grow while the disk is
-            // nearly full. But the request may be a retry. If the state machine has stored a reply
-            // to it, that reply is returned.
+            // Don't write this failure to the Raft log, because the log must not grow while the
+            // disk is nearly full. But the request may be a retry. If the state machine has stored
+            // a reply to the first attempt, return that reply.
             let known = self.voter.read(|_, r| r.cached_reply(session, request_sequence)).await;
             return Ok(known.map_err(fs_error)??.unwrap_or(Err(error)));
         }
@@ -274,8 +276,10 @@ impl MetadataShardService {
     /// Refuses an operation that the caller's token doesn't allow (R116).
     ///
     /// The request may be the retry of an operation that succeeded, and fail the check only because
-    /// the inode is gone now. Then the stored reply of the first attempt is returned. That reply
-    /// uses nothing from the retried request, because a malicious client can name any inode there.
+    /// the inode is gone now. Then the stored reply of the first attempt is returned.
+    ///
+    /// The retry's own arguments are ignored when the reply is built, because a malicious client
+    /// could name any inode in them.
     pub(super) async fn reject_unauthorized_mutation(
         &self,
         call: MutationRequestId,
@@ -378,8 +382,9 @@ impl MetadataShardService {
                 return Ok(());
             }
             if begun.elapsed() >= TRUNCATE_WAIT_MAX {
-                // The truncate is already committed. So the client's retry isn't executed again: it
-                // gets the stored result, and waits here once more.
+                // Time out, and let the client retry. The truncate is already committed, so the
+                // retry isn't executed again. It only resumes this wait for the data nodes'
+                // acknowledgements.
                 let why = why::RETRY_REASON_TOO_MANY_TRUNCATES.to_owned();
                 return Err(FsError::Again { retry_after_ms: 100, why });
             }
@@ -404,10 +409,11 @@ impl MetadataShardService {
             OpOutcome::Job(job) => OpReply::Job(Box::new(job)),
             OpOutcome::Opened { attr, handle, mut grant, created: is_newly_created } => {
                 if grant.layout.is_inline_data_omitted() {
-                    // Adds the small file's content, which the metadata plane keeps until the
-                    // flush, to the access grant for the data nodes. An error is ignored: a data
-                    // node refuses a grant that lacks this content, and the client then asks for a
-                    // new grant.
+                    // This is a small file whose content the metadata plane keeps until the flush.
+                    // Add that content to the client's access grant for the data nodes.
+                    //
+                    // An error is ignored. A data node refuses a grant that lacks the content, and
+                    // the client then asks for a new grant.
                     let _ = self.voter.read_local_state(|_, r| {
                         r.load_inline_data_into_layout(grant.inode, &mut grant.layout)
                     });
@@ -437,9 +443,10 @@ impl MetadataShardService {
         let leases = self.voter.leases();
         let touches = op.effects();
         let affects_cache = touches.may_change_attrs || touches.affected_names().next().is_some();
-        // `BeginJob` changes the root directory, but the client gets no attributes to cache.
-        // Caching would need a lease on the root directory, which a client with a user's token must
-        // not get (R116).
+        // `BeginJob` creates a job's temporary directory, and counts as a change of the root
+        // directory. But the client gets no attributes to cache, because that would need a lease on
+        // the root directory. A client with a user's token must not get that lease, because the
+        // root is outside the user's volumes (R116).
         if !affects_cache || matches!(op, Op::BeginJob { .. }) || !leases.has_client(session) {
             return None;
         }
@@ -465,9 +472,9 @@ impl MetadataShardService {
             }
             let inodes: Vec<InodeId> =
                 attrs.iter().chain(&new_entry_attr).map(|a| a.inode).collect();
-            // The client may cache an inode's new attributes only if all other clients have dropped
-            // the attributes from before the change, and no other session's delegation includes the
-            // inode.
+            // The client may cache an inode's new attributes only if both of these hold:
+            // - All other clients have dropped the attributes from before the change.
+            // - The inode isn't in a directory that is delegated to another session.
             let may_keep = |i: &InodeId| {
                 leases.has_no_pending_invalidation(*i)
                     && r.conflicting_delegated_dir_by_id(*i, session) == Ok(None)

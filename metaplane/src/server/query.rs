@@ -28,7 +28,8 @@ fn bucket_keeps_changing_error() -> FsError {
     FsError::Again { retry_after_ms: 50, why: "the bucket keeps changing".into() }
 }
 
-/// Whether these are the attributes of a directory that another session may be changing (R49).
+/// Whether `attr` belongs to a directory that is delegated to another session. That session may
+/// have changes of the directory that the leader doesn't know yet (R49).
 pub(super) fn is_dir_delegated_to_other_session(
     r: StateReader<'_>,
     session: SessionId,
@@ -100,9 +101,10 @@ impl MetadataShardService {
                 Ok(QueryReply::Attr(self.getattr(*inode).await?))
             }
             Query::Locked(inode, lock) => {
-                // If a conflicting lock's holder has announced that it is closing the file, waits
-                // briefly for the lock to end (R74). An error is ignored, because the read below
-                // returns it again.
+                // A client sends `AnnounceClose` when it closes a file on which it has locks. If
+                // the holder of a conflicting lock has just done so, wait briefly for the lock to
+                // end (R74). An error of this wait is ignored, because the read below would fail
+                // with the same error.
                 let _ =
                     Box::pin(self.wait_for_conflicting_locks(session, *inode, lock, false)).await;
                 let read = self.voter.read(|_, r| match r.attr_and_needs_s3_head(*inode) {
@@ -206,7 +208,8 @@ impl MetadataShardService {
         self.voter.read(|kv, _| NamespaceStateMachine::query(kv, query)).await.map_err(fs_error)?
     }
 
-    /// The attributes of an inode, and whether a HEAD is due before a client gets them.
+    /// Returns an inode's attributes, and whether they are incomplete. If so, the caller must fetch
+    /// the rest with an S3 HEAD request before it replies to a client.
     pub(super) fn getattr_from_state_machine(
         &self,
         r: StateReader<'_>,
@@ -307,8 +310,9 @@ impl MetadataShardService {
         (session != NO_SESSION).then(|| self.voter.leases().grant(session, inodes)).flatten()
     }
 
-    /// Grants a session a lease to cache the inodes of one page of a directory listing. Such leases
-    /// are optional, so none is granted if the session has no room left for prefetch leases.
+    /// Grants a session a lease to cache the inodes of one page of a directory listing. The client
+    /// can do without this lease, so none is granted if the session, or all sessions together,
+    /// already hold many leases.
     pub(super) fn grant_readdir_page_lease(
         &self,
         session: SessionId,
@@ -471,8 +475,10 @@ impl MetadataShardService {
         if after.is_empty() {
             Box::pin(self.bucket_manager.revalidate_dir_if_due(dir, None)).await?;
         }
-        // S3 may still be listing this directory, and may list a subdirectory later than its name
-        // sorts. Up to and including `complete_through_name`, no such subdirectory can be missing.
+        // The import of this directory from S3 may be unfinished. S3's order differs from
+        // `readdir`'s: S3 lists the subdirectory `a/` after the file `a-b`. So a subdirectory may
+        // be missing among the names imported so far. None is missing up to and including
+        // `complete_through_name`.
         let (mut complete_through_name, mut has_listed, mut refused) =
             (after.to_vec(), false, Vec::new());
         let mut has_recalled = false;
@@ -586,9 +592,9 @@ impl MetadataShardService {
 /// The directory's S3 `prefix` has been listed up to the key `continuation`. Names up to
 /// `complete_through_name` have been checked already, and are skipped.
 ///
-/// The two orders differ because a directory's S3 key ends with `/`: S3 lists the directory `a`
-/// after the file `a-b`. So if the last listed name has a byte below `/`, the part before that byte
-/// may be a directory that is still to come. No other earlier name can be missing.
+/// `readdir` sorts by name, but S3 sorts by key, and a directory's key ends with `/`. So S3 lists
+/// the directory `a` after the file `a-b`. If `a-b` was listed last, the directory `a` may still
+/// come. This happens for any byte that sorts before `/`, and no other earlier name can be missing.
 fn first_name_not_fully_listed<'a>(
     prefix: &str,
     continuation: &'a str,

@@ -142,9 +142,9 @@ impl MetadataShardService {
         let oldest =
             counts.oldest_dirtied_at.map_or(0, |t| now().0.saturating_sub(t.0).max(0) as u64);
         let cut_off = self.nodes.nodes_with_expired_lease(&map).await?;
-        // Lists the placement groups that the status shows as migrating to other nodes. A group
-        // with several replicas is normally left out, because it serves as usual while its members
-        // change.
+        // List the placement groups that the status shows as migrating. A group with several
+        // replicas serves as usual while its members change. So such a group is listed only if it
+        // has no members, is losing all of them, or is marked `moving` in the cluster map.
         let moves =
             self.plan_pg_members(&map, &counts, &cut_off).0.into_iter().filter(|(pg, to)| {
                 let is_unheld = map.pg(*pg).is_some_and(|group| group.members.is_empty());
@@ -190,8 +190,9 @@ impl MetadataShardService {
             ids.map(|id| self.nodes.liveness.status(id, r.node_name(id))).collect()
         });
         let nodes: Vec<NodeStatus> = nodes.map_err(fs_error)?;
-        // The system clock differs from the cluster's time if the leader's clock jumped, or if the
-        // clock of an earlier leader was ahead.
+        // Compare the system clock with `now()`, the leader's clock for timestamps in the Raft log,
+        // which never jumps back. The two differ if the system clock has jumped, or if the clock of
+        // an earlier leader was ahead.
         let jumped_ms = (wall_clock().0 - now().0) / 1_000_000;
         if jumped_ms.abs() > CLOCK_SKEW_WARNING_MS {
             warnings.push(format!(

@@ -29,8 +29,8 @@ use std::time::Duration;
 /// Maximum number of tokens whose rights are cached. At the limit, the cache is cleared.
 const CACHED_TOKEN_RIGHTS_MAX: usize = 4_096;
 /// Maximum age of a metadata shard's copy of the user table, which is fetched from the first shard.
-/// While its copy is older, a shard makes all clients with a user's token retry. So a revoked token
-/// stops working even if the shards can't reach each other.
+/// A shard whose copy exceeds this age tells all token-authenticated clients to retry later. So a
+/// revoked token stops working even if the shards can't reach each other.
 const USER_TABLE_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// The session id that marks a request as having no session.
@@ -51,9 +51,9 @@ pub(crate) struct AuthenticatedCaller {
 impl AuthenticatedCaller {
     /// Whether this caller may use a session. `opener` describes the token with which the session
     /// was opened. All of these must hold:
-    /// - Both tokens have the same identity hash.
-    /// - The caller's token doesn't expire before the opener's. A shorter-lived token may be a
-    ///   restricted copy that was made for another person.
+    /// - Both tokens are the same, apart from their expiry times (equal `token_identity_hash`).
+    /// - The caller's token doesn't expire before the opener's. A user can derive a shorter-lived
+    ///   token for another person, who must not take over the user's session.
     /// - No access right was taken from the user since the session was opened.
     fn can_use_session_opened_by(&self, opener: &SessionTokenInfo) -> bool {
         let is_same_token = opener.token_identity_hash == self.token_info.token_identity_hash
@@ -233,8 +233,8 @@ impl MetadataShardService {
         match opener.filter(|opener| caller.can_use_session_opened_by(opener)) {
             // The session was opened under a newer user table than this metadata shard has, so the
             // client must retry (R118). The outdated table may still contain a right that the user
-            // has lost. What the session got through that right would last, because a loss of
-            // rights ends only the sessions that are older than the loss.
+            // has lost, and could let the session open a file. That access would never be revoked,
+            // because a loss of rights ends only the sessions that were opened before the loss.
             Some(opener) if opener.user_table_version > caller.token_info.user_table_version => {
                 Err(ebb_namespace::retry_later_error("this metadata shard has an old user table"))
             }
@@ -317,8 +317,10 @@ impl MetadataShardService {
             if batch.is_from_ended_session(*session) {
                 // The batch was queued in a session that has ended, and the user may have lost
                 // write access since (R118). Changes in directories that the user may no longer
-                // write must be dropped. This loop replaces their directory by the root directory,
-                // because the state machine drops every batched change there.
+                // write must be dropped.
+                //
+                // The state machine drops every batched change that names the root directory. So
+                // this loop marks a forbidden change by setting its directory to the root.
                 for dir in batch
                     .changes
                     .iter_mut()
@@ -347,9 +349,9 @@ impl MetadataShardService {
                 ref op,
                 ..
             } => {
-                // The state machine stores each mutation's reply for retries, and each user may
-                // have only so many stored replies. That limit is checked before the rights,
-                // because a refusal for lack of rights would be stored, too.
+                // The state machine stores each mutation's reply, in order to answer retries. The
+                // number of stored replies is limited per user. Check that limit before the access
+                // rights, because even a refusal for lack of rights stores a reply.
                 let distance = request_sequence.0.saturating_sub(lowest_unanswered_sequence.0);
                 if let Err(again) =
                     self.user_limiter.check_cached_reply_limit(caller.rights.user, distance)
@@ -476,9 +478,9 @@ impl MetadataShardService {
             _ => self.check_caller_has_rights(caller, NO_SESSION, call.required_rights())?,
         }
         if let AdminCall::Store { .. } = call {
-            // `AdminCall::Store` doesn't count against the user's limit of concurrent admin calls.
-            // Clients send this call for every close of a file in a write-through directory, so it
-            // is frequent.
+            // `AdminCall::Store` flushes one file of a write-through directory to S3. Clients send
+            // it for every close of such a file, so it is exempt from the user's limit of
+            // concurrent admin calls.
             return self.handle_admin_call(peer.hello.caller_role, call).await;
         }
         let permit =
@@ -509,7 +511,7 @@ impl MetadataShardService {
                     return Err(FsError::Denied("a user sees only their own bill".into()));
                 }
                 let mut lines = self.sum_billing_lines(since, Some(rights.user)).await?;
-                // A token that is restricted to some volumes sees only the billing lines of those
+                // A token that is restricted to some volumes sees only the billed usage of those
                 // volumes.
                 lines.retain(|line| match line.path.trim_start_matches('/') {
                     _ if !caller.is_restricted_to_volumes => true,

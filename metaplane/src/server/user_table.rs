@@ -17,8 +17,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of hard links that one read of the state scans when a directory becomes a volume. The
-/// scan looks for files that have names both inside and outside of the directory.
+/// Before an existing directory is made a volume (a subtree with its own owner and quota), the
+/// leader checks that no hard link crosses its boundary. One read of the state scans this many hard
+/// links.
 const HARD_LINKS_PER_SCAN_STEP: usize = 1_000;
 /// How often the leader's loops for the user table run. They import volumes that aren't fully
 /// listed from S3, end the sessions of users who have lost an access right, and retry the table's

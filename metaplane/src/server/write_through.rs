@@ -36,7 +36,8 @@ fn flush_failure_text(report: FlushReport) -> String {
     first.map_or("S3 takes nothing".into(), |(path, why)| format!("{path} is not in S3: {why}"))
 }
 
-/// The S3 keys that a name may have: a file's key, or a directory's marker and all keys below it.
+/// A path in the bucket, without a trailing slash. It matches the S3 key `path` of a file, and the
+/// keys of a directory: `path/` and everything below.
 struct S3PathPrefix(String);
 
 impl S3PathPrefix {
@@ -44,8 +45,8 @@ impl S3PathPrefix {
         key.strip_prefix(&self.0).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    /// Returns the inode whose S3 object is still stored at this path, although the file has been
-    /// renamed or removed. Returns `None` if there is no such inode.
+    /// Returns the renamed or removed file whose S3 object still occupies the key `self.0`, if
+    /// there is one.
     fn stale_owner_of_key(&self, r: StateReader<'_>) -> FsResult<Option<InodeId>> {
         match r.inode_backed_by_s3_key(&self.0)? {
             Some(inode) if r.s3_key_of_inode_id(inode)?.as_ref() != Some(&self.0) => {
@@ -55,14 +56,14 @@ impl S3PathPrefix {
         }
     }
 
-    /// Returns the first of this name's S3 keys whose object must still be deleted.
+    /// Returns the first S3 key at or below this path whose object must still be deleted.
     fn first_key_pending_delete(&self, r: StateReader<'_>) -> FsResult<Option<String>> {
         if r.is_delete_due(&self.0)? {
             return Ok(Some(self.0.clone()));
         }
-        // Finds the first pending delete below the directory `path/`. The scan returns keys after
-        // its start key, so it must start just before `path/`. That start key is `path.` plus the
-        // highest character, because '.' sorts right before '/'.
+        // Find the first pending delete whose key starts with `path/`. The scan excludes its start
+        // key, so it must start just before `path/`. In ASCII, '.' comes right before '/'. So the
+        // start key is the path, then '.', then `char::MAX`.
         let next = r.s3_keys_awaiting_delete(Some(&format!("{}.{}", self.0, char::MAX)), 1)?;
         Ok(next.into_iter().find(|key| self.contains_key(key)))
     }
@@ -71,9 +72,9 @@ impl S3PathPrefix {
 impl MetadataShardService {
     /// Whether changes of an inode must reach S3 before they return to the program.
     ///
-    /// The exception is a file that was renamed to `name.conflict-…` after a conflict with another
-    /// S3 writer. A write-through flush reports such a name as an error, so a user couldn't
-    /// otherwise edit the file.
+    /// Returns `false` for a file that was renamed to `name.conflict-…` after a conflict with
+    /// another S3 writer. Every write-through flush of such a file reports an error, which would
+    /// keep the user from editing the file.
     pub(super) fn is_write_through(&self, inode: InodeId) -> bool {
         matches!(self.voter.read_local_state(|_, r| r.is_write_through(inode)), Ok(Ok(true)))
             && !path_has_conflict_suffix(inode, &self.path_text(inode))
@@ -238,8 +239,9 @@ impl MetadataShardService {
             .map_err(fs_error)?
         {
             Ok(prefix) => prefix,
-            // The directory has been removed meanwhile. Nothing is left to wait for here, because
-            // that rmdir waits until all keys below the directory are deleted.
+            // The parent directory has been removed meanwhile, so there is no need to wait for S3
+            // here. The request that removed the parent itself waits until all S3 objects below it
+            // are deleted.
             Err(FsError::Stale | FsError::NotFound) => return Ok(()),
             Err(e) => return Err(e),
         };
@@ -250,8 +252,10 @@ impl MetadataShardService {
     }
 
     /// Executes `ebb flush` for a client that has authenticated with a user's token. After the
-    /// uploads, waits until the S3 objects of removed and renamed files are deleted, but only in
-    /// the inode's own volume. So no S3 keys of other volumes are revealed.
+    /// uploads, waits until the S3 objects of removed and renamed files are deleted.
+    ///
+    /// Waits only for deletes in the volume that contains `inode`. An error message names the S3
+    /// key whose delete failed, and must not reveal keys of other users' volumes.
     pub(super) async fn flush_subtree_for_token_user(
         self: &Arc<Self>,
         inode: InodeId,

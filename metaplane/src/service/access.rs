@@ -13,13 +13,14 @@ pub(crate) struct RightsCache {
     pub(crate) user_table: Arc<UserTable>,
     /// The rights of each recently used token, keyed by the hash that identifies the token.
     pub(crate) rights_by_token_identity_hash: HashMap<u128, Arc<TokenRights>>,
-    /// When this metadata shard sent its last successful request for the first shard's user table.
-    /// The copy of the table is trusted only for a limited time from then on, like a lease. Only
-    /// this process checks that time, so it uses the local monotonic clock, not the cluster's time.
+    /// When this metadata shard last requested a copy of the user table, with success, from the
+    /// first shard, which owns the table. The copy is trusted only for a limited time from then on,
+    /// like a lease. Only this process checks that time, so the local monotonic clock is enough.
     pub(crate) user_table_fetched_at: Option<Instant>,
 }
 
-/// The leader's cache of the user table.
+/// The leader's [`RightsCache`] behind a mutex: the table of users and volumes, and the access
+/// rights of recently used tokens.
 #[derive(Default)]
 pub(crate) struct SharedRightsCache(Mutex<RightsCache>);
 

@@ -7,7 +7,8 @@ use ebb_voter::raft::kv::PointInTimeStateView;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// A snapshot that no client asked for in this time is dropped.
+/// The point-in-time view of the metadata that `ebb meta dump` reads is dropped if no page is
+/// requested for this long.
 const DUMP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The snapshot that is being dumped.

@@ -2,8 +2,9 @@
 //! (docs/change/PROTOCOL.md, R57). A wait that would cause a deadlock is refused with EDEADLK, as
 //! in fcntl(2).
 //!
-//! Also remembers recent closes of locked files. If such a close was of the last descriptor, the
-//! client will release the locks in a moment (R74).
+//! Also remembers which clients have just closed a file on which they have locks. After the close
+//! of the last descriptor, the client releases the locks a moment later. So a conflicting lock
+//! request waits briefly instead of failing (R74).
 //!
 //! Both tables are only in the leader's memory, not in the Raft log. A new leader soon learns of
 //! the waiters, because waiting clients repeat their request every second.
@@ -16,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long after a descriptor's close the client may take to release the file locks that end with
-/// that close.
+/// After a client has closed a locked file, conflicting lock requests wait up to this long for the
+/// client to release its locks.
 const UNLOCK_AFTER_CLOSE_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of recent closes of locked files that are remembered.
 const RECENT_FILE_CLOSES_MAX: usize = 10_000;
@@ -39,8 +40,8 @@ pub(crate) type GlobalLockOwner = (SessionId, u64);
 #[derive(Debug)]
 struct RecentFileClose {
     user: UserId,
-    /// The time by which the client will have released its locks, if it closed the file's last
-    /// descriptor. After that the entry is ignored.
+    /// Conflicting lock requests wait until this time for the client to release its locks. After
+    /// this time, the close is ignored.
     expires_at: Instant,
 }
 

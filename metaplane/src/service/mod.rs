@@ -1,10 +1,12 @@
-//! One metadata shard in this process. Each part can call only the parts below it:
+//! The service that runs one metadata shard in this process. It is built in layers, and each layer
+//! calls only the layers listed after it:
 //!
 //! ```text
-//! MetadataShardService            requests; the loops that need several parts
-//! Flusher                         uploads, moves and deletes S3 objects
-//! BucketManager  DataNodeManager  S3; the data nodes
-//! ShardContext                    the Raft voter, counters, other shards
+//! MetadataShardService   answers requests; runs the loops that need several layers
+//! Flusher                uploads, moves and deletes S3 objects
+//! BucketManager          talks to S3             (these two are one layer)
+//! DataNodeManager        talks to the data nodes
+//! ShardContext           has the Raft voter, counters, and clients for other shards
 //! ```
 //!
 //! The methods of [`MetadataShardService`] are in `server/`, `leader/` and `shards/`. This folder
@@ -50,8 +52,8 @@ pub(crate) struct MetadataShardService {
     /// The requests that wait for a lock.
     pub(crate) lock_waits: lock_waits::LockWaits,
     pub(crate) session_renewals: sessions::SessionRenewals,
-    /// The total time for which this process was paused (stalled) and for which jobs' time limits
-    /// were already extended. A job's time limit doesn't run while the leader is paused.
+    /// When this process stalls, the leader extends all jobs' time limits by the length of the
+    /// stall. This is the total stall time that is already compensated in that way.
     pub(crate) stall_time_added_to_job_holds: tokio::sync::Mutex<std::time::Duration>,
     pub(crate) shutdown_lease: shutdown::ShutdownLease,
     /// Why the controller chose the present number of nodes.

@@ -29,9 +29,9 @@ const LOCKS_PER_USER_MAX: u64 = 65_536;
 /// Maximum number of mutation replies that the state machine stores for one user's sessions, in
 /// order to answer retries.
 const CACHED_REPLIES_PER_USER_MAX: u64 = 65_536;
-/// Number of mutations that each session may always have outstanding. This applies even if the
-/// session's user has reached [`CACHED_REPLIES_PER_USER_MAX`], so that every session can make
-/// progress.
+/// The state machine stores a reply for each of a session's outstanding mutations, in order to
+/// answer retries. Each session may store this many replies even if its user has reached
+/// [`CACHED_REPLIES_PER_USER_MAX`]. So every session can make progress.
 const CACHED_REPLIES_RESERVED_PER_SESSION: u64 = 16;
 
 /// The semaphores that limit one user's concurrent requests.
@@ -44,7 +44,8 @@ pub(crate) struct UserConcurrencyLimits {
 }
 
 impl UserConcurrencyLimits {
-    /// Takes the permit for one long admin call. Fails if the user runs too many.
+    /// Takes the permit for one long-running admin call, such as a flush. Fails with `Again` if the
+    /// user already runs `RUNNING_ADMIN_CALLS_PER_USER_MAX` such calls.
     pub(crate) fn try_acquire_admin_call_permit(
         &self,
     ) -> FsResult<tokio::sync::OwnedSemaphorePermit> {
@@ -68,12 +69,14 @@ pub(crate) struct UserLimiterState {
     /// volume here. The value is `true` if the excess is so large that the volume's current writers
     /// must be stopped, too.
     pub(crate) volumes_over_dirty_quota: HashMap<VolumeId, bool>,
-    /// The delegations that are being recalled from clients with a user's token, keyed by session
-    /// and directory. The value is the delegation's epoch and the time of the first recall.
+    /// The directory delegations that are being recalled from token-authenticated clients, keyed by
+    /// session and directory. The value has the delegation epoch, which tells this delegation from
+    /// later ones, and the time of the first recall.
     pub(crate) recalled_delegations: HashMap<(SessionId, InodeId), (u64, Instant)>,
 }
 
-/// What each user holds of the leader's resources.
+/// Tracks and limits each user's use of the leader: concurrent requests, open files, locks, stored
+/// replies and dirty data.
 #[derive(Default)]
 pub(crate) struct PerUserLimiter(Mutex<UserLimiterState>);
 
@@ -119,8 +122,8 @@ impl PerUserLimiter {
         }
     }
 
-    /// Returns `Again` for a mutation if the state machine already stores too many replies for this
-    /// user's retries.
+    /// Limits the mutation replies that the state machine stores per user in order to answer
+    /// retries. At the limit, tells the client to retry later (`FsError::Again`).
     ///
     /// A session's oldest [`CACHED_REPLIES_RESERVED_PER_SESSION`] outstanding mutations are exempt,
     /// so the session can always make progress. `sequences_past_lowest_unanswered` is this

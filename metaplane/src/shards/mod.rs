@@ -13,9 +13,12 @@
 //!    returns the records of the inodes that move.
 //! 3. The target commits the records, replies to the client, and sends `Finish` to the source.
 //!
-//! `follow.rs` copies the cluster map and the user table from the first shard. `root.rs` merges the
-//! root directory, `gather.rs` sends operators' calls to all shards, and `seating.rs` spreads
-//! voters and leaders over the servers.
+//! The other files:
+//! - `follow.rs` copies the cluster map and the user table from the first shard.
+//! - `root.rs` presents the root directory, whose entries are spread over all shards, as one
+//!   directory.
+//! - `gather.rs` sends operators' calls to all shards.
+//! - `seating.rs` spreads voters and leaders over the servers.
 
 pub(crate) mod follow;
 mod gather;
@@ -96,9 +99,10 @@ impl MetadataShardService {
                 ShardReply::Done
             }
             ShardCall::Sequence => {
-                // The read is linearizable, so the sequence number covers every command that has
-                // given a client write access so far. The caller uses the number to tell which
-                // files a lost data node may have data of.
+                // Return this shard's count of applied commands. The caller has lost a data node,
+                // and only files that became dirty up to this count can have data on that node. The
+                // read is linearizable, so the count misses no command that has made a file dirty
+                // so far.
                 let sequence = self.voter.read(|_, r| r.command_sequence()).await;
                 ShardReply::Number(sequence.map_err(fs_error)??)
             }
@@ -197,17 +201,17 @@ impl MetadataShardService {
                 let released = released.map(str::to_owned).collect();
                 let take = Command::Shard(ShardCommand::TakeMessages(from, messages));
                 self.submit_server_command(take).await?;
-                // The messages may name S3 objects that are no longer needed, such as the old
-                // object of a file that was renamed into the sender's shard. Waits until these
-                // objects are deleted, but for `S3_DELETE_WAIT_MAX` at most. So the reply normally
-                // tells the sender that the bucket has changed, too.
+                // The other shard's messages may ask this shard to delete S3 objects, such as the
+                // old object of a file that was renamed away from here. Wait for these deletes, but
+                // for `S3_DELETE_WAIT_MAX` at most. So when the sender gets the reply, the objects
+                // are normally gone.
                 self.wait_for_object_deletes(released, Instant::now() + S3_DELETE_WAIT_MAX).await?;
                 ShardReply::Done
             }
             ShardCall::RecallOpenLeases(mut files) => {
-                // Files that are open for reading without a Raft log entry are listed only in the
-                // current leader's memory. The linearizable read confirms that this server still is
-                // that leader.
+                // Recall the open leases on `files`, and reply with the files that a client may
+                // still have open. Such opens have no Raft log entry, so only the current leader
+                // knows them. The linearizable read confirms that this server still is that leader.
                 let read = self.voter.read(|_, _| self.voter.leases().recall_open_leases(&files));
                 let free = read.await.map_err(fs_error)?;
                 files.retain(|file| !free.contains(file));

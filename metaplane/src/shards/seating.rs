@@ -71,9 +71,9 @@ impl MetadataShardService {
                 }
                 _ => return Ok(()),
             }
-            // Raft learners normally don't count as voters here. The server that is being removed
-            // does count, so that it is also removed from metadata shards in which it is only a
-            // learner.
+            // The planner gets each shard's voters, without the Raft learners. The exception is the
+            // server that is being removed. The planner removes only servers that it sees, so that
+            // server is listed even where it is only a learner.
             let sits = |v: &&VoterStatus| votes(v) || leaving == Some(v.id);
             let seats: VotersByShard =
                 all.iter().map(|of| of.iter().filter(sits).map(|v| v.id).collect()).collect();

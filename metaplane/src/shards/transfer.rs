@@ -64,8 +64,9 @@ impl MetadataShardService {
     /// Makes one attempt to rename a file or directory from the metadata shard `source` into this
     /// shard.
     ///
-    /// `Ok` has the rename's result, success or refusal, as this shard's Raft log records it for
-    /// retries (R70). `Err` means that the attempt has no known result.
+    /// `Ok` has the rename's result, which may be success or a refusal. This shard's Raft log
+    /// stores that result, so a retry gets the same answer (R70). `Err` means that the attempt has
+    /// no known result.
     pub(crate) async fn rename_from_other_shard(
         self: &Arc<Self>,
         mut source: u8,
@@ -107,9 +108,9 @@ impl MetadataShardService {
             match self.call_shard_leader(source, ShardCall::Prepare(prepare, renamer)).await {
                 Ok(ShardReply::Payload(payload, in_grace)) => break (payload, in_grace, renamer),
                 Ok(other) => return unexpected_shard_reply_error(&other),
-                // The source name has moved to yet another metadata shard, so the prepare request
-                // is sent there. If the name has moved into this shard, the rename is a local one
-                // now, and the next arm returns the error.
+                // The source name has moved to a third metadata shard, so send the prepare request
+                // there. If the name has instead moved into this shard, the rename no longer
+                // crosses shards, and `Elsewhere` is returned to the caller.
                 Err(FsError::Elsewhere { shard, .. })
                     if shard != source && shard != destination_shard =>
                 {
@@ -118,9 +119,10 @@ impl MetadataShardService {
                 Err(e) => return Err(e),
             }
         };
-        // The renaming client's kernel may still cache the inodes that move into this shard, and
-        // this shard has no lease that records this. So these inodes get a short grace period here,
-        // in which other clients' changes of them wait (R69).
+        // The renaming client's kernel may still cache the inodes in `in_grace`, which are moving
+        // into this shard. The client holds no lease on them here, so no recall would reach it.
+        // Instead, make other clients' changes of these inodes wait briefly, until that kernel
+        // cache has expired (R69).
         leases.begin_kernel_cache_grace(session, &in_grace);
         self.inject_rename_step_delay().await;
         let place = (*new_parent, new_name.clone());
@@ -211,10 +213,12 @@ impl MetadataShardService {
         }
     }
 
-    /// Marks the renaming client `by` as the sender of the commands that the transaction `tx` runs
-    /// in this shard, until the returned guard is dropped. These commands still recall that
-    /// client's leases. But they don't wait until the client's kernel cache expires, because that
-    /// kernel has asked for the rename (R171).
+    /// Records that the client `by` requested the cross-shard rename `tx`, until the returned guard
+    /// is dropped.
+    ///
+    /// The rename's commands in this shard still recall that client's leases. But they don't wait
+    /// for the cache in that client's kernel to expire, because the kernel already knows of its own
+    /// rename (R171).
     pub(super) fn exempt_renamer_from_recall_wait(
         &self,
         by: RenamingClient,
@@ -298,10 +302,12 @@ impl MetadataShardService {
         }
     }
 
-    /// Filters a list of unlinked files down to the files that no client has open through another
-    /// metadata shard (R95). A file may have been opened for reading before it moved here, and only
-    /// the old shard's leader records such an open (an *open lease*). The other shards recall the
-    /// open leases that they find.
+    /// Returns those of the unlinked `files` that no client has open through another metadata shard
+    /// (R95).
+    ///
+    /// A client may have opened a file for reading before the file moved to this shard. Only the
+    /// old shard's leader remembers such an open, as an *open lease*. So this function asks the old
+    /// shards, which also tell the clients to return these leases.
     pub(crate) async fn keep_files_without_remote_lease(
         &self,
         mut files: Vec<InodeId>,
@@ -388,8 +394,8 @@ impl MetadataShardService {
             }
         }
         // A committed rename stays recorded here until its source shard has acknowledged the
-        // outcome. Sends the outcome of each such rename again. The rename's own request is usually
-        // still sending it, but a duplicate has no effect.
+        // outcome. Send the outcome of each such rename again. Usually the task that executed the
+        // rename is sending it at the same time, but a duplicate has no effect.
         for (tx, source) in self
             .voter
             .read_local_state(|_, r| r.committed_cross_shard_renames(ITEMS_PER_LOOP_ITERATION_MAX))

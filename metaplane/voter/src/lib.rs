@@ -1,18 +1,19 @@
-//! A voter of the metadata plane: the replicated log, the state machine, and the membership.
-//! Upholds I1 and I7 for metadata. This crate doesn't know S3, data nodes or clients' requests.
+//! A Raft voter of the metadata plane: the replicated log, the state machine, and the membership.
+//! This crate doesn't know S3, data nodes or clients' requests.
+//!
+//! It ensures that an acknowledged metadata change survives crashes (invariant I1), and that a
+//! retried change takes effect once (I7).
 //!
 //! The metadata server (`ebb-metaplane`) works with two calls of [`Voter`] (`voter.rs`):
 //!
-//! 1. [`Voter::submit`] hands a command to `raft/`, which has a majority write it and then applies
-//!    it.
-//! 2. While the command is applied, [`leases`] recalls the inodes that it changes from the clients
-//!    that cache them. `submit` returns when these clients have answered, or their leases have
-//!    ended.
-//! 3. [`Voter::read`] has a majority confirm the leader, and then reads the state linearizably. It
-//!    waits for the recalls of the inodes that it has read, too.
+//! 1. [`Voter::submit`] hands a command to `raft/`, which replicates the command to a majority and
+//!    then applies it. Meanwhile [`leases`] recalls the changed inodes from the clients that cache
+//!    them. `submit` returns when these clients have answered, or their leases have ended.
+//! 2. [`Voter::read`] confirms the leadership with a majority, and then reads the state
+//!    linearizably. It also waits for pending recalls of the inodes that it has read.
 //!
-//! `membership.rs` founds the group, and adds and removes voters. `environment.rs` supplies disk,
-//! network and clock, which `sim/` replaces by simulated ones.
+//! `membership.rs` creates the Raft group, and adds and removes voters. `environment.rs` supplies
+//! disk, network and clock, which `sim/` replaces by simulated ones.
 
 pub mod leases;
 pub mod membership;

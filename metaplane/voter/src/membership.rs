@@ -1,9 +1,10 @@
-//! The membership of a Raft group: founding it, the state of its voters, adding and removing
-//! voters, and leadership transfer.
+//! Manages the membership of a Raft group: creates the group, reports the state of its voters, adds
+//! and removes voters, and transfers the leadership. Membership changes are stored as Raft log
+//! entries.
 //!
-//! The membership is in the log. The founder with the lowest id founds the group, once it has
-//! reached all other founders and none of them has ever voted. So a founder whose directory was
-//! emptied notices that the group exists, and doesn't found a second one.
+//! The configuration lists the initial voters. The one with the lowest id creates the group, but
+//! only after it has reached all the others and none of them has ever voted. So if that voter's
+//! data directory was emptied, it notices that the group exists, and doesn't create a second one.
 
 use crate::VoterConfig;
 use crate::VoterError;
@@ -72,9 +73,10 @@ pub fn can_take_over_leadership(v: &VoterStatus) -> bool {
 /// leader, in the order of addresses, that could lead now. If there is none, it is the replying
 /// voter with the longest log.
 ///
-/// The order helps in a rolling restart. A Kubernetes StatefulSet restarts its pods from the last
-/// to the first, so the chosen voter isn't the next one to stop. Each new leader first waits for
-/// the old leases to end (R55), and a client's request should meet that wait only once.
+/// The order avoids two transfers in a row during a rolling restart. A Kubernetes StatefulSet
+/// restarts its pods from the last to the first, so the chosen voter isn't the next one to stop.
+/// This matters because each transfer stalls clients until the old leader's leases have ended
+/// (R55).
 fn next_leader(mut voters: Vec<VoterStatus>) -> Option<u64> {
     voters.sort_by(|a, b| a.address.cmp(&b.address));
     let own = voters.iter().position(|v| v.role == VoterRole::Leader)?;
@@ -201,9 +203,8 @@ impl Voter {
         (index, members.voter_ids().filter_map(address).collect())
     }
 
-    /// Returns a unique name for this Raft group. Each voter's data directory has a random name,
-    /// and the group takes the name from the voter with the lowest id. So the name is stable as
-    /// long as the initial membership lasts.
+    /// Returns a unique name for this Raft group: the random name of the data directory of the
+    /// voter with the lowest id. The result can change when voters are added or removed.
     pub fn raft_group_name(&self) -> String {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();

@@ -124,8 +124,9 @@ impl Voter {
             Arc::new(Mutex::new(SnapshotReceiver::new(&env.disk, &store.snapshot_dir())));
         let settings = Config {
             cluster_name: config.cluster_id.clone(),
-            // openraft uses this value as the timeout of a heartbeat, too, so it is long.
-            // `send_heartbeats` triggers the heartbeats more often.
+            // openraft uses this setting both as the interval and as the timeout of heartbeats. Set
+            // it to a value that suits the timeout. The real, shorter interval is
+            // `heartbeat_interval_ms`, at which the task `send_heartbeats` triggers the heartbeats.
             heartbeat_interval: env.raft_tuning.election_timeout_range_ms.0 * 3 / 4,
             election_timeout_min: env.raft_tuning.election_timeout_range_ms.0,
             election_timeout_max: env.raft_tuning.election_timeout_range_ms.1,
@@ -299,12 +300,12 @@ impl Voter {
         }
     }
 
-    /// Proposes a command, and retries while Raft refuses it because no majority has replied
-    /// lately.
+    /// Proposes a command to Raft, with retries.
     ///
-    /// Raft begins these refusals before this voter stops serving as the leader, and the majority
-    /// may come back in between. Callers rely on a command failing only if the leadership ends
-    /// (R93). So the retries go on until this voter no longer serves in this term.
+    /// Raft refuses proposals if no majority has replied to this leader lately. That doesn't end
+    /// the leadership yet, and the majority may come back. Callers rely on a command failing only
+    /// if the leadership ends (R93). So a refused command is retried until this voter stops serving
+    /// clients in this term.
     async fn propose(
         &self,
         mut command: Command,
@@ -464,9 +465,11 @@ impl Voter {
             .map(|(result, _)| result)
     }
 
-    /// Runs `read` on the state as applied on this voter. Then, before another command can be
-    /// applied, calls `waits` with the inodes that were read. `waits` returns the invalidations of
-    /// clients' caches that a reply must wait for. Returns the results of both closures.
+    /// Runs two closures on the locally applied state, with no command applied in between, and
+    /// returns both results:
+    /// 1. `read` reads the state.
+    /// 2. `waits` gets the inodes that were read. It looks up which invalidations of clients'
+    ///    caches must complete before the result may be sent to a client.
     fn read_local_with_invalidations<T>(
         &self,
         read: impl FnOnce(&View<'_>, StateReader<'_>) -> T,
@@ -574,10 +577,11 @@ impl Voter {
                 serde_json::to_vec(&answer.map_err(|e| failed(e.to_string()))?)
             }
         };
-        // Marks in `voter.json` that this voter has voted or acknowledged entries, before the reply
-        // is sent. Both begin with saving a Raft vote, so `has_voted` covers both.
+        // Before replying, record in `voter.json` that this voter has taken part in Raft. Checking
+        // `has_voted` is enough, because openraft also saves a vote before it acknowledges a
+        // leader's first entry.
         //
-        // The mark must be written after the vote. In the other order, a crash in between would
+        // The record must be written after the vote. In the other order, a crash in between would
         // look like a lost data directory, and the voter couldn't start again.
         if self.log.has_voted() {
             self.mark_joined_in_identity_file().await.map_err(|e| failed(e.to_string()))?;

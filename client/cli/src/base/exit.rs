@@ -18,7 +18,8 @@ use ebb_rpc::RpcError;
 use std::io::Write;
 use std::process::ExitCode;
 
-/// The exit code of a command that its token doesn't allow.
+/// The exit code of a command that was denied, because the user's access token doesn't allow the
+/// command.
 pub const EXIT_CODE_DENIED: u8 = 6;
 
 /// Prints the error, if there is one, and returns the program's exit code.

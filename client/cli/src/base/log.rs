@@ -121,7 +121,8 @@ impl Write for LogWriter {
         self.bytes_since_size_check += line.len() as u64;
         if self.bytes_since_size_check >= self.bytes_max / ROTATION_CHECKS_PER_LOG_FILE {
             self.bytes_since_size_check = 0;
-            // Without the right to write in the directory, the log continues in the same file.
+            // Ignore a failed rotation, as in a log directory that this process may not write to.
+            // The log then continues in the same file.
             let _ = self.rotate_if_full();
         }
         if self.try_write(line).is_err() {

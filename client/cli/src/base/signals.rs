@@ -38,9 +38,9 @@ pub async fn close_sessions_on_signal(
         let _ = signal_hook::low_level::emulate_default_handler(number);
     });
     let result = command.await;
-    // After a signal, the signal-handling task holds `exit_lock` until the process dies. Waiting
-    // for the lock here suppresses the command's error, which may only be an effect of the closed
-    // sessions.
+    // After a signal, the signal-handling task closes the sessions with the cluster, which may make
+    // the command fail. That task holds `exit_lock` until the process dies, so waiting for the lock
+    // here keeps such an error from being printed.
     drop(exit_lock.lock().await);
     result
 }

@@ -66,7 +66,8 @@ impl BucketOptions {
     /// cluster could not put into effect:
     ///
     /// - `--read-only` for a cluster that writes to its bucket,
-    /// - other default owners or modes while the cluster still has metadata,
+    /// - other default owners or modes before `ebb down` has removed the cluster's metadata, which
+    ///   has the old ones,
     /// - another encryption or storage class while servers are running.
     pub(crate) fn apply_to_existing_cluster(
         &self,

@@ -266,9 +266,9 @@ async fn flush_until_clean(
                 )));
             }
         };
-        // Act on Ctrl-C only here, when no `AdminCall::Shutdown` request is in flight. After an
-        // interrupt the caller allows writes again, and a request that was still running could then
-        // release the cluster's ownership of the bucket.
+        // Act on Ctrl-C only here, between two `AdminCall::Shutdown` calls. A shutdown call that is
+        // still running may give up the cluster's ownership of the bucket. That must not happen
+        // after an interrupt, when the caller has allowed writes again.
         if interrupted.load(Ordering::Relaxed) {
             return Err(CliError::data_at_risk("interrupted; the cluster still runs"));
         }

@@ -131,8 +131,9 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
             && s.desired_nodes > 0
             && started.elapsed() < STALE_AUTOSCALE_DECISION_AGE_MAX
         {
-            // The node count is above zero again so soon that the controller's autoscaling must
-            // have overwritten it, based on an outdated status. Set the count again.
+            // The node count was just set to zero, and is already above zero again. So the
+            // controller's autoscaling has overwritten the count, based on an outdated status. Set
+            // the count again.
             admin_call_with_timeout(&meta, call.clone(), STATUS_TIMEOUT).await?;
         } else if nodes == 0 && s.desired_nodes > 0 {
             let why = "data nodes are wanted again, as when a client reads or writes; stop its \

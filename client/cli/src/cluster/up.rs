@@ -402,9 +402,11 @@ fn start_controller_if_not_running(layout: &ClusterDir) -> Result<bool, CliError
     Ok(true)
 }
 
-/// Waits until every placement group has a data node. If the cluster has no data nodes, or they are
-/// started on other machines, a reply from the metadata leader is enough. `started` tracks whether
-/// this command started the controller.
+/// Waits until every placement group has a data node. If the cluster is scaled to zero, or its data
+/// nodes are started on other machines, waits only until the metadata leader replies.
+///
+/// `started` is true if this command has started the controller. This function reads and updates
+/// the flag.
 async fn wait_until_serving(
     layout: &ClusterDir,
     started: &mut bool,
@@ -450,10 +452,10 @@ async fn wait_until_serving(
                     progress(&last_state);
                 }
                 Err(ControllerError::Meta(e @ RpcError::WireVersion { .. })) => {
-                    // The running cluster speaks another version of the wire protocol. After an
-                    // error, `up_command` stops the cluster if `started` is set. Clear the flag to
-                    // leave the cluster running, because this executable may be unable to read its
-                    // dirty data.
+                    // The running cluster speaks another version of the wire protocol, so this
+                    // executable may be unable to read the cluster's dirty data. Clear `started` to
+                    // leave the cluster running: after an error, `up_command` stops the cluster if
+                    // that flag is set.
                     *started = false;
                     return Err(e.into());
                 }

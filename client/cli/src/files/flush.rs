@@ -275,9 +275,9 @@ async fn send_admin_call_for_path(
 
 /// Sends the administrative call `call` once for each inode in `subtrees`.
 ///
-/// Several subtrees are the volumes of one user. A volume for which the user's token doesn't allow
-/// the call is skipped, so that the other volumes are still processed. With a single subtree, that
-/// denial is an error.
+/// If there are several inodes, they are the roots of a user's volumes. A volume for which the
+/// user's token doesn't allow the call is then skipped, so that the other volumes are still
+/// processed. With a single inode, a denied call is an error.
 pub(crate) async fn send_admin_call_per_subtree(
     meta: &MetaClient,
     subtrees: &[InodeId],

@@ -3,8 +3,8 @@
 //! has the local form, so the `ebb` file commands accept that form for a job's files.
 //!
 //! Any other path argument is taken as a path in the cluster, even if it begins with a mount point.
-//! Otherwise `ebb rm -r /data` would remove everything as soon as the cluster is mounted on
-//! `/data`.
+//! Otherwise, with the cluster mounted on `/data`, `ebb rm -r /data` would mean the cluster's root
+//! directory, and remove all files.
 //!
 //! A relative path is refused while the working directory is inside a mount. The user could mean it
 //! relative to the working directory or to the cluster's root directory.
@@ -64,7 +64,8 @@ pub(crate) async fn job_directory(fs: &FileSystem, path: &str) -> PathBuf {
     }
 }
 
-/// Returns the mount points for which the local path `path` is at or below `MOUNT_POINT/dir`.
+/// Returns each Ebbtide mount point whose subdirectory `dir` contains the local path `path`, or is
+/// that path.
 fn mounts_containing(path: &str, dir: &str) -> Vec<PathBuf> {
     let mut mounts = ebb_fuse::mounts();
     mounts.retain(|mount| Path::new(path).starts_with(mount.join(dir)));
@@ -83,9 +84,9 @@ async fn to_cluster_path(fs: &FileSystem, path: &str, dir: &str) -> Option<Strin
 /// the cluster has no such directory, the target may also be a local path below a mount.
 pub(crate) async fn resolve_job_keep_destination(fs: &FileSystem, path: &str) -> String {
     let exists_in_cluster = match fs.resolve_parent(path.as_bytes()).await {
-        // Normally a path counts as a cluster path if its parent directory exists in the cluster.
-        // For a top-level path such as `/mnt`, which may be a local mount point, that proves
-        // nothing: the root always exists. So look up the name itself.
+        // The target is top-level, such as `/mnt`, and may be a local mount point. Its parent, the
+        // root, always exists in the cluster and so proves nothing. Check that the target itself
+        // exists in the cluster.
         Ok((parent, name)) if parent.inode == ebb_client::InodeId::ROOT => {
             fs.lookup(parent.inode, &name).await.is_ok()
         }

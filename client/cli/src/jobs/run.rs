@@ -86,8 +86,8 @@ async fn run_child_in_job(
 ) -> Result<u8, CliError> {
     let program = command[0].to_string_lossy();
     let failed = |e: std::io::Error| CliError::with_code(format!("cannot run {program}: {e}"), 127);
-    // These variables let calls of `ebb` in the command find the job's cluster, from any working
-    // directory.
+    // Pass the cluster options to the child process as environment variables. If the child runs
+    // `ebb`, that `ebb` then finds the same cluster, from any working directory.
     let paths = [
         ("EBB_DIR", &cli.dir),
         ("EBB_KEY_FILE", &cli.key_file),
@@ -148,14 +148,15 @@ async fn suspend_self_keeping_job_alive(
             ),
         });
     }
-    // Discard stop signals that arrived during the `hold_job` call, so that a second Ctrl-Z doesn't
-    // suspend the process twice.
+    // Discard the stop signals that arrived while this process waited for the metadata leader
+    // above, so that a second Ctrl-Z doesn't suspend the process twice.
     while stop_signals.next().now_or_never().is_some() {}
     if continued.next().now_or_never().is_none() {
         let _ = raise(Signal::SIGSTOP);
     }
-    // The session may have expired while the process was suspended. In that case this call ties the
-    // job to a new session.
+    // A job (a directory of temporary files) lives as long as the session that holds it. The old
+    // session may have expired while this process was suspended, so let the current session hold
+    // the job.
     if let Err(e) = cluster.hold_job(job.id, Duration::ZERO).await {
         notify(format!("cannot hold job {name} again: {e}"));
     }

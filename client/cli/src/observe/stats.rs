@@ -12,9 +12,9 @@ use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// A mount's stats are taken as final when they have not changed for this long after the measured
-/// command ended, or after [`FINAL_STATS_WAIT_MAX`]. The wait is needed because the kernel closes a
-/// program's files after the program's exit.
+/// Pause between two reads of a mount's stats after the measured command has ended. The stats are
+/// final when two reads agree, or after [`FINAL_STATS_WAIT_MAX`]. The wait is needed because the
+/// kernel closes a program's files after the program's exit.
 const FINAL_STATS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const FINAL_STATS_WAIT_MAX: Duration = Duration::from_millis(200);
 

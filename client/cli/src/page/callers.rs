@@ -20,7 +20,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of concurrent web requests of one user.
 const REQUESTS_IN_FLIGHT_PER_USER_MAX: usize = 32;
-/// Maximum number of one user's tokens for which a connection to the metadata leader is kept open.
+/// Maximum number of connections to the metadata leader that are kept open for one user. Each of
+/// the user's tokens needs its own connection.
 const META_CLIENTS_PER_USER_MAX: usize = 4;
 /// A user's connections are closed after this time without a request.
 const USER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,7 +29,8 @@ const USER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A user's connections to the leader, and the limit on the user's requests.
 struct UserConnections {
     request_permits: Arc<Semaphore>,
-    /// A client for each token. The most recently used one is last.
+    /// A client of the metadata servers for each of the user's tokens. The most recently used
+    /// client is last.
     meta_clients_by_token: Vec<(Claims, MetaClient)>,
     last_used_at: Instant,
 }
@@ -46,10 +48,11 @@ pub(super) struct CallerAuthenticator {
 
 pub(super) struct AuthenticatedWebCaller {
     pub(super) watcher: ClusterWatcher,
-    /// Whether the web server lets the caller change anything: flush, prefetch or evict files, or
-    /// set the number of data nodes. False only for an operator's web page token that was
-    /// restricted to reading. For a user's token this is always true, because the metadata leader
-    /// checks the rights.
+    /// Whether the web server lets the caller flush, prefetch or evict files, or set the number of
+    /// data nodes.
+    ///
+    /// False only for an operator whose link to the web page is read-only. An ordinary user's
+    /// requests are always passed on, because the metadata leader checks that user's rights.
     pub(super) can_run_actions: bool,
 }
 

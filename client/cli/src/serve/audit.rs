@@ -98,7 +98,8 @@ fn run_writer_thread(
         if let Err(error) = written
             && dropped_lines.fetch_add(missing + lines, Ordering::Relaxed) + missing == 0
         {
-            // The target `ebb` sends this warning to the log, not to the audit trail.
+            // Setting `target: "ebb"` sends this warning to the ordinary log, not to the audit
+            // trail.
             tracing::warn!(target: "ebb", %error, ?path, "the audit trail loses lines until its file can be written");
         }
         std::thread::sleep(PAUSE_BETWEEN_AUDIT_WRITES);

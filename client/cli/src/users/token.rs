@@ -77,8 +77,8 @@ fn read_callers_token(cli: &GlobalOptions) -> Result<Token, CliError> {
     token.ok_or_else(|| CliError::usage("no token: set EBB_TOKEN, or use --token-file"))
 }
 
-/// Returns the token of `user` to which the command then adds its restrictions (caveats). Fails if
-/// that user may not use one of the volumes at `paths`.
+/// Returns a token of `user`, without the restrictions that `ebb token create` was asked to add.
+/// Fails if the user may not use one of the volumes at `paths`.
 async fn fetch_token_for_user(
     cli: &GlobalOptions,
     user: Option<&str>,

@@ -10,11 +10,11 @@ pub(crate) const RESENT_BIT: u64 = 1 << 63;
 /// The kernel's largest offset; in a lock it means the end of the file.
 pub(super) const OFFSET_MAX: u64 = i64::MAX as u64;
 /// The bit that the mount sets in a FUSE file handle if the file bypasses the kernel's page cache
-/// ([`super::open::DIRECT_IO`]).
+/// ([`super::open::DIRECT_IO`]). Files that are opened with O_APPEND do that.
 ///
-/// A file bypasses the page cache if it was opened for appending. But the O_APPEND flag of a later
-/// write doesn't reliably show that, because `fcntl` can clear the flag. The bit is kept in the
-/// handle, and not in this process's memory, so that it survives a restart of the FUSE server.
+/// A write's own O_APPEND flag can't replace this bit, because `fcntl` can clear the flag after the
+/// open. The bit is kept in the handle, and not in this process's memory, so that it survives a
+/// restart of the FUSE server.
 pub(super) const DIRECT_IO_HANDLE_BIT: u64 = 1 << 63;
 
 /// A parsed request of the kernel.
@@ -126,7 +126,8 @@ pub(crate) enum Operation<'a> {
     },
     Read(ReadWriteArgs),
     Write(ReadWriteArgs, &'a [u8]),
-    /// The close of a descriptor, with the owner of its locks.
+    /// FUSE_FLUSH: a program closes a file descriptor. The number is the lock owner id of the
+    /// closing process, whose POSIX locks on the file must be released.
     Flush(FileHandle, u64),
     Fsync(FileHandle),
     Release(FileHandle),
@@ -384,7 +385,8 @@ impl<'a> Request<'a> {
 }
 
 impl Operation<'_> {
-    /// The open file that the request needs.
+    /// Returns the handle of the open file for a read, write, flush, fsync, fallocate or lock
+    /// request. Returns `None` for all other requests.
     pub(crate) fn file_handle(&self) -> Option<FileHandle> {
         match self {
             Self::Read(io) | Self::Write(io, _) => Some(io.file_handle),

@@ -66,8 +66,9 @@ const SYSTEMD_FD_NAMES: [&str; 2] = ["fuse", "journal"];
 /// The number of the device /dev/fuse.
 const FUSE_DEVICE_NUMBER: u64 = makedev(10, 229);
 
-/// The role of a process that runs `ebb mount --foreground`. A mount's supervisor and its server
-/// have the same command line, and differ only in this role.
+/// The role of a process that runs `ebb mount --foreground`. A mount has two such processes, with
+/// the same command line. The server answers the kernel's FUSE requests, and the supervisor
+/// restarts the server if it dies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MountProcessRole {
     /// The process that the user has started. It checks its arguments, and then calls
@@ -86,9 +87,8 @@ pub enum MountProcessRole {
 }
 
 impl MountProcessRole {
-    /// Returns whether this process is the one that the user started, the mount's supervisor, its
-    /// server, or a new server during an upgrade. The environment variable `EBB_MOUNT_ROLE` says
-    /// which.
+    /// Returns this process's role in the mount, from the environment variable `EBB_MOUNT_ROLE`.
+    /// Without that variable, this is the process that the user started ([`Self::First`]).
     pub fn of_current_process() -> Self {
         match std::env::var(ROLE_ENV_VAR).as_deref() {
             Ok("server") => Self::Server,
@@ -163,8 +163,9 @@ struct Supervisor {
     fd_origin: MountFdOrigin,
     /// The descriptors that the supervisor holds open: first /dev/fuse, then the journal.
     device_and_journal_fds: Vec<OwnedFd>,
-    /// The format identifier of the mount's journal. The server process sends it, and the values of
-    /// the next two fields, in [`SupervisorMessage::Keep`].
+    /// The format identifier of the mount's crash-recovery journal. The server process reports it
+    /// in [`SupervisorMessage::Keep`]. That message also supplies `saved_mount_settings` and
+    /// `mount_identity`.
     journal_format: String,
     saved_mount_settings: Option<String>,
     mount_identity: Option<MountIdentity>,
@@ -225,9 +226,9 @@ pub fn supervise() -> io::Result<u8> {
         && (!supervisor.unreaped_servers.is_empty()
             || matches!(fd_origin, MountFdOrigin::Caller { .. }))
     {
-        // Abort the FUSE connection. A dead server that can't finish exiting, or the program that
-        // passed `--fd`, still has /dev/fuse open. So the supervisor's exit alone would leave
-        // system calls on the mount hanging.
+        // Abort the FUSE connection, because another process still has /dev/fuse open. That process
+        // is either a dead server that is stuck in its exit, or the program that passed `--fd`.
+        // Without the abort, system calls on the mount would hang after the supervisor's exit.
         supervisor.mount_identity.iter().for_each(crate::mount::abort_fuse_connection);
     }
     // Tell systemd to close the descriptors in its file descriptor store. While systemd holds
@@ -496,12 +497,12 @@ impl Supervisor {
     }
 }
 
-/// Replaces the server process of the mount at `path` by one that runs this program. Returns when
-/// the new server is serving.
+/// Implements `ebb mount --upgrade`: replaces the server process of the mount at `path`. The new
+/// server runs the same executable as the calling process. Returns when the new server is serving.
 ///
 /// # Errors
-/// There is no Ebbtide mount at `path`, or this program can't serve that mount. The old server then
-/// keeps running.
+/// There is no Ebbtide mount at `path`, or the new executable can't serve that mount. The old
+/// server then keeps running.
 pub fn upgrade_mount_server(path: &Path) -> io::Result<()> {
     // Symbolic links in the path are resolved only if the path isn't a mount point as it stands.
     // Resolving accesses the mount, and would block if the mount hangs.

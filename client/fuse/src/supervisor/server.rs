@@ -23,8 +23,9 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a server waits before it replaces a dead supervisor. The signal that killed the
-/// supervisor may be on its way to the server, too.
+/// How long the mount's FUSE server process waits before it restarts its supervisor process, after
+/// the supervisor has died. If a signal was sent to both processes, the server dies during this
+/// pause, instead of starting a needless supervisor.
 const SUPERVISOR_RESTART_PAUSE: Duration = Duration::from_millis(300);
 /// How long a new server process waits for another process to release its lock on the journal.
 const JOURNAL_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,9 +33,11 @@ const JOURNAL_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// mount's previous server process. The variable is needed if the previous server ran in another
 /// PID namespace, where the new server can't see whether it is dead.
 pub const PREVIOUS_SERVER_KILLED_ENV_VAR: &str = "EBB_MOUNT_UNSEEN_IS_DEAD";
-/// How long a new server process waits before it uses the mount's journal, if the killed previous
-/// server still holds the journal's lock from another PID namespace. The new server can't see that
-/// process die, so it allows this time for a last write to finish.
+/// How long a new FUSE server process waits for its killed predecessor to finish a last write to
+/// the mount's journal.
+///
+/// The wait applies only if the predecessor still has the journal locked, and is in another PID
+/// namespace. The new server then can't check that the predecessor is dead.
 const KILLED_SERVER_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The server process's socket to the mount's supervisor.
@@ -50,8 +53,7 @@ pub struct MountHandover {
     journal: Option<OwnedFd>,
     mount_identity: Option<MountIdentity>,
     /// The mount's settings as text, such as the cluster's addresses and credentials. An earlier
-    /// server process has left them with the supervisor, through the `memo` argument of
-    /// [`SupervisorLink::serve`].
+    /// FUSE server process saved this text with the supervisor, in [`SupervisorLink::serve`].
     pub saved_mount_settings: Option<String>,
 }
 
@@ -64,8 +66,11 @@ impl MountHandover {
 }
 
 impl SupervisorLink {
-    /// Takes the socket to the supervisor from this process's standard input. Also catches SIGXFSZ,
-    /// so that a file size limit makes only the journal fail, instead of killing the process.
+    /// Creates the link to the mount's supervisor. The socket for the link is this process's
+    /// standard input.
+    ///
+    /// Also catches SIGXFSZ. If the mount's crash-recovery journal exceeds the file size limit,
+    /// only the write to that file then fails, and the process is not killed.
     pub fn new() -> io::Result<Arc<Self>> {
         let _ = nix::sys::prctl::set_name(c"ebb");
         // Turns transparent huge pages on again. The supervisor's allocator has turned them off,
@@ -170,12 +175,14 @@ impl SupervisorLink {
         std::thread::Builder::new().name("ebb-watch".to_owned()).spawn(watch).map(drop)
     }
 
-    /// Serves a supervised mount as [`crate::mount`] does, and closes the cluster session at the
-    /// end. Mounts the file system first, unless it is mounted already.
+    /// Serves a mount as [`crate::mount`] does, but under a supervisor process that replaces this
+    /// process after a crash. Mounts the file system first, unless it is mounted already. Closes
+    /// the cluster session at the end.
     ///
-    /// The callback `connect` creates the cluster's client, and must use
-    /// [`FileSystem::connect_and_take_over_session`] for that. The text `memo` has the mount's
-    /// settings, which the supervisor keeps for later server processes.
+    /// - `connect` creates the cluster's client, and must use
+    ///   [`FileSystem::connect_and_take_over_session`] for that.
+    /// - `memo` is the mount's settings as text. The supervisor keeps the text for later server
+    ///   processes.
     pub async fn serve(
         self: &Arc<Self>,
         handover: MountHandover,
@@ -281,10 +288,12 @@ impl SupervisorLink {
                 () = shutdown => {
                     fs.stop_queueing_changes();
                     sync(&fs).await;
-                    // The caller of `ebb mount --fd` may start another server process for this
-                    // mount. If the caller also holds the mount's journal, the next server
-                    // continues this cluster session, so leave the session open. Otherwise the next
-                    // server opens a new session, so close this one.
+                    // This server stops, but the mount stays. The program that ran `ebb mount
+                    // --fd`, such as the CSI driver, may start another server for the mount.
+                    //
+                    // If that program keeps the crash-recovery journal open, the next server finds
+                    // this cluster session there and continues it. So leave the session open.
+                    // Otherwise the next server opens a new session, so close this one.
                     journal.set_read_only();
                     if fd_origin == (MountFdOrigin::Caller { has_journal: true }) {
                         return ending(Ok(()));

@@ -13,17 +13,16 @@ use aws_smithy_runtime_api::client::interceptors::{
 /// The character that is put before a key of only white space, so that the SDK accepts the key. It
 /// is from a private plane of Unicode, so real names hardly ever have it.
 const WHITESPACE_KEY_ESCAPE: char = '\u{10EBB0}';
-/// The percent-encoded form, as seen in a request's path, of the character that escapes S3 keys of
-/// only white space ([`WHITESPACE_KEY_ESCAPE`]).
+/// [`WHITESPACE_KEY_ESCAPE`] in percent-encoded form, as it appears in a request's path.
 const PERCENT_ENCODED_KEY_ESCAPE: &str = "%F4%8E%AE%B0";
 
 /// Escapes an S3 key that consists only of white space, because the AWS SDK rejects such a key as
 /// missing. Puts [`WHITESPACE_KEY_ESCAPE`] before the key's last component. Ordinary keys are
 /// returned unchanged.
 pub(super) fn escape_whitespace_key(key: String) -> String {
-    // Escape a key of only white space, which the SDK would reject. Also escape a name that happens
-    // to look escaped already, because one escape character is removed from every such name before
-    // the request is sent.
+    // The SDK would reject a key of only white space, so put an escape character before it. The
+    // interceptor removes that character before the request is sent. A real name that already looks
+    // escaped gets an extra escape character too, so that the removal restores the name.
     let (before, name) = key.split_at(key.rfind('/').map_or(0, |slash| slash + 1));
     if key.trim().is_empty() || is_escaped_whitespace_name(name) {
         format!("{before}{WHITESPACE_KEY_ESCAPE}{name}")

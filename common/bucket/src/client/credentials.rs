@@ -1,14 +1,14 @@
-//! The credentials of one process, which may be renewed at any time (docs/run/BUCKETS.md).
+//! Loads and renews the S3 credentials of one process (docs/run/BUCKETS.md).
 //!
-//! The SDK reads profile files once, and keeps credentials until they expire, whatever S3 says of
-//! them. So its cache is off, and [`RenewingCredentialsProvider`] asks a new chain of providers:
-//! * when a profile file has changed;
-//! * when half of the credentials' lifetime is over, or five minutes before their end if that is
-//!   later;
-//! * after S3 refused a request, at most once in [`CREDENTIALS_RELOAD_INTERVAL_MIN`]; if the
-//! refusal was `AccessDenied`, at most once in [`RELOAD_INTERVAL_AFTER_DENIAL`].
+//! The SDK reads profile files only once, and keeps credentials until they expire, even if S3
+//! refuses them. So the SDK's cache is off. [`RenewingCredentialsProvider`] reloads the
+//! credentials:
+//! - when a profile file has changed;
+//! - when half of their lifetime is over, but no earlier than five minutes before they expire;
+//! - after S3 has refused a request, at most once in [`CREDENTIALS_RELOAD_INTERVAL_MIN`]. After
+//!   `AccessDenied`, that interval is [`RELOAD_INTERVAL_AFTER_DENIAL`].
 //!
-//! If the chain fails, the last credentials stay in use until they expire.
+//! If a reload fails, the last credentials stay in use until they expire.
 
 use std::error::Error;
 use std::os::unix::fs::MetadataExt;

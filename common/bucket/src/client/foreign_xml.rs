@@ -44,9 +44,9 @@ pub(super) const LIST_PARTS_INTERCEPTOR: XmlReplyInterceptor = XmlReplyIntercept
     expected_root_name: "ListPartsResult",
     root_name_aliases: &["ListParts", "ListPartsResponse"],
 };
-/// The interceptor for replies to GetObjectTagging. Like `GET_ACL_INTERCEPTOR`, it renames nothing,
-/// and only limits the reply's length. A server that doesn't support tags or ACLs may answer such a
-/// request with the whole object.
+/// The interceptor for replies to GetObjectTagging. It only limits the reply's length, as does
+/// `GET_ACL_INTERCEPTOR`. The limit is needed because a server that doesn't support tags or ACLs
+/// may answer with the whole object.
 pub(super) const GET_TAGGING_INTERCEPTOR: XmlReplyInterceptor =
     XmlReplyInterceptor { expected_root_name: "Tagging", root_name_aliases: &[] };
 pub(super) const GET_ACL_INTERCEPTOR: XmlReplyInterceptor =

@@ -124,11 +124,12 @@ impl Bucket {
         request.customize().interceptor(foreign_xml::GET_TAGGING_INTERCEPTOR).send().await
     }
 
-    /// Returns `metadata` with the configured encryption and storage class added. A storage class
-    /// or KMS key that `metadata` has inherited from an overwritten object takes precedence.
+    /// Returns `metadata` with the configured encryption and storage class added. If `metadata`
+    /// already has a storage class or KMS key, inherited from an overwritten object, that value is
+    /// kept.
     ///
-    /// Call this after `reduced_metadata_for_retry`, which drops such headers when S3 refuses an
-    /// upload. That way a retry never stores an object without the configured encryption.
+    /// Call this after `reduced_metadata_for_retry`. That function may drop the encryption headers,
+    /// and a retry must never store an object without the configured encryption.
     pub(super) fn with_configured_encryption_and_class(
         &self,
         key: &str,

@@ -1,10 +1,10 @@
-//! Fits the uploads of a process to the speed of its link to S3.
+//! Fits the uploads of a process to the speed of its network link to S3.
 //!
-//! Uploads that run together share the link. On a slow link all of them would time out, and begin
-//! again. So a *window* limits the bytes in flight to what the link carries in 40 s, and the
-//! timeout of an upload grows with the bytes in flight. Each large upload measures the speed.
+//! Concurrent uploads share the link. On a slow link all of them would time out, and begin again.
+//! So the bytes in flight are limited to what the link carries in 40 s, and the timeout of an
+//! upload grows with the bytes in flight. Each large upload measures the speed.
 //!
-//! A few small PUTs may bypass a full window, so that they wait for no large upload (R146).
+//! A few small PUTs may exceed the limit, so that they don't wait behind large uploads (R146).
 
 use std::{
     sync::{
@@ -21,8 +21,9 @@ use crate::error::S3Error;
 /// The limit on upload bytes in flight is the estimated upload speed to S3, multiplied by this many
 /// seconds.
 const UPLOAD_BACKLOG_SECONDS_MAX: f64 = 40.0;
-/// The upload speed that is assumed before the first measurement, in bytes per second. The value is
-/// chosen so that the limit on bytes in flight admits one 16 MiB part of a multipart upload.
+/// The upload speed that is assumed before the first measurement, in bytes per second. The bytes in
+/// flight are limited to 40 s at the estimated speed, so this value just admits one 16 MiB part of
+/// a multipart upload.
 const UPLOAD_BYTES_PER_S_INITIAL: f64 = 420_000.0;
 const UPLOAD_BYTES_PER_S_MIN: f64 = 50_000.0;
 /// Safety factor for upload timeouts. An upload's timeout is extended by this factor times the
@@ -33,13 +34,12 @@ const UPLOAD_TIMEOUT_SAFETY_FACTOR: f64 = 4.0;
 const UPLOAD_STALL_TIME_FACTOR: f64 = 1.5;
 /// Uploads of fewer bytes than this start at once, however many bytes are in flight.
 const LIMITED_UPLOAD_BYTES_MIN: u64 = 64 << 10;
-/// Maximum number of small PUTs that may run beyond the limit on upload bytes in flight. More of
-/// them would take so much bandwidth that the large parts of multipart uploads would time out
-/// ([`UPLOAD_TIMEOUT_SAFETY_FACTOR`]).
+/// Maximum number of small PUTs that may run although the limit on upload bytes in flight is
+/// reached. With a higher number, small PUTs would take so much bandwidth that large uploads would
+/// time out ([`UPLOAD_TIMEOUT_SAFETY_FACTOR`]).
 const SMALL_PUTS_OVER_LIMIT_MAX: usize = 3;
-/// Minimum size in bytes of an upload that updates the speed estimate, unless the upload takes at
-/// least [`SPEED_SAMPLE_DURATION_MIN`]. A smaller, quicker upload would measure the latency
-/// instead.
+/// An upload updates the speed estimate only if it has at least this many bytes, or takes at least
+/// [`SPEED_SAMPLE_DURATION_MIN`]. A small, quick upload would measure latency, not bandwidth.
 const SPEED_SAMPLE_BYTES_MIN: u64 = 1 << 20;
 const SPEED_SAMPLE_DURATION_MIN: Duration = Duration::from_secs(2);
 
@@ -85,8 +85,9 @@ impl Default for UploadLimiterState {
 }
 
 impl UploadLimiterState {
-    /// Returns whether the running uploads are presumably still transmitting, and not stalled: at
-    /// the estimated speed, their bytes need not have reached S3 yet.
+    /// Returns whether the running uploads are presumably still transmitting, rather than stalled.
+    /// That holds until [`UPLOAD_STALL_TIME_FACTOR`] times their expected transfer time has passed
+    /// since the last large upload began.
     fn is_sending(&self, now: Instant) -> bool {
         let expected_s = self.in_flight_bytes as f64 / self.bytes_per_s;
         now.saturating_duration_since(self.last_admitted_at).as_secs_f64()
@@ -111,7 +112,8 @@ impl UploadProgressCounter {
 pub(super) struct UploadReservation<'a> {
     limiter: &'a UploadLimiter,
     reserved_bytes: u64,
-    /// The bytes in flight when the upload began, including its own.
+    /// The total bytes of all running uploads of this process when this upload began, including
+    /// this upload.
     in_flight_bytes_at_start: u64,
     started_at: Instant,
     /// The permit of a small PUT that may exceed the limit on bytes in flight. Such a PUT reserves
@@ -128,11 +130,11 @@ impl UploadLimiter {
         self.upload_progress.clone()
     }
 
-    /// Returns a counter that grows while uploads make progress.
+    /// Returns a number that grows while uploads make progress.
     ///
     /// Socket buffers and proxies accept many megabytes at once, and then the sender sees no
-    /// progress until the reply. To cover that gap, each call also increments the counter while the
-    /// bytes in flight are presumably still being transmitted.
+    /// progress until the reply. So this call has a side effect: it increments the number if the
+    /// running uploads are presumably still transmitting.
     pub(super) fn upload_progress_count(&self) -> u64 {
         if self.state().is_sending(Instant::now()) {
             self.upload_progress.record_progress();
@@ -180,8 +182,8 @@ impl UploadLimiter {
         let mut state = self.state();
         let in_flight_bytes_at_start = state.in_flight_bytes + bytes;
         // Admit the upload if the bytes in flight stay within what the link carries in
-        // `UPLOAD_BACKLOG_SECONDS_MAX`. Also admit it if almost nothing else is in flight, or an
-        // upload larger than that limit would never start.
+        // `UPLOAD_BACKLOG_SECONDS_MAX`. Also admit it if almost nothing else is in flight. Without
+        // that exception, an upload larger than the limit would never start.
         let fits = bytes < LIMITED_UPLOAD_BYTES_MIN
             || state.in_flight_bytes < SPEED_SAMPLE_BYTES_MIN
             || in_flight_bytes_at_start as f64 <= state.bytes_per_s * UPLOAD_BACKLOG_SECONDS_MAX;

@@ -74,9 +74,9 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub struct Bucket {
     inner: Arc<BucketState>,
-    /// If set, this `Bucket` signs each PUT, COPY and DELETE with this time in the past, instead of
-    /// the current time. The signature then expires sooner than after the usual 15 minutes
-    /// ([`Bucket::with_signature_expiry`]).
+    /// If set, each PUT, COPY and DELETE is signed with this past time, so that its signature
+    /// expires before the usual 15 minutes ([`Bucket::with_signature_expiry`]). That limits how
+    /// long S3 may still execute a request that got no reply.
     backdated_signing_time: Option<SystemTime>,
     /// Whether this clone of the client is used to test what the S3 server supports
     /// ([`Bucket::for_capability_probe`]). Such tests are expected to fail, so their failures don't
@@ -98,9 +98,9 @@ struct BucketState {
     large_request_permits: Semaphore,
     checksum_cache: sums::ChecksumCache,
     endpoint_state: Arc<SharedS3EndpointState>,
-    /// A second S3 client with its own limit on requests in flight, for reading the stored
-    /// checksums of multipart objects. The GET that needs those checksums already counts against
-    /// this client's limit, so using that limit again could deadlock.
+    /// A separate S3 client, with its own request permits, that reads the stored checksums of
+    /// multipart objects. A GET that needs those checksums already holds one of `request_permits`.
+    /// Waiting there for another permit could deadlock.
     checksum_read_client: Option<Bucket>,
 }
 
@@ -116,9 +116,9 @@ struct SharedS3EndpointState {
     etag_form: OnceLock<EtagForm>,
 }
 
-/// Maximum number of concurrent GETs that read the stored checksums of multipart objects. They have
-/// their own limit, because the GET that needs the checksums already holds a normal request permit,
-/// and waiting for a second could deadlock.
+/// Maximum number of concurrent GETs that read the stored checksums of multipart objects. These
+/// GETs have their own limit. The GET that needs the checksums already holds a normal request
+/// permit, and could deadlock if it waited for another one.
 const CHECKSUM_READS_IN_FLIGHT_MAX: usize = 8;
 
 impl std::fmt::Debug for Bucket {
@@ -346,9 +346,8 @@ impl Bucket {
     {
         let (config, throttle) = (&self.inner.config, &self.inner.endpoint_state.slowdown_throttle);
         use Operation::{AbortMultipart, CompleteMultipart, CreateMultipart, UploadPartCopy};
-        // Multipart operations count against the limit on large requests. PUT and UploadPart aren't
-        // listed here, because `Self::upload` has already taken that permit for them, before it
-        // reserved bandwidth.
+        // Multipart operations need a permit for a large request. PUT and UploadPart aren't listed
+        // here, because `Self::upload` takes their permit earlier, before reserving bandwidth.
         let _large = match op {
             CreateMultipart | UploadPartCopy | CompleteMultipart | AbortMultipart => {
                 self.acquire_large_request_permit().await

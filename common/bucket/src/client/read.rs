@@ -166,8 +166,8 @@ impl Bucket {
         mut take: impl FnMut(usize, &[u8]),
     ) -> Result<u64, S3Error> {
         let length = range.end.saturating_sub(range.start);
-        // Extends the request to the next multiple of 256 KiB, so that the last unit's checksum can
-        // be verified.
+        // The object has one checksum for each 256 KiB. Extend the request to the next multiple of
+        // 256 KiB, so that the last bytes of the range can be verified too.
         let end = range.end.checked_next_multiple_of(CHECKSUM_UNIT_BYTES).unwrap_or(range.end);
         let asked = match length {
             0 => Some(range),
@@ -211,8 +211,9 @@ impl Bucket {
     /// Sends one GET for [`Self::read_verified_range`], and passes up to `length` bytes to the
     /// callback `take`. Returns the number of passed bytes.
     ///
-    /// Also returns a hash of the body if it doesn't match the stored checksums, but those may be
-    /// outdated ([`GetBody::checksum_mismatch_fingerprint`]).
+    /// If the body fails a checksum that may be outdated, also returns a hash of the body
+    /// ([`GetBody::checksum_mismatch_fingerprint`]). The caller compares that hash with the next
+    /// GET's, to rule out damage in transit.
     async fn read_verified_range_once(
         &self,
         key: &str,
@@ -296,8 +297,9 @@ impl Bucket {
             Err(e) if (e.is_permanent() || e.is_transient()) && !e.message.contains("HTTP 416") => {
                 S3Error { op: refused.op, ..e }
             }
-            // S3 has refused the HEAD, but accepts a GET of the same key, for example because the
-            // credentials were renewed in between. So report the HEAD's error as transient.
+            // The GET above, which was sent to learn why S3 refused the HEAD, was not refused
+            // itself. Perhaps the credentials were renewed in between. So report the HEAD's error
+            // as transient.
             _ => S3Error { kind: ErrorKind::Server, ..refused },
         }
     }

@@ -39,10 +39,9 @@ pub const SHORT_LIVED_SIGNATURE_TTL: Duration = Duration::from_secs(15);
 /// An upload isn't started if its signature is valid for less than this time, because the signature
 /// might expire before the upload reaches S3.
 const UPLOAD_SIGNATURE_TTL_MIN: Duration = Duration::from_secs(25);
-/// Normally an upload with an expired signature is not sent. But if the expiry seems to be more
-/// than this long ago, the upload is sent anyway. S3's clock may have been set back, and only a
-/// reply can correct this client's estimate of that clock
-/// ([`Bucket::is_signature_about_to_expire`]).
+/// An upload whose signature seems to have expired more than this long ago is sent anyway
+/// ([`Bucket::is_signature_about_to_expire`]). The reason: S3's clock may have been set back. Only
+/// a reply from S3 can correct this client's estimate of that clock.
 const S3_CLOCK_RESET_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// An estimate of the S3 server's clock: the `Date` of the last reply, and when that reply was
@@ -158,11 +157,11 @@ impl Bucket {
         Some(self.with_signature_expiry(Some(self.server_time_s()?.saturating_sub(2))))
     }
 
-    /// Returns whether this client's backdated signature has too little time left for an upload to
-    /// reach S3.
+    /// Returns whether an upload's signature would expire before the upload reaches S3. This can
+    /// happen only if [`Bucket::with_signature_expiry`] has set an early expiry.
     ///
-    /// Returns `false` if the signature seems to have expired long ago. S3's clock may then have
-    /// been set back, which only the reply to a request can show.
+    /// Exception: returns `false` if the expiry seems long past. The estimate of S3's clock may
+    /// then be wrong, and only sending a request can correct it.
     pub(super) fn is_signature_about_to_expire(&self) -> bool {
         let times = self.backdated_signing_time.zip(self.inner.endpoint_state.clock.now());
         times.is_some_and(|(signed_at, now)| {

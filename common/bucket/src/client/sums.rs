@@ -174,9 +174,9 @@ impl Bucket {
         self.delete(&format!("{CHECKSUM_KEY_PREFIX}{key}"), None).await
     }
 
-    /// Returns the stored CRCs for the region of a multipart object that contains the offset `at`,
-    /// from the cache or from S3. A region has up to 10,000 parts of 16 MiB. The result is empty if
-    /// no CRCs are available.
+    /// Returns the stored CRCs that cover the offset `at` of a multipart object, from the cache or
+    /// from S3. CRCs are loaded in sections, each for up to 10,000 parts of 16 MiB, and the whole
+    /// section is returned. The result is empty if no CRCs are available.
     pub(super) fn load_checksum_section<'a>(
         &'a self,
         key: &'a str,
@@ -207,8 +207,8 @@ impl Bucket {
         Box::pin(async move { cell.get_or_try_init(read).await.cloned().unwrap_or_default() })
     }
 
-    /// Returns the checksums of the 16 MiB part that begins at offset `start` of an object. The
-    /// result is empty unless all of them are known.
+    /// Returns the CRC-32C of each 256 KiB in the 16 MiB part that begins at `part_offset` of an
+    /// object. The result is empty unless all of these CRCs are known.
     pub async fn part_checksums(
         &self,
         key: &str,

@@ -54,9 +54,9 @@ impl Bucket {
     ) -> Result<Etag, S3Error> {
         let Some(expected) = expected.filter(|e| *e != made) else { return Ok(made) };
         match self.head(key).await {
-            // The etag in the upload's reply wasn't the expected one, but the HEAD returns the same
-            // etag. So it is right, and this server just computes etags differently, for example
-            // because it encrypts.
+            // The HEAD confirms `made`, the etag from the upload's reply. So `made` is right,
+            // although it differs from `expected`. This server just computes etags differently, for
+            // example because it encrypts.
             Ok(info) if info.etag == made => Ok(made),
             Ok(info) if info.etag == expected => Ok(expected),
             found => {

@@ -175,8 +175,8 @@ pub fn cores(metrics: &mut MetricSet, write_node_core_metrics: &[CoreStats]) {
     write_core_metrics(metrics, "core", &parts);
 }
 
-/// Defines a metric of cores: the name without its prefix, the help text, and the function that
-/// reads the value from one core's counters.
+/// Defines a metric that each thread (core) of a data node reports. The fields are the name without
+/// its prefix, the help text, and the function that reads the value from a [`CoreStats`].
 type CoreMetric = (&'static str, &'static str, fn(&CoreStats) -> u64);
 
 const GAUGES_SUMMED_OVER_CORES: [CoreMetric; 5] = [
@@ -213,11 +213,11 @@ const GAUGES_MAXED_OVER_CORES: [CoreMetric; 2] = [
     }),
 ];
 
-/// Writes the metrics of data node cores, aggregated per node or per single core. `label` says
-/// which: "node" or "core". It is used both as the Prometheus label's name and in the metrics'
-/// names.
+/// Writes the metrics of data node cores, either per node or per core. `label` is "node" or "core".
+/// That word becomes the Prometheus label's name, and a part of each metric's name.
 ///
-/// Each entry of `parts` becomes one series. It has the label's value, and the cores to aggregate.
+/// Each entry of `parts` becomes one series. An entry is a pair: the label's value, and the cores
+/// to aggregate.
 fn write_core_metrics(
     metrics: &mut MetricSet,
     label: &'static str,

@@ -1,23 +1,33 @@
-//! Two flags that make sure that a sender wakes a core that is falling asleep.
+//! Two flags that make sure that a sender wakes a reactor thread that is just falling asleep.
 //!
 //! A sender publishes its message, sets `has_pending_wake`, and writes the eventfd only if
-//! `is_sleeping` is set. The core sets `is_sleeping`, *then* reads `has_pending_wake`, and sleeps
-//! only if that is clear.
+//! `is_sleeping` is set. The reactor sets `is_sleeping`, *then* reads `has_pending_wake`, and
+//! sleeps only if that is clear.
 //!
-//! Why no wake-up is lost: [`WakeFlags::wake`] and [`WakeFlags::try_announce_sleep`] each access
-//! `has_pending_wake` with a read-modify-write, and all of these on one atomic have one order. If
-//! the core's comes second, it finds the flag set. If the sender's comes second, it synchronises
-//! with the core's, and finds `is_sleeping` set, or cleared by a sender that writes the eventfd. A
-//! plain store isn't enough for another reason, too: [`WakeFlags::take_pending_wake`] must
-//! synchronise with every sender whose message the core reads next, and only a chain of
-//! read-modify-writes reaches back past the last sender.
+//! # Why no wake-up is lost
+//!
+//! [`WakeFlags::wake`] and [`WakeFlags::try_announce_sleep`] both access `has_pending_wake` with a
+//! read-modify-write (RMW). RMWs on the same atomic are totally ordered, so there are two cases:
+//!
+//! - The sender's RMW is first. Then the reactor finds `has_pending_wake` set, and stays awake.
+//! - The reactor's RMW is first. Then the sender finds `is_sleeping` set, unless another sender has
+//!   cleared it. Either way, one sender writes the eventfd.
+//!
+//! Senders need an RMW for a second reason. [`WakeFlags::take_pending_wake`] must make the messages
+//! of all earlier senders visible. With plain stores, it would synchronise only with the last
+//! sender.
+//!
+//! # How this is checked
 //!
 //! loom runs the protocol through every interleaving, with every value that the memory model allows
-//! a load to return (`scripts/prove`). loom treats sequentially consistent accesses as acquire and
-//! release, and doesn't order a plain store among the read-modify-writes of others. So the code
-//! uses neither, and loom proves exactly the code that runs. Each ordering is needed: loom finds a
-//! core that sleeps for ever if an ordering is weaker, if the two steps of a side are exchanged, or
-//! if a read-modify-write of `has_pending_wake` becomes a store or a load.
+//! a load to return (`scripts/prove`). loom doesn't fully model `SeqCst`, or plain stores mixed
+//! with RMWs. So the code uses neither, and loom proves exactly the code that runs.
+//!
+//! loom finds a reactor that sleeps for ever after any of these changes:
+//!
+//! - An ordering is made weaker.
+//! - The two steps of either side are exchanged.
+//! - An RMW of `has_pending_wake` becomes a store or a load.
 
 #[cfg(all(loom, test))]
 use loom::sync::atomic::AtomicBool;
@@ -25,8 +35,8 @@ use loom::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 
-/// The two flags with which other threads wake one core: whether a wake-up is pending, and whether
-/// the core sleeps.
+/// The two flags with which other threads wake a reactor's thread: whether a wake-up is pending,
+/// and whether the reactor's thread sleeps.
 #[derive(Debug)]
 pub(super) struct WakeFlags {
     has_pending_wake: AtomicBool,
@@ -38,19 +48,20 @@ impl WakeFlags {
         WakeFlags { has_pending_wake: AtomicBool::new(false), is_sleeping: AtomicBool::new(false) }
     }
 
-    /// Sets the pending wake-up; call this after publishing a message. Returns `true` if the core
-    /// sleeps, and the caller must write the eventfd.
+    /// Records that a wake-up is pending. Call this after publishing a message. Returns `true` if
+    /// the reactor's thread is asleep; the caller must then write the eventfd to wake it.
     #[must_use]
     pub(super) fn wake(&self) -> bool {
         self.has_pending_wake.swap(true, AcqRel);
         // Load `is_sleeping` before swapping it, because a load is cheaper and the reactor's thread
-        // is usually awake. A relaxed load is enough: if the reactor read `has_pending_wake` before
-        // the swap above, that swap has made the reactor's write of `is_sleeping` visible here.
+        // is usually awake. A relaxed load is enough. The reactor sets `is_sleeping` before it
+        // checks `has_pending_wake`. If that check missed our wake-up, our `AcqRel` swap of
+        // `has_pending_wake` came later, and made the reactor's write visible here.
         self.is_sleeping.load(Relaxed) && self.is_sleeping.swap(false, Relaxed)
     }
 
-    /// Announces that the core is about to sleep. Returns `false` if the core must not sleep,
-    /// because a wake-up is pending.
+    /// Announces that the reactor's thread is about to sleep. Returns `false` if the thread must
+    /// not sleep, because a wake-up is pending.
     #[must_use]
     pub(super) fn try_announce_sleep(&self) -> bool {
         self.is_sleeping.swap(true, Relaxed);
@@ -64,10 +75,11 @@ impl WakeFlags {
         true
     }
 
-    /// Records that the core is awake again, so that senders need not write the eventfd.
+    /// Records that the reactor's thread is awake again, so that senders need not write the
+    /// eventfd.
     pub(super) fn announce_awake(&self) {
-        // Relaxed ordering is enough: a sender that still sees the core as sleeping only writes the
-        // eventfd once too often.
+        // Relaxed ordering is enough: a sender that still sees the reactor as sleeping only writes
+        // the eventfd once too often.
         self.is_sleeping.swap(false, Relaxed);
     }
 

@@ -13,9 +13,9 @@
 //! - A write to a chunk that is not copied yet is not sent, because the backup's old content of
 //!   that chunk may differ from the primary's. The chunk is copied next instead, and includes the
 //!   write.
-//! - The result of a flush says which of the *primary's* data is in S3, so it fits the backup only
-//!   after the whole inode is copied. The result is included in the inode's later backfill, or
-//!   waits while that backfill is under way.
+//! - A `FlushDone` marks the *primary's* data as clean. So a backup may apply it only after the
+//!   whole inode is copied. If the inode's backfill is under way, the `FlushDone` waits. If that
+//!   backfill hasn't begun, it will include the effect of the `FlushDone`.
 //! - All other mutations go to all backups immediately.
 
 use super::lead::Payload;
@@ -77,7 +77,7 @@ pub(crate) struct OutgoingPgBackfill<B> {
     is_abandoned: bool,
     /// The inodes of the placement group that this backfill has completely sent to the backup.
     backfilled_files: BTreeSet<FileScope>,
-    /// Inodes to copy first, because a request waits until the member has them.
+    /// Inodes to copy first, because a request waits until the backup has them.
     files_to_backfill_first: BTreeSet<FileScope>,
     /// Chunks to copy before the other chunks of their inode, because a request waits for them.
     chunks_to_backfill_first: BTreeSet<(InodeId, ChunkIndex)>,
@@ -139,8 +139,8 @@ impl<B> OutgoingPgBackfill<B> {
         self.stream_id == stream_id
     }
 
-    /// Whether this backfill has already sent `chunk` of the inode in `scope` to the backup. If
-    /// `chunk` is `None`, whether it has sent the whole inode. Always `false` if the backfill
+    /// Whether this backfill has already sent `chunk` of the file `scope.inode` to the backup. If
+    /// `chunk` is `None`, whether it has sent the whole file. Always `false` if the backfill
     /// belongs to another replication stream than `stream_id`.
     pub(crate) fn has_backfilled(
         &self,
@@ -162,8 +162,8 @@ impl<B> OutgoingPgBackfill<B> {
         self.backfilled_files.contains(&scope) || passed(&self.phase)
     }
 
-    /// Whether this backfill has begun to send the inode in `scope` to the backup, and has not
-    /// finished that inode yet.
+    /// Whether this backfill has begun to send the file `scope.inode` to the backup, and has not
+    /// finished that file yet.
     pub(crate) fn is_backfilling_file(&self, scope: FileScope) -> bool {
         !self.is_abandoned
             && matches!(&self.phase, BackfillPhase::Scope(now, Some(_)) if *now == scope)
@@ -196,12 +196,12 @@ impl<B> OutgoingPgBackfill<B> {
 }
 
 impl<B> ReplicationState<B> {
-    /// Whether new mutations of the inode in `scope` must wait. There are two reasons:
+    /// Whether new mutations of the file `scope.inode` must wait. There are two reasons:
     ///
-    /// - The inode's data is being read for the backfill of a backup.
-    /// - This core has just been promoted to primary, and the records that it got from the previous
-    ///   primary are not durable yet. Until they are, the store doesn't order them with this core's
-    ///   own writes, and would merge partly written blocks with outdated data.
+    /// - The file's data is being read for the backfill of a backup.
+    /// - This core has just been promoted to primary, and the previous primary's last writes are
+    ///   not durable here yet. The store wouldn't make a new write wait for them. So a write to
+    ///   part of a block could be merged with outdated data.
     pub(crate) fn must_delay_file_mutations(&self, scope: FileScope, store: &Store) -> bool {
         let appended = self.ended_stream_or_term_tickets.get(&scope.pg);
         appended.is_some_and(|last| !store.is_durable(*last))
@@ -422,8 +422,8 @@ impl<B: Buffer> PgPrimary<'_, B> {
         }
     }
 
-    /// Takes one step in sending the backup the inode that backfill `c` is working on. Returns
-    /// `false` if the backfill must wait, or should let other work run first.
+    /// Sends the next part of the inode that backfill `c` is copying to the backup. Returns `false`
+    /// if the backfill must wait, or should let other work run first.
     fn advance_file_backfill(&mut self, c: &mut OutgoingPgBackfill<B>) -> bool {
         if c.current_chunk_backfill.is_some() {
             return self.advance_chunk_backfill(c);

@@ -1,8 +1,8 @@
 //! The backup's side of replication. A backup applies the primary's mutations in the primary's
-//! order (R41), and refuses those of a former primary (R45). Each replication stream begins with a
-//! backfill, which replaces the backup's unflushed data with the primary's (R46).
+//! order (R41). It refuses mutations from a former primary (R45). Each replication stream begins
+//! with a backfill, which replaces the backup's unflushed data with the primary's (R46).
 //!
-//! The data of several writes may be written to the device at once. But journal records are
+//! The data of several mutations may be written to the device concurrently. But journal records are
 //! appended strictly in order, and each mutation is acknowledged when its journal record is
 //! durable.
 
@@ -61,8 +61,8 @@ struct IncomingPgBackfill {
     /// the primary sends it. The inodes that remain at the end of the backfill are dropped from the
     /// store.
     files_not_sent_by_primary: BTreeSet<FileScope>,
-    /// The inodes for which the primary has sent an ordinary mutation, such as a write, while this
-    /// backfill was running.
+    /// The files that the primary has changed while this backfill was running, for example by
+    /// replicating a client's write. The backfill's own messages don't count.
     mutated_files: BTreeSet<FileScope>,
     /// The chunks that the primary has announced so far for the inode that is being copied.
     chunks_listed_by_primary: BTreeSet<ChunkIndex>,
@@ -73,27 +73,29 @@ struct IncomingPgBackfill {
     staged_block_allocations: Vec<StagedBackfillBlocks>,
     staged_block_crcs: Vec<u32>,
     generations_pinned_for_flush: Vec<Generation>,
-    /// The received blocks of the current chunk that a journal record already refers to. Each is
-    /// identified by its position among the blocks that the primary has sent for the chunk. These
-    /// blocks must not be freed if the backfill is aborted.
+    /// The primary sends a chunk's blocks first, and the backup writes them to the device before it
+    /// journals them. This set has the blocks that are journaled already, by their position among
+    /// the blocks received for the chunk. If the backfill is aborted, only the other blocks may be
+    /// freed.
     journaled_staged_block_indexes: BTreeSet<u16>,
-    /// The number (journal ticket) of the newest journal record that installs a backfilled chunk.
-    /// Some later mutations must wait until that record is durable.
+    /// The number (journal ticket) of the newest journal record that installs a backfilled chunk. A
+    /// later delete, truncate or flush step must wait until that record is durable (see
+    /// [`requires_inode_in_index`]).
     last_chunk_journal_ticket: Option<JournalTicket>,
 }
 
 impl<B> IncomingReplicationStream<B> {
     /// Whether a queued mutation is waiting for the store to accept it, rather than for its own
-    /// device writes. No I/O completion is certain to wake such a mutation, so the event loop must
-    /// poll.
+    /// device writes. The event loop must then poll, because there may be no I/O in flight whose
+    /// completion would trigger a retry.
     pub(crate) fn has_waiting_mutation(&self) -> bool {
         self.queue.iter().any(|i| matches!(i.state, MutationState::New))
             || self.queue.front().is_some_and(|i| i.writes_in_flight == 0)
     }
 
-    /// Gives up on the oldest queued mutation if the device has been too full to take it for
-    /// `timeout_ms`. Removes the mutation from the queue, and returns the `ReplyTo` with which the
-    /// caller must refuse it.
+    /// Gives up on the oldest queued mutation if the device has been full for `timeout_ms` or
+    /// longer. Removes the mutation from the queue, and returns its `ReplyTo`. The caller must then
+    /// send the refusal.
     pub(super) fn pop_if_device_full_too_long(
         &mut self,
         now_ms: u64,
@@ -132,8 +134,7 @@ pub(crate) struct QueuedMutation<B> {
 
 #[derive(Debug)]
 enum MutationState {
-    /// The store has not accepted the mutation yet. Either the mutation has not been passed to the
-    /// store, or the store had no room for it.
+    /// The mutation has not been started: it has just arrived, or the store had no room for it.
     New,
     /// The store has accepted this write, and has decided where its data goes. The device writes
     /// for that data are in flight or have completed.
@@ -161,8 +162,9 @@ impl<B: Buffer> PgBackup<'_, B> {
             needs_map_refresh: true,
             ..RequestRefusal::from_status(ReplyStatus::StaleEpoch)
         };
-        // Park the request until this core has the sender's cluster map, which is needed to verify
-        // the sender. If any request is parked, park later ones too, to keep their order.
+        // Our cluster map may be older than the sender's. Then queue the request until a newer map
+        // arrives, because the map tells whether the sender is the primary. If any request is
+        // queued already, queue this one too, to keep the order.
         let waits = !self.replication.requests_awaiting_map.is_empty();
         if waits || self.map_view.map_version() < message.map_version {
             self.io.queued_commands.push(IoCommand::RefreshMap);
@@ -461,10 +463,10 @@ impl<B: Buffer> PgBackup<'_, B> {
             && let Some(copy) =
                 self.replication.incoming_streams.get_mut(&pg).and_then(|f| f.backfill.as_mut())
         {
-            // This backup may still have an index entry without data for the inode, while the
-            // primary has already removed its own entry (R96). The backfill then won't include the
-            // inode. But neither side has old data of the inode, so there is nothing stale here to
-            // drop at the end of the backfill.
+            // At the end of the backfill, this backup drops each inode that the primary didn't
+            // send, because its data here is stale. Exempt this inode if it has no data here, only
+            // an index entry. The primary may have removed its own such entry (R96), and then
+            // doesn't send the inode. Neither side has old data in that case, so nothing is stale.
             if self.store.is_inode_dataless(scope) {
                 copy.files_not_sent_by_primary.remove(&scope);
             }
@@ -489,8 +491,9 @@ impl<B: Buffer> PgBackup<'_, B> {
                 Ok(Some(ticket))
             }
             ReplicationOp::Begin => {
-                // Wait until the records of the previous replication stream are durable. Before
-                // that, the store's list of inodes would miss the inodes that those records add.
+                // Wait until all journal records from the previous replication stream are durable.
+                // An inode that such a record adds appears in the store's list only then, and that
+                // list is read below.
                 if self
                     .replication
                     .ended_stream_or_term_tickets
@@ -629,8 +632,8 @@ impl<B: Buffer> PgBackup<'_, B> {
             _ => None,
         };
         let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
-        // Fail if the primary sent a mutation for an inode, but left that inode out of the
-        // backfill. The mutation was then applied on top of this backup's old data, and only a new
+        // Fail if an inode was changed during the backfill, but the primary never sent that inode's
+        // existing data. The change was then applied on top of this backup's stale data. Only a new
         // backfill can make both sides agree.
         if copy.files_not_sent_by_primary.iter().any(|scope| copy.mutated_files.contains(scope)) {
             return Err(None);
@@ -656,9 +659,11 @@ impl<B: Buffer> PgBackup<'_, B> {
         Ok(last)
     }
 
-    /// Drops this backup's unflushed data in those chunks of an inode where the primary has none.
-    /// `named` lists the chunks in which the primary does have unflushed data. For each dropped
-    /// chunk, one journal record removes the data and replaces the chunk's deduplication entries.
+    /// Drops this backup's unflushed data in each chunk of the inode that isn't in `named`. `named`
+    /// lists the chunks in which the primary has unflushed data.
+    ///
+    /// Each dropped chunk takes one journal record, which also replaces the chunk's deduplication
+    /// entries.
     fn drop_chunks_missing_on_primary(
         &mut self,
         scope: FileScope,
@@ -705,10 +710,11 @@ impl<B: Buffer> PgBackup<'_, B> {
     }
 }
 
-/// Whether the store would ignore `op` if the inode is not in its index. A backfilled chunk enters
-/// the index only when its journal record is durable. So such an `op` must wait until all chunks
-/// received before it are durable. Otherwise a delete that directly follows an inode's first chunk
-/// would do nothing, and the chunk would stay.
+/// Whether `op` takes effect only on an inode that is already in the store's index.
+///
+/// A backfilled chunk enters the index only when its journal record is durable. So such an `op`
+/// must wait until all chunks received before it are durable. Otherwise a delete that directly
+/// follows an inode's first chunk would do nothing, and the chunk would stay.
 fn requires_inode_in_index(op: &ReplicationOp) -> bool {
     let of_flush = matches!(
         op,

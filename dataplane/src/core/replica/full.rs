@@ -1,18 +1,20 @@
-//! Handles a member of a placement group that has no space for the data that its primary sent
-//! (PROTOCOL R56).
+//! Handles a backup that has no space for the data that its primary sends (PROTOCOL R56).
 //!
-//! The member first keeps such a mutation for a moment, because an eviction or a flush may make
-//! space. Then it answers `NoSpace`, and the group's replication stream ends. Streams of other
-//! placement groups on the same connection go on.
+//! The backup first waits a moment, because an eviction or a flush may make space. Then it answers
+//! `NoSpace`, and the placement group's replication stream ends. Streams of other groups on the
+//! same connection go on.
 //!
-//! Until that member is completely backfilled again, the primary refuses new writes in the
-//! placement group with `NoSpace`, as if its own device were full (I9). If this lasts and enough
-//! in-sync members remain, the primary asks for the member's removal, as if the member were
-//! unreachable (R43). Otherwise the member stays. Then each further `NoSpace` from the member fails
-//! the journaled requests that wait for its ack, so that no request waits for ever.
+//! The primary then refuses the group's new writes with `NoSpace`, as if its own device were full
+//! (I9). That lasts until the backup is completely backfilled again. If the backup stays out of
+//! space, there are two cases:
 //!
-//! Limit: a placement group that needs its full member must wait until something else frees space
-//! there, because the group's own flushes wait for that member too.
+//! - Enough in-sync members remain without the backup. The primary asks for its removal, as if it
+//!   were unreachable (R43).
+//! - Otherwise the backup stays. Each further `NoSpace` then fails the requests that wait for the
+//!   backup's ack, so that no request waits for ever.
+//!
+//! Limit: in the second case the group can't free the space itself, because its own flushes wait
+//! for that backup too. Something else must free space there.
 
 use super::lead::BackupReplicaProgress;
 use super::{PgBackup, PgPrimary, ReplicationOutcome, ReplicationState};
@@ -25,14 +27,14 @@ use ebb_dataplane_protocol::{CoreRef, PgId, ReplyStatus};
 /// interrupt the replication of all placement groups between the two cores.
 const NO_SPACE_WAIT_MS: u64 = 1_000;
 /// How long the primary waits before it tries again to backfill a backup that had no space, in ms.
-/// If replies to clients don't depend on that backup's acks, `FULL_SYNCING_MEMBER_RETRY_DELAY_MS`
-/// applies instead.
+/// This delay is for a backup whose acks are required for writes. A backup that is still catching
+/// up gets the longer `FULL_SYNCING_MEMBER_RETRY_DELAY_MS`.
 const FULL_MEMBER_RETRY_DELAY_MS: u64 = 1_000;
 const FULL_SYNCING_MEMBER_RETRY_DELAY_MS: u64 = 10_000;
 /// How long a backup may lack space before the primary asks for its removal from the placement
-/// group, in ms. This must be below the 30 s after which a client fails a write with ENOSPC. But it
-/// leaves a flush time to free space, which is cheaper than removing the backup and backfilling a
-/// replacement.
+/// group, in ms. This must be below the 30 s after which a client fails a write with ENOSPC. It
+/// should also be long enough for a flush to free space. That is cheaper than removing the backup
+/// and backfilling a replacement.
 const MEMBER_NO_SPACE_TIMEOUT_MS: u64 = 5_000;
 
 impl<B: Buffer> PgBackup<'_, B> {
@@ -92,7 +94,8 @@ impl<B: Buffer> PgPrimary<'_, B> {
 }
 
 impl<B> ReplicationState<B> {
-    /// Whether new writes to a placement group would wait for a member without space.
+    /// Whether a backup of placement group `pg` is out of space, and new writes would need that
+    /// backup's ack.
     pub(crate) fn has_member_out_of_space(&self, pg: PgId) -> bool {
         let term = self.primary_terms_by_pg.get(&pg);
         term.is_some_and(|l| {

@@ -28,14 +28,15 @@ const IN_FLIGHT_REQUESTS_PER_STREAM_MAX: usize = 64;
 /// Maximum number of unanswered replication requests to one other core, summed over all placement
 /// groups. This is below the number of calls that the connection to that core allows.
 const IN_FLIGHT_REQUESTS_PER_PEER_MAX: usize = 192;
-/// Maximum number of queued replication requests for a new backup whose acks clients don't wait for
-/// yet. Beyond this number, the replication stream to that backup is restarted, because queued
-/// requests hold on to the buffers of clients' writes.
+/// Maximum number of queued replication requests for a backup that is still catching up. Clients'
+/// writes don't wait for such a backup, so its queue can grow. Beyond this number, its replication
+/// stream is restarted, because queued requests hold on to the buffers of clients' writes.
 const QUEUED_REQUESTS_MAX: usize = 256;
 /// How long a member may take to answer before its replication stream ends, in ms.
 const REPLICATION_REQUEST_TIMEOUT_MS: u32 = 3_000;
-/// When `mutations_deferred_to_backfill` of a replication stream has this many entries, the primary
-/// removes the entries of mutations that are fully replicated by now.
+/// The size at which the set `mutations_deferred_to_backfill` is pruned. That set lists mutations
+/// that weren't sent to a backup, because a later backfill includes them. Pruning removes those
+/// that are fully replicated by now.
 const DEFERRED_MUTATIONS_PRUNE_THRESHOLD: usize = 1024;
 /// The pause between two attempts to open a replication stream to a member, in ms.
 const STREAM_REOPEN_DELAY_MS: u64 = 100;
@@ -53,8 +54,9 @@ pub(crate) type Payload<B> = Vec<(Arc<B>, Range<usize>)>;
 /// state lasts for one primary term: from this core's appointment as primary until the next
 /// appointment. This is unrelated to Raft's terms.
 pub(crate) struct PgPrimaryTermState<B> {
-    /// Distinguishes this term as primary from the core's other terms. Mutation sequence numbers
-    /// restart in each term, so a number is meaningful only together with this id.
+    /// Identifies this primary term: the period from one appointment of this core as primary to the
+    /// next. Mutation sequence numbers restart in each term, so a number is meaningful only
+    /// together with this id.
     id: u64,
     /// The version of the cluster map that appointed this core as the placement group's primary.
     start_map_version: MapVersion,
@@ -83,9 +85,9 @@ pub(crate) struct BackupReplicaProgress<B> {
     has_acked_backfill: bool,
     pub(crate) replication_stream: Option<OutgoingReplicationStream<B>>,
     reopen_stream_at_ms: u64,
-    /// When the primary last lost a replication stream in which this backup was completely
-    /// backfilled, in ms. Initially, when the primary began to track the backup. A backup that
-    /// stays without a stream is reported as unreachable, counted from this time.
+    /// When this backup's last fully backfilled replication stream ended, in ms on the core's clock
+    /// (`now_ms`). Initially, when the primary began to track the backup. If the backup stays
+    /// without a stream for too long after this time, it is reported as unreachable.
     last_stream_break_at_ms: u64,
     /// The backup has all mutations with a sequence number below this value, because it has acked a
     /// complete backfill that contained them.
@@ -110,9 +112,9 @@ pub(crate) struct OutgoingReplicationStream<B> {
     /// inode had not been backfilled yet. The backup gets their effect later, with the backfill of
     /// that chunk or inode.
     mutations_deferred_to_backfill: BTreeSet<u64>,
-    /// Maps each chunk whose backfill the backup has acked to a sequence number. The backup has all
-    /// mutations of the chunk below that number. `backfilled_mutation_end_by_file` is the same for
-    /// whole inodes.
+    /// For each chunk whose backfill the backup has acked: the sequence number of the placement
+    /// group's first mutation after that copy. The copy included all earlier mutations of the
+    /// chunk. `backfilled_mutation_end_by_file` is the same for whole inodes.
     backfilled_mutation_end_by_chunk: BTreeMap<(InodeId, ChunkIndex), u64>,
     backfilled_mutation_end_by_file: BTreeMap<InodeId, u64>,
     /// Sequence number of the newest mutation that the member acked in this stream.
@@ -127,37 +129,39 @@ pub(crate) struct OutgoingReplicationStream<B> {
     pub(crate) requests_in_flight: usize,
 }
 
-/// A core of another node that this primary can't reach. The connection to that core has ended, and
-/// no replication stream to it has been established since.
+/// A backup on another data node that this primary can't reach. The connection to the backup has
+/// ended, and no replication stream to it has been established since.
 pub(crate) struct UnreachablePeer {
-    /// The id of the most recently closed connection to the unreachable core. Replication streams
-    /// on this or an older connection are broken.
+    /// The id of the most recently closed connection to this backup. Replication streams on this or
+    /// an older connection are broken.
     last_closed_conn: PeerConnId,
     since_ms: u64,
-    /// Whether at least one attempt to open a new replication stream has failed since the core
+    /// Whether at least one attempt to open a new replication stream has failed since the backup
     /// became unreachable.
     has_reconnect_failed: bool,
 }
 
-/// Says which of a placement group's mutations the backups must have before the primary replies to
-/// a control request. Each `u64` is a mutation sequence number of this core's current term as
-/// primary.
+/// Says what the backups must have before the primary answers a request, such as a command of the
+/// metadata leader.
+///
+/// Each `u64` is the sequence number of a mutation in the placement group. The numbering restarts
+/// whenever a primary is appointed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicationBarrier {
-    /// Wait until the backups have all mutations up to this sequence number, and also all data from
-    /// before this core's current term as primary.
+    /// Wait until the backups have all mutations up to this sequence number, and all data that the
+    /// placement group had when the current primary was appointed.
     All(u64),
-    /// Wait until the backups have all mutations of this core's current term as primary, up to this
-    /// sequence number. Of the data from before the term, wait only for this inode's.
+    /// Wait until the backups have the current primary's mutations up to this sequence number, and
+    /// this inode's older data. Older data of other inodes may still be missing.
     Inode(u64, InodeId),
-    /// Wait until the backups have all mutations of this core's current term as primary, up to this
-    /// sequence number. Don't wait for data from before the term.
+    /// Wait only until the backups have the current primary's mutations up to this sequence number.
+    /// The backfill of data that existed before that primary was appointed may still be running.
     Since(u64),
 }
 
 impl ReplicationBarrier {
-    /// Whether `other` demands at least all the mutations that `self` demands from the backups. A
-    /// reply that waits for `other` then needn't wait for `self` too.
+    /// Whether waiting for `other` includes waiting for `self`: once the backups satisfy `other`,
+    /// they satisfy `self` too. A reply then needs to wait only for `other`.
     pub(crate) fn is_implied_by(self, other: Self) -> bool {
         match (self, other) {
             (Self::All(a) | Self::Inode(a, _) | Self::Since(a), Self::All(b))
@@ -184,8 +188,9 @@ impl<B> BackupReplicaProgress<B> {
         }
     }
 
-    /// Whether this backup has the mutation numbered `sequence`. It does if it has acked the
-    /// mutation itself, or a backfill of the mutation's data (`target`) that was made later.
+    /// Whether this backup has the mutation numbered `sequence`. Either the backup has acked the
+    /// mutation itself, or it has acked a later backfill of `target`, the data that the mutation
+    /// changed.
     fn has_mutation(&self, sequence: u64, target: MutationTarget) -> bool {
         sequence < self.backfill_end_mutation_sequence
             || self
@@ -258,12 +263,13 @@ impl<B> ReplicationState<B> {
                             && map_view.keeps_min_in_sync_after_removal(*pg, m.is_in_sync)
                     }
                     None => long(m.last_stream_break_at_ms),
-                    // A replication stream exists, but the backup is lost if its core has been
-                    // unreachable for too long. That time counts from the end of the connection,
-                    // and also runs during attempts to open a stream, because a failing attempt may
-                    // take longer than the pause between attempts. An idle stream doesn't notice
-                    // that its connection has ended. So every placement group's stream on a closed
-                    // connection counts as lost.
+                    // A replication stream exists. The backup still counts as lost if it has been
+                    // unreachable for too long, and the stream is in one of these states:
+                    // - Still being opened. The timeout keeps running during attempts to open a
+                    //   stream, because a failing attempt may take longer than the pause between
+                    //   attempts.
+                    // - On a connection that has closed. An idle stream doesn't notice that by
+                    //   itself.
                     Some(s) => silent.is_some_and(|ended| {
                         !s.is_established || s.conn_id <= Some(ended.last_closed_conn)
                     }),
@@ -284,20 +290,20 @@ impl<B> ReplicationState<B> {
         self.primary_terms_by_pg.contains_key(&pg)
     }
 
-    /// Returns the epoch of `pg` in this core's cluster map, if this core is the group's primary
-    /// and replicates to backups. Otherwise returns `None`.
+    /// Returns the current epoch of placement group `pg`, if we are the group's primary and
+    /// replicate to backups. Otherwise returns `None`.
     pub(crate) fn primary_epoch(&self, pg: PgId) -> Option<PgEpoch> {
         self.primary_terms_by_pg.get(&pg).map(|term| term.epoch)
     }
 
-    /// Whether the backfill has already sent `member` the data that a mutation of `target` depends
-    /// on. If not, the caller doesn't send the mutation, and the later backfill of that data
-    /// includes the mutation's effect.
+    /// Whether the backfill has already sent the backup `member` the data that a mutation of
+    /// `target` builds on. If not, the caller doesn't send the mutation. The later backfill of that
+    /// data includes the mutation's effect.
     ///
-    /// - A write depends on its chunk, because its blocks were merged with the chunk's older data,
-    ///   acknowledged or not.
-    /// - The result of a flush depends on the whole inode, because it says which of the *primary's*
-    ///   data is in S3.
+    /// - A write builds on its chunk. Its blocks were merged with the chunk's earlier writes, even
+    ///   unacknowledged ones.
+    /// - A `FlushDone` builds on the whole inode. It marks the inode's data as clean, which is
+    ///   right only if the backup has the same data as the primary.
     fn is_mutation_target_backfilled(
         &self,
         pg: PgId,
@@ -347,12 +353,12 @@ impl<B> ReplicationState<B> {
     }
 
     /// Whether the primary must delay recording that an inode's flush to S3 is done (`FlushDone`).
-    /// It must in two cases:
+    /// Returns true in two cases:
     ///
-    /// - A backup whose acks are required has not been backfilled with the inode yet. The inode is
-    ///   then moved to the front of that backfill.
-    /// - Any backup is in the middle of the inode's backfill. That backup already has some chunks
-    ///   as dirty data, and these would stay dirty although the file is clean.
+    /// - The inode hasn't been copied yet to a backup whose acks are required. The function then
+    ///   makes that backup's backfill copy the inode next.
+    /// - The inode is just being copied to some backup. The chunks copied so far would stay dirty
+    ///   there, although the file is clean.
     pub(crate) fn must_await_file_backfill(&mut self, scope: FileScope) -> bool {
         let Some(term) = self.primary_terms_by_pg.get(&scope.pg) else { return false };
         let whole = MutationTarget::Scope(scope.inode);
@@ -396,19 +402,21 @@ impl<B> ReplicationState<B> {
         }
     }
 
-    /// Number of the group's next mutation.
+    /// Returns the sequence number that the next mutation in placement group `pg` will get.
     pub(crate) fn next_mutation_sequence(&self, pg: PgId) -> u64 {
         self.primary_terms_by_pg
             .get(&pg)
             .map_or(0, |l| l.unreplicated_mutations.next_mutation_sequence())
     }
 
-    /// Returns the mutation sequence number that a reply about the chunk `key` must wait for. That
-    /// is the chunk's newest write that is durable here, but that a required backup has not acked.
-    /// `None`: there is nothing to wait for.
+    /// Says what a reply about the chunk `key` must wait for, so that a failover can't undo what
+    /// the client saw:
     ///
-    /// The number 0 means that a backup may lack the chunk's data from before this core's term as
-    /// primary. In that case, the chunk is also moved to the front of the backfill.
+    /// - `Some(n)`: mutation number `n`, the chunk's newest write that is durable here but not yet
+    ///   fully replicated.
+    /// - `Some(0)`: the backfill of the chunk's data from before this core became primary. The
+    ///   function also makes the backfill copy this chunk next.
+    /// - `None`: nothing.
     pub(crate) fn last_unreplicated_write_sequence(
         &mut self,
         pg: PgId,
@@ -433,8 +441,10 @@ impl<B> ReplicationState<B> {
     }
 
     /// Returns the id of this core's current term as primary of `pg`, and the sequence number of
-    /// the group's newest mutation. A retried request adds no mutation of its own, so its reply
-    /// waits until the backups have everything up to this number.
+    /// the group's newest mutation.
+    ///
+    /// The reply to a retried request waits until the backups have everything up to this number.
+    /// That covers the mutation made by the request's first attempt.
     pub(crate) fn term_id_and_last_sequence(&self, pg: PgId) -> Option<(u64, u64)> {
         let term = self.primary_terms_by_pg.get(&pg)?;
         Some((term.id, term.unreplicated_mutations.next_mutation_sequence().checked_sub(1)?))
@@ -448,11 +458,13 @@ impl<B> ReplicationState<B> {
         groups
     }
 
-    /// Returns the sequence number of the newest mutation that `barrier` demands and that is not
-    /// fully replicated yet. `None`: the backups have everything that `barrier` demands.
+    /// Says what a reply must still wait for until the backups satisfy `barrier`:
     ///
-    /// The number 0 stands for the data from before this core's term as primary. If the result is 0
-    /// and `barrier` names an inode, that inode is also moved to the front of the backfill.
+    /// - `Some(n)`: mutation number `n`, the newest mutation within `barrier` that is not fully
+    ///   replicated.
+    /// - `Some(0)`: the backfill of data from before this core became primary. If `barrier` names
+    ///   an inode, the function also makes the backfill copy that inode next.
+    /// - `None`: nothing.
     pub(crate) fn find_unreplicated_sequence(
         &mut self,
         pg: PgId,
@@ -502,19 +514,21 @@ impl<B> ReplicationState<B> {
 }
 
 impl<B: Buffer> PgPrimary<'_, B> {
-    // --- the map ---------------------------------------------------------------------------------
+    // --- applying a new cluster map --------------------------------------------------------------
 
-    /// Begins and ends primary terms, and updates their members, to match a new cluster map.
+    /// Applies a new cluster map to the primary's replication state. Creates the state of each
+    /// placement group with backups whose primary this core has become. Discards the state where
+    /// this core's appointment has ended, and updates each group's backups.
     pub(crate) fn sync_terms_with_cluster_map(&mut self) {
         let mut over = Vec::new();
         for pg in self.map_view.pg_ids() {
             let entry = self.map_view.entry_if_primary(pg);
             let since = entry.map(|e| e.since_map_version);
             let now_ms = self.now_ms;
-            // Discard the placement group's replication state if this core's term as primary has
-            // ended. The new cluster map may name this core as primary again, but with another
-            // `since_map_version`: that is a new term too, and another core may have been primary
-            // meanwhile.
+            // Discard the placement group's replication state if our appointment as its primary has
+            // ended. `since_map_version` is the cluster map version of the current appointment. If
+            // it has changed, discard the state even if we are primary again: another node may have
+            // been primary meanwhile.
             if self
                 .replication
                 .primary_terms_by_pg
@@ -539,10 +553,10 @@ impl<B: Buffer> PgPrimary<'_, B> {
             {
                 continue;
             }
-            // While this core was the placement group's only member, it replicated nothing. The
-            // backups get the data of that time through their backfills. A backfill must not start
-            // until all journal records appended so far are durable, because a new inode appears in
-            // the store's index only then.
+            // The backups get the placement group's existing data through their backfills. A
+            // backfill finds inodes in the store's index, and a new inode appears there only when
+            // its journal record is durable. So remember the newest record: backfills wait until it
+            // is durable.
             let before = self.store.last_appended_ticket();
             let id = self.io.next_unique_id();
             let term = self.replication.primary_terms_by_pg.entry(pg).or_insert_with(|| {
@@ -575,11 +589,12 @@ impl<B: Buffer> PgPrimary<'_, B> {
                     .entry(member)
                     .or_insert_with(|| BackupReplicaProgress::new(counts, now_ms));
                 m.is_in_sync = counts;
-                // Once this primary may have asked to mark a backup as in sync, it must keep
-                // waiting for that backup's acks while the request can still take effect (R47). A
-                // new epoch invalidates the request, so the waiting can end here. The exception is
-                // a backup whose current stream has a completely sent backfill: the primary repeats
-                // the request in the new epoch, and keeps waiting.
+                // This primary may have asked the metadata leader to mark this backup as in sync.
+                // As long as the leader may still do so, writes must keep waiting for the backup's
+                // acks (R47). A new epoch voids that request, so stop waiting here.
+                //
+                // Exception: keep waiting if the current stream's backfill is completely sent. The
+                // primary then asks the leader again in the new epoch.
                 if is_newer
                     && !counts
                     && m.replication_stream.as_ref().is_none_or(|s| !s.is_backfill_sent)
@@ -602,11 +617,11 @@ impl<B: Buffer> PgPrimary<'_, B> {
         self.wake_replication_waiters(over, ReplicationOutcome::TermEnded);
     }
 
-    // --- shipping --------------------------------------------------------------------------------
+    // --- sending mutations to the backups --------------------------------------------------------
 
-    /// Sends a mutation that this primary has appended to its journal to the placement group's
-    /// backups. Requests that wait for the journal record `ticket` will then also wait for the
-    /// backups' acks.
+    /// Sends a mutation to the placement group's backups. This primary must already have journaled
+    /// the mutation, as the record `ticket`. Requests that wait for that record will then also wait
+    /// for the backups' acks.
     pub(crate) fn replicate_mutation(
         &mut self,
         pg: PgId,
@@ -615,10 +630,10 @@ impl<B: Buffer> PgPrimary<'_, B> {
         payload: Payload<B>,
     ) {
         let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
-        // Don't replicate the same journal record twice. A retried request appends no record, and
-        // arrives here with the record number (`ticket`) of its first attempt. A second mutation
-        // sequence number would overwrite the ticket's entry in `mutation_ids_by_journal_ticket`,
-        // and the first attempt would wait for ever.
+        // Don't replicate the same journal record twice. A retried request appends no record, so it
+        // arrives here with the record number (`ticket`) of its first attempt. Each record can be
+        // tracked as only one mutation. A second mutation would displace the first, and the first
+        // attempt would wait for ever.
         if term.last_journal_ticket.is_some_and(|last| ticket <= last) {
             return;
         }
@@ -723,9 +738,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
             else {
                 return;
             };
-            // A new replication stream sends only its first request, and waits for the reply. The
-            // reply tells which connection was used. All later requests must use that connection,
-            // to stay in order.
+            // All requests of a replication stream must use one connection, to stay in order. The
+            // I/O layer picks the connection for the first request, and reports its id with the
+            // result. So a new stream sends nothing more until that result has arrived.
             let has_capacity = stream.requests_in_flight < IN_FLIGHT_REQUESTS_PER_STREAM_MAX
                 && to_peer < IN_FLIGHT_REQUESTS_PER_PEER_MAX
                 && (stream.conn_id.is_some() || stream.next_position_in_stream == 0);
@@ -884,9 +899,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
         if m.replication_stream.take().is_some_and(|s| s.is_backfill_acked) {
             m.last_stream_break_at_ms = now_ms;
         } else {
-            // The backup never acked the end of this stream's backfill, so this backfill can't lead
-            // to its being marked as in sync. Stop waiting for the backup's acks, unless it is in
-            // sync or has acked an earlier backfill.
+            // The stream ended before the backup acked its whole backfill. So the backup won't be
+            // marked as in sync because of this stream. Stop waiting for the backup's acks, unless
+            // it is in sync already, or has acked an earlier backfill.
             m.has_sent_backfill_end &= m.has_acked_backfill;
             m.is_ack_required = m.is_in_sync || m.has_sent_backfill_end;
         }
@@ -937,7 +952,7 @@ impl<B: Buffer> PgPrimary<'_, B> {
         }
     }
 
-    // --- counting --------------------------------------------------------------------------------
+    // --- tracking which mutations are fully replicated -------------------------------------------
 
     /// Records that the mutation numbered `sequence` is durable in this primary's journal.
     /// `waiters` are the requests that waited for that journal record. They are resumed once the
@@ -968,9 +983,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
         self.stats.replication_waits += u64::from(waits);
     }
 
-    /// Wakes the requests that wait until the backups have data from before this core's term as
-    /// primary. Called after a backup has acked the backfill of a chunk or an inode. Each woken
-    /// request checks whether its own data has arrived, and otherwise waits again.
+    /// Wakes the requests that wait for the backfill of older data, which existed before this core
+    /// became primary. Called after a backup has acked the backfill of a chunk or an inode. Each
+    /// woken request checks whether its own data has arrived, and otherwise waits again.
     fn wake_waiters_on_backfill_progress(&mut self, pg: PgId) {
         let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
         let parts = |w: &DurabilityWaiter| {

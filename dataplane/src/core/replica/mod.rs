@@ -49,11 +49,11 @@ pub(crate) struct ReplicationState<B> {
     pub(crate) outgoing_backfills: Vec<copy::OutgoingPgBackfill<B>>,
     /// Number of unanswered replication requests to each other core.
     pub(crate) requests_in_flight_by_peer: HashMap<CoreRef, usize>,
-    /// Cores that cannot be reached.
+    /// The threads ("cores") of other data nodes that this primary cannot reach.
     pub(crate) unreachable_peers: HashMap<CoreRef, lead::UnreachablePeer>,
-    /// For each placement group, the number of the last journal record that this core appended in a
-    /// role that has ended: as a backup in an earlier replication stream, or in an earlier term as
-    /// primary. New work in the group waits until that record is durable.
+    /// For each placement group, the number of the last journal record that this core wrote in an
+    /// earlier role. An earlier role is an ended term as primary, or being a backup in an ended
+    /// replication stream. New work in the group waits until that record is durable.
     pub(crate) ended_stream_or_term_tickets: HashMap<PgId, ebb_store::JournalTicket>,
     /// Maps the number of a journal record that is not durable yet to the replicated mutation that
     /// the record holds. A value is (placement group, id of this core's term as primary, mutation
@@ -79,9 +79,9 @@ pub(super) struct PgPrimary<'a, B> {
 /// Tells a request why its wait for the acks of a placement group's backups has ended.
 #[derive(Clone, Copy)]
 pub(super) enum ReplicationOutcome {
-    /// The backups now have the mutations that the request waits for. During a backfill this may
-    /// also mean only that more data has arrived; the request then checks again whether it must
-    /// wait.
+    /// The backups now have the mutations that the waiting request needs. During a backfill,
+    /// `Ready` can also mean that the backups have got only a part of that data. The request then
+    /// checks again whether it must wait.
     Ready,
     /// This core's term as the placement group's primary has ended. The backups may lack the
     /// mutation that the request waited for, so the request must not succeed.

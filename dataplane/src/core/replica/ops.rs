@@ -16,19 +16,19 @@ use std::ops::RangeInclusive;
 pub(super) enum MutationTarget {
     Nothing,
     Chunk(InodeId, ChunkIndex),
-    /// The mutation affects all chunks of this inode. This is the target of `FlushDone`, which
-    /// marks a file's data as clean after its upload to S3.
+    /// The mutation affects all chunks of this inode. The mutation that marks a file's data as
+    /// clean after its upload to S3 (`FlushDone`) is of this kind.
     Scope(InodeId),
-    /// The target of the placeholder mutation number 0, which stands for all of the placement
-    /// group's data from before this core's term as primary. A backup may lack any of that data
-    /// until it is backfilled.
+    /// All data that the placement group had before this core became its primary. A backup may lack
+    /// any of that data until the backup is backfilled. So the data is tracked as if it were one
+    /// unreplicated mutation, with sequence number 0.
     Everything,
 }
 
 impl MutationTarget {
     /// Returns the inode that the mutation changes, and the chunk if it changes only one. The
-    /// mutation is indexed by this key, so that it is found when a backup acks the backfill of that
-    /// inode or chunk.
+    /// primary indexes its unreplicated mutations by this pair. When a backup acks the backfill of
+    /// an inode or chunk, the index tells which mutations that backup now has.
     fn inode_and_chunk(self) -> Option<(InodeId, Option<ChunkIndex>)> {
         match self {
             Self::Nothing | Self::Everything => None,
@@ -44,16 +44,16 @@ struct UnreplicatedMutation {
     waiters: Vec<DurabilityWaiter>,
 }
 
-/// Selects the mutations that a recent event, such as a backup's ack, may have made fully
-/// replicated. Only for these does the primary check whether their waiting requests can now be
+/// Says which mutations the primary checks again after an event, such as a backup's ack. Only these
+/// mutations can have become fully replicated, so that the requests that wait for them can be
 /// answered.
 #[derive(Clone, Debug)]
 pub(super) enum MaybeReplicatedMutations {
     All,
     Numbers(RangeInclusive<u64>),
     Chunk(InodeId, ChunkIndex),
-    /// Selects all mutations of this inode, whichever part of the file they change. Used after a
-    /// backup has acked the backfill of the whole inode.
+    /// Check whether any mutation of this inode, in any chunk, is fully replicated now. Used after
+    /// a backup has acked the backfill of the whole inode.
     Scope(InodeId),
 }
 
@@ -71,9 +71,9 @@ pub(super) struct UnreplicatedMutationTable {
 }
 
 impl UnreplicatedMutationTable {
-    /// Creates the table of unreplicated mutations for a core that begins a term as a placement
-    /// group's primary. The table starts with one placeholder, sequence number 0, which stands for
-    /// all mutations from before the term.
+    /// Creates the table when this data node becomes a placement group's primary. The table starts
+    /// with one entry, sequence number 0. That entry stands for all of the group's earlier
+    /// mutations, which a backup may still lack.
     pub(super) fn new() -> Self {
         let before =
             UnreplicatedMutation { target: MutationTarget::Everything, waiters: Vec::new() };
@@ -104,7 +104,7 @@ impl UnreplicatedMutationTable {
     }
 
     /// Records that the mutation numbered `sequence`, and so every earlier mutation, is durable on
-    /// this core.
+    /// the primary's own device.
     pub(super) fn mark_locally_durable(&mut self, sequence: u64) {
         self.locally_durable_sequence = self.locally_durable_sequence.max(sequence);
     }
@@ -119,8 +119,8 @@ impl UnreplicatedMutationTable {
         self.mutations_by_sequence.range(..=sequence_max).next_back().map(|(sequence, _)| *sequence)
     }
 
-    /// Returns the sequence number of a chunk's newest write that is durable on this core but not
-    /// fully replicated yet.
+    /// Returns the sequence number of a chunk's newest write that is durable on the primary's own
+    /// device but not fully replicated yet.
     pub(super) fn last_durable_write_sequence(
         &self,
         inode: InodeId,
@@ -150,9 +150,9 @@ impl UnreplicatedMutationTable {
         self.mutations_by_sequence.get(&sequence).is_some_and(|op| !op.waiters.is_empty())
     }
 
-    /// Removes and returns requests that wait until the backups have the data from before this
-    /// core's term as primary (sequence number 0). Takes only the requests for which `predicate` is
-    /// true; the others keep waiting.
+    /// Removes and returns the requests that wait for the backups to get the placement group's old
+    /// data, and for which `predicate` is true. The other requests keep waiting. Old data is what
+    /// was written before this core became the primary; it is tracked as sequence number 0.
     pub(super) fn take_waiters_for_earlier_terms(
         &mut self,
         predicate: impl Fn(&DurabilityWaiter) -> bool,
@@ -220,8 +220,9 @@ impl UnreplicatedMutationTable {
         waiters
     }
 
-    /// Returns all waiting tasks when the primary term ends. They must not be answered with
-    /// success, because members may lack their mutations.
+    /// Returns all waiting requests when this data node stops being the placement group's primary.
+    /// The requests must not succeed, because the backups may lack the mutations that the requests
+    /// waited for.
     pub(super) fn into_waiters(self) -> impl Iterator<Item = DurabilityWaiter> {
         self.mutations_by_sequence.into_values().flat_map(|op| op.waiters)
     }

@@ -23,7 +23,7 @@ pub(in crate::reactor_glue) const TLS_TAMPERED_ERROR: NetError = NetError::Os(Er
 /// connection holds no more than this.
 const SMALL_RECEIVE_BUFFER_BYTES: usize = 16 << 10;
 
-/// A caller's request to receive decrypted bytes into `buf[range]`, which is not complete yet.
+/// An unfinished receive: a caller waits for decrypted bytes in `buf[buf_range]`.
 #[derive(Debug)]
 struct PendingReceive {
     buf: Buf,

@@ -49,8 +49,8 @@ pub(super) enum NetEvent {
     /// cluster key or with its session's secret. The receiver of this event must call
     /// [`TlsReactor::accept_hello`] or [`TlsReactor::refuse_hello`].
     Hello(ConnId, Box<HelloRequest>),
-    /// The server that this core connected to has accepted the handshake, so the connection can be
-    /// used.
+    /// The other data node has accepted the handshake of this outgoing connection, so the
+    /// connection can be used.
     Welcomed(ConnId),
     /// A handshake failed. The connection is being closed.
     Failed(ConnId, HandshakeError),
@@ -315,7 +315,7 @@ impl TlsReactor {
         self.reactor.close_when_sent(conn);
     }
 
-    // --- after the handshake ---------------------------------------------------------------------
+    // --- Sending, receiving and closing, on connections whose handshake is complete ---
 
     /// Queues a message like [`Reactor::send`], and encrypts it if the connection uses TLS. The
     /// caller must limit the number of queued messages.

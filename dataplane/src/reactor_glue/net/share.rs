@@ -7,16 +7,16 @@ use std::time::Duration;
 /// While a core's thread is busy with requests, TLS handshakes may use at most 1/10 of its time.
 /// This is the denominator of that share.
 const HANDSHAKE_CPU_SHARE_DIVISOR: u64 = 10;
-/// The longest interval, in microseconds, from which handshakes can carry over unused CPU time.
-/// Their share is a tenth of these 20 ms, so a burst of handshakes takes about 2 ms at most in one
+/// Limits bursts of TLS handshakes. Handshakes can save up their unused share of the CPU for at
+/// most this many microseconds. Their share is a tenth, so a burst takes about 2 ms at most in one
 /// turn of the event loop.
 const HANDSHAKE_CPU_BURST_WINDOW_US: u64 = 20_000;
 
 #[derive(Debug, Default)]
 pub(super) struct HandshakeCpuBudget {
-    /// The earliest time at which handshake work may run again, in microseconds on the core's
-    /// clock. Each piece of handshake work moves this time forward by ten times the CPU time that
-    /// the work took.
+    /// The earliest time at which the thread may process TLS handshakes again, in microseconds on
+    /// the event loop's clock. CPU time that is spent on a handshake moves this time forward by ten
+    /// times that amount.
     next_allowed_at_us: u64,
 }
 

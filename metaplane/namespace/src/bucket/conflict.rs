@@ -1,7 +1,7 @@
-//! Resolves conflicts between a local file and an object that another program wrote at the same S3
-//! key (PROTOCOL §9). The other program's object keeps the name, and the local file is renamed to
-//! `name.conflict-<id>`. Both steps are one atomic command of the state machine. Nothing is lost or
-//! overwritten.
+//! Resolves conflicts between an unflushed file of this file system and an object that another
+//! program wrote at the same S3 key (PROTOCOL §9). The other program's object keeps the name, and
+//! the unflushed file is renamed to `name.conflict-<id>`. Both steps are one atomic command of the
+//! state machine. Nothing is lost or overwritten.
 
 use crate::limits::KEY_BYTES_MAX;
 use crate::state::tables::CommandContext;
@@ -28,7 +28,7 @@ impl CommandContext<'_> {
         s3_key: &str,
         object: &ForeignObject,
     ) -> FsResult<()> {
-        // The object at this key belongs to the other program now, so the inode gives the key up.
+        // Another program has written its own object at this S3 key, so the inode gives the key up.
         // If the file's unmodified bytes were in the overwritten object, they are gone: reading
         // them returns EIO, never zeros (I4). A flush can then upload the file only if all of its
         // bytes were rewritten.

@@ -40,14 +40,16 @@ use rkyv::{Archive, Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct DanglingS3Requests {
     precondition: ExpectedObject,
-    /// If the requests have an If-Match precondition: the size in bytes of the S3 object that it
-    /// names, if known. An object of another size can't have the same etag.
+    /// The size in bytes of the S3 object whose etag `precondition` requires (If-Match). `None` if
+    /// the size is unknown, or no etag is required. An object of another size can't have the same
+    /// etag.
     if_match_object_bytes: Option<u64>,
     /// One entry per S3 request that was given up: the random number that identifies the request,
     /// and the change that S3 would make by executing it.
     mutations_by_request_nonce: Vec<(u128, S3ObjectMutation)>,
-    /// When the signature of the last of these given-up S3 requests expires. After that time, S3
-    /// can execute none of them.
+    /// The latest expiry time among the signatures of the S3 requests in
+    /// `mutations_by_request_nonce`. These requests got no reply, and S3 may still execute them
+    /// until this time.
     signatures_expire_at: UnixNanos,
 }
 
@@ -60,29 +62,35 @@ pub(crate) struct PlannedUpload<'a> {
     /// If the upload is a server-side copy: the etag of the source object, which the new object
     /// will have, too.
     pub(crate) copy_source_etag: Option<&'a str>,
-    /// Set if the upload reuses unmodified bytes of the object that is now at the same S3 key. The
-    /// values are the uploaded file's inode and the etag of that object.
+    /// Set if the upload will overwrite the file's own S3 object, and takes the file's unmodified
+    /// bytes from that object. Holds (the file's inode, the etag of the object to be overwritten).
     pub(crate) backing_object_inode_and_etag: Option<(InodeId, &'a str)>,
 }
 
 /// How an object is sent to S3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UploadPartMode {
-    /// A single PUT for an object of up to 16 MiB, and a multipart upload for a larger object.
+    /// The default upload method: a single PUT for an object of up to 16 MiB, and a multipart
+    /// upload for a larger object.
     Usual,
-    /// A multipart upload, even if the object is small enough for a single PUT. This gives the
-    /// object another etag than a PUT of the same bytes would.
+    /// A multipart upload, even if the object is small enough for a single PUT. The object then
+    /// gets another etag than a PUT of the same bytes would give it. So it can't match the If-Match
+    /// of an earlier, timed-out request that S3 may still execute.
     Parts,
 }
 
-/// This bit of `meta_version` in a [`S3ObjectMutation::Store`] is set if the object is sent as a
-/// multipart upload.
+/// The record of an upload ([`S3ObjectMutation::Store`]) has the version of the file's attributes
+/// in its field `meta_version`. This spare bit of that field is set if a multipart upload is
+/// forced. A PUT and a multipart upload of the same bytes give different etags, so their records
+/// must not compare equal.
 const META_VERSION_MULTIPART_FLAG: u64 = 1 << 63;
 
 impl S3ObjectMutation {
-    /// If `self` is an upload and `part_mode` forces a multipart upload, sets the multipart flag in
-    /// `meta_version`. The flag matters when two uploads are compared, because the same bytes get
-    /// another etag in a multipart upload than in a PUT.
+    /// If `self` is an upload, and `part_mode` forces a multipart upload, marks `self` as
+    /// multipart. The mark is a spare bit in the upload's attribute version, `meta_version`.
+    ///
+    /// The same bytes get another etag in a multipart upload than in a PUT. With the mark, `==`
+    /// doesn't mistake one of these uploads for a harmless repetition of the other.
     pub(crate) fn with_upload_part_mode(mut self, part_mode: UploadPartMode) -> Self {
         if let (Self::Store { meta_version, .. }, UploadPartMode::Parts) = (&mut self, part_mode) {
             *meta_version |= META_VERSION_MULTIPART_FLAG;
@@ -97,9 +105,9 @@ fn is_multipart_etag(etag: &str) -> bool {
 }
 
 impl DanglingS3Requests {
-    /// Whether S3 could overwrite or delete the object that `upload` would create, by executing one
-    /// of these given-up requests late. That is possible if the new object could get the etag that
-    /// the requests' If-Match names.
+    /// Whether one of the S3 requests in `self` could later overwrite or delete the object that
+    /// `upload` would create. These requests got no reply, but S3 may still execute them. They can
+    /// do harm if the new object could get the etag that their If-Match names.
     fn could_overwrite_upload(
         &self,
         upload: &PlannedUpload<'_>,
@@ -125,19 +133,26 @@ impl DanglingS3Requests {
             return true;
         }
         let Some((inode, base)) = upload.backing_object_inode_and_etag else { return false };
-        // One case is safe: the new upload is built from the very object that the given-up requests
-        // name in If-Match, and all of these requests are uploads of the same file. They were built
-        // from that object too. So if one of them is executed late, its object still has all of the
-        // file's unmodified bytes.
+        // The old, unanswered requests could overwrite the new object, but in one case that loses
+        // no data. The case has two conditions:
+        // - The new upload takes its unmodified bytes from the object that the old requests name in
+        //   If-Match.
+        // - All old requests are uploads of the same file, and so took their unmodified bytes from
+        //   that same object.
+        //
+        // Whichever upload S3 executes last, the result has all of the file's unmodified bytes.
         let own = |what: &S3ObjectMutation| matches!(what, S3ObjectMutation::Store { inode: i, .. } if *i == inode);
         !(base == etag && self.mutations_by_request_nonce.iter().all(|(_, what)| own(what)))
     }
 }
 
 impl S3KeyState {
-    /// Remembers an S3 request that the leader has given up on, but that S3 may still execute until
-    /// `signatures_expire_at`. Call this before changing `self.expected_object`, because that value
-    /// is recorded as the request's precondition.
+    /// Remembers an S3 request that got no reply, and that S3 may still execute until
+    /// `signatures_expire_at`.
+    ///
+    /// The request was sent with `self.expected_object` as its If-Match or If-None-Match
+    /// precondition, and this function reads the precondition from there. So call it before
+    /// changing that field.
     pub(crate) fn add_dangling_s3_request(
         &mut self,
         nonce: u128,
@@ -168,9 +183,10 @@ impl S3KeyState {
         self.dangling_s3_requests.retain(|d| d.signatures_expire_at > now);
     }
 
-    /// Removes the given-up S3 request with this nonce, and returns the change that the request
-    /// made. Call this when an object with that nonce was found in S3, which proves that S3
-    /// executed the request after all.
+    /// Removes a request from this key's list of S3 requests that never got a reply, and returns
+    /// the change that the request made. `nonce` is the request's random id, which an upload puts
+    /// into its object's metadata. Call this when an object with that id was found, which proves
+    /// that S3 executed the request after all.
     fn take_dangling_s3_request(&mut self, nonce: u128) -> Option<S3ObjectMutation> {
         let mut found = None;
         for d in &mut self.dangling_s3_requests {
@@ -188,40 +204,44 @@ impl S3KeyState {
         self.dangling_s3_requests.iter().any(|d| d.signatures_expire_at <= now)
     }
 
-    /// Returns the time until which S3 may still execute a given-up request for this key, which is
-    /// when the last signature expires. Returns `None` if the key has no such request.
+    /// Returns the time until which S3 may still execute one of this key's requests that never got
+    /// a reply. S3 can execute a request until the request's signature expires. Returns `None` if
+    /// the key has no such request.
     pub(crate) fn dangling_requests_expire_at(&self) -> Option<UnixNanos> {
         self.dangling_s3_requests.iter().map(|d| d.signatures_expire_at).max()
     }
 
-    /// Whether the key has the maximum number of dangling requests, which were given up without a
-    /// reply. A request whose signature has expired still counts until the leader has looked the
-    /// key up, because S3 may have executed the request.
+    /// Whether this S3 key has the maximum number of requests that never got a reply, and whose
+    /// effect is unknown. A request still counts after its signature has expired, because S3 may
+    /// have executed it before. It stops counting when the leader has checked which object is at
+    /// the key.
     fn has_max_dangling_requests(&self) -> bool {
         self.dangling_s3_requests.iter().map(|d| d.mutations_by_request_nonce.len()).sum::<usize>()
             >= DANGLING_S3_REQUESTS_PER_KEY_MAX
     }
 
-    /// Chooses between a single PUT and a multipart upload, so that the new object's etag matches
-    /// the If-Match of no dangling request. Such a request was given up, but S3 may still execute
-    /// it, and would then overwrite the new object. Returns `None` if neither choice is safe, and
-    /// the upload must wait.
+    /// Chooses between a single PUT and a multipart upload, which give the same bytes different
+    /// etags. Returns `None` if neither choice is safe, and the upload must wait.
+    ///
+    /// The danger comes from earlier requests for this key that never got a reply: S3 may still
+    /// execute them. If the new object got the etag in such a request's If-Match, that request
+    /// could overwrite the new object.
     pub(crate) fn choose_safe_upload_part_mode(
         &self,
         upload: &PlannedUpload<'_>,
     ) -> Option<UploadPartMode> {
         let forms: &[UploadPartMode] = match upload.copy_source_etag {
-            // A server-side copy is multipart exactly if its source object was, so the copy gets
-            // the same etag as the source. Readers check the etag, and so they see no change,
-            // however late S3 executes the copy.
+            // A server-side copy must get the same etag as its source, so it is multipart exactly
+            // if the source was. Readers name the etag in their GETs. With an unchanged etag their
+            // GETs keep working, however late S3 executes the copy.
             Some(known) if is_multipart_etag(known) => &[UploadPartMode::Parts],
             Some(_) => &[UploadPartMode::Usual],
             None if (1..=STRIPE_BYTES).contains(&upload.object_bytes) => {
                 &[UploadPartMode::Usual, UploadPartMode::Parts]
             }
-            // The upload can't choose between a PUT and a multipart upload to get another etag. All
-            // empty objects have the same etag, and objects above 16 MiB are always multipart
-            // uploads.
+            // There is no choice here that could keep the new etag from matching an old request's
+            // If-Match. All empty objects have the same etag, and objects above 16 MiB are always
+            // multipart uploads.
             None => &[UploadPartMode::Usual],
         };
         let is_hit = |part_mode| {
@@ -243,9 +263,10 @@ impl S3KeyState {
             || self.dangling_s3_requests.iter().any(|d| d.precondition == ExpectedObject::Absent)
     }
 
-    /// Whether the object that `upload` has just created, with `etag`, is still in danger. That is
-    /// so if a different request was given up but may still be executed by S3, and its If-Match
-    /// names an older object with this same etag.
+    /// Whether an earlier S3 request could still overwrite or delete the object that `upload` has
+    /// just created with `etag`. That needs a request that never got a reply, so that S3 may still
+    /// execute it. The request must differ from `upload`, and its If-Match must name this same
+    /// etag.
     pub(crate) fn can_dangling_request_overwrite(
         &self,
         upload: &S3ObjectMutation,
@@ -269,9 +290,9 @@ impl StateReader<'_> {
         self.keys_with_dangling_requests_where(limit, |_| true)
     }
 
-    /// Returns up to `limit` S3 keys whose object can't be deleted yet, because S3 may still
-    /// execute an earlier, given-up request for the key. Each key comes with the time when the last
-    /// of these requests' signatures expires.
+    /// Returns up to `limit` S3 keys whose object can't be deleted yet. The reason is an earlier
+    /// request for the key that never got a reply, and that S3 may still execute. Each key comes
+    /// with the time after which S3 can no longer do so.
     pub fn s3_keys_with_delayed_delete(&self, limit: usize) -> FsResult<Vec<(String, UnixNanos)>> {
         match self.counter(StateCounter::PendingKeys)? {
             0 => Ok(Vec::new()),
@@ -319,13 +340,14 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Records an object that S3 created late, by executing an upload that this cluster had given
-    /// up on. The next request for the key then expects this object's etag.
+    /// Records an object that was created by one of this cluster's own uploads, after the cluster
+    /// had stopped waiting for S3's reply. The next request for the key then expects the new
+    /// object's etag.
     ///
-    /// If the late object has replaced the backing S3 object of the same file, the late object
-    /// becomes the file's backing object. That is safe: the late object was built from the old
-    /// backing object, and the data that was dirty then is still dirty on the data nodes. The file
-    /// doesn't become clean.
+    /// The new object may have overwritten the object that held the same file's unmodified bytes.
+    /// The file then reads these bytes from the new object. That is safe: the upload had copied
+    /// them from the old object. The data that was dirty at that time is still dirty on the data
+    /// nodes, and the file doesn't become clean.
     pub(crate) fn record_late_s3_object(
         &mut self,
         s3_key: &str,
@@ -350,9 +372,9 @@ impl CommandContext<'_> {
             length: found.size,
             truncated_to_bytes: b.valid_bytes().min(found.size),
         });
-        // Each hard link of the file has its own S3 copy of the old backing object. These copies
-        // needn't be made again: with the file's dirty data on top, the old and the new object give
-        // the same content.
+        // The file now reads its unmodified bytes from the late upload's object. Each hard link of
+        // the file has its own S3 copy of the previous object, and these copies needn't be made
+        // again. The two objects differ only in ranges that are still dirty.
         self.save_inode(n)?;
         self.save_s3_key_state(s3_key, &state)
     }

@@ -26,8 +26,8 @@ use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
 /// Maximum number of tombstones (records of recently deleted S3 keys) to scan before importing a
 /// directory from an S3 listing. The scan checks that nothing below the directory was deleted since
-/// the listing began. If the limit leaves that unclear, the directory is skipped, and a later
-/// listing imports it.
+/// the listing began. If the scan reaches this limit without an answer, the directory is skipped,
+/// and a later listing imports it.
 const TOMBSTONES_SCANNED_MAX: usize = 1_000;
 
 impl CommandContext<'_> {
@@ -140,8 +140,13 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Whether this cluster owns the object at a listed key (for a directory: any object below it),
-    /// or has deleted that object since the listing began. Such a key must not be imported.
+    /// Whether a key from an S3 listing must not be imported, because this cluster already handles
+    /// the key. That is so in these cases:
+    /// - The key's object holds an inode's data.
+    /// - The cluster tracks an upload or a delete for the key.
+    /// - The cluster has deleted the object since the listing began.
+    ///
+    /// For a directory, any such key below the directory counts too.
     fn is_s3_key_managed_by_cluster(
         &self,
         s3_key: &str,
@@ -157,9 +162,9 @@ impl CommandContext<'_> {
             return Ok(ours);
         }
         let below = |table| key(table, &[s3_key.as_bytes()]);
-        // Look for an S3 key below the directory that this cluster manages. The first table has the
-        // keys whose object belongs to an inode. The second has the keys with unfinished requests,
-        // which may still create an object.
+        // Check whether this cluster already uses any S3 key below the directory. The first table
+        // has the keys whose object belongs to an inode. The second has the keys with unfinished
+        // requests, which may still create an object.
         Ok(r.has_key_with_prefix(&below(INODE_BY_S3_KEY_TABLE))
             || r.has_key_with_prefix(&below(S3_KEY_STATE_TABLE))
             || self.has_key_deleted_since_listing(s3_key, listing_command_sequence)?)
@@ -186,9 +191,8 @@ impl CommandContext<'_> {
         if tombstones.len() < TOMBSTONES_SCANNED_MAX {
             return Ok(false);
         }
-        // Too many keys below the prefix were deleted to read all of their records. Instead, go
-        // through the deletes since the listing began, in the whole bucket, and look for one below
-        // the prefix.
+        // The prefix has too many records of deleted keys to scan them all. Instead, scan the
+        // deletes since the listing began, in the whole bucket, and look for one below the prefix.
         let from = key(TOMBSTONES_BY_AGE_TABLE, &[&be_bytes(listing_command_sequence + 1)]);
         let since = r.scan_prefix(&[TOMBSTONES_BY_AGE_TABLE], Some(&from), TOMBSTONES_SCANNED_MAX);
         let here =
@@ -309,9 +313,10 @@ impl CommandContext<'_> {
     /// Updates an inode after another S3 writer has replaced or deleted the inode's object. Returns
     /// whether the change was applied.
     ///
-    /// The change is skipped if the inode has dirty data, or no longer has the etag and the object
-    /// lineage that the leader saw when it checked S3. An unflushed rename or attribute change
-    /// doesn't prevent the update, and stays dirty.
+    /// The change is skipped if the inode has dirty data. It is also skipped if the inode's object
+    /// has changed since the leader checked S3. That shows in the etag, or in `object_lineage`,
+    /// which counts replacements by other writers. An unflushed rename or attribute change doesn't
+    /// prevent the update, and stays dirty.
     pub(crate) fn try_apply_outside_change(&mut self, a: &OutsideS3Change) -> FsResult<bool> {
         let Some(mut n) = self.reader().find_inode(a.inode)? else { return Ok(false) };
         let Some(backing) = n.layout.backing_object.clone() else { return Ok(false) };
@@ -337,7 +342,9 @@ impl CommandContext<'_> {
         match &a.new_object {
             Some(o) if o.etag == backing.etag => {
                 // The etag is unchanged, so the content is too. But another S3 writer may have
-                // rewritten the object with other attributes in its metadata.
+                // rewritten the object with other attributes in its metadata. Load the attributes
+                // again, unless the inode has unflushed changes or hard links. If they were never
+                // loaded, `set_attrs_from_head` below does that.
                 let again = n.flush_phase == FlushPhase::Clean
                     && n.has_loaded_s3_attrs
                     && !n.has_hard_links();
@@ -359,9 +366,10 @@ impl CommandContext<'_> {
                     truncated_to_bytes: o.size,
                 });
                 n.etag = Etag::from_s3_etag(&o.etag);
-                // Fence the writers of the old content: a new write generation invalidates their
-                // signed access grants. Also cap the sizes that these writers may still report, so
-                // that a late report can't make the new content longer.
+                // Fence the clients that were writing the old content: a new write generation
+                // invalidates their signed access grants. Such a client may still report how far it
+                // has written. Limit these reports to the new object's size, so that they can't
+                // make the file longer.
                 n.cap_past_writes_at_offset(o.size);
                 n.write_generation = n.write_generation.next();
                 n.highest_fenced_generation = n.write_generation;
@@ -438,9 +446,9 @@ impl CommandContext<'_> {
         object.map_or(Ok(()), |o| self.import_foreign_object(&backing.key, o))
     }
 
-    /// Lets an imported directory inherit its parent's replication policy, as mkdir would, if the
-    /// directory has no marker (the empty object `dir/`) in S3. Without that object, S3 has no
-    /// attributes for the directory.
+    /// Lets an imported directory inherit its parent's replication policy, as mkdir would. This
+    /// applies only if S3 has no marker object `dir/` for the directory. A directory with a marker
+    /// object gets its attributes from that object's metadata instead.
     fn inherit_xattrs_if_no_s3_marker(
         &mut self,
         n: &mut Inode,

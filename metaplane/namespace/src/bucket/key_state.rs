@@ -53,8 +53,9 @@ pub(crate) struct InFlightS3Request {
     pub(crate) mutation: S3ObjectMutation,
     /// The leader doesn't know whether S3 executed the request, and must look the key up (again).
     pub(crate) is_outcome_unknown: bool,
-    /// For how many more nanoseconds S3 may execute the request, counted from the moment when the
-    /// leader gives the request up. Set when the request's reply is lost; 0 until then.
+    /// For how long S3 may still execute this request after the leader has stopped waiting for it,
+    /// in nanoseconds. S3 can execute a request until its signature expires. The value is 0 unless
+    /// the request's reply was lost.
     pub(crate) remaining_signature_ttl_ns: i64,
     /// How the object is sent to S3, or `None` if this S3 request is not an upload. S3 servers
     /// differ in which preconditions they support for each upload method.
@@ -86,8 +87,10 @@ pub(crate) enum S3ObjectMutation {
         generation: Generation,
         length: u64,
         /// The version of the inode's attributes that the upload puts into the object's metadata.
-        /// The highest bit is set if a multipart upload is forced. That makes two uploads of the
-        /// same bytes compare as different when their etags differ (R79).
+        ///
+        /// The highest bit is a flag: it is set if a multipart upload is forced. A PUT and a
+        /// multipart upload of the same bytes give different etags, so their records must not
+        /// compare equal (R79).
         meta_version: u64,
     },
     Delete,
@@ -111,9 +114,12 @@ pub(crate) struct S3KeyState {
 }
 
 impl S3KeyState {
-    /// Whether the leader's background loop has to attend to this S3 key. That is so if the object
-    /// must be deleted, if a request's outcome must be looked up, or if S3 may still execute a
-    /// given-up request. An upload that is running normally doesn't count.
+    /// Whether the leader's background loop has work for this S3 key. That is so in these cases:
+    /// - The key's object must be deleted.
+    /// - A request got no reply, and its outcome must be looked up, or S3 may still execute it.
+    /// - A request other than an upload is in flight.
+    ///
+    /// An upload in flight needs no such work, unless its reply is lost.
     pub(crate) fn has_pending_leader_work(&self) -> bool {
         self.needs_delete
             || !self.dangling_s3_requests.is_empty()
@@ -164,14 +170,16 @@ impl StateReader<'_> {
     /// Returns up to `limit` S3 keys after `after_key` for which the leader has work. There are
     /// three kinds of work:
     ///
-    /// - `Delete`: delete the key's object. The leader first logs the command `KeyBegin` with a new
-    ///   request nonce.
+    /// - `Delete`: delete the key's object. The leader first logs the command `KeyBegin`, with a
+    ///   new request nonce (random id).
     /// - `Resolve`: look up the outcome of a request that got no reply. The leader logs the result
-    ///   directly with `KeyDone`, under that request's nonce. If the work names no inode, the
-    ///   request was a delete. The result is then `Deleted` if the key is absent, `Failed` if the
-    ///   expected etag is still there, and otherwise `Foreign`.
-    /// - `FinalCheck`: look up whether S3 executed a given-up request before its signature expired
-    ///   (R32). The leader first logs `FinalCheckBegin`.
+    ///   directly with `KeyDone`, under that request's nonce.
+    /// - `FinalCheck`: look once more for the effect of a request that got no reply, now that its
+    ///   signature has expired (R32). The leader first logs `FinalCheckBegin`.
+    ///
+    /// A `Resolve` whose `inode` is `None` is for a delete. Its result is `Deleted` if the key is
+    /// absent, `Failed` if the expected etag is still there, and `Foreign` if another writer's
+    /// object is there.
     ///
     /// With `in_flight` set, all requests in flight are returned as `Resolve` too. A new leader
     /// asks for that once.
@@ -274,8 +282,9 @@ impl StateReader<'_> {
         Ok(self.s3_key_state(s3_key)?.is_some_and(|state| state.needs_delete))
     }
 
-    /// Whether the S3 request with this nonce may still be sent: it is the key's current request,
-    /// and no leader has marked its result as unknown.
+    /// Whether the request with this nonce (random id) is still logged as the one running request
+    /// for `s3_key`, with an outcome that no leader has marked as unknown. Only then may the
+    /// request be sent to S3.
     pub fn is_s3_request_in_flight(&self, s3_key: &str, nonce: u128) -> FsResult<bool> {
         let attempt = self.s3_key_state(s3_key)?.and_then(|state| state.in_flight_request);
         Ok(attempt.is_some_and(|a| a.request_nonce == nonce && !a.is_outcome_unknown))
@@ -293,8 +302,10 @@ impl StateReader<'_> {
 
 impl CommandContext<'_> {
     /// Saves the state of an S3 key. To keep the table small, deletes the key's record instead if
-    /// the state can be derived: no request is pending, and the expected object is that of the
-    /// inode that owns the key, or none if no inode does.
+    /// the record would add nothing. That is so if both of these hold:
+    /// - No request or delete is pending for the key.
+    /// - `expected_object`, the etag that the key should have in S3, follows from the key's inode.
+    ///   Without an inode, the key is expected to be absent.
     pub(crate) fn save_s3_key_state(&mut self, s3_key: &str, state: &S3KeyState) -> FsResult<()> {
         let was = self.reader().s3_key_state(s3_key)?.is_some_and(|k| k.has_pending_leader_work());
         let k = key(S3_KEY_STATE_TABLE, &[s3_key.as_bytes()]);
@@ -341,9 +352,9 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Decides again whether this cluster's object at an S3 key must be deleted. It must if no
-    /// inode has its data in that object, and no existing file or directory has the path that maps
-    /// to that key (I6).
+    /// Decides again whether this cluster's object at an S3 key must be deleted. The object is kept
+    /// if it holds an inode's data, or if the path of an existing file or directory maps to its
+    /// key. Otherwise it must be deleted (I6).
     pub(crate) fn recompute_needs_delete(&mut self, s3_key: &str) -> FsResult<()> {
         let Some(mut state) = self.reader().s3_key_state(s3_key)? else { return Ok(()) };
         if state.in_flight_request.is_some() {
@@ -358,8 +369,11 @@ impl CommandContext<'_> {
     }
 
     /// Marks a DELETE as in flight for each of these S3 keys, so that the request is in the Raft
-    /// log before it is sent. A key is skipped if an inode needs it again, or if another request
-    /// for it is in the way. Returns the keys for which the leader may now send the DELETE.
+    /// log before it is sent. Returns the keys for which the leader may now send the DELETE.
+    ///
+    /// A key is skipped if an inode needs it again, or if another request for it is in flight. It
+    /// is also skipped while earlier requests that got no reply make a delete unsafe
+    /// (`must_delay_delete`).
     pub(crate) fn begin_s3_delete_requests(
         &mut self,
         keys_and_nonces: &[(String, u128)],
@@ -368,9 +382,9 @@ impl CommandContext<'_> {
         for (s3_key, nonce) in keys_and_nonces {
             let Some(state) = self.reader().s3_key_state(s3_key)? else { continue };
             if let Some(a) = &state.in_flight_request {
-                // The key already has an S3 request in flight. If the nonce (the request's random
-                // id) is the same, this command is a repetition, and the leader may send the
-                // request. Otherwise the delete must wait.
+                // Only one S3 request per key may be in flight. If that request has the same nonce
+                // (random id), it is this very DELETE: the leader has logged it twice, and may send
+                // it. Otherwise the DELETE must wait.
                 if a.request_nonce == *nonce {
                     begun_keys.push(s3_key.clone());
                 }
@@ -391,10 +405,12 @@ impl CommandContext<'_> {
         Ok(begun_keys)
     }
 
-    /// Begins the last lookup of each of these S3 keys, which shows whether S3 executed a given-up
-    /// request late (R32). A key is skipped unless the signature of such a request has expired, and
-    /// no request is in flight. Returns the keys that the leader should now look up. No other
-    /// request for a key starts during its lookup.
+    /// Begins a final check for each of these S3 keys. The check finds out whether S3 executed an
+    /// earlier request that never got a reply (R32). Returns the keys that the leader should now
+    /// look up in S3.
+    ///
+    /// A key's check begins only if the earlier request's signature has expired, and no request is
+    /// in flight. No other request for the key starts during the check.
     pub(crate) fn begin_late_object_checks(
         &mut self,
         keys_and_nonces: &[(String, u128)],
@@ -429,10 +445,11 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Records that the S3 request with this nonce got no reply, so that the leader must look the
-    /// key up. If the lookup doesn't find the request's object, the leader gives the request up.
-    /// From that moment, S3 is assumed to be able to execute the request for another
-    /// `signature_ttl_ms` (R33).
+    /// Records that the S3 request with this nonce got no reply. The leader must then look the key
+    /// up in S3, to see whether the request took effect.
+    ///
+    /// If it didn't, the leader gives the request up. But S3 may still execute the request, for
+    /// `signature_ttl_ms` after the leader has given up (R33).
     pub(crate) fn record_lost_s3_reply(
         &mut self,
         nonce: u128,
@@ -444,8 +461,9 @@ impl CommandContext<'_> {
             return Ok(());
         };
         if a.mutation == S3ObjectMutation::FinalCheck {
-            // This "request" is only the lookup for late objects, and the leader that began it has
-            // died. A lookup changes nothing in S3, so just forget it. The next leader repeats it.
+            // The operation in flight is only a read-only check of the key, and the leader that
+            // began the check has died. The check changes nothing in S3, so just forget it. The
+            // next leader repeats it.
             state.in_flight_request = None;
             self.kv.delete(&key(S3_REQUEST_NONCE_TABLE, &[&nonce.to_be_bytes()]));
             self.save_s3_key_state(&s3_key, &state)?;
@@ -521,8 +539,9 @@ impl CommandContext<'_> {
                 if let S3MutationResult::LateObject(found) = result {
                     self.record_late_s3_object(&s3_key, found)?;
                 }
-                // Forget the expired given-up requests only if the lookup in S3 succeeded. After a
-                // failure they stay, which makes the leader repeat the lookup.
+                // This lookup checked whether S3 executed old requests that never got a reply. If
+                // the lookup succeeded, forget those whose signatures have expired. If it failed,
+                // keep them, which makes the leader repeat the lookup.
                 if !matches!(result, S3MutationResult::Failed(_)) {
                     let mut state = self.reader().stored_or_derived_s3_key_state(&s3_key)?;
                     state.drop_expired_dangling_requests(self.now);
@@ -569,7 +588,8 @@ impl CommandContext<'_> {
             self.kv.delete(&key(TOMBSTONE_TABLE, &[&age_key[9..]]));
             self.kv.delete(&age_key);
             // The record of this delete is gone now. An S3 listing that began before the delete
-            // could bring the deleted name back, so refuse all listings that old from now on.
+            // could bring the deleted name back. So from now on, refuse every listing that began
+            // before the delete.
             self.kv.set_counter(StateCounter::OldestListing, sequence);
             count -= 1;
         }

@@ -6,10 +6,10 @@
 //!
 //! 1. The file is renamed to `name.conflict-<id>` at once. The other program's object, if there is
 //!    one, gets the old name.
-//! 2. The next flush uploads the dirty ranges as separate objects. Meanwhile the flush stays in its
-//!    phase `Sealing`, so the file takes no writes.
-//! 3. One command replaces the file by a directory of these objects. Only then does the data count
-//!    as clean (I3).
+//! 2. The next flush uploads each modified range as a separate object. The file takes no writes
+//!    meanwhile, because the flush stays in its first phase, `Sealing`.
+//! 3. The file is atomically replaced by a directory that contains these objects. Only then does
+//!    the data count as clean (I3).
 //!
 //! If the file is truncated to zero or overwritten completely before that flush, it no longer needs
 //! the lost object, and is uploaded as usual.
@@ -48,8 +48,9 @@ impl CommandContext<'_> {
             return Ok(());
         }
         let object = match &c.actual_content {
-            // The new object is this cluster's own: S3 executed an upload that had been given up.
-            // That upload was built from the replaced object, so no data is lost.
+            // The unexpected object is this cluster's own: S3 has executed an earlier upload that
+            // never got a reply. That upload included the unmodified bytes of the object that it
+            // overwrote, so no data is lost.
             UnexpectedS3KeyContent::LateObject(found) => {
                 return self.record_late_s3_object(&c.expected_key, found);
             }
@@ -58,17 +59,20 @@ impl CommandContext<'_> {
         };
         let (object_lineage, old_etag) = (n.layout.object_lineage, Some(c.expected_etag.clone()));
         let change = OutsideS3Change { inode: id, object_lineage, old_etag, new_object: object };
-        // If the file was renamed, and its object is still at the old S3 key, then the other S3
-        // writer meant the old name. Its change must not replace the content of the file under the
-        // new name.
+        // The file may have been renamed while its object is still at the old S3 key. Another
+        // program that then writes or deletes that key means the file's old name. Its change must
+        // not replace the content of the file under the new name.
         let renamed =
             self.reader().s3_key_of_inode(&n)?.as_deref() != Some(c.expected_key.as_str());
         if renamed && n.is_file() && n.flush_phase == FlushPhase::Dirty {
             if n.is_backing_object_replaced() {
-                // The file is already marked to be uploaded from the data nodes' caches. If the
-                // file's own flush still needs the replaced object, then the caches lack some
-                // bytes, and those are lost. The flush of a hard link only copies within S3, so its
-                // failure proves nothing.
+                // An earlier call has already found that the renamed file's S3 object was
+                // overwritten. It told the flush to take all bytes from the data nodes' caches
+                // instead. If that flush now asks for the S3 object again, the caches lack some
+                // bytes, and those are lost.
+                //
+                // But the report may come from the flush of another hard link (`c.inode` differs).
+                // Such a flush only copies within S3, so it says nothing about the caches.
                 let own = id == c.inode;
                 return if own {
                     self.mark_backing_object_lost(n, &c.expected_key, change.new_object.as_ref())
@@ -84,9 +88,10 @@ impl CommandContext<'_> {
             n.advance_to_unsealed_generation();
             return self.save_inode(n);
         }
-        // A file without dirty data simply follows the change in S3, and nothing more is needed.
-        // Also stop here if the flush of a hard link found the change: only the file's own flush
-        // can tell whether unmodified bytes are lost.
+        // If the file has no dirty data, update it to match what is now in S3; nothing more is
+        // needed. Also stop here if the report comes from the flush of another hard link of the
+        // file (`c.inode` differs). Only the file's own flush can tell whether unmodified bytes are
+        // lost.
         if self.try_apply_outside_change(&change)? || id != c.inode {
             return Ok(());
         }
@@ -111,8 +116,9 @@ impl CommandContext<'_> {
         }
         let id = n.id;
         if n.is_in_job_dir() {
-            // This is a job's temporary file. Its program has no use for fragments of the file, so
-            // don't rescue the dirty ranges: abandon the whole file.
+            // This is a temporary file of a program that runs under `ebb job run`. That program has
+            // no use for fragments of the file. So don't save the modified ranges: mark the whole
+            // file as lost.
             return self.abandon_file_dirty_data(id);
         }
         // Check whether the file already has a name of the form `name.conflict-<id>`, from an
@@ -121,8 +127,9 @@ impl CommandContext<'_> {
             && self.reader().s3_key_of_inode(&n)?.as_deref() != Some(s3_key);
         let mut state = self.reader().stored_or_derived_s3_key_state(s3_key)?;
         if state.in_flight_request.is_some() {
-            // Change nothing while a request for this S3 key is in flight. After that request has
-            // ended, the file's next flush will find again that its object was replaced or deleted.
+            // Change nothing while a request for this S3 key is in flight. Skipping is safe: the
+            // file's next flush will again notice that the file's S3 object is gone, and this
+            // function will run again.
             return Ok(());
         }
         let owned = self.reader().inode_backed_by_s3_key(s3_key)? == Some(id);
@@ -155,9 +162,9 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Completes the rescue of a file whose backing S3 object was lost. The file's dirty ranges are
-    /// already uploaded as separate objects. This replaces the file by a directory that has one
-    /// file, named `<offset>-<length>`, for each range.
+    /// Saves what is left of a partly modified file whose S3 object, with the unmodified bytes, was
+    /// lost. The modified ranges are already uploaded as separate objects. This replaces the file
+    /// by a directory that has one file, named `<offset>-<length>`, for each range.
     pub(crate) fn replace_file_with_rescued_ranges(
         &mut self,
         r: &RescuedDirtyRanges,
@@ -172,7 +179,9 @@ impl CommandContext<'_> {
             _ => return Ok(()),
         };
         let (id, parent, name, named) = (n.id, n.parent, n.name.clone(), n.nlink > 0);
-        // A user who may read the file may list the directory.
+        // Derive the mode of the new directory that replaces the damaged file. Each read bit of the
+        // file also sets the execute bit, so that whoever could read the file can enter the
+        // directory.
         let mode = 0o700 | n.mode() | ((n.mode() & 0o444) >> 2);
         let owner = Permissions { mode, uid: n.uid, gid: n.gid };
         let attrs = AttrsFromS3Object {
@@ -187,8 +196,9 @@ impl CommandContext<'_> {
         };
         let replaced = n.is_backing_object_replaced();
         if named {
-            // The inode is about to be removed, so later writes to it would be lost. Raise
-            // `object_lineage`, so that the handles that are still open get ESTALE.
+            // The inode is about to be removed, so later writes to it would be lost. Make the
+            // handles that are still open fail with ESTALE: a handle is stale once the inode's
+            // `object_lineage` counter has risen.
             n.layout.object_lineage = Lineage(n.layout.object_lineage.0 + 1);
         }
         self.abort_flush(n, f)?;
@@ -226,7 +236,8 @@ pub(crate) fn depends_on_lost_backing_object(n: &crate::state::inode::Inode) -> 
         && n.layout.backing_object.as_ref().is_some_and(|b| b.valid_bytes() > 0)
 }
 
-/// Whether `name` contains the suffix `.conflict-<id>` of this inode.
+/// Whether the inode `id` was already renamed because of a conflict with another S3 writer. That is
+/// so if `.conflict-<id>` occurs anywhere in `name`.
 fn has_conflict_suffix(name: &[u8], id: InodeId) -> bool {
     let mark = format!(".conflict-{:x}", id.0);
     name.windows(mark.len()).any(|w| w == mark.as_bytes())

@@ -4,9 +4,9 @@
 //!
 //! - `ingest` applies a listing or a HEAD, and creates inodes for new objects.
 //! - `unmappable` records S3 keys that are no valid path, such as `a//b`.
-//! - `conflict` renames a dirty local file if another program has put an object at the file's key.
-//! - `lost_base` rescues the dirty ranges of a file if another program has replaced the object with
-//!   the file's other bytes.
+//! - `conflict` renames a dirty file if another program has put an object at the file's key.
+//! - `lost_base` saves the modified ranges of a file whose unmodified bytes are lost, because
+//!   another program has replaced the file's object.
 //!
 //! Writing to the bucket:
 //!

@@ -35,8 +35,9 @@ impl StateReader<'_> {
         let below = key(UNMAPPABLE_S3_KEY_TABLE, &[self.s3_prefix_of_dir(dir)?.as_bytes()]);
         for (k, _) in self.scan_prefix(&below, None, UNMAPPABLE_S3_KEYS_SCANNED_MAX) {
             let s3_key = str::from_utf8(&k[1..]).map_err(|_| corrupt("key"))?;
-            // A recorded key doesn't block the rename or rmdir if it maps to an inode by now, or if
-            // this cluster manages its object.
+            // This S3 key had no valid path when it was listed, but that may have changed. It no
+            // longer blocks the rename or rmdir if it maps to an inode by now. Nor does it if this
+            // cluster uses the key for an inode's data, or tracks an upload or a delete for it.
             let known = self.inode_at_key(s3_key)?.is_some()
                 || [S3_KEY_STATE_TABLE, INODE_BY_S3_KEY_TABLE]
                     .iter()

@@ -53,10 +53,11 @@ impl StateReader<'_> {
         Ok(missing)
     }
 
-    /// Whether `INODE_BY_S3_KEY_TABLE` must map the key of the inode's S3 object to this inode. It
-    /// must if the inode is clean, or if the object is at the key of the inode's current path. A
-    /// renamed inode that awaits its flush is exempt, because another program may have replaced the
-    /// object at the old key.
+    /// Whether `INODE_BY_S3_KEY_TABLE` must list this inode as the owner of its S3 object.
+    ///
+    /// The table must list every inode that has an object, with two exceptions. One is an inode
+    /// whose object is lost. The other is a renamed inode that awaits its flush: its object is
+    /// still at the old key, where another program may have replaced it.
     pub(crate) fn must_be_in_key_owner_table(&self, n: &Inode) -> FsResult<bool> {
         let Some(b) = n.layout.backing_object.as_ref().filter(|_| !n.is_backing_object_lost) else {
             return Ok(false);
@@ -120,7 +121,8 @@ impl StateReader<'_> {
                 let n = self.find_inode(id)?;
                 let backing = n.as_ref().and_then(|n| n.layout.backing_object.as_ref());
                 // The inode may have moved to another metadata shard. Its old S3 key then stays in
-                // this table, until the inode's new shard has uploaded the file under its new key.
+                // this shard's `INODE_BY_S3_KEY_TABLE`, until the new shard has uploaded the file
+                // under its new key.
                 let went = n.is_none()
                     && (id == OTHER_SHARD_PLACEHOLDER_INODE
                         || self.new_shard_of_moved_inode(id).is_some());

@@ -91,9 +91,9 @@ impl StateReader<'_> {
         n.nlink > 0 || self.is_open(n.id) || self.is_retained_for_open_leases(n.id)
     }
 
-    /// Returns `false` if an inode is marked as clean, although S3 lacks its current size or
-    /// attributes at the key of its path. An inode may be clean only when S3 has it (I3). Inodes
-    /// that are not clean always pass.
+    /// Checks that an inode that is marked as clean is really in S3 (I3). Its object must be at the
+    /// key of the inode's path, and have the inode's current size and attributes. Returns `false`
+    /// if not. Inodes that are not clean always pass.
     ///
     /// While `has_pending_dir_renames` is set, the object may still be at its old key.
     pub(crate) fn matches_s3_object_if_clean(

@@ -33,9 +33,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of records that one call of [`NamespaceChecker::check_next_page`] reads.
 const RECORDS_PER_STEP: usize = 1_000;
-/// Limits the memory of one test of `ebb fsck`: that each pending truncate has a notification
-/// queued for the data nodes. For this test, the checker collects the inodes that have such a
-/// notification. If there are more than this many, it skips the test.
+/// Maximum number of truncated inodes that `ebb fsck` keeps in memory. It collects them to verify
+/// that each pending truncate has a notification queued for the data nodes. With more inodes than
+/// this, that test is skipped.
 const TRACKED_TRUNCATED_INODES_MAX: usize = 1 << 20;
 
 /// All tables of the store, in the order in which `ebb fsck` checks them.
@@ -247,8 +247,9 @@ impl NamespaceChecker {
         }
     }
 
-    /// Counts one record of the table that the key `k` belongs to, if the state machine keeps a
-    /// count of that table's records. At the end of the check, the two counts are compared.
+    /// Adds one to the checker's own count of the records in the table that the key `k` belongs to.
+    /// This is done only for tables of which the state machine stores a record count. At the end of
+    /// the check, the checker's count is compared with the stored count.
     fn add_record_to_recount(&mut self, k: &[u8]) {
         let counter = match k[0] {
             INODE_TABLE => StateCounter::Inodes,

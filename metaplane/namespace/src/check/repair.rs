@@ -23,9 +23,10 @@ impl Repairer<'_, '_> {
         for repair in repairs {
             self.repair(repair)?;
         }
-        // A repair of a count adds a difference to that count, so it must not be applied twice.
-        // Each such repair names the value that `StateCounter::Repairs` had during the check.
-        // Incrementing that counter makes all repairs of counts from earlier checks void.
+        // A wrong counter is repaired by adding a difference, so that repair must not be applied
+        // twice. Each such repair carries the value that `StateCounter::Repairs` had when `ebb
+        // fsck` ran, and is ignored if the value has changed. So incrementing `Repairs` here
+        // prevents a repetition.
         if repairs.iter().any(|r| matches!(r, Repair::Count { .. } | Repair::Usage { .. })) {
             self.context.kv.increment_counter(StateCounter::Repairs)?;
         }
@@ -78,10 +79,10 @@ impl Repairer<'_, '_> {
         }
         for pg in self.context.reader().pgs_with_dirty_data(&n)? {
             if !self.context.reader().may_pg_have_dirty_data_as_of(pg, id, u64::MAX)? {
-                // The record's value says since which command the placement group may have dirty
-                // data of the inode. That is unknown here, so use the safe value 0. A lost node of
-                // the group then counts as possibly having the only copy, no matter when the node
-                // was lost.
+                // The record's value should be the sequence number of the command that made the
+                // inode dirty in this placement group. That number is unknown here, so use the safe
+                // value 0: dirty since the beginning. A lost node of the group then counts as
+                // possibly having the only copy, no matter when the node was lost.
                 let place = key(PG_DIRTY_INODE_TABLE, &[&pg.0.to_be_bytes(), &be_bytes(id.0)]);
                 self.context.kv.put(&place, &be_bytes(0));
             }
@@ -364,9 +365,9 @@ impl Repairer<'_, '_> {
             let theirs =
                 self.context.reader().s3_key_state(&other)?.and_then(|k| k.in_flight_request);
             if theirs.is_some_and(|a| a.request_nonce == nonce) {
-                // Two S3 keys have a request in flight with the same nonce, the random number that
-                // must identify one request. The index by nonce points to the other key, so forget
-                // the request of this key.
+                // Two S3 keys, `s3_key` and `other`, have a request in flight with the same nonce.
+                // That random id must be unique. The table that maps nonces to keys names `other`,
+                // so forget the request of `s3_key`.
                 state.in_flight_request = None;
                 self.context.save_s3_key_state(s3_key, &state)?;
                 return self.context.recompute_needs_delete(s3_key);

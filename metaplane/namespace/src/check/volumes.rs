@@ -70,8 +70,9 @@ impl NamespaceChecker {
         charged_quota_account_ids(n.volume).for_each(|id| {
             self.recounted_volume_usage.entry(id).or_default().add_amount_deltas(by)
         });
-        // An inode whose path can't be resolved has no correct volume to compare with, so skip it
-        // here. `check_inode_record` reports such an inode as an orphan.
+        // Compare the inode's stored volume id with the volume that follows from its parent
+        // directory. Skip an inode whose path can't be resolved: `check_inode_record` reports that
+        // inode as an orphan.
         if !r.is_reassigning_inode_volumes()?
             && let Ok(right) = r.derive_volume_from_parent(n)
             && right != n.volume

@@ -27,15 +27,16 @@ use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
 /// Minimum number of inode numbers to reserve for a client that has directory delegations, and so
-/// creates files locally. The target is three times the number of creates in the client's latest
-/// change batch, but at least this many.
+/// creates files locally. A busy client gets more: three times the number of files that it reported
+/// as created in its latest batch of changes.
 const RESERVED_INODE_NUMBERS_MIN: u64 = 32;
 /// How far a client's clock may be ahead of the metadata leader's clock, in nanoseconds. If a
 /// client reports a ctime that is further in the future, the leader's time is used instead.
 const CLIENT_CLOCK_AHEAD_NS_MAX: i64 = 10_000_000_000;
-/// How much a client may still send after its directory delegations were recalled, in change
-/// batches of the maximum size. Further changes are dropped. A client's queue of changes is smaller
-/// than this, so a client that obeys the recall loses nothing.
+/// Limits the changes that a client may still send after its directory delegations were recalled.
+/// The limit in bytes is this number times the maximum size of one batch of changes. Further
+/// changes are dropped. A client's queue holds less than that, so a client that obeys the recall
+/// loses nothing.
 pub(crate) const CHANGE_BATCHES_AFTER_RECALL_MAX: usize = 4;
 
 /// The working state while a batch's consecutive changes in one directory are applied. The
@@ -211,9 +212,10 @@ impl CommandContext<'_> {
             })?;
             self.update_longest_key_suffix(id, pending.longest_name_bytes)?;
         }
-        // Recall the session's delegations if further local creates in this directory might have to
-        // be refused. One cause is that the directory has become part of a volume since it was
-        // delegated, and none of that volume's quota is reserved for the session.
+        // A client with a delegation creates files without asking, so the leader must be able to
+        // accept them all. Recall the session's delegations if that is no longer certain for this
+        // directory. For example, the directory may have become part of a volume in which no quota
+        // is reserved for the session.
         let (r, volume) = (self.reader(), pending.dir.volume);
         let is_reserved = pending.delegation_state.has_quota_reserved_in_volume(volume)
             || r.reservable_dir_entry_count(volume_with_quota_limits(volume))?.is_none();

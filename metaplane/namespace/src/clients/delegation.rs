@@ -23,9 +23,9 @@ use ebb_metaplane_protocol::batch::{
 use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
 use ebb_metaplane_protocol::shards::shard_of_inode;
 
-/// Maximum number of entries in a session's list of the volumes in which it has delegated
-/// directories. Further volumes are recorded as one entry `VolumeId::NONE`, which stands for any
-/// volume.
+/// A session's record lists the volumes that contain its delegated directories. This is the maximum
+/// length of that list. Any further volumes are recorded as one entry `VolumeId::NONE`, which
+/// stands for any volume.
 const DELEGATED_VOLUMES_PER_SESSION_MAX: usize = 16;
 
 impl StateReader<'_> {
@@ -58,9 +58,9 @@ impl StateReader<'_> {
         self.find_inode(dir)?.map_or(Ok(None), |n| self.other_delegation_holder(&n, session))
     }
 
-    /// Checks whether another session's delegation keeps `session` from using an inode, and returns
-    /// the delegated directory if so. For a directory, the delegation of that directory counts. For
-    /// a file with a single name, the delegation of its parent counts.
+    /// Returns the directory whose delegation to another session keeps `session` from using
+    /// `inode`, if there is one. If `inode` is a directory, that can only be `inode` itself. If
+    /// `inode` is a file with a single name, it can only be the file's parent.
     pub fn conflicting_delegated_dir_by_id(
         &self,
         inode: InodeId,
@@ -77,10 +77,11 @@ impl StateReader<'_> {
         Ok(match n.nlink {
             _ if n.is_dir() => self.other_delegation_holder(n, session)?.map(|_| n.id),
             1 if n.parent != InodeId::ROOT => {
-                // Another session's delegation of the parent doesn't block `session` if `session`
-                // has the file open. A directory is never delegated while another session has a
-                // file in it open, so this file was renamed into the directory later. The
-                // delegation's holder doesn't change such a file locally.
+                // If `session` has the file open, it may use the file although the parent is
+                // delegated to another session. That is safe, because the delegation's holder
+                // doesn't change this file locally. The file must have been renamed into the
+                // directory after the delegation began: a directory is never delegated while
+                // another session has one of its files open.
                 let holder = self.other_holder_of_dir_delegation(n.parent, session)?;
                 holder.filter(|_| !self.is_open_by_session(session, n.id)).map(|_| n.parent)
             }
@@ -113,9 +114,9 @@ impl StateReader<'_> {
         Ok(own)
     }
 
-    /// Whether one session holds the delegations of both a directory and its parent. A client may
-    /// change a delegated directory's mode and owner locally only in that case, because other
-    /// clients can otherwise see these attributes by listing the parent.
+    /// Whether one session holds the delegations of both a directory and its parent. A client needs
+    /// both to change the directory's mode and owner locally. Without the parent's delegation,
+    /// other clients could list the parent and see outdated attributes.
     pub fn shares_delegation_holder_with_parent(&self, dir: InodeId) -> FsResult<bool> {
         let n = self.inode(dir)?;
         Ok(self.delegation_holder(&n)?
@@ -140,12 +141,14 @@ impl StateReader<'_> {
             .map(|t| t.delegation_epoch))
     }
 
-    /// Returns the sessions that may hold directory delegations in `volume`, each with its current
-    /// delegation epoch.
+    /// Returns the sessions that may hold directory delegations in `volume`. Each comes with its
+    /// delegation epoch, a counter that rises when the session returns all of its delegations at
+    /// once.
     ///
-    /// Two values of `volume` are special. [`VolumeId::NONE`] selects all volumes. The
-    /// pseudo-volume that has the common quota of a user's jobs selects the volumes of all these
-    /// jobs.
+    /// Two values of `volume` are special:
+    /// - [`VolumeId::NONE`] selects all volumes.
+    /// - A user's `VolumeId::all_jobs_pseudo_volume` selects the volumes of all jobs of that user,
+    ///   which share one quota.
     pub fn delegation_holders_and_epochs(
         &self,
         volume: VolumeId,
@@ -202,8 +205,9 @@ impl StateReader<'_> {
     }
 
     /// Whether the quota of `volume` allows a delegation to this session. Each of the session's
-    /// reserved inode numbers can become a new file without the leader's consent. So that many
-    /// directory entries must already be reserved in the quota, or still be available.
+    /// reserved inode numbers can become a new file without the leader's consent. So the quota
+    /// needs one directory entry for each of these numbers, either already reserved for the session
+    /// or still available.
     fn can_reserve_delegation_quota(
         &self,
         delegation_state: &DelegationState,
@@ -220,16 +224,16 @@ impl StateReader<'_> {
                 || delegation_state.reserved_inodes.count() <= names_left))
     }
 
-    /// Whether a directory is eligible for delegation. It is only if a client that creates files
-    /// there locally, and reports them later in a change batch, gets the same result as the leader
-    /// would have produced.
+    /// Whether a directory is eligible for delegation. Under a delegation, a client creates files
+    /// locally and reports them later, in batches. So a directory is eligible only if the client's
+    /// creates give the same result as the leader's would.
     pub(crate) fn can_accept_change_batches(&self, dir: &Inode) -> FsResult<bool> {
         let shard = self.shard()?;
         Ok(dir.id != InodeId::ROOT
             && dir.nlink > 0
-            // A client derives the id of a locally created inode from the directory's id, which
-            // encodes a metadata shard and a pool of placement groups. So the directory's id must
-            // name this shard, and the directory must have no replication policy that asks for
+            // An inode id encodes the inode's metadata shard and its pool of placement groups. A
+            // client that creates an inode locally copies both from the directory's id. That is
+            // right only if the directory's id names this shard, and no replication policy asks for
             // another pool.
             && shard_of_inode(dir.id, shard.shard_count) == shard.index
             && self.replication_policy(dir)?.is_none()
@@ -252,10 +256,12 @@ impl StateReader<'_> {
             && self.check_job_dir_accepts_changes(&n).is_ok()
             && self.may_stay_delegated(&n)?
             && self.s3_prefix_of_dir(dir)?.len() <= DELEGATED_DIR_PREFIX_BYTES_MAX
-            // A delegation's holder decides locally about an rmdir of this directory or its
-            // subdirectories. The holder doesn't know two reasons for which the leader refuses an
-            // rmdir: S3 keys that are no valid path, and the root of a volume. So delegate only if
-            // neither applies.
+            // The client that gets the delegation will decide locally about an rmdir of this
+            // directory or its subdirectories. But only the leader knows two obstacles to an rmdir,
+            // so delegate only if neither exists:
+            // - S3 has objects below the directory that the file system can't show, such as
+            //   `dir//x`.
+            // - The directory is or contains the root of a volume.
             && self.check_no_unmappable_s3_keys_below(dir).is_ok()
             && (self.volume_of(&n)? != VolumeId::NONE
                 || self.check_not_volume_root_or_ancestor(&*self.inode(n.parent)?, &n.name).is_ok());
@@ -352,9 +358,9 @@ impl CommandContext<'_> {
                 break;
             }
             names_left -= inodes.len() as u32;
-            // Recall the directory and its files from other clients' caches. The session that gets
-            // the delegation may change them at once. So its reply is held back until the other
-            // clients have dropped their cached copies (R53).
+            // Tell other clients to drop the directory and its files from their caches, because the
+            // session that gets the delegation may change them at once. The reply that gives the
+            // session the delegation is held back until the other clients have done so (R53).
             inodes
                 .iter()
                 .filter(|n| !n.is_dir())
@@ -417,13 +423,13 @@ impl CommandContext<'_> {
 }
 
 impl DelegationState {
-    /// Computes how much quota to reserve for a session that creates files locally, in each volume
-    /// where it has delegations:
+    /// Computes how much quota to reserve for a session with directory delegations. Such a session
+    /// creates files without asking the leader. In each volume where it has delegations, it needs:
     ///
     /// - One directory entry for each inode number that is reserved for the session.
-    /// - Bytes of small files (inline data), as many as the session may still send before a recall
-    ///   takes effect. These are reserved only for a session that authenticated with a user's
-    ///   token.
+    /// - Space for the contents of small files (inline data). This is the most that the session can
+    ///   still send once the leader has decided to recall its delegations. This space is reserved
+    ///   only for a session that authenticated with a user's token.
     pub(crate) fn quota_reservation(&self, session: SessionId) -> SessionQuotaReservation {
         let volumes =
             self.volumes_with_delegations.iter().filter(|volume| **volume != VolumeId::NONE);
@@ -453,8 +459,9 @@ impl DelegationState {
 
 impl Inode {
     /// Whether this inode is a directory that is currently delegated to `session`. The directory
-    /// must name the session's current delegation epoch. An older epoch means that the session has
-    /// since returned all of its delegations.
+    /// records its holder, and the holder's delegation epoch at the time of the delegation. That
+    /// counter rises when the session returns all of its delegations at once, so an older value
+    /// means that the delegation has ended.
     pub(crate) fn is_delegated_to(
         &self,
         session: SessionId,

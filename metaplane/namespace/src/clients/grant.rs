@@ -23,8 +23,9 @@ impl Inode {
     }
 
     /// Prepares the inode before a client gets permission to write it on the data nodes, up to the
-    /// offset `write_end`. Marks the inode as dirty, and raises `write_offset_limit`. If a flush
-    /// has closed the current write generation, also starts the next one.
+    /// offset `write_end`. Marks the inode as dirty, and raises `write_offset_limit`. If a flush to
+    /// S3 has sealed the file's earlier writes, advances the write generation, so that new writes
+    /// belong to the next flush.
     pub(crate) fn prepare_for_write_grant(
         &mut self,
         write_end: u64,
@@ -33,9 +34,9 @@ impl Inode {
         self.check_write_grant_allowed(write_end)?;
         self.raise_write_offset_limit(self.size.max(write_end))?;
         self.advance_to_unsealed_generation();
-        // Replace an etag that is the MD5 of the content now, before any write. Readers may see new
-        // bytes before the writer reports its writes to the metadata plane, and the MD5 would then
-        // be wrong (R128).
+        // If the file's etag is the MD5 of its content, replace the etag before any write. Readers
+        // may see new bytes before the writer reports its writes to the metadata plane, and the MD5
+        // would then be wrong (R128).
         if self.etag.is_md5() {
             self.renew_etag();
         }

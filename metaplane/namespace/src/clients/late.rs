@@ -1,16 +1,16 @@
-//! Applies change batches of an ended session (PROTOCOL R143). A client changes delegated
-//! directories locally, and queues the changes. If its session ends before the queue is sent, the
-//! client sends these batches in its next session.
+//! Applies the changes that a client still had queued when its session ended (PROTOCOL R143). A
+//! client changes delegated directories locally, and sends the changes in batches. If the session
+//! ends first, the client sends the remaining batches in its next session.
 //!
-//! The state machine keeps an ended session's last batch number and reserved inode numbers. So such
-//! a batch, too, is applied only once, and its new files get the inode numbers that the client has
+//! The state machine keeps an ended session's last batch number and reserved inode numbers. So a
+//! late batch is also applied only once. Its new files get the inode numbers that the client has
 //! already shown to programs.
 //!
-//! Other clients may have used the directories since the session ended. The batch leaves alone what
-//! they have changed or have open. The order of the Raft log decides what came later; no clock is
-//! used. A delegation lasts until its session ends. So each of the batch's changes counts as made
-//! by the command that ended the session. Any use by another client has a higher command sequence
-//! number ([`LastCommandSequences`]).
+//! Other clients may have used the directories since the session ended. A late batch leaves alone
+//! what they have changed or have open. No clock is needed to recognise their work, because
+//! commands in the Raft log are numbered ([`LastCommandSequences`]). The queued changes all get the
+//! number of the command that ended the session and its delegations. Any use by another client has
+//! a higher number.
 
 use crate::StateReader;
 use crate::state::client_records::{DelegationState, Session};
@@ -31,9 +31,11 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// changes from a session that has ended. These can be applied only while that session is
 /// remembered.
 const ENDED_SESSIONS_PER_USER_MAX: u64 = 16_384;
-/// Maximum number of replacement files that are created for one ended session
-/// ([`EndedSessionBatchState::replaced_inode_id_pairs`]). A replacement is needed if a small file's
-/// bytes arrive after the session's end, and the still empty file was flushed or opened meanwhile.
+/// Maximum length of [`EndedSessionBatchState::replaced_inode_id_pairs`].
+///
+/// A client may send a small file's bytes after its session has ended. If the still empty file was
+/// flushed or opened meanwhile, it can't take the bytes, and a new file replaces it. This limits
+/// the number of such new files per ended session.
 const REPLACED_FILES_PER_SESSION_MAX: usize = 64;
 
 /// What the state machine remembers about a session that has ended. The session's client may still
@@ -51,9 +53,9 @@ pub(crate) struct EndedSessionBatchState {
     /// The first directory in which the session's latest change batch could not be applied
     /// completely. It is kept so that a retry of that batch gets the same directory in its reply.
     first_dir_with_dropped_changes: Option<InodeId>,
-    /// Pairs of (original file, replacement file). A client may create a small file in one change
-    /// batch, and send its bytes in a later batch. If the empty original was flushed or opened in
-    /// between, the bytes go into a new file.
+    /// Pairs of (original file, replacement file). A client may create a small file first, and send
+    /// its bytes later. If the empty original was flushed to S3 or opened in between, it can't take
+    /// the bytes any more. A replacement file is then created for them.
     replaced_inode_id_pairs: Vec<(InodeId, InodeId)>,
 }
 
@@ -64,9 +66,9 @@ struct EndedSession {
 }
 
 impl EndedSessionBatchState {
-    /// Translates an inode id in a change batch of an ended session. If a replacement file was
-    /// created to take that inode's bytes, returns the replacement's id. Otherwise returns the id
-    /// unchanged.
+    /// Returns the id of the file that has replaced `original_id`, or else `original_id` itself. A
+    /// new file is replaced if its bytes arrive after the client's session has ended, and the empty
+    /// file was flushed or opened meanwhile.
     pub(crate) fn remap_replaced_inode(&self, original_id: InodeId) -> InodeId {
         self.replaced_inode_id_pairs
             .iter()
@@ -74,15 +76,15 @@ impl EndedSessionBatchState {
             .map_or(original_id, |(_, new)| *new)
     }
 
-    /// Whether another client has changed the inode after the end of the session that `self`
-    /// describes. A queued change from that session must not undo such a change.
+    /// Whether another client has changed the inode since this session ended. The ended session's
+    /// unsent changes, which arrive late, must not undo the other client's change.
     pub(crate) fn was_changed_since_session_end(&self, n: &Inode) -> bool {
         n.last_command_sequences.modified_sequence > self.ended_at_command_sequence
     }
 
-    /// Whether another client has changed the inode, opened it for writing, or locked it, after the
-    /// end of the session that `self` describes. A queued change from that session must not remove
-    /// or overwrite such a file.
+    /// Whether another client has changed the inode, opened it for writing, or locked it, since
+    /// this session ended. If so, the ended session's unsent changes, which arrive late, must not
+    /// remove or overwrite the inode.
     pub(crate) fn was_used_since_session_end(&self, n: &Inode) -> bool {
         n.last_command_sequences.written_or_locked_sequence > self.ended_at_command_sequence
     }
@@ -105,12 +107,14 @@ fn total_charged_inline_bytes(changes: &[DelegatedChange]) -> u64 {
 }
 
 impl StateReader<'_> {
-    /// Whether changes from an ended session fit the directory's quota. For a session of a token
-    /// user, the changes may also exceed the owner's share of inline data (small files' bytes) only
-    /// a little.
+    /// Whether changes that arrive after their session's end stay within two limits:
+    ///
+    /// - The directory's quota.
+    /// - If the session used a token: the limit on inline data (small files' bytes in the metadata
+    ///   plane). This limit is looser here than usual.
     ///
     /// No quota is reserved for an ended session. Without this check, a user could let many
-    /// sessions end, and then send their change batches to bypass both limits.
+    /// sessions end, and then send their queued changes to bypass these limits.
     fn has_quota_for_batched_changes(
         &self,
         ended_session_id: SessionId,
@@ -158,8 +162,8 @@ impl StateReader<'_> {
     }
 
     /// Returns the inode of directory `id`, if changes that were queued in an ended session may be
-    /// applied there. The ended session must have been in a position to hold the directory's
-    /// delegation, and the directory must still be eligible for delegation.
+    /// applied there. The session must have held at least one delegation, and its user must still
+    /// be allowed to write the directory. The directory must also still be eligible for delegation.
     fn dir_for_ended_session_batch(
         &self,
         ended_session_id: SessionId,
@@ -171,10 +175,12 @@ impl StateReader<'_> {
         else {
             return Ok(None);
         };
-        // The leader has checked the user's rights only for directories that existed when this
-        // change batch arrived, so check again here. A directory that is still marked as delegated
-        // to the ended session is allowed. Any other directory must be in a volume where that
-        // session had delegations, and the user must not have lost rights since.
+        // Check that a token's user may write this directory. The leader has checked only the
+        // directories that existed when the changes arrived. Either of these is enough:
+        //
+        // - The directory is still marked as delegated to the session that queued the changes.
+        // - That session had delegations in the directory's volume, and the user has lost no rights
+        //   since.
         let may_write = match ended
             .batch_state
             .token_info
@@ -190,12 +196,12 @@ impl StateReader<'_> {
         Ok((may_write && !n.is_moving_shards() && self.can_accept_change_batches(&n)?).then_some(n))
     }
 
-    /// Checks whether a change batch from an ended session can be applied now. Returns those of the
-    /// batch's directories that are delegated at present. The leader must recall these delegations
-    /// first; an empty list means that the batch can be applied.
+    /// Returns the directories whose delegations the leader must recall before it applies `batch`.
+    /// The batch has the changes that a client still had queued when its session ended. An empty
+    /// list means that the batch can be applied now.
     ///
     /// Returns `None` if the batch would change nothing, for example because it is a retry. Fails
-    /// with `Again` or `ShuttingDown` if the batch must wait for another reason.
+    /// with `Again` or `ShuttingDown` if the batch must wait for something other than a recall.
     pub fn dirs_to_recall_for_ended_session(
         &self,
         sender: SessionId,
@@ -227,9 +233,8 @@ impl StateReader<'_> {
 
     /// Returns the inode ids of the regular files that a batch removes.
     pub fn files_removed_by_batch(&self, batch: &ChangeBatch) -> Vec<InodeId> {
-        // Include a removed file in the result only if its parent really is `change.dir`. The
-        // leader has checked the user's rights for that directory only, and the client could name
-        // any inode.
+        // Accept a `Remove` change only if the file really is in `change.dir`. The client could
+        // name any inode, but the leader has checked the user's rights only for that directory.
         let is_there = |change: &&DelegatedChange| {
             matches!(change.kind, DelegatedChangeKind::Remove { .. })
                 && change.dir != InodeId::ROOT
@@ -325,10 +330,10 @@ impl CommandContext<'_> {
                 changes,
             )? {
                 applied.dirs_with_dropped_changes.push(changes[0].dir);
-                // Some changes in this directory could not be applied. Then all later changes of
-                // the session are dropped too, because they may depend on these. The exception is a
-                // directory that was removed, or that belonged to a job that has ended: changes
-                // there would be gone anyway.
+                // Changes in this directory were dropped. So drop all of the session's later
+                // changes too, because they may depend on the dropped ones. But carry on if the
+                // directory was removed, or its job has ended: the dropped changes would have
+                // vanished with the directory.
                 ended.batch_state.has_dropped_a_change |=
                     match self.reader().dir_inode(changes[0].dir) {
                         Ok(dir) => self.reader().check_job_dir_accepts_changes(&dir).is_ok(),
@@ -347,12 +352,12 @@ impl CommandContext<'_> {
         Ok(applied)
     }
 
-    /// Creates a new file to take a small file's bytes (inline data) that arrive after their
-    /// session has ended. This is needed if the original, still empty file was flushed or opened in
-    /// the meantime.
+    /// Creates a new file to take the bytes that were meant for the small, still empty file `old`.
+    /// This is needed if the bytes arrive after their session has ended, and `old` was flushed or
+    /// opened meanwhile.
     ///
-    /// The new file replaces the original. But if another client has used the original, both are
-    /// kept, and the new file is named `name.conflict-<id>`.
+    /// The new file replaces `old`. But if another client has changed `old`, opened it for writing
+    /// or locked it, both files are kept. The new file is then named `name.conflict-<id>`.
     pub(crate) fn create_file_for_inline_data(
         &mut self,
         ended_session_state: &mut EndedSessionBatchState,
@@ -384,9 +389,9 @@ impl CommandContext<'_> {
         let Ok(OpOutcome::Attr(made)) = self.publish_file_atomically(SessionId(0), &file) else {
             return Ok(None);
         };
-        // Creating the replacement file has updated the directory's mtime and ctime. Undo that:
-        // programs on the client created the file earlier, and must not see the directory change
-        // again.
+        // Creating the new file in place of `old` has updated the directory's mtime and ctime. Undo
+        // that: to programs on the client it is the file that they created earlier, so the
+        // directory must not change again.
         self.update_inode(parent_dir, |dir| (dir.mtime, dir.ctime) = (before.mtime, before.ctime))?;
         ended_session_state.replaced_inode_id_pairs.push((old.id, made.inode));
         let mut new = self.reader().inode(made.inode)?;

@@ -277,9 +277,9 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Takes a file's append lock for a session, and returns an access grant that lets the session
-    /// write the file on the data nodes. Also opens the file, unless `handle` is an open handle of
-    /// it.
+    /// Prepares a session to append to a file. Takes the file's append lock, which makes other
+    /// sessions' appends wait. Returns the session's permission (access grant) to write the file on
+    /// the data nodes. If `handle` is `None`, also opens the file.
     pub(crate) fn lock_and_open_for_append(
         &mut self,
         session: SessionId,

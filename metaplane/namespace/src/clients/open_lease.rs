@@ -16,8 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl Inode {
     /// Returns the S3 key that this inode occupies in the bucket: the key of its object, or else
-    /// the key to which it is being uploaded. Returns `None` if there is no such key, other than a
-    /// temporary key below `.ebb/`.
+    /// the key to which it is being uploaded. Temporary keys below `.ebb/` are ignored.
     fn occupied_s3_key(&self) -> Option<&str> {
         let stored = self
             .layout
@@ -40,16 +39,16 @@ impl StateReader<'_> {
         self.0.get(&key(OPEN_LEASE_SESSION_TABLE, &[&be_bytes(session.0)])).is_some()
     }
 
-    /// Returns the sessions that are registered for open leases. These sessions might have files
-    /// open for reading that only the leader's memory records.
+    /// Returns the sessions that may open files for reading without a Raft log entry. The leader
+    /// records such an open only in its memory, as an "open lease".
     pub fn open_lease_sessions(&self) -> FsResult<Vec<SessionId>> {
         let all = self.scan_prefix(&[OPEN_LEASE_SESSION_TABLE], None, usize::MAX);
         all.into_iter().map(|(k, _)| Ok(SessionId(u64_at(&k, 1)?))).collect()
     }
 
     /// Returns up to `limit` unlinked files, with ids above `after`, that are not deleted yet
-    /// because a client might still be reading them. Such a client has no handle in the replicated
-    /// state, only an open lease in the leader's memory.
+    /// because a client might still be reading them. The replicated state can't tell: some opens
+    /// for reading are recorded only in the leader's memory.
     pub fn unlinked_leased_files(
         &self,
         after: Option<InodeId>,
@@ -129,8 +128,8 @@ impl StateReader<'_> {
     ) -> FsResult<Option<(Attr, FileAccessGrant)>> {
         let n = match self.file_inode(inode) {
             Ok(n) => n,
-            // The inode is gone, or is the internal inode that represents an additional hard link,
-            // which clients can't open. Fall back to a regular open, which returns the right error.
+            // The inode is gone, or is only the internal record of a hard link, which clients can't
+            // open. Fall back to a regular open, which returns the right error.
             Err(FsError::Stale) => return Ok(None),
             Err(e) => return Err(e),
         };
@@ -174,9 +173,9 @@ impl CommandContext<'_> {
         Ok(true)
     }
 
-    /// Deletes unlinked files that were kept in case a client was reading them without a handle
-    /// (under an open lease). The leader has now found that no client does. A file that has a
-    /// regular open handle stays until that handle is closed.
+    /// Deletes unlinked files that were kept only because a client might still be reading them. The
+    /// leader tracks such readers in its memory, and has now found none. A file that has a regular
+    /// open handle stays until that handle is closed.
     pub(crate) fn delete_unlinked_files(&mut self, inodes: &[InodeId]) -> FsResult<()> {
         for &inode in inodes {
             let place = key(UNLINKED_OPEN_INODE_TABLE, &[&be_bytes(inode.0)]);

@@ -107,8 +107,8 @@ impl StateReader<'_> {
         Ok(self.all_sessions()?.into_iter().map(|(id, s)| (id, s.session_label)).collect())
     }
 
-    /// Returns the session labels that begin with `start`. Only sessions that authenticated with
-    /// the cluster key count.
+    /// Returns the session labels that begin with `label_prefix`. Only sessions that authenticated
+    /// with the cluster key count.
     pub fn non_token_session_labels(&self, label_prefix: &str) -> FsResult<Vec<String>> {
         let all = self.all_sessions()?.into_iter().map(|(_, session)| session);
         let wanted =
@@ -291,10 +291,9 @@ impl CommandContext<'_> {
         } else if s.cached_reply_count
             >= s.cached_replies_max() + u64::from(sequence == s.lowest_unanswered_sequence)
         {
-            // Make the client retry later, because too many of its replies are stored for answering
-            // retries. The client frees them by acknowledging replies, in order. So its oldest
-            // unanswered request may exceed the limit by one: without that reply, the client could
-            // acknowledge nothing.
+            // Too many replies are stored for this session's retries, so make the client wait until
+            // it has acknowledged some. The client acknowledges replies in order, and can't get
+            // past its oldest unanswered request. So the limit is higher by one for that request.
             Some(Err(crate::retry_later_error(crate::why::RETRY_REASON_TOO_MANY_REPLIES)))
         } else {
             None
@@ -434,17 +433,18 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Makes the data nodes refuse further writes under the file's current access grants, for
-    /// example because a writer's session has ended.
+    /// Makes the data nodes refuse further writes from all current writers of the file, for example
+    /// because a writer's session has ended.
     ///
-    /// Starts a new write generation, and queues a notification that tells the primaries to seal
-    /// (close) the old one. The primaries' replies say how far the file was written.
+    /// Each permission to write (access grant) carries the file's write generation, a counter. This
+    /// function advances the counter, and queues a notification that tells the primaries to refuse
+    /// the old value. The primaries' replies say how far the file was written.
     pub(crate) fn fence_current_writers(&mut self, inode: InodeId) -> FsResult<()> {
         let Some(mut n) = self.reader().find_inode(inode)? else { return Ok(()) };
         if let FlushPhase::Sealing(f) = &mut n.flush_phase {
-            // A running flush is already telling the primaries to refuse writes of the current
-            // write generation. But that flush may be aborted before all primaries know. Set the
-            // flag, so that the writers are still fenced in that case.
+            // A running flush is already telling the primaries to refuse the file's current
+            // writers. But the flush may be aborted before all primaries know. Record that the
+            // primaries must still be told in that case.
             f.must_fence_writers_if_aborted = true;
             return self.save_inode(n);
         }
@@ -463,9 +463,9 @@ impl CommandContext<'_> {
         })
     }
 
-    /// Applies what the primaries reported when they were told to refuse the writes of an ended
-    /// session. Grows each file to the highest offset that was written, because the session's
-    /// client may never have reported its last writes.
+    /// Grows each file to its highest written offset, because the client of an ended session may
+    /// never have reported its last writes. The primaries report these offsets (`seals`) when they
+    /// begin to refuse that session's writes.
     pub(crate) fn apply_fenced_write_end_offsets(
         &mut self,
         seals: &[InodeSealResult],

@@ -1,6 +1,8 @@
-//! Applies the results of uploads to S3 (PROTOCOL §3, §8–9). An inode becomes clean only if S3 has
-//! confirmed the object at the key of the inode's current path, and the file was not opened for
-//! writing or truncated since the flush began (I3).
+//! Applies the results of uploads to S3 (PROTOCOL §3, §8–9). An inode becomes clean only if both of
+//! these hold (I3):
+//!
+//! - S3 has confirmed the object, at the key of the inode's current path.
+//! - The file was not opened for writing or truncated since the flush began.
 
 use crate::bucket::key_state::{ExpectedObject, S3KeyState};
 use crate::state::dirtiness::{FlushPhase, RunningFlush};
@@ -20,11 +22,12 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Applies the result of an upload: records which object is now at the S3 key, and commits or
-    /// aborts the inode's flush. If the inode is gone, or its flush no longer waits for this
+    /// Applies the result of an upload to S3: records which object is now at `s3_key`, and commits
+    /// or aborts the inode's flush. If the inode is gone, or its flush no longer waits for this
     /// upload, only the record of the S3 key changes.
     ///
-    /// The caller has already removed the request from the index of requests by nonce.
+    /// `nonce` identifies the upload's S3 request. The caller has already removed it from the index
+    /// of requests in flight.
     pub(crate) fn apply_upload_result(
         &mut self,
         inode: InodeId,
@@ -72,10 +75,10 @@ impl CommandContext<'_> {
                 };
                 self.save_s3_key_state(s3_key, &state)?;
                 let named = flush.is_some();
-                // If this flush only rewrote the attributes of the file's existing object, the file
-                // has no dirty bytes that must be kept. Then the other S3 writer's object simply
-                // becomes the file's content. There is no need to keep the local file as
-                // `name.conflict-<id>`.
+                // Another program has written an object at this file's key. If this flush only
+                // rewrote attributes, the file has no dirty bytes that must be kept. Then that
+                // program's object simply becomes the file's content, and the local file need not
+                // be kept as `name.conflict-<id>`.
                 let outside = flush.as_ref().and_then(|(f, n)| {
                     let base = n.layout.backing_object.as_ref().filter(|b| b.key == s3_key)?;
                     (f.is_server_side_copy && n.write_generation == f.sealed_generation).then(
@@ -120,10 +123,10 @@ impl CommandContext<'_> {
     fn requeue_flush(&mut self, flush: Option<(RunningFlush, LoadedInode)>) -> FsResult<()> {
         match flush {
             Some((f, mut n)) => {
-                // S3 may still execute this failed upload late. The file's object would then have a
-                // newer hard link tag than the objects of the file's other names, and they would no
-                // longer be recognised as one file. Raise `attr_version` to force another upload,
-                // even if the next flush finds no dirty data.
+                // The S3 objects of a hard-linked file's names are recognised as one file by an
+                // equal tag in their metadata. S3 may still execute this failed upload late, and so
+                // give one object a newer tag than the others. Raise `attr_version` to force
+                // another upload, even if the next flush finds no dirty data.
                 let is_stored = n.attr_version == n.attr_version_in_s3;
                 n.attr_version +=
                     u64::from(n.has_hard_links() && is_stored && !f.is_server_side_copy);
@@ -146,8 +149,9 @@ impl CommandContext<'_> {
             truncated_to_bytes: 0,
         });
         n.set_foreign_metadata(true);
-        // The adopted object `dir/` was written by another program, and lacks this directory's
-        // attributes. Mark the attributes as not in S3, so that the next flush uploads them.
+        // Another program wrote the directory marker object `dir/`, so the object lacks this
+        // directory's attributes. Mark the attributes as not in S3, so that the next flush uploads
+        // them.
         n.attr_version_in_s3 = 0;
         if let Some(old) = old.filter(|old| old.key != s3_key) {
             self.release_s3_key(&old.key, dir)?;

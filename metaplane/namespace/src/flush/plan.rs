@@ -1,6 +1,7 @@
-//! The steps of a flush before its first S3 request (PROTOCOL §3, §9). A flush begins, and the
-//! leader has the primaries seal the write generation, so that they refuse further writes of it.
-//! Then the upload is planned, or the flush is aborted.
+//! The steps of a flush before its first S3 request (PROTOCOL §3, §9). Each write carries a write
+//! generation, the number of the flush that it belongs to. When a flush begins, the leader has the
+//! primaries seal that generation: they refuse further writes with it. Then the upload is planned,
+//! or the flush is aborted.
 
 use crate::StateReader;
 use crate::bucket::dangling::{PlannedUpload, UploadPartMode, backing_object_in_use_at_key};
@@ -35,7 +36,7 @@ pub(crate) struct ObjectContent {
     pub(crate) is_server_side_copy: bool,
     /// Set for a file with several hard links. Each name has its own object in S3, and all of these
     /// objects get this value in their metadata. The value identifies the file and its current
-    /// version, so that an import can recognise the objects as one file.
+    /// version. So a cluster that later lists the bucket can recognise the objects as one file.
     pub(crate) hard_link_version: Option<HardLinkVersion>,
     /// Whether the existing backing object has headers or metadata from other programs, which the
     /// new object must keep (R76).
@@ -69,9 +70,9 @@ impl ObjectContent {
             inline_body: n.kind.has_content_in_inode().then(|| n.kind_specific_data.clone()),
             object_bytes,
             is_uploaded_by_nodes,
-            // A directory's object `dir/` is normally empty, but one that another program wrote may
-            // have content. So copy such an object within S3 instead of writing a new one, which
-            // keeps the content.
+            // A directory's object `dir/` is normally empty, but may have content if another
+            // program wrote it. To keep that content, copy the object within S3 instead of writing
+            // a new one.
             is_server_side_copy: (is_nonempty_file && !is_uploaded_by_nodes)
                 || (n.is_dir() && has_foreign_metadata),
             has_foreign_metadata,
@@ -79,14 +80,15 @@ impl ObjectContent {
     }
 }
 
-/// Where the content for a hard link's own S3 object comes from.
+/// S3 has no hard links, so each additional name of a file gets its own copy of the file's object.
+/// This enum says whether that copy can be made now, and from what.
 enum HardLinkContentSource {
-    /// The content is available. The hard link's object becomes a server-side copy of the target
-    /// file's object. For an empty file, a symbolic link or a special file, the leader uploads the
-    /// object itself.
+    /// The hard link's S3 object can be written now, as a server-side copy of the linked file's
+    /// object. For an empty file, a symbolic link or a special file, the leader uploads the object
+    /// instead.
     Stored(Box<ObjectContent>),
-    /// The file that the hard link points to has no S3 object that could be copied yet. That file
-    /// must be flushed first.
+    /// The linked file must be flushed first. The hard link's S3 object is a copy of that file's
+    /// object, which isn't available yet.
     Unstored(InodeId),
     /// The file that the hard link points to has lost its data together with a data node, so there
     /// is nothing to upload.
@@ -125,12 +127,15 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Begins the flush of each inode: the inode goes from `Dirty` to `Sealing`, the phase in which
-    /// the primaries stop accepting writes of its current write generation.
+    /// Begins a flush to S3 for each inode, by changing its phase from `Dirty` to `Sealing`. In
+    /// that phase the primaries stop accepting writes for this flush.
     ///
-    /// Skips inodes that aren't dirty, or whose attributes are not loaded from S3 yet. Also skips
-    /// inodes with pending truncates, because the primaries would report truncated bytes as data to
-    /// upload.
+    /// Skips an inode if:
+    ///
+    /// - It isn't dirty.
+    /// - Its attributes are not loaded from S3 yet.
+    /// - Some primary has yet to apply a truncate of it. That primary would report the truncated
+    ///   bytes as data to upload.
     pub(crate) fn begin_flushes(
         &mut self,
         inodes: &[InodeId],
@@ -140,8 +145,9 @@ impl CommandContext<'_> {
         for &id in inodes {
             let Some(mut n) = self.reader().find_inode(id)? else { continue };
             // Unlinked files and a job's temporary files have no S3 key of their own, and are
-            // normally not flushed. With `via_temporary`, such a file is uploaded to a temporary
-            // key. That frees the key of its former name, or space on its data nodes (R89).
+            // normally not flushed. With `via_temporary`, they are uploaded to a temporary key. For
+            // an unlinked file, this frees the key of its former name. For a job's file, it frees
+            // space on the data nodes (R89).
             let wanted = match n.flush_phase {
                 _ if n.is_in_job_dir() && !n.may_hold_dirty_data() => false,
                 FlushPhase::Dirty => n.dirty_queue_entry().is_some() || via_temporary,
@@ -192,8 +198,8 @@ impl CommandContext<'_> {
         Ok(tickets)
     }
 
-    /// Plans the S3 upload of each inode, after all primaries have closed the flush's write
-    /// generation and reported their dirty data.
+    /// Plans the S3 upload of each inode. By now all primaries have stopped accepting writes for
+    /// this flush, and have reported their dirty data in `seals`.
     ///
     /// This command also records each request's nonce, a random number that goes into the object's
     /// metadata. The nonce must be in the Raft log before the request is sent, so that any later
@@ -236,9 +242,10 @@ impl CommandContext<'_> {
             return Ok(FlushPlan::Clean);
         }
         if depends_on_lost_backing_object(&n) {
-            // The file's old S3 object is lost, so only its dirty ranges can be uploaded, as
-            // separate objects. The flush stays in the phase `Sealing` meanwhile, which keeps
-            // writers out. If the leader dies during this rescue, the next leader aborts the flush.
+            // The file's old S3 object is lost, so the whole file can't be uploaded. Rescue its
+            // dirty ranges by uploading them as separate objects. The flush stays in its first
+            // phase, `Sealing`, so that no client can write the file meanwhile. If the leader dies
+            // before the uploads end, the next leader aborts the flush.
             let plan = ObjectUploadPlan {
                 inode: n.id,
                 write_generation: f.sealed_generation,
@@ -358,9 +365,10 @@ impl CommandContext<'_> {
         Ok(FlushPlan::Store(Box::new(plan)))
     }
 
-    /// Marks an inode as dirty because its object is still at an old S3 key that another file now
-    /// needs. The inode's flush then moves the object to the key of the inode's current path. After
-    /// a directory rename, a background walk would mark the inode too, but possibly much later.
+    /// Marks an inode as dirty, so that its flush soon moves its object off an old S3 key that
+    /// another file now needs. The object goes to the key of the inode's current path. Without
+    /// this, the other file could wait long: the inodes below a renamed directory are marked as
+    /// dirty only gradually, in the background.
     fn mark_s3_key_occupant_dirty(&mut self, id: InodeId) -> FsResult<()> {
         let now = self.now;
         let Some(mut n) = self.reader().find_inode(id)? else { return Ok(()) };
@@ -371,9 +379,9 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Aborts flushes for which the primaries failed to close the write generation, or didn't
-    /// answer in time. Each inode goes from `Sealing` back to `Dirty`, and further writes use the
-    /// next write generation.
+    /// Aborts flushes in their first phase, `Sealing`, because a primary didn't confirm in time
+    /// that it refuses further writes for the flush. Each inode goes back to `Dirty`. Later writes
+    /// belong to the next flush.
     pub(crate) fn abort_flushes_in_seal_phase(&mut self, inodes: &[InodeId]) -> FsResult<()> {
         for &id in inodes {
             let Some(n) = self.reader().find_inode(id)? else { continue };
@@ -385,9 +393,9 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Ends a flush that has not uploaded the inode, and marks the inode as dirty again. Primaries
-    /// may already refuse writes of the flush's write generation, so further writes get a higher
-    /// generation.
+    /// Ends a flush that has not uploaded the inode, and marks the inode as dirty again. Also
+    /// advances the write generation, the flush number that each write carries, because primaries
+    /// may already refuse writes with this flush's number.
     pub(crate) fn abort_flush(&mut self, mut n: LoadedInode, f: RunningFlush) -> FsResult<()> {
         n.flush_phase = FlushPhase::Dirty;
         if f.has_pinned_blocks {

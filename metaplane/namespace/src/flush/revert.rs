@@ -93,9 +93,9 @@ impl CommandContext<'_> {
                 new_object: None,
             })?;
         }
-        // Cancel any scheduled delete, both at the S3 key of the old path and at that of the new
-        // path. If the rename replaced another file, that file's object is still at the new path's
-        // key, and must reappear too.
+        // The change is being taken back, so cancel any scheduled delete at the S3 keys of both the
+        // old and the new path. The new path matters if a rename replaced another file: that file's
+        // object is still in S3, and the undo must bring that file back.
         wanted
             .into_iter()
             .chain(old.map(|b| b.key))

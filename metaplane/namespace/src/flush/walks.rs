@@ -42,9 +42,9 @@ pub(crate) struct PendingDirRename {
 }
 
 impl StateReader<'_> {
-    /// Continues a tree walk by up to `limit` directory entries, and returns their inode ids. For
-    /// an additional hard link, the id is that of the internal inode which represents the link, not
-    /// that of the file. `.ebb` in the root directory is skipped.
+    /// Continues a tree walk by up to `limit` directory entries, and returns their inode ids. Hard
+    /// links aren't followed: each additional name of a file has a small inode of its own, and that
+    /// inode's id is returned. `.ebb` in the root directory is skipped.
     pub(crate) fn next_subtree_inodes(
         &self,
         walk: &mut SubtreeWalkCursor,
@@ -79,8 +79,9 @@ impl StateReader<'_> {
         self.counter(StateCounter::NextMove)
     }
 
-    /// Whether all directory renames up to the serial number `last` have had their subtrees
-    /// traversed, so that each affected inode is marked as dirty.
+    /// Whether the background walks have finished for all directory renames up to the serial number
+    /// `last_rename_id`. Each inode whose S3 object must move because of these renames has then
+    /// been marked as dirty.
     pub fn are_dir_renames_done_up_to(&self, last_rename_id: u64) -> FsResult<bool> {
         match self.scan_prefix(&[DIR_RENAME_TABLE], None, 1).pop() {
             Some((oldest, _)) => Ok(u64_at(&oldest, 1)? > last_rename_id),
@@ -113,10 +114,11 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Does one step of the background work that follows a directory rename, for the oldest
-    /// unfinished rename. The work first schedules the deletes of unused objects below the old
-    /// path, and then marks the inodes whose objects must move as dirty. One step visits at most
-    /// `limit` S3 keys or inodes.
+    /// Does one step of the background work for the oldest unfinished directory rename. A step
+    /// visits at most `limit` S3 keys or inodes. The work has two phases:
+    ///
+    /// 1. Schedule the deletes of unused objects below the old path.
+    /// 2. Mark each inode as dirty if its object must move to a new key.
     pub(crate) fn advance_dir_rename_walk(&mut self, limit: u32) -> FsResult<()> {
         let Some((k, v)) = self.reader().scan_prefix(&[DIR_RENAME_TABLE], None, 1).pop() else {
             return Ok(());
@@ -124,9 +126,9 @@ impl CommandContext<'_> {
         let mut m: PendingDirRename = codec::decode(&v).map_err(|_| corrupt("move"))?;
         let limit = limit.clamp(1, 10_000) as usize;
         if let Some(after_key) = m.last_scanned_key_in_old_prefix.take() {
-            // First phase: check the tracked S3 keys below the directory's former path. No file has
-            // such a path any more, so no upload will overwrite the objects there. Schedule the
-            // delete of each of these objects that backs no inode.
+            // First phase: go through the known S3 keys below the directory's former path. Schedule
+            // a delete for each object there that belongs to no inode. Since the rename, no upload
+            // is going to overwrite these objects.
             let prefix = key(S3_KEY_STATE_TABLE, &[m.old_prefix.as_bytes()]);
             let from = key(S3_KEY_STATE_TABLE, &[m.old_prefix.as_bytes(), after_key.as_bytes()]);
             let from = if after_key.is_empty() { from } else { successor_key(&from) };

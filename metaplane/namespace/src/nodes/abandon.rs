@@ -92,8 +92,8 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Drops the unflushed data of each file in `inodes` that may have had dirty data only on the
-    /// lost `node`. Skips a file whose upload to S3 is still in flight.
+    /// Drops the unflushed data of each file in `inodes`, if the lost `node` may have held the only
+    /// copy of some of that data. Skips a file whose upload to S3 is still in flight.
     ///
     /// `lease_end_command_sequence` is the number of commands that had been applied when the node's
     /// lease ended. A file that was first opened for writing after that can't have data on the

@@ -2,15 +2,16 @@
 //! a placement group's only member is unreachable, this index says whether the member can be
 //! replaced without losing data.
 //!
-//! An inode, even an unlinked one, is in the index exactly while it may have unflushed writes. That
-//! begins when a client is granted write access, so before any data node has the data (I2). The
-//! inode is listed for each placement group that holds a part of the file below its
+//! An inode, even an unlinked one, is in the index exactly while it may have unflushed writes. It
+//! is added when a client is granted write access, so before any data node has the data (I2). It is
+//! listed for each placement group that holds a part of the file's writable range, from 0 to
 //! `write_offset_limit`. [`CommandContext::save_inode`] maintains the index, so no change of an
 //! inode can bypass it.
 //!
-//! Each entry has the sequence number of the command that added it. Write access that was granted
-//! after a node's lease ended can't have been used on that node, so such entries don't count. Only
-//! the leader knows when a lease ended, and passes that point as `lease_end_command_sequence`.
+//! Each entry has the sequence number of the command that added it. A node accepts no writes after
+//! its lease has ended, so entries that were added later don't count for that node. Only the leader
+//! knows when a lease ended. It passes the sequence number of that moment as
+//! `lease_end_command_sequence`.
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
@@ -36,9 +37,9 @@ fn pg_inode_key(pg: PgId, inode: InodeId) -> Vec<u8> {
     key(PG_DIRTY_INODE_TABLE, &[&pg.0.to_be_bytes(), &be_bytes(inode.0)])
 }
 
-/// Returns the placement groups that hold a file's bytes below `end_offset`; the empty set for
-/// `None`. In the worst case, this takes one step for each 16 MiB stripe of the largest possible
-/// file.
+/// Returns the placement groups that hold a file's bytes below `end_offset`. If `end_offset` is
+/// `None`, the file has no dirty data, and the set is empty. At worst, the loop runs once for each
+/// 16 MiB stripe of the largest possible file.
 fn pgs_of_file_up_to_offset(
     inode: InodeId,
     end_offset: Option<u64>,
@@ -56,9 +57,9 @@ fn pgs_of_file_up_to_offset(
 }
 
 impl StateReader<'_> {
-    /// Returns the parameters that map a file's stripes to placement groups: the number of groups
-    /// per pool, and whether the cluster has several pools. A pool is a set of placement groups
-    /// with one replica count.
+    /// Returns the number of placement groups per pool, which is needed to map a file's stripes to
+    /// groups. A pool is a set of placement groups with one replica count. The returned `PgCount`
+    /// also says whether the cluster supports more than one pool.
     pub(crate) fn pg_count(&self) -> FsResult<PgCount> {
         let raw = u16::try_from(self.counter(StateCounter::PgCount)?).ok();
         raw.and_then(PgCount::of_raw).ok_or_else(|| corrupt("group count"))
@@ -103,8 +104,8 @@ impl StateReader<'_> {
         })
     }
 
-    /// Whether a placement group may have dirty data of an inode, counting only write access that
-    /// was granted up to the command with the number `command_sequence`.
+    /// Whether a placement group may have dirty data of an inode. Ignores write access that was
+    /// granted after the command with the number `command_sequence`.
     pub(crate) fn may_pg_have_dirty_data_as_of(
         &self,
         pg: PgId,
@@ -126,7 +127,8 @@ impl StateReader<'_> {
     /// S3 has every byte that the member acknowledged.
     ///
     /// `lease_end_command_sequence` is the number of commands that had been applied when the
-    /// member's lease ended. The member can't have accepted writes that were authorised later.
+    /// member's lease ended. Files that became writable only later are ignored, because the member
+    /// can't have accepted their writes.
     pub fn can_replace_member_without_loss(
         &self,
         pg: PgId,
@@ -142,10 +144,9 @@ impl ClusterMapEditor<'_> {
     /// Replaces the lost member of a placement group, unless that member may have the only copy of
     /// dirty data (R23, R24).
     ///
-    /// The check and the start of the new epoch are one atomic command, so no writer can slip in
-    /// between. The check sees all write access that was granted earlier. Any later access grant
-    /// names a cluster map in which the group has its new member, so the grant can't be used at the
-    /// lost member (R26).
+    /// The check and the replacement are one atomic command, so no writer can slip in between. The
+    /// check sees every writer that was authorised before this command. A writer that is authorised
+    /// later must use the new cluster map, and so can't write to the lost member (R26).
     pub(crate) fn replace_member(
         &mut self,
         pg: PgId,
@@ -161,10 +162,9 @@ impl ClusterMapEditor<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Updates the index that lists, for each placement group, the inodes that may have dirty data
-    /// there. Call this when the range in which an inode may have dirty data changes. The range
-    /// starts at offset 0, and the two arguments are its old and new end; `None` means no dirty
-    /// data.
+    /// Updates an inode's entries in the index that says which placement groups may have its dirty
+    /// data. That data lies between offset 0 and an end offset. Call this whenever the end changes,
+    /// from `old_end_offset` to `new_end_offset`. `None` means that the inode has no dirty data.
     pub(crate) fn update_pg_dirty_inode_table(
         &mut self,
         inode: InodeId,

@@ -94,9 +94,9 @@ pub(crate) fn invalid_request_error<T>(why: impl Into<String>) -> FsResult<T> {
     Err(FsError::Invalid(why.into()))
 }
 
-/// Checks that a data node core exists in the cluster map, and may be a member of this placement
-/// group. A memory node keeps its data in RAM, and loses it in a reboot. So it may hold only groups
-/// of the pool for latency-sensitive jobs' temporary files (R92).
+/// Checks that `core`, one thread of a data node, exists in the cluster map and may be a member of
+/// the placement group. A memory node keeps its data in RAM, and loses it in a reboot. So it may
+/// hold only the groups that are reserved for the temporary files of latency-sensitive jobs (R92).
 pub(crate) fn check_core_can_host_pg(map: &ClusterMap, core: CoreRef, pg: PgId) -> FsResult<()> {
     match map.address(core) {
         Some(_) if map.is_memory_node(core.node) && !map.is_memory_pool_pg(pg) => {
@@ -172,9 +172,9 @@ impl ClusterMapEditor<'_> {
         }
         if self.reader().node_boot_id(id)?.is_some_and(|known| known != *boot) {
             self.handle_node_restart(id)?;
-            // The state `Leaving` is irreversible, but it was meant for the node's previous
-            // process, which was about to stop. The node has restarted, so change its state to
-            // `Draining`, from which it can be made active again if it is needed (R136).
+            // The node has restarted. If it is `Leaving`, make it `Draining`, so that it can be
+            // activated again when needed. Normally a node can't return from `Leaving`, but that
+            // state was meant for the previous process (R136).
             if map.node(id).is_some_and(|n| n.state == NodeState::Leaving) {
                 self.change_node_state(id, NodeState::Draining)?;
             }

@@ -205,12 +205,13 @@ impl ClusterMapEditor<'_> {
         })
     }
 
-    /// Handles the restart of a data node. Each placement group that has backups, and whose primary
-    /// is on that node, starts a new epoch and a new primary term, as if the primary had changed.
+    /// Handles the restart of a data node as if its primaries had been replaced. This affects each
+    /// placement group that has backups and whose primary is on that node. The group starts a new
+    /// epoch and a new primary term.
     ///
-    /// That voids what the node's previous process had begun. The new process doesn't know for
-    /// which backups its predecessor waited, nor which membership changes its predecessor had
-    /// requested (R45).
+    /// That voids what the node's previous process had begun. The new process doesn't know which
+    /// backups had to acknowledge the old process's writes, nor which membership changes the old
+    /// process had requested (R45).
     pub(crate) fn handle_node_restart(&mut self, node: NodeId) -> FsResult<()> {
         let map = self.reader().cluster_map()?;
         let leads = |e: &PgEntry| e.has_backups() && e.primary().is_some_and(|p| p.node == node);
@@ -220,9 +221,12 @@ impl ClusterMapEditor<'_> {
         Ok(())
     }
 
-    /// Starts a new primary term in each placement group whose primary is `core`, which invalidates
-    /// all earlier access grants for these groups. The core requests this to free index space: it
-    /// can then forget the per-file version numbers by which it refused outdated grants (R96).
+    /// Starts a new primary term in each placement group whose primary is `core`, one thread of a
+    /// data node. This invalidates all permissions (access grants) that clients got earlier for
+    /// these groups.
+    ///
+    /// The core requests this to free index space. It keeps a record per file in order to refuse
+    /// outdated grants, and can forget these records afterwards (R96).
     ///
     /// Raises the cluster map's version even if the core is the primary of no group, because the
     /// core waits for a new map before it forgets anything.

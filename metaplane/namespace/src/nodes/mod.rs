@@ -3,8 +3,8 @@
 //! - `map` registers nodes and changes their states.
 //! - `members` has the steps by which a placement group migrates to a node: add a member, mark it
 //!   as in sync, and make it the primary.
-//! - `windows` keeps a group's records of applied writes while the group is on no node, so that its
-//!   next member recognises retries.
+//! - `windows` keeps a group's deduplication windows, the records by which retried writes are
+//!   recognised. This is needed while no data node hosts the group, as after a scale to zero.
 //! - `pool` creates further placement groups for directories that ask for their own number of
 //!   replicas.
 //! - `notice` queues notifications to the primaries, until all of them have acknowledged.

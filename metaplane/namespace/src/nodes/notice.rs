@@ -46,9 +46,9 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Queues a notification for the primaries that may have data of a file, which are those for
-    /// the file's bytes below the notification's `write_offset_limit`. Does nothing if that limit
-    /// is 0, because then no data node has data of the file.
+    /// Queues a notification for the primaries that may have data of a file. The file's data on the
+    /// nodes ends at the notification's `write_offset_limit`. If that limit is 0, no data node has
+    /// data of the file, and nothing is queued.
     pub(crate) fn queue_notification_to_primaries(
         &mut self,
         notice: NotificationToPrimary,

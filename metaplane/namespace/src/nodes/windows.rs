@@ -18,9 +18,10 @@ fn dedup_entry_key(pg: PgId, session: SessionId, sequence: Sequence) -> Vec<u8> 
 }
 
 impl StateReader<'_> {
-    /// Returns up to `limit` deduplication entries of a placement group, starting after
-    /// `after_entry`. Each entry records a write that the group's previous data node applied. The
-    /// state machine keeps the entries while the group is on no node.
+    /// Returns up to `limit` of the entries by which a placement group recognises retried writes,
+    /// starting after `after_entry`. Each entry records a write that the group's previous data node
+    /// applied. The state machine keeps the entries while no data node hosts the group, as after a
+    /// scale to zero.
     pub fn saved_pg_dedup_entries(
         &self,
         pg: PgId,
@@ -72,9 +73,9 @@ impl ClusterMapEditor<'_> {
                     *live.entry(e.session).or_insert(found)
                 }
             };
-            // Save only the writes of sessions that still exist. A retry from an ended session
-            // can't be applied twice anyway, because the data nodes refuse all writes of an ended
-            // session (R20).
+            // The entry serves to recognise a retry of its write, so save it only if its session
+            // still exists. The data nodes refuse all writes of an ended session, including retries
+            // (R20).
             if live {
                 let chunk = be_bytes(u64::from(e.chunk.0));
                 let value = [

@@ -4,9 +4,11 @@
 //!
 //! Every shard has its own root directory with its own entries. The first shard keeps the
 //! cluster-wide state, such as the cluster map. The other shards copy that state
-//! ([`CommandContext::copy_state_from_first_shard`]). An outdated copy only delays writers: each
-//! signed access grant names its map version, and a data node refuses a grant from a map that is
-//! too old (PROTOCOL R26).
+//! ([`CommandContext::copy_state_from_first_shard`]).
+//!
+//! An outdated copy of the map is safe, and only delays writers. A shard puts its map version into
+//! each signed permission to write (access grant). If that version is too old, the data node
+//! refuses the write, and the client requests a new grant (PROTOCOL R26).
 
 use crate::StateReader;
 use crate::nodes::map::invalid_request_error;
@@ -34,9 +36,12 @@ impl StateReader<'_> {
         })
     }
 
-    /// Returns the value of the 8-bit shard field in the id of the `n`th new inode. With several
-    /// metadata shards, the value is this shard's index. With a single shard the field is unused,
-    /// but the computation must not change: replaying a Raft log must give the same ids.
+    /// Returns the 8-bit shard field for the id of the `n`th new inode. With several metadata
+    /// shards, this is the shard's index.
+    ///
+    /// With a single shard, a directory gets a hash of `n`, and other inodes copy their parent's
+    /// field. These values mean nothing, but must stay as they are: replaying a Raft log must give
+    /// the same ids.
     pub(crate) fn shard_bits_for_new_inode_id(
         &self,
         n: u64,
@@ -94,8 +99,11 @@ impl StateReader<'_> {
             .map_or(Ok(()), |inode| self.check_inode_not_moving_shards(inode))
     }
 
-    /// Checks that all names and inodes of an operation belong to this metadata shard. Otherwise
-    /// the error redirects the client, asks for a retry, or is EXDEV.
+    /// Checks that all names and inodes of an operation belong to this metadata shard. Fails with:
+    ///
+    /// - `Elsewhere`, which redirects the client, if the operation belongs to another shard.
+    /// - `Again` if an inode is moving to another shard, or a rename's source has just moved.
+    /// - EXDEV if a hard link or an exchange of names would span two shards.
     pub(crate) fn check_op_belongs_to_shard(&self, op: &Op) -> FsResult<()> {
         if !self.shard()?.has_other_shards() {
             return Ok(());

@@ -51,8 +51,9 @@ const CROSS_SHARD_RENAME_BYTES_MAX: usize = 2 << 20;
 /// flushed to S3 first.
 const CROSS_SHARD_INLINE_BYTES_MAX: u64 = 256 << 10;
 
-/// A dummy inode id, used when a namespace dump is restored. It stands for the file of an S3 object
-/// if the file and the object's key belong to different metadata shards.
+/// A dummy inode id for restoring a namespace dump. A file can be in one metadata shard while
+/// another shard manages its S3 key. The key's shard doesn't know the file's inode id, and records
+/// this id instead.
 pub(crate) const OTHER_SHARD_PLACEHOLDER_INODE: InodeId = InodeId(0);
 
 /// A rename to another metadata shard that is prepared here (phase one of a two-phase commit).
@@ -62,12 +63,12 @@ pub struct OutgoingCrossShardRename {
     pub destination_shard: u8,
     /// The inode that moves, with all that is below it.
     pub(crate) subtree_root: InodeId,
-    /// When the rename was prepared.
+    /// When phase one (prepare) of the rename's two-phase commit ran in this shard.
     pub prepared_at: UnixNanos,
 }
 
-/// Records which metadata shards stored an inode before a rename moved the inode to this shard, and
-/// whether its S3 object is still at a key of such a shard.
+/// The history of an inode that renames have moved between metadata shards. It lists the inode's
+/// previous shards, and says whether one of them still manages the inode's S3 object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct InodeShardMoves {
     /// The metadata shards that stored this inode earlier. Each of them still redirects requests
@@ -83,9 +84,11 @@ pub(crate) struct InodeShardMoves {
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct S3ObjectInOtherShard {
     s3_key: String,
-    /// The inode id that the shard of `s3_key` has recorded as the object's owner.
+    /// The id of the inode that this object belongs to, as recorded by the metadata shard of the
+    /// file's old path.
     owner_inode: InodeId,
-    /// The id of the rename transaction that moved the file out of the metadata shard of `s3_key`.
+    /// The transaction id of the rename that moved the file out of the metadata shard of its old
+    /// path.
     rename_transaction_id: u128,
 }
 
@@ -123,14 +126,17 @@ struct CrossShardRenamePayload {
 }
 
 impl StateReader<'_> {
-    /// A transaction that was prepared here and hasn't ended.
+    /// Returns the rename to another metadata shard that has the transaction id `tx`. Returns
+    /// `None` unless this shard has prepared the rename (phase one of a two-phase commit), and not
+    /// finished it yet.
     pub(crate) fn prepared_rename(&self, tx: u128) -> FsResult<Option<OutgoingCrossShardRename>> {
         let record = self.0.get(&key(PREPARED_TX_TABLE, &[&tx.to_be_bytes()]));
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("transaction"))).transpose()
     }
 
-    /// Returns up to `limit` renames to other metadata shards that still wait for their commit or
-    /// abort. Includes only renames whose prepare phase ran no later than the time `since`.
+    /// Returns up to `limit` renames to other metadata shards that have been waiting for their
+    /// commit or abort at least since the time `since`. Renames that were prepared later are left
+    /// out.
     pub fn undecided_cross_shard_renames(
         &self,
         since: UnixNanos,
@@ -233,7 +239,8 @@ impl StateReader<'_> {
         }
     }
 
-    /// Returns `Again` while a handle's file is moving to another shard.
+    /// Fails with the retryable error `Again` while the file that is open through `handle` is
+    /// moving to another metadata shard.
     pub(crate) fn check_open_file_not_moving_shards(
         &self,
         session: SessionId,
@@ -255,7 +262,8 @@ impl StateReader<'_> {
         }
     }
 
-    /// Returns the transaction that moved an S3 key's owning inode to another shard; 0: none.
+    /// Returns the transaction id of the rename that moved a file to another metadata shard, and
+    /// left the file's object behind at `s3_key`. Returns 0 if there was no such rename.
     fn move_transaction_of_s3_key(&self, s3_key: &str) -> FsResult<u128> {
         match self.0.get(&key(INODE_BY_S3_KEY_TABLE, &[s3_key.as_bytes()])) {
             Some(v) if v.len() > 8 => u128_at(&v, 8),
@@ -291,7 +299,8 @@ impl StateReader<'_> {
         Ok(dirs)
     }
 
-    /// The inodes that a prepared transaction moves.
+    /// Returns the inodes that the prepared rename transaction `tx` moves to another metadata
+    /// shard.
     pub fn inodes_moved_by_transaction(&self, tx: u128) -> FsResult<BTreeSet<InodeId>> {
         let Some(prepared) = self.prepared_rename(tx)? else { return Ok(BTreeSet::new()) };
         let Some(root) = self.find_inode(prepared.subtree_root)? else {
@@ -340,7 +349,8 @@ impl StateReader<'_> {
             .any(|table| self.has_key_with_prefix(&[*table]))
     }
 
-    /// Returns an inode and all inodes below it, directories first. EXDEV if there are too many.
+    /// Returns an inode and all inodes below it, each directory before its entries. Fails with
+    /// EXDEV if they are more than one rename can move to another metadata shard.
     fn subtree_inodes(&self, root: &Inode) -> FsResult<Vec<InodeId>> {
         let mut all = vec![root.id];
         if root.is_dir() {
@@ -434,10 +444,10 @@ impl CommandContext<'_> {
         p: &PrepareCrossShardRename,
     ) -> FsResult<OpOutcome> {
         if let Some(prepared) = self.reader().prepared_rename(p.transaction_id)? {
-            // The rename is already prepared, so this command is a retry. Read the inode anyway:
-            // the leader holds back a reply until the inodes that its command read are recalled
-            // from clients' caches. The retry must wait for these recalls like the first attempt
-            // (R69).
+            // This command is a retry: the rename is already prepared. The first attempt may still
+            // be recalling the inode from clients' caches, and the retry must wait for that too
+            // (R69). So read the inode. The leader delays a command's reply while any inode that
+            // the command has read is being recalled.
             self.reader().find_inode(prepared.subtree_root)?;
             return Ok(OpOutcome::Done);
         }
@@ -553,8 +563,8 @@ impl CommandContext<'_> {
             })?;
         }
         self.put_locks(id, &[])?;
-        // Read the state of the file's S3 key before deleting the inode. That state includes the
-        // etag that the key's object should have, and the etag comes from the inode's record.
+        // Read the state of the file's S3 key before deleting the inode, because the object's etag
+        // in that state comes from the inode's record.
         let owned = n.layout.backing_object.as_ref().map(|b| b.key.clone());
         let mut state = None;
         if let Some(at) = owned
@@ -688,17 +698,19 @@ impl CommandContext<'_> {
             n.advance_ctime(self.now);
         }
         if n.is_file() {
-            // Clear the tag by which an imported file's hard links are recognised in S3. Only the
-            // source shard has the tag in its index.
+            // For a file that was imported from S3, this field may hold a tag that all of the
+            // file's hard links share. Clear it, because the index of these tags stays in the
+            // source shard.
             n.kind_specific_data.clear();
         }
         n.mark_dirty(self.now);
         self.put_xattrs(&mut n, &t.xattrs);
         self.put_inline_data(id, &std::mem::take(&mut n.layout.inline_data));
         self.put_entry(n.parent, &n.name, id);
-        // Save the inode as of command sequence number 0, so that the file counts as dirty since
-        // before any data node was lost. A lost node may have the only copy of the file's dirty
-        // data, and must then not be replaced by an empty node (R24).
+        // Record the file as dirty since the very beginning, by saving it with the command sequence
+        // number set to 0. A data node that was lost before this rename may have the only copy of
+        // the file's dirty data. With a later number the file would be overlooked, and the lost
+        // node could be replaced by an empty one (R24).
         let sequence = std::mem::take(&mut self.command_sequence);
         let saved = self.save_inode(LoadedInode::from_new_inode(n));
         self.command_sequence = sequence;
@@ -759,9 +771,8 @@ impl CommandContext<'_> {
         if writers_ended { self.fence_current_writers(id) } else { Ok(()) }
     }
 
-    /// Asks the metadata shard that is responsible for `s3_key` to delete the object there. Does
-    /// nothing unless the object is the one that `inode` left behind when it was renamed to this
-    /// shard.
+    /// Asks another metadata shard to delete the object at `s3_key`. Does nothing unless a rename
+    /// has moved `inode` to this shard, and has left the inode's object behind at that key.
     pub(crate) fn request_delete_in_other_shard(
         &mut self,
         s3_key: &str,
@@ -783,9 +794,9 @@ impl CommandContext<'_> {
         )
     }
 
-    /// Removes and returns an inode's reference to its S3 object, if another metadata shard is
-    /// responsible for the object's key. Used when a file has lost its dirty data, and a new inode
-    /// replaces it.
+    /// Removes and returns the record which says that another metadata shard still manages an
+    /// inode's S3 object. When a file has lost its dirty data, a new inode replaces the old one.
+    /// The caller uses this function to carry the record over to the new inode.
     pub(crate) fn take_s3_object_in_other_shard(
         &mut self,
         inode: InodeId,
@@ -801,9 +812,11 @@ impl CommandContext<'_> {
         Ok(object)
     }
 
-    /// Passes an S3 object at another metadata shard's key on to `inode`, the new inode of a file
-    /// that has lost its dirty data. `object` comes from [`Self::take_s3_object_in_other_shard`].
-    /// If `inode` isn't backed by the object, asks the other shard to delete the object.
+    /// Records that another metadata shard still manages the S3 object of `inode`. If `inode`
+    /// doesn't use the object, asks that shard to delete the object instead.
+    ///
+    /// `inode` replaces the inode of a file that has lost its dirty data. `object` was taken from
+    /// the old inode with [`Self::take_s3_object_in_other_shard`].
     pub(crate) fn inherit_s3_object_in_other_shard(
         &mut self,
         inode: InodeId,
@@ -824,9 +837,11 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Records that the object at `s3_key` backs an inode that is being restored from a namespace
-    /// dump. If another metadata shard is responsible for the key, the key is an old path of the
-    /// file. That shard deletes the object once the file is uploaded to its current path.
+    /// Records that the object at `s3_key` belongs to `inode`, while a namespace dump is restored.
+    ///
+    /// If the file was renamed shortly before the dump, `s3_key` may be its former path, which
+    /// another metadata shard may manage. The other shard then deletes the object once the file is
+    /// uploaded under its current path.
     pub(crate) fn load_s3_object_from_dump(
         &mut self,
         s3_key: &str,

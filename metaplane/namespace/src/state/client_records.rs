@@ -55,7 +55,7 @@ pub(crate) struct OpenFileHandle {
     /// The file's `object_lineage` when it was opened. That counter rises when another writer
     /// replaces the file's S3 object, and the handle then gets ESTALE.
     pub(crate) object_lineage_at_open: Lineage,
-    /// Whether this handle was ever given permission to write on the data nodes. If so, the end of
-    /// the session makes the data nodes refuse its late writes to the file.
+    /// Whether this handle was ever given permission to write on the data nodes. If so, the data
+    /// nodes must be told to refuse the client's further writes to the file when the session ends.
     pub(crate) was_granted_write_access: bool,
 }

@@ -26,8 +26,8 @@ pub(crate) enum StateCounter {
     PendingKeys = 11,
     Sessions = 12,
     Tombstones = 13,
-    /// The oldest command sequence number at which an S3 listing may have begun and still be
-    /// imported. An older listing could bring back deleted names whose tombstones are gone.
+    /// An S3 listing is not imported if it began before the command with this sequence number. Such
+    /// an old listing could bring back deleted names whose tombstones are gone.
     OldestListing = 14,
     ShuttingDown = 15,
     DesiredNodes = 16,
@@ -47,9 +47,9 @@ pub(crate) enum StateCounter {
     Replicas = 27,
     /// Number of in-sync members that a placement group needs to accept writes; 0 means 1.
     MinInSync = 28,
-    /// Number of `ebb fsck` repair commands that have corrected counters. A correction carries the
-    /// value that its check saw, and is ignored if the value has changed. So no correction is
-    /// applied twice.
+    /// Number of `ebb fsck` repair commands that have corrected counters. Each correction says what
+    /// this number was during fsck's check, and is ignored if the number has risen since. So no
+    /// correction is applied twice.
     Repairs = 29,
     /// 1 while a namespace dump is being loaded. New sessions and imports from S3 are refused
     /// meanwhile.
@@ -59,7 +59,8 @@ pub(crate) enum StateCounter {
     /// from the map.
     MapVersion = 32,
     /// A bit mask with one bit per pool of placement groups. A set bit means that the pool's groups
-    /// have been created. If the bit is clear, the cluster map must be checked.
+    /// have been created. If the bit is clear, the groups may still exist; only the cluster map can
+    /// tell.
     OpenPools = 33,
     /// Number of volumes in the user table.
     Volumes = 34,
@@ -69,8 +70,8 @@ pub(crate) enum StateCounter {
     /// This metadata shard's index (byte 0) and the number of shards (byte 1). If the whole value
     /// is 0, this is the only shard.
     Shard = 36,
-    /// The oldest command sequence number at which a rename from another metadata shard may have
-    /// begun and still be committed. Older renames count as aborted.
+    /// A rename from another metadata shard can't be committed if it began before the command with
+    /// this sequence number. Such a rename counts as aborted.
     OldestTransaction = 37,
     NextMessage = 38,
     /// Number of renames from other metadata shards that were committed here.
@@ -87,9 +88,12 @@ pub(crate) enum StateCounter {
     SessionsEnded = 44,
     /// Number of billing lines (one per hour and volume) that aren't written to the bucket yet.
     Lines = 45,
-    /// Bytes of small files' content that the state machine stores, not counting the first 2 KiB of
-    /// each file ([`crate::tree::inline_data`]). `JobInlineBytes` is the part that is in temporary
-    /// job directories.
+    /// Bytes of small files' content that the state machine stores ([`crate::tree::inline_data`]).
+    /// The first 2 KiB of each file don't count, because the file's other records take that much
+    /// space anyway.
+    ///
+    /// The next counter, `JobInlineBytes`, counts only those of these bytes that are in jobs'
+    /// temporary files.
     InlineBytes = 46,
     JobInlineBytes = 47,
     /// Bytes reserved for the content of small files that clients may still send from their
@@ -161,7 +165,8 @@ impl dyn Kv + '_ {
         self.set_counter(c, v);
         Ok(v)
     }
-    /// Increments a counter and returns it: the first id is 1.
+    /// Increments a counter, and returns its new value. So a counter that allocates ids gives out 1
+    /// first.
     pub(crate) fn increment_counter(&mut self, c: StateCounter) -> FsResult<u64> {
         self.add_to_counter(c, 1)
     }

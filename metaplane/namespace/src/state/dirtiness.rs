@@ -18,10 +18,10 @@ pub(crate) enum FlushPhase {
     Clean,
     /// The inode has changes that S3 doesn't have yet, and no flush is running.
     Dirty,
-    /// A flush has begun, and the primaries are being told to refuse further writes of the current
-    /// write generation. No client gets new permission to write the file until they have confirmed.
+    /// A flush has begun, and the primaries are being told to accept no more writes for it. No
+    /// client gets new permission to write the file until they have confirmed.
     Sealing(RunningFlush),
-    /// The primaries have fixed the file's content for this flush, and that content is being
+    /// The primaries keep the file's content for this flush unchanged, and that content is being
     /// uploaded to S3.
     Flushing(RunningFlush),
 }
@@ -29,14 +29,17 @@ pub(crate) enum FlushPhase {
 /// The state of an inode's running flush.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct RunningFlush {
-    /// The write generation that this flush closes to further writes, and then uploads.
+    /// The number of this flush (write generation). Each write carries the number of the flush that
+    /// it belongs to. This flush makes the primaries refuse further writes with this number, and
+    /// then uploads the accepted ones.
     pub(crate) sealed_generation: Generation,
     pub(crate) uses_temporary_s3_key: bool,
     /// Whether the flush has asked the data nodes to keep the file's blocks unchanged for the
     /// upload. If so, the nodes must be told how the flush ended, so that they release the blocks.
     pub(crate) has_pinned_blocks: bool,
-    /// Whether a writer's session ended while the flush was in the phase `Sealing`. If the flush is
-    /// then aborted, the primaries must still be told to refuse that writer's late writes.
+    /// Whether a writer's session ended while the flush was still telling the primaries to stop
+    /// accepting writes (`Sealing`). If the flush is then aborted, the primaries must still be told
+    /// to refuse that writer's late writes.
     pub(crate) must_fence_writers_if_aborted: bool,
     /// The smallest size in bytes to which the file was truncated since the flush began. The
     /// uploaded object is valid only up to this offset (PROTOCOL §3).
@@ -98,8 +101,9 @@ impl Inode {
         self.mark_dirty(now);
     }
 
-    /// Returns the highest write generation that is closed to writes, by a running or completed
-    /// flush or because its writers were fenced. New writes must use a higher generation.
+    /// Returns the highest write generation in which no more writes are allowed. A write generation
+    /// is the number of the flush that a write belongs to. It is closed when that flush begins, or
+    /// when its writers are fenced. New writes must use a higher number.
     pub(crate) fn last_sealed_or_fenced_generation(&self) -> Generation {
         let flushing = match &self.flush_phase {
             FlushPhase::Sealing(f) | FlushPhase::Flushing(f) => f.sealed_generation,
@@ -108,9 +112,10 @@ impl Inode {
         self.highest_fenced_generation.max(self.layout.last_flushed_generation).max(flushing)
     }
 
-    /// Raises the inode's write generation, if needed, above all generations that are closed to
-    /// writes. A running flush then sees that the file has changed again, and leaves the file
-    /// dirty.
+    /// Makes sure that new writes belong to a flush that has not begun yet. Raises
+    /// `write_generation`, the number of that flush, if writes with the current number are no
+    /// longer allowed. A running flush then sees that the file has changed again, and leaves the
+    /// file dirty.
     pub(crate) fn advance_to_unsealed_generation(&mut self) {
         self.write_generation =
             self.write_generation.max(self.last_sealed_or_fenced_generation().next());
@@ -123,12 +128,14 @@ impl Inode {
             && self.write_generation > self.layout.last_flushed_generation
     }
 
-    /// Whether some primaries may still accept writes of a write generation that the metadata plane
-    /// has closed. This can happen after writers were fenced, or after a flush was aborted.
+    /// Whether some primaries may still accept writes under permissions that the metadata plane has
+    /// withdrawn. This can happen after the file's writers were fenced, or after a flush was
+    /// aborted, because not every primary may have been told yet.
     pub(crate) fn may_have_unfenced_primaries(&self) -> bool {
         let sealed = match &self.flush_phase {
-            // The write generation of a running flush is no risk. Either every primary already
-            // refuses its writes, or truncates are refused until every primary does.
+            // Ignore the writes that belong to a running flush, because they can't race with a
+            // truncate. Either every primary already refuses them, or truncates must wait until
+            // every primary does.
             FlushPhase::Sealing(f) | FlushPhase::Flushing(f) => f.sealed_generation,
             FlushPhase::Clean | FlushPhase::Dirty => Generation(0),
         };

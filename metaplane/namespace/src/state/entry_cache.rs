@@ -1,9 +1,10 @@
 //! A cache of counters and decoded records, which lives while one Raft log entry is applied.
 //!
 //! A create reads some twenty counters, its directory or file seven times, and its session five
-//! times. Without the cache, each read would be a lookup in the key-value store, and mostly a
-//! record to decode. Counters stay cached until the whole log entry is applied, and are then
-//! written together. The last few inodes and one session stay cached only until their command ends.
+//! times. The cache saves looking these up in the key-value store and decoding them each time.
+//!
+//! - Counters stay cached until the whole log entry is applied, and are then written together.
+//! - The last few inodes and the last session stay cached only until their command ends.
 //!
 //! So the store still sees each command's first read of a record, and every write. The leader
 //! derives from these accesses which client caches it must recall (PROTOCOL R52).
@@ -15,9 +16,11 @@ use crate::state::tables::{COUNTER_TABLE, INODE_TABLE, SESSION_TABLE};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use std::cell::RefCell;
 
-/// Number of slots in the cache of counters. Each counter's number is below this.
+/// Number of slots in the cache of counters. A counter's id is the index of its slot, so each id
+/// must be below this.
 const CACHED_COUNTERS_MAX: usize = 64;
-/// Maximum number of cached inodes. Four cover a rename: two files and their directories.
+/// Maximum number of decoded inodes that are cached while one command is applied. Four are enough
+/// even for a rename, which touches two files and their two directories.
 const CACHED_INODES_MAX: usize = 4;
 
 type KeyValuePair = (Vec<u8>, Vec<u8>);
@@ -31,7 +34,8 @@ enum CachedCounter {
     Changed(u64),
 }
 
-/// The cache of counters, decoded inodes and one session, used while a log entry is applied.
+/// Caches counters, a few decoded inodes, and the most recently used client session, while a Raft
+/// log entry is applied.
 pub struct RecordCache {
     counter_values_by_id: RefCell<[CachedCounter; CACHED_COUNTERS_MAX]>,
     /// The most recently used inodes, oldest first.
@@ -88,7 +92,7 @@ impl RecordCache {
     }
 }
 
-/// Returns the number of the counter that is stored under this key, or `None` for any other record.
+/// Returns the id of the counter that is stored under this key, or `None` for any other record.
 fn counter_id_from_key(key: &[u8]) -> Option<usize> {
     match key {
         [COUNTER_TABLE, number] if usize::from(*number) < CACHED_COUNTERS_MAX => {

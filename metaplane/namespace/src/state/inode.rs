@@ -1,10 +1,11 @@
 //! The inode record, and how it is loaded and saved.
 //!
 //! Saving an inode also updates the counters and two indexes, so callers can't forget them:
-//! - The dirty queue lists an inode while S3 lacks changes of the inode and its path has an S3 key
-//!   (I2), or while a flush of the inode runs.
-//! - The index of each placement group lists a file while the group's data nodes may have bytes of
-//!   the file that S3 lacks ([`Inode::dirty_end_offset`]).
+//! - The dirty queue lists the inodes that must be flushed to S3, or are being flushed. A file
+//!   enters it before any data node has its new bytes (I2). Unlinked files and jobs' temporary
+//!   files are normally left out.
+//! - Each placement group's index lists the files of which the group may have bytes that S3 lacks
+//!   ([`Inode::dirty_end_offset`]).
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
@@ -36,8 +37,9 @@ const FLAG_BACKING_OBJECT_REPLACED: u32 = 1 << 28;
 /// Flag: the inode is in the temporary directories of jobs, below `.ebb`. Its path has no key in S3
 /// ([`crate::users::job`]).
 const FLAG_IN_JOB_DIR: u32 = 1 << 27;
-/// Flag: a client has created the file in a delegated directory, and may still send the file's
-/// content as inline data, in a later batch of its queued changes (PROTOCOL R142).
+/// Flag: a client has created the file in a delegated directory, but may not have sent the content
+/// yet. A small file's content can follow with the client's later changes, to be stored in the
+/// metadata plane (PROTOCOL R142).
 const FLAG_AWAITS_INLINE_DATA: u32 = 1 << 26;
 
 /// The stored record of a file, directory, symbolic link, special file or hard link.
@@ -55,16 +57,16 @@ pub(crate) struct Inode {
     pub(crate) atime: UnixNanos,
     pub(crate) mtime: UnixNanos,
     pub(crate) ctime: UnixNanos,
-    /// The sequence numbers of the commands that last changed the inode, and last opened it for
-    /// writing or locked it. A client's queued changes may arrive after its session has ended, and
-    /// these numbers stop them from overwriting newer changes.
+    /// When the inode was last changed, and when it was last used by a writer or locked, as command
+    /// sequence numbers. A client's queued changes may arrive after its session has ended. These
+    /// numbers stop them from overwriting newer changes.
     pub(crate) last_command_sequences: LastCommandSequences,
     pub(crate) etag: Etag,
     /// The inode's parent directory. An unlinked inode keeps its last parent.
     pub(crate) parent: InodeId,
     pub(crate) name: EntryName,
-    /// False if the inode is known only from an S3 listing. A HEAD request must then read its
-    /// attributes before it is changed or uploaded (R108).
+    /// False if the inode is known only from an S3 listing, which lacks most attributes. The inode
+    /// can't be changed or uploaded until a HEAD request has loaded them (R108).
     pub(crate) has_loaded_s3_attrs: bool,
     /// A counter that rises with each change of the attributes that a flush writes into the S3
     /// object's metadata.
@@ -72,11 +74,13 @@ pub(crate) struct Inode {
     /// The value of `attr_version` that the S3 object was written with. If the two fields differ,
     /// the attributes must be flushed.
     pub(crate) attr_version_in_s3: u64,
-    /// The file's current write generation: the number of the flush that new writes belong to. A
-    /// truncate, or a new permission to write, can start the next generation.
+    /// The file's current write generation, a counter that divides the file's writes among its
+    /// flushes to S3. New writes carry this number. It can rise when a client gets a new permission
+    /// to write, and also at a truncate.
     pub(crate) write_generation: Generation,
-    /// Write generations up to this number are closed, by a flush or because their writers were
-    /// fenced. No client gets permission to write in them again (I5).
+    /// No client gets permission to write with a `write_generation` up to this number again. The
+    /// primaries were told to refuse such writes, because a flush began or because the writers were
+    /// fenced (invariant I5).
     pub(crate) highest_fenced_generation: Generation,
     pub(crate) flush_phase: FlushPhase,
     /// When the inode became dirty.
@@ -85,9 +89,9 @@ pub(crate) struct Inode {
     /// The end offset in bytes up to which clients have been permitted to write the file. 0: the
     /// file was never opened for writing, so no data node has dirty data of it.
     pub(crate) write_offset_limit: u64,
-    /// The file's past truncates, including completed ones. A client may report a write only after
-    /// a later truncate. The history caps that write's end offset, so that the file doesn't grow
-    /// again.
+    /// The file's past truncates, including completed ones. A client's report of a write can arrive
+    /// after a later truncate. The history caps that write's end offset, so that the file doesn't
+    /// grow again.
     pub(crate) truncate_history: Vec<PendingTruncate>,
     /// When the inode was last compared with S3.
     pub(crate) revalidated_at: UnixNanos,
@@ -160,8 +164,11 @@ impl Inode {
         }
     }
 
-    /// Returns the S3 object of a clean inode. After a rename, the object may still be at the key
-    /// of the previous path. `None`: the inode is dirty, has no object, or is unlinked.
+    /// Returns the S3 object of a clean inode. `None`: the inode is dirty, has no object, or is
+    /// unlinked.
+    ///
+    /// The object may be at the key of a previous path, because the files below a renamed directory
+    /// are marked as dirty only later.
     pub(crate) fn backing_object_if_clean(&self) -> Option<&BackingObject> {
         self.layout
             .backing_object
@@ -287,9 +294,10 @@ impl Inode {
     /// queue.
     pub(crate) fn dirty_queue_entry(&self) -> Option<(UnixNanos, u8)> {
         let flushing = matches!(self.flush_phase, FlushPhase::Sealing(_) | FlushPhase::Flushing(_));
-        // A job's temporary file is normally not flushed. But once the file has been spilled to S3,
-        // its later writes are flushed too. An upload that got no reply may still replace the
-        // spilled object, and only the next flush would detect that (R89).
+        // A job's temporary file is normally not flushed. But once the file has an S3 object,
+        // because its data nodes couldn't keep it, its later writes are flushed too. The reason is
+        // that S3 may execute an unanswered upload late, and so replace that object. Only another
+        // flush would notice this (R89).
         let is_flushed = !self.is_in_job_dir()
             || self.layout.backing_object.is_some() && self.may_hold_dirty_data();
         let waiting = self.nlink > 0 && self.flush_phase == FlushPhase::Dirty && is_flushed;
@@ -297,7 +305,8 @@ impl Inode {
     }
 
     /// Returns the end offset up to which data nodes may have dirty or cached data of the file.
-    /// Notifications about the file go to the primaries of all stripes before this offset.
+    /// News of a flush, truncate or delete must go to each primary that serves a part of the file
+    /// below this offset.
     pub(crate) fn end_offset_on_data_nodes(&self) -> u64 {
         self.write_offset_limit.max(
             self.layout
@@ -314,9 +323,9 @@ impl Inode {
     }
 }
 
-/// An inode, with the values that indexes, counters and quotas had recorded for the inode at load
-/// time. [`CommandContext::save_inode`] compares these old values with the changed inode, and
-/// updates whatever differs.
+/// An inode that was loaded in order to be changed. The other fields remember what the inode
+/// contributed to indexes, counters and quotas when it was loaded. [`CommandContext::save_inode`]
+/// compares them with the changed inode, and updates whatever differs.
 #[derive(Clone, Debug)]
 pub(crate) struct LoadedInode {
     inode: Inode,
@@ -432,9 +441,11 @@ impl CommandContext<'_> {
     /// Allocates an id for a new inode in the directory `parent`.
     ///
     /// The id's upper four bits select the pool of placement groups for the file's data. The next
-    /// eight bits are the index of this metadata shard. With a single shard these eight bits are
-    /// unused: a directory gets a hash of the inode counter there, and a file copies its parent's
-    /// bits.
+    /// eight bits are the index of this metadata shard.
+    ///
+    /// With a single shard these eight bits mean nothing. A directory still gets a hash of the
+    /// inode counter there, and a file copies its parent's bits, so that replaying an old Raft log
+    /// gives the same ids.
     pub(crate) fn new_inode_id(&mut self, parent: InodeId, kind: FileKind) -> FsResult<InodeId> {
         let pool = self.choose_pg_pool_for_new_inode(parent, kind)?;
         self.new_inode_id_in_pool(pool, parent, kind)
@@ -461,8 +472,9 @@ impl CommandContext<'_> {
         if n.is_new {
             let in_job = self.reader().belongs_to_job(&n)?;
             n.set_in_job_dir(in_job);
-            // Reset the last use: an inode that has moved here has the command sequence numbers of
-            // its old metadata shard, which mean nothing in this shard.
+            // Forget which commands last changed or locked the inode. If the inode has moved here
+            // from another metadata shard, these sequence numbers are the other shard's, and mean
+            // nothing here.
             n.last_command_sequences = LastCommandSequences::default();
         }
         // Every change that clients can see advances the ctime, so a different ctime reliably

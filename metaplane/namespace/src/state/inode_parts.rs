@@ -29,16 +29,17 @@ pub(crate) struct DirInodeState {
     /// Number of directories in this subtree, including this one, that aren't completely listed
     /// from S3. The directory can be renamed only at zero.
     pub(crate) unlisted_dir_count: u64,
-    /// Maximum length in bytes of the S3 keys below this directory, without its own prefix. A
-    /// rename uses it to check that no key becomes too long.
+    /// Length in bytes of the longest S3 key that has been below this directory, not counting the
+    /// directory's prefix. A rename of the directory uses this to check that no key becomes too
+    /// long.
     pub(crate) longest_key_suffix_bytes: u32,
     /// The session to which the directory was delegated, and that session's `delegation_epoch` at
     /// the time. The delegation is valid while the session still has that epoch
     /// ([`crate::clients::delegation`]).
     pub(crate) delegation_holder_and_epoch: Option<(SessionId, u64)>,
-    /// Whether the directory must have no marker object (the empty object `dir/`) in S3. An old
-    /// marker is then deleted, as long as the directory is clean and has no backing object
-    /// ([`crate::tree::object`]).
+    /// Whether the directory must have no marker object (the empty object `dir/`) in S3. A leftover
+    /// object at that key is then deleted. The flag has no effect while the directory is dirty, or
+    /// has a marker of its own in `layout.backing_object` ([`crate::tree::object`]).
     pub(crate) is_s3_marker_suppressed: bool,
 }
 
@@ -101,8 +102,9 @@ pub(crate) fn charged_inline_data_bytes(bytes: usize) -> u64 {
     (bytes as u64).saturating_sub(UNCHARGED_INLINE_DATA_BYTES)
 }
 
-/// The size of the content that the state machine stores inline for one file, and whether the file
-/// is in a job's temporary directory. Such files also count toward a separate, lower limit.
+/// What one file adds to the inline data, the small files' content that the state machine stores.
+/// All files count toward the limit on total inline data. Files in a job's temporary directory also
+/// count toward a second, lower limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct InlineDataCharge {
     pub(crate) size_bytes: u32,

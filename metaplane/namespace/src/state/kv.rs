@@ -21,8 +21,8 @@ pub trait KvRead {
         limit: usize,
         reverse: bool,
     ) -> Vec<(Vec<u8>, Vec<u8>)>;
-    /// Returns the cache of counters, decoded inodes and a session. Only the wrapper that is used
-    /// while a Raft log entry is applied has this cache; other stores return `None`.
+    /// Returns the cache of counters and decoded records, if this store has one. Only `CachingKv`
+    /// does, which wraps the store while a Raft log entry is applied.
     #[doc(hidden)]
     fn record_cache(&self) -> Option<&RecordCache> {
         None
@@ -44,9 +44,11 @@ pub trait Kv: KvRead {
     /// command writes none of the inode's records, because a write causes the recall by itself.
     fn recall_from_client_caches(&mut self, _inode: InodeId) {}
     /// Tells the leader that `dir` is `.ebb/jobs`, the one directory that all users change. Call
-    /// this before changing the directory. Replies about the directory then wait only for its own
-    /// cache recalls, so one user's slow client can't delay all users. See
-    /// `CacheLeaseTable::isolate_recalls_of_shared_dir`.
+    /// this before changing the directory.
+    ///
+    /// A reply about this directory then waits only until clients have dropped the directory itself
+    /// from their caches, not other changed inodes. So one user's slow client can't delay all
+    /// users. See `CacheLeaseTable::isolate_recalls_of_shared_dir`.
     fn isolate_recalls_of_shared_dir(&mut self, _dir: InodeId) {}
     /// Signals that a command has ended. The leader's store uses this to track which inodes each
     /// command has read and written.

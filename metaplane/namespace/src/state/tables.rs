@@ -197,9 +197,11 @@ pub(crate) struct CommandContext<'a> {
     pub(crate) kv: &'a mut dyn Kv,
     pub(crate) now: UnixNanos,
     pub(crate) command_sequence: u64,
-    /// The sequence number to record in the inodes that this command changes. Normally it equals
-    /// `command_sequence`. If a client's queued changes arrive after its session has ended, they
-    /// count as made at the session's end instead ([`crate::clients::late`]).
+    /// The position in the order of commands at which this command's changes count as made. Changed
+    /// inodes record it, so that older changes can't overwrite newer ones.
+    ///
+    /// Normally it equals `command_sequence`. But if a client's queued changes arrive after its
+    /// session has ended, it is the position of the session's end ([`crate::clients::late`]).
     pub(crate) effective_command_sequence: u64,
 }
 

@@ -46,8 +46,9 @@ impl StateReader<'_> {
             }
         };
         for inode in changed {
-            // Skip an inode that this metadata shard doesn't have. Applying the operation then
-            // fails with ESTALE or a redirect, and EROFS must not hide that error.
+            // Skip an inode that this metadata shard doesn't have. The operation must then fail
+            // with ESTALE or a redirect. Returning true here would make a read-only cluster answer
+            // EROFS instead.
             if self.find_inode(inode)?.is_some_and(|n| !n.is_in_job_dir()) {
                 return Ok(true);
             }

@@ -59,9 +59,9 @@ pub(crate) fn check_name(dir: InodeId, name: &[u8]) -> FsResult<()> {
 }
 
 impl StateReader<'_> {
-    /// Returns a temporary S3 key below `.ebb/`, for uploading a file whose path has no key: an
-    /// unlinked file, or a job's temporary file. Each metadata shard uses a different key for the
-    /// same inode.
+    /// Returns a temporary S3 key below `.ebb/` for an unlinked file or a job's temporary file.
+    /// These files have no regular key to be uploaded to. Each metadata shard uses a different key
+    /// for the same inode.
     pub(crate) fn temporary_s3_key(&self, n: &crate::state::inode::Inode) -> FsResult<String> {
         let key = match n.is_in_job_dir() {
             true => {
@@ -108,8 +108,8 @@ impl StateReader<'_> {
     }
 
     /// Returns up to `limit` entries of a directory after `after_name`, as they are stored. Unlike
-    /// [`Self::entries`], includes `.ebb`, and for a hard link returns the link's own internal
-    /// inode instead of the linked file.
+    /// [`Self::entries`], this includes `.ebb`, and doesn't follow hard links. Each additional name
+    /// of a file is stored as a small inode of its own, whose id is returned.
     pub fn entries_nofollow_hard_links(
         &self,
         dir: InodeId,
@@ -342,8 +342,9 @@ impl StateReader<'_> {
         }
         let listed = dir.dir.as_ref().is_none_or(|d| match &d.s3_listing_state {
             S3ListingState::Complete => true,
-            // A partial listing can't prove that a name is absent, although S3 lists in key order.
-            // The key `a/` of a directory `a` sorts after longer names such as `a.txt`.
+            // A partial listing can't prove that a name is absent, even if the listing has got past
+            // that name. The name may be a directory, whose key sorts later: `a/` comes after
+            // `a.txt`.
             S3ListingState::Listing { .. } => false,
         });
         if listed || check_name(parent, name).is_err() {
@@ -427,7 +428,8 @@ impl CommandContext<'_> {
         })
     }
 
-    /// Updates `longest_key_suffix_bytes` in `dir` and its ancestors after a name was added.
+    /// Updates the length of the longest S3 key below `dir`, and below each of its ancestors, after
+    /// a name was added. Renames need these lengths to check that no key becomes too long.
     /// `suffix_bytes` is the length of the new S3 key, without the prefix of `dir`.
     pub(crate) fn update_longest_key_suffix(
         &mut self,

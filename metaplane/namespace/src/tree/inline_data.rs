@@ -31,16 +31,16 @@ const INLINE_TABLE_BYTES_MAX: u64 = 256 << 20;
 /// inline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InlineDataFullReport {
-    /// Total bytes of inline data in this metadata shard, not counting the first 2 KiB of each
-    /// file.
+    /// Total bytes of small files' content that this metadata shard stores. The first 2 KiB of each
+    /// file don't count, because the file's other records take that much space anyway.
     pub used_bytes: u64,
-    /// The user whose small files take the most space in the metadata shard, and that user's part
-    /// of `used_bytes`.
+    /// The user who has the most file content stored in this metadata shard, and how many bytes
+    /// that is. Only small files are stored there.
     pub top_user_and_bytes: Option<(UserId, u64)>,
 }
 
-/// The bytes of inline data that a set of volumes, such as those of one user, has stored and
-/// reserved. The first 2 KiB of each file don't count.
+/// How much space for inline data (small files' content in the metadata plane) some volumes use,
+/// such as all volumes of one user. The first 2 KiB of each file don't count.
 #[derive(Clone, Copy, Debug, Default)]
 struct InlineDataUsage {
     stored_bytes: u64,
@@ -59,9 +59,9 @@ impl InlineDataUsage {
         }
     }
 
-    /// Whether a user with this usage of inline data may add `more` bytes without exceeding a fair
-    /// share. `size` is the limit in bytes for all users together, and `used` is their current
-    /// total.
+    /// Whether a user may add `more` bytes of inline data without exceeding a fair share of the
+    /// space. `self` is that user's current usage. `size` is the space for all users together, and
+    /// `used` is how much of it is taken, both in bytes.
     fn can_add_within_fair_share(self, more: u64, used: u64, size: u64) -> bool {
         let more = more + self.reserved_bytes;
         fair_share_allows_entry(
@@ -108,8 +108,8 @@ impl StateReader<'_> {
         if layout.is_inline_data_omitted() { Err(corrupt("inline data")) } else { Ok(layout) }
     }
 
-    /// Returns how many bytes of inline data are stored in, or set aside for, all temporary job
-    /// directories of a user.
+    /// Returns how much space for small files' content (inline data) all jobs of a user take in
+    /// this metadata shard. This includes space reserved for files that clients haven't sent yet.
     fn inline_data_usage_in_jobs(&self, user: UserId) -> FsResult<InlineDataUsage> {
         Ok(InlineDataUsage::default()
             .plus_account(self.quota_account(VolumeId::all_jobs_pseudo_volume(user))?))
@@ -128,8 +128,9 @@ impl StateReader<'_> {
         })
     }
 
-    /// Returns the total inline data usage of the user who owns `volume`. Returns zero if the
-    /// volume has no owner, as for files outside of all volumes.
+    /// Returns how much space the owner of `volume` uses for small files' content in this metadata
+    /// shard (inline data). Returns zero if the volume has no owner, as for files outside of all
+    /// volumes.
     fn volume_owner_inline_data_usage(&self, volume: VolumeId) -> FsResult<InlineDataUsage> {
         let user_table = self.user_table()?;
         let of_table = || user_table.volumes.iter().find(|v| v.id == volume).map(|v| v.owner);
@@ -139,9 +140,11 @@ impl StateReader<'_> {
         })
     }
 
-    /// Checks that a new file in `dir` may store `charged_bytes` inline in the state machine. Fails
-    /// with `TooLarge` if that exceeds the metadata shard's limit, or the volume owner's fair share
-    /// of the limit. The client can then write the file to the data nodes instead.
+    /// Checks that the state machine has space to store the content of a small new file in `dir`.
+    /// `charged_bytes` is the file's size without its first 2 KiB, which are free.
+    ///
+    /// Fails with `TooLarge` if the file exceeds the metadata shard's limit, or the volume owner's
+    /// fair share of that limit. The client can then write the file to the data nodes instead.
     pub(crate) fn check_space_for_inline_data(
         &self,
         charged_bytes: u64,
@@ -166,8 +169,9 @@ impl StateReader<'_> {
             }
         }
         let (used, size) = (self.counter(StateCounter::InlineBytes)?, INLINE_TABLE_BYTES_MAX);
-        // First check the fair share as if one user owned all inline data. If that check passes,
-        // the real owner's usage fits too, and the possibly large user table needn't be read.
+        // Each user may take only a fair share of the space for inline data. First check that as if
+        // one user owned all inline data. If even this fits, so does the real owner's usage, and
+        // the possibly large user table needn't be read.
         let all = InlineDataUsage {
             stored_bytes: used,
             reserved_bytes: self.counter(StateCounter::ReservedInlineBytes)?,
@@ -181,10 +185,12 @@ impl StateReader<'_> {
                 )))
     }
 
-    /// Whether `charged_bytes` of inline data may be added in `dir`, for a token user's queued
-    /// changes that arrive after their session has ended. Programs were already told that these
-    /// writes succeeded, so the limit is looser than usual. Other users' data doesn't count, and
-    /// the volume's owner may exceed the fair share.
+    /// Whether the state machine may store `charged_bytes` more of small files' content in `dir`,
+    /// for changes that arrive after their session has ended.
+    ///
+    /// Programs were already told that these writes succeeded, so the limit is looser than usual.
+    /// The volume's owner may fill up to 7/8 of the space, whatever other users have stored. Only
+    /// sessions that used a token are checked.
     pub(crate) fn has_inline_space_for_ended_session(
         &self,
         charged_bytes: u64,
@@ -208,8 +214,9 @@ impl StateReader<'_> {
             || fits(self.volume_owner_inline_data_usage(dir.volume)?, INLINE_TABLE_BYTES_MAX))
     }
 
-    /// Returns a report if the space for inline data is running out: a new file with the maximum
-    /// size of inline data would be refused, for at least one user. Otherwise returns `None`.
+    /// Returns a report if this metadata shard is running out of space for small files' content
+    /// (inline data), and else `None`. The space counts as running out if at least one user
+    /// couldn't store another file of the maximum inline size.
     pub fn inline_data_full_report(&self) -> FsResult<Option<InlineDataFullReport>> {
         let (more, size) =
             (charged_inline_data_bytes(InlineData::BYTES_MAX), INLINE_TABLE_BYTES_MAX);

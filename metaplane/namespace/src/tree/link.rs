@@ -37,9 +37,9 @@ impl Inode {
         self.hard_link_target().unwrap_or(self.id)
     }
 
-    /// Returns the value that identifies this file with the given versions of its content and
-    /// attributes. Each name of a hard-linked file has its own S3 object, and this value in their
-    /// metadata shows that the objects are one file.
+    /// Combines this file's inode id with a version of its content and a version of its attributes.
+    /// Each name of a hard-linked file has its own S3 object. All these objects carry the returned
+    /// value in their metadata, which shows that they are one file.
     pub(crate) fn hard_link_version(
         &self,
         content: ContentId,
@@ -53,8 +53,10 @@ impl Inode {
         !self.is_dir() && self.nlink > 1
     }
 
-    /// Whether the inode is clean, and its S3 object has the inode's current size and attributes. A
-    /// hard link's object is up to date if it is a copy of the linked file's latest object.
+    /// Whether the inode is clean, and its S3 object has the inode's current size and attributes.
+    ///
+    /// Each additional name of a file (hard link) has its own copy of the file's object. For a hard
+    /// link, this says whether the copy was made after the file's latest upload.
     pub(crate) fn is_s3_object_up_to_date(&self) -> bool {
         let at = self.layout.backing_object.as_ref().map(|b| b.key.as_str());
         self.flush_phase == FlushPhase::Clean
@@ -63,8 +65,9 @@ impl Inode {
 }
 
 impl StateReader<'_> {
-    /// Looks up a name in a directory. For a hard link, returns the internal inode that represents
-    /// the additional name, not the linked file.
+    /// Looks up a name in a directory, without following a hard link. Each additional name of a
+    /// file is stored as a small inode of its own. For such a name, this returns that inode's id
+    /// instead of the file's.
     pub fn lookup_nofollow_hard_link(
         &self,
         dir: InodeId,
@@ -94,8 +97,9 @@ impl StateReader<'_> {
         }
     }
 
-    /// Returns the linked file's id if `id` is the internal inode that represents a hard link.
-    /// Returns any other id unchanged.
+    /// Returns the linked file's id if `id` is a hard link, and else `id` itself. Each additional
+    /// name of a file is stored as a small inode that points to the file, and that clients never
+    /// see.
     pub fn resolve_hard_link(&self, id: InodeId) -> FsResult<InodeId> {
         Ok(self.find_inode(id)?.map_or(id, |n| n.stat_inode_id()))
     }
@@ -109,8 +113,9 @@ impl StateReader<'_> {
             .collect()
     }
 
-    /// Finds a hard link to `file` that is fully flushed: the S3 object at the link's key is a copy
-    /// of the file's latest object.
+    /// Finds a hard link to `file` whose S3 object is up to date. S3 has no hard links, so each
+    /// additional name has its own copy of the file's object. That copy is made again after each
+    /// upload of the file.
     pub(crate) fn find_hard_link_with_clean_copy(
         &self,
         file: InodeId,
@@ -124,8 +129,9 @@ impl StateReader<'_> {
     }
 }
 
-/// Decodes the inode id from a stored directory entry. A hard link's entry has two ids, and this
-/// function returns the second: the link's own internal inode, not the linked file.
+/// Decodes the inode id from a stored directory entry. A hard link's entry has two ids: the linked
+/// file, and a small inode that stands for this additional name. This function then returns the
+/// second id.
 pub(crate) fn decode_entry_nofollow_hard_link(entry: &[u8]) -> FsResult<InodeId> {
     u64_at(entry, if entry.len() > 8 { 8 } else { 0 }).map(InodeId)
 }
@@ -233,9 +239,11 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Turns one of a file's hard links into the name that the file's inode stores, after the
-    /// previous name was removed. Prefers a link whose S3 object is up to date, and makes that
-    /// object the file's backing object. Returns `false` if the file has no hard link.
+    /// Gives a file the name of one of its hard links, and deletes that link. This is needed when
+    /// the file's primary name, the one stored in its inode, was removed.
+    ///
+    /// Prefers a link whose S3 object is up to date, and makes that object the file's backing
+    /// object. Returns `false` if the file has no hard link.
     pub(crate) fn try_rename_file_to_its_hard_link(
         &mut self,
         mut n: LoadedInode,
@@ -312,8 +320,8 @@ impl CommandContext<'_> {
         {
             return Ok(());
         }
-        // Turning an imported file into a hard link can require an upload, which a read-only
-        // cluster must not make (R105). So the names stay separate files.
+        // A read-only cluster doesn't restore hard links, so the imported objects stay separate
+        // files. Linking them can require an upload, which such a cluster must not make (R105).
         if self.reader().is_cluster_read_only()? {
             return Ok(());
         }
@@ -335,9 +343,9 @@ impl CommandContext<'_> {
         let Some(mut file) = first.filter(|f| can_link_to(f) && !f.is_data_lost) else {
             self.unregister_hard_link_tag(&mut n);
             self.kv.put(&place, &[be_bytes(id.0), be_bytes(n.layout.content_id.0)].concat());
-            // Keep the tag from the S3 object's metadata in `kind_specific_data`, which regular
-            // files don't otherwise use. The tag is needed later, to delete the record that was
-            // just written.
+            // Remember the hard link tag in the inode, so that its entry in
+            // `INODE_BY_HARD_LINK_TAG_TABLE` can be found and deleted later. Regular files have no
+            // other use for `kind_specific_data`.
             n.kind_specific_data = tag.0.to_vec();
             return self.save_inode(n);
         };
@@ -355,8 +363,9 @@ impl CommandContext<'_> {
         self.save_hard_link_inode(n)
     }
 
-    /// Removes a file from the index that finds imported files by the hard link tag in their S3
-    /// metadata. Objects that are imported later then can't become hard links to this file.
+    /// Prevents S3 objects that are imported later from becoming hard links to this file. The
+    /// objects of all names of one file have the same tag in their metadata. This function removes
+    /// the file from the index by that tag.
     pub(crate) fn unregister_hard_link_tag(&mut self, n: &mut Inode) {
         if n.is_file() && !n.kind_specific_data.is_empty() {
             let place = key(INODE_BY_HARD_LINK_TAG_TABLE, &[&n.kind_specific_data]);
@@ -367,7 +376,8 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Points all hard links of the deleted file `old` to the file `new`.
+    /// Points all hard links of the inode `old` to the inode `new`. Used when a file has lost its
+    /// dirty data, and a new inode replaces the deleted old one.
     pub(crate) fn retarget_hard_links(&mut self, old: InodeId, new: InodeId) -> FsResult<()> {
         let links = self.reader().hard_links_of_file(old)?;
         for &id in &links {
@@ -402,9 +412,10 @@ impl CommandContext<'_> {
                     (link.atime, link.mtime, link.ctime) = (times.0, times.1, self.now);
                     link.has_loaded_s3_attrs = false;
                     link.attr_version_in_s3 = link.attr_version;
-                    // The former link keeps its current S3 object. If a copy request for its key is
-                    // still in flight and S3 executes it, the result is treated as a change by
-                    // another S3 writer.
+                    // The hard link is now a separate file, whose content is the link's current S3
+                    // object. An earlier request to refresh that object from the lost file may
+                    // still be in flight. If S3 executes the request, the result is treated as a
+                    // change by another S3 writer.
                     let in_place = self.reader().s3_key_of_inode(&link)?.as_ref() == Some(&b.key);
                     link.flush_phase = if in_place { FlushPhase::Clean } else { FlushPhase::Dirty };
                     self.put_entry(parent, &name, id);

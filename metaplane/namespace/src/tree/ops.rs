@@ -28,9 +28,10 @@ impl StateReader<'_> {
     }
 
     /// Checks the names that an operation adds and removes. Refuses the operation if:
-    /// - an affected directory is delegated to another session;
-    /// - a name is in the directory of a job that has ended (PROTOCOL R87);
-    /// - it would remove or replace a volume's root directory, or an ancestor of one (R114).
+    /// - An affected directory is delegated to another session.
+    /// - A name is in the temporary directory of a job that has ended (PROTOCOL R87).
+    /// - It would remove or replace a volume (a directory with an owner and a quota), or a
+    ///   directory above one. Volumes are defined by their paths, so these paths must stay (R114).
     fn check_names_changed_by_op(
         &self,
         session: SessionId,
@@ -311,9 +312,9 @@ impl CommandContext<'_> {
     ) -> FsResult<OpOutcome> {
         let mut n = self.reader().file_inode(inode)?;
         self.reader().check_handle_limit(session)?;
-        // An open for writing or with truncation needs the file's real attributes, so the leader
-        // must first fetch them from S3. A read-only open isn't refused here: the leader decides
-        // beforehand whether to fetch them (R108).
+        // An open for writing or with truncation needs the file's real attributes, so make the
+        // leader fetch them from S3 and retry. A read-only open can go ahead without them. For such
+        // an open, the leader has already fetched them if it needs them (R108).
         if !n.has_loaded_s3_attrs && (open.write || open.truncate) {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
         }
@@ -383,9 +384,9 @@ impl CommandContext<'_> {
             self.reader().check_quota_for_write(&n, write_end)?;
             n.prepare_for_write_grant(write_end, self.now)?;
             if self.reader().has_byte_quota(n.volume) {
-                // `prepare_for_write_grant` may have doubled `write_offset_limit` in advance. Under
-                // a quota, lower the limit to what this write needs, because the quota check
-                // covered no more.
+                // `prepare_for_write_grant` may have doubled `write_offset_limit`, to leave room
+                // for later writes. But the quota was checked only up to `write_end`. So lower the
+                // limit to what this write needs.
                 n.write_offset_limit = reserved.max(round_up_to_stripes(n.size.max(write_end)));
             }
             if !h.was_granted_write_access {
@@ -499,8 +500,8 @@ impl CommandContext<'_> {
         Ok(OpOutcome::Attr(attr))
     }
 
-    /// Extends a file to `size` bytes, like a write of no bytes at that offset. Does nothing if the
-    /// file is already that long.
+    /// Extends a file to `size` bytes. Unlike a truncate, this never shrinks the file: it does
+    /// nothing if the file is already that long.
     fn extend_file(
         &mut self,
         session: SessionId,
@@ -536,9 +537,11 @@ impl CommandContext<'_> {
 }
 
 impl Inode {
-    /// Applies a client's report of completed writes to the inode: how far the file was written in
-    /// each write generation, the mtime, and changed attributes. Returns whether anything changed.
-    /// After an error the inode is unchanged.
+    /// Applies a client's report of completed writes to the inode: their end offsets, the mtime,
+    /// and changed attributes. Each end offset comes with its write generation, which shows whether
+    /// a later truncate has cut the write off.
+    ///
+    /// Returns whether anything changed. After an error the inode is unchanged.
     pub(crate) fn merge_commit(
         &mut self,
         c: &WriteCommitRequest,

@@ -33,8 +33,8 @@ impl StateReader<'_> {
     ) -> FsResult<LoadedInode> {
         let handle = self.handle(session, handle)?.filter(|h| h.inode == commit.inode);
         let n = self.file_inode(handle.ok_or(FsError::Stale)?.inode)?;
-        // Only a file that never had a name may get one. An unlinked file may still have an S3
-        // object, or a request in flight, at the key of its old name.
+        // Only a file that never had a name may get one. Naming an unlinked file would be unsafe,
+        // because the S3 key of its old name may still have an object, or a request in flight.
         if n.nlink > 0 || !n.name.is_empty() {
             return Err(FsError::Invalid("the file has, or had, a name".into()));
         }
@@ -73,9 +73,9 @@ impl StateReader<'_> {
             return self.check_can_add_name(dir, name, false).map(|()| None);
         };
         let n = self.inode(old)?;
-        // Check the condition against the id and ctime that clients see under this name. If the
-        // name is a hard link, these come from the linked file, whereas `n` is the link's own
-        // internal inode.
+        // `ReplaceCondition::Version` names the inode id and ctime that the client saw under this
+        // name. So look the name up as a client would. `n` won't do, because for a hard link it is
+        // only the record of the link, not the linked file.
         let shown = || self.lookup_existing(dir.id, name).map(|file| (file.id, file.ctime));
         match replace {
             ReplaceCondition::Any => {}

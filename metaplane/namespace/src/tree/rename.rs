@@ -70,9 +70,9 @@ impl StateReader<'_> {
         self.check_no_unmappable_s3_keys_below(n.id)?;
         let below = name.len() + 1 + d.longest_key_suffix_bytes as usize;
         self.check_s3_key_length(to, below)?;
-        // Clients may have created files in delegated directories that this server doesn't know
-        // yet, and the rename could make their S3 keys too long. So if the new keys come near the
-        // length limit, recall the delegations first.
+        // A client may have created files in a delegated directory without telling this server yet.
+        // The rename could make the S3 keys of these files too long. So if the new keys come near
+        // the length limit, recall the delegations first.
         let is_long = self.s3_prefix_of_dir(to)?.len() + below > DELEGATED_DIR_PREFIX_BYTES_MAX;
         match is_long && !self.delegation_holders_and_epochs(n.volume)?.is_empty() {
             true => Err(crate::retry_later_error(crate::why::RETRY_REASON_SUBTREE_DELEGATED)),

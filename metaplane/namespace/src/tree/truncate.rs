@@ -1,12 +1,12 @@
 //! Truncates, and how a file's size follows from the writes that clients report (PROTOCOL §4).
 //!
 //! A truncate does three things:
-//! - It starts a new write generation, so that a flush which is already running can't mark the file
-//!   clean.
+//! - It advances the file's write generation, a counter that each write carries. A running flush
+//!   then sees that the file has changed, and can't mark it clean.
 //! - It lowers the valid length of the backing S3 object, so that no read or copy goes past the new
 //!   end.
-//! - It caps the end offsets of earlier writes, however late a client reports them. So a close
-//!   never makes the file grow again.
+//! - It is remembered, so that an earlier write can't make the file grow again, however late a
+//!   client reports that write.
 //!
 //! A truncate is *pending* until all primaries have written it to their journals.
 
@@ -21,8 +21,11 @@ use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
 
 impl Inode {
     /// Checks whether the file may be truncated or extended to `size` bytes now. Fails if `size`
-    /// exceeds the maximum file size. Asks for a retry while a flush is in the phase `Sealing`, or
-    /// while too many truncates wait for the primaries.
+    /// exceeds the maximum file size.
+    ///
+    /// Asks for a retry while a flush is just beginning, and the data nodes are being told to stop
+    /// its writes. Also asks for a retry while the data nodes have yet to apply too many earlier
+    /// truncates.
     pub(crate) fn check_resize(&self, size: u64) -> FsResult<()> {
         self.check_not_sealing_for_flush()?;
         if size > FILE_BYTES_MAX {
@@ -54,8 +57,9 @@ impl Inode {
             last_affected_generation: self.write_generation,
             new_size_bytes: size,
         };
-        // Start a new write generation, so that later writes can be told from those before the
-        // truncate. It must also be higher than the generation of a running flush.
+        // Advance the write generation, a counter that each write carries, so that writes after the
+        // truncate can be told from writes before it. The new value must also be higher than the
+        // generation that a running flush uploads.
         self.advance_to_unsealed_generation();
         self.write_generation = self.write_generation.max(truncate.last_affected_generation.next());
         if size < self.size || dirty_data {
@@ -110,9 +114,9 @@ impl Inode {
         self.truncate_history.retain(|c| c.new_size_bytes < truncate.new_size_bytes);
         self.truncate_history.push(truncate);
         if self.truncate_history.len() > REMEMBERED_TRUNCATES_MAX {
-            // The history is full, so forget the oldest truncate. At worst, a client then reports a
-            // write from before that truncate, and the file grows again, with zeros at its end. No
-            // acknowledged bytes are lost.
+            // The list of remembered truncates is full, so forget the oldest. At worst, a client
+            // later reports a write that this truncate had cut off. The file's size then grows to
+            // that write's end, and the added part reads as zeros. No acknowledged bytes are lost.
             self.truncate_history.remove(0);
         }
     }

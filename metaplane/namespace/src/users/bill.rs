@@ -146,8 +146,8 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Adds a volume's unbilled usage to its billing line for the current hour. Call this before
-    /// the volume's account is closed, or that usage is never billed.
+    /// Adds a volume's unbilled storage use to the bill for the current hour. Call this before the
+    /// volume's quota record is deleted, because that record holds the unbilled amount.
     pub(crate) fn bill_volume_usage(
         &mut self,
         user_table: &UserTable,
@@ -177,9 +177,9 @@ impl CommandContext<'_> {
         self.add_to_bill_line(volume, make_bill_line(user_table, owner, path, used))
     }
 
-    /// Bills the remaining usage of an ended job, and deletes the job's record of quota and usage.
-    /// That record stays while unlinked files of the job are still open. Returns whether the record
-    /// was deleted.
+    /// Bills the remaining storage use of an ended job (a directory of temporary files). Then
+    /// deletes the job's quota record, unless unlinked files of the job are still open. Returns
+    /// whether the record was deleted.
     pub(crate) fn close_account(
         &mut self,
         user_table: &UserTable,

@@ -2,9 +2,11 @@
 //! PROTOCOL R86 to R92). Each job has a record, and a directory `.ebb/jobs/LABEL-NUMBER`.
 //!
 //! `.ebb` and all inodes below it have the flag [`Inode::is_in_job_dir`]. Their paths have no S3
-//! keys, so no listing or namespace dump includes them. If the data nodes can't keep a job's file,
-//! the leader uploads the file to a temporary S3 key. Only after that does the file enter the dirty
-//! queue. Deleting the file also deletes the temporary object.
+//! keys, so no listing or namespace dump includes them.
+//!
+//! A job's file is normally never flushed. If the data nodes can't keep it, the leader uploads it
+//! to a temporary S3 key. From then on, the file's new writes are flushed as usual. Deleting the
+//! file also deletes the temporary object.
 //!
 //! When a job ends, its directory is renamed to `LABEL~NUMBER`. From then on no name can be added
 //! anywhere below the directory, and [`JobCommandHandler::clean_up_ended_jobs`] removes its
@@ -39,8 +41,8 @@ pub(crate) struct JobRecord {
     label: String,
     pub(crate) dir: InodeId,
     pub(crate) volume: VolumeId,
-    /// The client session that keeps this job's temporary directory alive. The job doesn't expire
-    /// while the session exists.
+    /// The client session that keeps this directory of temporary files alive. The directory doesn't
+    /// expire while the session exists.
     holder_session: SessionId,
     /// The job doesn't expire before this time, even if the session `holder_session` ends earlier.
     hold_expires_at: UnixNanos,
@@ -114,7 +116,8 @@ impl StateReader<'_> {
         self.jobs_at(self.latest_log_entry_time()?)
     }
 
-    /// Like [`Self::jobs`], with each job's usage up to `now`.
+    /// Returns all jobs (directories of temporary files), oldest first. Each job's billable storage
+    /// use is summed up to the time `now`.
     pub fn jobs_at(&self, now: UnixNanos) -> FsResult<Vec<JobInfo>> {
         self.check_name_in_this_shard(InodeId::ROOT, RESERVED_DIR_NAME)?;
         self.all_jobs()?.into_iter().map(|(number, job)| self.job_info(number, job, now)).collect()
@@ -126,8 +129,9 @@ impl StateReader<'_> {
         self.job(number)?.map(|job| job.volume).ok_or(FsError::NoJob(number))
     }
 
-    /// Counts the jobs, and sums up the capacity and throughput that they have announced.
-    /// Autoscaling uses these sums to choose the number of data nodes.
+    /// Counts the jobs, which are programs' directories of temporary files. Also sums up the
+    /// capacity and throughput that the programs have said they need. Autoscaling uses these sums
+    /// to choose the number of data nodes.
     pub(crate) fn job_totals(&self) -> FsResult<JobTotals> {
         let (mut sum, mut hinted) = (JobTotals::default(), BTreeMap::<_, u64>::new());
         let (jobs, mut revoked) = (self.all_jobs()?, BTreeSet::new());
@@ -197,7 +201,7 @@ impl StateReader<'_> {
 }
 
 /// Implements the commands that begin, keep alive, end and remove jobs. A job is a directory of
-/// temporary files below `.ebb/jobs`, which ends with its program.
+/// temporary files below `.ebb/jobs`. The directory is deleted when the program that uses it ends.
 pub(crate) struct JobCommandHandler<'a, 'k> {
     pub(crate) context: &'a mut CommandContext<'k>,
 }

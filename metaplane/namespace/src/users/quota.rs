@@ -1,12 +1,13 @@
-//! Quotas: limits on the file bytes and on the number of names in a volume (R113, R123).
+//! Quotas: limits on the file bytes and on the number of directory entries in a volume (R113,
+//! R123).
 //!
 //! Each volume has a *quota account*, which holds its limits and the total usage of its inodes. A
-//! job's files also count in a second account, which all jobs of that user share. An unlinked file
-//! counts until its last close.
+//! job's temporary files also count in a second account, which all jobs of the same user share. An
+//! unlinked file counts until its last close.
 //!
-//! The limit on names is exact. A client creates files in a delegated directory without asking the
-//! leader, so one name of the quota is set aside for each inode number that the client holds
-//! (R152).
+//! The limit on entries is exact. A client creates files in a delegated directory without asking
+//! the leader, using inode numbers that it got in advance. So one entry of the quota is reserved
+//! for each of these numbers (R152).
 //!
 //! The limit on bytes is checked when a client gets permission to write a file, not at each write.
 //! That permission reaches to the end of the file's last 16 MiB stripe, so a volume can overshoot
@@ -23,12 +24,13 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// A volume with fewer free bytes or names than this is nearly full. Its directories aren't
-/// delegated, so that the leader checks each create against the quota.
+/// A volume is nearly full if its quota has fewer bytes or directory entries left than this. No
+/// directory of such a volume is delegated to a client, so that the leader checks each create
+/// against the quota.
 const NEARLY_FULL_HEADROOM: QuotaLimits = QuotaLimits { bytes: 256 << 20, names: 4_096 };
 
-/// A volume may always have this many unlinked files that are still open. If the volume's quota
-/// allows more directory entries than this, that higher number is the limit instead.
+/// A volume may have only a limited number of unlinked files that are still open. The limit is this
+/// number or the volume's quota of directory entries, whichever is larger.
 const UNLINKED_FILES_LIMIT_MIN: u64 = 16_384;
 
 /// When a volume exceeds its quota by more than this many bytes, clients lose their permission to
@@ -43,8 +45,9 @@ pub(crate) struct ReservedQuota {
     pub(crate) inline_data_bytes: u64,
 }
 
-/// The quota that is set aside for one session's creates in delegated directories. The full
-/// `amount_per_account` is reserved in each of the `charged_volumes`.
+/// The quota that is reserved for one session, because its client creates files in delegated
+/// directories without asking the leader. Each of the `charged_volumes` reserves the full
+/// `amount_per_account` in its own quota.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SessionQuotaReservation {
     pub(crate) charged_volumes: BTreeSet<VolumeId>,
@@ -90,14 +93,16 @@ pub(crate) struct QuotaAccount {
     pub(crate) billing_meter: crate::users::bill::UsageMeter,
 }
 
-/// Returns the id of the account whose limits apply to a volume. That is the volume's own, except
-/// that all jobs of a user share one account.
+/// Returns the volume id under which the quota limits for `volume` are stored. Normally that is
+/// `volume` itself. But all jobs (temporary directories) of one user share one quota, which has an
+/// id of its own.
 pub fn volume_with_quota_limits(volume: VolumeId) -> VolumeId {
     volume.owner_if_job_volume().map_or(volume, VolumeId::all_jobs_pseudo_volume)
 }
 
-/// Returns the ids of the quota accounts that count an inode of `volume`. One is the volume's own
-/// account. If the volume is a job, the other is the account that all jobs of the same user share.
+/// Returns the ids of the quotas that an inode in `volume` counts toward. The first is the volume's
+/// own quota. A job's temporary directory is a volume too, and its inodes also count toward a quota
+/// that all jobs of the same user share.
 pub(crate) fn charged_quota_account_ids(volume: VolumeId) -> impl Iterator<Item = VolumeId> {
     let of_jobs = volume.owner_if_job_volume().map(VolumeId::all_jobs_pseudo_volume);
     (volume != VolumeId::NONE).then_some(volume).into_iter().chain(of_jobs)
@@ -213,8 +218,8 @@ impl StateReader<'_> {
         }
     }
 
-    /// Whether a volume has reached its limit of unlinked files that are still open. They are
-    /// limited because even an empty file occupies records.
+    /// Whether a volume has reached its limit of unlinked files that are still open. Their number
+    /// is limited because even an empty file takes space in the metadata store.
     fn is_at_unlinked_file_limit(&self, volume: VolumeId) -> FsResult<bool> {
         let is_full = |a: QuotaAccount| {
             a.used.unlinked_file_count >= a.limits.names.max(UNLINKED_FILES_LIMIT_MIN)
@@ -222,10 +227,12 @@ impl StateReader<'_> {
         Ok(self.quota_account(volume_with_quota_limits(volume))?.is_some_and(is_full))
     }
 
-    /// Checks that `names` more directory entries fit a volume's quota, counting the entries that
-    /// are set aside for clients with directory delegations. Returns `Again` if only these
-    /// reservations are in the way. The leader then recalls the delegations, which frees the
-    /// reserved entries that clients haven't used.
+    /// Checks that `names` new directory entries don't need quota that is reserved for clients with
+    /// directory delegations. If they do, fails with the retryable error `Again`. The leader then
+    /// recalls the delegations, which frees the unused reservations.
+    ///
+    /// If the entries exceed the quota even without reservations, this check passes. The caller
+    /// must check that separately.
     pub(crate) fn check_quota_after_reservations(
         &self,
         volume: VolumeId,
@@ -253,9 +260,10 @@ impl StateReader<'_> {
         }
     }
 
-    /// Returns how many more directory entries of a quota may be set aside for clients' creates in
-    /// delegated directories. The last 4,096 entries are never set aside, so that ordinary creates
-    /// rarely wait for a recall. `None`: the number of entries is unlimited.
+    /// Returns how many more directory entries may be reserved under a quota, for files that
+    /// clients create in delegated directories. The quota's last 4,096 entries are never reserved,
+    /// so that ordinary creates rarely wait for a recall. `None`: the quota doesn't limit the
+    /// number of entries.
     pub(crate) fn reservable_dir_entry_count(&self, account: VolumeId) -> FsResult<Option<u64>> {
         let limited = self.quota_account(account)?.filter(|a| a.limits.names != u64::MAX);
         let taken = |a: &QuotaAccount| {
@@ -305,10 +313,11 @@ impl StateReader<'_> {
     }
 
     /// Builds the signed permission with which a client reads or writes a file on the data nodes.
+    /// `end` is the offset up to which the client wants to write.
     ///
-    /// Under a byte quota, writes are permitted only up to `end` or the file's size, whichever is
-    /// larger, rounded up to a 16 MiB stripe. That holds even if the inode's `write_offset_limit`
-    /// is higher.
+    /// If the volume has a byte quota, the permission reaches only to `end` or to the file's size,
+    /// whichever is larger. This offset is rounded up to a multiple of 16 MiB. A higher
+    /// `write_offset_limit` of the inode is ignored.
     pub(crate) fn make_access_grant_within_quota(
         &self,
         n: &Inode,
@@ -331,7 +340,7 @@ impl QuotaAccountEditor<'_> {
         self.kv.put(&key(QUOTA_ACCOUNT_TABLE, &[&be_bytes(volume.0)]), &codec::encode(account));
     }
 
-    /// Makes sure that a volume has an account with these limits.
+    /// Sets a volume's quota limits. Creates the volume's quota record if there is none.
     pub(crate) fn upsert_account_limits(&mut self, volume: VolumeId, limits: QuotaLimits) {
         let known = self.reader().quota_account(volume).ok().flatten();
         if known.is_none_or(|account| account.limits != limits) {

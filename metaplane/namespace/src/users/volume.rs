@@ -25,8 +25,8 @@ use ebb_metaplane_protocol::user_table::{
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Returns the store key under which the volume at a path is recorded. It is also the key prefix of
-/// all volumes below that path. `prefix` ends with a slash.
+/// Returns the key of the record that maps a directory's path to its volume. `prefix` is that path,
+/// with a trailing slash. The keys of all volumes below the directory begin with the returned key.
 fn volume_path_table_key(prefix: &[u8]) -> Vec<u8> {
     key(VOLUME_PATH_TABLE, &[prefix])
 }
@@ -50,8 +50,8 @@ impl StateReader<'_> {
         self.counter(StateCounter::UserTable)
     }
 
-    /// Whether the background pass that corrects the inodes' volume ids is running. Until it ends,
-    /// stored volume ids may be wrong.
+    /// Whether a background pass is updating the volume id that each inode stores. This is needed
+    /// after volumes were added or removed. Until the pass ends, stored volume ids may be outdated.
     pub fn is_reassigning_inode_volumes(&self) -> FsResult<bool> {
         Ok(self.counter(StateCounter::StampFrom)? != 0)
     }
@@ -109,8 +109,8 @@ impl StateReader<'_> {
         self.volume_of_inode(self.handle(session, handle)?.ok_or(FsError::Stale)?.inode)
     }
 
-    /// Returns the file that a handle has open, or `None` if the handle was ever given permission
-    /// to write the file.
+    /// Returns the file that a session has open through `handle`, if the handle has only been used
+    /// for reading. Returns `None` if it has ever had write access, or doesn't exist.
     pub fn file_of_read_only_handle(
         &self,
         session: SessionId,
@@ -163,11 +163,11 @@ impl StateReader<'_> {
         }
     }
 
-    /// Fails with EXDEV if the inode `n` and the directory `dir` are in different volumes, as a
-    /// rename or link must.
+    /// Fails with EXDEV if the inode `n` and the directory `dir` are in different volumes. No
+    /// rename or link may cross a volume's border.
     ///
-    /// A tmpfile that belongs to no volume may get a name anywhere, because its client may have
-    /// created it before the target's volume existed.
+    /// The exception is a tmpfile that belongs to no volume, which may get a name anywhere. Its
+    /// target directory may have become a volume only after the tmpfile was created.
     pub(crate) fn check_same_volume(&self, n: &Inode, dir: &Inode) -> FsResult<()> {
         let from = self.volume_of(n)?;
         let is_free = n.nlink == 0 && self.quota_account(from)?.is_none();
@@ -313,8 +313,9 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Makes the data nodes refuse further writes to these files under the permissions that clients
-    /// already hold. If a file is already deleted, tells the data nodes again to drop its data.
+    /// Revokes all current permissions to write these files: the data nodes are told to refuse
+    /// further writes from the files' present writers. If a file is already deleted, tells the data
+    /// nodes again to drop its data.
     pub(crate) fn revoke_write_grants(&mut self, files: &[InodeId]) -> FsResult<()> {
         for &inode in files {
             if self.reader().was_inode_deleted_in_this_shard(inode)? {
@@ -329,8 +330,9 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Starts the background pass that corrects the volume ids of all inodes. A running pass starts
-    /// over.
+    /// Starts the background pass that updates the volume id stored in each inode. These ids become
+    /// outdated when a non-empty directory becomes a volume, or stops being one. A running pass
+    /// starts over.
     pub(crate) fn begin_reassigning_inode_volumes(&mut self) {
         self.kv.set_counter(StateCounter::StampFrom, 1);
     }

@@ -43,9 +43,8 @@ impl KernelCacheGracePeriods {
         self.expiry_queue.push_back((end, inode));
     }
 
-    /// Returns the time at which the last kernel cache grace period on an inode ends. From then on
-    /// no client's kernel caches the inode without a lease. The grace period of `excluded_session`
-    /// is ignored.
+    /// Returns the latest time until which some client's kernel may still cache the inode, although
+    /// that client has returned its lease. Ignores the client `excluded_session`.
     pub(super) fn latest_grace_deadline(
         &self,
         inode: InodeId,
@@ -55,16 +54,17 @@ impl KernelCacheGracePeriods {
         periods.filter(|(holder, _)| Some(*holder) != excluded_session).map(|(_, end)| *end).max()
     }
 
-    /// Returns the inodes that the session's kernel may still cache without a lease, that is, on
-    /// which the session has a grace period.
+    /// Returns the inodes that the session's kernel may still cache, although the session has no
+    /// lease on them.
     pub(super) fn inodes_of(&self, session: SessionId) -> impl Iterator<Item = InodeId> {
         let all = self.deadlines_by_inode.iter();
         all.filter(move |(_, periods)| periods.iter().any(|(holder, _)| *holder == session))
             .map(|(inode, _)| *inode)
     }
 
-    /// Removes the kernel cache grace periods that have ended. The queue is ordered by start time,
-    /// so an ended period may stay until the periods that began before it have ended, too.
+    /// Removes the entries whose deadline has passed: the client's kernel no longer caches those
+    /// inodes. The queue is ordered by start time, so an expired entry may stay until all entries
+    /// that were added before it have expired, too.
     pub(super) fn expire(&mut self, now: Instant) {
         while let Some((_, inode)) = self.expiry_queue.pop_front_if(|(end, _)| *end <= now) {
             let Some(periods) = self.deadlines_by_inode.get_mut(&inode) else { continue };

@@ -39,11 +39,12 @@ pub type PendingInvalidationIds = Vec<u64>;
 /// client sent the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CommandId {
-    /// A client's mutation, identified by its session and request sequence number. Used in the
-    /// metadata shard to which the client sent the mutation.
+    /// The command carries out a client's mutation, which has this session and request sequence
+    /// number. This is the usual case.
     Request(SessionId, Sequence),
-    /// A rename between metadata shards, identified by its transaction id. Used in the source
-    /// shard, for the commands that prepare and finish the rename there.
+    /// The command prepares or finishes a client's rename between metadata shards, in the source
+    /// shard. That shard never gets the client's request, so the rename's transaction id identifies
+    /// the command.
     Transaction(u128),
 }
 
@@ -75,9 +76,12 @@ struct LeaseTables {
     /// For each session, the delegated directories that it must be asked to return. The reply to
     /// the session's next watch call (its long poll) carries these recalls.
     delegation_recalls_by_session: HashMap<SessionId, HashSet<InodeId>>,
-    /// For each command in flight: the session that sent it, and the directories that the command
-    /// needn't recall from that session's cache. Each directory comes with the client's cache epoch
-    /// for which the exemption holds.
+    /// A client that changes a directory updates its own cache, so it needs no recall. For each
+    /// command in flight, this map has the sender's session and the directories that are exempt in
+    /// this way.
+    ///
+    /// Each directory comes with the client's cache epoch. The exemption is void if the client has
+    /// reset its cache since, which starts a new epoch.
     recall_exemptions_by_command: HashMap<CommandId, (SessionId, Vec<(InodeId, u64)>)>,
 }
 
@@ -88,8 +92,9 @@ impl LeaseTables {
     }
 }
 
-/// While this guard exists, a command doesn't recall certain directories from the cache of the
-/// client that sent the command. Returned by [`SharedCacheLeases::exempt_dirs_from_recall`].
+/// While this guard exists, a command doesn't recall the directories that it changes from its own
+/// sender's cache. The sender updates these directories in its cache itself. Returned by
+/// [`SharedCacheLeases::exempt_dirs_from_recall`].
 pub struct RecallExemptionGuard<'a>(&'a SharedCacheLeases, CommandId);
 
 impl Drop for RecallExemptionGuard<'_> {
@@ -128,9 +133,9 @@ impl SharedCacheLeases {
         self.has_no_leases_or_waiters
             .store(state.cache_leases.has_no_leases_or_waiters(), Ordering::SeqCst);
         self.has_pending_invalidations.store(after > 0, Ordering::SeqCst);
-        // A waiting reply sleeps until the earliest deadline that it knows: the expiry of a
-        // client's lease or kernel cache. If `f` has added an earlier deadline, the waiters must
-        // wake up to shorten their sleep.
+        // Tasks in `wait_for_invalidations` sleep until the earliest expiry of a client's lease or
+        // kernel cache. Wake them if the update of the tables has completed an invalidation, or has
+        // added an earlier expiry.
         let is_earlier = |first| timer.is_none_or(|timer| first < timer);
         if after < before
             || state.cache_leases.earliest_kernel_cache_expiry().is_some_and(is_earlier)
@@ -149,13 +154,13 @@ impl SharedCacheLeases {
         });
     }
 
-    /// Whether no client caches any inode and no reply waits. Then the caller can apply commands
-    /// without recording which inodes they read and change.
+    /// Whether no client caches any inode, and no reply is waiting for a cache invalidation. Then
+    /// the caller can apply commands without recording which inodes they read and change.
     ///
     /// A `true` answer stays valid while the caller applies commands. Leases are granted only
-    /// during reads of the state, and the caller's write lock excludes reads. A grace period for a
-    /// client's kernel cache may begin meanwhile, but it affects only commands that are proposed
-    /// later.
+    /// during reads of the state, and the caller's write lock excludes reads.
+    /// [`Self::begin_kernel_cache_grace`] may be called meanwhile, but it affects only commands
+    /// that are proposed later.
     pub fn has_no_leases_or_waiters(&self) -> bool {
         self.has_no_leases_or_waiters.load(Ordering::SeqCst)
     }
@@ -189,9 +194,11 @@ impl SharedCacheLeases {
         Some(RecallExemptionGuard(self, command))
     }
 
-    /// Returns the client's cache epoch at the metadata shard `shard`, as named in the running
-    /// request `command`. The epoch identifies the client's cache: a new epoch voids all of its
-    /// leases. Returns 0 if the request names no epoch for that shard.
+    /// Returns the cache epoch that a client sent for metadata shard `shard`, with the request that
+    /// caused `command`. Returns 0 if the client sent none.
+    ///
+    /// A cache epoch is the number of a client's cache at one shard. It changes whenever the client
+    /// resets that cache.
     pub fn client_cache_epoch_of_request(&self, command: CommandId, shard: u8) -> u64 {
         let state = self.lock_tables();
         let epochs = state
@@ -225,18 +232,21 @@ impl SharedCacheLeases {
         self.lock_tables().cache_leases.kernel_cache_expiry_wait_count()
     }
 
-    /// Marks `dir` as the directory that all users change, so that one user's slow client can't
-    /// delay everybody. A reply that contains `dir` then waits only until clients have dropped
-    /// `dir` itself, not other changed inodes. See
+    /// Marks `dir` as the parent of all jobs' temporary directories, which every user changes by
+    /// starting a job.
+    ///
+    /// A reply that contains `dir` then waits only until clients have dropped `dir` itself from
+    /// their caches, not other changed inodes. So one user's slow client can't delay everybody. See
     /// [`CacheLeaseTable::isolate_recalls_of_shared_dir`].
     pub fn isolate_recalls_of_shared_dir(&self, dir: InodeId) {
         self.lock_tables().cache_leases.isolate_recalls_of_shared_dir(dir);
     }
 
-    /// Recalls the inodes that an applied command has `written` from the clients that cache them.
-    /// `read` has the inodes that the command has only read. `command_id` is set if a client's
-    /// request has caused the command. Returns the cache invalidations that the command's reply
-    /// must wait for.
+    /// Tells clients to drop from their caches the inodes that an applied command has changed.
+    /// Returns the ids of the invalidations that must complete before the command's reply is sent.
+    ///
+    /// `written` lists the changed inodes, and `read` the inodes that the command has only read.
+    /// `command_id` is set if a client's request has caused the command.
     pub fn invalidate_caches_for_command(
         &self,
         read: &[InodeId],
@@ -289,11 +299,12 @@ impl SharedCacheLeases {
         self.with_locked_tables(|s| s.grant(session, inodes))
     }
 
-    /// Grants a lease to cache `inodes`. Also records that the session has the first `file_count`
-    /// of them open for reading, as *open leases*. These files must not be unlinked.
+    /// Grants a lease to cache `inodes`. The first `file_count` of them also get an *open lease*,
+    /// which records that the session has the file open for reading. The caller must have checked
+    /// that these files still have a name.
     ///
     /// A limit may allow fewer open leases. Returns the cache lease and the number of open leases
-    /// granted, or `None` if there are none.
+    /// granted. Returns `None` if not even one open lease could be granted.
     pub fn grant_cache_and_open_leases(
         &self,
         session: SessionId,
@@ -335,9 +346,10 @@ impl SharedCacheLeases {
         self.lock_tables().open_leases.holders(files)
     }
 
-    /// Returns the unlinked `files` that may be deleted, because no client has them open for
-    /// reading under an *open lease*, which only the leader's memory records. For the other files,
-    /// asks the clients to return their open leases.
+    /// Returns those of the unlinked `files` that no client has open, and that may therefore be
+    /// deleted. This checks only *open leases*: opens for reading that have no Raft log entry.
+    ///
+    /// For each remaining file, asks the clients to return their open leases.
     pub fn recall_open_leases(&self, files: &[InodeId]) -> Vec<InodeId> {
         let mut state = self.lock_tables();
         let LeaseTables { open_leases, watch_call_wakers, .. } = &mut *state;
@@ -395,10 +407,12 @@ impl SharedCacheLeases {
         self.with_locked_tables(|s| {
             s.open_leases.release_returned_leases(session, &begin_watch_call.returned_open_leases);
             let answer = s.cache_leases.watch(session, begin_watch_call, Instant::now());
-            // The client reports that it has no files open any more under leases from before the
-            // cache epoch that it names. The report counts only if that is the client's current
-            // cache epoch at this leader. Any other epoch comes from another leader, or from a
-            // cache lease that has expired.
+            // A client gets a new cache epoch when its cache is reset, for example by a new leader.
+            // With `cache_epoch_of_open_leases` it reports that it has given up all open leases
+            // from before that epoch.
+            //
+            // Accept the report only if it names the client's current epoch at this leader. Any
+            // other epoch comes from another leader, or from a cache lease that has expired.
             if begin_watch_call.cache_epoch_of_open_leases != 0
                 && begin_watch_call.cache_epoch_of_open_leases == answer.cache_epoch
             {
@@ -408,9 +422,11 @@ impl SharedCacheLeases {
         })
     }
 
-    /// Finds the users who have used up their fair share of the table of cached inodes, or of the
-    /// table of open files (open leases). The sessions of these users get no further leases.
-    /// `sessions` lists each session that was opened with a token, with its user.
+    /// Blocks further leases for the users who have used up their fair share of the cache leases or
+    /// of the open leases. Unblocks all other users.
+    ///
+    /// `sessions` lists each session that authenticated with a user's token, together with that
+    /// user.
     pub fn enforce_user_lease_quotas(
         &self,
         sessions: &[(SessionId, ebb_dataplane_protocol::UserId)],
@@ -484,8 +500,9 @@ impl SharedCacheLeases {
         answer
     }
 
-    /// Whether the session must still be asked to return a delegation, or a lease on a file that it
-    /// has open for reading. Recalls of cached inodes don't count here.
+    /// Whether a recall of a delegation or of an open lease is waiting to be sent to this session.
+    /// An open lease records that the client has a file open for reading. Recalls of cached inodes
+    /// don't count here.
     fn has_open_lease_or_delegation_recalls(&self, session: SessionId) -> bool {
         let state = self.lock_tables();
         state.open_leases.has_unsent_recalls(session)

@@ -9,7 +9,8 @@ use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::{OPEN_LEASES_PER_SESSION_MAX, RECALLS_PER_REPLY_MAX};
 use std::collections::BTreeMap;
 
-/// Maximum number of open leases of all sessions together.
+/// Maximum number of open leases of all sessions together. An open lease records, only in the
+/// leader's memory, that a client has a file open for reading.
 const OPEN_LEASES_MAX: usize = 2_000_000;
 
 #[derive(Default)]
@@ -42,16 +43,19 @@ pub struct OpenLeaseTable {
 }
 
 impl OpenLeaseTable {
-    /// Notes that this voter leads in `term`. Must come before every other call.
+    /// Empties the table if this voter has become the leader in a new Raft `term`. Call this before
+    /// using any other method of the table.
     pub fn reset_if_new_leader_term(&mut self, term: u64) {
         if self.term != term {
             *self = Self { term, ..Self::default() };
         }
     }
 
-    /// Sets the sessions that may still have files open for reading under leases from earlier
-    /// leaders. `sessions` must be the state machine's list of the sessions that may have such
-    /// leases, read after this leader's `term` began.
+    /// Records which sessions may still have open leases from earlier leaders, and so may have any
+    /// file open for reading.
+    ///
+    /// The state machine lists the sessions that use open leases. `sessions` must be that list,
+    /// read after this leader's `term` began.
     pub fn set_prior_term_lease_holders(
         &mut self,
         term: u64,
@@ -69,9 +73,11 @@ impl OpenLeaseTable {
     }
 
     /// Records that `session` has a file open for reading (an open lease). `lease_number` is the
-    /// number of the cache lease that is granted in the same reply. The file must not be unlinked,
-    /// and no command may be applied between reading the file and this call. Returns `false` if
-    /// there are too many open leases.
+    /// number of the cache lease that is granted in the same reply. Returns `false` if there are
+    /// too many open leases.
+    ///
+    /// The caller must have checked that the file still has a name, and no command may be applied
+    /// between that check and this call.
     pub fn try_grant_open_lease(
         &mut self,
         session: SessionId,
@@ -104,8 +110,9 @@ impl OpenLeaseTable {
         )
     }
 
-    /// Ends the open leases that `session` returns. The client has closed these files, or has
-    /// reopened them with a handle in the Raft log.
+    /// Forgets that `session` has these files open for reading, because it returns its leases on
+    /// them. The client has closed each file, or has reopened it with a normal open, which the Raft
+    /// log records.
     ///
     /// Each file comes with the number of the returned lease. If the session has since got a lease
     /// with a higher number on the file, that lease stays.
@@ -122,8 +129,8 @@ impl OpenLeaseTable {
         }
     }
 
-    /// Ends the leases of `session` on open files that are older than `lowest_valid_lease_number`.
-    /// This includes all such leases from earlier leaders.
+    /// Ends each open lease of `session` whose lease number is below `lowest_valid_lease_number`.
+    /// This includes all open leases that the session got from earlier leaders.
     pub fn release_leases_older_than(
         &mut self,
         session: SessionId,
@@ -224,8 +231,8 @@ impl OpenLeaseTable {
     }
 
     /// Returns the open files whose leases a session must return, each with its lease number, and
-    /// marks these recalls as sent. A client that still needs such a file first reopens it with a
-    /// handle in the Raft log.
+    /// marks these recalls as sent. If the client still uses such a file, it first repeats the open
+    /// as a Raft command, which keeps the file from being deleted.
     pub fn next_recalls_to_send(&mut self, session: SessionId) -> Vec<(InodeId, u64)> {
         let Some(leases) = self.sessions.get_mut(&session) else { return Vec::new() };
         let first = leases.recalls_by_inode.iter_mut().take(RECALLS_PER_REPLY_MAX);

@@ -46,16 +46,19 @@ struct ClientCacheState {
 /// A command that changed cached inodes. It is tracked until all clients have removed those inodes
 /// from their caches.
 struct PendingCacheInvalidation {
-    /// The inodes whose new state must not be sent to clients until this invalidation completes.
-    /// These are the inodes that the command changed, plus the inodes changed by later commands
-    /// that wait for this invalidation.
+    /// The inodes whose new state no client may see until this cache invalidation completes. At
+    /// first these are the inodes that the invalidating Raft command changed. A later command that
+    /// has to wait for this invalidation adds its changed inodes, too.
     changed_inodes: HashSet<InodeId>,
-    /// The inodes that were read by requests whose replies wait for this invalidation. A later
-    /// command that changes one of these inodes must wait for the invalidation, too, so that its
-    /// reply doesn't overtake the earlier read's reply.
+    /// Some replies are held back until this cache invalidation completes. These are the inodes
+    /// that their requests have read.
+    ///
+    /// A later command that changes one of these inodes is held back, too. Otherwise its reply
+    /// could overtake a reply that shows the inode's older state.
     inodes_read_by_blocked_requests: HashSet<InodeId>,
-    /// The number of recalls that clients haven't confirmed yet, plus one while
-    /// `kernel_cache_expires_at` is set. The invalidation is complete at zero.
+    /// The number of events that this cache invalidation still waits for; at zero it is complete.
+    /// Each recall that a client hasn't confirmed counts as one. A wait for kernel caches to expire
+    /// (`kernel_cache_expires_at`) also counts as one.
     unconfirmed_recall_count: usize,
     /// If set, a client's kernel may cache the old metadata until this time, and the invalidation
     /// can't complete earlier. The same time is in [`CacheLeaseTable::invalidation_timers`].
@@ -63,42 +66,48 @@ struct PendingCacheInvalidation {
     /// The session of the client that sent the command, if that client is still waiting for the
     /// reply.
     command_sender_session: Option<SessionId>,
-    /// The inodes that `command_sender_session` changed, and that no other session has changed
-    /// since. For these inodes the invalidation doesn't wait for the sender's kernel cache to
-    /// expire, because that kernel asked for the change itself (R171).
+    /// The inodes that only the client `command_sender_session` has changed since this cache
+    /// invalidation began. That client's kernel requested the changes, so what it caches of these
+    /// inodes is current. There is no need to wait for that kernel cache to expire (R171).
     inodes_changed_only_by_sender: HashSet<InodeId>,
 }
 
-/// Lists the inodes that the client which sent a command may keep in its cache, although the
-/// command changes them. No recall is needed: that client has already dropped what the command
-/// changes, and caches nothing new of these inodes until the reply (see the client's
+/// Exempts the client that sent a command from the recalls that its own command causes. The client
+/// keeps its leases on the listed inodes.
+///
+/// This is safe, because the client removes the affected entries from its cache before it sends the
+/// command. It caches nothing new of these inodes until the reply (see the client's
 /// `Cache::begin_local_mutation`).
 #[derive(Clone, Copy, Debug)]
 pub struct RecallExemption<'a> {
-    /// The session that sent the command. Only this session may keep the listed inodes cached
-    /// without a recall.
+    /// The exempt client: the session whose request is changing the inodes. All other sessions get
+    /// recalls as usual.
     pub session: SessionId,
-    /// The inodes that the command doesn't recall from `session`. Each comes with the client's
-    /// cache epoch when it sent the command. The exemption is void if the client has since reset
-    /// its cache, which starts a new epoch.
+    /// The inodes, normally directories, on which `session` keeps its lease although its request
+    /// changes them. Each comes with the client's cache epoch at the time of the request. The
+    /// exemption is void if the client has since reset its cache, which starts a new epoch.
     pub dirs_with_cache_epoch: &'a [(InodeId, u64)],
 }
 
 impl RecallExemption<'_> {
-    /// A wildcard entry for `dirs_with_cache_epoch`: the command recalls no inode at all from its
-    /// sender. Change batches use it, because the client already dropped each inode from its cache
-    /// when it queued the change (R143).
+    /// A wildcard for the list of exempt inodes: the client that sent a command keeps all its
+    /// leases.
+    ///
+    /// Used when a client sends a batch of queued changes. The client already dropped each affected
+    /// inode from its cache when it queued the change (R143).
     pub const ALL_INODES: (InodeId, u64) = (InodeId(0), 0);
 
-    /// Returns an entry for `dirs_with_cache_epoch` that names no inode, so the command recalls
-    /// everything as usual. The entry only carries the client's cache epoch, by which the client is
-    /// recognised as the command's sender. Returns `None` if `epoch` is 0.
+    /// Returns a placeholder for the list of exempt inodes, which carries only the client's cache
+    /// epoch. Returns `None` if `epoch` is 0.
+    ///
+    /// With this entry, the client gets all recalls as usual. But the entry lets the leader check
+    /// that the client hasn't reset its cache, and so still waits for the command's reply.
     pub fn entry_exempting_no_inode(epoch: u64) -> Option<(InodeId, u64)> {
         (epoch != 0).then_some((InodeId(0), epoch))
     }
 
-    /// Whether `session` may keep `inode` cached without a recall. `epoch` is the session's current
-    /// cache epoch, which changes whenever the client's cache is reset.
+    /// Whether this exemption spares `session` the recall of `inode`. `epoch` is the session's
+    /// current cache epoch, which changes whenever the client's cache is reset.
     fn covers_inode(&self, session: SessionId, inode: InodeId, epoch: u64) -> bool {
         let keeps = |entry: &(InodeId, u64)| *entry == Self::ALL_INODES || *entry == (inode, epoch);
         self.session == session && self.dirs_with_cache_epoch.iter().any(keeps)
@@ -122,11 +131,13 @@ pub struct CacheLeaseTable {
     /// and invalidation id. The earliest expiry sorts first.
     invalidation_timers: BTreeSet<(Instant, u64)>,
     kernel_cache_expiry_wait_count: u64,
-    /// The last id that was handed out. This one counter numbers the leases, the cache
-    /// invalidations, and the clients' caches (their cache epochs).
+    /// The last id that was handed out. This one counter supplies lease numbers, invalidation ids
+    /// and cache epochs. A client gets a new cache epoch each time that it starts over with an
+    /// empty cache.
     last_allocated_id: u64,
-    /// The parent directory of all jobs, which every user changes. Its cache invalidations are kept
-    /// apart from those of other inodes, so that one user's slow client can't delay all users. See
+    /// The directory that holds all jobs' temporary directories. Every user changes it by starting
+    /// a job. So it gets cache invalidations of its own, which don't wait for other inodes, and one
+    /// user's slow client can't delay all users. See
     /// [`CacheLeaseTable::isolate_recalls_of_shared_dir`].
     shared_dir_with_isolated_recalls: Option<InodeId>,
 }
@@ -137,25 +148,25 @@ impl CacheLeaseTable {
     /// granted leases, the new leader must not serve before [`CACHE_LEASE_DURATION`] has passed.
     pub fn reset_if_new_leader_term(&mut self, shard: u8, term: u64) {
         if self.term != term {
-            // Lease numbers are counted up from `last_allocated_id`. Its high bits hold the shard's
-            // number and the Raft term, so lease numbers differ from those of earlier leaders and
-            // of other metadata shards.
+            // Each lease gets a unique number from the counter `last_allocated_id`. Start the
+            // counter with the shard's number and the Raft term in its high bits. Then the numbers
+            // differ from those of earlier leaders and of other metadata shards.
             let last_allocated_id = u64::from(shard) << LEASE_NUMBER_SHARD_SHIFT
                 | term << LEASE_NUMBER_RAFT_TERM_SHIFT & !(0xff << LEASE_NUMBER_SHARD_SHIFT);
             *self = Self { term, last_allocated_id, ..Self::default() };
         }
     }
 
-    /// Whether no client caches any inode and no reply waits. Then applied commands needn't be
-    /// reported to this table, because there is nothing to invalidate.
+    /// Whether no client caches any inode, and no reply is waiting for a cache invalidation. Then
+    /// applied commands needn't be reported to this table, because there is nothing to invalidate.
     pub fn has_no_leases_or_waiters(&self) -> bool {
         self.lease_count == 0
             && self.pending_invalidations_by_id.is_empty()
             && self.kernel_cache_grace_periods.is_empty()
     }
 
-    /// Whether any client may cache the inode: under a lease, or only in its kernel during a grace
-    /// period.
+    /// Whether any client may cache the inode. This includes a client that has just returned its
+    /// lease, but whose kernel cache hasn't expired yet.
     pub fn is_cached_by_any_client(&self, inode: InodeId) -> bool {
         self.holders.contains_key(&inode) || self.kernel_cache_grace_periods.contains_inode(inode)
     }
@@ -187,7 +198,9 @@ impl CacheLeaseTable {
         self.lease_count
     }
 
-    /// Whether sessions of one user may get more leases (R122).
+    /// Whether a user may get more cache leases. `sessions` lists all of that user's sessions.
+    /// Together they may fill only a fair share of this table, so that one user can't crowd out the
+    /// others (R122).
     pub fn can_grant_more_leases_to(&self, sessions: &[SessionId]) -> bool {
         let own = sessions
             .iter()
@@ -220,7 +233,8 @@ impl CacheLeaseTable {
         self.expire(now);
         let known = self.clients.get(&session).map(|c| (c.cache_epoch, c.last_watch_call_number));
         match known {
-            // A late call: the client has sent a newer one, and doesn't wait for this reply.
+            // This long poll was delayed: a later one from the same client has already arrived. The
+            // client no longer waits for this reply, so change nothing.
             Some((cache_epoch, call)) if handle_watch_call.watch_call_number < call => {
                 return WatchReply {
                     cache_epoch,
@@ -228,9 +242,10 @@ impl CacheLeaseTable {
                     ..WatchReply::default()
                 };
             }
-            // The client's leases stay valid if the call names the cache epoch that this table has
-            // for the client. They also stay valid if this is a retry of the call that began the
-            // epoch. Otherwise the client starts over with an empty cache, in a new epoch.
+            // The cache epoch is a number that changes whenever the client's cache is reset. The
+            // client's leases stay valid if its long poll names the same epoch as this table. They
+            // also stay valid if the poll is a retry, whose first attempt may have begun the epoch.
+            // Otherwise the client starts over with an empty cache, in a new epoch.
             Some((epoch, call))
                 if epoch == handle_watch_call.cache_epoch
                     || call == handle_watch_call.watch_call_number => {}
@@ -264,10 +279,11 @@ impl CacheLeaseTable {
         {
             done.push(recall);
         }
-        // A client's lease isn't extended while the client delays invalidations. That is so if it
-        // hasn't confirmed the recalls of an earlier reply, or if a recall has been queued for
-        // longer than one lease. Otherwise one client could keep other clients' changes waiting
-        // without limit.
+        // Don't extend the lease of a client that is slow to confirm recalls. Otherwise one client
+        // could keep other clients' changes waiting without limit. A client is slow if either
+        // holds:
+        // - It hasn't confirmed all recalls that were sent to it.
+        // - One of its recalls has been queued for longer than one lease duration.
         let is_slow = client
             .unconfirmed_recalls
             .front()
@@ -298,11 +314,13 @@ impl CacheLeaseTable {
         }
     }
 
-    /// Handles a recall that a client has confirmed although its kernel may cache the old entries
-    /// until `end`. Normally the invalidation then stays pending until `end`.
+    /// Handles a recall that a client has confirmed early: its kernel may still cache the inode
+    /// until `end`.
     ///
-    /// If the client made the change itself, its kernel's entries are still valid. Then only later
-    /// changes by other clients must wait, so the inode gets a grace period instead.
+    /// - If another client changed the inode, the kernel's copy is stale. The invalidation stays
+    ///   pending until `end`.
+    /// - If this client made the change itself, the kernel's copy is current, and the invalidation
+    ///   needn't wait. Only later changes by other clients must wait until `end`.
     fn handle_early_recall_confirmation(
         &mut self,
         session: SessionId,
@@ -339,8 +357,8 @@ impl CacheLeaseTable {
         self.invalidation_timers.insert((end, invalidation_id));
     }
 
-    /// Returns the earliest time at which a pending invalidation stops waiting for a client's
-    /// kernel cache to expire.
+    /// Some cache invalidations are waiting for a client's kernel cache to expire. Returns the
+    /// earliest of these expiry times.
     pub fn earliest_kernel_cache_expiry(&self) -> Option<Instant> {
         self.invalidation_timers.first().map(|(end, _)| *end)
     }
@@ -372,9 +390,9 @@ impl CacheLeaseTable {
 
     /// Returns the session that sent a command, if that client still waits for the reply.
     ///
-    /// A client that stops waiting for a request begins a new cache epoch (R84), and its kernel
-    /// never learns of the change. So a command from an earlier epoch is treated like another
-    /// client's command, and `None` is returned.
+    /// A client that gives up on a request resets its cache, and gets a new cache epoch number
+    /// (R84). Its kernel never learns of the change, and so must be treated like any other client's
+    /// kernel. Therefore returns `None` if the request carries an outdated epoch.
     fn command_sender_session(&self, exemption: Option<RecallExemption<'_>>) -> Option<SessionId> {
         let RecallExemption { session, dirs_with_cache_epoch } = exemption?;
         let epoch = self.clients.get(&session).map(|client| client.cache_epoch);
@@ -411,7 +429,10 @@ impl CacheLeaseTable {
     }
 
     /// Gives `session` a lease on the present state of these inodes. No command may be applied
-    /// between reading them and this call. `None`: no lease.
+    /// between reading them and this call.
+    ///
+    /// Returns `None` if the client's cache lease isn't valid at `now`, or if a limit on the number
+    /// of leased inodes would be exceeded.
     pub fn grant(
         &mut self,
         session: SessionId,
@@ -445,9 +466,9 @@ impl CacheLeaseTable {
     ) {
         for &(inode, number) in inodes_with_lease_number {
             let Some(client) = self.clients.get_mut(&session) else { return };
-            // The reported lease number counts only if the same metadata shard issued it as the
-            // lease in this table. The inode may have moved here from another shard, and lease
-            // numbers of different shards can't be compared.
+            // End the lease only if its number isn't higher than the reported one, and both numbers
+            // come from the same metadata shard. The inode may have moved here from another shard,
+            // and lease numbers of different shards can't be compared.
             let is_ours = |latest: &u64| {
                 issuing_shard_of(*latest) == issuing_shard_of(number) && *latest <= number
             };
@@ -469,12 +490,13 @@ impl CacheLeaseTable {
         }
     }
 
-    /// Marks `dir` as the one directory that all users change: the parent of all jobs' temporary
-    /// directories (R122).
+    /// Marks `dir` as the parent of all jobs' temporary directories. Every user changes this
+    /// directory by starting a job (R122).
     ///
-    /// Normally a reply waits until clients have dropped all inodes that the same or an earlier
-    /// command has changed. A reply that contains `dir` waits only until they have dropped `dir`
-    /// itself. So one user's slow client can't delay all users.
+    /// Normally cache invalidations are chained: a reply about one inode may also wait for the
+    /// recalls of other inodes that were changed together with it. `dir` is left out of these
+    /// chains. A reply that contains `dir` waits only for the recalls of `dir` itself. So one
+    /// user's slow client can't delay all users.
     pub fn isolate_recalls_of_shared_dir(&mut self, dir: InodeId) {
         if self.shared_dir_with_isolated_recalls.replace(dir) != Some(dir) {
             self.pending_invalidations_by_id
@@ -488,10 +510,10 @@ impl CacheLeaseTable {
     /// command's sender keep.
     ///
     /// Returns the ids of the cache invalidations that the command's reply must wait for:
-    /// - the command's own invalidations;
-    /// - earlier invalidations of inodes that the command has read or changed;
-    /// - earlier invalidations that are holding back the reply to another request which has read an
-    ///   inode in `written`.
+    /// - The command's own invalidations.
+    /// - Earlier invalidations of inodes that the command has read or changed.
+    /// - Earlier invalidations that are delaying another reply, if that reply shows an inode in
+    ///   `written`. This keeps the two replies in order.
     pub fn invalidate_caches_for_command(
         &mut self,
         read: &[InodeId],
@@ -536,8 +558,9 @@ impl CacheLeaseTable {
     /// Queues a recall of these inodes for every client that caches them. The recalls belong to the
     /// invalidation that the caller creates next, with `begin_invalidation`.
     ///
-    /// Returns the number of recalls. If another client's kernel may still cache one of the inodes
-    /// without a lease, also returns when that grace period ends.
+    /// Returns the number of recalls, and perhaps a deadline. Until that deadline, some client's
+    /// kernel may still cache one of the inodes without a lease. The kernel of the command's sender
+    /// doesn't count.
     fn queue_lease_recalls(
         &mut self,
         inodes: impl Iterator<Item = InodeId>,
@@ -660,9 +683,9 @@ impl CacheLeaseTable {
         invalidation_ids.iter().any(|c| self.pending_invalidations_by_id.contains_key(c))
     }
 
-    /// Returns the earliest time at which a pending invalidation can advance without a
-    /// confirmation: the lease of a client with unconfirmed recalls expires, or a kernel cache
-    /// expires.
+    /// Returns the next time at which [`Self::expire`] may unblock a cache invalidation. That
+    /// happens when a client's kernel cache expires, or when the lease expires of a client that
+    /// hasn't confirmed its recalls.
     pub fn next_recall_deadline(&self) -> Option<Instant> {
         let leases = self
             .clients
@@ -685,8 +708,8 @@ impl CacheLeaseTable {
         }
     }
 
-    /// Handles the deadlines that have passed by `now`. Invalidations stop waiting for kernel
-    /// caches that have expired, and clients whose cache leases have expired are removed.
+    /// Handles the deadlines that have passed by `now`. Ends the waits for clients' kernel caches
+    /// that have expired by then. Also removes the clients whose cache leases have expired.
     pub fn expire(&mut self, now: Instant) {
         self.expire_kernel_cache_timers(now);
         let ended = self.clients.iter().filter(|(_, c)| c.lease_expires_at <= now);

@@ -55,7 +55,7 @@ pub(super) struct Memtable {
 /// a tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MemtableEntryState {
-    /// The memtable has no value for the key: the key is unchanged there, or was removed.
+    /// The memtable has no value for the key. It has either no entry for the key, or a tombstone.
     Nothing,
     /// The memtable has a value for the key. An older memtable or the disk may have one, too, so
     /// removing the key needs a tombstone.
@@ -98,8 +98,8 @@ impl Memtable {
         }
     }
 
-    /// Records a key's new value, or with `None` its removal. `is_key_new` says that neither an
-    /// older layer nor the disk has the key.
+    /// Records a key's new value in this memtable, or with `None` its removal. `is_key_new` says
+    /// that neither an older memtable nor the disk has the key.
     pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>, is_key_new: bool) {
         let length = |value: Option<&[u8]>| value.map_or(0, <[u8]>::len);
         if let Some(old) = self.rows.get_mut(key) {

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 /// The largest forward jump of the system's wall clock, in nanoseconds, that [`SteadyClock`]
 /// follows at once. A larger jump may be an error that is soon corrected.
 const IMMEDIATE_CLOCK_STEP_MAX_NS: i64 = 1_000_000_000;
-/// How long the system's wall clock must stay more than [`IMMEDIATE_CLOCK_STEP_MAX_NS`] ahead of
-/// [`SteadyClock`] before that clock jumps forward to match it.
+/// How long the system's wall clock must stay far ahead before [`SteadyClock`] jumps forward to
+/// match it. "Far" means more than [`IMMEDIATE_CLOCK_STEP_MAX_NS`].
 const DELAY_BEFORE_LARGE_CLOCK_STEP: Duration = Duration::from_secs(60);
 
 /// The state of the leader's clock, which smooths out jumps of the wall clock. It reads no clock
@@ -26,7 +26,8 @@ const DELAY_BEFORE_LARGE_CLOCK_STEP: Duration = Duration::from_secs(60);
 struct SteadyClock {
     /// The time that this clock last returned, in nanoseconds since 1970.
     last_returned_ns: i64,
-    /// The monotonic time of the last reading, counted from the clock's first use in this process.
+    /// The monotonic time at which this clock was last advanced, counted from its first use in this
+    /// process.
     uptime_at_last_tick: Duration,
     /// The monotonic time at which the wall clock got more than [`IMMEDIATE_CLOCK_STEP_MAX_NS`]
     /// ahead of this clock. `None` while the wall clock isn't that far ahead.

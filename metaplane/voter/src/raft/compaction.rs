@@ -1,19 +1,21 @@
-//! Keeps a voter's files within their bounds: builds snapshots, and purges the log (PROTOCOL R145).
+//! Limits the size of a voter's files: builds snapshots, and purges the Raft log (PROTOCOL R145).
 //!
-//! A snapshot has the whole state. If one were built every few entries, it would cost more than the
-//! entries when the namespace is large. So a snapshot is due when the log has grown by the size of
-//! the last one; that amount of log is an *interval*. Then log and snapshots together write at most
-//! twice as much as the log alone, for any size of the state. (Redis rewrites its append-only file
-//! at 100 % growth in the same way.) I9: for any size, the interval is limited by
-//! [`LOG_BYTES_BETWEEN_SNAPSHOTS_MAX`] and [`LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX`].
+//! A snapshot has the whole state, so frequent snapshots of a large namespace would cost more than
+//! the log. Therefore a snapshot is due when the log has grown by the size of the last snapshot.
+//! Then log and snapshots together write at most twice as much as the log alone, for any size of
+//! the state. (Redis rewrites its append-only file at 100 % growth in the same way.)
 //!
-//! Of the entries that a snapshot covers, every voter keeps the newest few. A leader also keeps
-//! those that a follower lacks, up to two intervals. That is enough for a follower that is faster
-//! than the load: its snapshot is at most one interval old, and takes less than another to arrive.
+//! The amount of log between two snapshots is called an *interval*. It is capped by
+//! [`LOG_BYTES_BETWEEN_SNAPSHOTS_MAX`] and [`LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX`], so the log is
+//! always bounded (invariant I9).
 //!
-//! On a disk that is *low on space* (at its reserve or close to it), the log may not grow any more.
-//! There a snapshot is due as soon as it frees space, and a state file that is mostly empty is
-//! rewritten.
+//! Of the entries that a snapshot covers, every voter keeps the newest few. A leader also keeps up
+//! to two intervals of entries that a follower lacks. That is enough for a follower that receives
+//! data faster than the log grows. The snapshot that it gets is at most one interval old, and the
+//! log grows by less than another interval during the transfer.
+//!
+//! When the disk's free space is at or near its reserve, the log must stop growing. Then a snapshot
+//! is due as soon as it frees space, and a mostly empty state database file is rewritten.
 
 use super::Raft;
 use super::log::{LogSize, LogStore};
@@ -62,10 +64,12 @@ fn is_snapshot_due(log: LogSize, interval_bytes: u64) -> bool {
 }
 
 /// Whether rewriting the state's database file would shrink it by more than `saved_bytes_min`. The
-/// estimate assumes that even a freshly written file takes twice the size of its used pages.
+/// size after a rewrite is estimated as `2 * used_page_bytes`.
 ///
-/// `last` has the sizes after the previous rewrite. Another rewrite is tried only if the used pages
-/// have halved since then, or the file has grown by more than `saved_bytes_min`.
+/// `last` has the sizes after the previous rewrite. Another rewrite is tried only if one of these
+/// has happened since:
+/// - The used pages have halved.
+/// - The file has grown by more than `saved_bytes_min`.
 fn should_compact_state_db_file(
     size: StateSize,
     last: Option<StateSize>,
@@ -93,8 +97,9 @@ impl DiskSpace {
         self.free_bytes < self.reserve_bytes + self.reserve_bytes / 4
     }
 
-    /// Whether a new file of this size fits, with a margin. The log grows while the file is
-    /// written, and a voter that can't write its log or its snapshot stops.
+    /// Whether the disk has room for a new snapshot or database file of this size, plus a safety
+    /// margin. The margin is for the Raft log, which keeps growing while the file is written. A
+    /// voter that runs out of disk space stops.
     fn has_room_for_file(self, bytes: u64) -> bool {
         self.free_bytes >= bytes + bytes / 8 + bytes.min(self.reserve_bytes / 4)
     }
@@ -118,15 +123,16 @@ pub(crate) struct Compaction {
     /// Minimum number of bytes of Raft log between two snapshots.
     log_bytes_between_snapshots_min: u64,
     tuning: RaftTuning,
-    /// Where in the Raft log the last snapshot was requested: the first index that wasn't applied
-    /// then. The log's growth counts from here, so that a snapshot which isn't finished yet isn't
-    /// requested again.
+    /// The end (exclusive) of the applied Raft log at the time of the last snapshot request. The
+    /// log's growth is measured from this index, so that a snapshot isn't requested again while it
+    /// is being built.
     applied_index_at_snapshot_request: u64,
-    /// The last measurement of the state's size, with the log index up to which entries were
-    /// applied then.
+    /// The last measurement of the state machine's size, and the applied Raft log index at that
+    /// time. The measurement is reused while that index is unchanged.
     last_state_size_with_log_index: Option<(u64, StateSize)>,
     next_state_size_scan_at: Instant,
-    /// The size of the state after its file was rewritten last.
+    /// The sizes of the state machine's database right after its file was last compacted. `None`
+    /// before the first compaction.
     state_size_after_db_compaction: Option<StateSize>,
 }
 
@@ -190,7 +196,7 @@ impl Compaction {
         self.log_bytes_between_snapshots_min / SNAPSHOT_INTERVAL_TO_RETAINED_LOG_RATIO
     }
 
-    /// Returns by how many bytes the Raft log must grow before the task checks again whether a
+    /// Returns by how many bytes the Raft log must grow before [`Self::run`] checks again whether a
     /// snapshot is due. This is also the smallest amount of log that is worth a purge.
     fn log_bytes_between_compaction_checks(&self) -> u64 {
         self.retained_log_bytes() / 4

@@ -32,8 +32,8 @@ const IDENTITY_TEMP_FILE_NAME: &str = "voter.tmp";
 
 impl VoterIdentity {
     /// Reads the voter identity from the data directory `dir`. If there is none, creates and saves
-    /// an identity with the voter id `id`, and with the number `random` as the directory's unique
-    /// name. Does blocking disk I/O.
+    /// an identity with the voter id `id`. The hexadecimal form of `random` then becomes the name
+    /// that tells this data directory from all others. Does blocking disk I/O.
     pub fn load_or_create(disk: &dyn Disk, dir: &Path, id: u64, random: u128) -> io::Result<Self> {
         match disk::read(disk, &dir.join(IDENTITY_FILE_NAME)) {
             Ok(json) => serde_json::from_slice(&json).map_err(io::Error::other),

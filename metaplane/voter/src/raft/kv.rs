@@ -43,9 +43,9 @@ impl FirstStorageError {
 pub struct StateKvReader<'s> {
     kv_store: Box<dyn Deref<Target = LayeredKvStore> + 's>,
     first_error: FirstStorageError,
-    /// The inodes that were read through this reader. They are recorded only while some client may
-    /// still cache the old version of a changed inode. A reply that contains such an inode has to
-    /// wait.
+    /// The inodes that were read through this reader. A reply that contains a just changed inode
+    /// must wait until all clients have dropped the old version from their caches. So reads are
+    /// recorded only while such an invalidation is pending; otherwise this is `None`.
     inodes_read: Option<RefCell<Vec<InodeId>>>,
 }
 
@@ -214,8 +214,11 @@ impl StateKvWriter<'_> {
         let Some(inode) = footprint::inode_of_record_key(key) else { return };
         // Clients may keep an inode cached if a write changes nothing that they can see. Finding
         // that out costs a read of the old value, so it is done only for cached inodes and for
-        // directories. Directories matter because a new longest S3 key is recorded in every
-        // directory up to the root, and all users read the root.
+        // directories.
+        //
+        // Directories matter because each stores the length of the longest S3 key below it. One
+        // long new path updates that hidden field in all its ancestors, up to the root, which all
+        // users read.
         let before = match !is_new
             && (self.leases.is_cached_by_any_client(inode)
                 || footprint::is_directory_inode_record(key, value))

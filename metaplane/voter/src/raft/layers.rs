@@ -114,9 +114,11 @@ impl LayeredKvStore {
     pub(super) fn put_known_absent_key(&mut self, key: &[u8], value: &[u8]) {
         debug_assert!(matches!(self.get(key), Ok(None) | Err(_)), "there is {key:?} already");
         self.account_for_put(key, value.len());
-        // `true` marks the key as absent from the disk, so that a later removal needs no tombstone.
-        // The disk may still have the key if it was removed only recently. That is safe: if the
-        // memtable has a tombstone for the key, `set` ignores the mark.
+        // Pass `is_key_new = true`, so that a later removal of the key needs no tombstone.
+        //
+        // The disk may in fact still have the key, if it was removed recently. That is safe. If the
+        // active memtable has the tombstone of that removal, `set` ignores `is_key_new`, and a
+        // later removal leaves a tombstone again.
         self.active_memtable.set(key, Some(value), true);
     }
 

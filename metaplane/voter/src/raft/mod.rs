@@ -1,5 +1,8 @@
-//! The replicated log and state, on openraft. Upholds I1 and I7 for metadata: an operation gets its
-//! reply only after its entry is on stable storage of a quorum and applied. A restart replays it.
+//! The replicated log and state machine, built on openraft.
+//!
+//! An operation gets its reply only after a quorum has stored its log entry durably, and the entry
+//! is applied. After a restart, the state is rebuilt by replaying the log. So an acknowledged
+//! change survives crashes (invariant I1), and a retried one takes effect once (I7).
 //!
 //! The path of a command:
 //!
@@ -7,8 +10,8 @@
 //!    disk it waits in `write_gate.rs` for the previous entry.
 //! 2. `log/` writes the entry through `disk.rs`. `network.rs` sends it to the followers, encoded by
 //!    `wire.rs` and split by `pieces.rs`.
-//! 3. When a majority has it, `state.rs` applies it with `ebb-namespace`, which has the logic of
-//!    files and reads and writes through `kv.rs`.
+//! 3. When a majority has the entry, `state.rs` applies it. The file system logic is in the crate
+//!    `ebb-namespace`, which accesses its records through `kv.rs`.
 //! 4. The changes stay in memory (`layers.rs`, `changes.rs`) until `state.rs` writes many of them
 //!    to redb. `rows.rs` and `skips.rs` speed up reads.
 //! 5. Later `compaction.rs` has `snapshot.rs` write the whole state, and purges the log.

@@ -24,8 +24,8 @@ const FRAGMENT_SEND_TIME_TARGET: Duration = Duration::from_millis(60);
 /// of a Raft message includes the time that its bytes take at this speed.
 const LINK_BYTES_PER_S_MIN: u64 = 256 << 10;
 /// Maximum size in bytes of a Raft message that is reassembled from fragments. The limit is
-/// generous: an AppendEntries request includes the whole log entry that crosses its size target,
-/// and one entry may be larger than an RPC frame.
+/// generous, because an AppendEntries request never splits a log entry. So a request can exceed its
+/// normal size by one whole entry, and an entry may be larger than an RPC frame.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
 /// The extra time that a timeout allows for sending this many bytes.

@@ -160,8 +160,11 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Starts the task that batches queued commands into Raft log entries. `slow_disk_throttle`
-    /// must come from this voter's own log, whose writer releases the throttle after each write.
+    /// Starts the task that batches queued commands into Raft log entries.
+    ///
+    /// While the disk is slow, `slow_disk_throttle` holds back each entry until the previous one is
+    /// written. It must come from this voter's own log, because the log's writer signals it after
+    /// each write.
     pub fn start(raft: Raft, clock: Clock, slow_disk_throttle: SlowDiskThrottle) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUED_COMMANDS_MAX);
         let slots = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT_MAX));
@@ -240,8 +243,9 @@ impl Proposer {
     }
 }
 
-/// The two permits that a Raft log entry holds until it is applied or refused: one of the
-/// [`ENTRIES_IN_FLIGHT_MAX`] slots, and the permit of the slow-disk throttle.
+/// The two permits that a Raft log entry needs to be proposed, and keeps until it is applied or
+/// refused. The first is one of the [`ENTRIES_IN_FLIGHT_MAX`] slots. The second allows only one
+/// unwritten entry at a time while the disk is slow.
 type LogEntryInFlightPermits = (OwnedSemaphorePermit, LogWritePermit);
 
 impl RaftEntrySubmitter {

@@ -9,9 +9,9 @@
 
 use std::sync::{Mutex, PoisonError};
 
-/// Maximum number of tombstone ranges that are remembered. Such ranges form at the front of key
-/// ranges that serve as queues, like the list of dirty inodes. There are few of those, and each
-/// needs one entry.
+/// Maximum number of tombstone ranges that are remembered. Tombstones pile up at the head of each
+/// queue in the key-value store, such as the list of dirty inodes. Each queue needs one range, and
+/// there are only a few queues.
 const TOMBSTONE_RANGES_MAX: usize = 16;
 /// Minimum number of tombstones that a scan must step over before their key range is remembered.
 const TOMBSTONES_PER_CACHED_RANGE_MIN: usize = if cfg!(test) { 2 } else { 32 };
@@ -41,8 +41,8 @@ impl TombstoneRanges {
     /// - `first` is the first live key, or the scan's end if there was none.
     /// - `dead` is the number of tombstones that the scan stepped over. A few aren't worth a new
     ///   range.
-    /// - `jumped` is set if the scan began by skipping a known range, and is that range's end. That
-    ///   range is then extended.
+    /// - `jumped` is the end of the known range that the scan skipped at its start, if any. That
+    ///   range is extended, and no new range is added.
     pub(super) fn record_scan(
         &self,
         start: &[u8],
@@ -69,9 +69,8 @@ impl TombstoneRanges {
     /// range off before the key, so that scans don't skip the key.
     pub(super) fn record_live_key(&mut self, key: &[u8]) {
         for s in self.0.get_mut().unwrap_or_else(PoisonError::into_inner) {
-            // Compares only the first byte before it compares whole keys. That byte identifies the
-            // kind of record, and most written keys are of another kind than those in the tombstone
-            // range `s`.
+            // Do a cheap check of the first byte before comparing whole keys. That byte identifies
+            // the kind of record, so it rules out most keys that aren't in the range `s`.
             let may_be_in = s.start.first() <= key.first() && key.first() <= s.end.first();
             if may_be_in && s.start.as_slice() <= key && key < s.end.as_slice() {
                 s.end = key.to_vec();

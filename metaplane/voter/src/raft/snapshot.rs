@@ -271,7 +271,7 @@ fn list_snapshot_files(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<PathBuf>> 
     Ok(found)
 }
 
-/// The newest snapshot of a directory.
+/// Opens the newest Raft snapshot file in `dir`. Returns `None` if there is none.
 pub(super) fn open_newest(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<Option<SnapshotFile>> {
     list_snapshot_files(&**disk, dir)?.pop().map(|path| SnapshotFile::open(disk, path)).transpose()
 }

@@ -218,9 +218,11 @@ impl SharedStore {
         })
     }
 
-    /// Replaces the database file by a copy without its free pages, and returns the new size.
-    /// Returns `None` if a long read still uses the file. Reads and commands continue meanwhile,
-    /// which they couldn't during redb's own compaction. Does blocking disk I/O.
+    /// Replaces the database file by a copy without its free pages, and returns the new size. Does
+    /// blocking disk I/O. Returns `None`, and does nothing, if a long scan still reads the file.
+    ///
+    /// Reads and commands continue during the copy. redb's own compaction isn't used, because it
+    /// would block them.
     fn compact_db_file(&self) -> io::Result<Option<u64>> {
         let mut database = self.database();
         let old = database.as_ref().ok_or_else(store_closed_error)?;
@@ -256,7 +258,8 @@ impl SharedStore {
     }
 }
 
-/// The sizes of the state on disk, in bytes.
+/// Three measures of the Raft state machine's size on disk, in bytes. They decide when to build a
+/// snapshot or to compact the database file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StateSize {
     /// The size in bytes that a snapshot of the state would have.
@@ -342,13 +345,14 @@ impl std::fmt::Debug for StateStore {
     }
 }
 
-/// Reads the applied state, from any task.
+/// A cloneable handle to the Raft state machine. openraft owns the [`StateStore`] itself, so other
+/// tasks use this handle to read and to persist the state.
 #[derive(Clone)]
 pub struct StateStoreHandle {
     shared: Arc<SharedStore>,
 }
 
-/// A read lock on the state, which dereferences to the state's key-value layers.
+/// A read lock on the Raft state machine, which dereferences to its key-value store.
 struct KvStoreReadGuard<'s>(RwLockReadGuard<'s, AppliedState>);
 impl Deref for KvStoreReadGuard<'_> {
     type Target = LayeredKvStore;

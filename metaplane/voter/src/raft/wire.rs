@@ -41,7 +41,7 @@ pub enum Message {
     /// The handshake, which is the first message on a connection between voters. It identifies the
     /// caller and its data directory. The reply is an [`IdentityHandshakeReply`].
     Greet {
-        /// The caller's id.
+        /// The Raft voter id of the server that opens the connection.
         id: u64,
         /// The random name that identifies the data directory of the connecting voter. A voter gets
         /// a new name if it loses its data.
@@ -84,9 +84,11 @@ pub struct IdentityHandshakeReply {
     pub store: String,
     /// Whether the replying voter has a Raft log or has voted.
     pub initialized: bool,
-    /// The random name that the replying voter's Raft membership records for the *caller's* data
-    /// directory. If the caller's actual name differs, the caller has lost its data. `None` if the
-    /// caller isn't a member, or no name is recorded.
+    /// The identifier of the *caller's* data directory, as the replying voter's Raft membership
+    /// records it. `None` if the caller isn't a member, or no identifier is recorded.
+    ///
+    /// Each data directory gets a random identifier when it is created. So if this isn't the
+    /// caller's present identifier, the caller has lost its data.
     pub yours: Option<String>,
 }
 
@@ -106,7 +108,8 @@ pub fn encode(message: &Message, entries: &[u8]) -> Vec<u8> {
     body
 }
 
-/// Decodes a body. Also returns the bytes that follow the message.
+/// Decodes the body of an RPC frame into a Raft message. Also returns the raw bytes after the
+/// message's JSON part, such as encoded log entries.
 pub fn decode(body: &[u8]) -> Result<(Message, &[u8]), BadMessage> {
     let bad = |what: &str| BadMessage(what.to_owned());
     let (length, rest) = body.split_first_chunk::<4>().ok_or_else(|| bad("too short"))?;

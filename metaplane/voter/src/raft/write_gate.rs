@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The disk counts as slow if a write to the Raft log takes at least this long. With only one entry
-/// in flight, the disk idles briefly between writes. Above this threshold that idle time is shorter
-/// than a write.
+/// The disk counts as slow if a write to the Raft log takes at least this long. Only one entry may
+/// then be in flight, which leaves the disk idle for a moment between two writes. The threshold is
+/// chosen so that this gap is shorter than a write.
 const SLOW_WRITE_THRESHOLD: Duration = Duration::from_micros(500);
 
 /// A gate that each log entry passes before it is sent to Raft. While the disk is slow, it lets one
@@ -37,8 +37,11 @@ struct SlowDiskThrottleState {
 #[derive(Debug)]
 pub struct LogWritePermit {
     throttle: SlowDiskThrottle,
-    /// Identifies this permit, so that dropping it can't release a later one. 0 if the disk was
-    /// fast when the permit was taken: such a permit blocks no other log entry.
+    /// While the disk is slow, only one log entry may be in flight, and this id says which permit
+    /// holds that slot. Dropping a permit frees the slot only if the id still matches, because the
+    /// slot may have passed to a later entry.
+    ///
+    /// 0 if the disk was fast when the permit was taken. Such a permit holds no slot.
     permit_id: u64,
 }
 
@@ -78,8 +81,8 @@ impl SlowDiskThrottle {
     }
 
     /// Records that a write to the Raft log has finished. Its duration `took` decides whether the
-    /// disk now counts as slow. Releases the outstanding permit, so that the next entry may be
-    /// proposed.
+    /// disk now counts as slow. If the written entry was holding back the next entry, that one may
+    /// now be proposed.
     pub fn record_log_write_finished(&self, took: Duration) {
         self.0.is_disk_slow.store(took >= SLOW_WRITE_THRESHOLD, Ordering::Relaxed);
         if self.0.in_flight_permit_id.swap(0, Ordering::AcqRel) != 0 {

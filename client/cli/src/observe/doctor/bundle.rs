@@ -13,9 +13,10 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Maximum number of bytes that a bundle includes from the end of each log file.
+/// Maximum number of bytes from the end of each log file that go into the bug-report archive.
 const LOG_TAIL_BYTES_MAX: u64 = 2 << 20;
-/// Maximum number of log files in a bundle. The newest files are included.
+/// Maximum number of log files in the bug-report archive of `ebb doctor --bundle`. The newest files
+/// are included.
 const LOG_FILES_MAX: usize = 64;
 const REDACTION_PLACEHOLDER: &str = "[removed]";
 /// A setting or an environment variable is treated as a secret if its name contains one of these

@@ -6,7 +6,7 @@ const NON_TERMINAL_WIDTH_COLUMNS: usize = 100;
 /// Minimum number of columns for the text of a wrapped line, not counting its prefix, however
 /// narrow the terminal is.
 const WRAP_COLUMNS_MIN: usize = 10;
-/// Columns of the label of a [`StyledText::add_labelled_row`].
+/// Width of a row's label in [`StyledText::add_labelled_row`], in terminal columns.
 const LABEL_COLUMNS: usize = 9;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

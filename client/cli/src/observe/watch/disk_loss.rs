@@ -1,8 +1,9 @@
 //! Describes which data would be lost if one server's disk failed now. Two kinds of disks hold data
 //! that is not in S3 yet:
 //!
-//! - A metadata server's disk has the only record of such changes, and the content of small new
-//!   files (inline data). With two or more metadata servers, all of that is on at least two disks.
+//! - A metadata server's disk has the only record of the changes that S3 still lacks. It also has
+//!   the content of small new files (inline data). With two or more metadata servers, all of that
+//!   is on at least two disks.
 //! - A data node's disk has the dirty content of the other files, for the placement groups that the
 //!   node is a member of.
 

@@ -96,9 +96,11 @@ fn split_path(path: &str) -> Result<(Vec<Vec<u8>>, String), CliError> {
 }
 
 impl ClusterWatcher {
-    /// Returns the rights of the caller's access token if `path` is an ancestor of the volumes that
-    /// the token may access, and else `None`. The user may not read such an ancestor directory. So
-    /// the file browser builds the directory's listing from the volume paths in the rights.
+    /// Checks whether the directory `path` is above the volumes that the caller's token may access.
+    /// If so, returns the token's rights, which list the paths of these volumes.
+    ///
+    /// The user may not read such a directory, so the file browser makes up its listing from those
+    /// paths.
     fn token_rights_if_synthetic_dir(&self, path: &str) -> Option<&TokenRights> {
         let is_above_volumes = |rights: &&TokenRights| {
             path.is_empty() || !rights.visible_names_in_dir(path).is_empty()

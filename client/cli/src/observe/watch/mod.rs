@@ -127,8 +127,8 @@ impl ClusterWatcher {
     }
 
     async fn fetch_status(&self) -> Result<ClusterStatus, CliError> {
-        // This call has a longer timeout, because the leader first waits for metadata shards that
-        // don't answer.
+        // `STATUS_TIMEOUT` is longer than `LEADER_CALL_TIMEOUT`. The leader collects the status
+        // from all metadata shards, so a shard that doesn't answer delays the reply.
         match send_admin_call_with_timeout(&self.meta_client, AdminCall::Status, STATUS_TIMEOUT)
             .await?
         {

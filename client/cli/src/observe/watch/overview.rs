@@ -226,10 +226,10 @@ pub(crate) struct ClusterOverview {
     pub(crate) user: Option<String>,
     /// The state of the cluster's servers. `None` if the caller is not an operator.
     pub(crate) cluster: Option<OperatorOverview>,
-    /// The jobs that the caller may see, the newest first.
+    /// The jobs (directories of temporary files) that the caller may see, the newest first.
     pub(crate) jobs: TruncatedJsonList,
-    /// The users, sorted like `volumes` by size, the largest first. A user's `bytes` is the sum
-    /// over the volumes that the user owns.
+    /// The users, sorted by their `bytes`, the largest first. A user's `bytes` is the total size of
+    /// the volumes that the user owns.
     pub(crate) users: TruncatedJsonList,
     pub(crate) volumes: TruncatedJsonList,
 }

@@ -19,7 +19,8 @@ const SHOWN_S3_ERROR_AGE_MS_MAX: u64 = 3_600_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum DataSafetyLevel {
-    /// All changes to the file system are in S3, apart from the temporary files of jobs.
+    /// All changes to the file system are in S3. Temporary files in job directories (`ebb job`)
+    /// don't count.
     Safe,
     /// Some dirty data is still being flushed to S3, which is normal.
     Flushing,

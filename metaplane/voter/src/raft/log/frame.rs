@@ -1,19 +1,24 @@
-//! The bytes of the Raft log: segment headers, frames and the operations in them. Pure.
+//! The on-disk format of the Raft log. A segment file holds frames, and a frame holds log
+//! operations (append, truncate, purge). This module does no I/O.
+//!
+//! In the table, each field is preceded by its byte offset.
 //!
 //! ```text
 //! segment  header (64 bytes), then frames, then zeros
-//! header    0 "EBBRLOG2"   8 u64 segment number   16 u64 sequence of its first frame
-//!          24 u64 purged index + 1 (0: nothing purged)  32 u64 term  40 u64 node of it
+//! header   0 "EBBRLOG2"   8 u64 segment number   16 u64 sequence of its first frame
+//!          24 u64 last purged entry's index + 1 (0: nothing purged)
+//!          32 u64 that entry's term   40 u64 voter id of that term's leader
 //!          48 .. 60 zero   60 u32 CRC-32C of bytes 0..60
-//! frame     0 u32 magic "EBRF"   4 u32 CRC-32C of bytes 8..end   8 u64 sequence
-//!          16 u32 payload bytes  20 u32 operations   24 u64 segment number
+//! frame    0 u32 magic "EBRF"   4 u32 CRC-32C of bytes 8..end   8 u64 sequence
+//!          16 u32 payload bytes   20 u32 operations   24 u64 segment number
 //!          32 payload, padded with zeros to 8 bytes
-//! op        0 u8 kind  1..4 zero  4 u32 data bytes  8 u32 CRC-32C of the data  12 u32 zero
-//!          16 u64 index + 1 (0: none)  24 u64 term  32 u64 node   40 data
+//! op       0 u8 kind   1..4 zero   4 u32 data bytes   8 u32 CRC-32C of the data   12 u32 zero
+//!          16 u64 index + 1 (0: none)   24 u64 term   32 u64 leader's voter id   40 data
 //! ```
+//!
 //! One write puts one frame on the device, and the next frame is written only when that one is
-//! stable. So a bad frame before a good one is corruption. A bad frame with no good one after it is
-//! a write that was never acknowledged.
+//! durable. So a bad frame before a good one is corruption. A bad frame with no good one after it
+//! is a write that was never acknowledged.
 
 use super::super::{Entry, LeaderId, LogId, Membership, Proposal};
 use bytes::Bytes;

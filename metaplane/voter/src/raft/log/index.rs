@@ -117,8 +117,8 @@ impl RaftLogIndex {
         }
     }
 
-    /// Returns the log index at which the newest entries begin that together fit into `size_max`.
-    /// Both limits of `size_max` apply: the bytes and the number of entries.
+    /// Returns the first index of the longest suffix of the log that fits into `size_max`, both in
+    /// bytes and in number of entries.
     pub(super) fn first_index_of_newest_entries(&self, size_max: LogSize) -> u64 {
         let by_bytes = self.entries.partition_point(|s| {
             self.bytes_appended_since_open - s.log_bytes_before > size_max.bytes

@@ -1,18 +1,21 @@
-//! The Raft log: append-only segments with checksummed frames, and one sync for all queued writes.
-//! I1: nothing is acknowledged before it is stable.
+//! The Raft log: append-only segment files with checksummed frames, and one sync for all queued
+//! writes. No entry is acknowledged before it is durable (invariant I1).
 //!
 //! The append of an entry:
 //!
-//! 1. [`LogStore`] encodes it (`frame.rs`), adds it to `index.rs`, and returns. The entry can be
-//!    read at once.
-//! 2. The thread of `writer.rs` joins all queued appends into one frame. So no sync runs on
-//!    openraft's core task, except for a single request on a fast disk.
+//! 1. [`LogStore`] encodes the entry (`frame.rs`), adds it to `index.rs`, and returns. The entry
+//!    can be read at once.
+//! 2. The thread of `writer.rs` joins all queued appends into one frame, so that openraft's core
+//!    task doesn't block on a sync.
 //! 3. `appender.rs` writes and syncs the frame, in a file that `segment.rs` has filled with zeros.
 //! 4. The thread completes openraft's callback. It also saves votes (`vote.rs`), in order with the
 //!    appends.
 //!
-//! At a start, `recovery.rs` rebuilds the index. It drops a torn tail, and refuses damage before
-//! it.
+//! If the disk is fast and only one client request is in progress, the core task writes the entry
+//! itself. That saves a thread switch.
+//!
+//! At a start, `recovery.rs` rebuilds the index. It drops a torn last write, but fails if any
+//! earlier part of the log is damaged.
 
 mod appender;
 mod frame;
@@ -60,7 +63,8 @@ pub(super) fn decode_entry(bytes: &[u8]) -> Result<(Entry, usize), String> {
 /// The segment size, cache size and write policy of the Raft log.
 #[derive(Clone, Debug)]
 pub struct LogOptions {
-    /// Bytes of a segment file. A larger frame gets a segment of its own.
+    /// The size in bytes with which each segment file of the log is preallocated. A single write
+    /// that is larger gets a segment file of its own.
     pub segment_bytes: u64,
     /// Maximum number of bytes of log entries cached in memory. Entries that aren't on disk yet are
     /// kept even above this limit.
@@ -128,7 +132,8 @@ impl LogWriterJobSender {
 /// The size of a part of the Raft log, in bytes and in entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogSize {
-    /// Bytes on disk, without frame headers.
+    /// The total size of the log entries on disk, without the header that each disk write (frame)
+    /// adds.
     pub(crate) bytes: u64,
     pub(crate) entry_count: u64,
 }
@@ -278,8 +283,8 @@ impl LogStore {
         self.index().size_between(start, end)
     }
 
-    /// Returns the log index at which the newest entries begin that together fit into `size_max`.
-    /// Both limits of `size_max` apply: the bytes and the number of entries.
+    /// Returns the first index of the longest suffix of the log that fits into `size_max`, both in
+    /// bytes and in number of entries.
     pub(crate) fn first_index_of_newest_entries(&self, size_max: LogSize) -> u64 {
         self.index().first_index_of_newest_entries(size_max)
     }
@@ -296,8 +301,9 @@ impl LogStore {
         *self.first_kept_index.borrow()
     }
 
-    /// Waits until the log entry at `index` has been chosen for a purge. The entry may still be on
-    /// disk when this returns.
+    /// Waits until [`Self::set_first_kept_index`] has announced the purge of the log entry at
+    /// `index`. The purge itself may come later, so the entry may still be on disk when this
+    /// returns.
     pub(crate) async fn wait_until_purged(&self, index: u64) {
         // `wait_for` fails only if the channel's sender is dropped. That can't happen, because
         // `self` owns the sender.
@@ -309,7 +315,8 @@ impl LogStore {
         self.vote.lock().unwrap_or_else(PoisonError::into_inner).is_some()
     }
 
-    /// Ends the log's threads. No thread uses its files after this returns.
+    /// Closes the Raft log and ends its threads. After this returns, no thread accesses the log's
+    /// files.
     pub async fn close(&self) -> io::Result<()> {
         self.run_writer_job_and_wait(|done| LogWriterJob::Close { done }).await
     }
@@ -346,9 +353,9 @@ impl LogStore {
         }
         let log = self.clone();
         match disk::run_blocking(&*self.disk, move || log.load_entries(found)).await? {
-            // The read failed because the entries were purged meanwhile, which is no error. A purge
-            // waits for the current leader's replication tasks, but not for a task that is left
-            // over from an earlier term.
+            // The entries were purged during the read, so return none instead of an error. openraft
+            // normally delays a purge until its replication tasks have finished reading. But it
+            // doesn't wait for a task from an earlier term, which may be the caller here.
             Err(_) if is_purged(&self.index()) => Ok(Vec::new()),
             read => read,
         }

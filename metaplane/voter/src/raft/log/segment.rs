@@ -35,8 +35,9 @@ pub(super) fn list(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-/// Creates the spare segment file and fills it with `bytes` zeros, so that [`create`] needn't do
-/// that later. Replaces an existing spare.
+/// Prepares the log's next segment file in advance: writes a zero-filled file of size `bytes` under
+/// a temporary name, replacing any earlier one. When the log needs a new segment, [`create`] only
+/// has to add the header and rename that file.
 pub(super) fn preallocate_next_segment_file(
     disk: &dyn Disk,
     dir: &Path,
@@ -53,8 +54,9 @@ pub(super) fn preallocate_next_segment_file(
     file.sync()
 }
 
-/// Creates a segment file with this header, makes it durable, and opens it for appending. Uses the
-/// zero-filled spare file if that has the full size.
+/// Creates a segment file of size `bytes` with this header, makes it durable, and opens it for
+/// appending. Reuses the zero-filled file from [`preallocate_next_segment_file`], if that file is
+/// complete.
 pub(super) fn create(
     disk: &dyn Disk,
     dir: &Path,

@@ -46,7 +46,7 @@ pub(super) enum LogWriterJob {
     Purge { through: LogId },
     /// Saves the Raft vote durably.
     Vote { vote: Vote, done: oneshot::Sender<io::Result<()>> },
-    /// Writes nothing, and completes when all earlier jobs are durable.
+    /// Writes nothing. Signals `done` when all log writes that were queued before it are durable.
     Barrier { done: oneshot::Sender<io::Result<()>> },
     /// Closes the Raft log and ends the writer thread. `done` is signalled after the helper thread
     /// that preallocates segment files has ended, too, so that nothing uses the log's files any
@@ -54,8 +54,8 @@ pub(super) enum LogWriterJob {
     Close { done: oneshot::Sender<io::Result<()>> },
 }
 
-/// The callback or channel through which the log's writer reports that an append, a truncate or a
-/// barrier is durable.
+/// The callback or channel through which the log's writer tells a caller that the requested write,
+/// and all writes queued before it, are durable.
 enum DurableWriteWaiter {
     Flushed(IOFlushed<TypeConfig>),
     Done(oneshot::Sender<io::Result<()>>),
@@ -246,9 +246,9 @@ impl LogWriter {
             self.fatal_error = Some(why.clone());
         }
         if !batch.entries.is_empty() {
-            // Releases the slow-disk throttle, so that the next entry may be proposed. This must
-            // happen before the waiters are notified. After that, a later entry may already hold
-            // the throttle, and this call would release it by mistake.
+            // Release the slow-disk throttle, so that the next entry may be proposed. Do this
+            // before notifying the waiters. Once they are notified, a later entry may take the
+            // throttle, and this call would release that entry's hold by mistake.
             self.slow_disk_throttle
                 .record_log_write_finished(simulated_write_time.unwrap_or_else(|| begun.elapsed()));
         }
