@@ -35,18 +35,20 @@ def test_more_is_written_than_a_node_holds_long_before_it_is_due():
 
 @contextlib.contextmanager
 def filled(directory, leave):
-    """Fills the disk with another file, except for this many bytes."""
+    """Fills the disk with another file, except for this many bytes. Yields a function that takes
+    the space that has become free since then."""
     filler = Path(directory) / "filler"
 
     def fill():
         space = os.statvfs(directory)
-        with filler.open("wb") as f:
-            os.posix_fallocate(f.fileno(), 0, space.f_bavail * space.f_frsize - leave)
+        if (excess := space.f_bavail * space.f_frsize - leave) > 0:
+            with filler.open("ab") as f:
+                os.posix_fallocate(f.fileno(), f.tell(), excess)
 
     try:
         # If the server takes a block meanwhile, the call fails and takes nothing.
         wait_for("the disk to be full", lambda: not refused(fill))
-        yield
+        yield lambda: refused(fill)
     finally:
         filler.unlink(missing_ok=True)
 
@@ -104,11 +106,23 @@ def test_a_full_disk_of_the_metadata_refuses_new_names_and_nothing_else():
         )
         # The last free space is taken, too. The server ends, and comes back when there is space.
         before = c.pid("meta")
-        with filled(meta, 0):
+        with filled(meta, 0) as fill_again:
             moving = subprocess.Popen(
                 [harness.EBB, "mv", "ebb:/renamed", "ebb:/moved"], env=c.env()
             )
-            wait_for("the server to end", lambda: c.pid("meta") != before)
+            touching = moving
+
+            def has_ended():
+                # A server that is short of space frees some, and may live on that for long. So this
+                # takes that space, too, and gives the server one change after the other.
+                nonlocal touching
+                fill_again()
+                if touching.poll() is not None:
+                    touching = subprocess.Popen(["touch", m / "file3"])
+                return c.pid("meta") != before
+
+            wait_for("the server to end", has_ended)
+        check(touching.wait(timeout=60) == 0, "the last change goes on")
         check(moving.wait(timeout=60) == 0, "a waiting call goes on")
         check((m / "moved").read_text() == "1", "a file that was renamed meanwhile")
         check((m / "file0").read_text() == "changed", "a changed file")
