@@ -27,7 +27,7 @@
 //!   write is repeated only under a new grant.
 //! - I7: each change and each data write has one session and sequence number, and a retry has the
 //!   same.
-//! - I9: [`Config`] limits buffers, readahead and retries.
+//! - I9: [`ClientConfig`] limits buffers, readahead and retries.
 //! - I10: payloads carry a checksum per block, and the client verifies the checksums of replies.
 //!
 //! `docs/use/SEMANTICS.md` says which POSIX guarantees hold here, and which don't.
@@ -43,13 +43,13 @@ mod open;
 mod paths;
 
 pub use base::begin::poll_inline_then_spawn;
-pub use base::config::Config;
+pub use base::config::ClientConfig;
 pub use base::error::ClientError;
 pub use base::stats::{ClientRequestStats, ClientStats};
 pub use calls::advise::{Advice, NoReadaheadReader};
 pub use calls::fs::FileSystem;
 pub use calls::takeover::SessionTakeoverInput;
-pub use calls::tmpfile::NewFile;
+pub use calls::tmpfile::PublishFileOptions;
 pub use connection::cluster::Cluster;
 pub use ebb_dataplane_protocol::{InlineData, InodeId};
 pub use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, TimeChange, UnixNanos};
@@ -57,19 +57,19 @@ pub use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
 pub use ebb_metaplane_protocol::job::{JobHints, JobInfo};
 pub use ebb_metaplane_protocol::lock::{ConflictingLock, LockMode, RangeLockRequest};
 pub use ebb_metaplane_protocol::object::HEADERS_XATTR;
-pub use ebb_metaplane_protocol::op::ReplaceCondition;
+pub use ebb_metaplane_protocol::op::FileReplaceCondition;
 pub use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry, StatFs};
-pub use ebb_metaplane_protocol::xattr::{XattrMode, Xattrs};
+pub use ebb_metaplane_protocol::xattr::{SetXattrCondition, Xattrs};
 pub use ebb_rpc::Credential;
 pub use journal::call::Syscall;
 pub use journal::file::{InheritedJournal, JOURNAL_FORMAT_MAGIC, Journal, TakeoverNote};
-pub use journal::sequence::first_id_from_boot_clock;
+pub use journal::sequence::first_unused_id_since_boot;
 pub use known::leased::{CacheInvalidationCause, InvalidationCallback};
 pub use lease::MetadataCacheStats as LeaseCounts;
 pub use open::append::AppendResult;
 pub use open::file::{FileHandle, FileOwner, OpenFlags, OpenResult};
 pub use open::refresh::DataInvalidationCallback;
-pub use open::writer::{UnsentSegments, UserWriteBudget};
+pub use open::writer::{UnsentWriteSegments, UserWriteBudget};
 pub use paths::copy::CopyStats;
 pub use paths::path::{self, WalkEntry};
 

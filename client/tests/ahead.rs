@@ -3,9 +3,11 @@
 
 use crate::common::{TestCluster, until};
 use crate::tokens::Team;
-use ebb_client::{Config, FileKind, FileOwner, FileSystem, InodeId, OpenFlags, SetAttr, XattrMode};
+use ebb_client::{
+    ClientConfig, FileKind, FileOwner, FileSystem, InodeId, OpenFlags, SetAttr, SetXattrCondition,
+};
 use ebb_dataplane_protocol::seeds::seeds;
-use ebb_metaplane_protocol::query::{OpenWithLeaseReply, PREFETCH_FILES_MAX, PrefetchRequest};
+use ebb_metaplane_protocol::query::{OpenPrefetchRequest, OpenWithLeaseReply, PREFETCH_FILES_MAX};
 use ebb_metaplane_protocol::{AdminCall, Query, QueryReply};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -156,7 +158,8 @@ async fn an_open_file_shows_later_commits() {
 async fn an_open_file_shows_the_writes_of_a_client_that_died() {
     let cluster = TestCluster::start(1).await;
     let fs = cluster.leased_fs("reader").await;
-    let config = Config { write_back_delay: Duration::from_secs(3_600), ..Config::default() };
+    let config =
+        ClientConfig { write_back_delay: Duration::from_secs(3_600), ..ClientConfig::default() };
     let other = FileSystem::new(&cluster.connect_with("writer", config).await);
     let inode = other.write_file(b"f", b"old", 0o644, OWNER).await.expect("written").inode;
     let flags = OpenFlags { write: true, ..OpenFlags::default() };
@@ -174,7 +177,7 @@ async fn an_open_file_shows_the_writes_of_a_client_that_died() {
 
 async fn fetch(fs: &FileSystem, file: InodeId, next: &[InodeId]) -> Box<OpenWithLeaseReply> {
     until("the session has a lease", || async {
-        let ahead = PrefetchRequest { candidate_inodes: next.to_vec(), files_max: u32::MAX };
+        let ahead = OpenPrefetchRequest { candidate_inodes: next.to_vec(), files_max: u32::MAX };
         match fs.cluster().query(Query::Fetch(file, ahead)).await.expect("a reply") {
             QueryReply::Fetched(fetched) => fetched,
             other => panic!("{other:?}"),
@@ -217,8 +220,8 @@ async fn a_fetch_is_bounded_and_leaves_out_files_that_each_open_must_compare() {
         (files == PREFETCH_FILES_MAX).then_some(())
     })
     .await;
-    writer.set_xattr(top, b"user.ebb.outside", b"open", XattrMode::Any).await.expect("set");
-    let alone = fs.cluster().query(Query::Fetch(file, PrefetchRequest::default())).await;
+    writer.set_xattr(top, b"user.ebb.outside", b"open", SetXattrCondition::Any).await.expect("set");
+    let alone = fs.cluster().query(Query::Fetch(file, OpenPrefetchRequest::default())).await;
     assert!(matches!(alone, Ok(QueryReply::Fetched(None))), "{alone:?}");
     write(&writer, &mut Tree::new(), "elsewhere".into(), vec![1]).await;
     flush(&writer).await;

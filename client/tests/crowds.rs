@@ -9,8 +9,10 @@ use ebb_client::{ClientError, FileOwner, FileSystem};
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{InlineData, SessionId};
 use ebb_local_s3::fault::{FaultKind, FaultRule};
-use ebb_metaplane_protocol::lease::WatchRequest;
-use ebb_metaplane_protocol::op::{NewFileContentSource, PublishFileRequest, ReplaceCondition};
+use ebb_metaplane_protocol::lease::RecallWatchRequest;
+use ebb_metaplane_protocol::op::{
+    AtomicFilePublishRequest, FileReplaceCondition, NewFileContentSource,
+};
 use ebb_metaplane_protocol::user_table::UserTableChange;
 use ebb_metaplane_protocol::*;
 use ebb_rpc::CallerIdentity;
@@ -135,8 +137,8 @@ async fn a_user_whose_inline_data_stays_leaves_space_for_others_and_is_named_in_
             n.to_string().into(),
             NewFileContentSource::InlineData(InlineData(vec![1; InlineData::BYTES_MAX])),
         );
-        let replace_condition = ReplaceCondition::Nothing;
-        bob.op(Op::Publish(PublishFileRequest {
+        let replace_condition = FileReplaceCondition::Nothing;
+        bob.op(Op::Publish(AtomicFilePublishRequest {
             replace_condition,
             parent_dir,
             name,
@@ -175,7 +177,7 @@ async fn many_workers_that_queue_their_puts_fill_a_quota_of_names_exactly() {
     let work = async |(fs, dir): &(FileSystem, Attr)| {
         for made in 0_u64.. {
             let (name, new) =
-                (made.to_string(), new_file(FileOwner::default(), ReplaceCondition::Any));
+                (made.to_string(), new_file(FileOwner::default(), FileReplaceCondition::Any));
             match fs.put_small_file(dir, name.as_bytes(), vec![1], new, false).await {
                 Ok(_) => {}
                 Err(ClientError::Fs(FsError::QuotaExceeded)) => {
@@ -205,8 +207,9 @@ async fn a_create_that_needs_a_reserved_name_recalls_its_delegation() {
     team.change(UserTableChange::Limit { path: "users/bob".into(), bytes: None, names: Some(4) })
         .await;
     let give_back = async {
-        let mut watch = WatchRequest { watch_call_number: 1, ..WatchRequest::default() };
-        let call = |watch: &WatchRequest| SessionCall::Watch(holder.session, watch.clone());
+        let mut watch =
+            RecallWatchRequest { watch_call_number: 1, ..RecallWatchRequest::default() };
+        let call = |watch: &RecallWatchRequest| SessionCall::Watch(holder.session, watch.clone());
         while let Response::Session(Ok(SessionReply::Watch(reply))) =
             holder.call(Request::Session(call(&watch))).await
             && reply.recalled_delegations.is_empty()
@@ -216,7 +219,9 @@ async fn a_create_that_needs_a_reserved_name_recalls_its_delegation() {
         }
         holder
             .batch(
-                vec![batch::DelegatedChange::delegation_return(batch::ALL_DELEGATED_DIRS_WILDCARD)],
+                vec![batch::DelegatedChange::new_delegation_return(
+                    batch::ALL_DELEGATED_DIRS_WILDCARD,
+                )],
                 Vec::new(),
             )
             .await;

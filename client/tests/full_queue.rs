@@ -9,8 +9,8 @@ use crate::shards::{SHARDS, name_in};
 use crate::tokens::{TIMEOUT, Team};
 use ebb_bucket::{Bucket, Metadata, Operation, WritePrecondition};
 use ebb_client::{
-    Attr, ClientError, Config, FileSystem, InlineData, InodeId, JobHints, OpenFlags,
-    ReplaceCondition, SetAttr, Syscall,
+    Attr, ClientConfig, ClientError, FileReplaceCondition, FileSystem, InlineData, InodeId,
+    JobHints, OpenFlags, SetAttr, Syscall,
 };
 use ebb_local_s3::fault::{FaultKind, FaultRule};
 use ebb_metaplane_protocol::user_table::UserTableChange;
@@ -50,14 +50,14 @@ async fn program(fs: &FileSystem, dir: &Attr) {
 }
 
 impl Holder {
-    async fn new(cluster: &TestCluster, parent: &str, config: Config) -> Self {
+    async fn new(cluster: &TestCluster, parent: &str, config: ClientConfig) -> Self {
         static DIRS: AtomicU64 = AtomicU64::new(0);
         let (relay, fs) = Relay::client(cluster, config).await;
         let path = format!("{parent}/d{}", DIRS.fetch_add(1, Ordering::Relaxed));
         let (parent, name) = fs.resolve_parent(path.as_bytes()).await.expect("there");
         let dir = fs.mkdir(parent.inode, &name, 0o755, OWNER).await.expect("a mkdir");
         for name in [&b"old"[..], b"kept"] {
-            let new = new_file(OWNER, ReplaceCondition::Nothing);
+            let new = new_file(OWNER, FileReplaceCondition::Nothing);
             fs.put_small_file(&dir, name, name.to_vec(), new, true).await.expect("put");
         }
         flush(&fs).await;
@@ -69,7 +69,7 @@ impl Holder {
     pub(crate) async fn cut_off<T>(
         cluster: &TestCluster,
         parent: &str,
-        config: Config,
+        config: ClientConfig,
         cut: Cut,
         work: impl AsyncFn(&FileSystem, &Attr) -> T,
     ) -> (Self, T) {
@@ -94,7 +94,7 @@ impl Holder {
     /// Whether the log has the subdirectory of [`program`]. The holder's session needn't wait.
     async fn made_in_log(&self, cluster: &TestCluster) -> Option<()> {
         let query = Query::Lookup { parent: self.dir.inode, name: b"sub".into(), prefetch: 0 };
-        let request = Request::Query { session: self.fs.cluster().session(), query };
+        let request = Request::Query { session: self.fs.cluster().session_id(), query };
         match cluster.meta_client().call(&request, TIMEOUT).await.ok()? {
             Response::Query(Ok(QueryReply::Attr(_) | QueryReply::Leased(Some(_), _))) => Some(()),
             _ => None,
@@ -217,7 +217,7 @@ async fn a_full_queue_outlives_its_session() {
     for cut in [Cut::DelaysRequests, Cut::LosesRequests, Cut::LosesReplies] {
         println!("{cut:?}");
         let holder = Holder::full(&cluster, "", cut).await;
-        cluster.end_session(holder.fs.cluster().session()).await;
+        cluster.end_session(holder.fs.cluster().session_id()).await;
         // If the client were dead, this would stay: a beginning of its changes.
         let left = names(&other, holder.dir.inode).await;
         let files = left.iter().filter(|name| name.parse::<usize>().is_ok()).count();
@@ -236,7 +236,7 @@ async fn a_batch_in_doubt_brings_back_nothing_that_another_client_has_removed() 
     let cluster = TestCluster::start_hidden().await;
     let (other, config, cut) = (cluster.fs("other").await, queueing(), Cut::LosesReplies);
     let (holder, ()) = Holder::cut_off(&cluster, "", config, cut, program).await;
-    cluster.end_session(holder.fs.cluster().session()).await;
+    cluster.end_session(holder.fs.cluster().session_id()).await;
     other.remove_tree(holder.dir.inode, b"sub").await.expect("removed");
     holder.relay.restore();
     holder.fs.sync_queued_changes().await.expect("the log knows the batch");
@@ -255,7 +255,7 @@ async fn a_late_unlink_spares_a_file_only_while_another_client_reads_it() {
         fs.unlink(dir.inode, b"kept").await.expect("an unlink");
     };
     let (holder, ()) = Holder::cut_off(&cluster, "", config, cut, unlink).await;
-    cluster.end_session(holder.fs.cluster().session()).await;
+    cluster.end_session(holder.fs.cluster().session_id()).await;
     let open = async |name: &[u8]| {
         let inode = reader.lookup(holder.dir.inode, name).await.expect("still there").inode;
         reader.open(inode, OpenFlags::default()).await.expect("an open").handle
@@ -280,19 +280,20 @@ async fn a_late_unlink_spares_a_file_only_while_another_client_reads_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn after_a_lost_put_each_change_and_each_sync_fails() {
     let cluster = TestCluster::start_hidden().await;
-    let (other, config, cut) = (cluster.fs("other").await, Config::default(), Cut::DelaysRequests);
+    let (other, config, cut) =
+        (cluster.fs("other").await, ClientConfig::default(), Cut::DelaysRequests);
     let puts =
         async |fs: &FileSystem, dir: &Attr| [put(fs, dir, 0, 9).await, put(fs, dir, 1, 9).await];
     let (Holder { fs, relay, path, .. }, _) =
         Holder::cut_off(&cluster, "", config, cut, puts).await;
-    cluster.end_session(fs.cluster().session()).await;
+    cluster.end_session(fs.cluster().session_id()).await;
     other.remove_tree(ROOT, &path.as_bytes()[1..]).await.expect("removed");
     let dir = other.mkdir(ROOT, b"theirs", 0o755, OWNER).await.expect("a mkdir");
     let theirs = put(&other, &dir, 0, 20).await;
     relay.restore();
     let success = fs.mkdir(dir.inode, b"_SUCCESS", 0o755, OWNER).await.map(drop);
     let later = fs
-        .put_small_file(&dir, b"later", vec![], new_file(OWNER, ReplaceCondition::Any), false)
+        .put_small_file(&dir, b"later", vec![], new_file(OWNER, FileReplaceCondition::Any), false)
         .await;
     for result in [success, later.map(drop), fs.sync_all().await, fs.sync_all().await] {
         assert!(matches!(result, Err(ClientError::ChangesLost(_))), "{result:?}");
@@ -306,11 +307,13 @@ async fn after_a_lost_put_each_change_and_each_sync_fails() {
 async fn a_mount_reports_a_loss_in_its_directory_although_another_program_got_the_first_error() {
     let team = Team::of(TestCluster::start_hidden().await).await;
     let holder = Holder::full(&team.cluster, "/users/bob", Cut::DelaysRequests).await;
-    team.cluster.end_session(holder.fs.cluster().session()).await;
+    team.cluster.end_session(holder.fs.cluster().session_id()).await;
     team.change(UserTableChange::Limit { path: "users/bob".into(), bytes: Some(999), names: None })
         .await;
     holder.relay.restore();
-    let mkdir = |dir| Syscall::new(1, false).scope(holder.fs.mkdir(dir, b"done", 0o755, OWNER));
+    let mkdir = |dir| {
+        Syscall::new(1, false).run_as_current_syscall(holder.fs.mkdir(dir, b"done", 0o755, OWNER))
+    };
     mkdir(ROOT).await.expect_err("the files don't fit");
     until("the mount goes on", || async { mkdir(ROOT).await.ok() }).await;
     assert_eq!(mkdir(holder.dir.inode).await.expect_err("files are missing").errno(), libc::EIO);
@@ -325,7 +328,7 @@ async fn an_open_file_outlives_its_session_although_another_client_takes_its_nam
     let (Holder { fs, relay, dir, .. }, file) =
         Holder::cut_off(&cluster, "", config, cut, create).await;
     fs.write(file, 0, b"ours").await.expect("buffered");
-    cluster.end_session(fs.cluster().session()).await;
+    cluster.end_session(fs.cluster().session_id()).await;
     let theirs = make(&other, dir.inode, "f").await;
     close(&other, &theirs).await;
     relay.restore();
@@ -382,10 +385,10 @@ async fn a_full_queue_ends_with_its_job_and_its_client_goes_on() {
     let driver = cluster.connect("driver").await;
     for expires in [false, true] {
         let job = driver.begin_job("j", JobHints::default(), Duration::ZERO).await.expect("begun");
-        let holder = Holder::full(&cluster, &job.path(), Cut::DelaysRequests).await;
+        let holder = Holder::full(&cluster, &job.dir_path(), Cut::DelaysRequests).await;
         driver.end_job(job.id).await.expect("ended");
         if expires {
-            cluster.end_session(holder.fs.cluster().session()).await;
+            cluster.end_session(holder.fs.cluster().session_id()).await;
         }
         holder.sync().await;
         let Holder { fs, dir, .. } = &holder;

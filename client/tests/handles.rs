@@ -1,7 +1,7 @@
 //! Several handles of one file in one client: the close of one doesn't affect the others.
 
 use crate::common::TestCluster;
-use ebb_client::{Config, FileOwner, FileSystem, InodeId, OpenFlags};
+use ebb_client::{ClientConfig, FileOwner, FileSystem, InodeId, OpenFlags};
 use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::attr::{SetAttr, TimeChange, UnixNanos};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ async fn write_and_close(fs: &FileSystem, inode: InodeId) -> ebb_client::Result<
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_handle_closed_while_another_writes_costs_no_write() {
     let cluster = TestCluster::start(1).await;
-    let config = Config { write_segment_bytes: PIECE, ..Config::default() };
+    let config = ClientConfig { write_segment_bytes: PIECE, ..ClientConfig::default() };
     let fs = FileSystem::new(&cluster.connect_with("writer", config).await);
     let other = cluster.fs("other").await;
     let made = fs.create(InodeId::ROOT, b"f", 0o644, OWNER, WRITE).await.expect("a create");
@@ -156,10 +156,10 @@ async fn attributes_set_during_the_last_close_stay() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn synced_data_is_on_the_nodes_before_it_is_committed() {
     let cluster = TestCluster::start(1).await;
-    let config = Config { write_back_delay: TIMEOUT, ..Config::default() };
+    let config = ClientConfig { write_back_delay: TIMEOUT, ..ClientConfig::default() };
     let fs = FileSystem::new(&cluster.connect_with("writer", config).await);
     // Each of its reads goes to the node.
-    let config = Config { caches_closed_small_files: false, ..Config::default() };
+    let config = ClientConfig { caches_closed_small_files: false, ..ClientConfig::default() };
     let other = FileSystem::new(&cluster.connect_with("other", config).await);
     let made = fs.create(InodeId::ROOT, b"f", 0o644, OWNER, WRITE).await.expect("a create");
     let (inode, handle) = (made.attr.inode, made.handle);
@@ -199,7 +199,7 @@ async fn an_extension_keeps_another_clients_bytes_beyond_it() {
         if is_committed {
             other.fsync(written).await.expect("a commit");
         }
-        fs.extend(extended, PIECE as u64).await.expect("an extension");
+        fs.grow_file_to(extended, PIECE as u64).await.expect("an extension");
         other.release(written).await.expect("a close");
         fs.release(extended).await.expect("a close");
         let bytes = cluster.fs("reads").await.read_file(name).await.expect("a read");
@@ -218,7 +218,7 @@ async fn an_extension_grows_a_file_that_another_client_has_truncated() {
         .setattr(inode, SetAttr { size: Some(1), ..SetAttr::default() })
         .await
         .expect("a truncate");
-    fs.extend(handle, 3).await.expect("an extension");
+    fs.grow_file_to(handle, 3).await.expect("an extension");
     fs.release(handle).await.expect("a close");
     assert_eq!(other.read_file(b"f").await.expect("a read")[..], [7, 0, 0]);
 }

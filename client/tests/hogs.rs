@@ -8,8 +8,8 @@ use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::data::DataRequestContext;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::job::{JOBS_MAX, TmpfileDestination};
-use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, WatchRequest};
+use ebb_metaplane_protocol::job::{JOBS_MAX, TmpfileTargetDirKind};
+use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, RecallWatchRequest};
 use ebb_metaplane_protocol::lock::{self, LockMode};
 use ebb_metaplane_protocol::op::{OpenMode, WriteCommitRequest};
 use ebb_metaplane_protocol::user_table::{AccessRight, QuotaLimits, UserTableChange};
@@ -157,12 +157,14 @@ async fn replies_that_are_never_read_leave_a_core_slots_for_others() {
     for lane in 1..=32 {
         let (header, context) = request(&map, &opened, Opcode::Read, CHUNK_BYTES >> (lane % 2 * 2));
         let frame = [&header.with_body(&context.encode()).encode()[..], &context.encode()].concat();
-        let (identity, address) =
-            (CallerIdentity { offers_to_skip_tls: true, ..bob.identity(lane) }, address.clone());
+        let (identity, address) = (
+            CallerIdentity { should_offer_to_skip_tls: true, ..bob.identity(lane) },
+            address.clone(),
+        );
         let hog = tokio::task::spawn_blocking(move || {
             let socket = std::net::TcpStream::connect(address).expect("connected");
-            let stream =
-                ebb_rpc::blocking::Stream::connect(socket, &identity).expect("its own pass");
+            let stream = ebb_rpc::blocking::BlockingConnection::connect(socket, &identity)
+                .expect("its own pass");
             let mut socket = stream.into_plaintext_socket().expect("on loopback");
             socket.write_all(&frame.repeat(64)).expect("sent");
             socket
@@ -201,7 +203,7 @@ async fn write(
 
 async fn reserve(liar: &Liar, dir: InodeId, files: u32) -> FsResult<Vec<OpenFileReply>> {
     let one = async |_| match liar
-        .op(Op::CreateTmpfile { purpose: TmpfileDestination::Bucket, shard: 0, dir })
+        .op(Op::CreateTmpfile { purpose: TmpfileTargetDirKind::Bucket, shard: 0, dir })
         .await?
     {
         OpReply::Opened(file) => Ok(*file),
@@ -300,7 +302,7 @@ async fn a_reader_stops_no_writer_and_puts_nothing_large_into_the_log() {
     let claim = bob
         .op(Op::Lock {
             inode,
-            file: lock::APPEND_LOCK_DUMMY_FILE_ID,
+            file: lock::APPEND_LOCK_OPEN_FILE_ID,
             lock: lock::new_append_lock_request(LockMode::Exclusive),
             wait: false,
         })
@@ -317,7 +319,7 @@ async fn a_file_that_stays_open_after_its_job_is_still_paid_for() {
     let team = Team::start(1).await;
     let (honest, bob) = (team.fs("bob").await, team.liar(team.token("bob").await).await);
     let job = honest.cluster().begin_job("j", JobHints::default(), TIMEOUT).await.expect("begun");
-    let path = format!("{}/f", job.path());
+    let path = format!("{}/f", job.dir_path());
     honest
         .write_file(path.as_bytes(), &vec![9; 1 << 20], 0o600, FileOwner::default())
         .await
@@ -504,8 +506,9 @@ async fn keep_lease(liar: Liar, file: InodeId, tasks: &mut JoinSet<()>) {
     let liar = Arc::new(liar);
     let watching = Arc::clone(&liar);
     tasks.spawn(async move {
-        let mut watch = WatchRequest { watch_call_number: 1, ..WatchRequest::default() };
-        let call = |watch: &WatchRequest| SessionCall::Watch(watching.session, watch.clone());
+        let mut watch =
+            RecallWatchRequest { watch_call_number: 1, ..RecallWatchRequest::default() };
+        let call = |watch: &RecallWatchRequest| SessionCall::Watch(watching.session, watch.clone());
         while let Response::Session(Ok(SessionReply::Watch(reply))) =
             watching.call(Request::Session(call(&watch))).await
             && reply.recalled_inodes.is_empty()
@@ -549,13 +552,13 @@ async fn a_lease_on_one_users_job_holds_up_no_job_of_another() {
     for tries in 1.. {
         let (his, mut renewal) = (begin(&bob).await, JoinSet::new());
         let liar = team.liar(team.token("bob").await).await;
-        keep_lease(liar, team.inode(&his.path()).await, &mut renewal).await;
+        keep_lease(liar, team.inode(&his.dir_path()).await, &mut renewal).await;
         bob.cluster().end_job(his.id).await.expect("ended");
         // The recall comes when the leader removes the directory.
         renewal.join_next().await.expect("it ends at the recall").expect("no panic");
         let recalled = Instant::now();
         let job = begin(&ada).await;
-        ada.resolve(job.path().as_bytes()).await.expect("her directory");
+        ada.resolve(job.dir_path().as_bytes()).await.expect("her directory");
         ada.cluster().end_job(job.id).await.expect("ended");
         if recalled.elapsed() < CACHE_LEASE_DURATION / 4 {
             break;

@@ -6,10 +6,10 @@ use crate::library::connect;
 use crate::queued::at_once;
 use crate::tokens::Team;
 use ebb_client::{
-    Attr, ClientError, Config, FileOwner, FileSystem, InlineData, InodeId, OpenFlags,
-    ReplaceCondition, SetAttr,
+    Attr, ClientConfig, ClientError, FileOwner, FileReplaceCondition, FileSystem, InlineData,
+    InodeId, OpenFlags, SetAttr,
 };
-use ebb_metaplane_protocol::shards::shard_of_root_name;
+use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError};
 use ebbtide::{JobHints, WriteOptions};
 use std::time::Duration;
@@ -27,7 +27,7 @@ async fn mkdir(fs: &FileSystem, path: &str) -> Attr {
 
 /// Puts the file `n`, without a wait.
 pub(crate) async fn put(fs: &FileSystem, dir: &Attr, n: usize, length: usize) -> Attr {
-    let (name, new) = (n.to_string(), new_file(OWNER, ReplaceCondition::Any));
+    let (name, new) = (n.to_string(), new_file(OWNER, FileReplaceCondition::Any));
     fs.put_small_file(dir, name.as_bytes(), bytes(n, length), new, false).await.expect("put")
 }
 
@@ -221,7 +221,7 @@ async fn queued_files_outlive_their_session() {
     let dir = mkdir(&fs, "d").await;
     let files = fill_queue(&fs, &dir, 10).await;
     fs.sync_all().await.expect("synced");
-    cluster.end_session(fs.cluster().session()).await;
+    cluster.end_session(fs.cluster().session_id()).await;
     for n in files..files + 10 {
         put(&fs, &dir, n, 10).await;
     }
@@ -234,7 +234,7 @@ async fn queued_files_outlive_their_session() {
 async fn no_put_is_synced_after_the_last_flush_of_a_shutdown() {
     let cluster = TestCluster::start(1).await;
     let call_timeout = Duration::from_secs(5);
-    let config = Config { call_timeout, ..Config::default() };
+    let config = ClientConfig { call_timeout, ..ClientConfig::default() };
     let fs = FileSystem::new(&cluster.connect_with("writer", config).await);
     let (dir, operator) = (mkdir(&fs, "d").await, cluster.connect("operator").await);
     fill_queue(&fs, &dir, 10).await;
@@ -245,7 +245,7 @@ async fn no_put_is_synced_after_the_last_flush_of_a_shutdown() {
     {
     }
     let late = fs
-        .put_small_file(&dir, b"late", vec![1], new_file(OWNER, ReplaceCondition::Any), false)
+        .put_small_file(&dir, b"late", vec![1], new_file(OWNER, FileReplaceCondition::Any), false)
         .await;
     println!("the put: {late:?}");
     assert!(late.is_err() || fs.sync_all().await.is_err());
@@ -273,7 +273,7 @@ async fn inline_files_survive_a_move_to_another_shard() {
     for (files, length) in [(30, 1_000), (100, InlineData::BYTES_MAX)] {
         let [from, to] = [0, 1].map(|shard| {
             let mut names = (0..).map(|n| format!("{files}-{n}"));
-            names.find(|name| shard_of_root_name(name.as_bytes(), 2) == shard).expect("one")
+            names.find(|name| shard_of_root_dir_entry(name.as_bytes(), 2) == shard).expect("one")
         });
         let dir = mkdir(&fs, &from).await;
         for n in 0..files {

@@ -14,9 +14,9 @@ async fn files_of_a_job_go_with_its_holder_and_kept_copies_stay() {
     assert!(worker.lookup(InodeId::ROOT, b".ebb").await.is_err(), "and the worker remembers that");
     let hints = JobHints { capacity_bytes: 1 << 50, ..JobHints::default() };
     let job = driver.cluster().begin_job("sort", hints, Duration::ZERO).await.expect("begun");
-    let path = |name: &str| format!("{}/{name}", job.path()).into_bytes();
-    assert_eq!(job.path(), "/.ebb/jobs/sort-1");
-    let found = worker.resolve(job.path().as_bytes()).await.expect("a worker finds it at once");
+    let path = |name: &str| format!("{}/{name}", job.dir_path()).into_bytes();
+    assert_eq!(job.dir_path(), "/.ebb/jobs/sort-1");
+    let found = worker.resolve(job.dir_path().as_bytes()).await.expect("a worker finds it at once");
     assert_eq!((found.inode, found.mode), (job.dir, 0o1777));
 
     let data = vec![7; 1 << 20];
@@ -51,11 +51,11 @@ async fn files_of_a_job_go_with_its_holder_and_kept_copies_stay() {
     assert!(worker.write_file(&path("late"), b"x", 0o644, OWNER).await.is_err());
     // The list of jobs doesn't wait until the worker has heard that the name is gone.
     let gone = until("the worker forgets the name", || async {
-        worker.resolve(job.path().as_bytes()).await.err()
+        worker.resolve(job.dir_path().as_bytes()).await.err()
     })
     .await;
     assert!(matches!(gone, ClientError::Fs(FsError::NotFound)), "{gone:?}");
-    let late = worker.cluster().hold_job(job.id, Duration::ZERO).await;
+    let late = worker.cluster().take_over_job_hold(job.id, Duration::ZERO).await;
     assert!(matches!(late, Err(ClientError::Fs(FsError::NoJob(1)))), "{late:?}");
     assert_eq!(worker.read_file(b"/all/7").await.expect("read"), data);
     until("only what was kept needs space", || async {

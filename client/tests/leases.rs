@@ -4,7 +4,7 @@
 use crate::common::{TestCluster, until};
 use ebb_client::{ClientError, FileOwner, FileSystem, InodeId, OpenFlags, SetAttr};
 use ebb_dataplane_protocol::SessionId;
-use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, WatchReply, WatchRequest};
+use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, RecallWatchReply, RecallWatchRequest};
 use ebb_metaplane_protocol::{
     FsError, Query, QueryReply, Request, Response, SessionCall, SessionReply,
 };
@@ -42,7 +42,7 @@ async fn cached_metadata_needs_no_request() {
         assert_eq!(fs.resolve(b"/d/f").await.expect("there").inode, inode);
     };
     look_up().await;
-    let before = fs.cluster().lease_counts();
+    let before = fs.cluster().metadata_cache_stats();
     // Longer than a lease, so the client must have renewed it.
     let begun = Instant::now();
     let mut lookups = 0;
@@ -51,7 +51,7 @@ async fn cached_metadata_needs_no_request() {
         lookups += 1;
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let after = fs.cluster().lease_counts();
+    let after = fs.cluster().metadata_cache_stats();
     assert!(lookups > 100, "{lookups} look-ups");
     assert_eq!(
         after.miss_count, before.miss_count,
@@ -64,21 +64,21 @@ async fn cached_metadata_needs_no_request() {
     }
     let listed = fs.list(dir).await.expect("a listing");
     assert_eq!(listed.len(), 31);
-    let before = fs.cluster().lease_counts();
+    let before = fs.cluster().metadata_cache_stats();
     for e in &listed {
         assert_eq!(fs.lookup(dir, &e.name).await.expect("there"), e.attr);
     }
     assert_eq!(
-        fs.cluster().lease_counts().miss_count,
+        fs.cluster().metadata_cache_stats().miss_count,
         before.miss_count,
         "{} look-ups",
         listed.len()
     );
     // A missing name is cached only for a while, because another tool may add it to the bucket.
     assert!(is_absent(fs.lookup(dir, b"g").await));
-    let before = fs.cluster().lease_counts();
+    let before = fs.cluster().metadata_cache_stats();
     assert!(is_absent(fs.lookup(dir, b"g").await));
-    assert_eq!(fs.cluster().lease_counts().hit_count, before.hit_count + 1);
+    assert_eq!(fs.cluster().metadata_cache_stats().hit_count, before.hit_count + 1);
     cluster.stop().await;
 }
 
@@ -93,7 +93,7 @@ async fn own_changes_leave_nothing_to_ask_for() {
     for name in [&b"a"[..], b"b"] {
         fs.lookup(dir, name).await.expect("there");
     }
-    let asked = || fs.cluster().lease_counts().miss_count;
+    let asked = || fs.cluster().metadata_cache_stats().miss_count;
     for round in 0..20u32 {
         let name = format!("n{round}");
         let made = fs.mkdir(dir, name.as_bytes(), 0o700, OWNER).await.expect("a mkdir").inode;
@@ -158,7 +158,7 @@ async fn a_change_is_seen_at_once() {
             fs.getattr(made).await.is_ok_and(|a| a.nlink == 0) || fs.getattr(made).await.is_err()
         );
     }
-    let counts = fs.cluster().lease_counts();
+    let counts = fs.cluster().metadata_cache_stats();
     assert!(counts.hit_count >= 100 && counts.recall_count >= 100, "{counts:?}");
     cluster.stop().await;
 }
@@ -179,7 +179,7 @@ impl RawClient {
         }
     }
 
-    async fn watch(&self, watch: WatchRequest) -> WatchReply {
+    async fn watch(&self, watch: RecallWatchRequest) -> RecallWatchReply {
         let call = Request::Session(SessionCall::Watch(self.session, watch));
         match self.meta.call(&call, TIMEOUT).await.expect("an answer") {
             Response::Session(Ok(SessionReply::Watch(answer))) => answer,
@@ -207,11 +207,11 @@ async fn a_client_that_ignores_a_recall_delays_others_once() {
     fs.lookup(InodeId::ROOT, b"d").await.expect("there");
     let raw = RawClient::new(&cluster).await;
     let answer = raw
-        .watch(WatchRequest {
+        .watch(RecallWatchRequest {
             cache_epoch: 0,
             watch_call_number: 1,
             completed_recall_number: 0,
-            ..WatchRequest::default()
+            ..RecallWatchRequest::default()
         })
         .await;
     assert_eq!(
@@ -224,11 +224,11 @@ async fn a_client_that_ignores_a_recall_delays_others_once() {
         "{told:?}"
     );
     // The lease starts again here, and is not extended later.
-    raw.watch(WatchRequest {
+    raw.watch(RecallWatchRequest {
         cache_epoch: answer.cache_epoch,
         watch_call_number: 2,
         completed_recall_number: 0,
-        ..WatchRequest::default()
+        ..RecallWatchRequest::default()
     })
     .await;
     let begun = Instant::now();
@@ -243,11 +243,11 @@ async fn a_client_that_ignores_a_recall_delays_others_once() {
     let mut call_number = 2;
     let stubborn = until("the recall", || {
         call_number += 1;
-        let watch = raw.watch(WatchRequest {
+        let watch = raw.watch(RecallWatchRequest {
             cache_epoch: answer.cache_epoch,
             watch_call_number: call_number,
             completed_recall_number: 0,
-            ..WatchRequest::default()
+            ..RecallWatchRequest::default()
         });
         async {
             let answer = watch.await;
@@ -255,11 +255,11 @@ async fn a_client_that_ignores_a_recall_delays_others_once() {
         }
     })
     .await;
-    let again = WatchRequest {
+    let again = RecallWatchRequest {
         cache_epoch: answer.cache_epoch,
         watch_call_number: call_number + 1,
         completed_recall_number: 0,
-        ..WatchRequest::default()
+        ..RecallWatchRequest::default()
     };
     let again = raw.watch(again).await;
     assert_eq!((again.cache_lease_ms, &again.recalled_inodes), (0, &stubborn.recalled_inodes));
@@ -286,11 +286,11 @@ async fn a_client_that_ignores_a_recall_delays_others_once() {
         begun.elapsed()
     );
     let late = raw
-        .watch(WatchRequest {
+        .watch(RecallWatchRequest {
             cache_epoch: answer.cache_epoch,
             watch_call_number: call_number + 2,
             completed_recall_number: 0,
-            ..WatchRequest::default()
+            ..RecallWatchRequest::default()
         })
         .await;
     assert_ne!(late.cache_epoch, answer.cache_epoch, "its old leases are void");
@@ -306,22 +306,22 @@ async fn a_client_that_follows_a_recall_delays_no_change() {
     let inode = file(&fs, dir, "f").await;
     fs.lookup(InodeId::ROOT, b"d").await.expect("there");
     let raw = RawClient::new(&cluster).await;
-    let mut watch = WatchRequest {
+    let mut watch = RecallWatchRequest {
         cache_epoch: 0,
         watch_call_number: 1,
         completed_recall_number: 0,
-        ..WatchRequest::default()
+        ..RecallWatchRequest::default()
     };
     let mut took = Vec::new();
     for round in 0..20u32 {
         let answer = raw.watch(watch.clone()).await;
         let (cache_epoch, watch_call_number, completed_recall_number) =
             (answer.cache_epoch, watch.watch_call_number + 1, answer.last_recall_number);
-        watch = WatchRequest {
+        watch = RecallWatchRequest {
             cache_epoch,
             watch_call_number,
             completed_recall_number,
-            ..WatchRequest::default()
+            ..RecallWatchRequest::default()
         };
         raw.look_up(inode).await;
         let begun = Instant::now();
@@ -360,11 +360,11 @@ async fn a_session_that_is_none_gets_no_lease() {
     let raw = RawClient { session: SessionId(77), ..RawClient::new(&cluster).await };
     let call = SessionCall::Watch(
         raw.session,
-        WatchRequest {
+        RecallWatchRequest {
             cache_epoch: 0,
             watch_call_number: 1,
             completed_recall_number: 0,
-            ..WatchRequest::default()
+            ..RecallWatchRequest::default()
         },
     );
     let answer = raw.meta.call(&Request::Session(call), TIMEOUT).await.expect("an answer");

@@ -1,7 +1,7 @@
 //! The crate `ebbtide`: files by path, each there completely or not at all.
 
 use crate::common::TestCluster;
-use ebb_client::XattrMode;
+use ebb_client::SetXattrCondition;
 use ebbtide::{Client, Config, ErrorKind, JobHints, Kind, WriteOptions};
 use futures::TryStreamExt;
 use rand::rngs::StdRng;
@@ -33,7 +33,9 @@ async fn a_put_below_a_write_through_directory_returns_clean() {
         client.put(&format!("out/deep/before{n}"), "x").await.expect("put");
     }
     let out = fs.resolve(b"out").await.expect("there").inode;
-    fs.set_xattr(out, b"user.ebb.durability", b"through", XattrMode::Any).await.expect("set");
+    fs.set_xattr(out, b"user.ebb.durability", b"through", SetXattrCondition::Any)
+        .await
+        .expect("set");
     for n in 0..5 {
         let path = format!("out/deep/after{n}");
         client.put(&path, "x").await.expect("put");
@@ -224,13 +226,13 @@ async fn a_directory_with_a_policy_takes_whole_files_too() {
     let (client, fs) = (connect(&cluster, "a").await, cluster.fs("b").await);
     client.create_dir("d").await.expect("made");
     let dir = fs.resolve(b"d").await.expect("there");
-    fs.set_xattr(dir.inode, b"user.any", b"x", XattrMode::Any).await.expect("set");
+    fs.set_xattr(dir.inode, b"user.any", b"x", SetXattrCondition::Any).await.expect("set");
     let if_version = Some(client.put("d/f", "zero").await.expect("put").version);
     client
         .put_with("d/f", "one", WriteOptions { if_version, ..WriteOptions::default() })
         .await
         .expect("replaced");
-    fs.set_xattr(dir.inode, b"user.ebb.replicas", b"1", XattrMode::Any).await.expect("set");
+    fs.set_xattr(dir.inode, b"user.ebb.replicas", b"1", SetXattrCondition::Any).await.expect("set");
     let if_version = Some(client.put("d/f", "small").await.expect("replaced").version);
     let large = "two".repeat(20_000);
     client

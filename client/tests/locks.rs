@@ -136,8 +136,7 @@ async fn a_late_release_ends_its_locks_while_the_next_file_of_its_owner_waits_fo
         a.release(old).await.expect("a close");
         waiting.try_interrupt();
     };
-    let (gave_up, ()) =
-        tokio::join!(biased; waiting.clone().scope(a.lock(new, all, true)), release);
+    let (gave_up, ()) = tokio::join!(biased; waiting.clone().run_as_current_syscall(a.lock(new, all, true)), release);
     assert!(matches!(gave_up, Err(ClientError::Interrupted)), "{gave_up:?}");
     assert_eq!(b.find_conflicting_lock(theirs, all).await.expect("an answer"), None);
     cluster.stop().await;
@@ -262,7 +261,7 @@ async fn an_unlock_wakes_the_waiting_client() {
     // The client gives up, and has no lock then.
     assert!(tries(&a, fa, whole(LockMode::Shared)).await);
     let call = Syscall::new(1, false);
-    let waiting = call.clone().scope(b.lock(fb, whole(LockMode::Exclusive), true));
+    let waiting = call.clone().run_as_current_syscall(b.lock(fb, whole(LockMode::Exclusive), true));
     let (gave_up, _) = tokio::join!(biased; waiting, async { call.try_interrupt() });
     assert!(matches!(gave_up, Err(ClientError::Interrupted)), "{gave_up:?}");
     a.lock(fa, whole(LockMode::Unlock), false).await.expect("an unlock");
@@ -370,7 +369,7 @@ async fn a_client_without_locks_outlives_its_session() {
     a.write(file, 0, b"before").await.expect("a write");
     assert!(tries(&a, file, whole(LockMode::Exclusive)).await);
     a.unlock_all(file, ME).await.expect("an unlock");
-    cluster.end_session(a.cluster().session()).await;
+    cluster.end_session(a.cluster().session_id()).await;
     a.mkdir(InodeId::ROOT, b"d", 0o755, OWNER).await.expect("under another session");
     assert_eq!(a.read(file, 0, 10).await.expect("a read"), &b"before"[..]);
     a.write(file, 0, b"after!").await.expect("a write");
@@ -390,7 +389,7 @@ async fn locks_end_with_their_session_and_the_client_gets_errors() {
     let free = open(&a, "g").await;
     assert!(tries(&a, fa, whole(LockMode::Exclusive)).await);
     assert!(!tries(&b, fb, whole(LockMode::Shared)).await);
-    let session = a.cluster().session();
+    let session = a.cluster().session_id();
     cluster.end_session(session).await;
     let lock = b.lock(fb, whole(LockMode::Exclusive), true);
     tokio::time::timeout(Duration::from_secs(20), lock).await.expect("in time").expect("a lock");
@@ -400,7 +399,7 @@ async fn locks_end_with_their_session_and_the_client_gets_errors() {
     until("a has another session", || async {
         let _ = a.getattr(InodeId::ROOT).await;
         let _ = a.mkdir(InodeId::ROOT, b"d", 0o755, OWNER).await;
-        (a.cluster().session() != session).then_some(())
+        (a.cluster().session_id() != session).then_some(())
     })
     .await;
     let _ = a.write(fa, 0, b"lost").await;

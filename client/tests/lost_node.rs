@@ -3,7 +3,9 @@
 //! The servers are real; a lost node is a stopped one.
 
 use crate::common::{TestCluster, until};
-use ebb_client::{ClientError, Config, FileOwner, FileSystem, InodeId, OpenFlags, OpenResult};
+use ebb_client::{
+    ClientConfig, ClientError, FileOwner, FileSystem, InodeId, OpenFlags, OpenResult,
+};
 use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreId, CoreRef, NodeId, PgId};
 use ebb_metaplane_protocol::admin::NodeAbandonReport;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError};
@@ -107,7 +109,8 @@ async fn clean_files_are_served_by_a_replacement_and_dirty_ones_wait_until_they_
         let seen = fs.read_file(name.as_bytes()).await.expect("a read through the replacement");
         assert!(seen == vec![*byte; LEN], "{name}");
     }
-    let config_short = Config { call_timeout: Duration::from_secs(2), ..Config::default() };
+    let config_short =
+        ClientConfig { call_timeout: Duration::from_secs(2), ..ClientConfig::default() };
     let short_timeouts =
         FileSystem::new(&cluster.connect_with("short_timeouts", config_short).await);
     for name in ["old", "new"] {
@@ -174,7 +177,7 @@ async fn an_unanswered_write_of_a_lost_node_is_an_error_and_not_applied_again() 
     let (map, lost, other_node) = two(&cluster).await;
     let (writer, other) = (cluster.fs("writer").await, cluster.fs("other").await);
     let file = create_on(&writer, &map, lost, "f").await;
-    let session = writer.cluster().session();
+    let session = writer.cluster().session_id();
     cluster.rules.lose_next_write_of(session);
     writer.write(file.handle, 0, &[b'a'; LEN]).await.expect("buffered");
     let asking = tokio::spawn({

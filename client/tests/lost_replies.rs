@@ -3,7 +3,9 @@
 
 use crate::common::TestCluster;
 use crate::relay::{Cut, Relay};
-use ebb_client::{ClientError, Config, FileOwner, FileSystem, InodeId, OpenFlags, OpenResult};
+use ebb_client::{
+    ClientConfig, ClientError, FileOwner, FileSystem, InodeId, OpenFlags, OpenResult,
+};
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{ChunkIndex, CoreRef, PgId};
 use ebb_metaplane_protocol::attr::SetAttr;
@@ -32,7 +34,7 @@ async fn write_and_lose(
     fs: &FileSystem,
     file: &OpenResult,
 ) -> tokio::task::JoinHandle<()> {
-    let session = fs.cluster().session();
+    let session = fs.cluster().session_id();
     // Before the write: the client sends the first bytes of a new file at once.
     cluster.rules.lose_next_write_of(session);
     fs.write(file.handle, 0, &[b'a'; LEN]).await.expect("buffered");
@@ -53,7 +55,7 @@ async fn a_write_asked_again_after_a_truncate_does_not_regrow_the_file() {
     let theirs = open(&other).await;
     let truncate = SetAttr { size: Some(1000), ..SetAttr::default() };
     other.setattr(theirs.attr.inode, truncate).await.expect("a truncate");
-    cluster.rules.release(writer.cluster().session());
+    cluster.rules.release(writer.cluster().session_id());
     asking.await.expect("no error in the writer");
     let reader = cluster.fs("reader").await;
     let seen = reader.lookup(InodeId::ROOT, b"f").await.expect("a look-up").size;
@@ -81,7 +83,7 @@ async fn moved(by_way_of_nobody: bool) {
     let theirs = open(&other).await;
     other.write(theirs.handle, 0, &[b'b'; LEN]).await.expect("buffered");
     other.fsync(theirs.handle).await.expect("an fsync");
-    cluster.rules.release(writer.cluster().session());
+    cluster.rules.release(writer.cluster().session_id());
     asking.await.expect("no error in the writer");
     let reader = cluster.fs("reader").await;
     assert!(
@@ -154,8 +156,8 @@ async fn two_writers_of_one_file_both_go_on_while_its_generation_does() {
 async fn a_change_whose_answer_was_lost_with_its_session_is_not_made_again() {
     let cluster = TestCluster::start_hidden().await;
     let other = cluster.fs("other").await;
-    let (relay, fs) = Relay::client(&cluster, Config::default()).await;
-    let session = fs.cluster().session();
+    let (relay, fs) = Relay::client(&cluster, ClientConfig::default()).await;
+    let session = fs.cluster().session_id();
     let file = create(&other).await;
     other.release(file.handle).await.expect("closed");
     fs.lookup(InodeId::ROOT, b"f").await.expect("it is there");

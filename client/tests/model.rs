@@ -4,8 +4,8 @@
 
 use crate::common::TestCluster;
 use ebb_client::{
-    Attr, ClientError, Config, FileHandle, FileKind, FileOwner, FileSystem, InodeId, OpenFlags,
-    SetAttr,
+    Attr, ClientConfig, ClientError, FileHandle, FileKind, FileOwner, FileSystem, InodeId,
+    OpenFlags, SetAttr,
 };
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_metaplane_protocol::attr::{TimeChange, UnixNanos};
@@ -278,7 +278,7 @@ impl Run {
     async fn extend(&mut self) {
         let Some((handle, _, file)) = self.any_open(true) else { return };
         let (end, _) = self.range();
-        self.fs.extend(handle, end).await.expect("an extension");
+        self.fs.grow_file_to(handle, end).await.expect("an extension");
         let file = &mut self.model.files[file];
         if file.data.len() < end as usize {
             file.data.resize(end as usize, 0);
@@ -460,7 +460,7 @@ impl Run {
     }
 }
 
-async fn run(cluster: &TestCluster, seed: u64, steps: usize, config: Config) {
+async fn run(cluster: &TestCluster, seed: u64, steps: usize, config: ClientConfig) {
     println!("seed {seed}");
     let is_alone = config.queues_metadata_changes;
     let fs = FileSystem::new(&cluster.connect_with(&format!("model {seed}"), config).await);
@@ -485,7 +485,7 @@ async fn run(cluster: &TestCluster, seed: u64, steps: usize, config: Config) {
     for ending in std::mem::take(&mut run.ending) {
         ending.await.expect("no panic").expect("a release");
     }
-    let is_empty = || async { (run.fs.buffer_usage_bytes().0 == 0).then_some(()) };
+    let is_empty = || async { (run.fs.write_and_read_buffer_bytes().0 == 0).then_some(()) };
     crate::common::until(&format!("nothing is left in the write buffer of {dir}"), is_empty).await;
     run.compare(&other, "after close").await;
     let call = AdminCall::Flush { inode: InodeId::ROOT, wait: true };
@@ -511,8 +511,8 @@ async fn remove(fs: &FileSystem, parent: InodeId, name: &[u8], attr: &Attr) {
 }
 
 /// Small buffers, so that every limit is reached.
-fn tight() -> Config {
-    Config {
+fn tight() -> ClientConfig {
+    ClientConfig {
         write_buffer_bytes: 256 << 10,
         write_segment_bytes: 64 << 10,
         writes_in_flight_max: 3,
@@ -520,7 +520,7 @@ fn tight() -> Config {
         read_cache_bytes: 256 << 10,
         readahead_request_bytes: 64 << 10,
         readahead_window_bytes: 256 << 10,
-        ..Config::default()
+        ..ClientConfig::default()
     }
 }
 
@@ -528,8 +528,9 @@ fn tight() -> Config {
 async fn random_calls_answer_as_the_model_does() {
     let cluster = TestCluster::start(2).await;
     for seed in seeds(6) {
-        let config = if seed % 2 == 0 { tight() } else { Config::default() };
-        run(&cluster, seed, 250, Config { queues_metadata_changes: seed % 3 != 0, ..config }).await;
+        let config = if seed % 2 == 0 { tight() } else { ClientConfig::default() };
+        run(&cluster, seed, 250, ClientConfig { queues_metadata_changes: seed % 3 != 0, ..config })
+            .await;
     }
     cluster.stop().await;
 }

@@ -7,7 +7,7 @@ use crate::full_queue::Holder;
 use crate::relay::Cut;
 use ebb_bucket::{Bucket, Metadata, WritePrecondition};
 use ebb_client::{
-    Attr, ClientError, Config, FileOwner, FileSystem, InodeId, OpenFlags, OpenResult,
+    Attr, ClientConfig, ClientError, FileOwner, FileSystem, InodeId, OpenFlags, OpenResult,
 };
 use ebb_dataplane_protocol::ChunkIndex;
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
@@ -87,12 +87,12 @@ async fn a_client_outlives_its_session() {
     // This data has not been sent when the session ends.
     fs.write(file.handle, 100_000, &data[100_000..]).await.expect("a write");
 
-    let session = fs.cluster().session();
+    let session = fs.cluster().session_id();
     let end = Request::Session(SessionCall::Close(session));
     cluster.meta_client().call(&end, Duration::from_secs(10)).await.expect("the session ends");
 
     fs.fsync(file.handle).await.expect("what was not sent goes under a new session");
-    assert_ne!(fs.cluster().session(), session);
+    assert_ne!(fs.cluster().session_id(), session);
     let bytes = fs.read(file.handle, 0, 200_000).await.expect("the old handle reads");
     assert!(bytes == data);
     fs.write(file.handle, 0, b"again").await.expect("and writes");
@@ -186,11 +186,11 @@ const ENDS: Duration = Duration::from_secs(15);
 async fn with_short_timeout(cluster: &TestCluster, write_segment_bytes: usize) -> FileSystem {
     // Only the calls of the test commit.
     let write_back_delay = Duration::from_secs(3_600);
-    let config = Config {
+    let config = ClientConfig {
         call_timeout: TIMEOUT,
         write_segment_bytes,
         write_back_delay,
-        ..Config::default()
+        ..ClientConfig::default()
     };
     FileSystem::new(&cluster.connect_with("short timeout", config).await)
 }
@@ -213,7 +213,7 @@ async fn ends<T>(what: &str, call: impl Future<Output = Result<T, ClientError>>)
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_new_file_is_closed_in_time_when_nothing_answers() {
     let cluster = TestCluster::start_hidden().await;
-    let config = Config {
+    let config = ClientConfig {
         call_timeout: TIMEOUT,
         write_back_delay: Duration::from_secs(3_600),
         ..queueing()

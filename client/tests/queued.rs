@@ -3,8 +3,8 @@
 
 use crate::common::{TestCluster, new_file, queueing, until};
 use ebb_client::{
-    Attr, ClientError, Config, FileOwner, FileSystem, InodeId, LockMode, OpenFlags, OpenResult,
-    RangeLockRequest, ReplaceCondition, SetAttr,
+    Attr, ClientConfig, ClientError, FileOwner, FileReplaceCondition, FileSystem, InodeId,
+    LockMode, OpenFlags, OpenResult, RangeLockRequest, SetAttr,
 };
 use futures::FutureExt;
 use rand::rngs::StdRng;
@@ -40,8 +40,13 @@ pub(crate) async fn at_once<T>(call: impl Future<Output = T>) -> (T, bool) {
 /// Makes and removes a file until the directory is delegated. Leaves an empty queue.
 pub(crate) async fn delegate(fs: &FileSystem, dir: &Attr) {
     until("a delegation", || async {
-        let put =
-            fs.put_small_file(dir, b"x", vec![], new_file(OWNER, ReplaceCondition::Nothing), false);
+        let put = fs.put_small_file(
+            dir,
+            b"x",
+            vec![],
+            new_file(OWNER, FileReplaceCondition::Nothing),
+            false,
+        );
         put.await.expect("a put");
         fs.unlink(dir.inode, b"x").await.expect("an unlink");
         fs.sync_queued_changes().await.expect("synced");
@@ -221,7 +226,7 @@ async fn others_see_a_file_as_soon_as_its_create_has_returned() {
 async fn a_busy_client_returns_a_recalled_delegation() {
     let cluster = TestCluster::start(1).await;
     let fs = cluster.queueing_fs("maker").await;
-    let config = Config { call_timeout: Duration::from_secs(10), ..Config::default() };
+    let config = ClientConfig { call_timeout: Duration::from_secs(10), ..ClientConfig::default() };
     let other = FileSystem::new(&cluster.connect_with("other", config).await);
     for case in 0..4 {
         let (dir, name, file) = filling(&fs, &format!("d{case}")).await;
@@ -324,7 +329,7 @@ async fn of_concurrent_creates_of_a_name_one_succeeds() {
 async fn an_idle_delegation_is_returned_although_a_new_file_is_open() {
     let cluster = TestCluster::start(1).await;
     // With this limit the write's age is not the reason for a request.
-    let config = Config { write_back_delay: Duration::from_secs(3_600), ..queueing() };
+    let config = ClientConfig { write_back_delay: Duration::from_secs(3_600), ..queueing() };
     let fs = FileSystem::new(&cluster.connect_with("maker", config).await);
     let (dir, name, file) = filling(&fs, "d").await;
     fs.write(file.handle, 0, b"content").await.expect("buffered");

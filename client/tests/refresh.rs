@@ -3,7 +3,7 @@
 
 use crate::common::{TestCluster, new_file, until};
 use crate::queued::OWNER;
-use ebb_client::{FileSystem, InodeId, OpenFlags, ReplaceCondition, SetAttr};
+use ebb_client::{FileReplaceCondition, FileSystem, InodeId, OpenFlags, SetAttr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
@@ -11,7 +11,7 @@ const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: fa
 
 async fn put(fs: &FileSystem, name: &str, size: usize) -> InodeId {
     let root = fs.getattr(InodeId::ROOT).await.expect("the root");
-    let new = new_file(OWNER, ReplaceCondition::Nothing);
+    let new = new_file(OWNER, FileReplaceCondition::Nothing);
     let put = fs.put_small_file(&root, name.as_bytes(), vec![1; size], new, true);
     put.await.expect("a put").inode
 }

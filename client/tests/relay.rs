@@ -1,7 +1,7 @@
 //! A proxy between one client and the metadata server. It delays or loses what they send.
 
 use crate::common::TestCluster;
-use ebb_client::{Cluster, Config, FileSystem};
+use ebb_client::{ClientConfig, Cluster, FileSystem};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -26,7 +26,7 @@ pub(crate) struct Relay {
 
 impl Relay {
     /// A new client behind a relay.
-    pub(crate) async fn client(cluster: &TestCluster, config: Config) -> (Self, FileSystem) {
+    pub(crate) async fn client(cluster: &TestCluster, config: ClientConfig) -> (Self, FileSystem) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         let relay = Self::default();

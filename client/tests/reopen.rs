@@ -3,7 +3,7 @@
 
 use crate::common::{TestCluster, until};
 use ebb_bucket::{Bucket, Metadata, WritePrecondition};
-use ebb_client::{Config, FileOwner, FileSystem, InodeId, OpenFlags, XattrMode};
+use ebb_client::{ClientConfig, FileOwner, FileSystem, InodeId, OpenFlags, SetXattrCondition};
 use ebb_metaplane_protocol::AdminCall;
 use std::time::{Duration, Instant};
 
@@ -63,7 +63,9 @@ async fn a_listing_compares_for_the_next_opens_unless_each_open_must_ask() {
     for name in ["usual", "strict"] {
         let dir = fs.mkdir(InodeId::ROOT, name.as_bytes(), 0o755, OWNER).await.expect("made").inode;
         if name == "strict" {
-            fs.set_xattr(dir, b"user.ebb.outside", b"open", XattrMode::Any).await.expect("set");
+            fs.set_xattr(dir, b"user.ebb.outside", b"open", SetXattrCondition::Any)
+                .await
+                .expect("set");
         }
         for n in 0..10 {
             let path = format!("{name}/{n}").into_bytes();
@@ -74,7 +76,7 @@ async fn a_listing_compares_for_the_next_opens_unless_each_open_must_ask() {
     }
     let queries_of_opens = async |dir| {
         // After this time no earlier comparison counts.
-        tokio::time::sleep(Config::default().s3_revalidation_interval).await;
+        tokio::time::sleep(ClientConfig::default().s3_revalidation_interval).await;
         let entries = fs.list(dir).await.expect("listed");
         let before = cluster.count("queries").await;
         for entry in entries {

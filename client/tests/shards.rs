@@ -5,7 +5,7 @@ use crate::common::{TestCluster, until};
 use crate::library::connect;
 use crate::queued::{close, filling, make, names};
 use ebb_client::{FileOwner, FileSystem, InodeId, OpenFlags};
-use ebb_metaplane_protocol::shards::shard_of_root_name;
+use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use ebbtide::{ErrorKind, WriteOptions};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -15,7 +15,8 @@ pub(crate) const SHARDS: u8 = 3;
 /// A name of the root that belongs to a shard.
 pub(crate) fn name_in(shard: u8, stem: &str) -> String {
     let mut all = (0..).map(|n| format!("{stem}{n}"));
-    all.find(|name| shard_of_root_name(name.as_bytes(), SHARDS) == shard % SHARDS).expect("one")
+    all.find(|name| shard_of_root_dir_entry(name.as_bytes(), SHARDS) == shard % SHARDS)
+        .expect("one")
 }
 
 async fn rename(fs: &FileSystem, from: &str, to: &str) {

@@ -5,7 +5,7 @@ use crate::common::{TestCluster, queueing, until};
 use crate::queued::{at_once, delegate, filling, names};
 use ebb_client::{
     FileHandle, FileOwner, FileSystem, InodeId, Journal, LockMode, OpenFlags, RangeLockRequest,
-    Result, SessionTakeoverInput, SetAttr, Syscall, TimeChange, UnixNanos, XattrMode,
+    Result, SessionTakeoverInput, SetAttr, SetXattrCondition, Syscall, TimeChange, UnixNanos,
 };
 use futures::StreamExt;
 use std::cell::Cell;
@@ -76,7 +76,7 @@ async fn call(fs: &FileSystem, name: &str, mut k: Kernel) -> Result<Kernel> {
         15 => _ = fs.append_returning_offset(file, b" four").await?,
         18 => _ = fs.link(inode, dir, b"link").await?,
         19 => fs.unlink(dir, b"link").await?,
-        20 => _ = fs.set_xattr(inode, b"user.a", b"1", XattrMode::Create).await?,
+        20 => _ = fs.set_xattr(inode, b"user.a", b"1", SetXattrCondition::Create).await?,
         21 | 39 => k.file = create(b"open").await?,
         22 | 40 => fs.write(file, 0, b"unsynced").await?,
         24 => k.dir = fs.mkdir(dir, b"sub", 0o755, OWNER).await?.inode,
@@ -108,7 +108,7 @@ type Dead = mpsc::Sender<()>;
 
 impl Client {
     fn of(cluster: &TestCluster) -> Self {
-        let journal = Arc::new(Journal::new_file().expect("a file"));
+        let journal = Arc::new(Journal::create_empty_memfd().expect("a file"));
         Self { address: cluster.address.clone(), key: cluster.key.clone().into(), journal }
     }
 
@@ -145,7 +145,7 @@ impl Client {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.expect("a runtime").block_on(async {
                 let ((fs, journal), at_write) = (client.start(Vec::new()).await, died.clone());
-                journal.set_rejected_write_hook(move || die(&at_write));
+                journal.set_simulated_crash_hook(move || die(&at_write));
                 work(fs.clone(), Arc::clone(&journal)).await;
                 journal.set_read_only();
                 die(&died);
@@ -179,11 +179,11 @@ async fn die_after(
             delegate(&fs, &dir).await;
             shared.lock().expect("no panic").dir = dir.inode;
         }
-        journal.set_read_only_after_writes(writes);
+        journal.simulate_crash_after_writes(writes);
         for id in calls {
             let (system_call, k) = (Syscall::new(id, false), *shared.lock().expect("no panic"));
             let (result, is_local) =
-                at_once(Arc::clone(&system_call).scope(call(&fs, &own, k))).await;
+                at_once(Arc::clone(&system_call).run_as_current_syscall(call(&fs, &own, k))).await;
             // After the round, the thread goes on in a session that has ended.
             if journal.is_read_only() {
                 return;
@@ -197,7 +197,7 @@ async fn die_after(
     let (at_death, mut system_call) = (k, Syscall::new(k.call, true));
     let (fs, _) = client.start(vec![Arc::clone(&system_call)]).await;
     while k.call < end {
-        let result = system_call.scope(call(&fs, &name, k)).await;
+        let result = system_call.run_as_current_syscall(call(&fs, &name, k)).await;
         k = result.unwrap_or_else(|e| panic!("{name}, call {}: {e}", k.call));
         system_call = Syscall::new(k.call, false);
     }
@@ -276,8 +276,10 @@ async fn the_next_server_does_not_apply_a_write_again_whose_reply_was_lost() {
     let (tell, told) = mpsc::channel();
     let write = async move |fs: FileSystem, _| {
         let create = fs.create(InodeId::ROOT, b"f", 0o644, OWNER, NEW);
-        let (file, session) =
-            (Syscall::new(1, false).scope(create).await.expect("a create"), fs.cluster().session());
+        let (file, session) = (
+            Syscall::new(1, false).run_as_current_syscall(create).await.expect("a create"),
+            fs.cluster().session_id(),
+        );
         rules.lose_next_write_of(session);
         fs.write(file.handle, 0, b"older").await.expect("buffered");
         rules.lost(session).await;
@@ -305,8 +307,13 @@ async fn the_next_server_reports_lost_files_and_locks_if_the_session_has_expired
     let work = async move |fs: FileSystem, _| {
         let mut files = Vec::new();
         for (id, name) in (1..).zip([b"kept", b"lock", b"gone"]) {
-            let create =
-                Syscall::new(id, false).scope(fs.create(InodeId::ROOT, name, 0o644, OWNER, NEW));
+            let create = Syscall::new(id, false).run_as_current_syscall(fs.create(
+                InodeId::ROOT,
+                name,
+                0o644,
+                OWNER,
+                NEW,
+            ));
             files.push(create.await.expect("a create").handle);
             fs.fsync(files[files.len() - 1]).await.expect("an fsync");
         }
@@ -315,7 +322,7 @@ async fn the_next_server_reports_lost_files_and_locks_if_the_session_has_expired
         for file in &files {
             fs.write(*file, 0, b"unsynced").await.expect("buffered");
         }
-        tell.send((files, fs.cluster().session())).expect("the test waits");
+        tell.send((files, fs.cluster().session_id())).expect("the test waits");
     };
     let _dead = client.live(work).await;
     let (files, session) = told.recv().expect("files");
@@ -340,7 +347,8 @@ async fn the_next_server_ends_the_locks_of_a_closed_file_whose_owner_has_locked_
     let work = async move |fs: FileSystem, _| {
         for (id, lock) in [(1, LOCK), (2, part)] {
             let open = fs.create(InodeId::ROOT, b"f", 0o644, OWNER, flags);
-            let file = Syscall::new(id, false).scope(open).await.expect("an open").handle;
+            let file =
+                Syscall::new(id, false).run_as_current_syscall(open).await.expect("an open").handle;
             fs.lock(file, lock, false).await.expect("a lock");
             tell.send(file).expect("the test waits");
         }
@@ -362,14 +370,21 @@ async fn lost_changes_are_reported_although_the_process_that_found_them_lost_die
     let (client, (tell, told)) = (Client::of(&cluster), mpsc::channel());
     let work = async move |fs: FileSystem, _| {
         filling(&fs, "d").await;
-        tell.send(fs.cluster().session()).expect("the test waits");
+        tell.send(fs.cluster().session_id()).expect("the test waits");
     };
     let _first = client.live(work).await;
     cluster.end_session(told.recv().expect("a session")).await;
     cluster.fs("other").await.remove_tree(InodeId::ROOT, b"d").await.expect("removed");
     let _second = client.live(async |_, _| ()).await;
     let (fs, _) = client.start(Vec::new()).await;
-    let mkdir = || Syscall::new(1, false).scope(fs.mkdir(InodeId::ROOT, b"later", 0o755, OWNER));
+    let mkdir = || {
+        Syscall::new(1, false).run_as_current_syscall(fs.mkdir(
+            InodeId::ROOT,
+            b"later",
+            0o755,
+            OWNER,
+        ))
+    };
     assert_eq!(mkdir().await.expect_err("a create is lost").errno(), libc::EIO);
     until("a mount goes on", || async { mkdir().await.ok() }).await;
     cluster.stop().await;

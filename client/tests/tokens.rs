@@ -2,21 +2,22 @@
 
 use crate::common::{TestCluster, until};
 use bytes::Bytes;
-use ebb_client::{ClientError, Cluster, Config, Credential, FileOwner, FileSystem, JobHints};
+use ebb_client::{ClientConfig, ClientError, Cluster, Credential, FileOwner, FileSystem, JobHints};
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::token::{Caveat, Token};
 use ebb_dataplane_protocol::{
     HandleId, Header, InodeId, Opcode, ReplyStatus, Sequence, SessionId, codec,
 };
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::job::TmpfileDestination;
+use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
 use ebb_metaplane_protocol::lock::{self, LockMode};
 use ebb_metaplane_protocol::object::DeleteTarget;
 use ebb_metaplane_protocol::op::{
-    NewFileContentSource, OpenMode, PublishFileRequest, ReplaceCondition, WriteCommitRequest,
+    AtomicFilePublishRequest, FileReplaceCondition, NewFileContentSource, OpenMode,
+    WriteCommitRequest,
 };
 use ebb_metaplane_protocol::user_table::{AccessRight, QuotaLimits, UserTableChange};
-use ebb_metaplane_protocol::xattr::XattrMode;
+use ebb_metaplane_protocol::xattr::SetXattrCondition;
 use ebb_metaplane_protocol::*;
 use ebb_rpc::{CallerIdentity, Connection, MetaClient, RpcError};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -86,7 +87,7 @@ impl Team {
     }
 
     async fn connect(&self, credential: impl Into<Credential>) -> Result<FileSystem, ClientError> {
-        let (addresses, config) = (vec![self.cluster.address.clone()], Config::default());
+        let (addresses, config) = (vec![self.cluster.address.clone()], ClientConfig::default());
         Ok(FileSystem::new(&Cluster::connect(addresses, credential, "user", config).await?))
     }
 
@@ -278,7 +279,7 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
         Op::Rename { parent, name: f(), new_parent: own, new_name: g(), flags: 0 },
         Op::Rename { parent: own, name: f(), new_parent: dir, new_name: f(), flags: 0 },
         Op::Link { inode, parent: own, name: g() },
-        Op::CreateTmpfile { purpose: TmpfileDestination::Bucket, shard: 0, dir },
+        Op::CreateTmpfile { purpose: TmpfileTargetDirKind::Bucket, shard: 0, dir },
         publish(
             parent,
             NewFileContentSource::Reserved { handle, commit: commit.clone(), object: None },
@@ -290,15 +291,20 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
         Op::Append { inode, handle: Some(handle) },
         Op::Commit(commit.clone()),
         Op::SetAttr { inode, set: SetAttr { size: Some(0), ..SetAttr::default() } },
-        Op::SetXattr { inode, name: b"user.a".into(), value: Some(g()), how: XattrMode::Any },
+        Op::SetXattr {
+            inode,
+            name: b"user.a".into(),
+            value: Some(g()),
+            how: SetXattrCondition::Any,
+        },
         Op::Extend { inode, size: 9 },
         publish(parent, NewFileContentSource::InlineData(ebb_client::InlineData(b"new".to_vec()))),
     ]
 }
 
 fn publish(parent_dir: InodeId, content_source: NewFileContentSource) -> Op {
-    let (replace_condition, name) = (ReplaceCondition::Any, b"f".into());
-    Op::Publish(PublishFileRequest {
+    let (replace_condition, name) = (FileReplaceCondition::Any, b"f".into());
+    Op::Publish(AtomicFilePublishRequest {
         replace_condition,
         parent_dir,
         name,
@@ -385,13 +391,16 @@ async fn a_user_sees_the_way_to_their_volumes_and_nothing_else() {
         // Jobs are volumes, too.
         let ada = team.fs("ada").await;
         let job = bob.cluster().begin_job("j", JobHints::default(), TIMEOUT).await.expect("begun");
-        let file = format!("{}/f", job.path());
+        let file = format!("{}/f", job.dir_path());
         bob.write_file(file.as_bytes(), b"job", 0o666, owner).await.expect("his own");
-        assert_eq!(names(&bob, "/.ebb/jobs").await, [job.name()]);
+        assert_eq!(names(&bob, "/.ebb/jobs").await, [job.dir_name()]);
         assert_eq!(names(&ada, "/.ebb/jobs").await, [""; 0]);
         assert_eq!(errno(ada.read_file(file.as_bytes()).await), Some(libc::ENOENT));
         assert_eq!(errno(ada.cluster().end_job(job.id).await), Some(libc::ENOENT));
-        assert_eq!(errno(ada.cluster().hold_job(job.id, TIMEOUT).await), Some(libc::ENOENT));
+        assert_eq!(
+            errno(ada.cluster().take_over_job_hold(job.id, TIMEOUT).await),
+            Some(libc::ENOENT)
+        );
         bob.cluster().end_job(job.id).await.expect("his own");
         team.cluster.stop().await;
     }
@@ -479,7 +488,7 @@ async fn a_batch_gets_and_changes_only_its_tokens_directories() {
         let got = bob.delegated(&[dir, above, ROOT, own]).await;
         assert_eq!((&got.outcome.delegated_dirs[..], got.listings.len()), (&[own][..], 1));
         let new = InodeId(got.outcome.reserved_inodes.first().expect("a number"))
-            .with_pool_and_shard(dir.pool_and_shard());
+            .with_pg_pool_and_shard_bits(dir.pg_pool_and_shard_bits());
         let (inode, lineage) = (file.inode, file.object_lineage);
         let set = batch::DelegatedChangeKind::Set {
             lineage,
@@ -499,7 +508,7 @@ async fn a_batch_gets_and_changes_only_its_tokens_directories() {
             );
         }
         bob.batch(
-            vec![batch::DelegatedChange::delegation_return(batch::ALL_DELEGATED_DIRS_WILDCARD)],
+            vec![batch::DelegatedChange::new_delegation_return(batch::ALL_DELEGATED_DIRS_WILDCARD)],
             Vec::new(),
         )
         .await;
@@ -532,7 +541,7 @@ async fn a_late_batch_needs_the_token_of_its_session_and_its_present_rights() {
     {
         let changes = vec![queued_file(
             dir,
-            InodeId(new.0 + n as u64).with_pool_and_shard(dir.pool_and_shard()),
+            InodeId(new.0 + n as u64).with_pg_pool_and_shard_bits(dir.pg_pool_and_shard_bits()),
         )];
         let late = batch::ChangeBatch {
             session: old.session,
@@ -603,7 +612,7 @@ async fn only_operators_change_the_cluster_and_shared_settings() {
             inode,
             name: name.into(),
             value: Some(value.into()),
-            how: XattrMode::Any,
+            how: SetXattrCondition::Any,
         };
         assert!(matches!(bob.op(set).await, Err(FsError::Denied(_))), "{name}");
     }
@@ -637,7 +646,7 @@ async fn a_narrowed_token_gets_nothing_of_its_parents_session() {
     let OpenFileReply { handle, grant, .. } = parent.open(file, WRITE).await;
     for caveat in [Caveat::ReadOnly, Caveat::Volumes(vec!["shared".into()]), in_seconds(3_600)] {
         let child = team.liar(token.clone().with_caveat(caveat).expect("valid")).await;
-        for session in [parent.session, team.operator.cluster().session()] {
+        for session in [parent.session, team.operator.cluster().session_id()] {
             let released = child.op_as(session, 99, Op::Release { handles: vec![handle] }).await;
             assert_eq!(released, Err(FsError::SessionExpired));
             let closed = child.call(Request::Session(SessionCall::Close(session))).await;
@@ -730,7 +739,7 @@ async fn a_session_outlives_its_token_only_if_the_file_gets_a_new_one() {
     std::fs::write(&file, short.to_text()).expect("written");
     let renewed =
         team.connect(Credential::from_token_file(&file).expect("a token")).await.expect("valid");
-    let session = renewed.cluster().session();
+    let session = renewed.cluster().session_id();
     let ending = team.connect(short).await.expect("valid");
     std::fs::write(&file, token.with_caveat(in_seconds(3_600)).expect("valid").to_text())
         .expect("written");
@@ -740,7 +749,7 @@ async fn a_session_outlives_its_token_only_if_the_file_gets_a_new_one() {
         .write_file(b"/users/bob/g", b"new", 0o600, FileOwner::default())
         .await
         .expect("renewed");
-    assert_eq!(renewed.cluster().session(), session);
+    assert_eq!(renewed.cluster().session_id(), session);
     team.cluster.stop().await;
 }
 

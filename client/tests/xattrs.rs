@@ -2,12 +2,14 @@
 
 use crate::common::{TestCluster, until};
 use crate::queued::{at_once, filling};
-use ebb_client::{ClientError, FileOwner, FileSystem, InodeId, OpenFlags, OpenResult, XattrMode};
+use ebb_client::{
+    ClientError, FileOwner, FileSystem, InodeId, OpenFlags, OpenResult, SetXattrCondition,
+};
 use ebb_metaplane_protocol::FsError;
 
 const OWNER: FileOwner = FileOwner { uid: 5, gid: 6 };
 const NEW: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: true };
-const ANY: XattrMode = XattrMode::Any;
+const ANY: SetXattrCondition = SetXattrCondition::Any;
 
 async fn make(fs: &FileSystem, dir: InodeId, name: &str) -> OpenResult {
     fs.create(dir, name.as_bytes(), 0o640, OWNER, NEW).await.expect("a create")
@@ -30,11 +32,17 @@ async fn one_client_reads_the_attributes_that_another_sets() {
     let f = file(&a, InodeId::ROOT, "f").await;
     assert_eq!(a.xattrs(f).await.expect("an answer"), []);
     assert_eq!(errno(a.xattr(f, b"user.a").await), libc::ENODATA);
-    let attr = a.set_xattr(f, b"user.a", b"\0\xff", XattrMode::Create).await.expect("set");
+    let attr = a.set_xattr(f, b"user.a", b"\0\xff", SetXattrCondition::Create).await.expect("set");
     assert!(attr.has_xattrs);
     assert_eq!(b.xattr(f, b"user.a").await.expect("there"), b"\0\xff");
-    assert_eq!(errno(b.set_xattr(f, b"user.a", b"", XattrMode::Create).await), libc::EEXIST);
-    assert_eq!(errno(b.set_xattr(f, b"user.b", b"", XattrMode::Replace).await), libc::ENODATA);
+    assert_eq!(
+        errno(b.set_xattr(f, b"user.a", b"", SetXattrCondition::Create).await),
+        libc::EEXIST
+    );
+    assert_eq!(
+        errno(b.set_xattr(f, b"user.b", b"", SetXattrCondition::Replace).await),
+        libc::ENODATA
+    );
     b.set_xattr(f, b"user.b", b"2", ANY).await.expect("set");
     let both = [(b"user.a".to_vec(), b"\0\xff".to_vec()), (b"user.b".to_vec(), b"2".to_vec())];
     assert_eq!(a.xattrs(f).await.expect("an answer"), both);
@@ -92,19 +100,19 @@ async fn that_there_are_none_is_leased_like_any_attribute() {
     let f = file(&other, InodeId::ROOT, "f").await;
     let fs = cluster.fs("remembers").await;
     until("the file is cached", || async {
-        let before = fs.cluster().lease_counts().hit_count;
+        let before = fs.cluster().metadata_cache_stats().hit_count;
         fs.getattr(f).await.expect("there");
-        (fs.cluster().lease_counts().hit_count > before).then_some(())
+        (fs.cluster().metadata_cache_stats().hit_count > before).then_some(())
     })
     .await;
-    let before = fs.cluster().lease_counts();
+    let before = fs.cluster().metadata_cache_stats();
     for _ in 0..50 {
         assert!(matches!(
             fs.xattr(f, b"security.capability").await,
             Err(ClientError::Fs(FsError::NoAttribute))
         ));
     }
-    let after = fs.cluster().lease_counts();
+    let after = fs.cluster().metadata_cache_stats();
     assert_eq!(
         (after.hit_count - before.hit_count, after.miss_count),
         (50, before.miss_count),

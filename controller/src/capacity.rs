@@ -29,8 +29,8 @@ pub struct MachineCapacity {
 impl MachineCapacity {
     /// Measures the disk space and memory that data nodes can use on this host. The cluster's
     /// directory need not exist.
-    pub fn measure(layout: &ClusterDir) -> Self {
-        let nodes = layout.data_nodes_dir();
+    pub fn measure(cluster_dir: &ClusterDir) -> Self {
+        let nodes = cluster_dir.data_nodes_dir();
         let disk = nodes.ancestors().find_map(|dir| nix::sys::statvfs::statvfs(dir).ok());
         let mut capacity = Self {
             existing_node_count: 0,
@@ -47,8 +47,9 @@ impl MachineCapacity {
             capacity.existing_node_count += 1;
             capacity.disk_usable_bytes +=
                 files.filter_map(|f| f.metadata().ok()).map(|m| m.blocks() * 512).sum::<u64>();
-            let resident = process::running_pid(layout, &name)
-                .and_then(|pid| read_number(Path::new(&format!("/proc/{pid}/status")), "RssAnon:"));
+            let resident = process::running_pid(cluster_dir, &name).and_then(|pid| {
+                read_labeled_number(Path::new(&format!("/proc/{pid}/status")), "RssAnon:")
+            });
             capacity.memory_usable_bytes += resident.unwrap_or(0) << 10;
         }
         capacity
@@ -91,18 +92,23 @@ pub(crate) fn fits_in_host_memory(bytes: u64) -> bool {
     bytes.saturating_add(MEMORY_RESERVE_BYTES) <= free_memory_bytes()
 }
 
-/// Reads a file in `/proc` or `/sys`, and returns the number on the line that starts with `name`.
-/// With an empty `name`, returns the file's first number.
-fn read_number(file: &Path, name: &str) -> Option<u64> {
+/// Reads a file in `/proc` or `/sys`, and returns the number on the line that starts with
+/// `line_prefix`. With an empty `line_prefix`, returns the file's first number.
+fn read_labeled_number(file: &Path, line_prefix: &str) -> Option<u64> {
     let text = std::fs::read_to_string(file).ok()?;
-    text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
+    text.lines()
+        .find_map(|line| line.strip_prefix(line_prefix))?
+        .split_whitespace()
+        .next()?
+        .parse()
+        .ok()
 }
 
 /// The memory that new processes can get: the machine's available memory, or less if a cgroup of
 /// this process has a limit.
 fn free_memory_bytes() -> u64 {
-    let machine =
-        read_number(Path::new("/proc/meminfo"), "MemAvailable:").map_or(1 << 60, |k| k << 10);
+    let machine = read_labeled_number(Path::new("/proc/meminfo"), "MemAvailable:")
+        .map_or(1 << 60, |k| k << 10);
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     free_bytes_in_cgroups(Path::new("/sys/fs/cgroup"), &groups)
         .map_or(machine, |free| free.min(machine))
@@ -123,11 +129,12 @@ fn free_bytes_in_cgroups(root: &Path, groups: &str) -> Option<u64> {
         let free = |group: &Path| {
             let dir = root.join(group);
             // Count the page cache as free, because the kernel drops it when it needs the memory.
-            let cached = ["active_file ", "inactive_file "]
-                .map(|name| read_number(&dir.join("memory.stat"), &format!("{total}{name}")));
-            let used =
-                read_number(&dir.join(used), "")?.saturating_sub(cached.iter().flatten().sum());
-            Some(read_number(&dir.join(limit), "")?.saturating_sub(used))
+            let cached = ["active_file ", "inactive_file "].map(|name| {
+                read_labeled_number(&dir.join("memory.stat"), &format!("{total}{name}"))
+            });
+            let used = read_labeled_number(&dir.join(used), "")?
+                .saturating_sub(cached.iter().flatten().sum());
+            Some(read_labeled_number(&dir.join(limit), "")?.saturating_sub(used))
         };
         Path::new(group.trim_start_matches('/')).ancestors().filter_map(free).min()
     };

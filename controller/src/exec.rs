@@ -51,8 +51,8 @@ pub struct MachineCommandRunner {
 }
 
 /// Reads `machines.json`: the machines that the previous controller knew.
-pub fn load_machines_file(layout: &ClusterDir) -> Result<RemoteMachineFleet, Error> {
-    let path = layout.machines_file_path();
+pub fn load_machines_file(cluster_dir: &ClusterDir) -> Result<RemoteMachineFleet, Error> {
+    let path = cluster_dir.machines_file_path();
     match std::fs::read(&path) {
         Ok(json) => serde_json::from_slice(&json)
             .map_err(|e| Error::BadConfig { path, reason: e.to_string() }),
@@ -148,7 +148,7 @@ impl MachineCommandRunner {
         now_ms: u64,
     ) {
         let MachineCommand { action: verb, machine_name: name } = call;
-        let _ = std::fs::remove_file(self.cluster_dir.run_file_path(&format!("{name}.pid")));
+        let _ = std::fs::remove_file(self.cluster_dir.path_in_run_dir(&format!("{name}.pid")));
         let _ = std::fs::remove_file(self.stdout_path(name));
         let ended = ended.map_err(|why| why.chars().take(ERROR_CHARS_MAX).collect::<String>());
         match &ended {
@@ -159,7 +159,7 @@ impl MachineCommandRunner {
     }
 
     fn stdout_path(&self, name: &str) -> PathBuf {
-        self.cluster_dir.run_file_path(&format!("{name}.out"))
+        self.cluster_dir.path_in_run_dir(&format!("{name}.out"))
     }
 
     /// Returns the last non-empty line that the operator's program printed to stdout in this call.

@@ -177,7 +177,7 @@ impl<'de> Deserialize<'de> for ClusterIdHex {
 /// The addresses of a running cluster's servers. The controller writes them to
 /// `run/endpoints.json`, where `ebb` commands read them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Endpoints {
+pub struct ClusterEndpoints {
     /// Metadata servers, host:port.
     pub meta: Vec<String>,
     /// The embedded S3 server's URL.
@@ -252,7 +252,7 @@ impl ClusterDir {
         self.data_nodes_dir().join(name)
     }
     /// Returns the path of a file in `run/`, such as a pid file or a lock file.
-    pub fn run_file_path(&self, file: &str) -> PathBuf {
+    pub fn path_in_run_dir(&self, file: &str) -> PathBuf {
         self.dir.join("run").join(file)
     }
     /// Log file of a process.
@@ -270,7 +270,7 @@ impl ClusterDir {
 
     /// Returns the path of `run/endpoints.json`, which has the addresses of the running servers.
     pub fn endpoints_file_path(&self) -> PathBuf {
-        self.run_file_path("endpoints.json")
+        self.path_in_run_dir("endpoints.json")
     }
 
     /// Whether the directory has a cluster.
@@ -347,14 +347,14 @@ impl ClusterDir {
     }
 
     /// Reads the cluster key.
-    pub fn load_key(&self) -> Result<ClusterKey, Error> {
+    pub fn load_cluster_key(&self) -> Result<ClusterKey, Error> {
         let path = self.cluster_key_path();
         let text = std::fs::read_to_string(&path).map_err(Error::wrap_io_error("read", &path))?;
         ClusterKey::from_hex(&text).map_err(|e| Error::BadConfig { path, reason: e.to_string() })
     }
 
     /// Reads `run/endpoints.json`.
-    pub fn load_endpoints(&self) -> Result<Endpoints, Error> {
+    pub fn load_endpoints(&self) -> Result<ClusterEndpoints, Error> {
         let path = self.endpoints_file_path();
         let text = std::fs::read_to_string(&path).map_err(Error::wrap_io_error("read", &path))?;
         serde_json::from_str(&text).map_err(|e| Error::BadConfig { path, reason: e.to_string() })
@@ -439,12 +439,12 @@ mod tests {
         let text = std::fs::read_to_string(layout.config_path()).expect("there");
         std::fs::write(layout.config_path(), format!("spin_us = 0\n{text}")).expect("written");
         assert_eq!(layout.load_config().expect("loads"), config());
-        let key = layout.load_key().expect("key").to_hex();
+        let key = layout.load_cluster_key().expect("key").to_hex();
         layout
             .create_with_config(&config())
             .expect_err("cluster.toml is not an unknown file of a new cluster");
         std::fs::remove_file(layout.config_path()).expect("wiped");
         layout.create_with_config(&config()).expect("takes the rest over");
-        assert_eq!(layout.load_key().expect("key").to_hex(), key, "the key stays");
+        assert_eq!(layout.load_cluster_key().expect("key").to_hex(), key, "the key stays");
     }
 }

@@ -56,7 +56,7 @@ pub trait ServerLauncher: Send + Sync {
 /// Maximum number of node ids that are remembered for one data node process. The process gets a new
 /// id whenever its device files are lost. The old ids tell the planner which nodes won't return,
 /// and can be removed from the cluster map.
-const REMEMBERED_NODE_IDS_MAX: usize = 16;
+const NODE_IDS_PER_PROCESS_MAX: usize = 16;
 /// How long a server has to exit after SIGTERM, before it gets SIGKILL.
 const STOP_GRACE: Duration = Duration::from_secs(10);
 
@@ -67,11 +67,11 @@ pub struct LocalCluster<L> {
     /// The cluster's configuration. Ports are filled in when they are known.
     pub config: ClusterConfig,
     launcher: L,
-    s3: Option<SupervisedProcess>,
-    gateway: SupervisedProcess,
-    voters: BTreeMap<u64, SupervisedProcess>,
+    embedded_s3_process: Option<SupervisedProcess>,
+    gateway_process: SupervisedProcess,
+    voter_processes_by_id: BTreeMap<u64, SupervisedProcess>,
     data_nodes_by_name: BTreeMap<String, SupervisedProcess>,
-    memory_node_demand: memory::MemoryNodeDemand,
+    memory_node_idle_timer: memory::MemoryNodeIdleTimer,
 }
 
 impl<L: ServerLauncher> LocalCluster<L> {
@@ -81,7 +81,7 @@ impl<L: ServerLauncher> LocalCluster<L> {
         config: ClusterConfig,
         launcher: L,
     ) -> Result<Self, Error> {
-        let s3 = config
+        let embedded_s3_process = config
             .embedded_s3
             .then(|| SupervisedProcess::adopt(&layout, &ServerRole::S3.process_name()));
         let mut data_nodes_by_name = BTreeMap::new();
@@ -93,20 +93,21 @@ impl<L: ServerLauncher> LocalCluster<L> {
                 data_nodes_by_name.insert(name.to_owned(), SupervisedProcess::adopt(&layout, name));
             }
         }
-        let (voters, memory_node_demand) = Default::default();
-        let gateway = SupervisedProcess::adopt(&layout, &ServerRole::Gateway.process_name());
+        let (voter_processes_by_id, memory_node_idle_timer) = Default::default();
+        let gateway_process =
+            SupervisedProcess::adopt(&layout, &ServerRole::Gateway.process_name());
         let mut cluster = Self {
             cluster_dir: layout,
             config,
             launcher,
-            s3,
-            gateway,
-            voters,
+            embedded_s3_process,
+            gateway_process,
+            voter_processes_by_id,
             data_nodes_by_name,
-            memory_node_demand,
+            memory_node_idle_timer,
         };
-        cluster.find_voters();
-        cluster.find_former_voters()?;
+        cluster.adopt_configured_voters();
+        cluster.adopt_removed_voters()?;
         Ok(cluster)
     }
 
@@ -114,7 +115,7 @@ impl<L: ServerLauncher> LocalCluster<L> {
     /// clients find the server again.
     pub fn supervise(&mut self) -> Result<(), Error> {
         let known = self.config.clone();
-        if let Some(s3) = &mut self.s3 {
+        if let Some(s3) = &mut self.embedded_s3_process {
             if !s3.poll_is_running() {
                 let spec = self.launcher.prepare_start_command(
                     &ServerRole::S3,
@@ -133,10 +134,10 @@ impl<L: ServerLauncher> LocalCluster<L> {
         if let Some(voters) = LocalVoters::load(&self.cluster_dir)? {
             self.config.voters = voters.voters;
         }
-        self.find_voters();
+        self.adopt_configured_voters();
         for voter in self.config.voters() {
             let role = ServerRole::Meta(voter.id);
-            let Some(process) = self.voters.get_mut(&voter.id) else { continue };
+            let Some(process) = self.voter_processes_by_id.get_mut(&voter.id) else { continue };
             // A running voter's configuration file isn't written again: it shows what the voter
             // started with.
             if !process.poll_is_running() {
@@ -146,30 +147,40 @@ impl<L: ServerLauncher> LocalCluster<L> {
             }
         }
         if self.config.voters.is_empty()
-            && let Some(port) =
-                self.voters.get(&1).and_then(|p| listen_port_from_ready_file(p, &self.cluster_dir))
+            && let Some(port) = self
+                .voter_processes_by_id
+                .get(&1)
+                .and_then(|p| listen_port_from_ready_file(p, &self.cluster_dir))
         {
             self.config.meta_port = port;
         }
-        if self.voters.values().all(|p| p.read_ready_file(&self.cluster_dir).is_some()) {
+        if self
+            .voter_processes_by_id
+            .values()
+            .all(|p| p.read_ready_file(&self.cluster_dir).is_some())
+        {
             // All metadata servers are running, so this cluster now owns the S3 bucket.
             // `steal_bucket` allowed it to take the bucket from another cluster. Clear that
             // permission, so that later starts don't use it again.
             self.config.steal_bucket = false;
         }
         if !self.config.tuning.gateway.is_empty() && !self.config.meta_addresses().is_empty() {
-            if !self.gateway.poll_is_running() {
+            if !self.gateway_process.poll_is_running() {
                 let spec = self.launcher.prepare_start_command(
                     &ServerRole::Gateway,
                     &self.cluster_dir,
                     &self.config,
                 )?;
-                self.gateway.ensure_running(&self.cluster_dir, &spec)?;
+                self.gateway_process.ensure_running(&self.cluster_dir, &spec)?;
             }
-            if let Some(port) = listen_port_from_ready_file(&self.gateway, &self.cluster_dir) {
+            if let Some(port) =
+                listen_port_from_ready_file(&self.gateway_process, &self.cluster_dir)
+            {
                 self.config.gateway_port = port;
             }
-            if let Some(port) = port_from_ready_file(&self.gateway, &self.cluster_dir, "page") {
+            if let Some(port) =
+                port_from_ready_file(&self.gateway_process, &self.cluster_dir, "page")
+            {
                 self.config.page_port = port;
             }
         }
@@ -203,22 +214,22 @@ impl<L: ServerLauncher> LocalCluster<L> {
     }
 
     /// Begins to supervise each configured metadata server that isn't supervised yet.
-    fn find_voters(&mut self) {
+    fn adopt_configured_voters(&mut self) {
         for voter in self.config.voters() {
             let adopt = || SupervisedProcess::adopt(&self.cluster_dir, &process_name(voter.id));
-            self.voters.entry(voter.id).or_insert_with(adopt);
+            self.voter_processes_by_id.entry(voter.id).or_insert_with(adopt);
         }
     }
 
     /// Finds metadata servers that were removed from the Raft group, but whose directories an
     /// earlier controller didn't delete. Without `voters.json` no server was ever removed.
-    fn find_former_voters(&mut self) -> Result<(), Error> {
+    fn adopt_removed_voters(&mut self) -> Result<(), Error> {
         let Some(LocalVoters { next, .. }) = LocalVoters::load(&self.cluster_dir)? else {
             return Ok(());
         };
         for id in (1..next).filter(|id| self.cluster_dir.voter_dir(*id).is_dir()) {
             let adopt = || SupervisedProcess::adopt(&self.cluster_dir, &process_name(id));
-            self.voters.entry(id).or_insert_with(adopt);
+            self.voter_processes_by_id.entry(id).or_insert_with(adopt);
         }
         Ok(())
     }
@@ -231,9 +242,9 @@ impl<L: ServerLauncher> LocalCluster<L> {
         }
         let wanted: Vec<u64> = self.config.voters().iter().map(|v| v.id).collect();
         let gone: Vec<u64> =
-            self.voters.keys().copied().filter(|id| !wanted.contains(id)).collect();
+            self.voter_processes_by_id.keys().copied().filter(|id| !wanted.contains(id)).collect();
         for id in gone {
-            if let Some(mut process) = self.voters.remove(&id) {
+            if let Some(mut process) = self.voter_processes_by_id.remove(&id) {
                 process.stop(&self.cluster_dir, STOP_GRACE).await;
                 tracing::info!(voter = id, "retired");
             }
@@ -244,14 +255,17 @@ impl<L: ServerLauncher> LocalCluster<L> {
 
     /// The addresses of all voters, when at least one voter serves.
     pub fn meta_addresses(&self) -> Option<Vec<String>> {
-        let serves = self.voters.values().any(|p| p.read_ready_file(&self.cluster_dir).is_some());
+        let serves = self
+            .voter_processes_by_id
+            .values()
+            .any(|p| p.read_ready_file(&self.cluster_dir).is_some());
         let addresses = self.config.meta_addresses();
         (serves && !addresses.is_empty()).then_some(addresses)
     }
 
     /// The embedded S3 server's URL, when its port is known.
     pub fn s3_url(&self) -> Option<String> {
-        self.s3.as_ref()?;
+        self.embedded_s3_process.as_ref()?;
         (self.config.s3_port != 0)
             .then(|| format!("http://{}", self.config.address_with_port(self.config.s3_port)))
     }
@@ -265,7 +279,7 @@ impl<L: ServerLauncher> LocalCluster<L> {
                 let node =
                     NodeRegistration::load(&self.cluster_dir, p.name()).map(|r| NodeId(r.node));
                 let mut former_node_ids =
-                    NodeRegistration::load_node_id_history(&self.cluster_dir, p.name());
+                    NodeRegistration::load_used_node_ids(&self.cluster_dir, p.name());
                 former_node_ids.retain(|id| Some(*id) != node);
                 let has_failed = p.pid().is_none() && p.restart_count() > 0;
                 NodeProcess {
@@ -291,8 +305,8 @@ impl<L: ServerLauncher> LocalCluster<L> {
         let is_running = nodes.any(|name| {
             memory::tmpfs_dir_if_owned_by_euid(&self.cluster_dir.data_node_dir(name)).is_some()
         });
-        let is_wanted =
-            bytes > 0 && self.memory_node_demand.is_memory_node_needed(jobs, is_running, now_ms);
+        let is_wanted = bytes > 0
+            && self.memory_node_idle_timer.is_memory_node_needed(jobs, is_running, now_ms);
         if is_wanted && !is_running {
             memory::check_host_supports_memory_node(
                 bytes,
@@ -329,12 +343,14 @@ impl<L: ServerLauncher> LocalCluster<L> {
         if let Some(mut process) = self.data_nodes_by_name.remove(name) {
             process.stop(&self.cluster_dir, STOP_GRACE).await;
         }
-        let _ =
-            std::fs::remove_file(NodeRegistration::node_id_history_path(&self.cluster_dir, name));
-        self.remove_store(name)
+        let _ = std::fs::remove_file(NodeRegistration::used_node_ids_file_path(
+            &self.cluster_dir,
+            name,
+        ));
+        self.remove_data_node_dir(name)
     }
 
-    fn remove_store(&self, name: &str) -> Result<(), Error> {
+    fn remove_data_node_dir(&self, name: &str) -> Result<(), Error> {
         let dir = self.cluster_dir.data_node_dir(name);
         if medium_of_node_name(name) == Some(StorageMedium::Memory)
             && let Some(target) = memory::tmpfs_dir_if_owned_by_euid(&dir)
@@ -358,28 +374,28 @@ impl<L: ServerLauncher> LocalCluster<L> {
 
     /// Stops all processes: data nodes first, then the metadata servers, then S3.
     pub async fn stop_all(&mut self) {
-        self.gateway.stop(&self.cluster_dir, STOP_GRACE).await;
+        self.gateway_process.stop(&self.cluster_dir, STOP_GRACE).await;
         for process in self.data_nodes_by_name.values_mut() {
             process.stop(&self.cluster_dir, STOP_GRACE).await;
         }
         let layout = &self.cluster_dir;
-        let voters = self.voters.values_mut().map(|p| p.stop(layout, STOP_GRACE));
+        let voters = self.voter_processes_by_id.values_mut().map(|p| p.stop(layout, STOP_GRACE));
         futures::future::join_all(voters).await;
-        if let Some(s3) = &mut self.s3 {
+        if let Some(s3) = &mut self.embedded_s3_process {
             s3.stop(&self.cluster_dir, STOP_GRACE).await;
         }
     }
 
     /// Deletes the metadata and the nodes' stores after a clean `ebb down`: the bucket has
     /// everything.
-    pub fn wipe(&self) -> Result<(), Error> {
+    pub fn wipe_metadata_and_node_dirs(&self) -> Result<(), Error> {
         let voters = self.config.voters();
         let empty = |dir: PathBuf| {
             remove_dir_if_exists(&dir)?;
             std::fs::create_dir(&dir).map_err(Error::wrap_io_error("create", &dir))
         };
         voters.iter().try_for_each(|v| empty(self.cluster_dir.voter_dir(v.id)))?;
-        self.data_nodes_by_name.keys().try_for_each(|name| self.remove_store(name))?;
+        self.data_nodes_by_name.keys().try_for_each(|name| self.remove_data_node_dir(name))?;
         empty(self.cluster_dir.data_nodes_dir())?;
         if let Some(mut voters) = LocalVoters::load(&self.cluster_dir)? {
             voters.reset_to_bootstrap();
@@ -433,15 +449,15 @@ impl NodeRegistration {
     /// Returns the path of the file that lists all node ids that the data node `name` has had. A
     /// data node gets a new id whenever its directory is lost, so the file is outside that
     /// directory.
-    fn node_id_history_path(layout: &ClusterDir, name: &str) -> PathBuf {
+    fn used_node_ids_file_path(layout: &ClusterDir, name: &str) -> PathBuf {
         layout.data_nodes_dir().join(format!("ids-{name}"))
     }
 
     /// Returns all node ids that the data node `name` has had, oldest first. A data node gets a new
     /// id whenever it starts with an empty store.
-    fn load_node_id_history(layout: &ClusterDir, name: &str) -> Vec<NodeId> {
-        let text =
-            std::fs::read_to_string(Self::node_id_history_path(layout, name)).unwrap_or_default();
+    fn load_used_node_ids(layout: &ClusterDir, name: &str) -> Vec<NodeId> {
+        let text = std::fs::read_to_string(Self::used_node_ids_file_path(layout, name))
+            .unwrap_or_default();
         let ids: Vec<u32> = serde_json::from_str(&text).unwrap_or_default();
         ids.into_iter().map(NodeId).collect()
     }
@@ -463,13 +479,13 @@ impl NodeRegistration {
         if !has_changed || !layout.data_node_dir(process.name()).is_dir() {
             return Ok(());
         }
-        let mut ids = Self::load_node_id_history(layout, process.name());
+        let mut ids = Self::load_used_node_ids(layout, process.name());
         if !ids.contains(&NodeId(reported.node)) {
             ids.push(NodeId(reported.node));
             // Keep only the newest ids.
-            ids.drain(..ids.len().saturating_sub(REMEMBERED_NODE_IDS_MAX));
+            ids.drain(..ids.len().saturating_sub(NODE_IDS_PER_PROCESS_MAX));
             let text = serde_json::to_vec(&ids.iter().map(|id| id.0).collect::<Vec<_>>());
-            let path = Self::node_id_history_path(layout, process.name());
+            let path = Self::used_node_ids_file_path(layout, process.name());
             write_atomically(&path, &text.unwrap_or_default())?;
         }
         let text = serde_json::to_vec(&reported).unwrap_or_default();

@@ -16,8 +16,8 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use crate::plan::{
-    NodeProcess, ScalingAction, is_node_alive, limit_node_starts, plan_scaling_actions,
-    registered_nodes,
+    NodeProcess, ScalingAction, drop_node_starts_over_limit, is_node_alive, plan_scaling_actions,
+    registered_node_processes,
 };
 use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState, StorageMedium};
 use ebb_metaplane_protocol::ClusterStatus;
@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 const CONCURRENT_MACHINE_COMMANDS_MAX: usize = 16;
 /// If the attempts to stop this many machines are failing, the controller starts no new machine
 /// until one of the stops succeeds.
-const MACHINES_FAILING_TO_STOP_MAX: usize = 3;
+const FAILED_MACHINE_STOPS_MAX: usize = 3;
 /// Maximum time in ms from asking the provisioning program to start a machine until the machine's
 /// data node has registered. After that, the machine is stopped.
 const NODE_REGISTRATION_TIMEOUT_MS: u64 = 600_000;
@@ -187,7 +187,10 @@ impl RemoteMachineFleet {
             // A machine costs money until it has stopped, so stopping machines count against the
             // maximum.
             let running = processes.len() + self.machines.iter().filter(|m| m.leaves).count();
-            limit_node_starts(&mut actions, (sizing.max as usize).saturating_sub(running));
+            drop_node_starts_over_limit(
+                &mut actions,
+                (sizing.max as usize).saturating_sub(running),
+            );
         }
         actions
     }
@@ -200,7 +203,7 @@ impl RemoteMachineFleet {
     /// Whether `node` waits to join the cluster, but belongs to none of the machines that this
     /// controller has started. Machines are matched by the address that the provisioning program
     /// printed when it started them.
-    fn is_unknown_joining_node(&self, status: &ClusterStatus, node: NodeId) -> bool {
+    fn is_joining_from_unknown_machine(&self, status: &ClusterStatus, node: NodeId) -> bool {
         status.map.node(node).is_some_and(|n| n.state == NodeState::Joining)
             && !status.map.is_memory_node(node)
             && self.machines_not_stopping().all(|m| m.registered_node_id(status) != Some(node))
@@ -233,22 +236,23 @@ impl RemoteMachineFleet {
         });
         let is_other = |p: &NodeProcess| {
             p.node.is_some_and(|node| {
-                !self.is_unknown_joining_node(status, node)
+                !self.is_joining_from_unknown_machine(status, node)
                     && self
                         .machines_not_stopping()
                         .all(|m| m.registered_node_id(status) != Some(node))
             })
         };
-        let others = registered_nodes(status, StorageMedium::Device).into_iter().filter(is_other);
+        let others =
+            registered_node_processes(status, StorageMedium::Device).into_iter().filter(is_other);
         let all = own.chain(others);
         all.filter(|p| p.node.is_none_or(|node| !lost.contains(&node))).collect()
     }
 
     /// Adds a machine to be started. Does nothing during the pause after a failed start, or while
-    /// [`MACHINES_FAILING_TO_STOP_MAX`] machines have failed to stop.
+    /// [`FAILED_MACHINE_STOPS_MAX`] machines have failed to stop.
     pub fn request_new_machine(&mut self, now_ms: u64) {
         let stuck = self.machines.iter().filter(|m| m.failures.consecutive_failures > 0).count();
-        if now_ms < self.failures.retry_at_ms || stuck >= MACHINES_FAILING_TO_STOP_MAX {
+        if now_ms < self.failures.retry_at_ms || stuck >= FAILED_MACHINE_STOPS_MAX {
             return;
         }
         self.last += 1;
@@ -359,7 +363,11 @@ impl RemoteMachineFleet {
         // before the provisioning program has printed its address, and would look unknown until
         // then.
         if self.machines_not_stopping().all(|m| m.address.is_some()) {
-            for n in status.map.nodes.iter().filter(|n| self.is_unknown_joining_node(status, n.id))
+            for n in status
+                .map
+                .nodes
+                .iter()
+                .filter(|n| self.is_joining_from_unknown_machine(status, n.id))
             {
                 let (id, host) = (n.id, &n.host);
                 warnings.push(format!(

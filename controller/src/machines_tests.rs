@@ -253,11 +253,7 @@ fn while_stops_fail_few_machines_start() {
     let mut world = World::new(1);
     (world.start, world.stop_works) = (Start::FailsLate, false);
     world.run(7_200);
-    assert!(
-        world.nodes.len() <= MACHINES_FAILING_TO_STOP_MAX,
-        "{} machines run",
-        world.nodes.len()
-    );
+    assert!(world.nodes.len() <= FAILED_MACHINE_STOPS_MAX, "{} machines run", world.nodes.len());
     assert!(world.warnings().contains("may still run"), "{}", world.warnings());
     (world.start, world.stop_works) = (Start::Works, true);
     world.run(620);

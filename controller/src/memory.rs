@@ -10,7 +10,7 @@ use nix::libc::{O_DIRECT, O_TMPFILE};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-const TMPFS: &str = "/dev/shm";
+const TMPFS_DIR: &str = "/dev/shm";
 /// How long the RAM-backed data node keeps running after the last latency-sensitive job has ended,
 /// in ms, in case another such job follows.
 const MEMORY_NODE_IDLE_TIMEOUT_MS: u64 = 60_000;
@@ -18,11 +18,11 @@ const MEMORY_NODE_IDLE_TIMEOUT_MS: u64 = 60_000;
 /// Tracks until when the RAM-backed data node should keep running, after a workload last asked to
 /// keep its temporary files in RAM.
 #[derive(Debug, Default)]
-pub struct MemoryNodeDemand {
+pub struct MemoryNodeIdleTimer {
     keep_running_until_ms: u64,
 }
 
-impl MemoryNodeDemand {
+impl MemoryNodeIdleTimer {
     /// Whether this machine's RAM-backed data node should run now. `jobs` is the number of jobs
     /// that asked to keep their temporary files in RAM. After the last such job, a running node
     /// stays for [`MEMORY_NODE_IDLE_TIMEOUT_MS`].
@@ -40,16 +40,18 @@ impl MemoryNodeDemand {
 pub fn check_host_supports_memory_node(bytes: u64, process_bytes: u64) -> Result<(), String> {
     let refused = |why: String| Err(format!("latency-sensitive jobs use devices, because {why}"));
     if let Err(e) =
-        std::fs::File::options().write(true).custom_flags(O_DIRECT | O_TMPFILE).open(TMPFS)
+        std::fs::File::options().write(true).custom_flags(O_DIRECT | O_TMPFILE).open(TMPFS_DIR)
     {
-        return refused(format!("{TMPFS} takes no file with O_DIRECT, which needs Linux 6.6: {e}"));
+        return refused(format!(
+            "{TMPFS_DIR} takes no file with O_DIRECT, which needs Linux 6.6: {e}"
+        ));
     }
-    let free = nix::sys::statvfs::statvfs(TMPFS)
+    let free = nix::sys::statvfs::statvfs(TMPFS_DIR)
         .map_or(0, |fs| fs.blocks_available() * fs.fragment_size());
     if free < bytes {
         let mib = bytes >> 20;
         return refused(format!(
-            "{TMPFS} has no room for {mib} MiB: make it larger, or `memory_bytes` smaller"
+            "{TMPFS_DIR} has no room for {mib} MiB: make it larger, or `memory_bytes` smaller"
         ));
     }
     if !crate::capacity::fits_in_host_memory(bytes.saturating_add(process_bytes)) {
@@ -76,7 +78,7 @@ pub(crate) fn ensure_tmpfs_dir_and_symlink(link: &Path) -> Result<(), Error> {
         return Ok(());
     }
     let random = getrandom::u64().map_err(|e| Error::wrap_io_error("create", link)(e.into()))?;
-    let target = Path::new(TMPFS).join(format!("ebb-{random:016x}"));
+    let target = Path::new(TMPFS_DIR).join(format!("ebb-{random:016x}"));
     // Create the symlink before its target directory. In the other order, a crash between the two
     // steps would leave a directory on tmpfs that nothing refers to.
     let _ = std::fs::remove_file(link);
@@ -93,7 +95,7 @@ mod tests {
 
     #[test]
     fn the_node_comes_with_a_job_and_waits_a_minute_for_the_next() {
-        let mut demand = MemoryNodeDemand::default();
+        let mut demand = MemoryNodeIdleTimer::default();
         assert!(!demand.is_memory_node_needed(0, false, 0));
         assert!(demand.is_memory_node_needed(1, false, 5));
         assert!(
@@ -106,6 +108,8 @@ mod tests {
 
     #[test]
     fn too_little_memory_is_a_warning() {
-        assert!(check_host_supports_memory_node(u64::MAX, 0).is_err_and(|why| why.contains(TMPFS)));
+        assert!(
+            check_host_supports_memory_node(u64::MAX, 0).is_err_and(|why| why.contains(TMPFS_DIR))
+        );
     }
 }

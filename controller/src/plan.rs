@@ -22,7 +22,7 @@
 
 use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState, StorageMedium};
 use ebb_metaplane_protocol::admin::UnreachableNode;
-use ebb_metaplane_protocol::job::JOB_FILE_ABANDON_DELAY_MS;
+use ebb_metaplane_protocol::job::LOST_NODE_JOB_FILE_GRACE_MS;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use std::cmp::Reverse;
 
@@ -55,7 +55,10 @@ pub struct NodeProcess {
 ///
 /// Active nodes that are unreachable are left out, because they may be gone for good. Otherwise the
 /// planner would count both such a node and its replacement, and see one node too many.
-pub fn registered_nodes(status: &ClusterStatus, medium: StorageMedium) -> Vec<NodeProcess> {
+pub fn registered_node_processes(
+    status: &ClusterStatus,
+    medium: StorageMedium,
+) -> Vec<NodeProcess> {
     let process = |n: &NodeInfo| NodeProcess {
         name: format!("{}:{}", n.host, n.id),
         node: Some(n.id),
@@ -95,14 +98,15 @@ pub enum ScalingAction {
 
 /// Returns the next admin calls for a cluster whose data nodes run on other machines, and aren't
 /// started or stopped by this controller. A node that is `Gone` exits by itself.
-pub fn plan_for_remote_nodes(status: &ClusterStatus) -> Vec<AdminCall> {
-    let calls = plan_scaling_actions(status, &registered_nodes(status, StorageMedium::Device))
-        .into_iter()
-        .filter_map(|action| match action {
-            _ if joining_node_to_drain(status, &action).is_some() => None,
-            ScalingAction::Admin(call) => Some(call),
-            ScalingAction::StartNode(_) | ScalingAction::StopNode(_) => None,
-        });
+pub fn plan_scaling_of_remote_nodes(status: &ClusterStatus) -> Vec<AdminCall> {
+    let calls =
+        plan_scaling_actions(status, &registered_node_processes(status, StorageMedium::Device))
+            .into_iter()
+            .filter_map(|action| match action {
+                _ if drain_target_if_still_joining(status, &action).is_some() => None,
+                ScalingAction::Admin(call) => Some(call),
+                ScalingAction::StartNode(_) | ScalingAction::StopNode(_) => None,
+            });
     calls.collect()
 }
 
@@ -113,10 +117,11 @@ pub fn plan_scaling_actions(
     status: &ClusterStatus,
     device_node_processes: &[NodeProcess],
 ) -> Vec<ScalingAction> {
-    let memory = registered_nodes(status, StorageMedium::Memory);
+    let memory = registered_node_processes(status, StorageMedium::Memory);
     let mut actions = plan_nodes_of_all_media(status, device_node_processes, &memory, memory.len());
     actions.retain(|a| {
-        !joining_node_to_drain(status, a).is_some_and(|node| status.map.is_memory_node(node))
+        !drain_target_if_still_joining(status, a)
+            .is_some_and(|node| status.map.is_memory_node(node))
     });
     actions
 }
@@ -126,7 +131,7 @@ pub fn plan_scaling_actions(
 ///
 /// Callers skip this action if an operator started the node. Draining would make the process exit,
 /// and the operator's service manager would only restart it.
-pub(crate) fn joining_node_to_drain(
+pub(crate) fn drain_target_if_still_joining(
     status: &ClusterStatus,
     action: &ScalingAction,
 ) -> Option<NodeId> {
@@ -139,7 +144,7 @@ pub(crate) fn joining_node_to_drain(
 
 /// Removes `StartNode(Device)` actions from `actions`, so that at most `max` of them remain. Starts
 /// of RAM-backed nodes aren't limited. Returns whether any action was removed.
-pub fn limit_node_starts(actions: &mut Vec<ScalingAction>, max: usize) -> bool {
+pub fn drop_node_starts_over_limit(actions: &mut Vec<ScalingAction>, max: usize) -> bool {
     let mut starts = 0;
     actions.retain(|action| {
         let is_start = *action == ScalingAction::StartNode(StorageMedium::Device);
@@ -155,7 +160,7 @@ pub fn limit_node_starts(actions: &mut Vec<ScalingAction>, max: usize) -> bool {
 pub fn plan_nodes_of_all_media(
     status: &ClusterStatus,
     device_node_processes: &[NodeProcess],
-    memory: &[NodeProcess],
+    memory_node_processes: &[NodeProcess],
     desired_memory_nodes: usize,
 ) -> Vec<ScalingAction> {
     let mut actions = Vec::new();
@@ -179,7 +184,7 @@ pub fn plan_nodes_of_all_media(
     actions.extend(plan_nodes_of_medium(
         status,
         StorageMedium::Memory,
-        memory,
+        memory_node_processes,
         if desired == 0 { 0 } else { desired_memory_nodes },
     ));
     actions
@@ -298,8 +303,9 @@ fn plan_nodes_of_medium(
         if can_remove_lost_node(status, processes, c.node) {
             actions.push(ScalingAction::Admin(AdminCall::ForgetNode { node: c.node }));
         }
-        let may_hold_jobs =
-            status.jobs.jobs > 0 && !c.waiting.is_empty() && c.since_ms < JOB_FILE_ABANDON_DELAY_MS;
+        let may_hold_jobs = status.jobs.jobs > 0
+            && !c.waiting.is_empty()
+            && c.since_ms < LOST_NODE_JOB_FILE_GRACE_MS;
         if may_hold_jobs && is_replaced(c.node) {
             actions.push(ScalingAction::Admin(AdminCall::StoreLost { node: c.node }));
         }

@@ -383,9 +383,12 @@ fn jobs_do_not_wait_for_a_store_that_was_replaced() {
 fn nodes_that_others_start_count_like_those_started_here() {
     let mut toy = Toy::new(2);
     toy.settle();
-    assert_eq!(registered_nodes(&toy.status, StorageMedium::Device).len(), 2);
+    assert_eq!(registered_node_processes(&toy.status, StorageMedium::Device).len(), 2);
     let plan_of = |toy: &Toy| {
-        plan_scaling_actions(&toy.status, &registered_nodes(&toy.status, StorageMedium::Device))
+        plan_scaling_actions(
+            &toy.status,
+            &registered_node_processes(&toy.status, StorageMedium::Device),
+        )
     };
     assert!(plan_of(&toy).is_empty(), "there are as many nodes as wanted");
     toy.status.desired_nodes = 3;
@@ -422,17 +425,17 @@ fn an_operators_node_too_many_waits_as_a_spare_and_drains_no_other() {
     let mut toy = Toy::new(2);
     toy.settle();
     let spare = toy.join(1);
-    assert_eq!(plan_for_remote_nodes(&toy.status), []);
+    assert_eq!(plan_scaling_of_remote_nodes(&toy.status), []);
     toy.status.desired_nodes = 3;
-    assert_eq!(plan_for_remote_nodes(&toy.status), [set(3, NodeState::Active)]);
+    assert_eq!(plan_scaling_of_remote_nodes(&toy.status), [set(3, NodeState::Active)]);
     // It registers, and never sends a heartbeat.
     toy.status.nodes[2].heartbeat_age_ms = None;
     toy.status.desired_nodes = 2;
-    assert_eq!(plan_for_remote_nodes(&toy.status), []);
+    assert_eq!(plan_scaling_of_remote_nodes(&toy.status), []);
     toy.status.cut_off = vec![UnreachableNode { node: spare, since_ms: 1, waiting: vec![] }];
-    assert_eq!(plan_for_remote_nodes(&toy.status), []);
+    assert_eq!(plan_scaling_of_remote_nodes(&toy.status), []);
     toy.status.cut_off[0].since_ms = JOINING_NODE_UNREACHABLE_MS_MAX;
-    assert_eq!(plan_for_remote_nodes(&toy.status), [AdminCall::ForgetNode { node: spare }]);
+    assert_eq!(plan_scaling_of_remote_nodes(&toy.status), [AdminCall::ForgetNode { node: spare }]);
 }
 
 #[test]

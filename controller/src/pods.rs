@@ -13,8 +13,8 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use crate::plan::{
-    self, ScalingAction, find_unreachable_node, is_node_alive, joining_node_to_drain,
-    registered_nodes,
+    self, ScalingAction, drain_target_if_still_joining, find_unreachable_node, is_node_alive,
+    registered_node_processes,
 };
 use ebb_dataplane_protocol::{NodeId, NodeState, StorageMedium};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
@@ -67,7 +67,7 @@ pub struct StatefulSetState {
     pub replicas: u32,
     /// The pod count that a controller last wrote to the StatefulSet. If `replicas` differs from
     /// this value, a person has scaled the StatefulSet.
-    pub replicas_last_written: Option<u32>,
+    pub replicas_last_set_by_controller: Option<u32>,
     /// The pods, by ordinal.
     pub pods_by_ordinal: BTreeMap<u32, PodState>,
     /// The state of each pod's PersistentVolumeClaim, by the pod's ordinal.
@@ -92,7 +92,7 @@ pub enum ReconcileStep {
 
 impl StatefulSetState {
     /// The ordinal in the name of a pod or a node.
-    pub fn ordinal(&self, name: &str) -> Option<u32> {
+    pub fn parse_pod_ordinal(&self, name: &str) -> Option<u32> {
         name.strip_prefix(&self.name)?.strip_prefix('-')?.parse().ok()
     }
 
@@ -102,7 +102,7 @@ impl StatefulSetState {
         if status.shutting_down {
             return Vec::new();
         }
-        if self.replicas_last_written.is_some_and(|written| written != self.replicas) {
+        if self.replicas_last_set_by_controller.is_some_and(|written| written != self.replicas) {
             // A person has run `kubectl scale`: treat it like `ebb scale`.
             let nodes = self.replicas;
             return vec![
@@ -111,13 +111,14 @@ impl StatefulSetState {
             ];
         }
         let ids = status.map.nodes.iter().map(|n| n.id);
-        let nodes =
-            Vec::from_iter(ids.filter_map(|n| Some((self.ordinal(status.node_name(n))?, n))));
+        let nodes = Vec::from_iter(
+            ids.filter_map(|n| Some((self.parse_pod_ordinal(status.node_name(n))?, n))),
+        );
         let mut steps = Vec::from_iter(
             self.plan_node_state_changes(status).into_iter().map(ReconcileStep::Admin),
         );
         let replicas = self.desired_replicas(status, &nodes);
-        if self.replicas_last_written != Some(replicas) {
+        if self.replicas_last_set_by_controller != Some(replicas) {
             steps.push(ReconcileStep::Scale(replicas));
         }
         let is_scaled_away = |ordinal: u32| {
@@ -155,10 +156,10 @@ impl StatefulSetState {
     /// Returns the admin calls that activate, drain and remove data nodes. A new node that isn't
     /// needed stays `Joining` until its pod is removed.
     fn plan_node_state_changes(&self, status: &ClusterStatus) -> Vec<AdminCall> {
-        let mut processes = registered_nodes(status, StorageMedium::Device);
+        let mut processes = registered_node_processes(status, StorageMedium::Device);
         for p in &mut processes {
             p.scale_up_order =
-                p.node.and_then(|node| self.ordinal(status.node_name(node))).unwrap_or(0);
+                p.node.and_then(|node| self.parse_pod_ordinal(status.node_name(node))).unwrap_or(0);
         }
         let ranks = |state| {
             let is = move |n| {
@@ -179,7 +180,7 @@ impl StatefulSetState {
             &processes,
         );
         let call = |action| match action {
-            _ if joining_node_to_drain(status, &action).is_some() => None,
+            _ if drain_target_if_still_joining(status, &action).is_some() => None,
             ScalingAction::Admin(call) => Some(call),
             ScalingAction::StartNode(_) | ScalingAction::StopNode(_) => None,
         };

@@ -30,7 +30,7 @@ impl World {
                     for at in n..self.set.replicas {
                         assert!(!self.holds(at), "I8: pod {at} goes before its drain");
                     }
-                    (self.set.replicas, self.set.replicas_last_written) = (n, Some(n));
+                    (self.set.replicas, self.set.replicas_last_set_by_controller) = (n, Some(n));
                 }
                 ReconcileStep::DeleteClaim(at) => {
                     assert!(!self.holds(at), "I8: the volume {at} has groups");

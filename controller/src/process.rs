@@ -60,7 +60,7 @@ fn process_start_time_ticks(pid: Pid) -> Option<u64> {
 
 /// The pid in the pid file of `name`, if that process is still running.
 pub fn running_pid(layout: &ClusterDir, name: &str) -> Option<Pid> {
-    let text = std::fs::read_to_string(layout.run_file_path(&format!("{name}.pid"))).ok()?;
+    let text = std::fs::read_to_string(layout.path_in_run_dir(&format!("{name}.pid"))).ok()?;
     let (pid, ticks) = text.trim().split_once(' ')?;
     let pid = Pid::from_raw(pid.parse().ok()?);
     (process_start_time_ticks(pid)? == ticks.parse::<u64>().ok()?).then_some(pid)
@@ -77,7 +77,7 @@ pub fn last_log_line(layout: &ClusterDir, name: &str) -> String {
 pub fn write_pid(layout: &ClusterDir, name: &str, pid: Pid) -> Result<(), Error> {
     let ticks = process_start_time_ticks(pid).unwrap_or(0);
     write_atomically(
-        &layout.run_file_path(&format!("{name}.pid")),
+        &layout.path_in_run_dir(&format!("{name}.pid")),
         format!("{pid} {ticks}\n").as_bytes(),
     )
 }
@@ -113,7 +113,7 @@ impl SupervisedProcess {
     }
     /// Returns the path of the file that the server writes once it is ready for requests.
     pub fn ready_file_path(&self, layout: &ClusterDir) -> PathBuf {
-        layout.run_file_path(&format!("{}.ready", self.name))
+        layout.path_in_run_dir(&format!("{}.ready", self.name))
     }
     /// Returns the JSON that the server wrote when it became ready. `None`: the server isn't
     /// running, or not ready yet.
@@ -125,7 +125,7 @@ impl SupervisedProcess {
     /// The file that a failing server writes: its exit code in the first line, and the error in the
     /// following lines.
     fn exit_error_file_path(&self, layout: &ClusterDir) -> PathBuf {
-        layout.run_file_path(&format!("{}.failed", self.name))
+        layout.path_in_run_dir(&format!("{}.failed", self.name))
     }
     /// The error with which the server last ended; `None` if it has become ready since.
     pub fn last_exit_error(&self, layout: &ClusterDir) -> Option<String> {
@@ -220,7 +220,7 @@ impl SupervisedProcess {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
-        let _ = std::fs::remove_file(layout.run_file_path(&format!("{}.pid", self.name)));
+        let _ = std::fs::remove_file(layout.path_in_run_dir(&format!("{}.pid", self.name)));
         let _ = std::fs::remove_file(self.ready_file_path(layout));
         let _ = std::fs::remove_file(self.exit_error_file_path(layout));
     }
@@ -302,7 +302,7 @@ ctypes.CDLL(None).pthread_exit(0)";
     fn a_recycled_pid_is_not_taken_over() {
         let (_dir, layout) = layout();
         let me = std::process::id();
-        std::fs::write(layout.run_file_path("x.pid"), format!("{me} 1\n")).expect("write");
+        std::fs::write(layout.path_in_run_dir("x.pid"), format!("{me} 1\n")).expect("write");
         assert!(running_pid(&layout, "x").is_none());
     }
 }

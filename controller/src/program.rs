@@ -41,7 +41,7 @@ pub fn cluster_executable_if_different(layout: &ClusterDir) -> Option<PathBuf> {
     let (name, pid) = names.find_map(|name| running_pid(layout, &name).map(|pid| (name, pid)))?;
     let process = Path::new("/proc").join(pid.to_string());
     let is_own = |path: &Path| path.metadata().is_ok_and(|m| m.uid() == geteuid().as_raw());
-    if !is_own(&process) || !is_own(&layout.run_file_path(&format!("{name}.pid"))) {
+    if !is_own(&process) || !is_own(&layout.path_in_run_dir(&format!("{name}.pid"))) {
         return None;
     }
     let identity = |path: &Path| path.metadata().ok().map(|m| (m.dev(), m.ino()));

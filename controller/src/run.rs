@@ -3,10 +3,11 @@
 use crate::capacity::MachineCapacity;
 use crate::error::ControllerError as Error;
 use crate::exec::MachineCommandRunner;
-use crate::layout::{ClusterDir, Endpoints, write_atomically};
+use crate::layout::{ClusterDir, ClusterEndpoints, write_atomically};
 use crate::local::{LocalCluster, ServerLauncher};
 use crate::plan::{
-    ScalingAction, limit_node_starts, plan_for_remote_nodes, plan_nodes_of_all_media,
+    ScalingAction, drop_node_starts_over_limit, plan_nodes_of_all_media,
+    plan_scaling_of_remote_nodes,
 };
 use crate::process;
 use crate::size::{NodeCountRecommendation, NodeLimitCause};
@@ -24,10 +25,10 @@ use std::time::Duration;
 
 /// Pause between two iterations of the controller's loop while the cluster is idle. A dead server
 /// is noticed after at most this time.
-const RECONCILE_INTERVAL_IDLE: Duration = Duration::from_millis(200);
+const IDLE_RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause after an iteration with actions. It is short, because the next action usually follows
 /// soon. It doubles while the cluster's status doesn't change.
-const RECONCILE_INTERVAL_ACTIVE: Duration = Duration::from_millis(10);
+const BUSY_RECONCILE_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum pause between iterations while a placement group moves or a data node starts.
 const MIGRATION_POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 /// Timeout of a call to the metadata plane.
@@ -48,7 +49,7 @@ pub const SHUTDOWN_REQUEST_FILE: &str = "down";
 /// Locks the cluster's directory for as long as the returned value lives. If the former controller
 /// is just ending, this waits for its lock.
 async fn lock_cluster_dir(layout: &ClusterDir) -> Result<Flock<File>, Error> {
-    let path = layout.run_file_path("controller.lock");
+    let path = layout.path_in_run_dir("controller.lock");
     let open = File::options().create(true).truncate(false).write(true).open(&path);
     let mut file = open.map_err(Error::wrap_io_error("open", &path))?;
     let deadline = Instant::now() + ADMIN_CALL_TIMEOUT;
@@ -66,7 +67,7 @@ async fn lock_cluster_dir(layout: &ClusterDir) -> Result<Flock<File>, Error> {
             return Err(Error::AlreadyRunning { dir: layout.dir().to_owned(), pid });
         }
         file = same;
-        tokio::time::sleep(RECONCILE_INTERVAL_ACTIVE).await;
+        tokio::time::sleep(BUSY_RECONCILE_INTERVAL).await;
     }
 }
 
@@ -82,9 +83,9 @@ pub async fn run(
 ) -> Result<(), Error> {
     let _lock = lock_cluster_dir(&layout).await?;
     process::write_pid(&layout, "controller", nix::unistd::getpid())?;
-    let _ = std::fs::remove_file(layout.run_file_path(SHUTDOWN_REQUEST_FILE));
+    let _ = std::fs::remove_file(layout.path_in_run_dir(SHUTDOWN_REQUEST_FILE));
     let config = layout.load_config()?;
-    let key = layout.load_key()?;
+    let key = layout.load_cluster_key()?;
     let program = config.tuning.exec.clone();
     let mut exec = match program.as_os_str().is_empty() {
         true => None,
@@ -92,7 +93,7 @@ pub async fn run(
     };
     let mut cluster = LocalCluster::attach_to_running_servers(layout.clone(), config, launch)?;
     let mut meta: Option<MetaClient> = None;
-    let mut published: Option<Endpoints> = None;
+    let mut published: Option<ClusterEndpoints> = None;
     let mut resumed = false;
     let mut pace = LoopPacer::default();
     let mut sizer = Autoscaler::default();
@@ -111,7 +112,7 @@ pub async fn run(
             tracing::error!(%error, "cannot delete a removed voter's directory");
         }
         let Some(addresses) = cluster.meta_addresses() else { continue };
-        let endpoints = Endpoints {
+        let endpoints = ClusterEndpoints {
             meta: addresses,
             s3: cluster.s3_url(),
             controller_pid: std::process::id() as i32,
@@ -140,7 +141,7 @@ pub async fn run(
             }
             Err(error) => {
                 tracing::warn!(%error, "this turn failed; trying again");
-                pace.next_iteration_delay = RECONCILE_INTERVAL_IDLE;
+                pace.next_iteration_delay = IDLE_RECONCILE_INTERVAL;
             }
         }
     };
@@ -155,12 +156,12 @@ pub async fn run(
     }
     cluster.stop_all().await;
     if is_clean {
-        cluster.wipe()?;
+        cluster.wipe_metadata_and_node_dirs()?;
     }
     // The pid file stays: `ebb down` waits for this process, and must not assume that it has ended
     // while it still holds the lock.
     for file in [SHUTDOWN_REQUEST_FILE, "endpoints.json"] {
-        let _ = std::fs::remove_file(layout.run_file_path(file));
+        let _ = std::fs::remove_file(layout.path_in_run_dir(file));
     }
     Ok(())
 }
@@ -171,7 +172,7 @@ pub async fn run(
 /// If `ebb down` was killed midway, the leader cancels the shutdown. This function then removes the
 /// leftover file.
 async fn is_cluster_shutdown_confirmed(layout: &ClusterDir, meta: &MetaClient) -> bool {
-    let file = layout.run_file_path(SHUTDOWN_REQUEST_FILE);
+    let file = layout.path_in_run_dir(SHUTDOWN_REQUEST_FILE);
     if !file.exists() {
         return false;
     }
@@ -215,10 +216,10 @@ impl LoopPacer {
     fn adapt_delay_to_progress(&mut self, summary: ReconcileSummary) {
         self.next_iteration_delay =
             match (summary.actions.is_empty(), summary.in_progress_change_count) {
-                (true, 0) => RECONCILE_INTERVAL_IDLE,
-                _ if summary != self.previous_iteration => RECONCILE_INTERVAL_ACTIVE,
+                (true, 0) => IDLE_RECONCILE_INTERVAL,
+                _ if summary != self.previous_iteration => BUSY_RECONCILE_INTERVAL,
                 (true, _) => (self.next_iteration_delay * 2).min(MIGRATION_POLL_INTERVAL_MAX),
-                (false, _) => (self.next_iteration_delay * 2).min(RECONCILE_INTERVAL_IDLE),
+                (false, _) => (self.next_iteration_delay * 2).min(IDLE_RECONCILE_INTERVAL),
             };
         self.previous_iteration = summary;
     }
@@ -260,14 +261,14 @@ async fn reconcile_once<L: ServerLauncher>(
         .max_nodes_and_limiting_resource(&cluster.config);
     if !status.shutting_down {
         let status = status.with_only_medium(StorageMedium::Device);
-        let elsewhere = status.map.nodes.iter().map(|n| n.capacity_bytes).min();
+        let smallest_node_capacity_bytes = status.map.nodes.iter().map(|n| n.capacity_bytes).min();
         let processors = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
         let unlimited = (u32::MAX, NodeLimitCause::Max);
-        let supply = match &exec {
+        let provisioning_limits = match &exec {
             None => NodeProvisioningLimits {
                 node_capacity_bytes: cluster.config.node_capacity_bytes,
-                default_node_limit: (processors, NodeLimitCause::Processors),
-                hard_node_limit: if cluster.config.tuning.nodes_elsewhere {
+                default_max_nodes_and_cause: (processors, NodeLimitCause::Processors),
+                hard_max_nodes_and_cause: if cluster.config.tuning.nodes_elsewhere {
                     unlimited
                 } else {
                     machine_max
@@ -276,9 +277,10 @@ async fn reconcile_once<L: ServerLauncher>(
                 has_machine_per_node: false,
             },
             Some(exec) => NodeProvisioningLimits {
-                node_capacity_bytes: elsewhere.unwrap_or(cluster.config.node_capacity_bytes),
-                default_node_limit: (DEFAULT_REMOTE_NODES_MAX, NodeLimitCause::Max),
-                hard_node_limit: unlimited,
+                node_capacity_bytes: smallest_node_capacity_bytes
+                    .unwrap_or(cluster.config.node_capacity_bytes),
+                default_max_nodes_and_cause: (DEFAULT_REMOTE_NODES_MAX, NodeLimitCause::Max),
+                hard_max_nodes_and_cause: unlimited,
                 node_startup_duration_ms: Some(exec.machines.node_startup_duration_ms()),
                 has_machine_per_node: true,
             },
@@ -286,8 +288,11 @@ async fn reconcile_once<L: ServerLauncher>(
         // The autoscaler computes rates from the data nodes' request counters, which keep rising
         // while this process is stalled. `now_ms` excludes such stalls, so add them back. Otherwise
         // the rates would look too high.
-        let machine_ms = now_ms + ebb_rpc::awake::total_stall_time().as_millis() as u64;
-        if let Some(desired) = sizer.recommend_node_count(&status, supply, machine_ms) {
+        let now_including_stalls_ms =
+            now_ms + ebb_rpc::awake::total_stall_time().as_millis() as u64;
+        if let Some(desired) =
+            sizer.recommend_node_count(&status, provisioning_limits, now_including_stalls_ms)
+        {
             submit_node_count_recommendation(meta, &status, desired).await?;
         }
     }
@@ -304,7 +309,7 @@ async fn reconcile_once<L: ServerLauncher>(
     let [devices, memory] =
         [StorageMedium::Device, StorageMedium::Memory].map(|m| cluster.node_processes(m));
     let actions = if cluster.config.tuning.nodes_elsewhere {
-        plan_for_remote_nodes(&status).into_iter().map(ScalingAction::Admin).collect()
+        plan_scaling_of_remote_nodes(&status).into_iter().map(ScalingAction::Admin).collect()
     } else {
         let desired = cluster.desired_memory_node_count(status.jobs.latency_sensitive, now_ms);
         let mut warnings = cluster.node_failure_warnings();
@@ -313,13 +318,17 @@ async fn reconcile_once<L: ServerLauncher>(
         // Start no more nodes than fit into this machine's disk and memory, even if an operator has
         // set a higher node count with `ebb scale`.
         let (most, limit) = machine_max;
-        if limit_node_starts(&mut actions, (most as usize).saturating_sub(devices.len())) {
+        if drop_node_starts_over_limit(&mut actions, (most as usize).saturating_sub(devices.len()))
+        {
             let wanted = status.desired_nodes;
             warnings
                 .push(format!("{wanted} data nodes are wanted, but {}", limit.explain_limit(most)));
         }
         let starting = devices.iter().filter(|p| p.node.is_none()).count();
-        limit_node_starts(&mut actions, CONCURRENT_NODE_STARTS_MAX.saturating_sub(starting));
+        drop_node_starts_over_limit(
+            &mut actions,
+            CONCURRENT_NODE_STARTS_MAX.saturating_sub(starting),
+        );
         if warnings != status.controller_warnings {
             send_admin_call(meta, AdminCall::SetWarnings(warnings)).await?;
         }
@@ -386,10 +395,10 @@ pub async fn submit_node_count_recommendation(
     status: &ClusterStatus,
     desired: NodeCountRecommendation,
 ) -> Result<(), Error> {
-    let Some((sizing, known)) = &status.sizing else { return Ok(()) };
+    let Some((sizing, last_reason)) = &status.sizing else { return Ok(()) };
     let (nodes, before, reason) =
         (desired.node_count, status.desired_nodes, desired.reason.to_string());
-    if nodes == before && *known == reason {
+    if nodes == before && *last_reason == reason {
         return Ok(());
     }
     if nodes != before {
@@ -478,20 +487,20 @@ mod tests {
             (0..times).for_each(|_| pace.adapt_delay_to_progress(summary.clone()));
             pace.next_iteration_delay
         };
-        assert_eq!(after(summary(1, 0, Vec::new()), 1), RECONCILE_INTERVAL_IDLE, "nothing to do");
-        assert_eq!(after(summary(1, 0, start()), 1), RECONCILE_INTERVAL_ACTIVE);
+        assert_eq!(after(summary(1, 0, Vec::new()), 1), IDLE_RECONCILE_INTERVAL, "nothing to do");
+        assert_eq!(after(summary(1, 0, start()), 1), BUSY_RECONCILE_INTERVAL);
         assert_eq!(
             after(summary(1, 0, start()), 9),
-            RECONCILE_INTERVAL_IDLE,
+            IDLE_RECONCILE_INTERVAL,
             "nothing comes of it"
         );
-        assert_eq!(after(summary(1, 1, Vec::new()), 1), RECONCILE_INTERVAL_ACTIVE, "it begins");
+        assert_eq!(after(summary(1, 1, Vec::new()), 1), BUSY_RECONCILE_INTERVAL, "it begins");
         assert_eq!(after(summary(1, 1, Vec::new()), 9), MIGRATION_POLL_INTERVAL_MAX);
         assert_eq!(
             after(summary(2, 1, Vec::new()), 1),
-            RECONCILE_INTERVAL_ACTIVE,
+            BUSY_RECONCILE_INTERVAL,
             "something happened"
         );
-        assert_eq!(after(summary(2, 0, Vec::new()), 1), RECONCILE_INTERVAL_IDLE);
+        assert_eq!(after(summary(2, 0, Vec::new()), 1), IDLE_RECONCILE_INTERVAL);
     }
 }

@@ -31,7 +31,7 @@ const UNEVICTABLE_SPACE_FRACTION_MAX: f64 = 0.80;
 /// Data nodes count as saturated above this utilization. The value isn't 1, because the measured
 /// load of a saturated node is off by some percent. In simulations, any value from 0.85 to 0.99
 /// worked about equally well.
-const SATURATED_UTILIZATION: f64 = 0.93;
+const NODE_SATURATION_THRESHOLD: f64 = 0.93;
 /// Data nodes count as saturated if the time that requests wait in queues exceeds this fraction of
 /// their service time. This catches saturation that the utilization misses, if a node's maximum
 /// throughput is overestimated.
@@ -53,12 +53,12 @@ const SCALE_UP_FACTOR_WHEN_SATURATED: f64 = 3.2;
 ///
 /// Without this delay, a load that needed 2.8 nodes made the cluster grow from 1 to 4, 13 and 42
 /// nodes.
-const QUEUE_TIME_METRIC_WARMUP_MS: u64 = 5_000;
+const IGNORE_QUEUEING_AFTER_SCALE_UP_MS: u64 = 5_000;
 /// How long the autoscaler waits for requested nodes before it may add more, as a multiple of a
 /// node's usual startup duration. The slowest starts take 1.2 times as long as usual, so the value
 /// must be well above 1. Otherwise the still saturated cluster would request more nodes while the
 /// slowest are on their way.
-const STARTUP_TIMEOUT_IN_STARTUP_TIMES: u64 = 3;
+const NODE_STARTUP_TIMEOUT_MULTIPLIER: u64 = 3;
 
 /// The autoscaler removes nodes only after they have been unneeded for this multiple of a node's
 /// startup duration. The delay balances two costs: keeping an idle node, and waiting for that node
@@ -66,7 +66,7 @@ const STARTUP_TIMEOUT_IN_STARTUP_TIMES: u64 = 3;
 ///
 /// In a simulation of three jobs in a row, nodes ran 2.8 times as long as ideally needed. With a
 /// fixed delay of 300 s, they ran 8.2 times as long.
-const SCALE_DOWN_DELAY_IN_STARTUP_TIMES: u64 = 10;
+const SCALE_DOWN_DELAY_STARTUP_MULTIPLIER: u64 = 10;
 /// Lower limit, in ms, of the time for which nodes must have been unneeded before the autoscaler
 /// removes them. A higher limit wastes nodes between short workloads. With 60 s, the nodes in one
 /// simulation ran 4.6 times as long as ideally needed.
@@ -96,7 +96,7 @@ const ANTI_FLAPPING_WINDOW_MS: u64 = 300_000;
 /// A job can announce the throughput and space that it will need. This constant says how long the
 /// autoscaler trusts these hints after the job began, as a multiple of a node's startup duration.
 /// By then the new nodes have arrived, and the job's real load can be measured.
-const JOB_HINT_TTL_IN_STARTUP_TIMES: f64 = 1.5;
+const JOB_HINT_TTL_STARTUP_MULTIPLIER: f64 = 1.5;
 /// The autoscaler adds nodes in advance, for the load that a new job announces, only if nodes take
 /// longer than this many ms to start. Faster nodes can simply be added when the load appears.
 /// Announcements then gain nothing, and wrong announcements waste nodes.
@@ -105,9 +105,9 @@ const SLOW_NODE_STARTUP_THRESHOLD_MS: u64 = 10_000;
 /// The autoscaler adds a node to enlarge the cache if that would turn enough S3 reads into cache
 /// hits. The bytes/s of those reads must exceed this fraction of one node's throughput.
 ///
-/// In simulations of a growing working set, this rule and [`SCALE_DOWN_HIT_LOSS_FRACTION_MAX`]
+/// In simulations of a growing working set, this rule and [`SCALE_DOWN_CACHE_HIT_LOSS_MAX`]
 /// raised the hit rate of repeated reads from 61 % to 88 %. The price was 2.2 times as many nodes.
-const SCALE_UP_HIT_GAIN_FRACTION_MIN: f64 = 0.10;
+const SCALE_UP_CACHE_HIT_GAIN_MIN: f64 = 0.10;
 /// How long the cache must have been too small before the autoscaler adds a node to enlarge it, in
 /// ms. The delay keeps a short workload from starting nodes just to cache its files. In
 /// simulations, any value from 10 s to 300 s worked about equally well.
@@ -119,9 +119,9 @@ const CACHE_FULL_THRESHOLD: f64 = 0.90;
 /// Removing nodes shrinks the cache, so more reads go to S3. The autoscaler scales down only if
 /// those reads, in bytes/s, stay within this fraction of one node's throughput.
 ///
-/// The value is half of [`SCALE_UP_HIT_GAIN_FRACTION_MIN`]. So a node that was added to enlarge the
+/// The value is half of [`SCALE_UP_CACHE_HIT_GAIN_MIN`]. So a node that was added to enlarge the
 /// cache isn't removed again at once.
-const SCALE_DOWN_HIT_LOSS_FRACTION_MAX: f64 = 0.05;
+const SCALE_DOWN_CACHE_HIT_LOSS_MAX: f64 = 0.05;
 /// The autoscaler removes nodes only if their dirty data can be flushed to S3 within this many
 /// seconds. A slow drain saves nothing: the nodes keep running until it ends, and their placement
 /// groups are migrating all that time.
@@ -138,14 +138,14 @@ const NODE_STARTUP_DURATION_MIN_MS: u64 = 1_000;
 const NODE_STARTUP_DURATION_MAX_MS: u64 = 600_000;
 /// Maximum age in ms of the load samples in a [`LoadHistory`]: 30 minutes. The autoscaler never
 /// looks further back. Its longest period is the timeout for requested nodes to start:
-/// [`STARTUP_TIMEOUT_IN_STARTUP_TIMES`] (3) times [`NODE_STARTUP_DURATION_MAX_MS`] (10 minutes).
+/// [`NODE_STARTUP_TIMEOUT_MULTIPLIER`] (3) times [`NODE_STARTUP_DURATION_MAX_MS`] (10 minutes).
 const SAMPLE_AGE_MAX_MS: u64 = 1_800_000;
 /// Number of expired load samples at which a [`LoadHistory`] drops them, all at once.
 const LOAD_HISTORY_PRUNE_BATCH_SIZE: usize = 100;
 
 /// A tiny made-up load, as a fraction of one node's capacity. It is reported when no data node is
 /// running and a client asks for one. Any load above zero makes the autoscaler start a node.
-pub const SCALE_FROM_ZERO_UTILIZATION: f64 = 0.001;
+pub const PLACEHOLDER_LOAD_TO_START_A_NODE: f64 = 0.001;
 
 /// One measurement of the cluster's load and stored data, as input to autoscaling. Samples are
 /// taken once a second. Byte counts and rates are totals over all data nodes.
@@ -221,7 +221,7 @@ pub struct AutoscalePolicy {
     pub nodes_max: u32,
     /// The setting or resource from which `nodes_max` comes. It is shown to the operator when the
     /// maximum prevents a scale-up.
-    pub nodes_max_cause: NodeLimitCause,
+    pub node_limit_cause: NodeLimitCause,
 }
 
 /// What limits the number of data nodes: a setting, or a resource of this machine.
@@ -340,12 +340,12 @@ pub fn recommend_node_count(
             reason: AutoscaleReason::Copies { copies },
         };
     }
-    let (wanted, AutoscalePolicy { nodes_max: max, nodes_max_cause, .. }) =
+    let (wanted, AutoscalePolicy { nodes_max: max, node_limit_cause, .. }) =
         (desired.node_count.max(s.desired_node_count), *policy);
     if wanted > max && desired.node_count >= max {
         desired = NodeCountRecommendation {
             node_count: max,
-            reason: AutoscaleReason::Limit { wanted, max, limit: nodes_max_cause },
+            reason: AutoscaleReason::Limit { wanted, max, limit: node_limit_cause },
         };
     }
     desired
@@ -354,11 +354,15 @@ pub fn recommend_node_count(
 /// Returns how many nodes to add in advance for jobs that have just begun. A job may announce the
 /// throughput and space that it will need. The demand is what the jobs announced, minus what they
 /// already use.
-fn node_demand_from_job_hints(jobs: &[JobLoad], policy: &AutoscalePolicy, start_ms: u64) -> f64 {
-    if start_ms <= SLOW_NODE_STARTUP_THRESHOLD_MS {
+fn node_demand_from_job_hints(
+    jobs: &[JobLoad],
+    policy: &AutoscalePolicy,
+    node_startup_duration_ms: u64,
+) -> f64 {
+    if node_startup_duration_ms <= SLOW_NODE_STARTUP_THRESHOLD_MS {
         return 0.0;
     }
-    let age_max = JOB_HINT_TTL_IN_STARTUP_TIMES * start_ms as f64;
+    let age_max = JOB_HINT_TTL_STARTUP_MULTIPLIER * node_startup_duration_ms as f64;
     let (mut speed, mut space) = (0.0, 0.0);
     for job in jobs.iter().filter(|j| j.running_time_ms as f64 <= age_max) {
         speed += job.hinted_bytes_per_s.saturating_sub(job.measured_bytes_per_s) as f64;
@@ -425,7 +429,7 @@ impl AutoscaleInputs<'_> {
         let since = self.load_samples.iter().rev().take_while(missing).last();
         since.is_some_and(|s| {
             self.now_ms.saturating_sub(s.sampled_at_ms)
-                < STARTUP_TIMEOUT_IN_STARTUP_TIMES * self.node_startup_duration_ms
+                < NODE_STARTUP_TIMEOUT_MULTIPLIER * self.node_startup_duration_ms
         })
     }
 
@@ -434,7 +438,7 @@ impl AutoscaleInputs<'_> {
     ///
     /// Returns true if that node was added again soon after its removal, and was needed within the
     /// last [`ANTI_FLAPPING_WINDOW_MS`].
-    fn is_bursty(&self) -> bool {
+    fn is_load_bursty(&self) -> bool {
         let is_few = |s: &LoadSample| s.desired_node_count <= self.replica_count;
         let mut back = self.load_samples.iter().rev();
         let (Some(added), Some(removed)) = (back.find(|s| is_few(s)), back.find(|s| !is_few(s)))
@@ -481,12 +485,12 @@ impl AutoscaleInputs<'_> {
                 SCALE_UP_FACTOR_WHEN_SATURATED * f64::from(s.active_node_count),
             );
             let settled = || {
-                let last = self.samples_in_last_ms(QUEUE_TIME_METRIC_WARMUP_MS);
+                let last = self.samples_in_last_ms(IGNORE_QUEUEING_AFTER_SCALE_UP_MS);
                 last.is_some_and(|last| {
                     last.iter().all(|s| s.active_node_count >= self.latest_sample.active_node_count)
                 })
             };
-            if speed > SATURATED_UTILIZATION * f64::from(s.active_node_count) {
+            if speed > NODE_SATURATION_THRESHOLD * f64::from(s.active_node_count) {
                 let reason = AutoscaleReason::Busy { active: s.active_node_count, speed, nodes };
                 need = need.larger_of(NodeCountRecommendation { node_count: nodes, reason });
             } else if finite_or_zero(s.queue_to_service_time_ratio)
@@ -525,7 +529,7 @@ impl AutoscaleInputs<'_> {
         }
         let held = s.clean_cached_bytes as f64 + s.unevictable_bytes as f64;
         let too_small = |s: &LoadSample| {
-            s.ghost_hit_bytes_per_s as f64 > SCALE_UP_HIT_GAIN_FRACTION_MIN * node_bytes_per_s
+            s.ghost_hit_bytes_per_s as f64 > SCALE_UP_CACHE_HIT_GAIN_MIN * node_bytes_per_s
         };
         if current > 0
             && held > CACHE_FULL_THRESHOLD * f64::from(current) * node_bytes
@@ -555,7 +559,7 @@ impl AutoscaleInputs<'_> {
         let are_last = current <= self.replica_count;
         let window_ms = match are_last {
             true => SCALE_TO_ZERO_DELAY_MS,
-            false => (SCALE_DOWN_DELAY_IN_STARTUP_TIMES * self.node_startup_duration_ms)
+            false => (SCALE_DOWN_DELAY_STARTUP_MULTIPLIER * self.node_startup_duration_ms)
                 .clamp(SCALE_DOWN_DELAY_MIN_MS, SCALE_DOWN_DELAY_MAX_MS),
         };
         let Some(past) = self.samples_in_last_ms(window_ms) else {
@@ -563,13 +567,13 @@ impl AutoscaleInputs<'_> {
         };
         // Use the peak values of the last `window_ms`, not the latest values. A client that stops
         // reading for a moment still needs its data in the cache.
-        let (mut speed, mut wait, mut hits, mut ghost) = (0.0_f64, 0.0_f64, 0, 0);
+        let (mut summed_utilization, mut wait, mut hits, mut ghost) = (0.0_f64, 0.0_f64, 0, 0);
         for s in past {
             if !s.summed_node_utilization.is_finite() || !s.queue_to_service_time_ratio.is_finite()
             {
                 return self.keep_current_node_count(AutoscaleReason::Unknown);
             }
-            speed = speed.max(s.summed_node_utilization);
+            summed_utilization = summed_utilization.max(s.summed_node_utilization);
             wait = wait.max(s.queue_to_service_time_ratio);
             hits = hits.max(s.cache_hit_bytes_per_s);
             ghost = ghost.max(s.ghost_hit_bytes_per_s);
@@ -577,17 +581,17 @@ impl AutoscaleInputs<'_> {
         if wait > QUEUE_TO_SERVICE_TIME_RATIO_MAX {
             return self.keep_current_node_count(AutoscaleReason::Waited { window_ms });
         }
-        let enough =
-            ceil_to_whole_nodes(speed / SCALE_DOWN_UTILIZATION + self.node_demand_from_job_hints)
-                .max(ceil_to_whole_nodes(
-                    s.unevictable_bytes as f64 / node_bytes / SCALE_DOWN_UTILIZATION,
-                ))
-                .max(self.lower_bound.node_count)
-                .max(if are_last { 0 } else { self.replica_count });
+        let enough = ceil_to_whole_nodes(
+            summed_utilization / SCALE_DOWN_UTILIZATION + self.node_demand_from_job_hints,
+        )
+        .max(ceil_to_whole_nodes(s.unevictable_bytes as f64 / node_bytes / SCALE_DOWN_UTILIZATION))
+        .max(self.lower_bound.node_count)
+        .max(if are_last { 0 } else { self.replica_count });
         if enough >= current || are_last && enough > 0 {
             return self.keep_current_node_count(AutoscaleReason::RightSize { nodes: current });
         }
-        let enough = if self.is_bursty() { enough.max(self.replica_count + 1) } else { enough };
+        let enough =
+            if self.is_load_bursty() { enough.max(self.replica_count + 1) } else { enough };
         if enough >= current {
             return self.keep_current_node_count(AutoscaleReason::Bursts { nodes: current });
         }
@@ -602,7 +606,7 @@ impl AutoscaleInputs<'_> {
         };
         let candidates = |from: u32| from..if are_last { 1 } else { current };
         let Some(enough) = candidates(enough)
-            .find(|m| lost(*m) <= SCALE_DOWN_HIT_LOSS_FRACTION_MAX * node_bytes_per_s)
+            .find(|m| lost(*m) <= SCALE_DOWN_CACHE_HIT_LOSS_MAX * node_bytes_per_s)
         else {
             let reason =
                 AutoscaleReason::Hits { bytes_per_s: lost(current - 1) as u64, nodes: current - 1 };

@@ -13,7 +13,7 @@ const QUICK: AutoscalePolicy = AutoscalePolicy {
     replica_count: 1,
     nodes_min: 0,
     nodes_max: 64,
-    nodes_max_cause: NodeLimitCause::Max,
+    node_limit_cause: NodeLimitCause::Max,
 };
 /// Nodes that start in a minute.
 const SLOW: AutoscalePolicy =
@@ -154,7 +154,7 @@ impl Toy {
         self.history.push(LoadSample {
             sampled_at_ms: self.now_ms,
             summed_node_utilization: if asleep {
-                SCALE_FROM_ZERO_UTILIZATION
+                PLACEHOLDER_LOAD_TO_START_A_NODE
             } else {
                 mean(|m| m.0)
             },
@@ -432,7 +432,7 @@ fn invalid_samples_never_remove_a_node() {
         assert_eq!(Case { policy, ..case.clone() }.nodes(), 3, "no node leaves");
         assert_eq!(Case::steady(policy, 30, busy).nodes(), 10, "but more can come");
         let asleep = LoadSample {
-            summed_node_utilization: SCALE_FROM_ZERO_UTILIZATION,
+            summed_node_utilization: PLACEHOLDER_LOAD_TO_START_A_NODE,
             unevictable_bytes: 1,
             ..LoadSample::default()
         };
@@ -449,7 +449,7 @@ fn a_history_keeps_one_sample_a_second_for_as_long_as_decisions_need() {
     let longest = SCALE_DOWN_DELAY_MAX_MS
         .max(SCALE_TO_ZERO_DELAY_MS)
         .max(SCALE_UP_FOR_CACHE_DELAY_MS)
-        .max(STARTUP_TIMEOUT_IN_STARTUP_TIMES * NODE_STARTUP_DURATION_MAX_MS);
+        .max(NODE_STARTUP_TIMEOUT_MULTIPLIER * NODE_STARTUP_DURATION_MAX_MS);
     assert!(SAMPLE_AGE_MAX_MS >= longest);
     let mut history = LoadHistory::default();
     let sample = |sampled_at_ms| LoadSample { sampled_at_ms, ..LoadSample::default() };
@@ -495,7 +495,7 @@ fn reasons_are_sentences_with_numbers() {
         active_node_count: 4,
         ..LoadSample::default()
     };
-    let limited = AutoscalePolicy { nodes_max: 4, nodes_max_cause: NodeLimitCause::Disk, ..QUICK };
+    let limited = AutoscalePolicy { nodes_max: 4, node_limit_cause: NodeLimitCause::Disk, ..QUICK };
     says(
         QUICK,
         9,
@@ -529,7 +529,7 @@ fn reasons_are_sentences_with_numbers() {
         9,
         1,
         LoadSample {
-            summed_node_utilization: SCALE_FROM_ZERO_UTILIZATION,
+            summed_node_utilization: PLACEHOLDER_LOAD_TO_START_A_NODE,
             ..LoadSample::default()
         },
         "a client needs a node",

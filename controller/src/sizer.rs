@@ -3,9 +3,9 @@
 
 use crate::size::{
     AutoscalePolicy, JobLoad, LoadHistory, LoadSample, NodeCountRecommendation, NodeLimitCause,
-    SCALE_FROM_ZERO_UTILIZATION, recommend_node_count,
+    PLACEHOLDER_LOAD_TO_START_A_NODE, recommend_node_count,
 };
-use ebb_dataplane_protocol::control::{CoreStats, JOB_WRITE_SPACE_PRESSURE_MAX};
+use ebb_dataplane_protocol::control::{CoreStats, JOB_SPACE_PRESSURE_PERMILLE_MAX};
 use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::NodeStatus;
 use ebb_metaplane_protocol::{ClusterStatus, JobTotals};
@@ -18,7 +18,7 @@ const LOAD_AVERAGE_WINDOW_MS: u64 = 3_000;
 /// The assumed throughput of a node, until a busy node has shown a higher one.
 const ASSUMED_NODE_BYTES_PER_S: u64 = 500 << 20;
 /// A node's throughput and queueing time are meaningful only above this utilization.
-const UTILIZATION_TO_TRUST_STATS_MIN: f64 = 0.5;
+const RELIABLE_STATS_UTILIZATION_MIN: f64 = 0.5;
 /// The assumed throughput of S3, until a flush has been measured.
 const ASSUMED_S3_BYTES_PER_S: u64 = 50 << 20;
 /// S3 counts as unreachable for this long after an error.
@@ -28,7 +28,7 @@ const S3_ERROR_COOLDOWN_MS: u64 = 5_000;
 const ASSUMED_NODE_START_MS: u64 = 2_000;
 
 /// A node's counters may have been read up to this long before or after its heartbeat's time.
-const HEARTBEAT_STATS_SKEW_MS_MAX: u64 = 500;
+const STATS_TIMESTAMP_ERROR_MS_MAX: u64 = 500;
 
 /// Maximum number of recently begun jobs (workloads with a temporary directory) for which the
 /// autoscaler remembers the declared throughput and space. The oldest are dropped first.
@@ -56,10 +56,10 @@ pub struct NodeProvisioningLimits {
     pub node_capacity_bytes: u64,
     /// The maximum number of nodes if the operator has set none, and where that number comes from,
     /// such as the machine's processor count.
-    pub default_node_limit: (u32, NodeLimitCause),
+    pub default_max_nodes_and_cause: (u32, NodeLimitCause),
     /// The maximum number of nodes that fit on this machine, and whether its disk or its memory is
     /// the limit. This limit applies even if the operator's maximum is higher.
-    pub hard_node_limit: (u32, NodeLimitCause),
+    pub hard_max_nodes_and_cause: (u32, NodeLimitCause),
     /// Time that a node takes to start, in ms. `None`: the autoscaler measures it.
     pub node_startup_duration_ms: Option<u64>,
     /// Whether each data node runs on a machine of its own. If nodes share a machine, more nodes
@@ -84,7 +84,7 @@ pub struct Autoscaler {
     job_load_tracker: JobLoadTracker,
     /// The scale-up in progress: when it began, in ms, and the number of nodes to reach. When that
     /// number is reached, the elapsed time gives `node_startup_duration_ms`.
-    pending_scale_up: Option<(u64, u32)>,
+    scale_up_start_ms_and_target: Option<(u64, u32)>,
 }
 
 impl Default for Autoscaler {
@@ -97,7 +97,7 @@ impl Default for Autoscaler {
             s3_flush_capacity_bytes_per_s: ASSUMED_S3_BYTES_PER_S,
             node_startup_duration_ms: ASSUMED_NODE_START_MS,
             job_load_tracker: JobLoadTracker::default(),
-            pending_scale_up: None,
+            scale_up_start_ms_and_target: None,
         }
     }
 }
@@ -112,7 +112,7 @@ impl Autoscaler {
     pub fn recommend_node_count(
         &mut self,
         status: &ClusterStatus,
-        supply: NodeProvisioningLimits,
+        provisioning_limits: NodeProvisioningLimits,
         now_ms: u64,
     ) -> Option<NodeCountRecommendation> {
         let Some((sizing, _)) = &status.sizing else {
@@ -123,28 +123,37 @@ impl Autoscaler {
         if last.is_some_and(|at| now_ms < at + SAMPLE_INTERVAL_MS) {
             return None;
         }
-        let sample = self.take_load_sample(status, supply.has_machine_per_node, now_ms);
+        let sample =
+            self.take_load_sample(status, provisioning_limits.has_machine_per_node, now_ms);
         let replica_count = nodes_needed_for_replicas(status);
         let asked = match sizing.max {
             0 => (
-                supply.default_node_limit.0.max(sizing.min).max(replica_count),
-                supply.default_node_limit.1,
+                provisioning_limits
+                    .default_max_nodes_and_cause
+                    .0
+                    .max(sizing.min)
+                    .max(replica_count),
+                provisioning_limits.default_max_nodes_and_cause.1,
             ),
             max => (max, NodeLimitCause::Max),
         };
-        let (nodes_max, nodes_max_cause) =
-            if supply.hard_node_limit.0 < asked.0 { supply.hard_node_limit } else { asked };
+        let (nodes_max, node_limit_cause) =
+            if provisioning_limits.hard_max_nodes_and_cause.0 < asked.0 {
+                provisioning_limits.hard_max_nodes_and_cause
+            } else {
+                asked
+            };
         let policy = AutoscalePolicy {
             node_capacity_bytes: mean_node_capacity_bytes(status)
-                .unwrap_or(supply.node_capacity_bytes),
+                .unwrap_or(provisioning_limits.node_capacity_bytes),
             node_peak_bytes_per_s: self.node_peak_bytes_per_s,
-            node_startup_duration_ms: supply
+            node_startup_duration_ms: provisioning_limits
                 .node_startup_duration_ms
                 .unwrap_or(self.node_startup_duration_ms),
             replica_count,
             nodes_min: sizing.min,
             nodes_max,
-            nodes_max_cause,
+            node_limit_cause,
         };
         self.load_history.push(sample);
         let jobs = self.job_load_tracker.estimate_job_loads(
@@ -165,7 +174,7 @@ impl Autoscaler {
         }
         let desired = recommend_node_count(self.load_history.samples(), &jobs, &policy, now_ms);
         if desired.node_count > status.desired_nodes && !sizing.dry_run {
-            self.pending_scale_up = Some((now_ms, desired.node_count));
+            self.scale_up_start_ms_and_target = Some((now_ms, desired.node_count));
         }
         Some(desired)
     }
@@ -178,12 +187,12 @@ impl Autoscaler {
     ) -> LoadSample {
         let count = |state| status.map.nodes.iter().filter(|n| n.state == state).count() as u32;
         let active = count(NodeState::Active);
-        self.pending_scale_up.take_if(|(_, nodes)| status.desired_nodes < *nodes);
-        if let Some((at, nodes)) = self.pending_scale_up
+        self.scale_up_start_ms_and_target.take_if(|(_, nodes)| status.desired_nodes < *nodes);
+        if let Some((at, nodes)) = self.scale_up_start_ms_and_target
             && active >= nodes
         {
             self.node_startup_duration_ms = now_ms.saturating_sub(at);
-            self.pending_scale_up = None;
+            self.scale_up_start_ms_and_target = None;
         }
         let flushed = status.counters.iter().find(|(name, _)| name == "flushed_bytes");
         let cores = || status.nodes.iter().flat_map(|n| n.cores.iter().map(move |c| (n, c)));
@@ -223,7 +232,7 @@ impl Autoscaler {
                 continue;
             }
             let (busy_ms, ms) = (delta(|c| c.busy_ms), beat_ms(node).saturating_sub(*then_ms));
-            if busy_ms > ms + HEARTBEAT_STATS_SKEW_MS_MAX {
+            if busy_ms > ms + STATS_TIMESTAMP_ERROR_MS_MAX {
                 // Skip a core that reports more busy time than has elapsed here. That happens if
                 // the controller's host was suspended, so that the controller's clock stood still.
                 continue;
@@ -236,7 +245,7 @@ impl Autoscaler {
             // host, a few delayed requests could make a nearly idle core look saturated. To prevent
             // that, the ratio's denominator is at least `serving_ms`, which is half of the elapsed
             // time.
-            let serving_ms = UTILIZATION_TO_TRUST_STATS_MIN * ms.max(1) as f64;
+            let serving_ms = RELIABLE_STATS_UTILIZATION_MIN * ms.max(1) as f64;
             if own_machines || busy_ms >= serving_ms {
                 // Cap each core's ratio of queueing time to service time at 1, so that one
                 // saturated core doesn't dominate the mean.
@@ -248,15 +257,16 @@ impl Autoscaler {
             hit_bytes += delta(|c| c.read_bytes) * hits / (hits + misses).max(1);
         }
         self.client_io_bytes_per_s = per_s(bytes);
-        if utilization > UTILIZATION_TO_TRUST_STATS_MIN {
+        if utilization > RELIABLE_STATS_UTILIZATION_MIN {
             let seen = (bytes as f64 * 1000.0 / busy) as u64;
             self.node_peak_bytes_per_s = self.node_peak_bytes_per_s.max(seen);
         }
-        let stored = per_s(reading.flushed_bytes.saturating_sub(past.flushed_bytes));
-        if stored > 0 {
+        let flushed_bytes_per_s = per_s(reading.flushed_bytes.saturating_sub(past.flushed_bytes));
+        if flushed_bytes_per_s > 0 {
             // Update the estimate of how fast S3 accepts flushes. The estimate falls by at most
             // half per sample, because a low rate may only mean that there was little to flush.
-            self.s3_flush_capacity_bytes_per_s = stored.max(self.s3_flush_capacity_bytes_per_s / 2);
+            self.s3_flush_capacity_bytes_per_s =
+                flushed_bytes_per_s.max(self.s3_flush_capacity_bytes_per_s / 2);
         }
         let errors = status.nodes.iter().map(|n| &n.s3_error).chain([&status.s3_error]);
         let is_s3_unreachable = errors.flatten().any(|(_, age_ms)| *age_ms < S3_ERROR_COOLDOWN_MS);
@@ -281,7 +291,7 @@ impl Autoscaler {
             // When a core is nearly full, it delays writes to the temporary files of jobs (`ebb job
             // run`). The counters then can't show how much more space these jobs want. So add one
             // node's capacity to the estimate of the needed space.
-            let jobs_wait = status.jobs.jobs > 0 && fullest >= JOB_WRITE_SPACE_PRESSURE_MAX;
+            let jobs_wait = status.jobs.jobs > 0 && fullest >= JOB_SPACE_PRESSURE_PERMILLE_MAX;
             let unseen = mean_node_capacity_bytes(status).filter(|_| jobs_wait).unwrap_or(0);
             sum(|c| c.capacity_bytes) / 1000 * u64::from(fullest) + unseen
         } else {
@@ -291,7 +301,7 @@ impl Autoscaler {
         let sample = LoadSample {
             sampled_at_ms: now_ms,
             summed_node_utilization: if active == 0 && status.wake_wanted {
-                SCALE_FROM_ZERO_UTILIZATION
+                PLACEHOLDER_LOAD_TO_START_A_NODE
             } else {
                 utilization
             },
@@ -344,7 +354,7 @@ struct JobLoadTracker {
     /// The recently begun jobs, each with its start time in ms. In these [`JobLoad`]s, the measured
     /// throughput and used space are not the job's own. They are the whole cluster's values when
     /// the job began, and any later growth is attributed to the job.
-    new: VecDeque<(JobLoad, u64)>,
+    recent_jobs_with_start_ms: VecDeque<(JobLoad, u64)>,
 }
 
 impl JobLoadTracker {
@@ -352,19 +362,19 @@ impl JobLoadTracker {
     /// with a temporary directory). If any job is running, appends a placeholder entry with no
     /// load. So the result is non-empty even if only older jobs run.
     ///
-    /// `now` has the number of jobs, and the sums of their announced throughput and space.
+    /// `job_totals` has the number of jobs, and the sums of their announced throughput and space.
     /// `used_bytes_per_s` is the cluster's current throughput, and `used_bytes` its unevictable
     /// data.
     fn estimate_job_loads(
         &mut self,
-        now: &JobTotals,
+        job_totals: &JobTotals,
         used_bytes_per_s: u64,
         used_bytes: u64,
         now_ms: u64,
     ) -> Vec<JobLoad> {
-        let known = self.previous_totals.replace(*now).unwrap_or(*now);
-        let hinted_bytes_per_s = now.peak_bytes_per_s.saturating_sub(known.peak_bytes_per_s);
-        let hinted_capacity_bytes = now.capacity_bytes.saturating_sub(known.capacity_bytes);
+        let known = self.previous_totals.replace(*job_totals).unwrap_or(*job_totals);
+        let hinted_bytes_per_s = job_totals.peak_bytes_per_s.saturating_sub(known.peak_bytes_per_s);
+        let hinted_capacity_bytes = job_totals.capacity_bytes.saturating_sub(known.capacity_bytes);
         if hinted_bytes_per_s + hinted_capacity_bytes > 0 {
             let (measured_bytes_per_s, bytes) = (used_bytes_per_s, used_bytes);
             let job = JobLoad {
@@ -374,16 +384,18 @@ impl JobLoadTracker {
                 measured_bytes_per_s,
                 used_bytes: bytes,
             };
-            self.new.push_back((job, now_ms));
+            self.recent_jobs_with_start_ms.push_back((job, now_ms));
         }
-        let sum = |of: fn(&JobLoad) -> u64| self.new.iter().map(|(job, _)| of(job)).sum::<u64>();
+        let sum = |of: fn(&JobLoad) -> u64| {
+            self.recent_jobs_with_start_ms.iter().map(|(job, _)| of(job)).sum::<u64>()
+        };
         let (speeds, spaces) = (sum(|j| j.hinted_bytes_per_s), sum(|j| j.hinted_capacity_bytes));
         // The cluster reports only the total throughput and space that all running jobs have
         // announced. If the tracked jobs add up to more than that, some job has ended. The totals
         // don't show which job, so forget the oldest.
-        let has_ended = speeds > now.peak_bytes_per_s || spaces > now.capacity_bytes;
-        if has_ended || self.new.len() > TRACKED_JOBS_MAX {
-            self.new.pop_front();
+        let has_ended = speeds > job_totals.peak_bytes_per_s || spaces > job_totals.capacity_bytes;
+        if has_ended || self.recent_jobs_with_start_ms.len() > TRACKED_JOBS_MAX {
+            self.recent_jobs_with_start_ms.pop_front();
         }
         let since = |(job, began_ms): &(JobLoad, u64)| JobLoad {
             running_time_ms: now_ms.saturating_sub(*began_ms),
@@ -391,9 +403,9 @@ impl JobLoadTracker {
             used_bytes: used_bytes.saturating_sub(job.used_bytes),
             ..*job
         };
-        let others =
-            (now.jobs > 0).then(|| JobLoad { running_time_ms: u64::MAX, ..JobLoad::default() });
-        self.new.iter().map(since).chain(others).collect()
+        let others = (job_totals.jobs > 0)
+            .then(|| JobLoad { running_time_ms: u64::MAX, ..JobLoad::default() });
+        self.recent_jobs_with_start_ms.iter().map(since).chain(others).collect()
     }
 }
 
@@ -407,8 +419,8 @@ mod tests {
     const NODE: u64 = 1 << 30;
     const SUPPLY: NodeProvisioningLimits = NodeProvisioningLimits {
         node_capacity_bytes: NODE,
-        default_node_limit: (8, NodeLimitCause::Max),
-        hard_node_limit: (u32::MAX, NodeLimitCause::Disk),
+        default_max_nodes_and_cause: (8, NodeLimitCause::Max),
+        hard_max_nodes_and_cause: (u32::MAX, NodeLimitCause::Disk),
         node_startup_duration_ms: None,
         has_machine_per_node: false,
     };
@@ -429,7 +441,7 @@ mod tests {
     }
 
     impl Toy {
-        fn new(sizing: AutoscaleLimits) -> Self {
+        fn recent_jobs_with_start_ms(sizing: AutoscaleLimits) -> Self {
             let mut status = empty_status(0);
             status.sizing = Some((sizing, String::new()));
             let mut toy = Self {
@@ -511,7 +523,7 @@ mod tests {
 
     #[test]
     fn load_brings_nodes_and_rest_takes_them_away() {
-        let mut toy = Toy::new(AutoscaleLimits::default());
+        let mut toy = Toy::recent_jobs_with_start_ms(AutoscaleLimits::default());
         assert!((3..=4).contains(&toy.run(20, 2.0)), "{}", toy.status.desired_nodes);
         assert_eq!(toy.run(30, 0.3), 1, "the load fits on one");
         assert_eq!(toy.run(200, 0.0), 1, "the last one stays for a while");
@@ -525,7 +537,10 @@ mod tests {
 
     #[test]
     fn data_of_jobs_brings_nodes_up_to_the_maximum_also_without_s3() {
-        let mut toy = Toy::new(AutoscaleLimits { max: 3, ..AutoscaleLimits::default() });
+        let mut toy = Toy::recent_jobs_with_start_ms(AutoscaleLimits {
+            max: 3,
+            ..AutoscaleLimits::default()
+        });
         toy.status.jobs.jobs = 1;
         let fill = |toy: &mut Toy| {
             for core in toy.status.nodes.iter_mut().flat_map(|n| &mut n.cores) {
@@ -542,18 +557,18 @@ mod tests {
 
     #[test]
     fn a_job_that_waits_for_room_gets_two_nodes_at_once() {
-        let mut toy = Toy::new(AutoscaleLimits::default());
+        let mut toy = Toy::recent_jobs_with_start_ms(AutoscaleLimits::default());
         toy.status.jobs.jobs = 1;
         assert_eq!(toy.run(10, 0.0), 1);
         let core = &mut toy.status.nodes[0].cores[0];
         (core.capacity_bytes, core.dirty_bytes) = (NODE, NODE / 10 * 9);
-        core.pressure_permille = JOB_WRITE_SPACE_PRESSURE_MAX;
+        core.pressure_permille = JOB_SPACE_PRESSURE_PERMILLE_MAX;
         assert_eq!([toy.run(1, 0.0), toy.run(3, 0.0)], [3, 3]);
     }
 
     #[test]
     fn dirty_data_with_two_copies_has_two_nodes_or_none() {
-        let mut toy = Toy::new(AutoscaleLimits::default());
+        let mut toy = Toy::recent_jobs_with_start_ms(AutoscaleLimits::default());
         toy.status.replicas = 2;
         assert_eq!(toy.run(60, 0.3), 2);
         toy.status.jobs.jobs = 1;
@@ -569,7 +584,7 @@ mod tests {
     fn a_job_that_announces_its_load_gets_nodes_before_it_has_it() {
         let speed = 10 * ASSUMED_NODE_BYTES_PER_S / 4;
         for (start_ms, nodes) in [(60_000, 3), (2_000, 1)] {
-            let mut toy = Toy::new(AutoscaleLimits::default());
+            let mut toy = Toy::recent_jobs_with_start_ms(AutoscaleLimits::default());
             toy.start_ms = Some(start_ms);
             assert_eq!(toy.run(60, 0.1), 1);
             toy.status.jobs = JobTotals {
@@ -586,7 +601,7 @@ mod tests {
 
     #[test]
     fn nodes_come_for_requests_that_wait_and_for_a_cache_that_is_too_small() {
-        let mut toy = Toy::new(AutoscaleLimits::default());
+        let mut toy = Toy::recent_jobs_with_start_ms(AutoscaleLimits::default());
         assert_eq!(toy.run(20, 0.5), 1);
         // Other programs have the processor for half of the time.
         toy.wait_ms = 400;
@@ -601,7 +616,7 @@ mod tests {
     #[test]
     fn a_light_load_on_a_busy_machine_brings_no_node() {
         for (own_machines, wait_ms) in [(false, 900), (true, 200)] {
-            let mut toy = Toy::new(AutoscaleLimits::default());
+            let mut toy = Toy::recent_jobs_with_start_ms(AutoscaleLimits::default());
             (toy.own_machines, toy.wait_ms) = (own_machines, wait_ms);
             assert_eq!((0..60).map(|_| toy.run(1, 0.05)).max(), Some(1));
         }
@@ -610,7 +625,7 @@ mod tests {
     #[test]
     fn a_full_device_brings_nodes_that_have_other_devices() {
         for (own_machines, nodes) in [(true, 4), (false, 1)] {
-            let mut toy = Toy::new(AutoscaleLimits::default());
+            let mut toy = Toy::recent_jobs_with_start_ms(AutoscaleLimits::default());
             (toy.own_machines, toy.device_ms) = (own_machines, 980);
             assert_eq!(toy.run(4, 0.2), nodes);
         }
@@ -620,7 +635,7 @@ mod tests {
     fn a_slow_node_makes_more_nodes_and_no_others_come_and_go() {
         for tenths in 1..40 {
             let load = f64::from(tenths) / 10.0;
-            let mut toy = Toy::new(AutoscaleLimits::default());
+            let mut toy = Toy::recent_jobs_with_start_ms(AutoscaleLimits::default());
             toy.slow = 2.0;
             let nodes = toy.run(120, load);
             let after: Vec<u32> = (0..300).map(|_| toy.run(1, load)).collect();
@@ -631,7 +646,10 @@ mod tests {
 
     #[test]
     fn a_controller_that_slept_takes_no_old_work_for_load() {
-        let mut toy = Toy::new(AutoscaleLimits { min: 2, ..AutoscaleLimits::default() });
+        let mut toy = Toy::recent_jobs_with_start_ms(AutoscaleLimits {
+            min: 2,
+            ..AutoscaleLimits::default()
+        });
         assert_eq!(toy.run(60, 0.8), 2);
         // The nodes go on for a minute.
         (0..60).for_each(|_| toy.work(0.8));
@@ -640,7 +658,8 @@ mod tests {
 
     #[test]
     fn limits_hold_and_a_person_ends_it() {
-        let mut toy = Toy::new(AutoscaleLimits { min: 2, max: 3, dry_run: false });
+        let mut toy =
+            Toy::recent_jobs_with_start_ms(AutoscaleLimits { min: 2, max: 3, dry_run: false });
         assert_eq!(toy.run(20, 9.0), 3);
         assert_eq!(toy.run(400, 0.0), 2);
         toy.status.sizing = None;
@@ -649,7 +668,7 @@ mod tests {
 
     #[test]
     fn a_full_node_brings_more_though_others_have_room() {
-        let mut toy = Toy::new(AutoscaleLimits::default());
+        let mut toy = Toy::recent_jobs_with_start_ms(AutoscaleLimits::default());
         toy.resize(2);
         for (node, pressure) in toy.status.nodes.iter_mut().zip([900, 300]) {
             let core = &mut node.cores[0];
@@ -667,7 +686,7 @@ mod tests {
 
     #[test]
     fn dirty_data_keeps_its_nodes_while_s3_is_away() {
-        let mut toy = Toy::new(AutoscaleLimits::default());
+        let mut toy = Toy::recent_jobs_with_start_ms(AutoscaleLimits::default());
         toy.resize(3);
         for node in &mut toy.status.nodes {
             node.cores[0].dirty_bytes = 100 << 20;

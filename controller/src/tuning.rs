@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 /// Minimum storage in bytes for each core of a RAM-backed data node. A small node gets fewer cores,
 /// so that each core has this much.
-const MEMORY_NODE_BYTES_PER_CORE_MIN: u64 = 64 << 20;
+const MEMORY_NODE_CORE_CAPACITY_BYTES_MIN: u64 = 64 << 20;
 /// The memory that a data node needs besides its configured buffers, indexes and cache: mostly for
 /// the request bodies of uploads.
 const NODE_MEMORY_OVERHEAD_BYTES: u64 = 64 << 20;
@@ -115,8 +115,8 @@ impl ClusterTuning {
     /// Returns the number of cores for the RAM-backed data node. It gets as many cores as other
     /// data nodes, but at most one per 64 MiB of `memory_bytes`.
     pub fn memory_node_core_count(&self) -> u16 {
-        (self.memory_bytes / MEMORY_NODE_BYTES_PER_CORE_MIN).clamp(1, self.cores_per_node.into())
-            as u16
+        (self.memory_bytes / MEMORY_NODE_CORE_CAPACITY_BYTES_MIN)
+            .clamp(1, self.cores_per_node.into()) as u16
     }
 
     /// Returns the maximum memory that one data node may use, in bytes.
@@ -154,7 +154,12 @@ impl ClusterTuning {
         within("index_bytes", self.index_bytes, 16 << 20, memory)?;
         within("dram_bytes", self.dram_bytes, 0, memory)?;
         if self.memory_bytes > 0 {
-            within("memory_bytes", self.memory_bytes, MEMORY_NODE_BYTES_PER_CORE_MIN, 1 << 44)?;
+            within(
+                "memory_bytes",
+                self.memory_bytes,
+                MEMORY_NODE_CORE_CAPACITY_BYTES_MIN,
+                1 << 44,
+            )?;
         }
         within("meta_shards", self.meta_shards.into(), 1, 64)?;
         if self.exec != Path::new("") && !(self.exec.is_absolute() && self.exec.is_file()) {

@@ -66,7 +66,7 @@ impl LocalVoters {
 
     /// Adds a voter with a new id, and returns the voter. `highest_known_id` is the highest voter
     /// id that the Raft group knows.
-    pub fn add_with_id_above(&mut self, port: u16, highest_known_id: u64) -> LocalVoter {
+    pub fn add_joining_voter(&mut self, port: u16, highest_known_id: u64) -> LocalVoter {
         let id = self.next.max(highest_known_id + 1);
         self.next = id + 1;
         let voter = LocalVoter { id, port, join: true };
@@ -102,12 +102,12 @@ mod tests {
         let layout = ClusterDir::new(dir.path());
         assert_eq!(LocalVoters::load(&layout).expect("no file"), None);
         let mut voters = LocalVoters::bootstrap(&[7001, 7002, 7003]);
-        let fourth = voters.add_with_id_above(7004, 3);
+        let fourth = voters.add_joining_voter(7004, 3);
         assert_eq!((fourth.id, fourth.join), (4, true));
         voters.voters.retain(|v| v.id != 4);
         voters.save(&layout).expect("saved");
         let mut voters = LocalVoters::load(&layout).expect("read").expect("there");
-        assert_eq!(voters.add_with_id_above(7004, 3).id, 5);
-        assert_eq!(voters.add_with_id_above(7005, 9).id, 10, "others may have added some");
+        assert_eq!(voters.add_joining_voter(7004, 3).id, 5);
+        assert_eq!(voters.add_joining_voter(7005, 9).id, 10, "others may have added some");
     }
 }

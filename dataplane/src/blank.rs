@@ -8,8 +8,8 @@ use ebb_store::BlockingDeviceIo;
 use std::io;
 
 /// Number of bytes that are checked for zeros at each end of the device.
-const BLANK_CHECK_BYTES_PER_END: u64 = 4 << 20;
-const BLANK_CHECK_READ_BYTES: usize = 1 << 20;
+const ZERO_CHECK_HEAD_AND_TAIL_BYTES: u64 = 4 << 20;
+const ZERO_CHECK_READ_BYTES: usize = 1 << 20;
 
 /// Describes data that was found on a device that should be blank: where the data starts, and what
 /// it looks like.
@@ -54,13 +54,13 @@ pub(crate) fn find_nonzero_byte(
 ) -> io::Result<Option<ExistingDeviceData>> {
     let block = ebb_store::BLOCK_SIZE as u64;
     let end = bytes / block * block;
-    let head = BLANK_CHECK_BYTES_PER_END.min(end);
-    let tail = end.saturating_sub(BLANK_CHECK_BYTES_PER_END).max(head);
-    let mut buf = vec![0u8; BLANK_CHECK_READ_BYTES];
+    let head = ZERO_CHECK_HEAD_AND_TAIL_BYTES.min(end);
+    let tail = end.saturating_sub(ZERO_CHECK_HEAD_AND_TAIL_BYTES).max(head);
+    let mut buf = vec![0u8; ZERO_CHECK_READ_BYTES];
     for (from, to) in [(0, head), (tail, end)] {
         let mut at = from;
         while at < to {
-            let len = (to - at).min(BLANK_CHECK_READ_BYTES as u64) as usize;
+            let len = (to - at).min(ZERO_CHECK_READ_BYTES as u64) as usize;
             device.read_at(at, &mut buf[..len])?;
             if let Some(first) = buf[..len].iter().position(|b| *b != 0) {
                 let detected_format = if at == 0 { detect_disk_format(&buf[..len]) } else { None };
@@ -78,7 +78,7 @@ pub(crate) fn find_nonzero_byte(
 /// Erases the store in the first `bytes` of a device, so that the device counts as blank again.
 /// Zeroes the first and last 4 MiB of that range; the store has written nothing beyond the range.
 pub(crate) fn erase_store(device: &mut dyn BlockingDeviceIo, bytes: u64) -> io::Result<()> {
-    let zeros = vec![0u8; BLANK_CHECK_BYTES_PER_END.min(bytes) as usize];
+    let zeros = vec![0u8; ZERO_CHECK_HEAD_AND_TAIL_BYTES.min(bytes) as usize];
     device.write_at(bytes - zeros.len() as u64, &zeros)?;
     device.write_at(0, &zeros)?;
     device.sync()

@@ -1,6 +1,6 @@
 //! The configuration of a data node: one TOML file, checked at the start.
 
-pub use crate::core::{SCRUB_BYTES_PER_S, SCRUB_REST_BETWEEN_PASSES_S};
+pub use crate::core::{SCRUB_BYTES_PER_S, SCRUB_PAUSE_BETWEEN_PASSES_S};
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ pub const STORE_INDEX_MEMORY_BYTES_MIN: u64 = 16 << 20;
 /// The minimum memory in bytes for the I/O buffers of one core (serving thread) of a data node. It
 /// gives each buffer pool (clients, replication, background) one buffer of each size, plus a few
 /// spare buffers.
-pub const ARENA_BYTES_MIN: u64 = 48 << 20;
+pub const IO_BUFFER_ARENA_BYTES_MIN: u64 = 48 << 20;
 
 /// Bytes of memory for the bodies of uploads to S3, divided among all cores of a node.
 pub(crate) const UPLOAD_MEMORY_BYTES: u64 = 48 << 20;
@@ -26,7 +26,7 @@ pub(crate) const PER_CORE_MEMORY_BUDGET_BYTES_MIN: u64 = 16 << 20;
 const PROCESS_MEMORY_OVERHEAD_BYTES: u64 = 112 << 20;
 
 /// The default buffer memory of a core.
-const ARENA_BYTES_DEFAULT: u64 = 128 << 20;
+const IO_BUFFER_ARENA_BYTES_DEFAULT: u64 = 128 << 20;
 /// The default RAM, in bytes, for caching blocks that are read often (the `dram` tier).
 pub const DRAM_CACHE_BYTES_DEFAULT: u64 = 32 << 20;
 
@@ -55,7 +55,7 @@ pub struct NodeConfig {
     pub name: Option<String>,
     /// How long a node that is told to stop may take to hand its placement groups over, in seconds.
     /// 0: it stops at once, and keeps its groups and its cache.
-    #[serde(default = "default_handover_timeout_s")]
+    #[serde(default = "default_shutdown_handover_s")]
     pub hand_over_s: u64,
     /// Address to listen on.
     #[serde(default = "default_listen_address")]
@@ -108,7 +108,7 @@ pub struct NodeConfig {
     #[serde(default = "default_scrub_bytes_per_s")]
     pub scrub_bytes_per_s: u64,
     /// Seconds between two scrubs of a device.
-    #[serde(default = "default_scrub_rest_s")]
+    #[serde(default = "default_scrub_pause_s")]
     pub scrub_rest_s: u64,
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
     #[serde(default)]
@@ -127,7 +127,7 @@ fn default_encrypt() -> bool {
 fn default_core_count() -> u16 {
     1
 }
-fn default_handover_timeout_s() -> u64 {
+fn default_shutdown_handover_s() -> u64 {
     SHUTDOWN_HANDOVER_TIMEOUT_S_DEFAULT
 }
 fn default_device_capacity_bytes() -> u64 {
@@ -136,8 +136,8 @@ fn default_device_capacity_bytes() -> u64 {
 fn default_scrub_bytes_per_s() -> u64 {
     SCRUB_BYTES_PER_S
 }
-fn default_scrub_rest_s() -> u64 {
-    SCRUB_REST_BETWEEN_PASSES_S
+fn default_scrub_pause_s() -> u64 {
+    SCRUB_PAUSE_BETWEEN_PASSES_S
 }
 fn default_index_memory_bytes() -> u64 {
     ebb_store::INDEX_MEMORY_BYTES_DEFAULT
@@ -146,7 +146,7 @@ fn default_dram_cache_bytes() -> u64 {
     DRAM_CACHE_BYTES_DEFAULT
 }
 fn default_arena_bytes() -> u64 {
-    ARENA_BYTES_DEFAULT
+    IO_BUFFER_ARENA_BYTES_DEFAULT
 }
 
 /// A configuration that cannot be used.
@@ -188,7 +188,7 @@ pub enum ConfigError {
         /// The path of the key file.
         path: PathBuf,
         /// Why the file's content is not a valid key.
-        source: ebb_dataplane_protocol::auth::BadKey,
+        source: ebb_dataplane_protocol::auth::InvalidClusterKeyHex,
     },
 }
 
@@ -212,7 +212,7 @@ impl NodeConfig {
         if let Some(twice) = self.devices.iter().find(|d| times(*d) > 1) {
             return bad("devices", format!("{twice:?} twice"), "another device for each core");
         }
-        if self.arena_bytes < ARENA_BYTES_MIN {
+        if self.arena_bytes < IO_BUFFER_ARENA_BYTES_MIN {
             return bad("arena_bytes", self.arena_bytes.to_string(), "at least 48 MiB");
         }
         if self.index_bytes < STORE_INDEX_MEMORY_BYTES_MIN {
@@ -235,10 +235,10 @@ impl NodeConfig {
         let uploads = UPLOAD_MEMORY_BYTES.max(cores * PER_CORE_MEMORY_BUDGET_BYTES_MIN)
             + cores * crate::core::SMALL_PUT_RESERVED_MEMORY_BYTES;
         let fixed = PROCESS_MEMORY_OVERHEAD_BYTES + uploads;
-        let least = fixed + cores * (ARENA_BYTES_MIN + PER_CORE_MEMORY_BUDGET_BYTES_MIN);
+        let least = fixed + cores * (IO_BUFFER_ARENA_BYTES_MIN + PER_CORE_MEMORY_BUDGET_BYTES_MIN);
         let spare_bytes = limit.checked_sub(least).ok_or(ConfigError::Memory { limit, least })?;
         let budgets = [
-            (&mut self.arena_bytes, ARENA_BYTES_MIN, cores),
+            (&mut self.arena_bytes, IO_BUFFER_ARENA_BYTES_MIN, cores),
             (&mut self.index_bytes, cores * PER_CORE_MEMORY_BUDGET_BYTES_MIN, 1),
             (&mut self.dram_bytes, 0, 1),
         ];
@@ -264,7 +264,7 @@ impl NodeConfig {
     /// The cluster's id.
     pub fn cluster_id(&self) -> Result<ClusterId, ConfigError> {
         if self.cluster.is_empty() {
-            return Ok(self.read_cluster_key()?.cluster());
+            return Ok(self.read_cluster_key()?.derive_cluster_id());
         }
         match u128::from_str_radix(&self.cluster, 16) {
             Ok(id) if id != 0 => Ok(ClusterId(id)),

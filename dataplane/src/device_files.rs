@@ -139,7 +139,7 @@ pub(crate) struct DirectoryLock {
 
 impl DirectoryLock {
     /// Creates the directory if it is missing, and locks it.
-    pub(crate) fn take(dir: &Path) -> Result<Self, DeviceFileError> {
+    pub(crate) fn acquire(dir: &Path) -> Result<Self, DeviceFileError> {
         let fail = |source| DeviceFileError::Directory { dir: dir.to_owned(), source };
         std::fs::create_dir_all(dir).map_err(fail)?;
         let file = File::open(dir).map_err(fail)?;
@@ -249,8 +249,8 @@ fn zero_fill_unwritten_regions(filler: &ZeroFiller, unwritten: &Arc<ZeroFillProg
             );
             return;
         };
-        let busy =
-            last.elapsed() < JOURNAL_BUSY_THRESHOLD_INTERVAL * unwritten.take_journal_batch_count();
+        let busy = last.elapsed()
+            < BUSY_JOURNAL_BATCH_INTERVAL_MAX * unwritten.take_journal_batches_since_poll();
         last = Instant::now();
         for at in range.clone().step_by(ZERO_FILL_BYTES_PER_WRITE) {
             let one = Instant::now();
@@ -264,11 +264,7 @@ fn zero_fill_unwritten_regions(filler: &ZeroFiller, unwritten: &Arc<ZeroFillProg
                 return;
             }
             let rest = one.elapsed()
-                * if busy {
-                    ZERO_FILL_BUSY_PAUSE_PER_WRITE_TIME
-                } else {
-                    ZERO_FILL_PAUSE_PER_WRITE_TIME
-                };
+                * if busy { ZERO_FILL_PAUSE_FACTOR_WHEN_BUSY } else { ZERO_FILL_PAUSE_FACTOR };
             let until = Instant::now() + rest.min(ZERO_FILL_PAUSE_MAX);
             // Sleep in short steps, and stop once the store is dropped: this thread holds the
             // device file's lock, and would keep other processes out.
@@ -284,16 +280,16 @@ fn zero_fill_unwritten_regions(filler: &ZeroFiller, unwritten: &Arc<ZeroFillProg
 /// that syncs on the same disk, such as the metadata server, waits for the write in flight.
 const ZERO_FILL_BYTES_PER_WRITE: usize = 128 << 10;
 /// The pause after each write of zeros, as a multiple of the time that the write took.
-const ZERO_FILL_PAUSE_PER_WRITE_TIME: u32 = 3;
+const ZERO_FILL_PAUSE_FACTOR: u32 = 3;
 /// Slows down the background zero-filling of a new device file while the store is busy. The pause
 /// after each write of zeros is then that write's duration multiplied by this factor.
-const ZERO_FILL_BUSY_PAUSE_PER_WRITE_TIME: u32 = 30;
+const ZERO_FILL_PAUSE_FACTOR_WHEN_BUSY: u32 = 30;
 /// The longest pause between two writes of zeros, however slow the last write was.
 const ZERO_FILL_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The store counts as busy if the average time between its journal batches is shorter than this.
 /// The background zero-filling of the device file then slows down. An idle store writes a few
 /// batches per second.
-const JOURNAL_BUSY_THRESHOLD_INTERVAL: Duration = Duration::from_millis(50);
+const BUSY_JOURNAL_BATCH_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 /// The temporary name of a new device file. The file is removed when this is dropped, so that a
 /// start that fails leaves nothing on the disk.
@@ -548,8 +544,8 @@ impl PreparedDeviceFile {
         };
         // If the file has regions that were never written, start a thread that fills them with
         // zeros. This is the case if the file is new, or if an earlier run was interrupted.
-        let hole = file.first_hole(store.geometry().data_area_byte_offset());
-        if let Some(unwritten) = hole.and_then(|at| store.reserve_unwritten_for_zero_fill(at)) {
+        let hole = file.first_hole_offset(store.geometry().data_area_byte_offset());
+        if let Some(unwritten) = hole.and_then(|at| store.reserve_blocks_for_zero_fill(at)) {
             let filler = file.zero_filler();
             let thread = std::thread::Builder::new().name(format!("zeros-{}", identity.core_id));
             let started = thread.spawn(move || zero_fill_unwritten_regions(&filler, &unwritten));

@@ -12,9 +12,9 @@ use crate::clock;
 use crate::core::CoreHeartbeatReport;
 use crate::mail::{CoreMailboxes, CoreMessage};
 use crate::mover::LastS3Error;
-use ebb_dataplane_protocol::auth::LiveSessions;
+use ebb_dataplane_protocol::auth::LiveTokenSessions;
 use ebb_dataplane_protocol::replica::{
-    MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX, PgMembershipRequests,
+    MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX, PgMembershipRequestLists,
 };
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, NodeState, PgId};
 use ebb_metaplane_protocol::{
@@ -46,22 +46,22 @@ const LEAVE_CLUSTER_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// What this process tells the metadata plane about itself when it registers as a data node.
 #[derive(Clone, Debug)]
-pub(crate) struct Registration {
+pub(crate) struct NodeRegistrationRequest {
     pub(crate) store_id: u128,
     pub(crate) known_node_id: Option<NodeId>,
     pub(crate) name: String,
     pub(crate) host: String,
-    pub(crate) ports: Vec<u16>,
+    pub(crate) core_listen_ports: Vec<u16>,
     pub(crate) capacity_bytes: u64,
     pub(crate) boot_id: u128,
 }
 
 /// The metadata plane's reply to a registration.
 #[derive(Clone, Debug)]
-pub(crate) struct RegistrationReply {
+pub(crate) struct NodeRegistrationReply {
     pub(crate) node: NodeId,
     pub(crate) map: ClusterMap,
-    pub(crate) bucket_config: String,
+    pub(crate) bucket_config_json: String,
 }
 
 /// Why a node must not serve.
@@ -94,14 +94,14 @@ pub enum HeartbeatError {
 /// refused.
 pub(crate) async fn register(
     meta: &MetaClient,
-    who: &Registration,
-) -> Result<RegistrationReply, HeartbeatError> {
+    who: &NodeRegistrationRequest,
+) -> Result<NodeRegistrationReply, HeartbeatError> {
     let request = Request::Node(NodeCall::Register {
         store: who.store_id,
         stored_node_id: who.known_node_id,
         name: who.name.clone(),
         host: who.host.clone(),
-        ports: who.ports.clone(),
+        ports: who.core_listen_ports.clone(),
         capacity_bytes: who.capacity_bytes,
         boot: who.boot_id,
     });
@@ -113,7 +113,7 @@ pub(crate) async fn register(
                     tokio::time::sleep(HEARTBEAT_INTERVAL).await;
                     continue;
                 }
-                return Ok(RegistrationReply { node, map, bucket_config });
+                return Ok(NodeRegistrationReply { node, map, bucket_config_json: bucket_config });
             }
             Ok(Response::Node(Err(FsError::Again { .. }))) => {
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await
@@ -144,7 +144,7 @@ pub(crate) async fn register(
 pub(crate) async fn leave_cluster(
     meta: MetaClient,
     node: NodeId,
-    refresh: Arc<Notify>,
+    heartbeat_trigger: Arc<Notify>,
     seconds: u64,
 ) {
     if seconds == 0 {
@@ -163,7 +163,7 @@ pub(crate) async fn leave_cluster(
                 Some(AdminReply::Status(status)) if status.shutting_down => return Some(()),
                 _ => set(NodeState::Leaving).await?,
             };
-            refresh.notify_one();
+            heartbeat_trigger.notify_one();
             if set(NodeState::Gone).await?.is_some() {
                 return Some(());
             }
@@ -177,11 +177,11 @@ pub(crate) async fn leave_cluster(
 
 /// The task that sends heartbeats, and passes each renewed lease and new cluster map to the cores.
 pub(crate) struct HeartbeatTask {
-    pub(crate) meta: MetaClient,
-    pub(crate) registration: Registration,
+    pub(crate) meta_client: MetaClient,
+    pub(crate) registration: NodeRegistrationRequest,
     pub(crate) node: NodeId,
     pub(crate) map: Arc<ClusterMap>,
-    pub(crate) sessions: Option<Arc<LiveSessions>>,
+    pub(crate) live_sessions: Option<Arc<LiveTokenSessions>>,
     pub(crate) core_reports: Vec<Arc<Mutex<CoreHeartbeatReport>>>,
     pub(crate) core_mailboxes: CoreMailboxes,
     /// When the node's current lease expires, in ms since boot. `/readyz` reads this.
@@ -199,7 +199,7 @@ impl HeartbeatTask {
             let known = self.map.version;
             let sent_ms = clock::now_ms();
             let request = Request::Node(self.build_request());
-            match self.meta.call(&request, HEARTBEAT_TIMEOUT).await {
+            match self.meta_client.call(&request, HEARTBEAT_TIMEOUT).await {
                 Ok(Response::Node(Ok(NodeReply::Lease { lease_ms, map, must_stop, sessions }))) => {
                     if must_stop {
                         return HeartbeatError::Superseded;
@@ -207,7 +207,7 @@ impl HeartbeatTask {
                     if let Some(map) = map.filter(|m| m.version > self.map.version) {
                         self.map = Arc::new(map);
                     }
-                    self.sessions = sessions.map(Arc::new).or(self.sessions.take());
+                    self.live_sessions = sessions.map(Arc::new).or(self.live_sessions.take());
                     // Count the lease from when the heartbeat was sent. Counting from the reply
                     // would let a delayed reply extend the lease past the time that the metadata
                     // plane granted.
@@ -216,7 +216,7 @@ impl HeartbeatTask {
                 Ok(Response::Node(Err(FsError::NotFound))) => {
                     // The metadata plane lost its state and does not know this node: registers
                     // again.
-                    match register(&self.meta, &self.registration).await {
+                    match register(&self.meta_client, &self.registration).await {
                         Ok(r) if r.node == self.node => {
                             if r.map.version > self.map.version {
                                 self.map = Arc::new(r.map);
@@ -256,18 +256,20 @@ impl HeartbeatTask {
         let mut groups = BTreeSet::<PgId>::new();
         let mut stats = Vec::with_capacity(self.core_reports.len());
         let mut version: Option<MapVersion> = None;
-        let mut membership_requests = PgMembershipRequests::default();
+        let mut membership_requests = PgMembershipRequestLists::default();
         for report in &self.core_reports {
             let r = report.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             stats.push(r.stats);
             groups.extend(&r.dirty_pgs);
             membership_requests
                 .members_to_mark_in_sync
-                .extend(&r.membership_requests.members_to_mark_in_sync);
-            membership_requests.members_to_remove.extend(&r.membership_requests.members_to_remove);
+                .extend(&r.pg_membership_requests.members_to_mark_in_sync);
             membership_requests
-                .primary_term_requests
-                .extend(&r.membership_requests.primary_term_requests);
+                .members_to_remove
+                .extend(&r.pg_membership_requests.members_to_remove);
+            membership_requests
+                .cores_requesting_new_primary_term
+                .extend(&r.pg_membership_requests.cores_requesting_new_primary_term);
             version = Some(version.map_or(r.map_version, |v| v.min(r.map_version)));
         }
         membership_requests.members_to_mark_in_sync.truncate(MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX);
@@ -290,7 +292,7 @@ impl HeartbeatTask {
                 .as_ref()
                 .map_or(0, ebb_bucket::Bucket::upload_progress_count),
             wall_clock: clock::wall_clock_time(),
-            sessions: self.sessions.as_ref().map(|sessions| sessions.list_version),
+            sessions: self.live_sessions.as_ref().map(|sessions| sessions.list_version),
         }
     }
 
@@ -298,7 +300,7 @@ impl HeartbeatTask {
         self.node_lease_expires_at_ms.store(lease_until_ms, Ordering::Relaxed);
         for (core, mailbox) in self.core_mailboxes.get().into_iter().flatten().enumerate() {
             let me = CoreRef { node: self.node, core: CoreId(core as u16) };
-            let (map, sessions) = (Arc::clone(&self.map), self.sessions.clone());
+            let (map, sessions) = (Arc::clone(&self.map), self.live_sessions.clone());
             // A full mailbox means that the core is behind; the next heartbeat sends this again.
             if let Err(MailboxSendError::Gone(_)) =
                 mailbox.try_send(CoreMessage::Placement { me, map, sessions, lease_until_ms })

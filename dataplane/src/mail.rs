@@ -1,7 +1,7 @@
 //! The messages that the node's other threads send to its cores.
 
 use crate::core::S3Completion;
-use ebb_dataplane_protocol::auth::LiveSessions;
+use ebb_dataplane_protocol::auth::LiveTokenSessions;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef};
 use ebb_ring::{Buf, MailboxSender};
 use std::net::IpAddr;
@@ -22,7 +22,7 @@ pub(crate) enum CoreMessage {
         /// The list of token users' sessions that have not ended, as the metadata plane last sent
         /// it in a heartbeat reply. The core disconnects token users whose session has ended.
         /// `None` until the first list arrives.
-        sessions: Option<Arc<LiveSessions>>,
+        sessions: Option<Arc<LiveTokenSessions>>,
         /// When the node's lease expires, on the clock of [`crate::clock::now_ms`].
         lease_until_ms: u64,
     },

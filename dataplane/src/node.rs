@@ -14,7 +14,7 @@ use crate::config::{
 };
 use crate::core::{CoreHeartbeatReport, CoreLimits};
 use crate::device_files::{DeviceFileError, DirectoryLock, PreparedDeviceFile};
-use crate::heartbeat::{self, HeartbeatError, HeartbeatTask, Registration};
+use crate::heartbeat::{self, HeartbeatError, HeartbeatTask, NodeRegistrationRequest};
 use crate::mail::{CoreMailboxes, CoreMessage};
 use crate::metrics::NodeMetrics;
 use crate::mover;
@@ -39,7 +39,7 @@ use tokio::sync::{Notify, mpsc, watch};
 const BIND_RETRIES_MAX: u32 = 100;
 const BIND_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(50);
 /// Maximum number of connections of a core. Each client opens three.
-const CONNS_MAX: u32 = 1536;
+const CONNS_PER_CORE_MAX: u32 = 1536;
 /// The percentage of a core's buffer memory that is reserved for replication.
 const REPLICATION_ARENA_PERCENT: u8 = 12;
 
@@ -146,8 +146,8 @@ async fn run_node(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), N
         .map_err(|source| CoreError::Setup { core: 0, source })?;
     let dir = config.dir.clone();
     // The directory lock is held as long as the node runs.
-    let _lock = run_blocking(0, move || DirectoryLock::take(&dir)).await??;
-    let monitor = MetricsServer::start("data", config.metrics).await?;
+    let _lock = run_blocking(0, move || DirectoryLock::acquire(&dir)).await??;
+    let metrics_server = MetricsServer::start("data", config.metrics).await?;
     let identity = CallerIdentity { cluster, ..CallerIdentity::new(key.clone(), CallerRole::Data) };
     let meta = MetaClient::new(config.meta.clone(), identity);
     let mut shutdown = std::pin::pin!(shutdown);
@@ -157,16 +157,16 @@ async fn run_node(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), N
         let known = files.iter().find_map(PreparedDeviceFile::store_identity);
         let medium = if config.memory { StorageMedium::Memory } else { StorageMedium::Device };
         let binding = config.clone();
-        let (listeners, ports) = run_blocking(0, move || bind_core_listeners(&binding)).await??;
-        let who = Registration {
+        let (listeners, core_listen_ports) =
+            run_blocking(0, move || bind_core_listeners(&binding)).await??;
+        let who = NodeRegistrationRequest {
             store_id: known.map_or(medium.new_store_id(random_id()?), |known| known.store_id),
             known_node_id: known.map(|known| known.node_id).filter(|node| *node != NodeId(0)),
-            name: config
-                .name
-                .clone()
-                .unwrap_or_else(|| format!("{}:{}", config.advertised_host(), ports[0])),
+            name: config.name.clone().unwrap_or_else(|| {
+                format!("{}:{}", config.advertised_host(), core_listen_ports[0])
+            }),
             host: config.advertised_host().to_owned(),
-            ports,
+            core_listen_ports,
             capacity_bytes: files.iter().map(PreparedDeviceFile::capacity_bytes).sum(),
             boot_id: random_id()?,
         };
@@ -185,11 +185,11 @@ async fn run_node(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), N
             registered => break (files, listeners, who, registered?),
         }
     };
-    let (store, ports) = (who.store_id, who.ports.clone());
+    let (store, ports) = (who.store_id, who.core_listen_ports.clone());
     let node = registered.node;
     let pg_count = registered.map.pg_count();
     let bucket_config: BucketConfig =
-        serde_json::from_str(&registered.bucket_config).map_err(NodeError::Bucket)?;
+        serde_json::from_str(&registered.bucket_config_json).map_err(NodeError::Bucket)?;
     tracing::info!(%node, ?ports, pg_count = pg_count.per_pool(), "registered");
 
     let (job_senders, job_queue) = mover::create_s3_request_queue(files.len());
@@ -228,7 +228,7 @@ async fn run_node(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), N
             all_cores_index_memory_bytes: config.index_bytes,
             all_cores_dram_cache_bytes: config.dram_bytes,
             scrub_bytes_per_s: config.scrub_bytes_per_s,
-            scrub_rest_between_passes_ms: config.scrub_rest_s.saturating_mul(1000),
+            scrub_pause_between_passes_ms: config.scrub_rest_s.saturating_mul(1000),
             core_count: u64::from(config.cores),
             node,
         };
@@ -259,7 +259,7 @@ async fn run_node(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), N
                         .max(PER_CORE_MEMORY_BUDGET_BYTES_MIN),
                     dram_cache_bytes: start.all_cores_dram_cache_bytes / start.core_count,
                     scrub_bytes_per_s: start.scrub_bytes_per_s,
-                    scrub_rest_between_passes_ms: start.scrub_rest_between_passes_ms,
+                    scrub_pause_between_passes_ms: start.scrub_pause_between_passes_ms,
                     ..CoreLimits::default()
                 },
                 s3_request_sender,
@@ -289,7 +289,7 @@ async fn run_node(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), N
     let _ = bucket_tx.send(Some(bucket.clone()));
     let probe = tokio::spawn(mover::probe_if_match_etag_form(bucket, node));
     let lease_until_ms = Arc::default();
-    monitor.set_metrics_source(NodeMetrics {
+    metrics_server.set_metrics_source(NodeMetrics {
         node,
         meta_leader_client: meta.client_for_shard(0),
         core_reports: reports.clone(),
@@ -299,8 +299,8 @@ async fn run_node(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), N
         heartbeat::leave_cluster(meta.clone(), node, Arc::clone(&refresh), config.hand_over_s);
     let beat = HeartbeatTask {
         node_lease_expires_at_ms: lease_until_ms,
-        sessions: None,
-        meta,
+        live_sessions: None,
+        meta_client: meta,
         registration: who,
         node,
         map: Arc::new(registered.map),
@@ -312,7 +312,7 @@ async fn run_node(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), N
     };
     let beat = tokio::spawn(beat.run());
     if let Some(path) = &config.ready_file {
-        let (host, metrics) = (config.advertised_host().to_owned(), monitor.address());
+        let (host, metrics) = (config.advertised_host().to_owned(), metrics_server.address());
         let ready = NodeReadyInfo { node: node.0, host, ports, metrics, pid: std::process::id() };
         write_ready_file(path, &ready)?;
     }
@@ -375,7 +375,7 @@ struct CoreStartOptions {
     all_cores_index_memory_bytes: u64,
     all_cores_dram_cache_bytes: u64,
     scrub_bytes_per_s: u64,
-    scrub_rest_between_passes_ms: u64,
+    scrub_pause_between_passes_ms: u64,
     core_count: u64,
     node: NodeId,
 }
@@ -467,8 +467,8 @@ fn ring_config(config: &NodeConfig) -> ebb_ring::ReactorConfig {
     ebb_ring::ReactorConfig {
         arena_bytes: usize::try_from(config.arena_bytes).unwrap_or(usize::MAX),
         arena_percent_by_size_class: [3, 15, 46, 36],
-        buffer_percent_by_pool: [52, REPLICATION_ARENA_PERCENT, 36],
-        conns_max: CONNS_MAX,
+        percent_of_buffers_by_pool: [52, REPLICATION_ARENA_PERCENT, 36],
+        conns_max: CONNS_PER_CORE_MAX,
         ..ebb_ring::ReactorConfig::default()
     }
 }

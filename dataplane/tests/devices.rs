@@ -39,7 +39,7 @@ fn formatted(core: u16, groups: u16) -> Vec<u8> {
     };
     let geometry = Geometry::for_device(FILE_BYTES).expect("large enough");
     let mut on_disk = vec![0; FILE_BYTES as usize];
-    for write in ebb_store::format(geometry, identity).expect("a sound geometry") {
+    for write in ebb_store::plan_format_writes(geometry, identity).expect("a sound geometry") {
         on_disk[write.offset as usize..][..write.bytes.len()].copy_from_slice(&write.bytes);
     }
     on_disk

@@ -64,7 +64,7 @@ impl Relay {
 async fn offer(port: u16, role: CallerRole) -> Connection {
     let identity = CallerIdentity {
         session: SessionId(5),
-        offers_to_skip_tls: true,
+        should_offer_to_skip_tls: true,
         ..CallerIdentity::new(key(), role)
     };
     Connection::connect(&format!("127.0.0.1:{port}"), &identity, TIMEOUT).await.expect("connects")

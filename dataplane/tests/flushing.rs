@@ -14,8 +14,8 @@ async fn object(bucket: &Bucket, key: &str) -> Vec<u8> {
     bucket.get(key, None, None).await.expect("GET").collect().await.expect("body").to_vec()
 }
 
-async fn seal(meta: &MetaPeer, file: &File) -> InodeSealReply {
-    let item = InodeSealRequest {
+async fn seal(meta: &MetaPeer, file: &File) -> WriteGenerationSealReply {
+    let item = WriteGenerationSealRequest {
         inode: file.inode,
         generation_to_seal: file.generation,
         write_offset_limit: file.alloc_limit,
@@ -31,8 +31,8 @@ fn put(file: &File, key: &str, size: u64, precondition: PutPrecondition) -> PutO
         signature_expires_at_unix_s: None,
         inode: file.inode,
         sealed_generation: file.generation,
-        grant: file.meta_grant(),
-        key: key.into(),
+        read_access_grant: file.meta_grant(),
+        s3_key: key.into(),
         size,
         metadata: vec![("ebb".into(), "nonce-1".into())],
         precondition,
@@ -103,7 +103,7 @@ async fn a_sealed_generation_reaches_s3_while_the_next_one_is_written() {
 
     let done = FlushCommitNotification {
         inode: file.inode,
-        flushed_generation: Generation(1),
+        flushed_write_generation: Generation(1),
         new_content_id: ContentId(2),
         old_content_id: ContentId(1),
         new_object_valid_bytes: size as u64,
@@ -180,16 +180,16 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
     // The metadata leader has S3 copy clean stripes.
     let first = Some(0..STRIPE_BYTES);
     let copy = world.bucket.upload_part_copy("big", &upload, 1, "big", Some(&old), first).await;
-    let part = |stripe: u32, length: u32| {
+    let part = |stripe: u32, part_bytes: u32| {
         ControlRequest::UploadPart(UploadPart {
             inode: file.inode,
             sealed_generation: file.generation,
-            grant: file.meta_grant(),
-            key: "big".into(),
+            read_access_grant: file.meta_grant(),
+            s3_key: "big".into(),
             upload_id: upload.as_str().into(),
             part_number: stripe + 1,
             stripe: StripeIndex(stripe),
-            length,
+            part_bytes,
         })
     };
     let requests = [part(1, STRIPE_BYTES as u32), part(2, 3_000_000)];
@@ -296,8 +296,10 @@ async fn a_truncate_is_journaled_before_the_layout_serves_and_survives() {
     let old = file.clone();
     file.generation = Generation(2);
     file.layout.version = LayoutVersion(2);
-    file.layout.truncates =
-        vec![PendingTruncate { last_affected_generation: Generation(1), new_size_bytes: 60_001 }];
+    file.layout.truncates = vec![PendingTruncate {
+        last_truncated_write_generation: Generation(1),
+        new_size_bytes: 60_001,
+    }];
     if let Some(b) = file.layout.backing_object.as_mut() {
         b.truncated_to_bytes = 60_001;
     }
@@ -524,7 +526,7 @@ async fn a_fence_waits_for_the_map_it_speaks_of() {
     client.write(&file, 0, 0, b"written").await;
 
     let next = MapVersion(world.meta().map.version.0 + 1);
-    let item = InodeSealRequest {
+    let item = WriteGenerationSealRequest {
         inode: file.inode,
         generation_to_seal: file.generation,
         write_offset_limit: file.alloc_limit,
@@ -628,12 +630,12 @@ async fn empty_scopes_are_forgotten_only_in_new_primary_terms() {
     }
     client.write(&dirty, 0, 0, b"not in S3").await;
     let membership_requests =
-        || world.meta().membership_requests[&NODE].primary_term_requests.clone();
+        || world.meta().membership_requests[&NODE].cores_requesting_new_primary_term.clone();
     assert_eq!(membership_requests(), []);
     for first in (2..10_000 / u64::from(PGS)).step_by(100) {
         let inodes = (first..first + 100).map(InodeId);
         let (generation_to_seal, write_offset_limit) = (old.generation, old.alloc_limit);
-        let seals = inodes.clone().map(|inode| InodeSealRequest {
+        let seals = inodes.clone().map(|inode| WriteGenerationSealRequest {
             inode,
             generation_to_seal,
             write_offset_limit,

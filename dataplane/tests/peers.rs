@@ -2,7 +2,7 @@
 
 use crate::common::client::*;
 use crate::common::*;
-use ebb_dataplane_protocol::auth::{CallerRole, PeerHello};
+use ebb_dataplane_protocol::auth::{CallerRole, CoreToCoreHello};
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
 use ebb_dataplane_protocol::data::PeerRead;
 use ebb_dataplane_protocol::*;
@@ -71,7 +71,7 @@ async fn data_of_a_moved_group_is_read_from_its_former_holder_before_s3() {
     let body = pattern(1, 6 * MIB as usize + 12_345);
     let etag = put(&world, "k", &body).await;
     let mut file = File::backed(100, "k", &etag, body.len() as u64);
-    file.mode = GrantMode::Read;
+    file.mode = AccessGrantMode::Read;
 
     let client = Client::new(&world, first.port(), 11).await;
     let donor = MetaPeer::new(&world, first.port()).await;
@@ -105,7 +105,7 @@ async fn data_of_a_moved_group_is_read_from_its_former_holder_before_s3() {
     let other = pattern(2, body.len());
     let etag = put(&world, "k", &other).await;
     let mut newest = File::backed(100, "k", &etag, other.len() as u64);
-    newest.mode = GrantMode::Read;
+    newest.mode = AccessGrantMode::Read;
     newest.least_map = version;
     newest.layout.version = LayoutVersion(3);
     newest.layout.content_id = ContentId(3);
@@ -121,7 +121,7 @@ async fn a_former_holder_that_dropped_it_or_is_gone_costs_nothing_but_a_fetch() 
     let body = pattern(3, 3 * MIB as usize);
     let etag = put(&world, "k", &body).await;
     let mut file = File::backed(100, "k", &etag, body.len() as u64);
-    file.mode = GrantMode::Read;
+    file.mode = AccessGrantMode::Read;
     let client = Client::new(&world, first.port(), 11).await;
     let donor = MetaPeer::new(&world, first.port()).await;
     client_at(&client, &file).await;
@@ -167,7 +167,7 @@ async fn only_a_core_that_means_this_one_is_heard_and_only_once() {
     let node = world.start().await;
     world.beats(2).await;
     let store = world.meta().map.nodes[0].store;
-    let hello = PeerHello {
+    let hello = CoreToCoreHello {
         caller_core: core(NodeId(9)),
         caller_store_id: 1,
         caller_boot_id: 2,
@@ -175,18 +175,21 @@ async fn only_a_core_that_means_this_one_is_heard_and_only_once() {
         callee_store_id: store,
     };
     let address = format!("127.0.0.1:{}", node.port());
-    let connect = |role: CallerRole, peer_core_ids: Option<PeerHello>| {
-        let identity =
-            CallerIdentity { cluster: CLUSTER, peer_core_ids, ..CallerIdentity::new(key(), role) };
+    let connect = |role: CallerRole, peer_core_hello: Option<CoreToCoreHello>| {
+        let identity = CallerIdentity {
+            cluster: CLUSTER,
+            peer_core_hello,
+            ..CallerIdentity::new(key(), role)
+        };
         let address = address.clone();
         async move { Connection::connect(&address, &identity, TIMEOUT).await }
     };
     // A wrong node, core or store in the hello; no core; a client that names a core.
     let core_1 = CoreRef { node: NODE, core: CoreId(1) };
     for wrong in [
-        PeerHello { callee_core: core(NodeId(99)), ..hello },
-        PeerHello { callee_core: core_1, ..hello },
-        PeerHello { callee_store_id: store ^ 1, ..hello },
+        CoreToCoreHello { callee_core: core(NodeId(99)), ..hello },
+        CoreToCoreHello { callee_core: core_1, ..hello },
+        CoreToCoreHello { callee_store_id: store ^ 1, ..hello },
     ] {
         connect(CallerRole::Node, Some(wrong)).await.expect_err("a hello for another core");
     }
@@ -215,11 +218,11 @@ async fn only_a_core_that_means_this_one_is_heard_and_only_once() {
     assert_eq!(reply.header.status, ReplyStatus::Forbidden);
     // Cores of one node have a connection each; a newer one of a core closes its older one.
     let elsewhere =
-        PeerHello { caller_core: CoreRef { core: CoreId(1), ..hello.caller_core }, ..hello };
+        CoreToCoreHello { caller_core: CoreRef { core: CoreId(1), ..hello.caller_core }, ..hello };
     let other = connect(CallerRole::Node, Some(elsewhere)).await.expect("another core");
     let identity = CallerIdentity {
         cluster: CLUSTER,
-        peer_core_ids: Some(hello),
+        peer_core_hello: Some(hello),
         connection_index: 1,
         ..CallerIdentity::new(key(), CallerRole::Node)
     };
@@ -243,7 +246,8 @@ fn liar(bytes: Vec<u8>) -> (u16, std::thread::JoinHandle<u64>) {
         let (s, _) = listener.accept().expect("called");
         s.set_read_timeout(Some(TIMEOUT)).expect("set");
         let port = ebb_rpc::handshake::ListenerAuth::new(key(), CLUSTER);
-        let (mut s, _) = ebb_rpc::blocking::Stream::accept(s, &port, false).expect("proved");
+        let (mut s, _) =
+            ebb_rpc::blocking::BlockingConnection::accept(s, &port, false).expect("proved");
         let mut asked = 0;
         loop {
             let mut head = [0; 64];
@@ -298,7 +302,7 @@ async fn bytes_that_another_core_sends_wrong_are_fetched_from_s3() {
         .await;
     let version = world.meta().map.version;
     let mut file = File::backed(100, "k", &etag, body.len() as u64);
-    (file.mode, file.least_map) = (GrantMode::Read, version);
+    (file.mode, file.least_map) = (AccessGrantMode::Read, version);
     let mut client = Client::new(&world, node.port(), 12).await;
     (client.epoch, client.map_version) = (PgEpoch(2), version);
     client_at(&client, &file).await;

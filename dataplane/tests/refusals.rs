@@ -8,7 +8,7 @@ use ebb_dataplane_protocol::checksum::per_block_checksums;
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
 use ebb_dataplane_protocol::data::encode_checksums;
 use ebb_dataplane_protocol::*;
-use ebb_rpc::blocking::Stream;
+use ebb_rpc::blocking::BlockingConnection;
 use ebb_rpc::{CallerIdentity, Connection, RpcError};
 use std::io::{ErrorKind, Read, Write};
 use std::time::Duration;
@@ -38,7 +38,7 @@ async fn forged_and_stale_grants_are_refused_and_counted() {
     assert_eq!(meta.stats().await.refused_grants, 4);
 
     // A read grant does not allow writes, and a grant allows nothing past its limit.
-    let reader = File { mode: GrantMode::Read, ..file.clone() };
+    let reader = File { mode: AccessGrantMode::Read, ..file.clone() };
     assert_eq!(client.present(&reader).await, ReplyStatus::Ok);
     assert_eq!(client.write_status(&reader, 0, 0, b"x").await, ReplyStatus::NeedGrant);
     assert_eq!(client.read_status(&reader, 0, 0, 10).await, ReplyStatus::Ok);
@@ -69,7 +69,7 @@ async fn forged_and_stale_grants_are_refused_and_counted() {
     assert_eq!(client.read_status(&content, 0, 0, 10).await, ReplyStatus::StaleLayout);
     // The generation is sealed.
     let seal = |generation_to_seal| {
-        let item = control::InodeSealRequest {
+        let item = control::WriteGenerationSealRequest {
             inode: InodeId(3),
             generation_to_seal,
             write_offset_limit: 1,
@@ -178,14 +178,14 @@ async fn garbage_closes_only_its_own_connection() {
             Opcode::Read if bad.body_bytes > 0 => &b"short"[..],
             _ => &b""[..],
         });
-        for offers_to_skip_tls in [false, true] {
+        for should_offer_to_skip_tls in [false, true] {
             let identity = CallerIdentity {
-                offers_to_skip_tls,
+                should_offer_to_skip_tls,
                 ..CallerIdentity::new(key(), CallerRole::Client)
             };
             let socket = std::net::TcpStream::connect(&address).expect("connects");
             socket.set_read_timeout(Some(TIMEOUT)).expect("set");
-            let mut stream = Stream::connect(socket, &identity).expect("proved");
+            let mut stream = BlockingConnection::connect(socket, &identity).expect("proved");
             // Sends single bytes: parsing must not depend on how the bytes arrive.
             frame.chunks(1).for_each(|byte| drop(stream.write_all(byte)));
             let end = stream.read_to_end(&mut Vec::new());
@@ -393,7 +393,7 @@ async fn a_replaced_group_is_dropped_dirty_or_not_but_never_where_it_is_held() {
         ControlReply::Done
     );
     let ControlReply::Pg(held) = meta.control(ControlRequest::PgStatus(pg)).await else { panic!() };
-    assert_eq!((held.dirty_bytes, held.flush_pinned_inode_count), (0, 0));
+    assert_eq!((held.dirty_bytes, held.inodes_pinned_for_flush_count), (0, 0));
     eventually("the heartbeat reports it clean", || !world.meta().dirty_groups.contains(&pg)).await;
     node.shutdown().await;
 }

@@ -301,7 +301,7 @@ async fn a_truncate_reaches_the_groups_that_are_taken_over_after_it_was_presente
         .await;
     file.layout.version = LayoutVersion(2);
     file.layout.truncates =
-        vec![PendingTruncate { last_affected_generation: Generation(1), new_size_bytes: 0 }];
+        vec![PendingTruncate { last_truncated_write_generation: Generation(1), new_size_bytes: 0 }];
     file.generation = Generation(2);
     file.least_map = world.meta().map.version;
     let after = client(&world, second.port(), 12).await;

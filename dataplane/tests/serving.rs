@@ -292,7 +292,7 @@ async fn a_read_says_whether_more_is_fetched_than_it_asks_for() {
     let meta = MetaPeer::new(&world, node.port()).await;
     let file = |inode: u64| {
         let mut f = File::backed(inode, "k", etag.as_str(), body.len() as u64);
-        f.mode = GrantMode::Read;
+        f.mode = AccessGrantMode::Read;
         f
     };
     let cached = async |least: u64| {

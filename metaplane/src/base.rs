@@ -29,7 +29,7 @@ pub(crate) struct ShardEventCounters {
     pub(crate) mutations_received: AtomicU64,
     pub(crate) s3_head_requests: AtomicU64,
     pub(crate) s3_list_requests: AtomicU64,
-    pub(crate) outside_s3_changes: AtomicU64,
+    pub(crate) outside_changes_found_in_s3: AtomicU64,
     pub(crate) flushed_inodes: AtomicU64,
     pub(crate) flushed_bytes: AtomicU64,
     pub(crate) upload_progress_count: AtomicU64,
@@ -62,7 +62,7 @@ impl ShardEventCounters {
             get("mutations", &self.mutations_received),
             get("s3_heads", &self.s3_head_requests),
             get("s3_lists", &self.s3_list_requests),
-            get("outside_changes", &self.outside_s3_changes),
+            get("outside_changes", &self.outside_changes_found_in_s3),
             get("flushed", &self.flushed_inodes),
             get("flushed_bytes", &self.flushed_bytes),
             get(UPLOAD_PROGRESS_COUNTER_NAME, &self.upload_progress_count),
@@ -93,7 +93,7 @@ pub(crate) struct LeaderLoopWakeups {
     /// of a truncate or a delete. Wakes all tasks that wait for these acknowledgements.
     pub(crate) notifications_to_nodes_acked: Notify,
     pub(crate) s3_key_ops_due: Notify,
-    pub(crate) tree_walk_due: Notify,
+    pub(crate) background_tree_walk_due: Notify,
     pub(crate) former_pg_member_cleanup_due: Notify,
     /// Wakes the loop that changes the members of placement groups. Signalled when a primary or an
     /// operator asks for a change, or when a step of a change has ended.
@@ -113,7 +113,7 @@ pub(crate) struct LeaderLoopWakeups {
     /// a lease. Such an open is recorded only in the leader's memory, not in the Raft log (R59).
     pub(crate) leased_file_unlinked: Notify,
     /// Signalled when a message waits to be sent to another metadata shard.
-    pub(crate) shard_message_send_due: Notify,
+    pub(crate) outgoing_shard_messages_pending: Notify,
 }
 
 /// Tells the leader's loops to end, because this voter no longer leads.
@@ -123,7 +123,7 @@ pub(crate) struct StopSignal(pub(crate) CancellationToken);
 impl StopSignal {
     /// Sleeps for `pause`. Returns `true` if the calling loop must end, because this voter no
     /// longer leads.
-    pub(crate) async fn sleep_and_check_stop(&self, pause: Duration) -> bool {
+    pub(crate) async fn is_stopped_after_sleep(&self, pause: Duration) -> bool {
         tokio::select! {
             () = self.0.cancelled() => true,
             () = tokio::time::sleep(pause) => self.0.is_cancelled(),
@@ -131,7 +131,7 @@ impl StopSignal {
     }
     /// Sleeps until `wake` is signalled, or for `pause` at most. Returns `true` if the calling loop
     /// must end, because this voter no longer leads.
-    pub(crate) async fn wait_and_check_stop(&self, wake: &Notify, pause: Duration) -> bool {
+    pub(crate) async fn is_stopped_after_wakeup(&self, wake: &Notify, pause: Duration) -> bool {
         tokio::select! {
             () = self.0.cancelled() => true,
             () = wake.notified() => self.0.is_cancelled(),

@@ -102,11 +102,11 @@ pub struct MetaConfig {
     #[serde(default = "s3_start_timeout_s_default")]
     pub s3_start_timeout_s: u64,
     /// Bytes of the state store's cache.
-    #[serde(default = "cache_bytes_default")]
+    #[serde(default = "state_db_cache_bytes_default")]
     pub cache_bytes: usize,
     /// Minimum number of bytes appended to the Raft log between two snapshots. If the last snapshot
     /// is larger than this, the snapshot's size applies instead.
-    #[serde(default = "snapshot_log_bytes_default")]
+    #[serde(default = "snapshot_log_threshold_default")]
     pub snapshot_log_bytes: u64,
     /// The server's intervals and timeouts.
     #[serde(default)]
@@ -182,10 +182,10 @@ fn pg_count_default() -> u16 {
 fn s3_start_timeout_s_default() -> u64 {
     60
 }
-fn cache_bytes_default() -> usize {
+fn state_db_cache_bytes_default() -> usize {
     256 << 20
 }
-fn snapshot_log_bytes_default() -> u64 {
+fn snapshot_log_threshold_default() -> u64 {
     64 << 20
 }
 
@@ -221,8 +221,8 @@ impl MetaConfig {
             metrics: None,
             ready_file: None,
             s3_start_timeout_s: s3_start_timeout_s_default(),
-            cache_bytes: cache_bytes_default(),
-            snapshot_log_bytes: snapshot_log_bytes_default(),
+            cache_bytes: state_db_cache_bytes_default(),
+            snapshot_log_bytes: snapshot_log_threshold_default(),
             timings: MetaServerTimings::default(),
             bucket,
         }
@@ -287,7 +287,7 @@ impl MetaConfig {
     /// The cluster's id.
     pub fn cluster_id(&self) -> Result<ClusterId, MetaError> {
         if self.cluster.is_empty() {
-            return Ok(self.read_cluster_key()?.cluster());
+            return Ok(self.read_cluster_key()?.derive_cluster_id());
         }
         u128::from_str_radix(&self.cluster, 16)
             .ok()

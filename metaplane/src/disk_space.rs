@@ -37,13 +37,17 @@ pub(crate) struct DiskSpace {
 impl DiskSpace {
     /// Records the disk's free bytes. Returns `Some(true)` if a shortage of space has just begun,
     /// `Some(false)` if it has just ended, and otherwise `None`.
-    fn update_nearly_full_state(&self, free: u64, total: u64) -> Option<bool> {
-        self.free_bytes.store(free, Ordering::Relaxed);
-        let reserve = disk_bytes_to_keep_free(total);
+    fn record_space_and_detect_transition(
+        &self,
+        free_bytes: u64,
+        total_bytes: u64,
+    ) -> Option<bool> {
+        self.free_bytes.store(free_bytes, Ordering::Relaxed);
+        let reserve = disk_bytes_to_keep_free(total_bytes);
         let was = self.is_nearly_full.load(Ordering::Relaxed);
         // Hysteresis: a shortage ends only when an eighth more than the reserve is free, so that
         // the state doesn't flap with each removed file.
-        let short = free < if was { reserve + reserve / 8 } else { reserve };
+        let short = free_bytes < if was { reserve + reserve / 8 } else { reserve };
         self.is_nearly_full.store(short, Ordering::Relaxed);
         (short != was).then_some(short)
     }
@@ -77,18 +81,18 @@ impl ShardContext {
             .log_bytes_at_last_check
             .store(self.voter.log.bytes_appended_since_open(), Ordering::Relaxed);
         let dir = &self.config.dir;
-        match HostDisk
-            .free_and_total_bytes(dir)
-            .ok()
-            .and_then(|(free, total)| self.disk_space.update_nearly_full_state(free, total))
-        {
-            Some(true) => tracing::error!(dir = %dir.display(), "{}", self.low_space_text()),
+        match HostDisk.free_and_total_bytes(dir).ok().and_then(|(free, total)| {
+            self.disk_space.record_space_and_detect_transition(free, total)
+        }) {
+            Some(true) => {
+                tracing::error!(dir = %dir.display(), "{}", self.disk_nearly_full_message())
+            }
             Some(false) => tracing::info!(dir = %dir.display(), "the disk has space again"),
             None => {}
         }
     }
 
-    fn low_space_text(&self) -> String {
+    fn disk_nearly_full_message(&self) -> String {
         let free = self.disk_space.free_bytes() >> 20;
         format!(
             "the disk of the metadata has only {free} MiB free: new files and directories are refused \
@@ -98,7 +102,7 @@ impl ShardContext {
 
     /// Returns the warning for `ebb status` if the metadata disk is nearly full.
     pub(crate) fn low_disk_space_warning(&self) -> Option<String> {
-        self.disk_space.is_nearly_full().then(|| self.low_space_text())
+        self.disk_space.is_nearly_full().then(|| self.disk_nearly_full_message())
     }
 
     /// Fails with `NoSpace` if the metadata disk is nearly full. Called before each operation that
@@ -123,17 +127,17 @@ mod tests {
         let (space, gib) = (DiskSpace::default(), 1 << 30);
         let reserve = disk_bytes_to_keep_free(100 * gib);
         assert_eq!(
-            (space.update_nearly_full_state(gib, 100 * gib), space.is_nearly_full()),
+            (space.record_space_and_detect_transition(gib, 100 * gib), space.is_nearly_full()),
             (None, false)
         );
-        assert_eq!(space.update_nearly_full_state(reserve - 1, 100 * gib), Some(true));
+        assert_eq!(space.record_space_and_detect_transition(reserve - 1, 100 * gib), Some(true));
         assert_eq!(
-            (space.update_nearly_full_state(reserve, 100 * gib), space.is_nearly_full()),
+            (space.record_space_and_detect_transition(reserve, 100 * gib), space.is_nearly_full()),
             (None, true)
         );
-        assert_eq!(space.update_nearly_full_state(reserve * 2, 100 * gib), Some(false));
+        assert_eq!(space.record_space_and_detect_transition(reserve * 2, 100 * gib), Some(false));
         assert_eq!(
-            space.update_nearly_full_state(gib / 9, gib / 2),
+            space.record_space_and_detect_transition(gib / 9, gib / 2),
             Some(true),
             "a quarter of a small disk"
         );

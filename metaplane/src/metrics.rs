@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 pub(crate) struct ServerMetrics {
-    /// The service of each metadata shard, indexed by the shard's number. `leaders` has the same
-    /// order.
+    /// The service of each metadata shard, indexed by the shard's number. `leader_clients` has the
+    /// same order.
     shards: Vec<Arc<MetadataShardService>>,
-    leaders: Vec<LeaderClient>,
+    leader_clients: Vec<LeaderClient>,
 }
 
 impl ServerMetrics {
@@ -30,11 +30,11 @@ impl ServerMetrics {
             };
             LeaderClient::new(servers.to_vec(), identity)
         };
-        Self { shards: shards.to_vec(), leaders: shards.iter().map(leader).collect() }
+        Self { shards: shards.to_vec(), leader_clients: shards.iter().map(leader).collect() }
     }
 
     /// Returns one value of a metric for each metadata shard.
-    fn value_per_shard<V>(
+    fn map_each_shard<V>(
         &self,
         of: impl Fn(&MetadataShardService) -> V,
     ) -> impl Iterator<Item = (u8, V)> {
@@ -48,15 +48,15 @@ impl MetricsSource for ServerMetrics {
             .gauge("ebb_raft_is_leader", "1 if this server leads the metadata shard.")
             .set_by_label(
                 "shard",
-                self.value_per_shard(|s| s.voter.serving_term_or_leader_hint().is_ok()),
+                self.map_each_shard(|s| s.voter.serving_term_or_leader_hint().is_ok()),
             );
         sheet.counter("ebb_raft_syncs", "Syncs of the log.").set_by_label(
             "shard",
-            self.value_per_shard(|s| s.voter.log.sync_count_and_total_ms().0),
+            self.map_each_shard(|s| s.voter.log.sync_count_and_total_ms().0),
         );
         sheet.counter("ebb_raft_sync_seconds", "Time of the syncs of the log.").set_by_label(
             "shard",
-            self.value_per_shard(|s| {
+            self.map_each_shard(|s| {
                 MetricValue::seconds_from_ms(s.voter.log.sync_count_and_total_ms().1)
             }),
         );
@@ -64,7 +64,7 @@ impl MetricsSource for ServerMetrics {
             .gauge("ebb_raft_recent_sync_seconds", "Time of a sync of the log, lately.")
             .set_by_label(
                 "shard",
-                self.value_per_shard(|s| {
+                self.map_each_shard(|s| {
                     MetricValue::seconds_from_ms(s.voter.log.recent_sync_latency_ms())
                 }),
             );
@@ -81,7 +81,7 @@ impl MetricsSource for ServerMetrics {
     /// is, so this asks the leader of each metadata shard.
     fn check_ready(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
-            let asked = self.leaders.iter().map(ebb_http::metrics::fetch_voter_statuses);
+            let asked = self.leader_clients.iter().map(ebb_http::metrics::fetch_voter_statuses);
             let all = futures::future::try_join_all(asked).await?;
             let id = self.shards[0].config.node_id;
             let own: Vec<_> = all.iter().flatten().filter(|voter| voter.id == id).collect();

@@ -121,7 +121,7 @@ impl ShardContext {
         if !self.shard.has_other_shards() {
             return None;
         }
-        match self.voter.read_local_state(|_, r| r.attr_and_needs_s3_head(inode)) {
+        match self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(inode)) {
             Ok(Err(FsError::Elsewhere { shard, .. })) => Some(shard),
             _ => None,
         }

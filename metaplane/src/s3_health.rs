@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 /// The number of consecutive failed S3 calls that open the circuit breaker.
 const FAILURES_TO_OPEN_BREAKER: u32 = 3;
 /// A request without a reply for this long counts as a failure, though the reply may still come.
-const NO_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+const NO_REPLY_FAILURE_THRESHOLD: Duration = Duration::from_secs(3);
 /// If S3's last reply is younger than this, a timeout means that S3 is busy, not that it is down.
-const RECENT_REPLY_AGE_MAX: Duration = Duration::from_millis(500);
+const S3_BUSY_IF_REPLIED_WITHIN: Duration = Duration::from_millis(500);
 /// How long the open circuit breaker blocks optional S3 calls before it lets one trial call
 /// through.
 const BREAKER_OPEN_DURATION: Duration = Duration::from_secs(2);
@@ -64,7 +64,7 @@ impl S3Health {
     /// Records that a call timed out, which opens the breaker at once. If S3 has just answered
     /// other calls, the breaker stays closed: the call was only queued behind them.
     pub(crate) fn record_timeout(&self, why: &str) {
-        if self.has_answered_within(RECENT_REPLY_AGE_MAX) {
+        if self.has_answered_within(S3_BUSY_IF_REPLIED_WITHIN) {
             return;
         }
         self.state().consecutive_failures = FAILURES_TO_OPEN_BREAKER;
@@ -94,20 +94,21 @@ impl S3Health {
     }
 
     /// Awaits the S3 request `call`, however long it takes. Records a failure in the circuit
-    /// breaker if there is no reply after [`NO_REPLY_TIMEOUT`]. Used for the periodic check that
-    /// this cluster still owns the bucket.
-    pub(crate) async fn await_s3_call_noting_stall<T>(
+    /// breaker if there is no reply after [`NO_REPLY_FAILURE_THRESHOLD`]. Used for the periodic
+    /// check that this cluster still owns the bucket.
+    pub(crate) async fn await_s3_call_recording_timeout<T>(
         &self,
         what: &str,
         call: impl Future<Output = T>,
     ) -> T {
         let mut call = std::pin::pin!(call);
-        match ebb_rpc::awake::timeout_excluding_stalls(NO_REPLY_TIMEOUT, &mut call).await {
+        match ebb_rpc::awake::timeout_excluding_stalls(NO_REPLY_FAILURE_THRESHOLD, &mut call).await
+        {
             Ok(answer) => answer,
             Err(_) => {
                 self.record_failure(&format!(
                     "no answer to {what} for {} s",
-                    NO_REPLY_TIMEOUT.as_secs()
+                    NO_REPLY_FAILURE_THRESHOLD.as_secs()
                 ));
                 call.await
             }

@@ -93,13 +93,13 @@ pub(crate) fn next_leadership_transfer(
 ) -> Option<(usize, u64)> {
     leaders
         .iter()
-        .find_map(|busy| next_leadership_transfer_from(*busy, leaders, candidates_by_shard))
+        .find_map(|busy| next_transfer_to_relieve_server(*busy, leaders, candidates_by_shard))
 }
 
 /// Returns the next Raft leadership transfer, as metadata shard and new leader, that helps
 /// `overloaded_server` to lead one shard less. Several transfers may be needed: A gives a shard to
 /// B, and B gives another shard to C.
-fn next_leadership_transfer_from(
+fn next_transfer_to_relieve_server(
     overloaded_server: u64,
     leaders: &[u64],
     candidates_by_shard: &VotersByShard,

@@ -76,11 +76,13 @@ async fn run_server_until_shutdown(
 ) -> Result<(), MetaError> {
     config.validate()?;
     let key = config.read_cluster_key()?;
-    let cluster = config.cluster_id()?;
+    let cluster_id = config.cluster_id()?;
     std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
     let _lock = lock_data_dir(&config.dir)?;
-    let rpc_identity =
-        CallerIdentity { cluster, ..CallerIdentity::new(key.clone(), CallerRole::Meta) };
+    let rpc_identity = CallerIdentity {
+        cluster: cluster_id,
+        ..CallerIdentity::new(key.clone(), CallerRole::Meta)
+    };
     // Choosing the voter id queries the other servers, and must happen before this server binds its
     // port. A query to an unbound port fails at once. A bound port that isn't served yet would make
     // servers that start together wait for each other.
@@ -93,8 +95,8 @@ async fn run_server_until_shutdown(
     let monitor = MetricsServer::start("meta", config.metrics).await?;
 
     let bucket = Bucket::connect(config.bucket.clone()).await;
-    let background = Arc::new(BackgroundRuntime::start().map_err(MetaError::Threads)?);
-    let port = Arc::new(ebb_rpc::server::RpcServerCounters::default());
+    let background_runtime = Arc::new(BackgroundRuntime::start().map_err(MetaError::Threads)?);
+    let rpc_counters = Arc::new(ebb_rpc::server::RpcServerCounters::default());
     let mut servers: Vec<String> = config.members.values().cloned().collect();
     if servers.is_empty() {
         servers.clone_from(&config.servers);
@@ -105,15 +107,15 @@ async fn run_server_until_shutdown(
     let key = key.clone();
     let fair_queue = S3RequestFairQueue::new(config.bucket.concurrency);
     let shared = ProcessResources {
-        cluster,
-        key,
+        cluster_id,
+        cluster_key: key,
         rpc_identity,
         advertised_address,
         meta_addresses: servers,
-        background,
+        background_runtime,
         bucket,
         fair_queue,
-        rpc_counters: port,
+        rpc_counters: rpc_counters,
     };
     let mut shards = Vec::new();
     for shard in 0..config.shards {
@@ -124,14 +126,14 @@ async fn run_server_until_shutdown(
 
 /// The state that the services of all metadata shards of a process share.
 struct ProcessResources {
-    cluster: ClusterId,
-    key: ClusterKey,
+    cluster_id: ClusterId,
+    cluster_key: ClusterKey,
     rpc_identity: CallerIdentity,
     /// The host:port at which other processes reach this server.
     advertised_address: String,
     /// The addresses of all metadata servers, as known at the start.
     meta_addresses: Vec<String>,
-    background: Arc<BackgroundRuntime>,
+    background_runtime: Arc<BackgroundRuntime>,
     bucket: Bucket,
     fair_queue: Arc<S3RequestFairQueue>,
     rpc_counters: Arc<ebb_rpc::server::RpcServerCounters>,
@@ -159,16 +161,16 @@ impl ProcessResources {
         .await?;
         let base = Arc::new(ShardContext {
             config,
-            cluster_id: self.cluster,
+            cluster_id: self.cluster_id,
             shard,
             shard_leader_clients: ShardLeaderClients::new(
                 shard,
                 &self.meta_addresses,
                 &self.rpc_identity,
             ),
-            cluster_key: self.key.clone(),
+            cluster_key: self.cluster_key.clone(),
             voter,
-            background_runtime: Arc::clone(&self.background),
+            background_runtime: Arc::clone(&self.background_runtime),
             disk_space: Default::default(),
             loop_wakeups: Default::default(),
             event_counters: Default::default(),
@@ -193,8 +195,8 @@ impl ProcessResources {
             ),
             lock_waits: Default::default(),
             session_renewals: Default::default(),
-            stall_time_added_to_job_holds: Default::default(),
-            shutdown_lease: Default::default(),
+            compensated_leader_stall_time: Default::default(),
+            last_shutdown_request_time: Default::default(),
             node_count_change_reason: Default::default(),
             load_history: Default::default(),
             controller_warnings: Default::default(),
@@ -216,7 +218,7 @@ async fn serve_shards(
     shutdown: BoxedFuture<()>,
 ) -> Result<(), MetaError> {
     let service = &shards[0];
-    let (cluster, address) = (shared.cluster, &shared.advertised_address);
+    let (cluster, address) = (shared.cluster_id, &shared.advertised_address);
     let stop = CancellationToken::new();
     for service in &shards {
         service
@@ -228,7 +230,7 @@ async fn serve_shards(
     let handler = Arc::new(RpcHandler::new(shards.clone(), Arc::clone(&ready)));
     let serving = tokio::spawn(ebb_rpc::server::serve(
         listener,
-        shared.key.clone(),
+        shared.cluster_key.clone(),
         cluster,
         METADATA_SERVER_BODY_BYTES_MAX,
         handler,
@@ -391,8 +393,8 @@ async fn start_first_shard(
     }
 }
 
-fn record_s3_capabilities(service: &MetadataShardService, conditions: S3Capabilities) {
-    let _ = service.bucket_manager.s3_capabilities.set(conditions);
+fn record_s3_capabilities(service: &MetadataShardService, capabilities: S3Capabilities) {
+    let _ = service.bucket_manager.s3_capabilities.set(capabilities);
     for lack in service.bucket_manager.s3_capability_warnings() {
         tracing::warn!("{lack}");
     }
@@ -408,9 +410,9 @@ impl MetadataShardService {
     async fn probe_s3_until_usable(&self, stop: CancellationToken) {
         while !stop.is_cancelled() {
             match probe_s3_capabilities_with_retries(self).await {
-                Ok(conditions) => {
+                Ok(capabilities) => {
                     self.bucket_manager.s3_health.record_s3_responded();
-                    return record_s3_capabilities(self, conditions);
+                    return record_s3_capabilities(self, capabilities);
                 }
                 Err(error) => {
                     tracing::error!(%error, "S3 is not usable yet; trying again");
@@ -448,7 +450,7 @@ async fn probe_s3_capabilities_with_retries(
                 match ebb_bucket::probe::probe_s3_capabilities(&service.bucket_manager.bucket, &who)
                     .await
                 {
-                    Ok(conditions) => return Ok(conditions),
+                    Ok(capabilities) => return Ok(capabilities),
                     Err(e) if matches!(e.kind, ErrorKind::Denied | ErrorKind::Invalid) => {
                         return Err(MetaError::from_probe_error(&e, &service.config.bucket));
                     }

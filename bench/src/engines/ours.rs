@@ -18,7 +18,7 @@ use ebb_dataplane_protocol::{
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::{FsError, Op, OpReply, Request, Response, SessionCall, SessionReply};
 use ebb_rpc::Credential;
-use ebb_rpc::blocking::Stream;
+use ebb_rpc::blocking::BlockingConnection;
 use ebb_rpc::{CallerIdentity, MetaClient};
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
@@ -135,10 +135,11 @@ impl Ours {
             cluster: self.map.cluster,
             session: self.session,
             connection_index,
-            offers_to_skip_tls: true,
+            should_offer_to_skip_tls: true,
             ..CallerIdentity::new(self.key.clone(), CallerRole::Client)
         };
-        let clear = Stream::connect(stream, &identity).map_err(failed)?.into_plaintext_socket();
+        let clear =
+            BlockingConnection::connect(stream, &identity).map_err(failed)?.into_plaintext_socket();
         clear.ok_or_else(|| failed("it encrypts, and the others don't: use a node on 127.0.0.1"))
     }
 }

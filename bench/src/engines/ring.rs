@@ -36,7 +36,7 @@ pub(super) fn serve(service: &Service, ready: impl FnOnce(u16)) -> Result<(), Be
     let config = ReactorConfig {
         arena_bytes: ARENA_BYTES,
         arena_percent_by_size_class: [10, 0, 90, 0],
-        buffer_percent_by_pool: [100, 0, 0],
+        percent_of_buffers_by_pool: [100, 0, 0],
         ..ReactorConfig::default()
     };
     let mut reactor = Reactor::new(config).map_err(failed)?;
@@ -152,6 +152,6 @@ impl Server {
 
 fn receive(reactor: &mut Reactor, conn: ConnId, buf: Buf, have: usize) {
     let len = buf.len();
-    // `recv_some` refuses if the connection is closed.
-    let _ = reactor.recv_some(conn, CompletionToken(have as u64), buf, have..len);
+    // `recv_available_bytes` refuses if the connection is closed.
+    let _ = reactor.recv_available_bytes(conn, CompletionToken(have as u64), buf, have..len);
 }

@@ -14,7 +14,7 @@ use ebb_history::history::{Answer, Name, Operation};
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
-use ebb_metaplane_protocol::shards::{redirect_shard_and_count, shard_of_request};
+use ebb_metaplane_protocol::shards::{shard_of_request, shard_redirect_in_response};
 use ebb_metaplane_protocol::{
     FsError, FsResult, Op, OpReply, Query, QueryReply, Request, Response, SessionCall, SessionReply,
 };
@@ -245,7 +245,7 @@ impl Client {
                 true => self.attempt_all(shard, request, deadline).await,
                 false => self.attempt_next(shard, request).await,
             };
-            if let Some((there, _)) = attempted.as_ref().and_then(redirect_shard_and_count)
+            if let Some((there, _)) = attempted.as_ref().and_then(shard_redirect_in_response)
                 && (!matches!(request, Request::Mutate { .. }) || !path.contains(&there))
             {
                 shard = there;

@@ -70,7 +70,7 @@ impl Client {
                 self.reads(&recorder, tree, operation).await;
             }
         }
-        let remembered = self.fs.cluster().lease_counts();
+        let remembered = self.fs.cluster().metadata_cache_stats();
         recorder.count(|c| {
             c.answered_from_memory += remembered.hit_count;
             c.recalled += remembered.recall_count;

@@ -24,7 +24,7 @@ mod rng;
 
 use crate::BenchError;
 use crate::report::{Report, Row, ToReport};
-use ebb_client::{Cluster, Config, FileOwner, FileSystem, InodeId};
+use ebb_client::{ClientConfig, Cluster, FileOwner, FileSystem, InodeId};
 use ebb_history::history::{Answer, Line, Operation};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::Credential;
@@ -99,7 +99,8 @@ async fn connect(
     label: &str,
     queues_metadata_changes: bool,
 ) -> Result<(Cluster, FileSystem), BenchError> {
-    let config = Config { call_timeout: TIMEOUT, queues_metadata_changes, ..Config::default() };
+    let config =
+        ClientConfig { call_timeout: TIMEOUT, queues_metadata_changes, ..ClientConfig::default() };
     let cluster = Cluster::connect(plan.addresses.clone(), plan.key.clone(), label, config).await?;
     let fs = FileSystem::new(&cluster);
     Ok((cluster, fs))
@@ -123,8 +124,11 @@ pub async fn run(plan: &Plan, begun: impl FnOnce()) -> Result<(Vec<Line>, Counts
     let count = shards(&cluster).await?;
     let mut tops = Vec::new();
     for shard in 0..count {
-        let name =
-            crate::meta::name_in(&format!("ebb-history-{:x}", cluster.session().0), shard, count);
+        let name = crate::meta::name_in(
+            &format!("ebb-history-{:x}", cluster.session_id().0),
+            shard,
+            count,
+        );
         tops.push(fs.mkdir(InodeId::ROOT, name.as_bytes(), 0o755, owner).await?.inode);
     }
     let mut trees = Vec::new();

@@ -58,8 +58,8 @@ impl Rng {
         let made_once_in = if matches!(what, 4..=5 | 10..=12) { 12 } else { 3 };
         let (parent, name) = (self.dir(recorder, tree, made_once_in), self.name(names));
         let roots = recorder.roots(tree);
-        let in_two_shards =
-            InodeId(roots[0]).pool_and_shard() != InodeId(roots[1]).pool_and_shard();
+        let in_two_shards = InodeId(roots[0]).pg_pool_and_shard_bits()
+            != InodeId(roots[1]).pg_pool_and_shard_bits();
         if in_two_shards && matches!(what, 10..=13) && !self.once_in(3) {
             // Rename from one metadata shard to another, because that takes several steps.
             let (from, new_name) = (self.below(2), self.name(names));

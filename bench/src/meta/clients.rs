@@ -4,11 +4,11 @@ use super::{Large, Operation, Plan, micros, us};
 use crate::BenchError;
 use crate::measure::Sample;
 use crate::report::Limit;
-use ebb_client::{Cluster, Config, FileOwner, FileSystem, InodeId, OpenFlags};
+use ebb_client::{ClientConfig, Cluster, FileOwner, FileSystem, InodeId, OpenFlags};
 use ebb_dataplane_protocol::{HandleId, Sequence, SessionId};
 use ebb_metaplane_protocol::op::{HANDLES_PER_RELEASE_MAX, OpenMode};
 use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
-use ebb_metaplane_protocol::shards::shard_of_root_name;
+use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, FsResult, Op, OpReply, Query, QueryReply, Request, Response,
     SessionCall, SessionReply,
@@ -240,7 +240,7 @@ fn moved(n: u32) -> String {
 pub(crate) fn name_in(name: &str, shard: u8, count: u8) -> String {
     let others = (0..).map(|n: u32| format!("{name}-{n}"));
     let mut names = std::iter::once(name.to_owned()).chain(others);
-    names.find(|name| shard_of_root_name(name.as_bytes(), count) == shard).unwrap_or_default()
+    names.find(|name| shard_of_root_dir_entry(name.as_bytes(), count) == shard).unwrap_or_default()
 }
 
 /// All sessions, each with a directory of its own. Above these is a common directory, one in each
@@ -424,8 +424,11 @@ pub(super) async fn library(
     let mut all = Vec::new();
     for n in 0..clients {
         let label = format!("ebb bench meta, pid {}, client {n}", std::process::id());
-        let config =
-            Config { call_timeout: TIMEOUT, queues_metadata_changes: true, ..Config::default() };
+        let config = ClientConfig {
+            call_timeout: TIMEOUT,
+            queues_metadata_changes: true,
+            ..ClientConfig::default()
+        };
         let key = plan.identity.credential.clone();
         let cluster = Cluster::connect(plan.addresses.clone(), key, &label, config).await?;
         let fs = FileSystem::new(&cluster);

@@ -5,7 +5,7 @@ use super::clients::{TIMEOUT, failed};
 use super::{Known, Plan};
 use crate::BenchError;
 use ebb_metaplane_protocol::dump::{
-    DumpLoadStep, DumpRecord, DumpedS3Object, RECORDS_PER_PAGE_MAX,
+    DUMP_RECORDS_PER_PAGE_MAX, DumpLoadStep, DumpRecord, DumpedS3Object,
 };
 use ebb_metaplane_protocol::{AdminCall, FileKind, Request, Response, UnixNanos};
 use ebb_rpc::MetaClient;
@@ -78,11 +78,11 @@ pub(super) async fn load(plan: &Plan, progress: &impl Fn(&str)) -> Result<Known,
     step(&meta, DumpLoadStep::Begin, Vec::new()).await?;
     let (mut all, mut names) = (records(plan.known), 0);
     loop {
-        let page: Vec<DumpRecord> = all.by_ref().take(RECORDS_PER_PAGE_MAX).collect();
+        let page: Vec<DumpRecord> = all.by_ref().take(DUMP_RECORDS_PER_PAGE_MAX).collect();
         if page.is_empty() {
             break;
         }
-        if names % (RECORDS_PER_PAGE_MAX as u64 * 200) == 0 {
+        if names % (DUMP_RECORDS_PER_PAGE_MAX as u64 * 200) == 0 {
             progress(&format!("a namespace of {} files: {names} names", plan.known));
         }
         names += page.len() as u64;

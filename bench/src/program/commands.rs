@@ -8,7 +8,7 @@ use ebb_bucket::BucketConfig;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
-use ebb_client::{Cluster, Config, FileSystem, InodeId};
+use ebb_client::{ClientConfig, Cluster, FileSystem, InodeId};
 use ebb_controller::ClusterDir;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Request, Response};
@@ -150,12 +150,12 @@ async fn connect(
     // Without readahead each read is a request to a data node.
     let read_cache_bytes = 0;
     // The client must not limit the requests in flight to less than the depth.
-    let writes_in_flight_max = Config::default().writes_in_flight_max.max(deepest);
-    let config = Config {
+    let writes_in_flight_max = ClientConfig::default().writes_in_flight_max.max(deepest);
+    let config = ClientConfig {
         call_timeout: Duration::from_secs(30),
         read_cache_bytes,
         writes_in_flight_max,
-        ..Config::default()
+        ..ClientConfig::default()
     };
     let cluster = Cluster::connect(addresses, key, &label, config).await?;
     Ok(FileSystem::new(&cluster))

@@ -6,7 +6,7 @@ use ebb_bench::engines::{self, Node, Outcome, Plan, ServerArgs};
 use ebb_cli::exit::CliError;
 use ebb_cli::find;
 use ebb_cli::target::GlobalOptions;
-use ebb_client::{Cluster, Config, FileSystem};
+use ebb_client::{ClientConfig, Cluster, FileSystem};
 use ebb_controller::ClusterDir;
 use std::io;
 use std::process::Command;
@@ -40,8 +40,11 @@ pub(crate) async fn run(
         server: command,
     };
     let label = format!("ebb bench engines, pid {}", std::process::id());
-    let config =
-        Config { call_timeout: Duration::from_secs(30), read_cache_bytes: 0, ..Config::default() };
+    let config = ClientConfig {
+        call_timeout: Duration::from_secs(30),
+        read_cache_bytes: 0,
+        ..ClientConfig::default()
+    };
     let cluster = Cluster::connect(addresses, key, &label, config).await?;
     let fs = FileSystem::new(&cluster);
     let result = engines::run(&fs, &plan, progress).await;
@@ -53,7 +56,7 @@ pub(crate) async fn run(
 
 /// The running data nodes of the cluster, with the ports of their ready files.
 fn nodes(layout: &ClusterDir) -> Result<Vec<Node>, CliError> {
-    let run = layout.run_file_path("");
+    let run = layout.path_in_run_dir("");
     let entries =
         std::fs::read_dir(&run).map_err(|e| CliError::new(format!("{}: {e}", run.display())))?;
     let mut found = Vec::new();
@@ -61,7 +64,7 @@ fn nodes(layout: &ClusterDir) -> Result<Vec<Node>, CliError> {
         let file = entry.file_name();
         let Some(name) = file.to_str().and_then(|f| f.strip_suffix(".pid")) else { continue };
         let Some(pid) = ebb_controller::process::running_pid(layout, name) else { continue };
-        let ready = std::fs::read_to_string(layout.run_file_path(&format!("{name}.ready")));
+        let ready = std::fs::read_to_string(layout.path_in_run_dir(&format!("{name}.ready")));
         let ready: Option<serde_json::Value> =
             ready.ok().and_then(|t| serde_json::from_str(&t).ok());
         // Only data nodes have ports in their ready files.

@@ -16,7 +16,7 @@ const COMMANDS_BY_HEADING: [(&str, &[&str]); 7] = [
 ];
 
 /// The definition of the command line, with the headings in its help.
-pub(crate) fn command_with_headings() -> clap::Command {
+pub(crate) fn clap_command_with_headings() -> clap::Command {
     let command = Cli::command();
     let styles = command.get_styles();
     let (header, literal) = (styles.get_header(), styles.get_literal());
@@ -42,7 +42,7 @@ mod tests {
 
     /// The lines of the help between the usage and the options.
     fn listing() -> Vec<String> {
-        let help = command_with_headings().render_help().to_string();
+        let help = clap_command_with_headings().render_help().to_string();
         let lines = help.lines().skip_while(|line| !line.starts_with("Usage:")).skip(2);
         lines.take_while(|line| *line != "Options:").map(str::to_owned).collect()
     }

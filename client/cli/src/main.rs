@@ -46,7 +46,7 @@ fn main() -> std::process::ExitCode {
         mount::helper::translate_to_ebb_mount_args()
             .map(|line| line.map(|line| Cli::parse_from(line).normalize_global_options()))
     } else {
-        let parsed = Cli::from_arg_matches(&help::command_with_headings().get_matches());
+        let parsed = Cli::from_arg_matches(&help::clap_command_with_headings().get_matches());
         Ok(Some(parsed.unwrap_or_else(|error| error.exit()).normalize_global_options()))
     };
     exit::report_result(cli.and_then(|cli| cli.map_or(Ok(()), execute)))
@@ -140,7 +140,7 @@ async fn dispatch(cli: &Cli) -> Result<(), CliError> {
         Command::Usage(a) => users::usage::usage_command(cli, a).await,
         Command::Cache(a) => users::usage::clear_cache_command(cli, a).await,
         Command::Flush(a) => files::flush::flush_command(cli, a).await,
-        Command::Revert => files::flush::revert_command(cli).await,
+        Command::Revert => files::flush::revert_refused_changes_command(cli).await,
         Command::Evict(a) => files::flush::evict_cache_command(cli, a).await,
         Command::Warm(a) => files::flush::warm_cache_command(cli, a).await,
         Command::Fsck(a) => observe::fsck::fsck_command(cli, a).await,

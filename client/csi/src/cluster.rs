@@ -1,7 +1,7 @@
 //! Calls to the Ebbtide cluster, whose errors are converted to gRPC statuses.
 
 use crate::grpc::Result;
-use ebb_client::{ClientError, Config, Credential, FileSystem};
+use ebb_client::{ClientConfig, ClientError, Credential, FileSystem};
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::token::{Caveat, Token};
 use ebb_metaplane_protocol::user_table::{User, UserTableChange, VolumeStatus};
@@ -22,7 +22,7 @@ const USERS_PER_K8S_NAMESPACE_MAX: usize = 64;
 pub(crate) struct ClusterAdminClient {
     /// The addresses of the metadata servers, separated by commas.
     pub(crate) meta_addresses_csv: String,
-    key: ClusterKey,
+    cluster_key: ClusterKey,
     meta_client: MetaClient,
 }
 
@@ -49,11 +49,11 @@ fn unexpected_reply_error<T>() -> Result<T> {
 }
 
 impl ClusterAdminClient {
-    pub(crate) fn new(addresses: &str, key: ClusterKey) -> Self {
+    pub(crate) fn new(addresses: &str, cluster_key: ClusterKey) -> Self {
         let list = addresses.split(',').map(str::to_owned).collect();
         let meta_client =
-            MetaClient::new(list, CallerIdentity::new(key.clone(), CallerRole::Controller));
-        Self { meta_addresses_csv: addresses.to_owned(), key, meta_client }
+            MetaClient::new(list, CallerIdentity::new(cluster_key.clone(), CallerRole::Controller));
+        Self { meta_addresses_csv: addresses.to_owned(), cluster_key, meta_client }
     }
 
     async fn send_admin_call(&self, call: AdminCall) -> Result<AdminReply> {
@@ -81,7 +81,7 @@ impl ClusterAdminClient {
     }
 
     /// Adds a user, unless it exists. Fails if the user is revoked.
-    pub(crate) async fn add_user(&self, name: &str) -> Result<()> {
+    pub(crate) async fn add_user_if_missing(&self, name: &str) -> Result<()> {
         let AdminReply::Users(all) = self.send_admin_call(AdminCall::Users).await? else {
             return unexpected_reply_error();
         };
@@ -137,10 +137,10 @@ impl ClusterAdminClient {
         &self,
         token: Option<Token>,
     ) -> Result<FileSystemSessionGuard> {
-        let credential = token.map_or_else(|| self.key.clone().into(), Credential::from);
+        let credential = token.map_or_else(|| self.cluster_key.clone().into(), Credential::from);
         let (addresses, config) = (
-            self.meta_client.addresses().to_vec(),
-            Config { call_timeout: CALL_TIMEOUT, ..Config::default() },
+            self.meta_client.configured_addresses().to_vec(),
+            ClientConfig { call_timeout: CALL_TIMEOUT, ..ClientConfig::default() },
         );
         let cluster = ebb_client::Cluster::connect(addresses, credential, "ebb-csi", config).await;
         Ok(FileSystemSessionGuard(FileSystem::new(&cluster.map_err(to_grpc_status)?)))

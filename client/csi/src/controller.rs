@@ -11,7 +11,7 @@ use crate::messages::{
 };
 use crate::rights;
 use crate::settings::{self, MountOptions};
-use ebb_client::{ClientError, FileOwner, FileSystem, InodeId, XattrMode};
+use ebb_client::{ClientError, FileOwner, FileSystem, InodeId, SetXattrCondition};
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::user_table::{QuotaLimits, UserTableChange, VolumeStatus};
 use ebb_metaplane_protocol::xattr::{DURABILITY_XATTR, REPLICAS_XATTR};
@@ -50,13 +50,13 @@ impl CsiControllerService {
     }
 
     /// The volume with this id, if this driver has created it.
-    async fn find_volume(&self, id: &str) -> Result<Option<VolumeStatus>> {
+    async fn find_provisioned_volume(&self, id: &str) -> Result<Option<VolumeStatus>> {
         let is_claimed = |v: &VolumeStatus| v.owner.as_ref().is_some_and(|o| o.starts_with('@'));
         Ok(self.cluster.fetch_volumes().await?.into_iter().find(|v| v.path == id && is_claimed(v)))
     }
 
-    async fn find_volume_or_fail(&self, id: &str) -> Result<VolumeStatus> {
-        self.find_volume(id)
+    async fn require_provisioned_volume(&self, id: &str) -> Result<VolumeStatus> {
+        self.find_provisioned_volume(id)
             .await?
             .ok_or_else(|| Status::not_found(format!("no claim has made /{id}")))
     }
@@ -92,7 +92,7 @@ impl CsiControllerService {
         let bytes = quota_bytes_for_capacity(&range.unwrap_or_default())?;
 
         let _guard = self.path_locks.try_lock(&path)?;
-        let found = self.find_volume(&path).await?;
+        let found = self.find_provisioned_volume(&path).await?;
         if found.as_ref().is_some_and(|found| found.limits.bytes != bytes) {
             return Err(Status::already_exists(format!("/{path} exists with another capacity")));
         }
@@ -101,7 +101,7 @@ impl CsiControllerService {
                 rights::owner_user_of_namespace(namespace),
                 QuotaLimits { bytes, ..QuotaLimits::default() },
             );
-            self.cluster.add_user(&owner).await?;
+            self.cluster.add_user_if_missing(&owner).await?;
             let change =
                 UserTableChange::CreateVolume { path: path.clone(), owner: Some(owner), limits };
             self.cluster.change_user_table(change).await?;
@@ -131,7 +131,7 @@ impl CsiControllerService {
     pub(crate) async fn delete_volume(&self, request: DeleteVolume) -> Result<()> {
         let id = require_field("volume", &request.volume_id)?;
         let _guard = self.path_locks.try_lock(id)?;
-        match self.find_volume(id).await? {
+        match self.find_provisioned_volume(id).await? {
             Some(_) => {
                 self.remove_volume_and_files(&self.cluster.open_session(None).await?.0, id).await
             }
@@ -154,8 +154,8 @@ impl CsiControllerService {
         let id = require_field("volume", &request.volume_id)?;
         let range = request.capacity.ok_or_else(|| Status::invalid_argument("no capacity"))?;
         let _guard = self.path_locks.try_lock(id)?;
-        let bytes =
-            quota_bytes_for_capacity(&range)?.max(self.find_volume_or_fail(id).await?.limits.bytes);
+        let bytes = quota_bytes_for_capacity(&range)?
+            .max(self.require_provisioned_volume(id).await?.limits.bytes);
         let change =
             UserTableChange::Limit { path: id.to_owned(), bytes: Some(bytes), names: None };
         self.cluster.change_user_table(change).await?;
@@ -173,7 +173,7 @@ impl CsiControllerService {
         if capabilities.is_empty() {
             return Err(Status::invalid_argument("the request has no capabilities"));
         }
-        self.find_volume_or_fail(id).await?;
+        self.require_provisioned_volume(id).await?;
         Ok(match capabilities.iter().find_map(|c| MountOptions::from_capability(c).err()) {
             Some(why) => {
                 ValidateCapabilitiesResponse { confirmed: None, message: why.message().to_owned() }
@@ -202,7 +202,7 @@ async fn create_volume_directory(
     }
     for (name, value) in attributes {
         if let Some(value) = value {
-            fs.set_xattr(dir, name, value.as_bytes(), XattrMode::Any).await?;
+            fs.set_xattr(dir, name, value.as_bytes(), SetXattrCondition::Any).await?;
         }
     }
     Ok(())

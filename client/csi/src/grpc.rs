@@ -24,9 +24,14 @@ pub(crate) enum CsiService {
 
 /// Listens on the Unix socket `socket`, and serves the gRPC calls of `service` in a background
 /// task.
-pub(crate) fn serve(socket: &Path, name: String, service: CsiService) -> std::io::Result<()> {
+pub(crate) fn spawn_grpc_server(
+    socket: &Path,
+    driver_name: String,
+    service: CsiService,
+) -> std::io::Result<()> {
     let _ = std::fs::remove_file(socket);
-    let (listener, served) = (tokio::net::UnixListener::bind(socket)?, Arc::new((name, service)));
+    let (listener, served) =
+        (tokio::net::UnixListener::bind(socket)?, Arc::new((driver_name, service)));
     tokio::spawn(async move {
         loop {
             let Ok((stream, _)) = listener.accept().await else {
@@ -49,7 +54,11 @@ pub(crate) fn serve(socket: &Path, name: String, service: CsiService) -> std::io
     Ok(())
 }
 
-async fn route(name: &str, service: &CsiService, request: hyper::Request<Incoming>) -> Response {
+async fn route(
+    driver_name: &str,
+    service: &CsiService,
+    request: hyper::Request<Incoming>,
+) -> Response {
     use CsiService::{Controller, Node};
     let capabilities_of = |numbers: &[i32]| {
         let one = |&number| Capability { service: Some(EnumMessage { number }), expansion: None };
@@ -60,7 +69,8 @@ async fn route(name: &str, service: &CsiService, request: hyper::Request<Incomin
         ("Identity/Probe", _) => send_fixed_reply(request, ()).await,
         ("Identity/GetPluginInfo", _) => {
             let vendor_version = env!("CARGO_PKG_VERSION").to_owned();
-            send_fixed_reply(request, PluginInfo { name: name.to_owned(), vendor_version }).await
+            send_fixed_reply(request, PluginInfo { name: driver_name.to_owned(), vendor_version })
+                .await
         }
         ("Identity/GetPluginCapabilities", _) => {
             let mut plugin = capabilities_of(&[messages::CAPABILITY_CONTROLLER_SERVICE]);

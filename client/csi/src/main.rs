@@ -126,7 +126,7 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
             let service = grpc::CsiService::Controller(Box::new(
                 controller::CsiControllerService::new(common.admin_client()?),
             ));
-            grpc::serve(&common.socket, common.name.clone(), service)?;
+            grpc::spawn_grpc_server(&common.socket, common.name.clone(), service)?;
             ebb_fuse::stop_signal().await;
             Ok(())
         }),
@@ -136,7 +136,8 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
             seccomp
                 .map(|profile| install_seccomp_profile(&profile, &kubelet.join("seccomp")))
                 .transpose()?;
-            let (runtime, supervisor) = (runtime()?, Arc::new(supervisor::Supervisor::default()));
+            let (runtime, supervisor) =
+                (runtime()?, Arc::new(supervisor::FuseMountSupervisor::default()));
             let _inside = runtime.enter();
             let mounts = kubelet.join("plugins").join(&common.name).join("mounts");
             let node = node::CsiNodeService::start(
@@ -145,7 +146,11 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
                 machine,
                 mounts,
             )?;
-            grpc::serve(&common.socket, common.name.clone(), grpc::CsiService::Node(node))?;
+            grpc::spawn_grpc_server(
+                &common.socket,
+                common.name.clone(),
+                grpc::CsiService::Node(node),
+            )?;
             supervisor.run(&kubelet.join("pods"), &read_secret_file(&secret_file)?, &is_stopping)
         }
     }

@@ -6,7 +6,7 @@
 //! plugin would conclude that the mounter has died.
 
 use crate::servers::{
-    MOUNTER_SOCKET_NAME, MOUNTER_SOCKET_POLL_INTERVAL_MS, MountServerTable, PluginMounterMessage,
+    MOUNTER_SOCKET_NAME, MOUNTER_SOCKET_POLL_INTERVAL_MS, MountServerTable, MounterIpcMessage,
 };
 use ebb_fuse::driver::SeqpacketSocket;
 use rustix::net::SocketAddrUnix;
@@ -42,22 +42,22 @@ pub(crate) fn run_mounter(
                 .flatten();
             if let Some(link) = &plugin {
                 // Ignore errors: if the plugin has died, the next `receive` reports it.
-                let _ = link.send(&PluginMounterMessage::Hello(secret.to_owned()), &[]);
+                let _ = link.send(&MounterIpcMessage::Hello(secret.to_owned()), &[]);
                 servers.send_mounts_to_peer(&servers.connected_mount_ids(), link);
-                let _ = link.send(&PluginMounterMessage::Listed, &[]);
+                let _ = link.send(&MounterIpcMessage::Listed, &[]);
             }
             continue;
         };
         let said = failed
             .into_iter()
-            .map(PluginMounterMessage::Failed)
-            .chain(is_stopping.then_some(PluginMounterMessage::MayIGo));
+            .map(MounterIpcMessage::Failed)
+            .chain(is_stopping.then_some(MounterIpcMessage::MayIGo));
         said.for_each(|message| drop(link.send(&message, &[])));
         match link.poll_readable(MOUNTER_SOCKET_POLL_INTERVAL_MS).then(|| link.receive()) {
-            Some(Some((PluginMounterMessage::Mount(mount), descriptors))) => {
-                servers.add(mount, descriptors)
+            Some(Some((MounterIpcMessage::Mount(mount), descriptors))) => {
+                servers.add_mount(mount, descriptors)
             }
-            Some(Some((PluginMounterMessage::Go, _))) => {
+            Some(Some((MounterIpcMessage::Go, _))) => {
                 servers.kill_all_servers();
                 return Ok(());
             }

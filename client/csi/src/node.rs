@@ -12,10 +12,12 @@ use crate::messages::{
 use crate::rights::{self, PodVolumeAccess};
 use crate::servers::FuseMountSpec;
 use crate::settings::{self, MountOptions, kubernetes_injected_parameter, short_sha256_hex};
-use crate::supervisor::Supervisor;
+use crate::supervisor::FuseMountSupervisor;
 use ebb_client::{JobInfo, Journal, SetAttr};
 use ebb_fuse::MountConfig;
-use ebb_fuse::driver::{MountTableEntry, mount_dev_fuse, mount_table, raise_readahead};
+use ebb_fuse::driver::{
+    MountTableEntry, mount_dev_fuse, mount_table, raise_kernel_readahead_limit,
+};
 use ebb_metaplane_protocol::job::POD_LABEL_PREFIX;
 use ebb_metaplane_protocol::rights::JOBS_PATH;
 use ebb_metaplane_protocol::user_table::{AccessRight, is_path_within};
@@ -32,11 +34,11 @@ use tonic::Status;
 
 /// Time for which each renewal keeps a job alive, where the job is the temporary directory behind a
 /// pod's ephemeral volume. The job expires if the pod's machine stops renewing it.
-const SCRATCH_JOB_HOLD_DURATION: Duration = Duration::from_secs(3_600);
+const SCRATCH_JOB_EXPIRY_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Initial lifetime of the temporary directory (a job) that is created for a pod's ephemeral
 /// volume. The lifetime covers the time until the directory is mounted into the pod and first
 /// renewed.
-const NEW_SCRATCH_JOB_HOLD_DURATION: Duration = Duration::from_secs(300);
+const SCRATCH_JOB_MOUNT_GRACE_PERIOD: Duration = Duration::from_secs(300);
 /// Interval at which the node plugin extends the lifetime of its pods' temporary directories
 /// (jobs), and removes FUSE mounts that no pod uses.
 const SCRATCH_JOB_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
@@ -46,7 +48,7 @@ const UNLIMITED_CAPACITY_BYTES: u64 = 1 << 50;
 pub(crate) struct CsiNodeService {
     pub(crate) kubernetes_node_name: String,
     cluster: ClusterAdminClient,
-    supervisor: Arc<Supervisor>,
+    supervisor: Arc<FuseMountSupervisor>,
     /// The directory that contains the mount points of this machine's FUSE mounts.
     mount_points_dir: PathBuf,
     path_locks: VolumePathLocks,
@@ -102,7 +104,7 @@ fn bind_mount_folder(source: &Path, folder: &str, target: &Path) -> io::Result<(
     let directory = rustix::fs::openat2(root, folder, flags, Mode::empty(), inside)?;
     // Raise the kernel's readahead only now: the kernel overwrites the value when the FUSE server
     // answers its first request.
-    find_mount_at(source).inspect(|mounted| raise_readahead(&mounted.device_number));
+    find_mount_at(source).inspect(|mounted| raise_kernel_readahead_limit(&mounted.device_number));
     DirBuilder::new().recursive(true).mode(0o750).create(target)?;
     let directory = format!("/proc/self/fd/{}", directory.as_raw_fd());
     Ok(nix::mount::mount(Some(&*directory), target, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
@@ -111,7 +113,7 @@ fn bind_mount_folder(source: &Path, folder: &str, target: &Path) -> io::Result<(
 impl CsiNodeService {
     pub(crate) fn start(
         cluster: ClusterAdminClient,
-        supervisor: Arc<Supervisor>,
+        supervisor: Arc<FuseMountSupervisor>,
         kubernetes_node_name: String,
         mount_points_dir: PathBuf,
     ) -> io::Result<Arc<Self>> {
@@ -128,7 +130,7 @@ impl CsiNodeService {
         let own = Arc::clone(&node);
         tokio::spawn(async move {
             loop {
-                own.renew_jobs().await;
+                own.renew_scratch_jobs().await;
                 own.remove_unused_mounts();
                 tokio::time::sleep(SCRATCH_JOB_RENEWAL_INTERVAL).await;
             }
@@ -166,15 +168,17 @@ impl CsiNodeService {
             return Err(Status::unavailable(why));
         }
         let access = match kubernetes_injected_parameter(&request.context, "ephemeral") {
-            Some("true") => self.ensure_ephemeral_volume_job(&request).await?,
+            Some("true") => self.ensure_scratch_job(&request).await?,
             _ => {
                 let needed = if options.read_only { AccessRight::Read } else { AccessRight::Write };
                 rights::authorize_pod(&self.cluster, &request.volume_id, &request.context, needed)
                     .await?
             }
         };
-        let token =
-            self.cluster.token_for_volume(&access.user, &access.volume, options.read_only).await?;
+        let token = self
+            .cluster
+            .token_for_volume(&access.user, &access.volume_path, options.read_only)
+            .await?;
         let source = self.find_or_create_fuse_mount(&access, token.to_text(), options)?;
         // A mount that is still at the target is dead: no process has its `/dev/fuse` descriptor
         // any more. Detach the dead mount to make room for the new one. A running container sees
@@ -191,25 +195,25 @@ impl CsiNodeService {
                 .filter(|(at, m)| is_dead(at, m))
                 .try_for_each(|(at, _)| unmount_lazily(at))?;
         }
-        let folder = access.folder.clone();
+        let folder = access.mounted_dir_path.clone();
         let bound =
             tokio::task::spawn_blocking(move || bind_mount_folder(&source, &folder, &target)).await;
         bound.map_err(internal_error)?.map_err(|e| {
             self.remove_unused_mounts();
-            internal_error(format!("cannot mount /{}: {e}; see the mounter's log", access.folder))
+            internal_error(format!(
+                "cannot mount /{}: {e}; see the mounter's log",
+                access.mounted_dir_path
+            ))
         })
     }
 
     /// Begins the job (a scratch directory) that backs a pod's ephemeral inline volume, or finds
     /// the job if an earlier call began it.
-    async fn ensure_ephemeral_volume_job(
-        &self,
-        request: &PublishVolumeRequest,
-    ) -> Result<PodVolumeAccess> {
+    async fn ensure_scratch_job(&self, request: &PublishVolumeRequest) -> Result<PodVolumeAccess> {
         let hints = settings::parse_job_hints(&request.context)?;
         let user = rights::user_name_of_pod(&request.context);
         let user = user.ok_or_else(|| Status::invalid_argument("the request names no pod"))?;
-        self.cluster.add_user(&user).await?;
+        self.cluster.add_user_if_missing(&user).await?;
         let token = self.cluster.token_for_volume(&user, JOBS_PATH, false).await?;
         let session = self.cluster.open_session(Some(token)).await?;
         // The temporary directory (job) is looked up by its label, which is a part of its name. The
@@ -223,14 +227,14 @@ impl CsiNodeService {
         let (cluster, is_it) =
             (session.0.cluster(), |job: &JobInfo| job.label == label && !job.has_ended);
         let job = match cluster.jobs().await.map_err(to_grpc_status)?.into_iter().find(is_it) {
-            Some(job) => cluster.hold_job(job.id, SCRATCH_JOB_HOLD_DURATION).await,
-            None => cluster.begin_job(&label, hints, NEW_SCRATCH_JOB_HOLD_DURATION).await,
+            Some(job) => cluster.take_over_job_hold(job.id, SCRATCH_JOB_EXPIRY_TIMEOUT).await,
+            None => cluster.begin_job(&label, hints, SCRATCH_JOB_MOUNT_GRACE_PERIOD).await,
         };
         let job = job.map_err(to_grpc_status)?;
         let open = SetAttr { mode: Some(0o777), ..SetAttr::default() };
         session.0.setattr(job.dir, open).await.map_err(to_grpc_status)?;
-        let folder = job.path().trim_start_matches('/').to_owned();
-        Ok(PodVolumeAccess { user, volume: JOBS_PATH.to_owned(), folder })
+        let mounted_dir_path = job.dir_path().trim_start_matches('/').to_owned();
+        Ok(PodVolumeAccess { user, volume_path: JOBS_PATH.to_owned(), mounted_dir_path })
     }
 
     /// Finds or makes a FUSE mount with this token and these options, and returns its mount point.
@@ -241,27 +245,30 @@ impl CsiNodeService {
         token: String,
         options: MountOptions,
     ) -> Result<Arc<PathBuf>> {
-        let (mut reserved_mount_points, kind) = (
+        let (mut reserved_mount_points, mount_id_prefix) = (
             self.lock_mount_points_being_published(),
             short_sha256_hex(&format!("{token} {options:?}")),
         );
         let ids = self.supervisor.connected_mount_ids().unwrap_or_default().into_iter();
-        let mut points =
-            ids.filter(|id| id.starts_with(&kind)).map(|id| self.mount_points_dir.join(id));
+        let mut points = ids
+            .filter(|id| id.starts_with(&mount_id_prefix))
+            .map(|id| self.mount_points_dir.join(id));
         let point = match points.find(|point| find_mount_at(point).is_some()) {
             Some(point) => point,
             None => {
-                let id = format!("{kind}-{}", ebb_client::first_id_from_boot_clock());
+                let id = format!("{mount_id_prefix}-{}", ebb_client::first_unused_id_since_boot());
                 let point = self.mount_points_dir.join(&id);
-                let (journal, config) =
-                    (Journal::new_file().map_err(internal_error)?, MountConfig::new(&point));
+                let (journal, config) = (
+                    Journal::create_empty_memfd().map_err(internal_error)?,
+                    MountConfig::new(&point),
+                );
                 std::fs::create_dir(&point).map_err(internal_error)?;
                 let config = MountConfig { read_only: options.read_only, ..config };
                 let device = mount_dev_fuse(&config, &point).map_err(internal_error)?;
-                let name = format!("/{}/{}", self.kubernetes_node_name, access.volume);
+                let name = format!("/{}/{}", self.kubernetes_node_name, access.volume_path);
                 let (cluster, options) =
                     (self.cluster.meta_addresses_csv.clone(), options.to_option_string());
-                self.supervisor.add(
+                self.supervisor.add_mount(
                     FuseMountSpec { id, name, cluster, token, options },
                     device,
                     journal,
@@ -326,7 +333,7 @@ impl CsiNodeService {
     /// Extends the lifetime of the temporary directories (jobs) that back the ephemeral volumes of
     /// this machine's pods. The directories belong to different users, so the calls are
     /// authenticated with the cluster key.
-    async fn renew_jobs(&self) {
+    async fn renew_scratch_jobs(&self) {
         let table = mount_table();
         let own = table.iter().filter(|(at, _)| at.starts_with(&self.mount_points_dir));
         let own = Vec::from_iter(own.map(|(_, mounted)| &mounted.device_number));
@@ -340,7 +347,7 @@ impl CsiNodeService {
         {
             for job in jobs {
                 if let Err(error) =
-                    session.0.cluster().hold_job(job, SCRATCH_JOB_HOLD_DURATION).await
+                    session.0.cluster().take_over_job_hold(job, SCRATCH_JOB_EXPIRY_TIMEOUT).await
                 {
                     tracing::warn!(job, %error, "cannot hold a pod's job");
                 }

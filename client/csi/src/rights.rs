@@ -46,9 +46,9 @@ pub(crate) fn user_name_of_pod(context: &StringMap) -> Option<String> {
 pub(crate) struct PodVolumeAccess {
     pub(crate) user: String,
     /// The path of the Ebbtide volume to which the mount's token is restricted.
-    pub(crate) volume: String,
+    pub(crate) volume_path: String,
     /// The directory that the pod sees: the volume's top directory, or a directory below it.
-    pub(crate) folder: String,
+    pub(crate) mounted_dir_path: String,
 }
 
 /// Checks that a pod may use a Kubernetes PersistentVolume (PV), which names a directory in the
@@ -89,8 +89,8 @@ pub(crate) async fn authorize_pod(
             )));
         }
         _ if has >= Some(needed) => {
-            cluster.add_user(&user).await?;
-            return Ok(PodVolumeAccess { user, volume, folder });
+            cluster.add_user_if_missing(&user).await?;
+            return Ok(PodVolumeAccess { user, volume_path: volume, mounted_dir_path: folder });
         }
         (Some(_), Some(_)) => {}
         _ => {
@@ -108,7 +108,7 @@ pub(crate) async fn authorize_pod(
         Err(e) if e.code() != tonic::Code::NotFound => return Err(e),
         _ => return Err(Status::not_found(format!("the bucket has no folder /{folder}"))),
     }
-    cluster.add_user(&user).await?;
+    cluster.add_user_if_missing(&user).await?;
     let path = volume.clone();
     if found.is_none() {
         let (path, limits) = (path.clone(), QuotaLimits::default());
@@ -126,7 +126,7 @@ pub(crate) async fn authorize_pod(
     cluster
         .change_user_table(UserTableChange::Share { path, user: user.clone(), right: Some(needed) })
         .await?;
-    Ok(PodVolumeAccess { user, volume, folder })
+    Ok(PodVolumeAccess { user, volume_path: volume, mounted_dir_path: folder })
 }
 
 #[cfg(test)]

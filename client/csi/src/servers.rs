@@ -6,7 +6,7 @@
 //! descriptors open, so that the mounts survive a restart of either process
 //! (docs/change/PROTOCOL-CLIENTS.md, R139).
 
-use ebb_fuse::driver::{PREVIOUS_SERVER_KILLED_ENV_VAR, SeqpacketSocket, is_fuse_device_mounted};
+use ebb_fuse::driver::{SeqpacketSocket, UNSEEN_SERVER_IS_DEAD_ENV_VAR, is_fuse_device_mounted};
 use nix::sys::signal::{Signal, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
@@ -24,17 +24,17 @@ use std::time::{Duration, Instant};
 pub(crate) const MOUNTER_SOCKET_POLL_INTERVAL_MS: u8 = 50;
 /// The name of the emptyDir volume in the pod of the CSI mounter process, which runs the FUSE
 /// servers. The mounter's socket is in that volume.
-pub(crate) const MOUNTER_VOLUME_NAME: &str = "ebb-mounter";
+pub(crate) const MOUNTER_POD_EMPTYDIR_NAME: &str = "ebb-mounter";
 pub(crate) const MOUNTER_SOCKET_NAME: &str = "socket";
 /// The uid and gid (nobody) under which a FUSE server runs if the root user starts it.
 const NOBODY_UID_AND_GID: u32 = 65_534;
 /// The minimum time between two starts of a server that has exited with an error.
-const SERVER_RESTART_DELAY: Duration = Duration::from_secs(2);
+const FUSE_SERVER_RESTART_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of consecutive failures of a mount's FUSE server. After that the mount is
 /// aborted, so that system calls fail instead of hanging.
-const CONSECUTIVE_FAILURES_MAX: u32 = 10;
+const CONSECUTIVE_SERVER_FAILURES_MAX: u32 = 10;
 /// A server that ran for this long resets the count of consecutive failures.
-const HEALTHY_UPTIME_MIN: Duration = Duration::from_secs(90);
+const FUSE_SERVER_HEALTHY_UPTIME_MIN: Duration = Duration::from_secs(90);
 
 /// The arguments with which `ebb mount` is started for one FUSE mount.
 #[derive(Clone, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ pub(crate) struct FuseMountSpec {
 /// An upgrade replaces one process after the other, so later versions must still understand these
 /// messages.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum PluginMounterMessage {
+pub(crate) enum MounterIpcMessage {
     /// The first message that the mounter (the process that runs the FUSE servers) sends to the CSI
     /// node plugin. It carries the shared secret that authenticates the mounter.
     Hello(String),
@@ -96,7 +96,7 @@ pub(crate) struct MountServerTable(BTreeMap<String, ServedMount>);
 
 impl MountServerTable {
     /// Adds a mount, unless the table has it already.
-    pub(crate) fn add(&mut self, spec: FuseMountSpec, descriptors: Vec<OwnedFd>) {
+    pub(crate) fn add_mount(&mut self, spec: FuseMountSpec, descriptors: Vec<OwnedFd>) {
         let Ok([fuse_device_fd, takeover_journal_fd]) = <[OwnedFd; 2]>::try_from(descriptors)
         else {
             return;
@@ -115,7 +115,7 @@ impl MountServerTable {
     /// Removes a mount from the table, which closes this process's descriptors of the mount. The
     /// CSI node plugin and the CSI mounter process each have a copy of the `/dev/fuse` descriptor.
     /// The kernel aborts the mount when both copies are closed.
-    pub(crate) fn remove(&mut self, id: &str) {
+    pub(crate) fn remove_mount(&mut self, id: &str) {
         self.0.remove(id);
     }
 
@@ -139,7 +139,7 @@ impl MountServerTable {
             ids.iter().filter_map(|id| self.0.get(id))
         {
             let _ = link.send(
-                &PluginMounterMessage::Mount(spec.clone()),
+                &MounterIpcMessage::Mount(spec.clone()),
                 &[fuse_device_fd.as_fd(), takeover_journal_fd.as_fd()],
             );
         }
@@ -157,7 +157,7 @@ impl MountServerTable {
             let Some(served) = self.0.values_mut().find(|h| h.server_pid == Some(pid)) else {
                 continue;
             };
-            let before = if served.server_started_at.elapsed() < HEALTHY_UPTIME_MIN {
+            let before = if served.server_started_at.elapsed() < FUSE_SERVER_HEALTHY_UPTIME_MIN {
                 served.consecutive_failure_count
             } else {
                 0
@@ -171,7 +171,7 @@ impl MountServerTable {
             served.server_pid.is_some() || is_fuse_device_mounted(&served.fuse_device_fd)
         });
         let failed = self.0.extract_if(.., |_, served| {
-            served.consecutive_failure_count >= CONSECUTIVE_FAILURES_MAX
+            served.consecutive_failure_count >= CONSECUTIVE_SERVER_FAILURES_MAX
         });
         let failed = Vec::from_iter(failed.map(|(id, served)| {
             tracing::error!(mount = served.spec.name, "no server stays alive: calls get ENOTCONN");
@@ -181,7 +181,7 @@ impl MountServerTable {
             should_start_servers
                 && h.server_pid.is_none()
                 && (h.consecutive_failure_count == 0
-                    || h.server_started_at.elapsed() >= SERVER_RESTART_DELAY)
+                    || h.server_started_at.elapsed() >= FUSE_SERVER_RESTART_DELAY)
         };
         for served in self.0.values_mut().filter(is_due) {
             served.server_started_at = Instant::now();
@@ -217,7 +217,7 @@ impl ServedMount {
         command.args(["mount", "--foreground", &descriptors, "-o", options, "--", name]);
         command.env_clear().envs([("EBB_CLUSTER", cluster), ("EBB_TOKEN", token)]);
         let log = std::env::var("EBB_LOG").unwrap_or("warn".into());
-        command.envs([("HOME", "/"), ("EBB_LOG", &log), (PREVIOUS_SERVER_KILLED_ENV_VAR, "1")]);
+        command.envs([("HOME", "/"), ("EBB_LOG", &log), (UNSEEN_SERVER_IS_DEAD_ENV_VAR, "1")]);
         if nix::unistd::geteuid().is_root() {
             command.uid(NOBODY_UID_AND_GID).gid(NOBODY_UID_AND_GID);
         }

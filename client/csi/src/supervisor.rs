@@ -9,8 +9,8 @@
 //! blocked in a FUSE request.
 
 use crate::servers::{
-    FuseMountSpec, MOUNTER_SOCKET_NAME, MOUNTER_SOCKET_POLL_INTERVAL_MS, MOUNTER_VOLUME_NAME,
-    MountServerTable, PluginMounterMessage,
+    FuseMountSpec, MOUNTER_POD_EMPTYDIR_NAME, MOUNTER_SOCKET_NAME, MOUNTER_SOCKET_POLL_INTERVAL_MS,
+    MountServerTable, MounterIpcMessage,
 };
 use crate::settings::short_sha256_hex;
 use ebb_fuse::driver::SeqpacketSocket;
@@ -43,9 +43,9 @@ struct MountsState {
 }
 
 #[derive(Default)]
-pub(crate) struct Supervisor(Mutex<MountsState>);
+pub(crate) struct FuseMountSupervisor(Mutex<MountsState>);
 
-impl Supervisor {
+impl FuseMountSupervisor {
     fn state(&self) -> MutexGuard<'_, MountsState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -61,9 +61,9 @@ impl Supervisor {
     /// Adds a new FUSE mount to the table. If the CSI mounter process is connected, also sends it
     /// the mount, so that it starts a FUSE server. Otherwise `run` starts the server in the node
     /// plugin.
-    pub(crate) fn add(&self, mount: FuseMountSpec, device: OwnedFd, journal: OwnedFd) {
+    pub(crate) fn add_mount(&self, mount: FuseMountSpec, device: OwnedFd, journal: OwnedFd) {
         let (mut state, ids) = (self.state(), [mount.id.clone()]);
-        state.servers.add(mount, vec![device, journal]);
+        state.servers.add_mount(mount, vec![device, journal]);
         state
             .mounter_connection
             .iter()
@@ -76,7 +76,7 @@ impl Supervisor {
     /// if there are no mounts. It is also the case if the CSI mounter process, which runs the FUSE
     /// servers, is connected and is not stopping itself.
     pub(crate) fn run(&self, pods: &Path, secret: &str, is_stopping: &AtomicBool) -> ! {
-        let mut search = MounterConnector {
+        let mut search = MounterSocketFinder {
             connect_threads_by_volume_dir: HashMap::new(),
             expected_secret_hash: short_sha256_hex(secret),
         };
@@ -101,12 +101,12 @@ impl Supervisor {
                 continue;
             };
             match link.poll_readable(MOUNTER_SOCKET_POLL_INTERVAL_MS).then(|| link.receive()) {
-                Some(Some((PluginMounterMessage::Failed(id), _))) => {
-                    self.state().servers.remove(&id)
+                Some(Some((MounterIpcMessage::Failed(id), _))) => {
+                    self.state().servers.remove_mount(&id)
                 }
-                Some(Some((PluginMounterMessage::MayIGo, _))) => {
+                Some(Some((MounterIpcMessage::MayIGo, _))) => {
                     is_mounter_stopping = true;
-                    let _ = link.send(&PluginMounterMessage::Go, &[]);
+                    let _ = link.send(&MounterIpcMessage::Go, &[]);
                 }
                 Some(None) => {
                     tracing::warn!("the mounter has ended: this process serves its mounts");
@@ -127,11 +127,11 @@ impl Supervisor {
         let mut theirs = Vec::new();
         loop {
             match link.receive() {
-                Some((PluginMounterMessage::Mount(mount), descriptors)) => {
+                Some((MounterIpcMessage::Mount(mount), descriptors)) => {
                     theirs.push(mount.id.clone());
-                    self.state().servers.add(mount, descriptors);
+                    self.state().servers.add_mount(mount, descriptors);
                 }
-                Some((PluginMounterMessage::Listed, _)) => break,
+                Some((MounterIpcMessage::Listed, _)) => break,
                 _ => return,
             }
         }
@@ -150,7 +150,7 @@ impl Supervisor {
 /// The mounter's pod may not use the host's directories, so the socket is in an emptyDir volume of
 /// that pod. Any other pod can have a volume of the same name, with a socket on which `connect`
 /// blocks. So each socket is tried in its own thread.
-struct MounterConnector {
+struct MounterSocketFinder {
     connect_threads_by_volume_dir: HashMap<PathBuf, JoinHandle<Option<SeqpacketSocket>>>,
     /// The hash of the shared secret by which the CSI mounter process authenticates itself to the
     /// node plugin. Hashes are compared, so that the comparison's timing reveals nothing about the
@@ -158,13 +158,13 @@ struct MounterConnector {
     expected_secret_hash: String,
 }
 
-impl MounterConnector {
+impl MounterSocketFinder {
     /// Tries to connect to the CSI mounter process, without blocking. Background threads make the
     /// attempts.
     ///
     /// Returns the connection if a thread has found the mounter, which is recognised by the shared
     /// secret. Otherwise starts a thread for each pod below `pods` that has a volume named
-    /// `MOUNTER_VOLUME_NAME`, unless that pod's thread is still running.
+    /// `MOUNTER_POD_EMPTYDIR_NAME`, unless that pod's thread is still running.
     fn try_connect(&mut self, pods: &Path) -> Option<SeqpacketSocket> {
         let ended = self.connect_threads_by_volume_dir.extract_if(|_, thread| thread.is_finished());
         if let Some(link) = ended.into_iter().find_map(|(_, thread)| thread.join().ok()?) {
@@ -172,7 +172,7 @@ impl MounterConnector {
         }
         for pod in std::fs::read_dir(pods).ok()?.flatten() {
             let volume =
-                pod.path().join("volumes/kubernetes.io~empty-dir").join(MOUNTER_VOLUME_NAME);
+                pod.path().join("volumes/kubernetes.io~empty-dir").join(MOUNTER_POD_EMPTYDIR_NAME);
             if volume.exists() && !self.connect_threads_by_volume_dir.contains_key(&volume) {
                 let (socket, digest) =
                     (volume.join(MOUNTER_SOCKET_NAME), self.expected_secret_hash.clone());
@@ -193,8 +193,8 @@ fn connect_and_verify_secret(socket: &Path, wanted: &str) -> Option<SeqpacketSoc
     // would also be too long for a Unix socket address.
     let address = SocketAddrUnix::new(format!("/proc/self/fd/{}", socket.as_raw_fd()));
     let link = SeqpacketSocket::connect(&address.ok()?).ok()?;
-    link.set_timeout(Some(HELLO_TIMEOUT)).ok()?;
-    let (PluginMounterMessage::Hello(shown), _) = link.receive()? else { return None };
-    link.set_timeout(None).ok()?;
+    link.set_receive_timeout(Some(HELLO_TIMEOUT)).ok()?;
+    let (MounterIpcMessage::Hello(shown), _) = link.receive()? else { return None };
+    link.set_receive_timeout(None).ok()?;
     (short_sha256_hex(&shown) == wanted).then_some(link)
 }

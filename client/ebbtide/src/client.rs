@@ -7,8 +7,8 @@ use crate::meta::{Meta, Version};
 use crate::{Error, ErrorKind, Result};
 use bytes::Bytes;
 use ebb_client::{
-    Attr, ClientError, Cluster, DirEntry, FileKind, FileOwner, FileSystem, InodeId, NewFile,
-    ReplaceCondition,
+    Attr, ClientError, Cluster, DirEntry, FileKind, FileOwner, FileReplaceCondition, FileSystem,
+    InodeId, PublishFileOptions,
 };
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
@@ -33,8 +33,8 @@ const PUT_ATTEMPTS_MAX: usize = 3;
 const INLINE_PUT_BYTES_MAX: usize = 32 << 10;
 /// The first pause between the polls of [`Client::wait_for`]. It doubles up to the maximum below.
 /// Polling is cheap, because this client's cache answers most look-ups.
-const PATH_WAIT_POLL_INTERVAL_MIN: Duration = Duration::from_micros(200);
-const PATH_WAIT_POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
+const EXISTENCE_POLL_INTERVAL_MIN: Duration = Duration::from_micros(200);
+const EXISTENCE_POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 
 /// A connection to a cluster. Clones are cheap and share it.
 #[derive(Clone)]
@@ -44,7 +44,7 @@ pub(crate) struct ClientState {
     fs: FileSystem,
     pub(crate) new_file_owner: FileOwner,
     pub(crate) runtime: Handle,
-    pid: u32,
+    creator_pid: u32,
     is_closed: AtomicBool,
     /// Each running [`Client::get_and_delete`] holds this lock for reading. A close takes it for
     /// writing, and so waits until those calls have finished.
@@ -73,11 +73,11 @@ pub struct WriteOptions {
 }
 
 impl WriteOptions {
-    pub(crate) fn replace_condition(&self) -> ReplaceCondition {
+    pub(crate) fn replace_condition(&self) -> FileReplaceCondition {
         match (self.if_version, self.if_absent) {
             (Some(version), _) => version.to_replace_condition(),
-            (None, true) => ReplaceCondition::Nothing,
-            (None, false) => ReplaceCondition::Any,
+            (None, true) => FileReplaceCondition::Nothing,
+            (None, false) => FileReplaceCondition::Any,
         }
     }
 
@@ -99,7 +99,7 @@ fn trim_slashes(path: &str) -> &str {
     path.trim_matches('/')
 }
 
-fn is_missing(e: &ClientError) -> bool {
+fn is_not_found(e: &ClientError) -> bool {
     matches!(e, ClientError::Fs(FsError::NotFound))
 }
 
@@ -110,14 +110,14 @@ impl Client {
     /// A refused token is [`ErrorKind::Denied`]. Every other failure is [`ErrorKind::NoCluster`],
     /// including a timeout.
     pub async fn connect(config: Config) -> Result<Self> {
-        let limits = ebb_client::Config {
+        let client_config = ebb_client::ClientConfig {
             is_in_global_client_list: false,
             call_timeout: config.call_timeout,
-            ..ebb_client::Config::default()
+            ..ebb_client::ClientConfig::default()
         };
         let Config { meta_addresses, credential, session_label, .. } = config;
         let named = meta_addresses.join(",");
-        let cluster = Cluster::connect(meta_addresses, credential, &session_label, limits)
+        let cluster = Cluster::connect(meta_addresses, credential, &session_label, client_config)
             .await
             .map_err(|e| {
                 if e.is_auth_or_version_error() {
@@ -131,7 +131,7 @@ impl Client {
             fs: FileSystem::new(&cluster),
             new_file_owner: FileOwner { uid, gid },
             runtime: Handle::current(),
-            pid: std::process::id(),
+            creator_pid: std::process::id(),
             is_closed: AtomicBool::new(false),
             close_barrier: Arc::default(),
         })))
@@ -140,8 +140,10 @@ impl Client {
     /// Returns the underlying inode-level file system. Fails after the client was closed, and in a
     /// forked child, which must not use its parent's connections.
     pub(crate) fn fs(&self) -> Result<&FileSystem> {
-        let why = match (self.0.pid == std::process::id(), self.0.is_closed.load(Ordering::Acquire))
-        {
+        let why = match (
+            self.0.creator_pid == std::process::id(),
+            self.0.is_closed.load(Ordering::Acquire),
+        ) {
             (true, false) => return Ok(&self.0.fs),
             (true, true) => "the client was closed",
             (false, _) => "this client belongs to the parent process: connect again after a fork",
@@ -181,7 +183,7 @@ impl Client {
             let put = async {
                 if size <= INLINE_PUT_BYTES_MAX {
                     let (dir, name) = self.ensure_parent_dir_and_split_name(path).await?;
-                    let new = NewFile {
+                    let new = PublishFileOptions {
                         mode: NEW_FILE_MODE,
                         owner: self.0.new_file_owner,
                         replace_condition: how.replace_condition(),
@@ -251,14 +253,14 @@ impl Client {
     /// reply, the call may take longer: see [`Config::timeout`]. A file that is written through a
     /// mount exists before it is complete.
     pub async fn wait_for(&self, path: &str, timeout: Duration) -> Result<Meta> {
-        let (begun, mut pause) = (Instant::now(), PATH_WAIT_POLL_INTERVAL_MIN);
+        let (begun, mut pause) = (Instant::now(), EXISTENCE_POLL_INTERVAL_MIN);
         loop {
             match self.stat(path).await {
                 Err(e) if e.kind() == ErrorKind::NotFound && begun.elapsed() < timeout => {}
                 result => return result,
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PATH_WAIT_POLL_INTERVAL_MAX);
+            pause = (pause * 2).min(EXISTENCE_POLL_INTERVAL_MAX);
         }
     }
 
@@ -273,13 +275,14 @@ impl Client {
         let state = (client, dir, None::<InodeId>, Some(Vec::new()));
         let pages = stream::try_unfold(state, async |(client, dir, inode, after)| {
             let Some(after): Option<Vec<u8>> = after else { return Ok::<_, Error>(None) };
-            let (fs, on) = (client.fs()?, Error::map_client_error(&dir));
+            let (fs, with_path) = (client.fs()?, Error::map_client_error(&dir));
             let inode = match inode {
                 Some(inode) => inode,
                 None => {
-                    let attr = fs.resolve_following_symlinks(dir.as_bytes()).await.map_err(&on)?;
+                    let attr =
+                        fs.resolve_following_symlinks(dir.as_bytes()).await.map_err(&with_path)?;
                     if attr.kind != FileKind::Directory {
-                        return Err(on(FsError::NotDirectory.into()));
+                        return Err(with_path(FsError::NotDirectory.into()));
                     }
                     attr.inode
                 }
@@ -290,11 +293,11 @@ impl Client {
                     fs.readdir(inode, &after, DIR_ENTRIES_PER_REQUEST).await,
                 )
                 .await;
-            let (page, end) = listed.map_err(&on)?;
+            let (page, end) = listed.map_err(&with_path)?;
             let next = page.last().filter(|_| !end).map(|entry| entry.name.clone());
             let metas: Vec<Result<Meta>> =
                 page.iter().map(|e| Ok(dir_entry_to_meta(&dir, e))).collect();
-            drop(on);
+            drop(with_path);
             Ok(Some((stream::iter(metas), (client, dir, Some(inode), next))))
         });
         pages.try_flatten().boxed()
@@ -336,14 +339,14 @@ impl Client {
 
     /// The directory at a path, which is created if it doesn't exist.
     async fn ensure_dir(&self, path: &str) -> Result<Attr> {
-        let (fs, on) = (self.fs()?, Error::map_client_error(path));
-        let mut at = fs.getattr(InodeId::ROOT).await.map_err(&on)?;
+        let (fs, with_path) = (self.fs()?, Error::map_client_error(path));
+        let mut at = fs.getattr(InodeId::ROOT).await.map_err(&with_path)?;
         let mut done = Vec::new();
-        for name in ebb_client::path::components(path.as_bytes()).map_err(&on)? {
+        for name in ebb_client::path::components(path.as_bytes()).map_err(&with_path)? {
             done.push(name.clone());
             let path = done.join(&b'/');
             let mut found = fs.resolve_following_symlinks(&path).await;
-            if found.as_ref().is_err_and(is_missing) {
+            if found.as_ref().is_err_and(is_not_found) {
                 found = match fs.mkdir(at.inode, &name, 0o755, self.0.new_file_owner).await {
                     Err(ClientError::Fs(FsError::Exists)) => {
                         fs.resolve_following_symlinks(&path).await
@@ -351,9 +354,9 @@ impl Client {
                     made => made,
                 };
             }
-            at = found.map_err(&on)?;
+            at = found.map_err(&with_path)?;
             if at.kind != FileKind::Directory {
-                return Err(on(FsError::NotDirectory.into()));
+                return Err(with_path(FsError::NotDirectory.into()));
             }
         }
         Ok(at)
@@ -365,10 +368,11 @@ impl Client {
         &self,
         path: &str,
     ) -> Result<(Attr, Vec<u8>)> {
-        let (fs, on) = (self.fs()?, Error::map_client_error(path));
+        let (fs, with_path) = (self.fs()?, Error::map_client_error(path));
         match fs.resolve_parent(path.as_bytes()).await {
-            Err(e) if is_missing(&e) => {
-                let mut parts = ebb_client::path::components(path.as_bytes()).map_err(&on)?;
+            Err(e) if is_not_found(&e) => {
+                let mut parts =
+                    ebb_client::path::components(path.as_bytes()).map_err(&with_path)?;
                 let name = parts.pop().unwrap_or_default();
                 let dir = String::from_utf8_lossy(&parts.join(&b'/')).into_owned();
                 match self.ensure_dir(&dir).await {
@@ -382,26 +386,28 @@ impl Client {
                     Err(e) => Err(e),
                 }
             }
-            place => place.map_err(on),
+            place => place.map_err(with_path),
         }
     }
 
     /// Removes a file, or an empty directory. Fails with [`ErrorKind::NotFound`] if it is missing.
     pub async fn delete(&self, path: &str) -> Result<()> {
-        let (fs, on) = (self.fs()?, Error::map_client_error(path));
-        let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&on)?;
+        let (fs, with_path) = (self.fs()?, Error::map_client_error(path));
+        let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&with_path)?;
         let removed = match fs.unlink(dir.inode, &name).await {
             Err(ClientError::Fs(FsError::IsDirectory)) => fs.rmdir(dir.inode, &name).await,
             result => result,
         };
-        fs.enoent_if_dir_removed(&[dir.inode], removed).await.map_err(on)
+        fs.enoent_if_dir_removed(&[dir.inode], removed).await.map_err(with_path)
     }
 
     /// Removes an empty directory. Unlike [`Self::delete`], it never removes a file.
     pub async fn delete_dir(&self, path: &str) -> Result<()> {
-        let (fs, on) = (self.fs()?, Error::map_client_error(path));
-        let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&on)?;
-        fs.enoent_if_dir_removed(&[dir.inode], fs.rmdir(dir.inode, &name).await).await.map_err(on)
+        let (fs, with_path) = (self.fs()?, Error::map_client_error(path));
+        let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&with_path)?;
+        fs.enoent_if_dir_removed(&[dir.inode], fs.rmdir(dir.inode, &name).await)
+            .await
+            .map_err(with_path)
     }
 
     /// Removes a file, or a directory with everything below it. Does nothing if it doesn't exist.
@@ -415,7 +421,7 @@ impl Client {
             fs.remove_tree(dir.inode, &name).await
         };
         match removed.await {
-            Err(e) if is_missing(&e) => Ok(()),
+            Err(e) if is_not_found(&e) => Ok(()),
             result => result.map_err(Error::map_client_error(path)),
         }
     }
@@ -431,10 +437,10 @@ impl Client {
     /// Renames a file or directory. With `if_absent`, it fails with [`ErrorKind::AlreadyExists`] if
     /// `to` exists.
     pub async fn rename_with(&self, from: &str, to: &str, if_absent: bool) -> Result<()> {
-        let (fs, on) = (self.fs()?, Error::map_client_error(from));
-        let (dir, name) = fs.resolve_parent(from.as_bytes()).await.map_err(&on)?;
+        let (fs, with_path) = (self.fs()?, Error::map_client_error(from));
+        let (dir, name) = fs.resolve_parent(from.as_bytes()).await.map_err(&with_path)?;
         // Checks the source first, so that no directories are created for a rename that fails.
-        fs.lookup(dir.inode, &name).await.map_err(&on)?;
+        fs.lookup(dir.inode, &name).await.map_err(&with_path)?;
         let (new_dir, new_name) = self.ensure_parent_dir_and_split_name(to).await?;
         let flags = if if_absent { RENAME_NOREPLACE } else { 0 };
         let renamed = fs.rename(dir.inode, &name, new_dir.inode, &new_name, flags).await;

@@ -4,7 +4,7 @@ use crate::client::{Client, WriteOptions};
 use crate::meta::Meta;
 use crate::{Error, Result};
 use bytes::{Buf, Bytes};
-use ebb_client::{Advice, ClientError, FileHandle, InodeId, NewFile};
+use ebb_client::{Advice, ClientError, FileHandle, InodeId, PublishFileOptions};
 use std::io::SeekFrom;
 use std::ops::Range;
 use std::pin::Pin;
@@ -20,7 +20,7 @@ pub(crate) const NEW_FILE_MODE: u32 = 0o644;
 
 /// The future of a read, write or flush that one poll of `AsyncRead` or `AsyncWrite` has started,
 /// and that later polls continue.
-type PendingCall<T> = ReusableBoxFuture<'static, Result<T>>;
+type PendingIoFuture<T> = ReusableBoxFuture<'static, Result<T>>;
 
 /// An open file, with tokio's `AsyncRead` and `AsyncSeek`. If the file is replaced, this still
 /// reads the old one.
@@ -30,7 +30,7 @@ pub struct Reader {
     read_offset: u64,
     /// Bytes that were fetched from the file, but not yet returned to the caller of `poll_read`.
     unread_bytes: Bytes,
-    pending_read: Option<PendingCall<Bytes>>,
+    pending_read: Option<PendingIoFuture<Bytes>>,
 }
 
 /// Owns the handle of an open file, and closes the file when dropped.
@@ -78,8 +78,8 @@ async fn read_range(
 
 impl Reader {
     pub(crate) async fn open(client: &Client, path: &str) -> Result<Self> {
-        let (fs, on) = (client.fs()?, Error::map_client_error(path));
-        let file = fs.open_path(path.as_bytes()).await.map_err(&on)?;
+        let (fs, with_path) = (client.fs()?, Error::map_client_error(path));
+        let file = fs.open_path(path.as_bytes()).await.map_err(&with_path)?;
         let meta = Meta::new(path.trim_matches('/').to_owned(), &file.attr);
         let file =
             HandleGuard { client: client.clone(), handle: file.handle, path: meta.path.clone() };
@@ -104,11 +104,11 @@ impl Reader {
         range: Range<u64>,
         on_segment: impl FnMut(&[u8]),
     ) -> Result<()> {
-        let (fs, on) = (self.file.client.fs()?, Error::map_client_error(&self.meta.path));
+        let (fs, with_path) = (self.file.client.fs()?, Error::map_client_error(&self.meta.path));
         if range.start == 0 && range.end >= self.meta.size && self.meta.size > 1 << 20 {
-            fs.advise(self.file.handle, range.clone(), Advice::Sequential).map_err(&on)?;
+            fs.advise(self.file.handle, range.clone(), Advice::Sequential).map_err(&with_path)?;
         }
-        fs.read_range_with_callback(self.file.handle, range, on_segment).await.map_err(on)
+        fs.read_range_with_callback(self.file.handle, range, on_segment).await.map_err(with_path)
     }
 
     /// Hints that this range of bytes will be read soon. Returns at once.
@@ -134,7 +134,7 @@ impl AsyncRead for Reader {
                 (this.read_offset, (buf.remaining() as u64).clamp(64 << 10, 1 << 20));
             let (file, path) = (&this.file, &this.meta.path);
             let pending_read = this.pending_read.get_or_insert_with(|| {
-                PendingCall::new(read_range(
+                PendingIoFuture::new(read_range(
                     file.client.clone(),
                     file.handle,
                     path.clone(),
@@ -185,8 +185,8 @@ pub struct Writer {
     options: WriteOptions,
     write_offset: u64,
     /// A write that waits for space in the buffer.
-    pending_write: Option<PendingCall<()>>,
-    pending_flush: Option<PendingCall<()>>,
+    pending_write: Option<PendingIoFuture<()>>,
+    pending_flush: Option<PendingIoFuture<()>>,
 }
 
 impl std::fmt::Debug for Writer {
@@ -205,8 +205,8 @@ impl Writer {
         options: WriteOptions,
     ) -> Result<Self> {
         let (dir, name) = client.ensure_parent_dir_and_split_name(path).await?;
-        let (fs, on) = (client.fs()?, Error::map_client_error(path));
-        let file = fs.create_tmpfile_to_publish(&dir, &name).await.map_err(on)?;
+        let (fs, with_path) = (client.fs()?, Error::map_client_error(path));
+        let file = fs.create_tmpfile_to_publish(&dir, &name).await.map_err(with_path)?;
         let path = path.trim_matches('/').to_owned();
         let file = HandleGuard { client: client.clone(), handle: file.handle, path };
         let (pending_write, pending_flush) = (None, None);
@@ -246,13 +246,15 @@ impl Writer {
         let fs = self.file.client.fs()?.clone();
         let (handle, owner) = (self.file.handle, self.file.client.0.new_file_owner);
         let put_error = |e| self.options.convert_write_error(&self.file.path, e);
-        let new = NewFile {
+        let new = PublishFileOptions {
             mode: NEW_FILE_MODE,
             owner,
             replace_condition: self.options.replace_condition(),
         };
-        let attr =
-            fs.publish_file(handle, self.parent_dir, &self.name, new).await.map_err(put_error)?;
+        let attr = fs
+            .publish_tmpfile_under_name(handle, self.parent_dir, &self.name, new)
+            .await
+            .map_err(put_error)?;
         Ok(Meta::new(self.file.path.clone(), &attr))
     }
 }
@@ -290,7 +292,7 @@ impl AsyncWrite for Writer {
             // the next poll or `finish` waits for.
             let (fs, handle, at) = (fs.clone(), this.file.handle, this.write_offset);
             let (data, path) = (Bytes::copy_from_slice(data), this.file.path.clone());
-            this.pending_write = Some(PendingCall::new(async move {
+            this.pending_write = Some(PendingIoFuture::new(async move {
                 fs.write(handle, at, &data).await.map_err(Error::map_client_error(&path))
             }));
         }
@@ -305,7 +307,7 @@ impl AsyncWrite for Writer {
         let before = &mut this.pending_write;
         let pending_flush = this.pending_flush.get_or_insert_with(|| {
             let before = before.take();
-            PendingCall::new(async move {
+            PendingIoFuture::new(async move {
                 if let Some(before) = before {
                     before.await?;
                 }

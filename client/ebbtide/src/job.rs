@@ -46,7 +46,7 @@ impl Client {
     pub async fn begin_job(&self, label: &str, hints: JobHints) -> Result<Job> {
         let begun = self.fs()?.cluster().begin_job(label, hints, Duration::ZERO).await;
         let info = begun.map_err(Error::map_client_error(label))?;
-        let dir = info.path().trim_start_matches('/').to_owned();
+        let dir = info.dir_path().trim_start_matches('/').to_owned();
         Ok(Job { client: self.clone(), job_id: info.id, dir })
     }
 

@@ -1,7 +1,7 @@
 //! The metadata of a file.
 
 use crate::{Error, ErrorKind};
-use ebb_client::{Attr, FileKind, InodeId, ReplaceCondition, UnixNanos};
+use ebb_client::{Attr, FileKind, FileReplaceCondition, InodeId, UnixNanos};
 use std::time::{Duration, SystemTime};
 
 /// The metadata of a file or directory.
@@ -45,8 +45,8 @@ pub struct Version {
 }
 
 impl Version {
-    pub(crate) fn to_replace_condition(self) -> ReplaceCondition {
-        ReplaceCondition::Version(InodeId(self.inode), UnixNanos(self.ctime_ns))
+    pub(crate) fn to_replace_condition(self) -> FileReplaceCondition {
+        FileReplaceCondition::Version(InodeId(self.inode), UnixNanos(self.ctime_ns))
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 /// What the task of `get_and_delete` sends to its caller: the file's content, and a channel on
 /// which the caller confirms that it has received the content.
-type ContentWithAckSender = Result<(Bytes, oneshot::Sender<()>)>;
+type GetAndDeleteTaskResult = Result<(Bytes, oneshot::Sender<()>)>;
 
 impl Client {
     /// Returns a file's content, and removes the file. If several callers do this at once, one gets
@@ -39,7 +39,7 @@ impl Client {
     async fn run_get_and_delete_task(
         &self,
         path: &str,
-        caller: oneshot::Sender<ContentWithAckSender>,
+        caller: oneshot::Sender<GetAndDeleteTaskResult>,
     ) {
         let content = match self.read_and_delete_exclusively(path, &caller).await {
             Ok(content) => content,
@@ -61,17 +61,19 @@ impl Client {
     async fn read_and_delete_exclusively(
         &self,
         path: &str,
-        caller: &oneshot::Sender<ContentWithAckSender>,
+        caller: &oneshot::Sender<GetAndDeleteTaskResult>,
     ) -> Result<Bytes> {
-        let (fs, on) = (self.fs()?, Error::map_client_error(path));
-        let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&on)?;
+        let (fs, with_path) = (self.fs()?, Error::map_client_error(path));
+        let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&with_path)?;
         let (dir, taken) = (dir.inode, format!(".taken-{:016x}", random_u64()?).into_bytes());
         let renamed = fs.rename(dir, &name, dir, &taken, RENAME_NOREPLACE).await;
-        fs.enoent_if_dir_removed(&[dir], renamed).await.map_err(&on)?;
+        fs.enoent_if_dir_removed(&[dir], renamed).await.map_err(&with_path)?;
         let content = async { fs.read_file_by_inode(&fs.lookup(dir, &taken).await?).await };
         let error = match content.await {
             Ok(_) if caller.is_closed() => ClientError::Interrupted,
-            Ok(content) => return fs.unlink(dir, &taken).await.map(|()| content).map_err(on),
+            Ok(content) => {
+                return fs.unlink(dir, &taken).await.map(|()| content).map_err(with_path);
+            }
             Err(e) => e,
         };
         let back = match fs.rename(dir, &taken, dir, &name, RENAME_NOREPLACE).await {
@@ -87,6 +89,6 @@ impl Client {
             let taken = String::from_utf8_lossy(&taken);
             tracing::warn!(path, %taken, error = %e, "cannot give a file its name back");
         }
-        Err(on(error))
+        Err(with_path(error))
     }
 }

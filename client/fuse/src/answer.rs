@@ -2,7 +2,7 @@
 //! caches from them ([`crate::versions`], [`crate::kernel_cache`]).
 
 use crate::connection::Reply;
-use crate::convert::{kernel_open_flags, open_flags};
+use crate::convert::{fopen_reply_flags, parse_open_flags};
 use crate::kernel::{FuseEntryOut, ReplyBody, open};
 use crate::nodes::current_fuse_node_id;
 use crate::shim::MountState;
@@ -20,7 +20,7 @@ impl MountState {
                 self.fuse_nodes.node_id_for_lookup(a.inode, parent)
             }
             _ => {
-                self.preloader.record_split_model_file(a, InodeId::from_st_ino(parent), name);
+                self.preloader.remember_next_ml_model_part(a, InodeId::from_st_ino(parent), name);
                 current_fuse_node_id(a)
             }
         };
@@ -37,10 +37,10 @@ impl MountState {
     }
 
     /// Replies to a request that has looked up or created `name` in the directory with the FUSE
-    /// node id `parent`. `what` names the request in the log.
+    /// node id `parent`. `request_name` names the request in the log.
     pub(crate) fn reply_with_entry(
         &self,
-        what: &str,
+        request_name: &str,
         parent: u64,
         name: &[u8],
         result: Result<Attr>,
@@ -50,28 +50,28 @@ impl MountState {
             Ok(a) => {
                 let fuse_node_id = self.record_lookup(&a, parent, name);
                 let sending = self.kernel_cache.begin_attr_reply(&a);
-                let name_ttl = sending.name_ttl(InodeId::from_st_ino(parent), name, a.inode);
+                let dentry_ttl = sending.dentry_ttl(InodeId::from_st_ino(parent), name, a.inode);
                 reply.try_send_ok(&ReplyBody::default().put_entry_out(&FuseEntryOut {
                     fuse_node_id,
                     attr: &a,
-                    name_ttl,
-                    attr_ttl: sending.ttl,
+                    dentry_ttl,
+                    attr_ttl: sending.attr_ttl,
                 }));
                 self.kernel_cache.finish_attr_reply(sending, a.inode);
             }
-            Err(e) => reply.log_and_send_error(what, &e),
+            Err(e) => reply.log_and_send_error(request_name, &e),
         }
     }
 
-    pub(crate) fn reply_with_attrs(&self, what: &str, result: Result<Attr>, reply: Reply) {
+    pub(crate) fn reply_with_attrs(&self, request_name: &str, result: Result<Attr>, reply: Reply) {
         match result {
             Ok(a) => {
                 self.record_attrs_sent_to_kernel(&a);
                 let sending = self.kernel_cache.begin_attr_reply(&a);
-                reply.try_send_ok(&ReplyBody::from_attr(&a, sending.ttl));
+                reply.try_send_ok(&ReplyBody::from_attr(&a, sending.attr_ttl));
                 self.kernel_cache.finish_attr_reply(sending, a.inode);
             }
-            Err(e) => reply.log_and_send_error(what, &e),
+            Err(e) => reply.log_and_send_error(request_name, &e),
         }
     }
 
@@ -79,7 +79,7 @@ impl MountState {
     /// `None` for O_TMPFILE.
     pub(crate) async fn reply_with_created_file(
         &self,
-        what: &str,
+        request_name: &str,
         name: Option<(InodeId, &[u8])>,
         file: Result<OpenResult>,
         flags: i32,
@@ -87,40 +87,40 @@ impl MountState {
     ) {
         let OpenResult { handle, attr, .. } = match file {
             Ok(file) => file,
-            Err(e) => return reply.log_and_send_error(what, &e),
+            Err(e) => return reply.log_and_send_error(request_name, &e),
         };
         let fopen_flags = self.prepare_kernel_cache_for_open(&attr, handle, flags).await;
         self.record_attrs_sent_to_kernel(&attr);
-        let is_taken = {
+        let is_reply_accepted = {
             let sending = self.kernel_cache.begin_attr_reply(&attr);
             let mut ttl = Duration::ZERO;
-            if let Some((dir, name)) = name.filter(|_| !sending.ttl.is_zero()) {
-                ttl = sending.ttl.min(sending.name_ttl(dir, name, attr.inode));
+            if let Some((dir, name)) = name.filter(|_| !sending.attr_ttl.is_zero()) {
+                ttl = sending.attr_ttl.min(sending.dentry_ttl(dir, name, attr.inode));
             }
             let entry = FuseEntryOut {
                 fuse_node_id: current_fuse_node_id(&attr),
                 attr: &attr,
-                name_ttl: ttl,
+                dentry_ttl: ttl,
                 attr_ttl: ttl,
             };
-            let is_taken = reply.try_send_ok(
+            let is_reply_accepted = reply.try_send_ok(
                 &ReplyBody::default().put_entry_out(&entry).put_open_out(handle.0, fopen_flags),
             );
             self.kernel_cache.finish_attr_reply(sending, attr.inode);
-            is_taken
+            is_reply_accepted
         };
-        self.close_file_if_reply_rejected(is_taken, attr.inode, handle).await;
+        self.close_file_if_reply_rejected(is_reply_accepted, attr.inode, handle).await;
     }
 
     /// Closes a newly opened file if the kernel did not accept the reply to the open (`!is_taken`),
     /// for example after a signal. The kernel would never release that file.
     pub(crate) async fn close_file_if_reply_rejected(
         &self,
-        is_taken: bool,
+        is_reply_accepted: bool,
         inode: InodeId,
         file: FileHandle,
     ) {
-        if !is_taken {
+        if !is_reply_accepted {
             self.preloader.record_close(inode, file).await;
             // Ignore an error from closing the file: no program has written through this handle, so
             // no data can be lost.
@@ -165,17 +165,17 @@ impl MountState {
         file: FileHandle,
         flags: i32,
     ) -> u32 {
-        let write = open_flags(flags).write;
+        let write = parse_open_flags(flags).write;
         let cache_state = self.kernel_file_versions.record_open(a, Some(file), write);
         self.preloader.record_open(a, file, write, cache_state.keep_cache).await;
         if cache_state.are_attrs_outdated {
             self.kernel_cache.invalidate_attrs(a.inode);
         }
-        kernel_open_flags(flags) | if cache_state.keep_cache { open::KEEP_CACHE } else { 0 }
+        fopen_reply_flags(flags) | if cache_state.keep_cache { open::KEEP_CACHE } else { 0 }
     }
 }
 
 /// Returns the attributes, or ESTALE if the inode has no name left.
-pub(crate) fn check_inode_is_linked(a: Attr) -> Result<Attr> {
+pub(crate) fn estale_if_unlinked(a: Attr) -> Result<Attr> {
     if a.nlink == 0 { Err(ClientError::Stale) } else { Ok(a) }
 }

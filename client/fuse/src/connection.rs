@@ -9,7 +9,7 @@
 //! first signal. So after an interrupt, the mount polls the thread's pending signals in /proc until
 //! the request has its reply.
 
-use crate::convert::{kernel_open_flags, log_and_get_errno};
+use crate::convert::{fopen_reply_flags, log_and_get_errno};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use ebb_client::{ClientError, Syscall};
 use std::collections::HashMap;
@@ -24,19 +24,19 @@ const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const DIRECT_IO_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// SIGINT, SIGTERM, SIGHUP or SIGQUIT makes a system call fail only after the call has run for this
 /// long. Faster calls complete normally.
-const STOP_SIGNAL_GRACE_PERIOD: Duration = Duration::from_millis(100);
+const INTERRUPT_DELAY_FOR_STOP_SIGNAL: Duration = Duration::from_millis(100);
 /// SIGALRM, SIGUSR1 or SIGUSR2 makes a system call fail only after the call has run for this long.
 ///
 /// This grace period also applies to a close(2) after a signal such as SIGTERM or SIGKILL. So a
 /// killed program's writes are usually committed before its parent learns of the exit.
-const SIGALRM_SIGUSR_GRACE_PERIOD: Duration = Duration::from_secs(1);
+const INTERRUPT_DELAY_FOR_ALRM_OR_USR: Duration = Duration::from_secs(1);
 /// How long a system call may run before an unknown signal makes it fail. The signal is unknown if
 /// the calling thread is in another PID namespace, such as a pod, where the mount can't read its
 /// pending signals.
 ///
 /// The signal may be a harmless one. So this time is long enough for a call to complete even if it
 /// waits for a failover, or for the start of a data node.
-const UNKNOWN_SIGNAL_GRACE_PERIOD: Duration = Duration::from_secs(20);
+const INTERRUPT_DELAY_IF_SIGNAL_UNKNOWN: Duration = Duration::from_secs(20);
 /// How long the mount waits for the outcome of a metadata change that was already under way when a
 /// signal interrupted the system call. If the outcome is still unknown after this time, the system
 /// call gets EIO.
@@ -74,7 +74,7 @@ struct PendingRequest {
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) device: Device,
-    pending_requests_by_unique: Mutex<HashMap<u64, PendingRequest>>,
+    pending_requests_by_id: Mutex<HashMap<u64, PendingRequest>>,
 }
 
 /// The obligation to answer one kernel request. If it is dropped without a reply, the request gets
@@ -89,11 +89,11 @@ pub(crate) struct Reply {
 
 impl Connection {
     pub(crate) fn new(device: Device) -> Arc<Self> {
-        Arc::new(Self { device, pending_requests_by_unique: Mutex::default() })
+        Arc::new(Self { device, pending_requests_by_id: Mutex::default() })
     }
 
     fn lock_pending_requests(&self) -> MutexGuard<'_, HashMap<u64, PendingRequest>> {
-        self.pending_requests_by_unique.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending_requests_by_id.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a kernel request as unanswered, so that it can be interrupted. Returns the [`Reply`]
@@ -109,7 +109,7 @@ impl Connection {
             {
                 SyscallKind::DirectIo
             }
-            Operation::Read(io) if kernel_open_flags(io.open_flags) == 0 => {
+            Operation::Read(io) if fopen_reply_flags(io.open_flags) == 0 => {
                 SyscallKind::PageCacheRead
             }
             _ => SyscallKind::Other,
@@ -125,7 +125,7 @@ impl Connection {
     }
 
     /// The unique id and the system call of each kernel request that has no reply yet.
-    pub(crate) fn pending_syscalls(&self) -> Vec<(u64, Arc<Syscall>)> {
+    pub(crate) fn pending_syscalls_by_request_id(&self) -> Vec<(u64, Arc<Syscall>)> {
         self.lock_pending_requests()
             .iter()
             .map(|(unique, p)| (*unique, Arc::clone(&p.syscall)))
@@ -135,13 +135,13 @@ impl Connection {
     /// Interrupts an O_DIRECT read or write if its calling thread gets a signal. The kernel sends
     /// no FUSE interrupt for these requests, so this task polls the threads' pending signals. Runs
     /// as long as the connection exists.
-    pub(crate) async fn interrupt_direct_io(connection: Weak<Self>) {
+    pub(crate) async fn poll_signals_for_direct_io(connection: Weak<Self>) {
         loop {
             tokio::time::sleep(DIRECT_IO_SIGNAL_POLL_INTERVAL).await;
             let Some(own) = connection.upgrade() else { return };
             let waits = |p: &PendingRequest| {
                 p.syscall_kind == SyscallKind::DirectIo
-                    && p.began_at.elapsed() >= STOP_SIGNAL_GRACE_PERIOD
+                    && p.began_at.elapsed() >= INTERRUPT_DELAY_FOR_STOP_SIGNAL
             };
             let waiting: Vec<_> = own
                 .lock_pending_requests()
@@ -152,12 +152,12 @@ impl Connection {
             for (unique, thread) in waiting {
                 let signals = pending_signals(thread);
                 if signals.is_some()
-                    && grace_period_before_interrupt(signals, SyscallKind::Other).is_some()
+                    && interrupt_delay_for_signals(signals, SyscallKind::Other).is_some()
                 {
                     own.lock_pending_requests()
                         .entry(unique)
                         .and_modify(|p| p.syscall_kind = SyscallKind::Other);
-                    own.interrupt(unique).map(tokio::spawn);
+                    own.handle_interrupt(unique).map(tokio::spawn);
                 }
             }
         }
@@ -169,7 +169,7 @@ impl Connection {
     ///
     /// Returns `None` if the request is unknown: either it was already answered, or another thread
     /// has not registered it yet.
-    pub(crate) fn interrupt(
+    pub(crate) fn handle_interrupt(
         self: &Arc<Self>,
         unique: u64,
     ) -> Option<impl Future<Output = ()> + use<>> {
@@ -184,7 +184,7 @@ impl Connection {
                 if !is_pending() {
                     return;
                 }
-                is_ended = grace_period_before_interrupt(pending_signals(thread), syscall_kind)
+                is_ended = interrupt_delay_for_signals(pending_signals(thread), syscall_kind)
                     .is_some_and(|age| began_at.elapsed() >= age);
             }
             let Some(had_no_effect) = call.upgrade().map(|call| call.try_interrupt()) else {
@@ -201,11 +201,8 @@ impl Connection {
                 while is_pending() && {
                     tokio::time::sleep(INTERRUPTED_SYSCALL_WAIT_MAX).await;
                     syscall_kind == SyscallKind::Lock
-                        && grace_period_before_interrupt(
-                            pending_signals(thread),
-                            SyscallKind::Other,
-                        )
-                        .is_none()
+                        && interrupt_delay_for_signals(pending_signals(thread), SyscallKind::Other)
+                            .is_none()
                 } {}
             }
             let errno = if had_no_effect { libc::EINTR } else { libc::EIO };
@@ -232,20 +229,20 @@ fn pending_signals(thread: u32) -> Option<u64> {
 ///
 /// `signals` is a bit mask, or `None` if the mask can't be read. The kernel shows any fatal signal
 /// as a pending SIGKILL.
-fn grace_period_before_interrupt(
+fn interrupt_delay_for_signals(
     signals: Option<u64>,
     syscall_kind: SyscallKind,
 ) -> Option<Duration> {
     use libc::{SIGALRM, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
-    let Some(signals) = signals else { return Some(UNKNOWN_SIGNAL_GRACE_PERIOD) };
+    let Some(signals) = signals else { return Some(INTERRUPT_DELAY_IF_SIGNAL_UNKNOWN) };
     let has = |numbers: &[i32]| numbers.iter().any(|n| signals >> (n - 1) & 1 == 1);
     let stops = has(&[SIGKILL, SIGINT, SIGTERM, SIGHUP, SIGQUIT]);
     match syscall_kind {
-        SyscallKind::Close => stops.then_some(SIGALRM_SIGUSR_GRACE_PERIOD),
+        SyscallKind::Close => stops.then_some(INTERRUPT_DELAY_FOR_ALRM_OR_USR),
         _ if has(&[SIGKILL]) => Some(Duration::ZERO),
         SyscallKind::PageCacheRead => None,
-        _ if stops => Some(STOP_SIGNAL_GRACE_PERIOD),
-        _ => has(&[SIGALRM, SIGUSR1, SIGUSR2]).then_some(SIGALRM_SIGUSR_GRACE_PERIOD),
+        _ if stops => Some(INTERRUPT_DELAY_FOR_STOP_SIGNAL),
+        _ => has(&[SIGALRM, SIGUSR1, SIGUSR2]).then_some(INTERRUPT_DELAY_FOR_ALRM_OR_USR),
     }
 }
 
@@ -264,28 +261,29 @@ impl Reply {
         self.try_send(Err(errno));
     }
 
-    /// Replies with the errno of `e`, and logs the error. `what` names the request in the log.
-    pub(crate) fn log_and_send_error(self, what: &str, e: &ClientError) {
-        self.send_errno(log_and_get_errno(what, e));
+    /// Replies with the errno of `e`, and logs the error. `request_name` names the request in the
+    /// log.
+    pub(crate) fn log_and_send_error(self, request_name: &str, e: &ClientError) {
+        self.send_errno(log_and_get_errno(request_name, e));
     }
 
     /// Sends `result` to the kernel as the reply to the FUSE request: the bytes on success, or else
-    /// the errno. An error is also logged, with `what` as the request's name.
+    /// the errno. An error is also logged, with `request_name` as the request's name.
     pub(crate) fn send_result(
         self,
-        what: &str,
+        request_name: &str,
         result: ebb_client::Result<impl std::ops::Deref<Target = [u8]>>,
     ) {
         match result {
             Ok(body) => drop(self.try_send_ok(&body)),
-            Err(e) => self.log_and_send_error(what, &e),
+            Err(e) => self.log_and_send_error(request_name, &e),
         }
     }
 
     /// Replies to a FUSE request that returns no data: with an empty reply on success, or else with
-    /// the errno. An error is also logged, with `what` as the request's name.
-    pub(crate) fn send_empty_result(self, what: &str, result: ebb_client::Result<()>) {
-        self.send_result(what, result.map(|()| Vec::new()));
+    /// the errno. An error is also logged, with `request_name` as the request's name.
+    pub(crate) fn send_empty_result(self, request_name: &str, result: ebb_client::Result<()>) {
+        self.send_result(request_name, result.map(|()| Vec::new()));
     }
 }
 
@@ -306,15 +304,15 @@ mod tests {
     fn signals_that_programs_get_all_the_time_end_no_call() {
         let only = |signal: i32| Some(1 << (signal - 1));
         for signal in [libc::SIGCHLD, libc::SIGURG, libc::SIGWINCH, libc::SIGPROF, libc::SIGTSTP] {
-            assert_eq!(grace_period_before_interrupt(only(signal), SyscallKind::Other), None);
+            assert_eq!(interrupt_delay_for_signals(only(signal), SyscallKind::Other), None);
         }
         assert_eq!(
-            grace_period_before_interrupt(only(libc::SIGKILL), SyscallKind::Other),
+            interrupt_delay_for_signals(only(libc::SIGKILL), SyscallKind::Other),
             Some(Duration::ZERO)
         );
-        assert_eq!(grace_period_before_interrupt(only(libc::SIGALRM), SyscallKind::Close), None);
+        assert_eq!(interrupt_delay_for_signals(only(libc::SIGALRM), SyscallKind::Close), None);
         assert_eq!(
-            grace_period_before_interrupt(only(libc::SIGTERM), SyscallKind::PageCacheRead),
+            interrupt_delay_for_signals(only(libc::SIGTERM), SyscallKind::PageCacheRead),
             None
         );
         assert_eq!(pending_signals(nix::unistd::gettid().as_raw() as u32), Some(0));

@@ -20,7 +20,7 @@ pub(crate) fn log_and_get_errno(what: &str, e: &ClientError) -> i32 {
     e.errno()
 }
 
-pub(crate) fn open_flags(flags: i32) -> OpenFlags {
+pub(crate) fn parse_open_flags(flags: i32) -> OpenFlags {
     OpenFlags {
         write: flags & libc::O_ACCMODE != libc::O_RDONLY,
         truncate: flags & libc::O_TRUNC != 0,
@@ -35,7 +35,7 @@ pub(crate) fn is_append_mode(flags: i32) -> bool {
 
 /// The FOPEN flags for the reply to an open with `flags`. A file that is opened for appending
 /// bypasses the page cache, because the kernel doesn't know at which offset the writes will land.
-pub(crate) fn kernel_open_flags(flags: i32) -> u32 {
+pub(crate) fn fopen_reply_flags(flags: i32) -> u32 {
     match is_append_mode(flags) && flags & libc::O_ACCMODE != libc::O_RDONLY {
         true => open::DIRECT_IO,
         false => 0,

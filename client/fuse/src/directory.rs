@@ -23,7 +23,7 @@ pub(crate) struct DirStream {
     /// page of entries that was fetched so far. Each pair has the directory offset of the page's
     /// first entry, and the last name of the previous page. The metadata server continues a listing
     /// after a given name.
-    page_seek_points: Vec<(u64, Vec<u8>)>,
+    resume_names_by_offset: Vec<(u64, Vec<u8>)>,
     /// The directory offset of the first entry of `page`. `None`: no page was read yet.
     page_start_offset: Option<u64>,
     page: Vec<DirEntry>,
@@ -31,7 +31,7 @@ pub(crate) struct DirStream {
     /// A copy of the entry names of `page`, as a record in the mount's crash-recovery journal. If
     /// this FUSE server process dies, its replacement uses the record to continue the listing after
     /// the last name that the kernel received.
-    takeover_note: Option<TakeoverNote>,
+    page_names_takeover_note: Option<TakeoverNote>,
 }
 
 impl DirStream {
@@ -41,11 +41,15 @@ impl DirStream {
     /// journal. A listing from the directory offset `start_offset` continues after the first name,
     /// one from `start_offset + 1` after the second name, and so on. All these positions are kept,
     /// because the kernel may continue at any of them.
-    pub(crate) fn from_takeover_note(start_offset: u64, names: &[u8], note: TakeoverNote) -> Self {
+    pub(crate) fn resume_from_previous_server(
+        start_offset: u64,
+        names: &[u8],
+        note: TakeoverNote,
+    ) -> Self {
         let names = names.split_inclusive(|b| *b == 0).map(|name| name[..name.len() - 1].to_vec());
         Self {
-            page_seek_points: (start_offset..).zip(names).collect(),
-            takeover_note: Some(note),
+            resume_names_by_offset: (start_offset..).zip(names).collect(),
+            page_names_takeover_note: Some(note),
             ..Self::default()
         }
     }
@@ -64,9 +68,9 @@ impl DirStream {
         let mut first = match self.page_start_offset.filter(|first| *first <= position) {
             Some(first) => first,
             None => {
-                self.page_seek_points.retain(|(first, _)| *first <= position);
+                self.resume_names_by_offset.retain(|(first, _)| *first <= position);
                 let (first, after) = self
-                    .page_seek_points
+                    .resume_names_by_offset
                     .last()
                     .cloned()
                     .unwrap_or((FIRST_ENTRY_OFFSET, Vec::new()));
@@ -94,18 +98,19 @@ impl DirStream {
         first: u64,
         after: Vec<u8>,
     ) -> Result<u64> {
-        (self.page, self.is_last_page) = s.fs.read_names(inode, &after, ENTRIES_PER_PAGE).await?;
+        (self.page, self.is_last_page) =
+            s.fs.readdir_with_partial_attrs(inode, &after, ENTRIES_PER_PAGE).await?;
         self.page_start_offset = Some(first);
-        s.mount_journal.write_record(&mut self.takeover_note, || {
+        s.mount_journal.write_record(&mut self.page_names_takeover_note, || {
             let mut names = Vec::new();
             for name in [&after].into_iter().chain(self.page.iter().map(|e| &e.name)) {
                 names.extend_from_slice(name);
                 names.push(0);
             }
-            MountJournalRecord::Page { stream, first, names }
+            MountJournalRecord::DirStreamPage { stream, first, names }
         });
-        if self.page_seek_points.last().is_none_or(|(known, _)| *known < first) {
-            self.page_seek_points.push((first, after));
+        if self.resume_names_by_offset.last().is_none_or(|(known, _)| *known < first) {
+            self.resume_names_by_offset.push((first, after));
         }
         Ok(first)
     }
@@ -172,7 +177,7 @@ impl MountState {
         dir: InodeId,
         offset: u64,
     ) -> Result<Vec<(&'static [u8], InodeId)>> {
-        let parent = match self.fuse_nodes.parent(dir) {
+        let parent = match self.fuse_nodes.sole_parent_dir(dir) {
             _ if offset >= FIRST_ENTRY_OFFSET => return Ok(Vec::new()),
             _ if dir == InodeId::ROOT => InodeId::ROOT,
             Some(parent) => parent,
@@ -201,10 +206,16 @@ impl MountState {
         // Otherwise the reply could arrive after an invalidation, and bring outdated attributes
         // back.
         let (reply_guard, dir, mut next) =
-            (self.kernel_cache.begin_cacheable_reply(), InodeId::from_st_ino(node), offset + 1..);
+            (self.kernel_cache.block_invalidations(), InodeId::from_st_ino(node), offset + 1..);
         let mut after = || next.next().unwrap_or_default();
         for (name, inode) in dot_entries {
-            listing.add(name, after(), inode.to_st_ino(), Some(FileKind::Directory), || None);
+            listing.try_add_entry(
+                name,
+                after(),
+                inode.to_st_ino(),
+                Some(FileKind::Directory),
+                || None,
+            );
         }
         for DirEntry { name, attr, attr_completeness } in entries {
             // For an entry that is known only from S3's listing, the attributes and sometimes the
@@ -215,11 +226,11 @@ impl MountState {
                     .then(|| self.record_lookup(attr, node, name))?;
                 let mut ttl = reply_guard.attr_ttl(attr);
                 if !ttl.is_zero() {
-                    ttl = ttl.min(reply_guard.name_ttl(dir, name, attr.inode));
+                    ttl = ttl.min(reply_guard.dentry_ttl(dir, name, attr.inode));
                 }
-                Some(FuseEntryOut { fuse_node_id: node, attr, name_ttl: ttl, attr_ttl: ttl })
+                Some(FuseEntryOut { fuse_node_id: node, attr, dentry_ttl: ttl, attr_ttl: ttl })
             };
-            if !listing.add(name, after(), attr.inode.to_st_ino(), kind, entry) {
+            if !listing.try_add_entry(name, after(), attr.inode.to_st_ino(), kind, entry) {
                 break;
             }
         }

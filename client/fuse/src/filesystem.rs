@@ -1,8 +1,8 @@
 //! Answers the kernel's requests.
 
-use crate::answer::check_inode_is_linked;
+use crate::answer::estale_if_unlinked;
 use crate::connection::Reply;
-use crate::convert::{is_append_mode, open_flags, special_file_kind};
+use crate::convert::{is_append_mode, parse_open_flags, special_file_kind};
 use crate::kernel::{Operation, ReadWriteArgs, ReplyBody, Request};
 use crate::shim::MountState;
 use crate::stats::RequestKind;
@@ -13,14 +13,16 @@ use std::sync::atomic::Ordering;
 impl MountState {
     /// Dispatches one kernel request to the call of the file system that answers it.
     pub(crate) fn dispatch_request(self: &Arc<Self>, request: Request<'_>, reply: Reply) {
-        let Request { fuse_node_id: node, owner, caller_thread_id, operation, .. } = request;
+        let Request {
+            fuse_node_id: node, caller_uid_gid: owner, caller_thread_id, operation, ..
+        } = request;
         let inode = InodeId::from_st_ino(node);
         match operation {
             Operation::Lookup(name) => self.lookup(node, name.to_vec(), reply),
             Operation::Getattr(file) => {
                 self.start_request(RequestKind::Getattr, reply, async move |s, reply| {
                     let found = s
-                        .recover_attr_if_dir_removed(
+                        .fall_back_to_removed_dir_attr(
                             inode,
                             s.fs.getattr(inode).await,
                             &SetAttr::default(),
@@ -103,7 +105,7 @@ impl MountState {
                 self.start_request(RequestKind::Rmdir, reply, async move |s, reply| {
                     let result =
                         s.fs.enoent_if_dir_removed(&[inode], s.fs.rmdir(inode, &name).await).await;
-                    s.recache_name_after_enotempty(&result, inode, &name).await;
+                    s.refill_lookup_cache_on_enotempty(&result, inode, &name).await;
                     reply.send_empty_result("rmdir", result);
                 });
             }
@@ -113,17 +115,23 @@ impl MountState {
             Operation::Open { flags, clears_setid_bits } => {
                 self.start_request(RequestKind::Open, reply, async move |s, reply| {
                     let opened = s
-                        .open_file(node, caller_thread_id, open_flags(flags), is_append_mode(flags))
+                        .open_file(
+                            node,
+                            caller_thread_id,
+                            parse_open_flags(flags),
+                            is_append_mode(flags),
+                        )
                         .await;
                     match s.clear_setid_bits_after_open(opened, clears_setid_bits).await {
                         Ok(file) => {
                             let fopen_flags = s
                                 .prepare_kernel_cache_for_open(&file.attr, file.handle, flags)
                                 .await;
-                            let is_taken = reply.try_send_ok(
+                            let is_reply_accepted = reply.try_send_ok(
                                 &ReplyBody::default().put_open_out(file.handle.0, fopen_flags),
                             );
-                            s.close_file_if_reply_rejected(is_taken, inode, file.handle).await;
+                            s.close_file_if_reply_rejected(is_reply_accepted, inode, file.handle)
+                                .await;
                         }
                         Err(e) => reply.log_and_send_error("open", &e),
                     }
@@ -132,7 +140,8 @@ impl MountState {
             Operation::Create { flags, mode, clears_setid_bits, name: Some(name) } => {
                 let name = name.to_vec();
                 self.start_request(RequestKind::Create, reply, async move |s, reply| {
-                    let made = s.fs.create(inode, &name, mode, owner, open_flags(flags)).await;
+                    let made =
+                        s.fs.create(inode, &name, mode, owner, parse_open_flags(flags)).await;
                     let made = s
                         .clear_setid_bits_after_open(
                             s.fs.enoent_if_dir_removed(&[inode], made).await,
@@ -158,7 +167,7 @@ impl MountState {
             }
             Operation::Read(io) => {
                 self.start_request(RequestKind::Read, reply, async move |s, reply| {
-                    s.kernel_file_versions.record_read(inode, io.file_handle);
+                    s.kernel_file_versions.confirm_page_drop_by_read(inode, io.file_handle);
                     reply.send_result("read", s.read_file(node, io, caller_thread_id).await);
                 })
             }
@@ -264,7 +273,7 @@ impl MountState {
             let found = match &name[..] {
                 // The kernel looks up `.` when it has only a file handle of the inode
                 // (open_by_handle_at, NFS), and needs its attributes.
-                b"." => s.fs.getattr(parent).await.and_then(check_inode_is_linked),
+                b"." => s.fs.getattr(parent).await.and_then(estale_if_unlinked),
                 b".." => s.parent_dir_attr(parent).await,
                 name => {
                     s.fs.enoent_if_dir_removed(&[parent], s.fs.lookup(parent, name).await).await
@@ -304,7 +313,7 @@ impl MountState {
             }
             s.reply_with_attrs(
                 "setattr",
-                s.recover_attr_if_dir_removed(inode, result, &set).await,
+                s.fall_back_to_removed_dir_attr(inode, result, &set).await,
                 reply,
             );
         });
@@ -365,8 +374,8 @@ impl MountState {
                     s.update_parent_after_rename(new_node, node, &name).await;
                 }
             }
-            s.recache_name_after_enotempty(&result, from, &name).await;
-            s.recache_name_after_enotempty(&result, to, &new_name).await;
+            s.refill_lookup_cache_on_enotempty(&result, from, &name).await;
+            s.refill_lookup_cache_on_enotempty(&result, to, &new_name).await;
             reply.send_empty_result("rename", result);
         });
     }
@@ -378,7 +387,12 @@ impl MountState {
     /// on the name's inode, so that the leader needn't recall the lease (R84). The client can do
     /// that only for a cached name. The kernel won't send a LOOKUP first, because it still has the
     /// dentry.
-    async fn recache_name_after_enotempty(&self, result: &Result<()>, dir: InodeId, name: &[u8]) {
+    async fn refill_lookup_cache_on_enotempty(
+        &self,
+        result: &Result<()>,
+        dir: InodeId,
+        name: &[u8],
+    ) {
         if result.as_ref().is_err_and(|e| e.errno() == libc::ENOTEMPTY) {
             let _ = self.fs.lookup(dir, name).await;
         }
@@ -422,7 +436,8 @@ impl MountState {
         };
         // Fast path: if the client's write buffer has space, this FUSE thread copies the data into
         // that buffer and replies, without a tokio task.
-        let copied: Option<Result<_>> = Arc::clone(&reply.syscall).sync_scope(copy).transpose();
+        let copied: Option<Result<_>> =
+            Arc::clone(&reply.syscall).call_as_current_syscall(copy).transpose();
         if let Some(copied) = copied {
             reply.send_result(
                 "write",

@@ -14,7 +14,7 @@
 //! In a directory that other clients change, names are not cached at all, so each use is a look-up.
 
 use crate::connection::Connection;
-use crate::nodes::{FuseNodeTable, current_fuse_node_id, node_ids_up_to_lineage};
+use crate::nodes::{FuseNodeTable, current_fuse_node_id, fuse_node_ids_used_so_far};
 use ebb_client::{Attr, CacheInvalidationCause, FileKind, FileSystem, InodeId};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
@@ -29,10 +29,10 @@ const DENTRY_TTL: Duration = Duration::from_millis(20);
 /// Assumed upper bound on the delay from sending a FUSE reply until the kernel starts counting the
 /// cache timeouts in that reply. The kernel starts counting only when the calling thread is
 /// scheduled again.
-const KERNEL_TTL_START_DELAY_MAX: Duration = Duration::from_millis(30);
+const REPLY_DELIVERY_DELAY_MAX: Duration = Duration::from_millis(30);
 /// After another client has changed a directory, the kernel may not cache that directory's names
 /// for this long.
-const DENTRY_CACHING_COOLDOWN: Duration = Duration::from_secs(5);
+const UNCACHED_TIME_AFTER_DIR_CHANGE: Duration = Duration::from_secs(5);
 /// Longest time for which the kernel may cache an inode's attributes (the FUSE attribute timeout).
 ///
 /// A longer time would save few requests: names expire even sooner (`DENTRY_TTL`), so an access by
@@ -41,10 +41,9 @@ const DENTRY_CACHING_COOLDOWN: Duration = Duration::from_secs(5);
 const ATTR_TTL: Duration = Duration::from_millis(30);
 /// The longest time after a reply for which the kernel may use the names and attributes in that
 /// reply.
-pub(crate) const KERNEL_CACHE_AGE_MAX: Duration =
-    ATTR_TTL.saturating_add(KERNEL_TTL_START_DELAY_MAX);
+pub(crate) const KERNEL_CACHE_AGE_MAX: Duration = ATTR_TTL.saturating_add(REPLY_DELIVERY_DELAY_MAX);
 /// Maximum number of directories for which the mount tracks the kernel's cached names.
-const DENTRY_TRACKED_DIRS_MAX: usize = 100_000;
+const DIRS_WITH_CACHED_DENTRIES_MAX: usize = 100_000;
 
 /// Tracks, for one directory, until when the kernel may have cached names, and whether it may cache
 /// more.
@@ -61,11 +60,11 @@ impl DirDentryCacheState {
     /// Returns the time by which all of this directory's entries have expired from the kernel's
     /// dentry cache. `None`: the kernel was never allowed to cache an entry.
     fn expires_at(&self) -> Option<Instant> {
-        self.last_dentry_cached_at.map(|at| at + DENTRY_TTL + KERNEL_TTL_START_DELAY_MAX)
+        self.last_dentry_cached_at.map(|at| at + DENTRY_TTL + REPLY_DELIVERY_DELAY_MAX)
     }
 
     fn has_recent_remote_change(&self, now: Instant) -> bool {
-        self.last_remote_change_at.is_some_and(|at| now < at + DENTRY_CACHING_COOLDOWN)
+        self.last_remote_change_at.is_some_and(|at| now < at + UNCACHED_TIME_AFTER_DIR_CHANGE)
     }
 }
 
@@ -84,11 +83,11 @@ impl DentryCacheStateByDir {
     /// tracked already.
     fn try_allow_caching(&self, dir: InodeId, now: Instant) -> bool {
         let mut all = self.lock();
-        if all.len() >= DENTRY_TRACKED_DIRS_MAX && !all.contains_key(&dir) {
+        if all.len() >= DIRS_WITH_CACHED_DENTRIES_MAX && !all.contains_key(&dir) {
             all.retain(|_, names| {
                 names.expires_at() > Some(now) || names.has_recent_remote_change(now)
             });
-            if all.len() >= DENTRY_TRACKED_DIRS_MAX {
+            if all.len() >= DIRS_WITH_CACHED_DENTRIES_MAX {
                 return false;
             }
         }
@@ -138,7 +137,7 @@ pub(crate) struct KernelCache {
 
 /// Held while a reply with names or attributes is built and sent. Invalidations of the kernel's
 /// cache wait until it is dropped.
-pub(crate) struct CacheableReplyGuard<'a> {
+pub(crate) struct InvalidationBarrierGuard<'a> {
     kernel_cache: &'a KernelCache,
     _barrier_guard: RwLockReadGuard<'a, ()>,
 }
@@ -148,9 +147,9 @@ pub(crate) struct CacheableReplyGuard<'a> {
 pub(crate) struct AttrReplyGuard<'a> {
     /// How long the kernel may cache the inode's attributes that this FUSE reply carries. Zero: not
     /// at all.
-    pub(crate) ttl: Duration,
+    pub(crate) attr_ttl: Duration,
     expires_at: Option<Instant>,
-    reply_guard: CacheableReplyGuard<'a>,
+    invalidation_guard: InvalidationBarrierGuard<'a>,
 }
 
 impl KernelCache {
@@ -198,8 +197,8 @@ impl KernelCache {
 
     /// Begins a reply with names or attributes. Invalidations of the kernel's cache wait until the
     /// returned guard is dropped.
-    pub(crate) fn begin_cacheable_reply(&self) -> CacheableReplyGuard<'_> {
-        CacheableReplyGuard {
+    pub(crate) fn block_invalidations(&self) -> InvalidationBarrierGuard<'_> {
+        InvalidationBarrierGuard {
             kernel_cache: self,
             _barrier_guard: self
                 .invalidation_barrier
@@ -212,12 +211,12 @@ impl KernelCache {
     /// cache them, and blocks invalidations of the kernel's cache. After sending the reply, pass
     /// the returned guard to [`Self::finish_attr_reply`].
     pub(crate) fn begin_attr_reply(&self, a: &Attr) -> AttrReplyGuard<'_> {
-        let reply_guard = self.begin_cacheable_reply();
-        let (now, ttl) = (Instant::now(), reply_guard.attr_ttl(a));
+        let invalidation_guard = self.block_invalidations();
+        let (now, attr_ttl) = (Instant::now(), invalidation_guard.attr_ttl(a));
         AttrReplyGuard {
-            ttl,
-            expires_at: (!ttl.is_zero()).then(|| now + ttl + TTL_ROUNDING_MARGIN),
-            reply_guard,
+            attr_ttl,
+            expires_at: (!attr_ttl.is_zero()).then(|| now + attr_ttl + TTL_ROUNDING_MARGIN),
+            invalidation_guard,
         }
     }
 
@@ -244,14 +243,14 @@ impl KernelCache {
         let connection = Arc::clone(&self.connection);
         // This runs in a blocking thread, because the kernel may wait for reads and writes that
         // this process must serve first.
-        let nodes = node_ids_up_to_lineage(inode, self.fs.object_lineage_of_open_file(inode));
+        let nodes = fuse_node_ids_used_so_far(inode, self.fs.object_lineage_of_open_file(inode));
         let forget =
             move || nodes.for_each(|node| connection.device.invalidate_inode_cache(node, true));
         let _ = tokio::task::spawn_blocking(forget).await;
     }
 }
 
-impl CacheableReplyGuard<'_> {
+impl InvalidationBarrierGuard<'_> {
     /// Returns the cache timeout for the attributes `a` in the FUSE reply that is being built. The
     /// timeout ends before the client's lease on the attributes does, and is at most `ATTR_TTL`.
     pub(crate) fn attr_ttl(&self, a: &Attr) -> Duration {
@@ -270,9 +269,9 @@ impl CacheableReplyGuard<'_> {
 
     /// Returns the dentry cache timeout for the entry `name` of `dir` in the FUSE reply that is
     /// being built: `DENTRY_TTL`, or zero if the kernel must not cache the entry.
-    pub(crate) fn name_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Duration {
+    pub(crate) fn dentry_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Duration {
         let left = self.kernel_cache.fs.entry_cache_ttl(dir, name, inode);
-        let is_leased = left.is_some_and(|left| left > DENTRY_TTL + KERNEL_TTL_START_DELAY_MAX);
+        let is_leased = left.is_some_and(|left| left > DENTRY_TTL + REPLY_DELIVERY_DELAY_MAX);
         let may_use = is_leased
             && !self.kernel_cache.fuse_node_table.has_several_node_ids(dir)
             && self.kernel_cache.dentry_state_by_dir.try_allow_caching(dir, Instant::now());
@@ -283,8 +282,8 @@ impl CacheableReplyGuard<'_> {
 impl AttrReplyGuard<'_> {
     /// Returns how long the kernel may cache the dentry `name` of `dir`. For FUSE replies that
     /// carry a name as well as attributes, such as the reply to LOOKUP.
-    pub(crate) fn name_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Duration {
-        self.reply_guard.name_ttl(dir, name, inode)
+    pub(crate) fn dentry_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Duration {
+        self.invalidation_guard.dentry_ttl(dir, name, inode)
     }
 }
 
@@ -306,7 +305,7 @@ mod tests {
         let (all, dir, now) = (DentryCacheStateByDir::default(), InodeId(7), Instant::now());
         assert_eq!(all.record_invalidation(&[dir], true, now), None, "the kernel never got a name");
         assert!(all.try_allow_caching(dir, now));
-        let expires_at = now + DENTRY_TTL + KERNEL_TTL_START_DELAY_MAX;
+        let expires_at = now + DENTRY_TTL + REPLY_DELIVERY_DELAY_MAX;
         assert_eq!(all.record_invalidation(&[InodeId(8), dir], false, now), Some(expires_at));
         assert!(all.try_allow_caching(dir, now), "nobody else has changed it");
         assert_eq!(all.record_invalidation(&[dir], true, now), Some(expires_at));
@@ -319,19 +318,19 @@ mod tests {
             !all.try_allow_caching(dir, expires_at),
             "others change the directory: names have no lifetime"
         );
-        assert!(all.try_allow_caching(dir, expires_at + DENTRY_CACHING_COOLDOWN));
+        assert!(all.try_allow_caching(dir, expires_at + UNCACHED_TIME_AFTER_DIR_CHANGE));
     }
 
     #[test]
     fn directories_are_bounded() {
         let (all, now) = (DentryCacheStateByDir::default(), Instant::now());
-        for n in 0..DENTRY_TRACKED_DIRS_MAX as u64 {
+        for n in 0..DIRS_WITH_CACHED_DENTRIES_MAX as u64 {
             assert!(all.try_allow_caching(InodeId(n), now));
         }
-        let next = InodeId(DENTRY_TRACKED_DIRS_MAX as u64);
+        let next = InodeId(DIRS_WITH_CACHED_DENTRIES_MAX as u64);
         assert!(!all.try_allow_caching(next, now), "the limit is reached");
         assert!(
-            all.try_allow_caching(next, now + DENTRY_TTL + KERNEL_TTL_START_DELAY_MAX),
+            all.try_allow_caching(next, now + DENTRY_TTL + REPLY_DELIVERY_DELAY_MAX),
             "the other names have expired"
         );
         assert_eq!(all.lock().len(), 1);

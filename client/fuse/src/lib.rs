@@ -17,9 +17,9 @@
 //! The FUSE thread that reads a request also starts it. If the result isn't ready at once, a tokio
 //! task continues and replies later. So a read that waits for S3 blocks no other request.
 //!
-//! [`mount`] serves a mount in this process. With a supervisor ([`supervise`], [`SupervisorLink`])
-//! the mount outlives the process that serves it. The two processes exchange messages through
-//! `link.rs`, and `processes.rs` finds them.
+//! [`mount`] serves a mount in this process. With a supervisor ([`run_mount_supervisor`],
+//! [`SupervisorLink`]) the mount outlives the process that serves it. The two processes exchange
+//! messages through `link.rs`, and `processes.rs` finds them.
 
 mod answer;
 mod connection;
@@ -51,15 +51,15 @@ pub use mount::{
 };
 pub use stats::{FuseRequestMeter, FuseRequestStats, LATENCY_BUCKET_BOUNDS_US, MountStats};
 pub use supervisor::{
-    MountHandover, MountProcessRole, SupervisorLink, exec_as_mount_supervisor, supervise,
-    upgrade_mount_server,
+    MountHandover, MountProcessRole, SupervisorLink, exec_as_mount_supervisor,
+    run_mount_supervisor, upgrade_mount_server,
 };
 
 /// The parts of this crate that an external mounter, such as the CSI driver, needs. That program
 /// mounts /dev/fuse itself, keeps the descriptors, and passes them to `ebb mount --fd`.
 pub mod driver {
     pub use crate::link::SeqpacketSocket;
-    pub use crate::mount::{mount_dev_fuse, mount_table, raise_readahead};
+    pub use crate::mount::{mount_dev_fuse, mount_table, raise_kernel_readahead_limit};
     pub use crate::mountinfo::MountTableEntry;
-    pub use crate::supervisor::{PREVIOUS_SERVER_KILLED_ENV_VAR, is_fuse_device_mounted};
+    pub use crate::supervisor::{UNSEEN_SERVER_IS_DEAD_ENV_VAR, is_fuse_device_mounted};
 }

@@ -143,7 +143,7 @@ impl SeqpacketSocket {
     }
 
     /// Sets the time after which [`Self::receive`] gives up. `None`: no timeout.
-    pub fn set_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
+    pub fn set_receive_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         Ok(net::sockopt::set_socket_timeout(&self.0, net::sockopt::Timeout::Recv, timeout)?)
     }
 

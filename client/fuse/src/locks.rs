@@ -36,7 +36,7 @@ impl MountState {
             // The previous owner of the lock may have written to the file.
             self.preloader.stop_preload(inode).await;
             self.kernel_cache.invalidate_pages(inode).await;
-            self.kernel_file_versions.record_pages_dropped(&attr);
+            self.kernel_file_versions.confirm_page_drop_by_lock(&attr);
         }
         Ok(())
     }

@@ -42,14 +42,14 @@ const RANDOM_READS_TO_START_PRELOAD: u32 = 8;
 /// page. The kernel reads less if the program has declared random access, as databases do. So
 /// database files are not preloaded whole.
 const LARGE_RANDOM_READ_BYTES_MIN: u32 = 64 << 10;
-/// Maximum number of entries in `next_split_model_file_by_inode`. A large machine-learning model is
+/// Maximum number of entries in `next_ml_model_part_by_inode`. A large machine-learning model is
 /// often split into numbered files (`model-00001-of-00004…`). For each such file, that map
 /// remembers the name of the next one, for prefetching.
-const SPLIT_MODEL_FILES_TRACKED_MAX: usize = 4_096;
+const TRACKED_ML_MODEL_PARTS_MAX: usize = 4_096;
 
 /// A large file that is open for reading, and that the mount may preload whole into the kernel's
 /// page cache. The file's reads are tracked here to decide that.
-struct PreloadCandidateFile {
+struct PageCachePreloadCandidate {
     size: u64,
     handles: Vec<FileHandle>,
     /// The file offset at which the kernel's last read of this file ended. A read that starts far
@@ -59,20 +59,20 @@ struct PreloadCandidateFile {
     /// Whether the mount has already tried to preload this whole file into the kernel's page cache.
     /// There is no second try until an open finds that the file has changed.
     was_preload_tried: bool,
-    preload: Option<Arc<FilePreload>>,
+    page_cache_preload: Option<Arc<PageCachePreload>>,
 }
 
 /// The state of a mount's preloads, which fetch whole machine-learning model files into the
 /// kernel's page cache.
 pub(crate) struct PageCachePreloader {
-    candidates: Mutex<HashMap<InodeId, PreloadCandidateFile>>,
+    candidates: Mutex<HashMap<InodeId, PageCachePreloadCandidate>>,
     /// For each file of a model that is split into several files: the directory and the name of the
     /// next file.
-    next_split_model_file_by_inode: Mutex<HashMap<InodeId, (InodeId, Vec<u8>)>>,
+    next_ml_model_part_by_inode: Mutex<HashMap<InodeId, (InodeId, Vec<u8>)>>,
     block_fetch_permits: Arc<Semaphore>,
     /// The total size of the files that are being preloaded now, in bytes.
     active_preload_bytes: AtomicU64,
-    page_cache_write_locks: Arc<PageCacheWriteLocks>,
+    in_flight_stores: Arc<InFlightPageCacheStores>,
 }
 
 /// Tracks the mount's writes into the kernel's page cache (FUSE_NOTIFY_STORE) that are in flight.
@@ -81,16 +81,16 @@ pub(crate) struct PageCachePreloader {
 /// several writes can run concurrently. Taking the lock in exclusive mode waits until all of them
 /// have ended.
 #[derive(Default)]
-struct PageCacheWriteLocks(Mutex<HashMap<InodeId, Weak<RwLock<()>>>>);
+struct InFlightPageCacheStores(Mutex<HashMap<InodeId, Weak<RwLock<()>>>>);
 
-impl PageCacheWriteLocks {
+impl InFlightPageCacheStores {
     /// Registers a write into the file's page cache (FUSE_NOTIFY_STORE) as in flight, until the
     /// returned guard is dropped.
     ///
     /// After getting the guard and before writing, the caller must check that its data is still
     /// current. Code that makes the data outdated waits only for writes that are already
     /// registered.
-    async fn begin_write(&self, inode: InodeId) -> OwnedRwLockReadGuard<()> {
+    async fn begin_notify_store(&self, inode: InodeId) -> OwnedRwLockReadGuard<()> {
         let of_file = {
             let mut all = lock(&self.0);
             all.retain(|_, of_file| of_file.strong_count() > 0);
@@ -102,8 +102,8 @@ impl PageCacheWriteLocks {
     }
 
     /// Waits until the mount has finished all FUSE_NOTIFY_STORE writes into this file's page cache
-    /// that were registered with `begin_write`.
-    async fn wait_for_writes(&self, inode: InodeId) {
+    /// that were registered with `begin_notify_store`.
+    async fn wait_for_notify_stores(&self, inode: InodeId) {
         let Some(of_file) = lock(&self.0).get(&inode).and_then(Weak::upgrade) else { return };
         drop(of_file.write().await);
     }
@@ -114,11 +114,11 @@ struct PreloadBlock {
     /// The byte ranges in this 1 MiB block for which the kernel has sent a FUSE read. The kernel
     /// keeps these pages locked until the read's reply fills them. So the mount must skip these
     /// ranges when it stores the fetched block in the page cache.
-    ranges_kernel_is_reading: Vec<Range<u64>>,
+    kernel_read_byte_ranges: Vec<Range<u64>>,
 }
 
 #[derive(Default)]
-struct PreloadProgress {
+struct PageCachePreloadProgress {
     in_flight_by_block: BTreeMap<u64, PreloadBlock>,
     /// The index of the next 1 MiB block to fetch, while the whole file is loaded into the page
     /// cache from start to end. All lower blocks were already requested, and so were the higher
@@ -127,16 +127,16 @@ struct PreloadProgress {
     blocks_requested_out_of_order: BTreeSet<u64>,
 }
 
-struct FilePreload {
+struct PageCachePreload {
     /// The FUSE node id of the file. The fetched blocks are written into the kernel's page cache of
     /// this node.
     fuse_node_id: u64,
     file_size: u64,
     reader: NoReadaheadReader,
     fuse_connection: Arc<Connection>,
-    progress: Mutex<PreloadProgress>,
+    progress: Mutex<PageCachePreloadProgress>,
     is_stopped: AtomicBool,
-    page_cache_write_locks: Arc<PageCacheWriteLocks>,
+    in_flight_stores: Arc<InFlightPageCacheStores>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -145,19 +145,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Default for PageCachePreloader {
     fn default() -> Self {
-        let (
-            candidates,
-            next_split_model_file_by_inode,
-            active_preload_bytes,
-            page_cache_write_locks,
-        ) = Default::default();
+        let (candidates, next_ml_model_part_by_inode, active_preload_bytes, in_flight_stores) =
+            Default::default();
         let block_fetch_permits = Arc::new(Semaphore::new(PRELOAD_BLOCKS_IN_FLIGHT_MAX));
         Self {
             candidates,
-            next_split_model_file_by_inode,
+            next_ml_model_part_by_inode,
             active_preload_bytes,
             block_fetch_permits,
-            page_cache_write_locks,
+            in_flight_stores,
         }
     }
 }
@@ -165,15 +161,15 @@ impl Default for PageCachePreloader {
 impl PageCachePreloader {
     /// If `name` looks like one file of a split model (`model-00001-of-00004…`), remembers the name
     /// of the next file, for prefetching it later.
-    pub(crate) fn record_split_model_file(&self, a: &Attr, dir: InodeId, name: &[u8]) {
+    pub(crate) fn remember_next_ml_model_part(&self, a: &Attr, dir: InodeId, name: &[u8]) {
         if let Some(next) =
-            (a.size >= PRELOADED_FILE_BYTES_MIN).then(|| next_split_model_file_name(name)).flatten()
+            (a.size >= PRELOADED_FILE_BYTES_MIN).then(|| next_ml_model_part_name(name)).flatten()
         {
-            let mut shards = lock(&self.next_split_model_file_by_inode);
-            if shards.len() >= SPLIT_MODEL_FILES_TRACKED_MAX {
-                shards.clear();
+            let mut next_parts = lock(&self.next_ml_model_part_by_inode);
+            if next_parts.len() >= TRACKED_ML_MODEL_PARTS_MAX {
+                next_parts.clear();
             }
-            shards.insert(a.inode, (dir, next));
+            next_parts.insert(a.inode, (dir, next));
         }
     }
 
@@ -193,13 +189,13 @@ impl PageCachePreloader {
             self.stop_preload(a.inode).await;
         }
         if !writes && a.size >= PRELOADED_FILE_BYTES_MIN {
-            let new = || PreloadCandidateFile {
+            let new = || PageCachePreloadCandidate {
                 size: 0,
                 handles: Vec::new(),
                 last_read_end_offset: 0,
                 random_read_count: 0,
                 was_preload_tried: false,
-                preload: None,
+                page_cache_preload: None,
             };
             let mut files = lock(&self.candidates);
             let large_file = files.entry(a.inode).or_insert_with(new);
@@ -219,7 +215,7 @@ impl PageCachePreloader {
         if is_last {
             self.stop_preload(inode).await;
             lock(&self.candidates).retain(|_, large_file| {
-                !large_file.handles.is_empty() || large_file.preload.is_some()
+                !large_file.handles.is_empty() || large_file.page_cache_preload.is_some()
             });
         }
     }
@@ -227,14 +223,15 @@ impl PageCachePreloader {
     /// Stops preloading the file. After this returns, no bytes that were fetched earlier reach the
     /// kernel's page cache.
     pub(crate) async fn stop_preload(&self, inode: InodeId) {
-        let Some(stream) = lock(&self.candidates).get(&inode).and_then(|w| w.preload.clone())
+        let Some(preload) =
+            lock(&self.candidates).get(&inode).and_then(|w| w.page_cache_preload.clone())
         else {
-            return self.page_cache_write_locks.wait_for_writes(inode).await;
+            return self.in_flight_stores.wait_for_notify_stores(inode).await;
         };
-        stream.is_stopped.store(true, SeqCst);
-        self.page_cache_write_locks.wait_for_writes(inode).await;
+        preload.is_stopped.store(true, SeqCst);
+        self.in_flight_stores.wait_for_notify_stores(inode).await;
         if let Some(large_file) = lock(&self.candidates).get_mut(&inode) {
-            large_file.preload.take_if(|now| Arc::ptr_eq(now, &stream));
+            large_file.page_cache_preload.take_if(|now| Arc::ptr_eq(now, &preload));
         }
     }
 }
@@ -254,7 +251,7 @@ impl MountState {
         // O_DIRECT reads bypass the page cache. So they don't start loading the whole file into the
         // page cache, and don't use the blocks that such a load is fetching.
         let is_direct = io.open_flags & libc::O_DIRECT != 0;
-        let (mut stream, mut is_candidate, mut has_enough_random_reads) = (None, false, false);
+        let (mut preload, mut is_candidate, mut has_enough_random_reads) = (None, false, false);
         if let Some(large_file) =
             lock(&self.preloader.candidates).get_mut(&inode).filter(|_| !is_direct)
         {
@@ -262,13 +259,14 @@ impl MountState {
                 && io.offset.abs_diff(large_file.last_read_end_offset) > 4 * PRELOAD_BLOCK_BYTES;
             (large_file.last_read_end_offset, large_file.random_read_count) =
                 (range.end, large_file.random_read_count.saturating_add(is_out_of_order.into()));
-            (stream, is_candidate) = (large_file.preload.clone(), !large_file.was_preload_tried);
+            (preload, is_candidate) =
+                (large_file.page_cache_preload.clone(), !large_file.was_preload_tried);
             has_enough_random_reads = is_candidate
                 && is_out_of_order
                 && large_file.random_read_count == RANDOM_READS_TO_START_PRELOAD;
         }
-        if let Some(stream) = stream.filter(|stream| stream.fuse_node_id == node)
-            && let Some(bytes) = stream.read(range).await
+        if let Some(preload) = preload.filter(|preload| preload.fuse_node_id == node)
+            && let Some(bytes) = preload.read(range).await
         {
             return Ok(bytes);
         }
@@ -295,8 +293,9 @@ impl MountState {
             return;
         };
         let mut files = lock(&self.preloader.candidates);
-        let Some(large_file) =
-            files.get_mut(&inode).filter(|w| !w.was_preload_tried && w.preload.is_none())
+        let Some(large_file) = files
+            .get_mut(&inode)
+            .filter(|w| !w.was_preload_tried && w.page_cache_preload.is_none())
         else {
             return;
         };
@@ -306,32 +305,32 @@ impl MountState {
         let size = large_file.size;
         let fits = |streamed: u64| streamed.checked_add(size).filter(|all| *all <= bytes_max);
         // Check that the file is unmodified while holding the `candidates` lock, and register the
-        // new `FilePreload` under the same lock. So an open for writing that comes after the check
-        // is sure to find the `FilePreload`, and stops it.
-        if !reader.is_unmodified_at_size(size)
+        // new `PageCachePreload` under the same lock. So an open for writing that comes after the
+        // check is sure to find the `PageCachePreload`, and stops it.
+        if !reader.has_size_and_no_local_writer(size)
             || self.preloader.active_preload_bytes.fetch_update(SeqCst, SeqCst, fits).is_err()
         {
             return;
         }
         let (progress, is_stopped) = Default::default();
         let fuse_connection = Arc::clone(&self.kernel_cache.connection);
-        let page_cache_write_locks = Arc::clone(&self.preloader.page_cache_write_locks);
-        let stream = Arc::new(FilePreload {
+        let in_flight_stores = Arc::clone(&self.preloader.in_flight_stores);
+        let preload = Arc::new(PageCachePreload {
             fuse_node_id,
             file_size: size,
             reader,
             fuse_connection,
             progress,
             is_stopped,
-            page_cache_write_locks,
+            in_flight_stores,
         });
-        large_file.preload = Some(Arc::clone(&stream));
+        large_file.page_cache_preload = Some(Arc::clone(&preload));
         let s = Arc::clone(self);
         self.runtime.spawn(async move {
-            stream.fetch_blocks_in_order(&s.preloader.block_fetch_permits).await;
+            preload.fetch_blocks_in_order(&s.preloader.block_fetch_permits).await;
             s.preloader.active_preload_bytes.fetch_sub(size, SeqCst);
-            let next = lock(&s.preloader.next_split_model_file_by_inode).get(&inode).cloned();
-            if let Some((dir, name)) = next.filter(|_| !stream.is_stopped.load(SeqCst))
+            let next = lock(&s.preloader.next_ml_model_part_by_inode).get(&inode).cloned();
+            if let Some((dir, name)) = next.filter(|_| !preload.is_stopped.load(SeqCst))
                 && let Err(e) = s.prefetch_to_data_nodes(dir, &name).await
             {
                 tracing::debug!(error = %e, "could not fetch a model's next shard");
@@ -348,8 +347,8 @@ impl MountState {
     ///
     /// Does nothing if the file is open for writing, because a mapping may have changed that byte.
     pub(crate) async fn extend_kernel_file_size(&self, file: &Attr, last_byte: u8) {
-        let _storing = self.preloader.page_cache_write_locks.begin_write(file.inode).await;
-        if !self.fs.has_writer(file.inode) {
+        let _storing = self.preloader.in_flight_stores.begin_notify_store(file.inode).await;
+        if !self.fs.has_local_writer(file.inode) {
             let connection = Arc::clone(&self.kernel_cache.connection);
             let (node, at) = (current_fuse_node_id(file), file.size - 1);
             // Write into the page cache from a blocking thread, because that write can block. If a
@@ -376,7 +375,7 @@ impl MountState {
     }
 }
 
-impl FilePreload {
+impl PageCachePreload {
     /// Starts to fetch each 1 MiB block of the file in order, to fill the kernel's page cache.
     /// `block_permits` limits the number of fetches in flight. Returns when the last fetch has
     /// started, or when `is_stopped` is set.
@@ -386,11 +385,11 @@ impl FilePreload {
             if self.is_stopped.load(SeqCst) {
                 return;
             }
-            let mut blocks = lock(&self.progress);
-            if !blocks.blocks_requested_out_of_order.remove(&number) {
-                self.start_block_fetch(&mut blocks, number, Some(permit));
+            let mut progress = lock(&self.progress);
+            if !progress.blocks_requested_out_of_order.remove(&number) {
+                self.start_block_fetch(&mut progress, number, Some(permit));
             }
-            blocks.next_sequential_block = number + 1;
+            progress.next_sequential_block = number + 1;
         }
     }
 
@@ -403,52 +402,52 @@ impl FilePreload {
     /// kernel has sent a FUSE read meanwhile, because that read's reply fills those pages.
     fn start_block_fetch(
         self: &Arc<Self>,
-        blocks: &mut PreloadProgress,
+        progress: &mut PageCachePreloadProgress,
         number: u64,
         permit: Option<OwnedSemaphorePermit>,
     ) {
-        let (reader, range, stream) =
+        let (reader, range, preload) =
             (self.reader.clone(), self.block_byte_range(number), Arc::clone(self));
         let fetch = {
             let range = range.clone();
             async move { reader.read(range).await }.boxed().shared()
         };
-        blocks.in_flight_by_block.insert(
+        progress.in_flight_by_block.insert(
             number,
-            PreloadBlock { fetch_future: fetch.clone(), ranges_kernel_is_reading: Vec::new() },
+            PreloadBlock { fetch_future: fetch.clone(), kernel_read_byte_ranges: Vec::new() },
         );
         tokio::spawn(async move {
             let bytes =
                 fetch.await.ok().filter(|bytes| bytes.len() as u64 == range.end - range.start);
-            let storing = stream
-                .page_cache_write_locks
-                .begin_write(InodeId::from_st_ino(stream.fuse_node_id))
+            let storing = preload
+                .in_flight_stores
+                .begin_notify_store(InodeId::from_st_ino(preload.fuse_node_id))
                 .await;
             // Write into the page cache from a blocking thread, because that write can block. If a
             // FUSE read of the same pages is pending, the kernel waits until this process has
             // answered that read.
             tokio::task::spawn_blocking(move || {
-                let kernel_read_ranges = lock(&stream.progress)
+                let kernel_read_ranges = lock(&preload.progress)
                     .in_flight_by_block
                     .get(&number)
-                    .map(|block| block.ranges_kernel_is_reading.clone());
+                    .map(|block| block.kernel_read_byte_ranges.clone());
                 let store = |bytes: Bytes| {
                     subtract_ranges(range.clone(), kernel_read_ranges.unwrap_or_default())
                         .into_iter()
                         .all(|part| {
                             let bytes = &bytes[(part.start - range.start) as usize
                                 ..(part.end - range.start) as usize];
-                            stream.fuse_connection.device.try_store_in_page_cache(
-                                stream.fuse_node_id,
+                            preload.fuse_connection.device.try_store_in_page_cache(
+                                preload.fuse_node_id,
                                 part.start,
                                 bytes,
                             )
                         })
                 };
-                if stream.is_stopped.load(SeqCst) || !bytes.is_some_and(store) {
-                    stream.is_stopped.store(true, SeqCst);
+                if preload.is_stopped.load(SeqCst) || !bytes.is_some_and(store) {
+                    preload.is_stopped.store(true, SeqCst);
                 }
-                lock(&stream.progress).in_flight_by_block.remove(&number);
+                lock(&preload.progress).in_flight_by_block.remove(&number);
                 drop((storing, permit));
             });
         });
@@ -468,18 +467,18 @@ impl FilePreload {
         }
         let mut parts = Vec::new();
         {
-            let mut blocks = lock(&self.progress);
+            let mut progress = lock(&self.progress);
             for number in range.start / PRELOAD_BLOCK_BYTES..range.end.div_ceil(PRELOAD_BLOCK_BYTES)
             {
                 let whole = self.block_byte_range(number);
                 let part = range.start.max(whole.start)..range.end.min(whole.end);
-                if number >= blocks.next_sequential_block
-                    && blocks.blocks_requested_out_of_order.insert(number)
+                if number >= progress.next_sequential_block
+                    && progress.blocks_requested_out_of_order.insert(number)
                 {
-                    self.start_block_fetch(&mut blocks, number, None);
+                    self.start_block_fetch(&mut progress, number, None);
                 }
-                let fetch = blocks.in_flight_by_block.get_mut(&number).map(|block| {
-                    block.ranges_kernel_is_reading.push(part.clone());
+                let fetch = progress.in_flight_by_block.get_mut(&number).map(|block| {
+                    block.kernel_read_byte_ranges.push(part.clone());
                     block.fetch_future.clone()
                 });
                 parts.push(async move {
@@ -497,7 +496,7 @@ impl FilePreload {
         let is_whole = bytes.len() as u64 == range.end - range.start;
         (is_whole
             || range.start + bytes.len() as u64 == self.file_size
-                && self.reader.is_unmodified_at_size(self.file_size))
+                && self.reader.has_size_and_no_local_writer(self.file_size))
         .then_some(bytes)
     }
 }
@@ -531,7 +530,7 @@ fn is_mmapped_by_thread(thread: u32, inode: InodeId) -> bool {
 
 /// The name of a split model's next file, given a name such as `model-00001-of-00004.safetensors`.
 /// `None` for the last file, and for other names.
-fn next_split_model_file_name(name: &[u8]) -> Option<Vec<u8>> {
+fn next_ml_model_part_name(name: &[u8]) -> Option<Vec<u8>> {
     let (before, after) = str::from_utf8(name).ok()?.rsplit_once("-of-")?;
     let stem = before.trim_end_matches(|c: char| c.is_ascii_digit());
     let (digits, all) = (&before[stem.len()..], after.split(|c: char| !c.is_ascii_digit()).next()?);
@@ -550,7 +549,9 @@ fn available_memory_bytes() -> u64 {
     let machine = read("/proc/meminfo".as_ref()).lines().find_map(|line| {
         line.strip_prefix("MemAvailable:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
     });
-    ebb_http::metrics::memory_limit().unwrap_or(u64::MAX).min(machine.unwrap_or(0) << 10)
+    ebb_http::metrics::cgroup_memory_limit_bytes()
+        .unwrap_or(u64::MAX)
+        .min(machine.unwrap_or(0) << 10)
 }
 
 #[cfg(test)]
@@ -560,7 +561,7 @@ mod tests {
     #[test]
     fn a_shard_is_followed_by_the_next_number() {
         let next = |name: &str| {
-            next_split_model_file_name(name.as_bytes()).map(|n| String::from_utf8(n).expect("text"))
+            next_ml_model_part_name(name.as_bytes()).map(|n| String::from_utf8(n).expect("text"))
         };
         assert_eq!(
             next("model-00009-of-00012.safetensors").as_deref(),

@@ -141,7 +141,7 @@ const READAHEAD_KIB: u32 = 1024;
 const STATS_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the mount's server process waits, after it has unmounted, for programs to close their
 /// remaining files.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const UNMOUNT_OPEN_FILES_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the mount's server process keeps trying to send its queued metadata changes after an
 /// unmount, while the cluster is unreachable.
 const QUEUED_CHANGES_DRAIN_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -189,17 +189,17 @@ pub async fn mount(
 pub(crate) async fn serve_until_unmounted(
     mut session: FuseSession,
     fs: &FileSystem,
-    place: &MountIdentity,
+    identity: &MountIdentity,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), MountError> {
-    let path = place.path();
+    let path = identity.path();
     let failed = |error| MountError::Serve { path: path.to_owned(), error };
-    raise_readahead(&place.device);
+    raise_kernel_readahead_limit(&identity.device);
     tracing::info!(path = %path.display(), "mounted");
     let mut shutdown = std::pin::pin!(shutdown);
     tokio::select! {
         end = session.wait_for_unmount() => {
-            sync(fs).await;
+            sync_all_and_log_error(fs).await;
             // The client may still have queued changes, such as newly created small files. Keep
             // sending them for a long time, even through an outage: programs have already closed
             // their files, so no system call is left that could report a loss.
@@ -216,24 +216,24 @@ pub(crate) async fn serve_until_unmounted(
         }
         () = &mut shutdown => {}
     }
-    let target = place.clone();
+    let target = identity.clone();
     let unmounted = tokio::task::spawn_blocking(move || unmount_if_still_mounted(&target)).await;
-    sync(fs).await;
+    sync_all_and_log_error(fs).await;
     unmounted
         .map_err(|e| MountError::Unmount { path: path.to_owned(), error: io::Error::other(e) })??;
     // A file that is still open keeps the FUSE connection alive after the unmount. After the
     // timeout this process ends anyway, and that file's program gets ENOTCONN.
-    match tokio::time::timeout(STOP_TIMEOUT, session.wait_for_unmount()).await {
+    match tokio::time::timeout(UNMOUNT_OPEN_FILES_TIMEOUT, session.wait_for_unmount()).await {
         Ok(end) => end.map_err(failed)?,
         Err(_) => {
             tracing::warn!(path = %path.display(), "files are still open; their programs get ENOTCONN from now on")
         }
     }
-    sync(fs).await;
+    sync_all_and_log_error(fs).await;
     Ok(())
 }
 
-pub(crate) async fn sync(fs: &FileSystem) {
+pub(crate) async fn sync_all_and_log_error(fs: &FileSystem) {
     if let Err(e) = fs.sync_all().await {
         tracing::error!(error = %e, "some written data could not be flushed");
     }
@@ -313,10 +313,10 @@ fn is_hung_on_dead_server(path: &Path) -> bool {
 
 /// Aborts a mount's FUSE connection, no matter which process has /dev/fuse open. All calls on the
 /// mount fail from now on.
-pub(crate) fn abort_fuse_connection(place: &MountIdentity) {
-    let (path, number) = (place.path(), place.device.trim_start_matches("0:"));
+pub(crate) fn abort_fuse_connection(identity: &MountIdentity) {
+    let (path, number) = (identity.path(), identity.device.trim_start_matches("0:"));
     if std::fs::write(format!("/sys/fs/fuse/connections/{number}/abort"), "1").is_err()
-        && place.is_still_mounted()
+        && identity.is_still_mounted()
         && mountinfo::find_mount_at(path).is_some_and(|mounted| mounted.fs_type == FS_TYPE)
     {
         // A forced unmount aborts the FUSE connection. Open the mount point first, which makes the
@@ -342,7 +342,7 @@ pub fn check_dev_fuse_access() -> Result<(), MountError> {
 /// Opens /dev/fuse, mounts it at the absolute path `path`, and returns its descriptor.
 pub fn mount_dev_fuse(config: &MountConfig, path: &Path) -> Result<OwnedFd, MountError> {
     let mounted = match nix::unistd::geteuid().is_root() {
-        true => mount_directly(config, path),
+        true => mount_as_root(config, path),
         false => mount_as_user(config, path),
     };
     mounted.map_err(|error| MountError::Mount { path: path.to_owned(), error })
@@ -370,7 +370,7 @@ fn mount_as_user(config: &MountConfig, path: &Path) -> io::Result<OwnedFd> {
 }
 
 /// Calls mount(2) with a new connection to /dev/fuse.
-fn mount_directly(config: &MountConfig, path: &Path) -> io::Result<OwnedFd> {
+fn mount_as_root(config: &MountConfig, path: &Path) -> io::Result<OwnedFd> {
     let device = std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse")?;
     let (uid, gid) = (nix::unistd::getuid(), nix::unistd::getgid());
     let mut options = format!(
@@ -403,10 +403,10 @@ pub fn remount(path: &Path, read_only: bool) -> Result<(), MountError> {
         .map_err(|e| MountError::Remount { path: path.to_owned(), error: e.into() })
 }
 
-/// Unmounts the mount that `place` identifies. Does nothing if the mount point no longer shows this
-/// mount, so that another mount at the same path is left alone.
-pub(crate) fn unmount_if_still_mounted(place: &MountIdentity) -> Result<(), MountError> {
-    if place.is_still_mounted() { unmount(place.path()) } else { Ok(()) }
+/// Unmounts the mount that `identity` identifies. Does nothing if the mount point no longer shows
+/// this mount, so that another mount at the same path is left alone.
+pub(crate) fn unmount_if_still_mounted(identity: &MountIdentity) -> Result<(), MountError> {
+    if identity.is_still_mounted() { unmount(identity.path()) } else { Ok(()) }
 }
 
 /// Unmounts `path`. A mount in use is detached: it disappears from the tree at once, and ends when
@@ -437,7 +437,7 @@ pub fn unmount(path: &Path) -> Result<(), MountError> {
 /// Raises the kernel's readahead for the mount with this device number (`major:minor`), through
 /// sysfs, which needs root. FUSE's own negotiation allows only 128 KiB. If this fails, the mount
 /// works with smaller reads.
-pub fn raise_readahead(device: &str) {
+pub fn raise_kernel_readahead_limit(device: &str) {
     let file = format!("/sys/class/bdi/{device}/read_ahead_kb");
     if let Err(e) = std::fs::write(&file, READAHEAD_KIB.to_string()) {
         tracing::debug!(file, error = %e, "cannot change the kernel's readahead");

@@ -38,7 +38,7 @@ struct DirNodeHashBucket {
 /// Tracks the FUSE node ids of the directories that the kernel knows, with each node's parent.
 #[derive(Debug, Default)]
 pub(crate) struct FuseNodeTable {
-    hash_buckets: Mutex<HashMap<u64, DirNodeHashBucket>>,
+    hash_buckets_by_index: Mutex<HashMap<u64, DirNodeHashBucket>>,
     mount_journal: MountJournalWriter,
 }
 
@@ -46,8 +46,11 @@ pub(crate) struct FuseNodeTable {
 /// number. An alias makes the kernel treat the inode as a new one. So a directory that another
 /// client has moved can get a new parent, and a file whose S3 object was replaced gets an empty
 /// page cache.
-fn possible_node_ids(inode: InodeId) -> impl Iterator<Item = u64> {
-    [inode.to_st_ino()].into_iter().chain(inode.st_ino_aliases()).take(FUSE_NODE_IDS_PER_INODE_MAX)
+fn possible_fuse_node_ids(inode: InodeId) -> impl Iterator<Item = u64> {
+    [inode.to_st_ino()]
+        .into_iter()
+        .chain(inode.noncanonical_st_ino_encodings())
+        .take(FUSE_NODE_IDS_PER_INODE_MAX)
 }
 
 /// Returns the FUSE node id of an inode that is not a directory. The id changes each time another
@@ -55,7 +58,7 @@ fn possible_node_ids(inode: InodeId) -> impl Iterator<Item = u64> {
 /// the new object.
 pub(crate) fn current_fuse_node_id(a: &Attr) -> u64 {
     let replaced = a.object_lineage.0.saturating_sub(1) as usize;
-    possible_node_ids(a.inode)
+    possible_fuse_node_ids(a.inode)
         .nth(replaced % FUSE_NODE_IDS_PER_INODE_MAX)
         .unwrap_or(a.inode.to_st_ino())
 }
@@ -63,11 +66,11 @@ pub(crate) fn current_fuse_node_id(a: &Attr) -> u64 {
 /// Returns the FUSE node ids that a file has had so far. The file gets a new id each time another
 /// writer replaces its S3 object. `lineage` is the number of the file's current object, and rises
 /// with each replacement. If `lineage` is `None`, returns all node ids that the file can have.
-pub(crate) fn node_ids_up_to_lineage(
+pub(crate) fn fuse_node_ids_used_so_far(
     inode: InodeId,
     lineage: Option<Lineage>,
 ) -> impl Iterator<Item = u64> {
-    possible_node_ids(inode)
+    possible_fuse_node_ids(inode)
         .take(lineage.map_or(FUSE_NODE_IDS_PER_INODE_MAX, |lineage| lineage.0.max(1) as usize))
 }
 
@@ -91,9 +94,9 @@ impl DirNodeHashBucket {
         Some(self.fuse_nodes.remove(at))
     }
 
-    fn write_to_journal(&mut self, notes: &MountJournalWriter) {
-        notes.write_record(&mut self.takeover_note, || {
-            MountJournalRecord::Nodes(self.fuse_nodes.clone())
+    fn write_to_mount_journal(&mut self, mount_journal: &MountJournalWriter) {
+        mount_journal.write_record(&mut self.takeover_note, || {
+            MountJournalRecord::DirNodes(self.fuse_nodes.clone())
         });
         self.takeover_note.take_if(|_| self.fuse_nodes.is_empty());
     }
@@ -101,22 +104,24 @@ impl DirNodeHashBucket {
 
 impl FuseNodeTable {
     pub(crate) fn new(mount_journal: MountJournalWriter) -> Self {
-        Self { hash_buckets: Mutex::default(), mount_journal }
+        Self { hash_buckets_by_index: Mutex::default(), mount_journal }
     }
 
     fn lock_hash_buckets(&self) -> MutexGuard<'_, HashMap<u64, DirNodeHashBucket>> {
-        self.hash_buckets.lock().unwrap_or_else(PoisonError::into_inner)
+        self.hash_buckets_by_index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Restores a part of this table after the mount's server process was replaced. `nodes` has the
     /// directories of one hash bucket, which the previous process saved in the mount's
     /// crash-recovery journal.
-    pub(crate) fn restore_hash_bucket(&self, nodes: &[FuseDirNode], note: TakeoverNote) {
+    pub(crate) fn restore_bucket_from_journal(&self, nodes: &[FuseDirNode], note: TakeoverNote) {
         let nodes: Vec<_> =
             nodes.iter().map(|node| FuseDirNode { lookup_count: 1, ..*node }).collect();
-        if let Some(group) = nodes.first().map(|node| hash_bucket_index(node.inode)) {
-            self.lock_hash_buckets()
-                .insert(group, DirNodeHashBucket { fuse_nodes: nodes, takeover_note: Some(note) });
+        if let Some(bucket_index) = nodes.first().map(|node| hash_bucket_index(node.inode)) {
+            self.lock_hash_buckets().insert(
+                bucket_index,
+                DirNodeHashBucket { fuse_nodes: nodes, takeover_note: Some(note) },
+            );
         }
     }
 
@@ -127,8 +132,8 @@ impl FuseNodeTable {
     /// the kernel allows each node id only one parent.
     pub(crate) fn node_id_for_lookup(&self, inode: InodeId, parent_node_id: u64) -> u64 {
         let mut all = self.lock_hash_buckets();
-        let group = all.entry(hash_bucket_index(inode)).or_default();
-        if let Some(node) = group
+        let bucket = all.entry(hash_bucket_index(inode)).or_default();
+        if let Some(node) = bucket
             .fuse_nodes
             .iter_mut()
             .find(|n| (n.inode, n.parent_node_id) == (inode, parent_node_id))
@@ -136,25 +141,25 @@ impl FuseNodeTable {
             node.lookup_count += 1;
             return node.node_id;
         }
-        if group.fuse_nodes.len() >= NODES_PER_HASH_BUCKET_MAX {
+        if bucket.fuse_nodes.len() >= NODES_PER_HASH_BUCKET_MAX {
             let is_usual = |node: &FuseDirNode| node.node_id == node.inode.to_st_ino();
-            group.remove_oldest_matching(|all, node| {
+            bucket.remove_oldest_matching(|all, node| {
                 node.inode != inode && all.nodes_of_inode(node.inode).all(is_usual)
             });
         }
-        let free = possible_node_ids(inode)
-            .find(|number| group.nodes_of_inode(inode).all(|node| node.node_id != *number));
-        let oldest = group.remove_oldest_matching(|_, node| free.is_none() && node.inode == inode);
+        let free = possible_fuse_node_ids(inode)
+            .find(|number| bucket.nodes_of_inode(inode).all(|node| node.node_id != *number));
+        let oldest = bucket.remove_oldest_matching(|_, node| free.is_none() && node.inode == inode);
         let (node_id, lookups) = oldest
             .map_or((free.unwrap_or(inode.to_st_ino()), 0), |old| (old.node_id, old.lookup_count));
-        group.fuse_nodes.push(FuseDirNode {
+        bucket.fuse_nodes.push(FuseDirNode {
             inode,
             node_id,
             parent_node_id,
             lookup_count: lookups + 1,
             ..FuseDirNode::default()
         });
-        group.write_to_journal(&self.mount_journal);
+        bucket.write_to_mount_journal(&self.mount_journal);
         node_id
     }
 
@@ -162,28 +167,28 @@ impl FuseNodeTable {
     /// `from` to the parent `to`.
     pub(crate) fn record_parent_change(&self, inode: InodeId, from: u64, to: u64) {
         let mut all = self.lock_hash_buckets();
-        let Some(group) = all.get_mut(&hash_bucket_index(inode)) else { return };
-        for node in group.fuse_nodes.iter_mut().filter(|node| node.inode == inode) {
+        let Some(bucket) = all.get_mut(&hash_bucket_index(inode)) else { return };
+        for node in bucket.fuse_nodes.iter_mut().filter(|node| node.inode == inode) {
             node.parent_node_id = match node.parent_node_id {
                 parent if parent == from => to,
                 parent if parent == to => 0,
                 parent => parent,
             };
         }
-        group.write_to_journal(&self.mount_journal);
+        bucket.write_to_mount_journal(&self.mount_journal);
     }
 
-    /// Handles a FORGET: subtracts `lookups` from the look-up count of the FUSE node id `number`.
+    /// Handles a FORGET: subtracts `lookups` from the look-up count of the FUSE node id `node_id`.
     /// Returns whether the kernel now has no node of that inode left.
-    pub(crate) fn forget(&self, number: u64, lookups: u64) -> bool {
-        let (mut all, inode) = (self.lock_hash_buckets(), InodeId::from_st_ino(number));
-        let Some(group) = all.get_mut(&hash_bucket_index(inode)) else { return true };
-        if let Some(node) = group.fuse_nodes.iter_mut().find(|node| node.node_id == number) {
+    pub(crate) fn forget(&self, node_id: u64, lookups: u64) -> bool {
+        let (mut all, inode) = (self.lock_hash_buckets(), InodeId::from_st_ino(node_id));
+        let Some(bucket) = all.get_mut(&hash_bucket_index(inode)) else { return true };
+        if let Some(node) = bucket.fuse_nodes.iter_mut().find(|node| node.node_id == node_id) {
             node.lookup_count = node.lookup_count.saturating_sub(lookups);
-            group.fuse_nodes.retain(|node| node.lookup_count > 0);
-            group.write_to_journal(&self.mount_journal);
+            bucket.fuse_nodes.retain(|node| node.lookup_count > 0);
+            bucket.write_to_mount_journal(&self.mount_journal);
         }
-        group.nodes_of_inode(inode).next().is_none()
+        bucket.nodes_of_inode(inode).next().is_none()
     }
 
     /// The FUSE node ids under which the kernel may know an inode, the newest last.
@@ -192,13 +197,13 @@ impl FuseNodeTable {
         let nodes = all
             .get(&hash_bucket_index(inode))
             .into_iter()
-            .flat_map(|group| group.nodes_of_inode(inode));
+            .flat_map(|bucket| bucket.nodes_of_inode(inode));
         let numbers: Vec<_> = nodes.map(|node| node.node_id).collect();
         if numbers.is_empty() { vec![inode.to_st_ino()] } else { numbers }
     }
 
     /// The parent of a directory, if the kernel knows the directory under exactly one parent.
-    pub(crate) fn parent(&self, inode: InodeId) -> Option<InodeId> {
+    pub(crate) fn sole_parent_dir(&self, inode: InodeId) -> Option<InodeId> {
         let all = self.lock_hash_buckets();
         let mut parents = all
             .get(&hash_bucket_index(inode))?
@@ -212,11 +217,11 @@ impl FuseNodeTable {
     /// can still be answered after the directory is removed.
     pub(crate) fn record_dir_attr(&self, a: &Attr) {
         let (mut all, mut is_due) = (self.lock_hash_buckets(), a.nlink == 0);
-        let Some(group) = all.get_mut(&hash_bucket_index(a.inode)) else { return };
+        let Some(bucket) = all.get_mut(&hash_bucket_index(a.inode)) else { return };
         // Mark the directory as recently used, by moving it to the end of the list `fuse_nodes`.
         // When that list is full, entries are evicted from its front.
-        group.fuse_nodes.sort_by_key(|node| node.inode == a.inode);
-        for node in group.fuse_nodes.iter_mut().filter(|node| node.inode == a.inode) {
+        bucket.fuse_nodes.sort_by_key(|node| node.inode == a.inode);
+        for node in bucket.fuse_nodes.iter_mut().filter(|node| node.inode == a.inode) {
             // Only a change of mode, owner or volume is written to the journal at once. A
             // directory's timestamps change with each file created in it, which is not worth a
             // journal write.
@@ -225,7 +230,7 @@ impl FuseNodeTable {
             (node.last_known_attrs, node.volume) = (a.into(), a.volume);
         }
         if is_due {
-            group.write_to_journal(&self.mount_journal);
+            bucket.write_to_mount_journal(&self.mount_journal);
         }
     }
 
@@ -255,7 +260,7 @@ impl FuseNodeTable {
     pub(crate) fn has_several_node_ids(&self, inode: InodeId) -> bool {
         self.lock_hash_buckets()
             .get(&hash_bucket_index(inode))
-            .is_some_and(|group| group.nodes_of_inode(inode).count() > 1)
+            .is_some_and(|bucket| bucket.nodes_of_inode(inode).count() > 1)
     }
 }
 
@@ -290,9 +295,9 @@ mod tests {
                 dir.to_st_ino(),
                 "this mount has moved it"
             );
-            assert_eq!(nodes.parent(dir), Some(InodeId::from_st_ino(20)));
+            assert_eq!(nodes.sole_parent_dir(dir), Some(InodeId::from_st_ino(20)));
             let other = nodes.node_id_for_lookup(dir, 30);
-            assert_eq!(nodes.parent(dir), None, "another client has moved it");
+            assert_eq!(nodes.sole_parent_dir(dir), None, "another client has moved it");
             assert!(
                 other != dir.to_st_ino()
                     && InodeId::from_st_ino(other) == dir

@@ -31,15 +31,15 @@ pub(crate) enum MountJournalRecord {
     /// The page of entries that a program is currently reading from the open directory `stream`.
     /// `first` is the readdir offset of the page's first entry. `names` is a list of NUL-terminated
     /// names: the last name of the previous page, followed by the names of this page.
-    Page { stream: u64, first: u64, names: Vec<u8> },
+    DirStreamPage { stream: u64, first: u64, names: Vec<u8> },
     /// The FUSE node ids and parents of some of the directories that the kernel knows. The mount
     /// keeps these directories in a hash table, and saves each hash bucket as one such record.
-    Nodes(Vec<FuseDirNode>),
+    DirNodes(Vec<FuseDirNode>),
     /// A checkpoint of the unanswered FUSE requests, written only if the kernel can't resend
     /// requests. `recent` is the id of the request that caused the checkpoint. `unanswered` has the
     /// ids of the earlier requests that had no reply yet. After a crash, the mount's next server
     /// process fails these requests with EIO.
-    Requests { recent: u64, unanswered: Vec<u64> },
+    UnansweredRequests { recent: u64, unanswered: Vec<u64> },
 }
 
 /// Writes the FUSE layer's records to the mount's journal, which survives a crash of the mount's

@@ -17,6 +17,6 @@ impl MountState {
             self.fs.clear_setid_bits(self.fs.getattr(inode).await?).await?;
             self.kernel_cache.invalidate_attrs(inode);
         }
-        self.fs.extend(handle, end).await
+        self.fs.grow_file_to(handle, end).await
     }
 }

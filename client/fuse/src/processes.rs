@@ -11,7 +11,7 @@ use std::path::Path;
 /// Whether a process has exited, or will never run code again. The second case is a killed process
 /// with a thread that is still blocked in the kernel, on a FUSE request that only the mount's next
 /// server can answer. The file descriptors of such a process stay open.
-pub(crate) fn has_died(pid: Pid) -> bool {
+pub(crate) fn has_process_died(pid: Pid) -> bool {
     let state = |dir: &Path| {
         let stat = std::fs::read_to_string(dir.join("stat")).unwrap_or_default();
         stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()).unwrap_or('X')
@@ -32,7 +32,7 @@ pub(crate) fn has_dead_unsupervised_server() -> bool {
         let is_server = field(pid, "Name:")? == "ebb" && field(pid, "Threads:")? != "1";
         let is_supervised =
             field(&field(pid, "PPid:")?, "Name:").is_some_and(|n| n == "ebb-supervisor");
-        Some(is_server && !is_supervised && has_died(Pid::from_raw(pid.parse().ok()?)))
+        Some(is_server && !is_supervised && has_process_died(Pid::from_raw(pid.parse().ok()?)))
     };
     let mut all = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     all.any(|entry| is_dead_orphan(&entry.file_name().to_string_lossy()) == Some(true))

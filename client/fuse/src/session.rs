@@ -23,10 +23,10 @@ use tokio::sync::{SetOnce, mpsc};
 /// The mount saves the ids of its unanswered FUSE requests in its journal each time the request ids
 /// have grown by this much. After a crash, the mount's next server process uses the saved ids to
 /// fail those requests. This is done only if the kernel can't resend requests.
-const REQUEST_IDS_PER_CHECKPOINT: u64 = 1 << 14;
+const REQUEST_IDS_PER_JOURNAL_WRITE: u64 = 1 << 14;
 /// The environment variable with which tests make the mount behave as if the kernel couldn't resend
 /// requests.
-const NO_RESEND_ENV_VAR: &str = "EBB_FUSE_NO_RESEND";
+const NO_KERNEL_RESEND_ENV_VAR: &str = "EBB_FUSE_NO_RESEND";
 
 /// The FUSE layer's state that a mount's previous server process has left in the journal, for the
 /// process that replaces it.
@@ -37,7 +37,7 @@ pub(crate) struct PreviousServerState {
     /// Whether the journal contains the cluster session of the mount's previous server process.
     /// Only then can this process tell whether a request that the kernel resends has already been
     /// carried out.
-    pub(crate) has_journaled_client_session: bool,
+    pub(crate) is_client_session_in_journal: bool,
 }
 
 /// A mount's FUSE connection to the kernel, with the threads that read the kernel's requests.
@@ -54,12 +54,12 @@ struct RequestDispatcher {
     runtime: Handle,
     mount_state: SetOnce<Arc<MountState>>,
     mount_journal: MountJournalWriter,
-    has_journaled_client_session: bool,
+    is_client_session_in_journal: bool,
     can_kernel_resend_requests: AtomicBool,
     /// The id of the newest FUSE request at the time when the list of unanswered requests was last
     /// saved in the mount's crash-recovery journal.
     last_journaled_request_id: AtomicU64,
-    unanswered_requests_note: Mutex<Option<TakeoverNote>>,
+    unanswered_requests_takeover_note: Mutex<Option<TakeoverNote>>,
 }
 
 impl FuseSession {
@@ -71,50 +71,56 @@ impl FuseSession {
         config: &MountConfig,
         state: PreviousServerState,
     ) -> io::Result<Self> {
-        let PreviousServerState { mount_journal, mut takeover_notes, has_journaled_client_session } =
+        let PreviousServerState { mount_journal, mut takeover_notes, is_client_session_in_journal } =
             state;
         let device = Device::new(device);
-        let can_resend = std::env::var_os(NO_RESEND_ENV_VAR).is_none()
+        let can_resend = std::env::var_os(NO_KERNEL_RESEND_ENV_VAR).is_none()
             && device.try_resend_unanswered_requests();
         let requests = takeover_notes
-            .extract_if(.., |(n, _)| matches!(n, MountJournalRecord::Requests { .. }))
+            .extract_if(.., |(n, _)| matches!(n, MountJournalRecord::UnansweredRequests { .. }))
             .next();
         let (requests, note) = requests.unzip();
-        if !can_resend && has_journaled_client_session {
+        if !can_resend && is_client_session_in_journal {
             fail_unanswered_requests(&device, requests);
         }
-        let server = Arc::new(RequestDispatcher {
+        let dispatcher = Arc::new(RequestDispatcher {
             connection: Connection::new(device),
             config: config.clone(),
             runtime: Handle::current(),
             mount_state: SetOnce::new(),
             mount_journal,
-            has_journaled_client_session,
+            is_client_session_in_journal,
             can_kernel_resend_requests: can_resend.into(),
             last_journaled_request_id: 0.into(),
-            unanswered_requests_note: Mutex::new(note),
+            unanswered_requests_takeover_note: Mutex::new(note),
         });
-        tokio::spawn(Connection::interrupt_direct_io(Arc::downgrade(&server.connection)));
-        let device = &server.connection.device;
+        tokio::spawn(Connection::poll_signals_for_direct_io(Arc::downgrade(
+            &dispatcher.connection,
+        )));
+        let device = &dispatcher.connection.device;
         device.set_blocking(false)?;
-        match server.read_requests() {
+        match dispatcher.read_requests() {
             Err(e) if e.kind() != io::ErrorKind::WouldBlock => return Err(e),
             _ => device.set_blocking(true)?,
         }
         let threads = config.request_thread_count.clamp(1, 16);
         let (end, thread_results) = mpsc::channel(threads);
         for _ in 0..threads {
-            let (server, end) = (Arc::clone(&server), end.clone());
-            let serve = move || drop(end.try_send(server.read_requests()));
+            let (dispatcher, end) = (Arc::clone(&dispatcher), end.clone());
+            let serve = move || drop(end.try_send(dispatcher.read_requests()));
             std::thread::Builder::new().name("ebb-fuse".to_owned()).spawn(serve)?;
         }
-        Ok(Self { dispatcher: server, inherited_takeover_notes: takeover_notes, thread_results })
+        Ok(Self {
+            dispatcher: dispatcher,
+            inherited_takeover_notes: takeover_notes,
+            thread_results,
+        })
     }
 
     /// Returns the pending system calls whose FUSE requests the kernel has resent. The mount's
     /// previous server process had received these requests, and died before answering them.
     pub(crate) fn resent_syscalls(&self) -> Vec<Arc<Syscall>> {
-        let all = self.dispatcher.connection.pending_syscalls().into_iter();
+        let all = self.dispatcher.connection.pending_syscalls_by_request_id().into_iter();
         all.filter(|(unique, _)| unique & RESENT_BIT != 0).map(|(_, call)| call).collect()
     }
 
@@ -144,11 +150,11 @@ impl FuseSession {
 /// Request ids go up in steps of two.
 fn fail_unanswered_requests(device: &Device, requests: Option<MountJournalRecord>) {
     let (recent, unanswered) = match requests {
-        Some(MountJournalRecord::Requests { recent, unanswered }) => (recent, unanswered),
+        Some(MountJournalRecord::UnansweredRequests { recent, unanswered }) => (recent, unanswered),
         _ => (0, Vec::new()),
     };
-    let near = (recent.saturating_sub(REQUEST_IDS_PER_CHECKPOINT).max(2)
-        ..recent + 2 * REQUEST_IDS_PER_CHECKPOINT)
+    let near = (recent.saturating_sub(REQUEST_IDS_PER_JOURNAL_WRITE).max(2)
+        ..recent + 2 * REQUEST_IDS_PER_JOURNAL_WRITE)
         .step_by(2);
     let failed = near.chain(unanswered).filter(|n| device.try_reply(*n, Err(libc::EIO))).count();
     tracing::warn!(
@@ -160,7 +166,7 @@ fn fail_unanswered_requests(device: &Device, requests: Option<MountJournalRecord
 impl RequestDispatcher {
     fn read_requests(self: &Arc<Self>) -> io::Result<()> {
         let mut buffer = Device::alloc_request_buffer();
-        while let Some(bytes) = self.connection.device.read(&mut buffer)? {
+        while let Some(bytes) = self.connection.device.read_request(&mut buffer)? {
             let Some(request) = Request::parse(bytes) else {
                 return Err(io::Error::other("the descriptor is not one of /dev/fuse"));
             };
@@ -178,7 +184,7 @@ impl RequestDispatcher {
             Operation::Init(init) => {
                 self.can_kernel_resend_requests.store(
                     init.can_resend_unanswered_requests()
-                        && std::env::var_os(NO_RESEND_ENV_VAR).is_none(),
+                        && std::env::var_os(NO_KERNEL_RESEND_ENV_VAR).is_none(),
                     Relaxed,
                 );
                 let reply = init.negotiate_init_reply(!self.config.local_locks);
@@ -188,7 +194,7 @@ impl RequestDispatcher {
                 device.try_reply(request.unique, reply.as_deref().ok_or(libc::EPROTO));
             }
             Operation::Destroy => drop(device.try_reply(request.unique, Ok(&[]))),
-            Operation::Interrupt(unique) => match self.connection.interrupt(*unique) {
+            Operation::Interrupt(unique) => match self.connection.handle_interrupt(*unique) {
                 Some(watch) => drop(self.runtime.spawn(watch)),
                 // The request to interrupt is not among the pending requests: either it was already
                 // answered, or another thread has read it and not yet registered it. EAGAIN makes
@@ -204,7 +210,7 @@ impl RequestDispatcher {
             // fail the request with EIO.
             operation
                 if request.is_resent()
-                    && !self.has_journaled_client_session
+                    && !self.is_client_session_in_journal
                     && operation.is_non_idempotent() =>
             {
                 device.try_reply(request.unique, Err(libc::EIO));
@@ -220,7 +226,8 @@ impl RequestDispatcher {
                         s.dispatch_request(request, reply);
                     }
                     _ => drop(
-                        self.runtime.spawn(Arc::clone(self).answer_later(bytes.to_vec(), reply)),
+                        self.runtime
+                            .spawn(Arc::clone(self).dispatch_after_recovery(bytes.to_vec(), reply)),
                     ),
                 }
             }
@@ -229,17 +236,22 @@ impl RequestDispatcher {
 
     fn journal_unanswered_requests(&self, recent_request_id: u64) {
         if recent_request_id
-            >= self.last_journaled_request_id.load(Relaxed) + REQUEST_IDS_PER_CHECKPOINT
+            >= self.last_journaled_request_id.load(Relaxed) + REQUEST_IDS_PER_JOURNAL_WRITE
         {
-            let mut note =
-                self.unanswered_requests_note.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut note = self
+                .unanswered_requests_takeover_note
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             let recent_request_id = self
                 .last_journaled_request_id
                 .fetch_max(recent_request_id, Relaxed)
                 .max(recent_request_id);
-            let unanswered =
-                self.connection.pending_syscalls().into_iter().map(|(unique, _)| unique);
-            self.mount_journal.write_record(&mut note, || MountJournalRecord::Requests {
+            let unanswered = self
+                .connection
+                .pending_syscalls_by_request_id()
+                .into_iter()
+                .map(|(unique, _)| unique);
+            self.mount_journal.write_record(&mut note, || MountJournalRecord::UnansweredRequests {
                 recent: recent_request_id,
                 unanswered: unanswered.collect(),
             });
@@ -251,14 +263,14 @@ impl RequestDispatcher {
     ///
     /// Waits until this process is connected to the cluster. If the request uses an open file that
     /// could not be restored from the previous process's journal, reopens the file first.
-    async fn answer_later(self: Arc<Self>, bytes: Vec<u8>, mut reply: Reply) {
+    async fn dispatch_after_recovery(self: Arc<Self>, bytes: Vec<u8>, mut reply: Reply) {
         let Some(request) = Request::parse(&bytes) else { return };
         // Resent requests, closes and releases are carried out even after an interrupt or a
         // timeout, because they have state to clean up.
         let must_run = request.is_resent()
             || matches!(request.operation, Operation::Flush(..) | Operation::Release(_));
         let (call, timeout) =
-            (Arc::clone(&reply.syscall), ebb_client::Config::default().call_timeout);
+            (Arc::clone(&reply.syscall), ebb_client::ClientConfig::default().call_timeout);
         tokio::select! {
             biased;
             _ = self.mount_state.wait() => {}

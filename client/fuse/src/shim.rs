@@ -34,7 +34,7 @@ pub(crate) struct MountState {
     /// The mount returns ESTALE if the kernel may have used an outdated cached name. The kernel
     /// then looks the path up again, and retries. If the retry reaches the same inode, the mount
     /// doesn't fail it a second time (R72).
-    pub(crate) estale_inode_by_thread: Mutex<HashMap<u32, InodeId>>,
+    pub(crate) last_estale_inode_by_thread: Mutex<HashMap<u32, InodeId>>,
     dir_streams: Mutex<DirStreamsByHandle>,
     pub(crate) next_dir_handle: AtomicU64,
     pub(crate) kernel_cache: KernelCache,
@@ -52,20 +52,20 @@ impl MountState {
         connection: &Arc<Connection>,
         config: &MountConfig,
         runtime: &Handle,
-        notes: &MountJournalWriter,
+        mount_journal: &MountJournalWriter,
     ) -> Self {
-        let fuse_nodes = Arc::new(FuseNodeTable::new(notes.clone()));
+        let fuse_nodes = Arc::new(FuseNodeTable::new(mount_journal.clone()));
         Self {
             fs: fs.clone(),
             kernel_file_versions: KernelFileVersionTable::default(),
             preloader: PageCachePreloader::default(),
-            estale_inode_by_thread: Mutex::default(),
+            last_estale_inode_by_thread: Mutex::default(),
             dir_streams: Mutex::default(),
-            next_dir_handle: AtomicU64::new(ebb_client::first_id_from_boot_clock()),
+            next_dir_handle: AtomicU64::new(ebb_client::first_unused_id_since_boot()),
             kernel_cache: KernelCache::new(fs, connection, &fuse_nodes),
             fuse_nodes,
             request_meter: Arc::clone(&config.request_meter),
-            mount_journal: notes.clone(),
+            mount_journal: mount_journal.clone(),
             file_reopen_lock: tokio::sync::Mutex::default(),
             runtime: runtime.clone(),
         }
@@ -79,14 +79,14 @@ impl MountState {
     ) {
         for (record, note) in mount_records {
             match record {
-                MountJournalRecord::Nodes(nodes) => {
-                    self.fuse_nodes.restore_hash_bucket(&nodes, note)
+                MountJournalRecord::DirNodes(nodes) => {
+                    self.fuse_nodes.restore_bucket_from_journal(&nodes, note)
                 }
-                MountJournalRecord::Page { stream, first, names } => {
-                    let inherited = DirStream::from_takeover_note(first, &names, note);
+                MountJournalRecord::DirStreamPage { stream, first, names } => {
+                    let inherited = DirStream::resume_from_previous_server(first, &names, note);
                     self.lock_dir_streams().insert(stream, Arc::new(inherited.into()));
                 }
-                MountJournalRecord::Requests { .. } => {}
+                MountJournalRecord::UnansweredRequests { .. } => {}
             }
         }
     }
@@ -105,22 +105,22 @@ impl MountState {
         }
     }
 
-    /// Counts a kernel request of the kind `call` in the stats, and runs `f`, which answers the
+    /// Counts a kernel request of the kind `kind` in the stats, and runs `f`, which answers the
     /// request.
     pub(crate) fn start_request<F: RequestFuture>(
         self: &Arc<Self>,
-        call: RequestKind,
+        kind: RequestKind,
         reply: Reply,
         f: impl FnOnce(Arc<Self>, Reply) -> F,
     ) {
-        self.continue_request_async(self.request_meter.begin_request(call), reply, f);
+        self.continue_request_async(self.request_meter.begin_request(kind), reply, f);
     }
 
     /// Runs the async handler `f` for a FUSE request that could not be answered synchronously.
-    /// `call` is the request's latency timer, which is already running, and stops when `f` ends.
+    /// `timer` is the request's latency timer, which is already running, and stops when `f` ends.
     pub(crate) fn continue_request_async<F: RequestFuture>(
         self: &Arc<Self>,
-        call: FuseRequestTimer,
+        timer: FuseRequestTimer,
         reply: Reply,
         f: impl FnOnce(Arc<Self>, Reply) -> F,
     ) {
@@ -128,7 +128,9 @@ impl MountState {
         // This uses `map`, because an async block would store the inner future twice, and so double
         // the size of the task.
         self.spawn_background_task(|shared| {
-            system_call.scope(f(shared, reply)).map(move |()| meter.end_request(call))
+            system_call
+                .run_as_current_syscall(f(shared, reply))
+                .map(move |()| meter.end_request(timer))
         });
     }
 

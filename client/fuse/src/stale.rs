@@ -52,7 +52,7 @@ impl MountState {
         append: bool,
     ) -> Result<OpenResult> {
         let inode = InodeId::from_st_ino(node);
-        let is_again = self.take_is_estale_retry(inode, thread);
+        let is_again = self.consume_pending_estale_retry(inode, thread);
         if (flags.write || flags.truncate) && !is_again {
             self.force_relookup_if_unlinked(inode, thread).await?;
         }
@@ -71,7 +71,7 @@ impl MountState {
     /// client has removed. So if the file is unlinked, the call fails once with ESTALE, which makes
     /// the kernel look the path up again.
     pub(crate) async fn truncate(&self, inode: InodeId, thread: u32, set: SetAttr) -> Result<Attr> {
-        if !self.take_is_estale_retry(inode, thread) {
+        if !self.consume_pending_estale_retry(inode, thread) {
             self.force_relookup_if_unlinked(inode, thread).await?;
         }
         self.fs.setattr(inode, set).await
@@ -93,7 +93,7 @@ impl MountState {
     /// Such a retry means that the program wants exactly this inode: its path names an open
     /// descriptor (`/proc/self/fd/N`).
     fn force_relookup_with_estale(&self, inode: InodeId, thread: u32) -> ClientError {
-        let mut refused_inode_by_thread = self.lock_estale_inode_by_thread();
+        let mut refused_inode_by_thread = self.lock_last_estale_inodes();
         if refused_inode_by_thread.len() >= ESTALE_RETRY_THREADS_MAX {
             refused_inode_by_thread.clear();
         }
@@ -102,13 +102,13 @@ impl MountState {
     }
 
     /// Whether this open or truncate is the kernel's retry after the mount returned ESTALE to
-    /// `thread` for the same inode. Removes the thread's entry from `estale_inode_by_thread`.
-    fn take_is_estale_retry(&self, inode: InodeId, thread: u32) -> bool {
-        self.lock_estale_inode_by_thread().remove(&thread) == Some(inode)
+    /// `thread` for the same inode. Removes the thread's entry from `last_estale_inode_by_thread`.
+    fn consume_pending_estale_retry(&self, inode: InodeId, thread: u32) -> bool {
+        self.lock_last_estale_inodes().remove(&thread) == Some(inode)
     }
 
-    fn lock_estale_inode_by_thread(&self) -> MutexGuard<'_, HashMap<u32, InodeId>> {
-        self.estale_inode_by_thread.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_last_estale_inodes(&self) -> MutexGuard<'_, HashMap<u32, InodeId>> {
+        self.last_estale_inode_by_thread.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the last known attributes of the directory `inode`, if the error `e` means that the
@@ -119,14 +119,14 @@ impl MountState {
     /// directory.
     pub(crate) async fn removed_dir_attr(&self, inode: InodeId, e: &ClientError) -> Option<Attr> {
         let last = self.fuse_nodes.removed_dir_attr(inode).filter(|_| is_missing_inode_error(e))?;
-        self.fs.is_stale_due_to_removal(inode, last.volume).await.ok()?.then_some(last)
+        self.fs.is_estale_from_inode_removal(inode, last.volume).await.ok()?.then_some(last)
     }
 
     /// Lets a getattr or setattr succeed on a directory that was removed while a process has it
     /// open. `found` is the result of the call. If `found` is the error for such a directory,
     /// returns the directory's last known attributes, with the changes in `set` applied. Otherwise
     /// returns `found` unchanged.
-    pub(crate) async fn recover_attr_if_dir_removed(
+    pub(crate) async fn fall_back_to_removed_dir_attr(
         &self,
         inode: InodeId,
         found: Result<Attr>,

@@ -32,7 +32,7 @@ fn file_version(a: &Attr) -> FileVersion {
 }
 
 #[derive(Default)]
-struct KernelCachedVersions {
+struct KernelCachedFileVersions {
     /// The version of the attributes that the kernel got last.
     cached_attrs_version: Option<FileVersion>,
     /// The file version that the kernel's cached pages belong to. `None` if that is unknown, for
@@ -43,7 +43,7 @@ struct KernelCachedVersions {
     ///
     /// The kernel drops the pages only after it gets the reply to such an open. Until that is
     /// confirmed, no other open may tell the kernel to keep its pages.
-    pending_pages_version: Option<(FileVersion, Vec<FileHandle>)>,
+    version_awaiting_page_drop: Option<(FileVersion, Vec<FileHandle>)>,
 }
 
 /// Whether the kernel's cached pages and attributes of a file are still valid when the file is
@@ -59,18 +59,18 @@ pub(crate) struct KernelCacheValidity {
 
 #[derive(Default)]
 pub(crate) struct KernelFileVersionTable {
-    versions_by_inode: Mutex<HashMap<InodeId, KernelCachedVersions>>,
+    versions_by_inode: Mutex<HashMap<InodeId, KernelCachedFileVersions>>,
 }
 
 impl KernelFileVersionTable {
-    fn lock_versions(&self) -> MutexGuard<'_, HashMap<InodeId, KernelCachedVersions>> {
+    fn lock_versions(&self) -> MutexGuard<'_, HashMap<InodeId, KernelCachedFileVersions>> {
         self.versions_by_inode.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn with_inode_entry<T>(
         &self,
         inode: InodeId,
-        f: impl FnOnce(&mut KernelCachedVersions) -> T,
+        f: impl FnOnce(&mut KernelCachedFileVersions) -> T,
     ) -> T {
         let mut entries = self.lock_versions();
         if entries.len() >= VERSION_TRACKED_FILES_MAX && !entries.contains_key(&inode) {
@@ -88,7 +88,7 @@ impl KernelFileVersionTable {
     /// Records a write of this client. The kernel's pages then match no known version.
     pub(crate) fn record_write(&self, inode: InodeId) {
         self.with_inode_entry(inode, |e| {
-            (e.cached_pages_version, e.pending_pages_version) = (None, None)
+            (e.cached_pages_version, e.version_awaiting_page_drop) = (None, None)
         });
     }
 
@@ -104,14 +104,16 @@ impl KernelFileVersionTable {
         write: bool,
     ) -> KernelCacheValidity {
         self.with_inode_entry(a.inode, |e| {
-            let now = file_version(a);
-            let keep_cache = e.cached_pages_version == Some(now);
-            let are_attrs_outdated =
-                e.cached_attrs_version.is_some_and(|sent_attrs_version| sent_attrs_version != now);
+            let current_version = file_version(a);
+            let keep_cache = e.cached_pages_version == Some(current_version);
+            let are_attrs_outdated = e
+                .cached_attrs_version
+                .is_some_and(|sent_attrs_version| sent_attrs_version != current_version);
             e.cached_pages_version.take_if(|_| write || !keep_cache);
-            e.pending_pages_version.take_if(|(next, _)| write || *next != now);
+            e.version_awaiting_page_drop.take_if(|(next, _)| write || *next != current_version);
             if !write && !keep_cache {
-                let (_, opens) = e.pending_pages_version.get_or_insert((now, Vec::new()));
+                let (_, opens) =
+                    e.version_awaiting_page_drop.get_or_insert((current_version, Vec::new()));
                 opens.extend(file);
                 opens.drain(..opens.len().saturating_sub(RECORDED_OPENS_PER_FILE_MAX));
             }
@@ -122,23 +124,23 @@ impl KernelFileVersionTable {
     /// Records a read through the handle `file`. The read proves that the kernel has finished
     /// opening the handle. If the reply to that open told the kernel to drop the file's cached
     /// pages, they are now known to be gone.
-    pub(crate) fn record_read(&self, inode: InodeId, file: FileHandle) {
-        self.confirm_pending_pages_version(inode, |(_, opens)| opens.contains(&file));
+    pub(crate) fn confirm_page_drop_by_read(&self, inode: InodeId, file: FileHandle) {
+        self.confirm_page_drop_if(inode, |(_, opens)| opens.contains(&file));
     }
 
     /// Records that the kernel has dropped a file's outdated cached pages, because a program has
     /// taken a lock on the file. `a` has the file's attributes at the time of the lock.
-    pub(crate) fn record_pages_dropped(&self, a: &Attr) {
-        self.confirm_pending_pages_version(a.inode, |(next, _)| *next == file_version(a));
+    pub(crate) fn confirm_page_drop_by_lock(&self, a: &Attr) {
+        self.confirm_page_drop_if(a.inode, |(next, _)| *next == file_version(a));
     }
 
-    fn confirm_pending_pages_version(
+    fn confirm_page_drop_if(
         &self,
         inode: InodeId,
         is_confirmed: impl Fn(&(FileVersion, Vec<FileHandle>)) -> bool,
     ) {
         if let Some(e) = self.lock_versions().get_mut(&inode)
-            && let Some((next, _)) = e.pending_pages_version.take_if(|next| is_confirmed(next))
+            && let Some((next, _)) = e.version_awaiting_page_drop.take_if(|next| is_confirmed(next))
         {
             e.cached_pages_version = Some(next);
         }
@@ -168,7 +170,7 @@ mod tests {
         let keeps = |ctime, n, write| {
             k.record_open(&file(10, ctime), Some(FileHandle(n)), write).keep_cache
         };
-        let read = |n| k.record_read(InodeId(5), FileHandle(n));
+        let read = |n| k.confirm_page_drop_by_read(InodeId(5), FileHandle(n));
         assert!(!keeps(1, 1, false), "never seen");
         read(1);
         assert!(keeps(1, 2, false));
@@ -181,7 +183,7 @@ mod tests {
         k.record_write(InodeId(5));
         read(6);
         assert!(!keeps(2, 7, false), "written here");
-        k.record_pages_dropped(&file(10, 2));
+        k.confirm_page_drop_by_lock(&file(10, 2));
         assert!(keeps(2, 8, false));
     }
 

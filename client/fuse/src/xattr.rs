@@ -6,15 +6,15 @@ use crate::connection::Reply;
 use crate::kernel::ReplyBody;
 use crate::shim::MountState;
 use crate::stats::{self, RequestKind};
-use ebb_client::{HEADERS_XATTR, InodeId, Result, XattrMode};
+use ebb_client::{HEADERS_XATTR, InodeId, Result, SetXattrCondition};
 use std::sync::Arc;
 
 /// Converts the flags of setxattr(2).
-fn xattr_mode_of_flags(flags: i32) -> Option<XattrMode> {
+fn xattr_mode_of_flags(flags: i32) -> Option<SetXattrCondition> {
     match flags {
-        0 => Some(XattrMode::Any),
-        libc::XATTR_CREATE => Some(XattrMode::Create),
-        libc::XATTR_REPLACE => Some(XattrMode::Replace),
+        0 => Some(SetXattrCondition::Any),
+        libc::XATTR_CREATE => Some(SetXattrCondition::Create),
+        libc::XATTR_REPLACE => Some(SetXattrCondition::Replace),
         _ => None,
     }
 }
@@ -124,8 +124,8 @@ mod tests {
 
     #[test]
     fn create_and_replace_exclude_each_other() {
-        assert_eq!(xattr_mode_of_flags(0), Some(XattrMode::Any));
-        assert_eq!(xattr_mode_of_flags(libc::XATTR_CREATE), Some(XattrMode::Create));
+        assert_eq!(xattr_mode_of_flags(0), Some(SetXattrCondition::Any));
+        assert_eq!(xattr_mode_of_flags(libc::XATTR_CREATE), Some(SetXattrCondition::Create));
         assert_eq!(xattr_mode_of_flags(libc::XATTR_CREATE | libc::XATTR_REPLACE), None);
     }
 }

@@ -34,10 +34,10 @@ const OPERATOR_KEY_PREFIX: &str = "EBBGW";
 const CACHED_RIGHTS_AGE_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of one user's concurrent calls to the metadata leader. This is half of what the
 /// gateway's shared connection allows.
-const LEADER_CALLS_PER_USER_MAX: usize = 128;
+const USER_LEADER_CALLS_IN_FLIGHT_MAX: usize = 128;
 /// Maximum number of one user's concurrent listings. Each listing can take several MB of memory
 /// while it is built.
-const CONCURRENT_LISTS_PER_USER_MAX: usize = 32;
+const USER_LISTINGS_IN_FLIGHT_MAX: usize = 32;
 /// Maximum number of tokens whose rights are cached. A full cache is cleared.
 const CACHED_TOKENS_MAX: usize = 4_096;
 
@@ -69,8 +69,8 @@ impl S3Credentials {
 }
 
 /// Whether an access key is meant for a gateway, and not for the cluster's bucket.
-pub fn is_gateway_key(access: &str) -> bool {
-    access.starts_with(OPERATOR_KEY_PREFIX) || Claims::of_access_key(access).is_ok()
+pub fn is_gateway_access_key(access_key_id: &str) -> bool {
+    access_key_id.starts_with(OPERATOR_KEY_PREFIX) || Claims::of_access_key(access_key_id).is_ok()
 }
 
 /// Returns the current time in seconds since 1970.
@@ -83,18 +83,18 @@ pub(crate) fn now_s() -> u64 {
 pub(crate) struct Caller {
     pub(crate) name: Arc<str>,
     /// The token's claims and rights. `None` for the operator, who has all rights.
-    token_claims_and_rights: Option<Arc<(Claims, Mutex<RequestRights>)>>,
+    token_claims_and_rights: Option<Arc<(Claims, Mutex<HeldAndUsedRights>)>>,
     limits: Arc<UserLimits>,
 }
 
 /// The rights of a token, and when the leader was asked for them.
-type CachedRights = (Arc<TokenRights>, Instant);
+type RightsWithFetchTime = (Arc<TokenRights>, Instant);
 
 /// The rights of a request's token, and each (volume, read or write) pair that has passed a
 /// permission check in this request. The request is aborted if the token loses the right for one of
 /// these pairs.
-struct RequestRights {
-    cached_rights: CachedRights,
+struct HeldAndUsedRights {
+    cached_rights: RightsWithFetchTime,
     rights_used_so_far: BTreeSet<(VolumeId, AccessRight)>,
 }
 
@@ -154,7 +154,7 @@ impl Caller {
         wanted: AccessRight,
     ) -> S3Result<()> {
         let Some(rights) = self.rights() else { return Ok(()) };
-        let own = rights.volume_at(&names.join("/")).map(|volume| volume.right);
+        let own = rights.volume_containing_path(&names.join("/")).map(|volume| volume.right);
         Self::require_right(own.max(rights.cluster_wide_right), wanted)
     }
 
@@ -163,7 +163,7 @@ impl Caller {
     ///
     /// A token gives access only to certain volumes, which are directory trees. In an ancestor
     /// folder of these volumes, the caller sees only the names on the paths to them.
-    pub(crate) fn visible_names_above_volumes(&self, names: &[String]) -> Option<Vec<String>> {
+    pub(crate) fn visible_names_if_restricted(&self, names: &[String]) -> Option<Vec<String>> {
         let rights = self
             .rights()
             .filter(|_| self.check_right_at_path(names, AccessRight::Read).is_err())?;
@@ -176,7 +176,7 @@ pub(crate) struct AccessControl {
     operator_credentials: S3Credentials,
     /// The cached rights of each token. The key is the text of the token's claims, without the
     /// expiry time.
-    cached_rights: Mutex<HashMap<String, CachedRights>>,
+    cached_rights_by_claims: Mutex<HashMap<String, RightsWithFetchTime>>,
     /// The concurrency limits of each user who has sent a request. The map is bounded, because the
     /// cluster's user table is.
     limits_by_user: Mutex<HashMap<String, Arc<UserLimits>>>,
@@ -186,15 +186,15 @@ impl AccessControl {
     pub(crate) fn new(key: &ClusterKey) -> Self {
         Self {
             operator_credentials: S3Credentials::for_operator(key),
-            cached_rights: Mutex::default(),
+            cached_rights_by_claims: Mutex::default(),
             limits_by_user: Mutex::default(),
         }
     }
 
-    fn new_caller(&self, name: &str, token: Option<(Claims, CachedRights)>) -> Caller {
+    fn new_caller(&self, name: &str, token: Option<(Claims, RightsWithFetchTime)>) -> Caller {
         let new = || UserLimits {
-            leader_call_permits: Semaphore::new(LEADER_CALLS_PER_USER_MAX),
-            listing_permits: Semaphore::new(CONCURRENT_LISTS_PER_USER_MAX),
+            leader_call_permits: Semaphore::new(USER_LEADER_CALLS_IN_FLIGHT_MAX),
+            listing_permits: Semaphore::new(USER_LISTINGS_IN_FLIGHT_MAX),
             xml_parse_permits: Arc::new(Semaphore::new(1)),
             user_write_budget: Arc::new(UserWriteBudget::from_config(&client_config())),
         };
@@ -202,7 +202,7 @@ impl AccessControl {
             lock(&self.limits_by_user).entry(name.into()).or_insert_with(|| new().into()),
         );
         let rights_in_use = |cached_rights| {
-            Mutex::new(RequestRights { cached_rights, rights_used_so_far: BTreeSet::new() })
+            Mutex::new(HeldAndUsedRights { cached_rights, rights_used_so_far: BTreeSet::new() })
         };
         let token =
             token.map(|(claims, cached_rights)| Arc::new((claims, rights_in_use(cached_rights))));
@@ -219,15 +219,15 @@ const TOKEN_EXPIRED_MESSAGE: &str = "the token has ended: ask for a new one";
 impl Gateway {
     /// The rights of a token whose signature was verified, from the cache or from the leader. The
     /// token's expiry is not checked here.
-    async fn rights_of(
+    async fn get_or_fetch_token_rights(
         &self,
         fs: &FileSystem,
         claims: &Claims,
-    ) -> ebb_client::Result<CachedRights> {
+    ) -> ebb_client::Result<RightsWithFetchTime> {
         let mut without_expiry = claims.clone();
         without_expiry.caveats.retain(|caveat| !matches!(caveat, Caveat::Until(_)));
         let text = without_expiry.to_text();
-        let cached_rights = lock(&self.access.cached_rights).get(&text).cloned();
+        let cached_rights = lock(&self.access.cached_rights_by_claims).get(&text).cloned();
         if let Some(cached_rights) =
             cached_rights.filter(|(_, asked)| asked.elapsed() < CACHED_RIGHTS_AGE_MAX)
         {
@@ -239,7 +239,8 @@ impl Gateway {
         else {
             return Err(ClientError::Metadata("no rights in the reply".into()));
         };
-        let (mut cached_rights, rights) = (lock(&self.access.cached_rights), Arc::new(rights));
+        let (mut cached_rights, rights) =
+            (lock(&self.access.cached_rights_by_claims), Arc::new(rights));
         if cached_rights.len() >= CACHED_TOKENS_MAX {
             cached_rights.clear();
         }
@@ -291,7 +292,7 @@ impl Gateway {
         let Some((claims, rights_in_use)) = caller.token_claims_and_rights.as_deref() else {
             return Ok(());
         };
-        let cached_rights = self.rights_of(fs, claims).await?;
+        let cached_rights = self.get_or_fetch_token_rights(fs, claims).await?;
         let mut rights_in_use = lock(rights_in_use);
         if rights_in_use
             .rights_used_so_far
@@ -315,7 +316,7 @@ impl S3RequestHandler {
     /// Runs `call`, a call to the metadata leader, within the user's limit of concurrent calls. All
     /// users share one connection, and a user could otherwise fill it with blocked calls, for
     /// example calls that wait for a delegation that the user doesn't return.
-    pub(crate) async fn call_within_user_limit<T>(
+    pub(crate) async fn call_leader_with_user_permit<T>(
         &self,
         call: impl Future<Output = ebb_client::Result<T>>,
     ) -> ebb_client::Result<T> {
@@ -376,8 +377,11 @@ impl S3Access for S3AuthHooks {
                 return Err(s3_error!(ExpiredToken, "{TOKEN_EXPIRED_MESSAGE}"));
             }
             context.reserve_user_request_slot(&self.0, &user)?;
-            let cached_rights =
-                self.0.rights_of(self.0.fs().await?, &claims).await.map_err(from_client_error)?;
+            let cached_rights = self
+                .0
+                .get_or_fetch_token_rights(self.0.fs().await?, &claims)
+                .await
+                .map_err(from_client_error)?;
             self.0.access.new_caller(&user, Some((claims, cached_rights)))
         };
         if !matches!(cx.s3_op().name(), "PutObject" | "UploadPart") {

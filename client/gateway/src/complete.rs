@@ -33,7 +33,7 @@ const KEEP_ALIVE_START_DELAY: Duration = Duration::from_secs(10);
 struct UploadCompletionRequest {
     parts: Vec<CompletedPart>,
     checksum: Option<ObjectChecksum>,
-    size: Option<i64>,
+    object_size_bytes: Option<i64>,
     preconditions: WritePreconditions,
 }
 
@@ -60,36 +60,36 @@ fn validate_parts(
         let number = listed.part_number.unwrap_or(0);
         let part = u16::try_from(number).ok().and_then(|number| state.parts.get(&number));
         let is_same = |part: &&UploadedPart| {
-            let UploadedPart { content_summary, .. } = part;
+            let UploadedPart { size_and_checksums, .. } = part;
             let is_other = |sum: &ObjectChecksum| {
                 field!(listed, sum.algorithm).as_ref().is_some_and(|text| *text != sum.base64_value)
             };
-            !content_summary.checksum.iter().any(is_other)
+            !size_and_checksums.checksum.iter().any(is_other)
                 && listed
                     .e_tag
                     .as_ref()
-                    .is_some_and(|etag| etag.weak_cmp(&part_etag(content_summary)))
+                    .is_some_and(|etag| etag.weak_cmp(&part_etag(size_and_checksums)))
         };
         let why =
             || s3_error!(InvalidPart, "there is no part {number} with this etag and checksum");
         parts.push(part.filter(is_same).ok_or_else(why)?.clone());
     }
-    if parts.iter().rev().skip(1).any(|part| part.content_summary.size < PART_BYTES_MIN) {
+    if parts.iter().rev().skip(1).any(|part| part.size_and_checksums.size < PART_BYTES_MIN) {
         return Err(s3_error!(EntityTooSmall, "each part but the last must have 5 MiB"));
     }
-    let size: u64 = parts.iter().map(|part| part.content_summary.size).sum();
-    if declared.size.is_some_and(|claimed| claimed != saturating_i64(size)) {
+    let size: u64 = parts.iter().map(|part| part.size_and_checksums.size).sum();
+    if declared.object_size_bytes.is_some_and(|claimed| claimed != saturating_i64(size)) {
         return Err(s3_error!(InvalidRequest, "the parts have {size} bytes"));
     }
-    let sums = parts
-        .iter()
-        .map(|part| Some((part.content_summary.checksum.as_ref()?, part.content_summary.size)));
+    let sums = parts.iter().map(|part| {
+        Some((part.size_and_checksums.checksum.as_ref()?, part.size_and_checksums.size))
+    });
     let sums: Option<Vec<_>> = sums.collect();
     // Some clients don't name a checksum algorithm in CreateMultipartUpload. Then use the algorithm
     // of the checksum in this CompleteMultipartUpload request.
     let late =
         declared.checksum.as_ref().map(|sum| (sum.algorithm, !sum.base64_value.contains('-')));
-    let sum = upload.checksum_algorithm_and_type.or(late).zip(sums).and_then(
+    let sum = upload.checksum_algorithm_and_is_full_object.or(late).zip(sums).and_then(
         |((algorithm, is_full_object), sums)| {
             let are_alike = sums.iter().all(|(sum, _)| sum.algorithm == algorithm);
             are_alike.then(|| ObjectChecksum::from_parts(algorithm, is_full_object, &sums))
@@ -105,7 +105,8 @@ fn validate_parts(
     {
         return Err(s3_error!(BadDigest, "the parts do not match the object's checksum"));
     }
-    let md5 = parts.iter().fold(Md5::new(), |md5, part| md5.chain_update(part.content_summary.md5));
+    let md5 =
+        parts.iter().fold(Md5::new(), |md5, part| md5.chain_update(part.size_and_checksums.md5));
     let etag = Etag { hash: md5.finalize().into(), part_count: parts.len() as u16 };
     Ok((parts, CompletedUpload { etag, checksum: sum }))
 }
@@ -121,30 +122,33 @@ impl S3RequestHandler {
     ) -> S3Result<Arc<OpenFile>> {
         let mut size = 0;
         let mut offset = |part: &UploadedPart| {
-            size += part.content_summary.size;
-            size - part.content_summary.size
+            size += part.size_and_checksums.size;
+            size - part.size_and_checksums.size
         };
         let parts: Vec<_> = parts.iter().map(|part| (offset(part), part)).collect();
-        let is_in_place = lock(&upload.state).allocator.in_place_parts_end_offset <= size
+        let is_in_place = lock(&upload.state).part_offset_allocator.final_offset_parts_end <= size
             && parts.iter().all(|(at, part)| {
-                part.location.is_in_overflow_file || part.location.file_offset == *at
+                part.location.is_in_misplaced_parts_file || part.location.file_offset == *at
             });
         let assembled_file = match is_in_place {
-            true => Arc::clone(&upload.in_place_parts_file),
+            true => Arc::clone(&upload.final_offset_parts_file),
             false => {
                 self.create_object_tmpfile(&upload.path, &WritePreconditions::default()).await?
             }
         };
-        for (mut at, UploadedPart { location: place, content_summary, .. }) in parts {
-            let from = match upload.overflow_parts_file.get().filter(|_| place.is_in_overflow_file)
+        for (mut at, UploadedPart { location: place, size_and_checksums, .. }) in parts {
+            let from = match upload
+                .misplaced_parts_file
+                .get()
+                .filter(|_| place.is_in_misplaced_parts_file)
             {
                 Some(overflow_file) => overflow_file,
                 None if is_in_place => continue,
-                None => &upload.in_place_parts_file,
+                None => &upload.final_offset_parts_file,
             };
             let mut pieces = self.stream_file_range(
                 from,
-                place.file_offset..place.file_offset + content_summary.size,
+                place.file_offset..place.file_offset + size_and_checksums.size,
             );
             while let Some(piece) = pieces.try_next().await.map_err(from_client_error)? {
                 self.write_to_file(&assembled_file, at, &piece).await.map_err(from_client_error)?;
@@ -161,9 +165,9 @@ impl S3RequestHandler {
         mut declared: UploadCompletionRequest,
     ) -> S3Result<CompletedUpload> {
         let uploads = &self.gateway.uploads;
-        let mut assembled_file = upload.assembled_file.lock().await;
+        let mut assembled_file = upload.completion_result_and_file.lock().await;
         if uploads.get(&id, &upload.target).is_err() {
-            return uploads.completed_upload(&id, &upload.target).ok_or_else(no_such_upload);
+            return uploads.find_completed_upload(&id, &upload.target).ok_or_else(no_such_upload);
         }
         // An error up to and including the validation of the parts leaves the upload open and
         // unchanged.
@@ -193,7 +197,7 @@ impl S3RequestHandler {
         *assembled_file = Some((outcome.clone(), Arc::clone(&file)));
         let sizes: Vec<_> = parts
             .iter()
-            .map(|p| (p.content_summary.size, p.content_summary.checksum.as_ref()))
+            .map(|p| (p.size_and_checksums.size, p.size_and_checksums.checksum.as_ref()))
             .collect();
         let sizes: Vec<_> =
             sizes.into_iter().map(|(n, s)| (n, outcome.checksum.as_ref().and(s))).collect();
@@ -204,13 +208,14 @@ impl S3RequestHandler {
             &sizes,
         );
         match self.publish_object(&file, &object, &upload.path, &declared.preconditions).await {
-            Ok(_) => uploads.end(&id, Some((upload.target.clone(), outcome.clone()))),
+            Ok(_) => uploads
+                .remove_and_remember_result(&id, Some((upload.target.clone(), outcome.clone()))),
             Err(e) => {
                 // After 404, 409 or 412 the upload stays open, and the client may try again. After
                 // any other error the file may already be linked into the tree, and can't be linked
                 // twice, so the upload ends.
                 if !matches!(e.status_code().map(|s| s.as_u16()), Some(404 | 409 | 412)) {
-                    uploads.end(&id, None);
+                    uploads.remove_and_remember_result(&id, None);
                 }
                 return Err(e);
             }
@@ -236,7 +241,7 @@ impl S3RequestHandler {
         let declared = UploadCompletionRequest {
             parts,
             checksum: sum,
-            size: input.mpu_object_size,
+            object_size_bytes: input.mpu_object_size,
             preconditions,
         };
         let (id, target) = (input.upload_id, self.upload_target(&input.bucket, &input.key));
@@ -247,7 +252,9 @@ impl S3RequestHandler {
                 bucket: Some(input.bucket),
                 key: Some(input.key),
                 e_tag: Some(to_s3_etag(etag)),
-                checksum_type: sum.as_ref().map(|sum| ChecksumType::from_static(sum.kind())),
+                checksum_type: sum
+                    .as_ref()
+                    .map(|sum| ChecksumType::from_static(sum.checksum_type_name())),
                 ..Default::default()
             };
             with_checksum!(output, sum)
@@ -256,7 +263,12 @@ impl S3RequestHandler {
             Ok(upload) => upload,
             Err(e) if *e.code() != s3s::S3ErrorCode::NoSuchUpload => return Err(e),
             Err(e) => {
-                return self.gateway.uploads.completed_upload(&id, &target).map(reply).ok_or(e);
+                return self
+                    .gateway
+                    .uploads
+                    .find_completed_upload(&id, &target)
+                    .map(reply)
+                    .ok_or(e);
             }
         };
         // Complete the upload in a separate task, so that the work finishes even if the client

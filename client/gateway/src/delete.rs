@@ -2,12 +2,12 @@
 //! when the last object below the folder is deleted (R127).
 
 use crate::access::AccessRight;
-use crate::error::{from_client_error, is_not_found, too_many_conflicts_error};
-use crate::get::check_version;
+use crate::error::{from_client_error, is_not_found, key_contention_error};
+use crate::get::check_version_id_is_null;
 use crate::headers::{etag_of, saturating_i64, timestamp};
 use crate::keys::ObjectPath;
 use crate::read::object_size_bytes;
-use crate::tree::{CONFLICT_ATTEMPTS_MAX, S3RequestHandler, pause_before_retry};
+use crate::tree::{KEY_CONTENTION_ATTEMPTS_MAX, S3RequestHandler, pause_before_retry};
 use ebb_client::{ClientError, InodeId};
 use ebb_http::conditions::check_write_preconditions;
 use ebb_metaplane_protocol::FsError;
@@ -39,7 +39,7 @@ impl S3RequestHandler {
     ) -> S3Result<()> {
         let DeletePreconditions { etag, size, last_modified: time } = conditions;
         let has_conditions = etag.is_some() || size.is_some() || time.is_some();
-        for attempt in 0..CONFLICT_ATTEMPTS_MAX {
+        for attempt in 0..KEY_CONTENTION_ATTEMPTS_MAX {
             pause_before_retry(attempt).await;
             let (folders, found) = self.resolve_object_path(path, AccessRight::Write).await?;
             let Some(attr) = found else { return Ok(()) };
@@ -62,7 +62,11 @@ impl S3RequestHandler {
                 ),
             };
             match self
-                .call_within_user_limit(self.fs.delete(dir, path.parents_and_name().1, what))
+                .call_leader_with_user_permit(self.fs.delete_for_s3_gateway(
+                    dir,
+                    path.parents_and_name().1,
+                    what,
+                ))
                 .await
             {
                 // Another request has changed the name in the meantime: try again.
@@ -76,11 +80,11 @@ impl S3RequestHandler {
                 }
             }
         }
-        Err(too_many_conflicts_error())
+        Err(key_contention_error())
     }
 
     pub(crate) async fn delete(self, input: DeleteObjectInput) -> S3Result<DeleteObjectOutput> {
-        check_version(input.version_id.as_deref())?;
+        check_version_id_is_null(input.version_id.as_deref())?;
         let path = self.key_to_path(&input.bucket, &input.key)?;
         let conditions = DeletePreconditions {
             etag: input.if_match,
@@ -98,21 +102,21 @@ impl S3RequestHandler {
             return Err(s3_error!(MalformedXML, "at most {KEYS_PER_REQUEST_MAX} keys"));
         }
         self.check_bucket_accessible(&input.bucket).await?;
-        let (tree, bucket) = (&self, &input.bucket);
+        let (handler, bucket) = (&self, &input.bucket);
         let each = input.delete.objects.into_iter().map(|object| async move {
             let ObjectIdentifier { e_tag, key, last_modified_time, size, version_id } = object;
             let removed = async {
-                check_version(version_id.as_deref())?;
+                check_version_id_is_null(version_id.as_deref())?;
                 let conditions = DeletePreconditions {
                     etag: e_tag.map(ETagCondition::ETag),
                     size,
                     last_modified: last_modified_time,
                 };
-                tree.delete_object_at(&tree.key_to_path(bucket, &key)?, &conditions).await
+                handler.delete_object_at(&handler.key_to_path(bucket, &key)?, &conditions).await
             };
             let removed = removed.await;
             let result = removed.as_ref().map_or_else(|e| e.code().as_str(), |()| "ok");
-            tree.context.audit(Some(&format!("{bucket}/{key}")), None, result);
+            handler.context.write_audit_log(Some(&format!("{bucket}/{key}")), None, result);
             (removed, Some(key), version_id)
         });
         let results: Vec<_> =
@@ -136,12 +140,15 @@ impl S3RequestHandler {
     }
 
     pub(crate) async fn delete_bucket(&self, bucket: &str) -> S3Result<()> {
-        if bucket == self.gateway.bucket_mapper.cluster_bucket {
+        if bucket == self.gateway.bucket_mapper.backing_bucket_name {
             return Err(s3_error!(AccessDenied, "the cluster's own bucket can't be deleted here"));
         }
         self.resolve_folders(&[], 0, AccessRight::Write).await?;
         self.resolve_folders(&[bucket.to_owned()], 1, AccessRight::Write).await?;
-        match self.call_within_user_limit(self.fs.rmdir(InodeId::ROOT, bucket.as_bytes())).await {
+        match self
+            .call_leader_with_user_permit(self.fs.rmdir(InodeId::ROOT, bucket.as_bytes()))
+            .await
+        {
             Err(ClientError::Fs(FsError::NotEmpty)) => Err(s3_error!(BucketNotEmpty)),
             Err(e) if is_not_found(&e) => Err(s3_error!(NoSuchBucket)),
             removed => removed.map_err(from_client_error),

@@ -22,7 +22,7 @@ pub(crate) fn file_folder_conflict_error() -> S3Error {
 }
 
 /// The error for a request that ran out of attempts, because other requests kept changing its key.
-pub(crate) fn too_many_conflicts_error() -> S3Error {
+pub(crate) fn key_contention_error() -> S3Error {
     S3Error::with_message(S3ErrorCode::SlowDown, "others keep changing this key: try again")
 }
 

@@ -6,7 +6,7 @@
 
 use crate::access::{Caller, S3AuthHooks};
 use crate::server::Gateway;
-use crate::service::Service;
+use crate::service::S3OperationDispatcher;
 use crate::shares::FairShareReservation;
 use crate::{lock, peers, sts, upload_lists};
 use bytes::Bytes;
@@ -32,7 +32,7 @@ use tokio::time::{Instant, Sleep};
 
 /// Number of body bytes that the S3 library s3s may buffer for each request without being charged
 /// to the gateway's memory limit.
-const BUFFER_BYTES_WITHOUT_RESERVATION: usize = 128 << 10;
+const UNCHARGED_BUFFER_BYTES_MAX: usize = 128 << 10;
 /// Maximum size in bytes of an XML request body. A list of 10,000 parts with checksums has about 2
 /// MiB.
 const XML_BODY_BYTES_MAX: usize = 4 << 20;
@@ -64,7 +64,7 @@ struct RequestState {
     /// Number of the request body's bytes that the S3 library s3s currently buffers.
     buffered_bytes: usize,
     /// The request's reservation in the gateway's limit on buffer memory. It covers
-    /// `buffered_bytes`, except for the first [`BUFFER_BYTES_WITHOUT_RESERVATION`] bytes, which
+    /// `buffered_bytes`, except for the first [`UNCHARGED_BUFFER_BYTES_MAX`] bytes, which
     /// need no reservation.
     buffer_reservation: Option<FairShareReservation>,
     body_error: Option<S3Error>,
@@ -116,7 +116,7 @@ impl RequestContext {
     /// Writes the request's user, action, path and `result` to the audit log. `path`, if given,
     /// replaces the request's own path, and `source` is the source of a copy. Requests that use the
     /// cluster operator's credentials are not logged.
-    pub(crate) fn audit(&self, path: Option<&str>, source: Option<&str>, result: &str) {
+    pub(crate) fn write_audit_log(&self, path: Option<&str>, source: Option<&str>, result: &str) {
         let state = lock(&self.0);
         if state.user.is_none() || state.audited_action_and_path.is_some() {
             let (user, from) =
@@ -128,10 +128,10 @@ impl RequestContext {
         }
     }
 
-    /// Marks the request's body, if any, as XML. `permit` is the user's semaphore, which lets the
-    /// gateway parse only one large XML body of that user at a time.
-    pub(crate) fn set_xml_parse_semaphore(&self, permit: Arc<Semaphore>) {
-        lock(&self.0).xml_parse_permits = Some(permit);
+    /// Marks the request's body, if any, as XML. `semaphore` is the user's semaphore, which lets
+    /// the gateway parse only one large XML body of that user at a time.
+    pub(crate) fn set_xml_parse_semaphore(&self, semaphore: Arc<Semaphore>) {
+        lock(&self.0).xml_parse_permits = Some(semaphore);
     }
 
     /// Runs `work`, the future in which the S3 library s3s handles the request, and keeps XML
@@ -148,14 +148,15 @@ impl RequestContext {
                 state
                     .xml_parse_permits
                     .clone()
-                    .filter(|_| state.buffered_bytes > BUFFER_BYTES_WITHOUT_RESERVATION)
+                    .filter(|_| state.buffered_bytes > UNCHARGED_BUFFER_BYTES_MAX)
             };
             let mut permit = None;
             if let Some(semaphore) = semaphore {
                 permit = Some(semaphore.acquire_owned().await);
             }
-            let blocks = permit.is_some() && Handle::current().runtime_flavor() == MultiThread;
-            let mut poll = |cx: &mut Context<'_>| match blocks {
+            let must_block_in_place =
+                permit.is_some() && Handle::current().runtime_flavor() == MultiThread;
+            let mut poll = |cx: &mut Context<'_>| match must_block_in_place {
                 true => tokio::task::block_in_place(|| work.as_mut().poll(cx)),
                 false => work.as_mut().poll(cx),
             };
@@ -198,7 +199,7 @@ impl RequestState {
     /// Resizes the request's reservation of gateway memory to match its buffered bytes. Returns
     /// `false` if the memory limit doesn't allow that.
     fn try_resize_buffer_reservation(&mut self) -> bool {
-        let bytes_to_reserve = self.buffered_bytes.saturating_sub(BUFFER_BYTES_WITHOUT_RESERVATION);
+        let bytes_to_reserve = self.buffered_bytes.saturating_sub(UNCHARGED_BUFFER_BYTES_MAX);
         self.buffer_reservation
             .as_mut()
             .map_or(bytes_to_reserve == 0, |share| share.try_resize(bytes_to_reserve))
@@ -206,9 +207,9 @@ impl RequestState {
 }
 
 /// The body of a request, with an idle timeout and a limit on buffered bytes.
-struct LimitedBody {
+struct IdleAndMemoryLimitedBody {
     body: Option<Incoming>,
-    context: RequestContext,
+    request_context: RequestContext,
     idle_timer: Pin<Box<Sleep>>,
     is_idle_timer_running: bool,
     /// Completes when the caller's token loses a right that the request needs. The body must watch
@@ -220,7 +221,7 @@ struct LimitedBody {
     expects_continue: bool,
 }
 
-impl hyper::body::Body for LimitedBody {
+impl hyper::body::Body for IdleAndMemoryLimitedBody {
     type Data = Bytes;
     type Error = StdError;
 
@@ -229,20 +230,22 @@ impl hyper::body::Body for LimitedBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
         let this = self.get_mut();
-        lock(&this.context.0).was_body_polled = true;
+        lock(&this.request_context.0).was_body_polled = true;
         this.expects_continue = false;
         let Some(body) = &mut this.body else { return Poll::Ready(None) };
         let Poll::Ready(next) = Pin::new(body).poll_frame(cx) else {
             if let Poll::Ready(access_denial) = lock(&this.access_revocation_future).poll_unpin(cx)
             {
-                return Poll::Ready(Some(Err(this.context.record_body_error(access_denial))));
+                return Poll::Ready(Some(Err(this
+                    .request_context
+                    .record_body_error(access_denial))));
             }
             if !std::mem::replace(&mut this.is_idle_timer_running, true) {
                 this.idle_timer.as_mut().reset(Instant::now() + BODY_IDLE_TIMEOUT);
             }
             ready!(this.idle_timer.as_mut().poll(cx));
             let late = s3_error!(RequestTimeout, "the rest of the body did not arrive in time");
-            return Poll::Ready(Some(Err(this.context.record_body_error(late))));
+            return Poll::Ready(Some(Err(this.request_context.record_body_error(late))));
         };
         this.is_idle_timer_running = false;
         let Some(frame) = next else {
@@ -251,11 +254,11 @@ impl hyper::body::Body for LimitedBody {
         };
         let frame = frame.map_err(|e| s3_error!(IncompleteBody, "the body ended early: {e}"));
         let frame = frame.and_then(|frame| {
-            this.context
+            this.request_context
                 .charge_buffered_bytes(frame.data_ref().map_or(0, Bytes::len))
                 .map(|()| frame)
         });
-        Poll::Ready(Some(frame.map_err(|e| this.context.record_body_error(e))))
+        Poll::Ready(Some(frame.map_err(|e| this.request_context.record_body_error(e))))
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -263,7 +266,7 @@ impl hyper::body::Body for LimitedBody {
     }
 }
 
-impl Drop for LimitedBody {
+impl Drop for IdleAndMemoryLimitedBody {
     fn drop(&mut self) {
         let rest = self.body.take().filter(|body| !self.expects_continue && !body.is_end_stream());
         if let (Some(mut rest), Ok(runtime)) = (rest, Handle::try_current()) {
@@ -324,7 +327,7 @@ impl HttpFrontend {
         let mut config = S3Config::default();
         config.xml_max_body_size = XML_BODY_BYTES_MAX;
         config.normalize_forward_slash_path = false;
-        let mut builder = S3ServiceBuilder::new(Service(Arc::clone(&gateway)));
+        let mut builder = S3ServiceBuilder::new(S3OperationDispatcher(Arc::clone(&gateway)));
         builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
         builder.set_host(VirtualHostDomain(domain));
         builder.set_auth(S3AuthHooks(Arc::clone(&gateway)));
@@ -357,7 +360,8 @@ impl HttpFrontend {
             return Ok(Box::pin(sts::handle_sts_request(&self.gateway, request, from)).await);
         }
         if !can_forward_to_peer
-            && let Some(page) = upload_lists::answer_peer_page_request(&self.gateway, &request)
+            && let Some(page) =
+                upload_lists::answer_peer_upload_list_request(&self.gateway, &request)
         {
             request.extensions().get().into_iter().for_each(|OnAuthenticated(proved)| proved());
             return Ok(page);
@@ -365,7 +369,7 @@ impl HttpFrontend {
         lock(&context.0).client_address = from;
         let source = request.headers().get("x-amz-copy-source").cloned();
         let owner = can_forward_to_peer
-            .then(|| peers::remote_upload_owner(&self.gateway, request.uri()))
+            .then(|| peers::remote_upload_gateway_and_user(&self.gateway, request.uri()))
             .flatten();
         let mut reply = if is_form_upload(request.method(), request.headers()) {
             error_response(s3_error!(NotImplemented, "forms can't upload: use a presigned PUT"))?
@@ -375,7 +379,7 @@ impl HttpFrontend {
             request.extensions().get().into_iter().for_each(|OnAuthenticated(proved)| proved());
             let passing = async {
                 context.reserve_user_request_slot(&self.gateway, &user)?;
-                peers::forward_to_upload_owner(&self.gateway.cluster_key, owner, request).await
+                peers::forward_to_owning_gateway(&self.gateway.cluster_key, owner, request).await
             };
             match Box::pin(passing).await {
                 Ok(reply) => {
@@ -390,9 +394,9 @@ impl HttpFrontend {
             request.extensions_mut().insert(context.clone());
             let request = request.map(|body| match body.is_end_stream() {
                 true => Body::empty(),
-                false => Body::http_body(LimitedBody {
+                false => Body::http_body(IdleAndMemoryLimitedBody {
                     body: Some(body),
-                    context: context.clone(),
+                    request_context: context.clone(),
                     idle_timer: Box::pin(tokio::time::sleep(BODY_IDLE_TIMEOUT)),
                     is_idle_timer_running: false,
                     access_revocation_future: Arc::clone(&self.gateway)
@@ -413,13 +417,13 @@ impl HttpFrontend {
             reply = error_response(body_error)?;
         }
         if let Some(bytes) =
-            reply.body().bytes().filter(|bytes| bytes.len() > BUFFER_BYTES_WITHOUT_RESERVATION)
+            reply.body().bytes().filter(|bytes| bytes.len() > UNCHARGED_BUFFER_BYTES_MAX)
         {
             // Charge a large reply to the user's memory limit: a listing can have 6 MB, which stay
             // in memory until the client reads them.
             let user = lock(&context.0).user.clone().unwrap_or_default();
             match self.gateway.buffer_memory_limit.try_reserve(&user, bytes.len()) {
-                Some(share) => *reply.body_mut() = Body::from(share.release_when_bytes_drop(bytes)),
+                Some(share) => *reply.body_mut() = Body::from(share.attach_to_buffer(bytes)),
                 None => {
                     reply = error_response(s3_error!(SlowDown, "no memory for this reply now"))?
                 }
@@ -440,7 +444,7 @@ impl HttpFrontend {
             .ok()
             .and_then(|text| text.split_once("<Code>")?.1.split_once('<'));
         let source = source.as_ref().and_then(|source| source.to_str().ok());
-        context.audit(None, source, code.map_or("ok", |(code, _)| code));
+        context.write_audit_log(None, source, code.map_or("ok", |(code, _)| code));
         Ok(with_request_id(reply, self.next_request_id.fetch_add(1, Ordering::Relaxed)))
     }
 }

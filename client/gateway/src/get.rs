@@ -20,7 +20,7 @@ use std::sync::Mutex;
 /// versioning.
 pub(crate) const NULL_VERSION_ID: &str = "null";
 
-pub(crate) fn check_version(version: Option<&str>) -> S3Result<()> {
+pub(crate) fn check_version_id_is_null(version: Option<&str>) -> S3Result<()> {
     match version {
         None | Some(NULL_VERSION_ID) => Ok(()),
         Some(_) => Err(s3_error!(NoSuchVersion, "objects have no versions here")),
@@ -40,7 +40,7 @@ struct ReadRequest<'a> {
 macro_rules! read_request {
     ($request:expr) => {{
         let input = &$request.input;
-        check_version(input.version_id.as_deref())?;
+        check_version_id_is_null(input.version_id.as_deref())?;
         let conditions = ReadPreconditions {
             if_match: input.if_match.as_ref(),
             if_none_match: input.if_none_match.as_ref(),
@@ -87,7 +87,7 @@ fn select_range_and_reply_headers(
     let is_same =
         read_request.headers.get(IF_RANGE).is_none_or(|etag| Some(etag) == headers.get(ETAG));
     let sum = stored_checksum(&object.headers).filter(|_| read_request.wants_checksum);
-    let kind = sum.as_ref().map(ObjectChecksum::kind);
+    let kind = sum.as_ref().map(ObjectChecksum::checksum_type_name);
     let (range, sum) = match (read_request.range.filter(|_| is_same), read_request.part_number) {
         (None, None) => (None, sum),
         (Some(range), None) => {
@@ -110,7 +110,7 @@ fn select_range_and_reply_headers(
         (Some(_), Some(_)) => return Err(s3_error!(InvalidRequest, "give a range or a part")),
     };
     if let Some((sum, kind)) = sum.zip(kind) {
-        insert_header(&mut headers, sum.algorithm.header(), sum.base64_value);
+        insert_header(&mut headers, sum.algorithm.header_name(), sum.base64_value);
         insert_header(&mut headers, "x-amz-checksum-type", kind);
     }
     if let Some(range) = range.as_ref().filter(|range| !range.is_empty()) {
@@ -123,11 +123,11 @@ fn select_range_and_reply_headers(
 
 /// Returns the streaming body of a GET reply. If a read fails, or the caller loses the right to
 /// read, the connection is closed, and the client sees a short body.
-fn streaming_reply_body(tree: S3RequestHandler, pieces: ObjectByteStream) -> StreamingBlob {
-    let pieces = futures::stream::try_unfold((tree, pieces), async |(tree, mut pieces)| {
-        tree.recheck_rights().await.map_err(from_client_error)?;
+fn body_with_rights_recheck(handler: S3RequestHandler, pieces: ObjectByteStream) -> StreamingBlob {
+    let pieces = futures::stream::try_unfold((handler, pieces), async |(handler, mut pieces)| {
+        handler.recheck_rights().await.map_err(from_client_error)?;
         let piece = pieces.next().await.transpose().map_err(from_client_error)?;
-        Ok::<_, s3s::S3Error>(piece.map(|piece| (piece, (tree, pieces))))
+        Ok::<_, s3s::S3Error>(piece.map(|piece| (piece, (handler, pieces))))
     });
     // The mutex only makes the stream `Sync`, which the S3 library s3s requires.
     let pieces = Mutex::new(pieces.boxed());
@@ -169,7 +169,7 @@ impl S3RequestHandler {
         }
         let range_text = headers.remove(CONTENT_RANGE);
         let output = GetObjectOutput {
-            body: Some(streaming_reply_body(self.clone(), pieces)),
+            body: Some(body_with_rights_recheck(self.clone(), pieces)),
             content_length: Some(saturating_i64(range.end - range.start)),
             content_range: range_text.and_then(|text| Some(text.to_str().ok()?.to_owned())),
             last_modified: Some(timestamp(object.attr.mtime)),
@@ -203,13 +203,13 @@ impl S3RequestHandler {
         &self,
         input: GetObjectAttributesInput,
     ) -> S3Result<GetObjectAttributesOutput> {
-        check_version(input.version_id.as_deref())?;
+        check_version_id_is_null(input.version_id.as_deref())?;
         let object =
             self.lookup_object(&self.key_to_path(&input.bucket, &input.key)?, false).await?;
         let names = input.object_attributes.iter().flat_map(|names| names.as_str().split(','));
         let names: Vec<_> = names.map(str::trim).collect();
         let checksum = stored_checksum(&object.headers).map(|sum| {
-            let checksum_type = Some(ChecksumType::from_static(sum.kind()));
+            let checksum_type = Some(ChecksumType::from_static(sum.checksum_type_name()));
             with_checksum!(Checksum { checksum_type, ..Default::default() }, Some(&sum))
         });
         let etag = etag_of(&object.attr);

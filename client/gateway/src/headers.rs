@@ -6,10 +6,10 @@ use crate::sums::ObjectChecksum;
 use crate::tree::S3RequestHandler;
 use ebb_client::{Attr, FileKind, InodeId, UnixNanos};
 use ebb_metaplane_protocol::object::{
-    CHECKSUM_HEADER, Etag, GatewayPutMetadata, HEADERS_XATTR, PARTS_HEADER, S3ObjectHeaders,
-    STORED_HTTP_HEADERS,
+    CHECKSUM_HEADER, Etag, GatewayPutMetadata, HEADERS_XATTR, PART_SIZES_AND_CHECKSUMS_HEADER,
+    S3ObjectHeaders, STORED_HTTP_HEADERS,
 };
-use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, encoded_xattrs_len};
+use ebb_metaplane_protocol::xattr::{ENCODED_XATTRS_BYTES_MAX, encoded_xattrs_len};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use s3s::dto::{ETag, Timestamp};
@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex};
 /// checksum, and the etag to which the checksum belongs.
 const CHECKSUM_XATTR_RESERVE_BYTES: usize = 160;
 /// Maximum number of files whose headers are cached. A full cache is cleared.
-const CACHED_FILES_MAX: usize = 16_384;
+const HEADER_CACHE_FILES_MAX: usize = 16_384;
 const USER_METADATA_PREFIX: &str = "x-amz-meta-";
 
 pub(crate) fn to_s3_etag(etag: Etag) -> ETag {
@@ -84,7 +84,7 @@ pub(crate) fn headers_to_store(request: &HeaderMap) -> S3Result<S3ObjectHeaders>
         }
     }
     if stored_size_bytes(&headers, Etag::default()) + CHECKSUM_XATTR_RESERVE_BYTES
-        > XATTRS_TEXT_BYTES_MAX
+        > ENCODED_XATTRS_BYTES_MAX
     {
         return Err(s3_error!(MetadataTooLarge, "headers and metadata may have about 1,300 bytes"));
     }
@@ -106,7 +106,9 @@ pub(crate) fn build_object_metadata(
     let with_sums: Option<Vec<_>> = with_sums.collect();
     let runs = parts.chunk_by(|a, b| a.0 == b.0).map(|run| format!("{}x{}", run[0].0, run.len()));
     let texts = [Some(runs.collect()), with_sums].into_iter().flatten();
-    let texts = texts.filter(|_| !parts.is_empty()).map(|runs| (PARTS_HEADER, runs.join(";")));
+    let texts = texts
+        .filter(|_| !parts.is_empty())
+        .map(|runs| (PART_SIZES_AND_CHECKSUMS_HEADER, runs.join(";")));
     for (name, text) in
         sum.map(|sum| (CHECKSUM_HEADER, sum.to_stored_text())).into_iter().chain(texts)
     {
@@ -116,7 +118,8 @@ pub(crate) fn build_object_metadata(
         // a file share one size limit. Add the sizes and checksums of a multipart upload's parts
         // only if the headers then use at most half of that limit. The other half is left for
         // attributes that programs set through a mount.
-        let bytes_max = XATTRS_TEXT_BYTES_MAX / if name == PARTS_HEADER { 2 } else { 1 };
+        let bytes_max =
+            ENCODED_XATTRS_BYTES_MAX / if name == PART_SIZES_AND_CHECKSUMS_HEADER { 2 } else { 1 };
         if stored_size_bytes(&more, etag) <= bytes_max {
             headers = more;
         }
@@ -136,7 +139,7 @@ pub(crate) fn part_range_and_checksum(
     number: u64,
 ) -> Option<(Range<u64>, Option<&str>)> {
     let (mut start, mut before) = (0u64, number.checked_sub(1)?);
-    for run in headers.0.get(PARTS_HEADER)?.split(';') {
+    for run in headers.0.get(PART_SIZES_AND_CHECKSUMS_HEADER)?.split(';') {
         let mut fields = run.splitn(3, 'x');
         let mut number = || fields.next()?.parse::<u64>().ok();
         let (size, count) = (number()?, number()?);
@@ -176,7 +179,10 @@ pub(crate) struct ObjectHeaderCache(
 );
 
 impl S3RequestHandler {
-    pub(crate) async fn headers(&self, attr: &Attr) -> ebb_client::Result<Arc<S3ObjectHeaders>> {
+    pub(crate) async fn stored_object_headers(
+        &self,
+        attr: &Attr,
+    ) -> ebb_client::Result<Arc<S3ObjectHeaders>> {
         if !attr.has_xattrs {
             return Ok(Arc::default());
         }
@@ -184,10 +190,10 @@ impl S3RequestHandler {
         if let Some(headers) = lock(known).get(&version) {
             return Ok(Arc::clone(headers));
         }
-        let xattrs = self.call_within_user_limit(self.fs.xattrs(attr.inode)).await?;
+        let xattrs = self.call_leader_with_user_permit(self.fs.xattrs(attr.inode)).await?;
         let headers = Arc::new(S3ObjectHeaders::from_xattrs(&xattrs, attr.etag));
         let mut known = lock(known);
-        if known.len() >= CACHED_FILES_MAX {
+        if known.len() >= HEADER_CACHE_FILES_MAX {
             known.clear();
         }
         known.insert(version, Arc::clone(&headers));

@@ -68,7 +68,7 @@ impl<'a> Jwt<'a> {
     }
 
     /// The unverified `iss` claim. Use it only to find the issuer's keys.
-    pub(crate) fn issuer(&self) -> &str {
+    pub(crate) fn unverified_issuer(&self) -> &str {
         self.claims["iss"].as_str().unwrap_or_default()
     }
 

@@ -7,13 +7,13 @@ use ebb_dataplane_protocol::NAME_BYTES_MAX;
 use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 use s3s::{S3Result, s3_error};
 
-/// The buckets that the gateway shows. The cluster's own bucket (`cluster_bucket`) is the whole
-/// tree. Any other bucket name means the top-level folder of that name.
+/// The buckets that the gateway shows. The cluster's own bucket (`backing_bucket_name`) is the
+/// whole tree. Any other bucket name means the top-level folder of that name.
 pub(crate) struct BucketPathMapper {
-    pub(crate) cluster_bucket: String,
+    pub(crate) backing_bucket_name: String,
     /// The key prefix under which the cluster stores its files in its S3 bucket: empty, or ending
     /// in `/`.
-    cluster_key_prefix: String,
+    backing_key_prefix: String,
 }
 
 /// The path in the file system that an object's bucket and key map to.
@@ -24,7 +24,7 @@ pub(crate) struct ObjectPath {
     /// The number of leading elements of `components` that stand for the request's bucket. It is 1
     /// for a bucket that maps to a top-level folder. It is 0 for the cluster's own bucket, which
     /// maps to the root directory.
-    pub(crate) bucket_root_depth: usize,
+    pub(crate) bucket_component_count: usize,
     /// The key ends in `/`, so it names a folder's *marker*: the empty object that S3 tools use for
     /// a directory.
     pub(crate) is_dir_marker: bool,
@@ -42,18 +42,18 @@ pub(crate) fn is_valid_file_name(name: &str) -> bool {
 }
 
 impl BucketPathMapper {
-    pub(crate) fn from_cluster_bucket_url(url: &str) -> Option<Self> {
+    pub(crate) fn from_backing_bucket_url(url: &str) -> Option<Self> {
         let config = ebb_bucket::BucketConfig::from_url(url)?;
         let prefix = config.prefix.trim_matches('/');
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-        Some(Self { cluster_bucket: config.bucket, cluster_key_prefix: prefix })
+        Some(Self { backing_bucket_name: config.bucket, backing_key_prefix: prefix })
     }
 
     /// Returns the path components of the folder that `bucket` maps to, and the prefix that all
     /// keys in `bucket` must have.
     pub(crate) fn root_folder_and_key_prefix(&self, bucket: &str) -> (Vec<String>, &str) {
-        if bucket == self.cluster_bucket {
-            (Vec::new(), &self.cluster_key_prefix)
+        if bucket == self.backing_bucket_name {
+            (Vec::new(), &self.backing_key_prefix)
         } else {
             (vec![bucket.into()], "")
         }
@@ -80,7 +80,7 @@ impl BucketPathMapper {
         }
         Ok(ObjectPath {
             components: names,
-            bucket_root_depth: bucket_depth,
+            bucket_component_count: bucket_depth,
             is_dir_marker: below.ends_with('/'),
         })
     }
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn a_key_is_exactly_one_path_or_is_refused() {
-        let buckets = BucketPathMapper::from_cluster_bucket_url("s3://own/pre").expect("a URL");
+        let buckets = BucketPathMapper::from_backing_bucket_url("s3://own/pre").expect("a URL");
         let names =
             |bucket, key: &str| buckets.key_to_path(bucket, key).ok().map(|path| path.components);
         assert_eq!(names("own", "pre/a/b").expect("a path"), ["a", "b"]);

@@ -50,10 +50,10 @@ mod tree;
 mod upload_lists;
 mod uploads;
 
-pub use access::{S3Credentials, is_gateway_key};
+pub use access::{S3Credentials, is_gateway_access_key};
 pub use config::{GatewayConfig, OidcIssuerConfig};
 pub use login::log_in;
-pub use server::{Server, StartError};
+pub use server::{GatewayServer, StartError};
 
 /// Locks a mutex, and ignores poisoning: no change of the gateway's tables can stop halfway.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {

@@ -64,8 +64,8 @@ impl ListQuery<'_> {
     /// Returns the `start_after` with which a listing continues after `entry`, the last entry of
     /// the previous page. If `entry` is a common prefix, the value skips all keys with that prefix.
     pub(crate) fn next_start_after(&self, entry: &str) -> Vec<u8> {
-        let is_group = self.common_prefix_of(entry) == Some(entry);
-        entry.bytes().chain(is_group.then_some(BYTE_AFTER_ALL_UTF8)).collect()
+        let is_common_prefix = self.common_prefix_of(entry) == Some(entry);
+        entry.bytes().chain(is_common_prefix.then_some(BYTE_AFTER_ALL_UTF8)).collect()
     }
 }
 
@@ -81,7 +81,7 @@ pub(crate) struct ListingPage {
 /// The state of one folder on the stack of a depth-first listing.
 struct FolderCursor {
     inode: InodeId,
-    key: String,
+    key_prefix: String,
     /// The last name that was taken from `entries`.
     last_taken_name: Vec<u8>,
     entries: VecDeque<(String, Attr)>,
@@ -105,7 +105,7 @@ fn name_just_before(name: &[u8]) -> Vec<u8> {
 }
 
 struct PageBuilder<'a, F> {
-    folders: &'a F,
+    folder_reader: &'a F,
     query: ListQuery<'a>,
     folder_stack: Vec<FolderCursor>,
     page: ListingPage,
@@ -128,14 +128,14 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
         self.query.start_after = self.query.next_start_after(&self.last_listed_key);
         if self.query.common_prefix_of(&key).is_some() {
             self.page.common_prefixes.push(self.last_listed_key.clone());
-            self.folder_stack.retain(|level| !level.key.starts_with(&self.last_listed_key));
+            self.folder_stack.retain(|level| !level.key_prefix.starts_with(&self.last_listed_key));
         } else {
             self.page.objects.push((key, attr));
         }
         true
     }
 
-    fn entries_to_fetch(&self) -> usize {
+    fn entry_count_to_fetch(&self) -> usize {
         // Request two entries more than the page has space for. The first extra entry shows whether
         // this page is the last. The second shows whether a folder, such as `a`, is followed by a
         // name that S3 lists before the folder's keys, such as `a-b`.
@@ -144,7 +144,12 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
     }
 
     /// Descends into a folder. Returns `false` if the page is full.
-    async fn enter_folder(&mut self, key: String, dir: Attr, is_bucket: bool) -> S3Result<bool> {
+    async fn enter_folder(
+        &mut self,
+        key: String,
+        dir: Attr,
+        is_bucket_root: bool,
+    ) -> S3Result<bool> {
         let ListQuery { prefix, start_after, .. } = &self.query;
         let is_above = key.as_bytes() > start_after.as_slice();
         let within = start_after.strip_prefix(key.as_bytes());
@@ -152,7 +157,7 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
         if is_passed || !(key.starts_with(prefix) || prefix.starts_with(&key)) {
             return Ok(true);
         }
-        if is_above && !is_bucket && self.query.common_prefix_of(&key).is_some() {
+        if is_above && !is_bucket_root && self.query.common_prefix_of(&key).is_some() {
             return Ok(self.try_add_key(key, dir));
         }
         let name_prefix = prefix.as_bytes().strip_prefix(key.as_bytes()).unwrap_or_default();
@@ -166,7 +171,7 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
         let ends = name_prefix.len().max(1)..first.len().min(NAME_BYTES_MAX + 1);
         for end in ends.filter(|end| first[*end] < b'/') {
             let (found, _) = self
-                .folders
+                .folder_reader
                 .list_entries(&key, dir.inode, &name_just_before(&first[..end]), 1)
                 .await?;
             let is_it = |(name, attr): &(String, Attr)| {
@@ -177,11 +182,12 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
         }
         let last_taken_name = name_just_before(first);
         let (entries, next_fetch_after_name) = self
-            .folders
-            .list_entries(&key, dir.inode, &last_taken_name, self.entries_to_fetch())
+            .folder_reader
+            .list_entries(&key, dir.inode, &last_taken_name, self.entry_count_to_fetch())
             .await?;
-        let shows_marker = !is_bucket && is_above && key.starts_with(prefix);
-        let marker = if shows_marker { self.folders.dir_marker_attr(&dir).await? } else { None };
+        let shows_marker = !is_bucket_root && is_above && key.starts_with(prefix);
+        let marker =
+            if shows_marker { self.folder_reader.dir_marker_attr(&dir).await? } else { None };
         let is_deep = self.folder_stack.len() >= CACHED_FOLDER_DEPTH_MAX;
         if let Some(above) = self.folder_stack.last_mut().filter(|_| is_deep) {
             (above.entries, above.next_fetch_after_name) =
@@ -190,7 +196,7 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
         let (inode, entries) = (dir.inode, entries.into());
         self.folder_stack.push(FolderCursor {
             inode,
-            key: key.clone(),
+            key_prefix: key.clone(),
             last_taken_name,
             entries,
             next_fetch_after_name,
@@ -201,17 +207,19 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
 
     /// Processes the next entry. Returns `false` if the page is full or the listing has ended.
     async fn try_advance_listing(&mut self) -> S3Result<bool> {
-        let wanted = self.entries_to_fetch();
+        let wanted = self.entry_count_to_fetch();
         let Some(level) = self.folder_stack.last_mut() else { return Ok(false) };
         if level.entries.is_empty()
             && let Some(after) = level.next_fetch_after_name.take()
         {
-            let (entries, next) =
-                self.folders.list_entries(&level.key, level.inode, &after, wanted).await?;
+            let (entries, next) = self
+                .folder_reader
+                .list_entries(&level.key_prefix, level.inode, &after, wanted)
+                .await?;
             (level.entries, level.next_fetch_after_name) = (entries.into(), next);
             return Ok(true);
         }
-        let name_prefix = self.query.prefix.strip_prefix(&level.key).unwrap_or_default();
+        let name_prefix = self.query.prefix.strip_prefix(&level.key_prefix).unwrap_or_default();
         if level.entries.front().is_some_and(|(name, _)| !name.starts_with(name_prefix)) {
             (level.entries, level.next_fetch_after_name) = (VecDeque::new(), None);
         }
@@ -220,7 +228,7 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
             .deferred_subfolders
             .pop_if(|(subfolder_name, _)| coming.is_none_or(|c| *subfolder_name < *c))
         {
-            let key = format!("{}{name}", level.key);
+            let key = format!("{}{name}", level.key_prefix);
             return self.enter_folder(key, dir, false).await;
         }
         let Some((name, attr)) = level.entries.pop_front() else {
@@ -232,7 +240,7 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
             level.deferred_subfolders.push((name + "/", attr));
             return Ok(true);
         }
-        let key = format!("{}{name}", level.key);
+        let key = format!("{}{name}", level.key_prefix);
         Ok(self.try_add_key(key, attr))
     }
 }
@@ -240,19 +248,20 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
 /// Lists one page of the objects below the folder `dir`.
 ///
 /// `key` is the folder's path as an S3 key prefix, such as `a/b/`. If `query.prefix` is longer than
-/// `key`, the rest must contain no slash. `is_bucket` says that `dir` is the bucket's top folder,
-/// which is not listed as an object itself.
+/// `key`, the rest must contain no slash. `is_bucket_root` says that `dir` is the bucket's top
+/// folder, which is not listed as an object itself.
 pub(crate) async fn list_page(
-    folders: &(impl FolderReader + Sync),
+    folder_reader: &(impl FolderReader + Sync),
     key: String,
     dir: Attr,
-    is_bucket: bool,
+    is_bucket_root: bool,
     query: ListQuery<'_>,
 ) -> S3Result<ListingPage> {
     let (folder_stack, page, last_listed_key) = Default::default();
-    let mut walk = PageBuilder { folders, query, folder_stack, page, last_listed_key };
+    let mut walk = PageBuilder { folder_reader, query, folder_stack, page, last_listed_key };
     // As in S3, `max-keys=0` returns an empty page that is not marked as truncated.
-    let mut goes_on = walk.query.max_keys > 0 && walk.enter_folder(key, dir, is_bucket).await?;
+    let mut goes_on =
+        walk.query.max_keys > 0 && walk.enter_folder(key, dir, is_bucket_root).await?;
     while goes_on {
         goes_on = walk.try_advance_listing().await?;
     }

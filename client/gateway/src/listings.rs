@@ -76,9 +76,9 @@ macro_rules! query {
 }
 
 /// The folders of a bucket, as a caller sees them.
-struct CallerBucketReader<'a>(&'a S3RequestHandler, &'a str);
+struct AccessCheckedFolderReader<'a>(&'a S3RequestHandler, &'a str);
 
-impl FolderReader for CallerBucketReader<'_> {
+impl FolderReader for AccessCheckedFolderReader<'_> {
     async fn list_entries(
         &self,
         key: &str,
@@ -93,8 +93,8 @@ impl FolderReader for CallerBucketReader<'_> {
     }
 
     async fn dir_marker_attr(&self, dir: &Attr) -> S3Result<Option<Attr>> {
-        let Self(tree, _) = self;
-        if tree.caller.check_right(dir, AccessRight::Read).is_err() {
+        let Self(handler, _) = self;
+        if handler.caller.check_right(dir, AccessRight::Read).is_err() {
             return Ok(None);
         }
         if !dir.is_dir_without_s3_marker {
@@ -104,7 +104,7 @@ impl FolderReader for CallerBucketReader<'_> {
         // but `dir` may be outdated. Reading the folder's entries may just have made the cluster
         // list the folder in S3 for the first time, and find a marker object. So fetch the
         // attributes again.
-        match tree.getattr(dir.inode).await {
+        match handler.getattr(dir.inode).await {
             Err(e) if is_not_found(&e) => Ok(None),
             dir => {
                 Ok(Some(dir.map_err(from_client_error)?)
@@ -115,7 +115,7 @@ impl FolderReader for CallerBucketReader<'_> {
 }
 
 impl S3RequestHandler {
-    pub(crate) fn owner(&self) -> Owner {
+    pub(crate) fn caller_as_s3_owner(&self) -> Owner {
         Owner {
             display_name: Some(self.caller.name.to_string()),
             id: Some(self.caller.name.to_string()),
@@ -132,7 +132,7 @@ impl S3RequestHandler {
         after: &[u8],
         limit: usize,
     ) -> S3Result<EntriesAndNextCursor> {
-        if let Some(allowed) = self.caller.visible_names_above_volumes(names) {
+        if let Some(allowed) = self.caller.visible_names_if_restricted(names) {
             let mut rest = allowed.into_iter().filter(|name| name.as_bytes() > after);
             let (mut entries, mut last) = (Vec::new(), None);
             for name in rest.by_ref().take(limit) {
@@ -142,11 +142,17 @@ impl S3RequestHandler {
             }
             return Ok((entries, rest.next().and(last)));
         }
-        let (entries, end) =
-            match self.call_within_user_limit(self.fs.read_names(dir, after, limit as u32)).await {
-                Err(e) if is_not_found(&e) => Default::default(),
-                page => page.map_err(from_client_error)?,
-            };
+        let (entries, end) = match self
+            .call_leader_with_user_permit(self.fs.readdir_with_partial_attrs(
+                dir,
+                after,
+                limit as u32,
+            ))
+            .await
+        {
+            Err(e) if is_not_found(&e) => Default::default(),
+            page => page.map_err(from_client_error)?,
+        };
         let next = entries.last().filter(|_| !end).map(|entry| entry.name.clone());
         let seen = entries
             .into_iter()
@@ -164,7 +170,7 @@ impl S3RequestHandler {
     ) -> S3Result<Option<Attr>> {
         if self
             .caller
-            .visible_names_above_volumes(names)
+            .visible_names_if_restricted(names)
             .is_none_or(|allowed| allowed.is_empty() && !names.is_empty())
         {
             let folders = self.resolve_folders(names, bucket_depth, AccessRight::Read).await?;
@@ -195,7 +201,7 @@ impl S3RequestHandler {
             return Ok(ListingPage::default());
         };
         list::list_page(
-            &CallerBucketReader(self, bucket),
+            &AccessCheckedFolderReader(self, bucket),
             format!("{top}{dirs}"),
             dir,
             dirs.is_empty(),
@@ -220,7 +226,7 @@ impl S3RequestHandler {
         let (max, encoder) =
             (query.max_keys as i32, OptionalUrlEncoder::new(input.encoding_type.as_ref()));
         let page = self.list_objects_page(&input.bucket, query).await?;
-        let owner = (input.fetch_owner == Some(true)).then(|| self.owner());
+        let owner = (input.fetch_owner == Some(true)).then(|| self.caller_as_s3_owner());
         Ok(ListObjectsV2Output {
             key_count: Some((page.objects.len() + page.common_prefixes.len()) as i32),
             contents: Some(encoder.encode_objects(&page, owner).collect()),
@@ -245,7 +251,9 @@ impl S3RequestHandler {
             (query.max_keys as i32, OptionalUrlEncoder::new(input.encoding_type.as_ref()));
         let page = self.list_objects_page(&input.bucket, query).await?;
         Ok(ListObjectsOutput {
-            contents: Some(encoder.encode_objects(&page, Some(self.owner())).collect()),
+            contents: Some(
+                encoder.encode_objects(&page, Some(self.caller_as_s3_owner())).collect(),
+            ),
             common_prefixes: encoder.encode_prefixes(&page.common_prefixes),
             is_truncated: Some(page.truncated_after.is_some()),
             next_marker: encoder.encode(page.truncated_after.as_deref()),
@@ -270,20 +278,21 @@ impl S3RequestHandler {
         let (max, encoder) =
             (query.max_keys as i32, OptionalUrlEncoder::new(input.encoding_type.as_ref()));
         let page = self.list_objects_page(&input.bucket, query).await?;
-        let versions = encoder.encode_objects(&page, Some(self.owner())).map(|object| {
-            let Object { key, e_tag, size, last_modified, owner, .. } = object;
-            let (is_latest, version_id) = (Some(true), Some(NULL_VERSION_ID.into()));
-            ObjectVersion {
-                key,
-                e_tag,
-                size,
-                last_modified,
-                owner,
-                is_latest,
-                version_id,
-                ..Default::default()
-            }
-        });
+        let versions =
+            encoder.encode_objects(&page, Some(self.caller_as_s3_owner())).map(|object| {
+                let Object { key, e_tag, size, last_modified, owner, .. } = object;
+                let (is_latest, version_id) = (Some(true), Some(NULL_VERSION_ID.into()));
+                ObjectVersion {
+                    key,
+                    e_tag,
+                    size,
+                    last_modified,
+                    owner,
+                    is_latest,
+                    version_id,
+                    ..Default::default()
+                }
+            });
         Ok(ListObjectVersionsOutput {
             versions: Some(versions.collect()),
             common_prefixes: encoder.encode_prefixes(&page.common_prefixes),
@@ -311,7 +320,7 @@ impl S3RequestHandler {
             as usize;
         let after = input.continuation_token.unwrap_or_default();
         let (own, prefix) = (
-            &self.gateway.bucket_mapper.cluster_bucket,
+            &self.gateway.bucket_mapper.backing_bucket_name,
             input.prefix.as_deref().unwrap_or_default(),
         );
         let is_asked = |name: &String| *name > after && name.starts_with(prefix);
@@ -338,7 +347,7 @@ impl S3RequestHandler {
             creation_date: Some(timestamp(attr.atime)),
             ..Default::default()
         });
-        let (buckets, owner) = (Some(buckets.collect()), Some(self.owner()));
+        let (buckets, owner) = (Some(buckets.collect()), Some(self.caller_as_s3_owner()));
         Ok(ListBucketsOutput { buckets, continuation_token, owner, prefix: input.prefix })
     }
 }

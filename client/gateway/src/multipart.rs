@@ -6,10 +6,10 @@ use crate::error::from_client_error;
 use crate::headers::{self, saturating_i64, timestamp, to_s3_etag};
 use crate::listings::{OptionalUrlEncoder, page_size};
 use crate::put::WritePreconditions;
-use crate::receive::{IncomingContent, VerifiedContent, source_conditions};
+use crate::receive::{IncomingContent, VerifiedSizeAndChecksums, source_conditions};
 use crate::sums::{ChecksumAlgorithm, with_checksum};
 use crate::tree::{OpenFile, S3RequestHandler};
-use crate::upload_lists::{AllGatewaysUploadCursor, ListedUpload, UploadPageRequest};
+use crate::upload_lists::{ListedUpload, MergedUploadListCursor, UploadPageRequest};
 use crate::uploads::{Upload, UploadTarget, UploadedPart, no_such_upload};
 use crate::{lock, peers};
 use ebb_bucket::{PART_BYTES_MIN, PART_NUMBER_MAX};
@@ -22,9 +22,9 @@ use std::time::{Duration, SystemTime};
 /// How long the upload of a later part waits to learn the length of part 1, from which the later
 /// part's file offset is computed. Clients send the first parts concurrently, so part 1 may arrive
 /// second.
-const FIRST_PART_LENGTH_WAIT_MAX: Duration = Duration::from_millis(250);
+const WAIT_FOR_FIRST_PART_TIMEOUT: Duration = Duration::from_millis(250);
 
-pub(crate) fn part_etag(part: &VerifiedContent) -> ETag {
+pub(crate) fn part_etag(part: &VerifiedSizeAndChecksums) -> ETag {
     to_s3_etag(Etag { hash: part.md5, part_count: 0 })
 }
 
@@ -68,17 +68,17 @@ impl Upload {
     /// The stride is normally the length of part 1, so other parts wait briefly for part 1 to
     /// begin. After that wait, this part's `length` becomes the stride, unless the part is so small
     /// that it must be the last.
-    async fn part_stride_bytes(&self, number: u16, length: u64) -> Option<u64> {
+    async fn determine_expected_part_bytes(&self, number: u16, length: u64) -> Option<u64> {
         if number > 1 {
-            let mut stride = self.part_stride_bytes.subscribe();
+            let mut stride = self.expected_part_bytes.subscribe();
             let _ =
-                tokio::time::timeout(FIRST_PART_LENGTH_WAIT_MAX, stride.wait_for(Option::is_some))
+                tokio::time::timeout(WAIT_FOR_FIRST_PART_TIMEOUT, stride.wait_for(Option::is_some))
                     .await;
         }
         if number == 1 || length >= PART_BYTES_MIN {
-            self.part_stride_bytes.send_modify(|stride| *stride = stride.or(Some(length)));
+            self.expected_part_bytes.send_modify(|stride| *stride = stride.or(Some(length)));
         }
-        *self.part_stride_bytes.borrow()
+        *self.expected_part_bytes.borrow()
     }
 }
 
@@ -96,8 +96,12 @@ impl S3RequestHandler {
         key: &str,
     ) -> S3Result<Arc<Upload>> {
         let path = self.key_to_path(bucket, key)?;
-        self.resolve_folders(path.parents_and_name().0, path.bucket_root_depth, AccessRight::Write)
-            .await?;
+        self.resolve_folders(
+            path.parents_and_name().0,
+            path.bucket_component_count,
+            AccessRight::Write,
+        )
+        .await?;
         self.gateway.uploads.get(id, &self.upload_target(bucket, key))
     }
 
@@ -123,18 +127,19 @@ impl S3RequestHandler {
         let upload = Upload {
             target: self.upload_target(&input.bucket, &input.key),
             caller: self.caller.clone(),
-            in_place_parts_file: self
+            final_offset_parts_file: self
                 .create_object_tmpfile(&path, &WritePreconditions::default())
                 .await?,
             path,
             headers,
-            checksum_algorithm_and_type: algorithm.map(|algorithm| (algorithm, is_full_object)),
+            checksum_algorithm_and_is_full_object: algorithm
+                .map(|algorithm| (algorithm, is_full_object)),
             initiated_at: SystemTime::now(),
-            overflow_parts_file: Default::default(),
-            part_stride_bytes: Default::default(),
+            misplaced_parts_file: Default::default(),
+            expected_part_bytes: Default::default(),
             is_open: true.into(),
             state: Default::default(),
-            assembled_file: Default::default(),
+            completion_result_and_file: Default::default(),
         };
         let id = peers::new_upload_id(
             &self.gateway.cluster_key,
@@ -160,28 +165,32 @@ impl S3RequestHandler {
         upload: &Upload,
         number: i32,
         mut source: IncomingContent,
-    ) -> S3Result<VerifiedContent> {
+    ) -> S3Result<VerifiedSizeAndChecksums> {
         let number = u16::try_from(number).ok();
         let number = number.filter(|number| (1..=PART_NUMBER_MAX).contains(&u32::from(*number)));
         let number = number.ok_or_else(|| s3_error!(InvalidArgument, "parts are 1 to 10,000"))?;
-        let length = source.length.ok_or_else(|| s3_error!(MissingContentLength))?;
-        if let Some((algorithm, _)) = upload.checksum_algorithm_and_type
-            && *source.algorithm.get_or_insert(algorithm) != algorithm
+        let length = source.declared_size_bytes.ok_or_else(|| s3_error!(MissingContentLength))?;
+        if let Some((algorithm, _)) = upload.checksum_algorithm_and_is_full_object
+            && *source.checksum_algorithm.get_or_insert(algorithm) != algorithm
         {
             return Err(s3_error!(InvalidRequest, "the upload's checksum is {}", algorithm.name()));
         }
         self.gateway.uploads.reserve_part_slot(id)?;
-        let stride = upload.part_stride_bytes(number, length).await;
-        let location = lock(&upload.state).allocator.allocate_location(number, length, stride);
-        let file: &OpenFile = match location.is_in_overflow_file {
+        let expected_part_bytes = upload.determine_expected_part_bytes(number, length).await;
+        let location = lock(&upload.state).part_offset_allocator.assign_file_and_offset(
+            number,
+            length,
+            expected_part_bytes,
+        );
+        let file: &OpenFile = match location.is_in_misplaced_parts_file {
             true => {
                 let any = WritePreconditions::default();
                 upload
-                    .overflow_parts_file
+                    .misplaced_parts_file
                     .get_or_try_init(|| self.create_object_tmpfile(&upload.path, &any))
                     .await?
             }
-            false => &upload.in_place_parts_file,
+            false => &upload.final_offset_parts_file,
         };
         while let Some((at, piece)) = source.next_offset_and_bytes().await? {
             // Check the rights outside of `run_write_if_upload_is_open`, where any failure would
@@ -196,14 +205,14 @@ impl S3RequestHandler {
                 ))
                 .await?;
         }
-        let received = source.finish()?;
+        let received = source.verify_size_and_checksums()?;
         self.find_upload(id, &upload.target.bucket, &upload.target.key).await?;
         let durable = async {
             // `fsync` also commits the file's size, so that the part counts in its volume's quota.
             self.fs.fsync(file.handle).await?;
             let part = UploadedPart {
                 location,
-                content_summary: received.clone(),
+                size_and_checksums: received.clone(),
                 uploaded_at: SystemTime::now(),
             };
             lock(&upload.state).parts.insert(number, part);
@@ -251,10 +260,10 @@ impl S3RequestHandler {
         let upload = self.find_upload(&input.upload_id, &input.bucket, &input.key).await?;
         // Taking this lock waits for a CompleteMultipartUpload of the same upload that is still
         // running.
-        let _guard = upload.assembled_file.lock().await;
+        let _guard = upload.completion_result_and_file.lock().await;
         self.gateway.uploads.get(&input.upload_id, &upload.target)?;
         *upload.is_open.write().await = false;
-        self.gateway.uploads.end(&input.upload_id, None);
+        self.gateway.uploads.remove_and_remember_result(&input.upload_id, None);
         Ok(())
     }
 
@@ -266,17 +275,17 @@ impl S3RequestHandler {
         let parts = rest.by_ref().take(max).map(|(number, part)| {
             let listed = dto::Part {
                 part_number: Some((*number).into()),
-                e_tag: Some(part_etag(&part.content_summary)),
-                size: Some(saturating_i64(part.content_summary.size)),
+                e_tag: Some(part_etag(&part.size_and_checksums)),
+                size: Some(saturating_i64(part.size_and_checksums.size)),
                 last_modified: Some(part.uploaded_at.into()),
                 ..Default::default()
             };
             with_checksum!(
                 listed,
-                part.content_summary
+                part.size_and_checksums
                     .checksum
                     .as_ref()
-                    .filter(|_| upload.checksum_algorithm_and_type.is_some())
+                    .filter(|_| upload.checksum_algorithm_and_is_full_object.is_some())
             )
         });
         let parts: Vec<_> = parts.collect();
@@ -286,7 +295,7 @@ impl S3RequestHandler {
             parts: Some(parts),
             max_parts: Some(max as i32),
             part_number_marker: Some(after),
-            owner: Some(self.owner()),
+            owner: Some(self.caller_as_s3_owner()),
             bucket: Some(input.bucket),
             key: Some(input.key),
             upload_id: Some(input.upload_id),
@@ -310,7 +319,7 @@ impl S3RequestHandler {
             max_keys,
         };
         let marker = input.key_marker.as_deref().unwrap_or_default();
-        let (mut uploads, mut groups, mut last) = (Vec::new(), Vec::new(), None);
+        let (mut uploads, mut common_prefixes, mut last) = (Vec::new(), Vec::new(), None);
         let mut is_truncated = false;
         let request = UploadPageRequest {
             user: self.caller.name.to_string(),
@@ -319,19 +328,21 @@ impl S3RequestHandler {
             after_key: marker.to_owned(),
             after_id: input.upload_id_marker.clone().unwrap_or_default(),
         };
-        let mut all = AllGatewaysUploadCursor::new(&self.gateway, request).await?;
+        let mut all = MergedUploadListCursor::new(&self.gateway, request).await?;
         while let Some(ListedUpload { key, id, begun }) = all.next().await? {
-            let group = query.common_prefix_of(&key).map(str::to_owned);
+            let common_prefix = query.common_prefix_of(&key).map(str::to_owned);
             let is_later = input.upload_id_marker.as_ref().is_some_and(|after| id > *after);
-            let is_new = match &group {
-                Some(group) => group.as_str() > marker && groups.last() != Some(group),
+            let is_new = match &common_prefix {
+                Some(common_prefix) => {
+                    common_prefix.as_str() > marker && common_prefixes.last() != Some(common_prefix)
+                }
                 None => key.as_str() > marker || (key == marker && is_later),
             };
             let is_allowed = async {
                 let path = self.key_to_path(&input.bucket, &key)?;
                 self.resolve_folders(
                     path.parents_and_name().0,
-                    path.bucket_root_depth,
+                    path.bucket_component_count,
                     AccessRight::Read,
                 )
                 .await
@@ -339,18 +350,18 @@ impl S3RequestHandler {
             if !is_new || is_allowed.await.is_err() {
                 continue;
             }
-            is_truncated = uploads.len() + groups.len() >= max_keys;
+            is_truncated = uploads.len() + common_prefixes.len() >= max_keys;
             if is_truncated {
                 break;
             }
-            last = Some((group.clone().unwrap_or_else(|| key.clone()), id.clone()));
-            match group {
-                Some(group) => groups.push(group),
+            last = Some((common_prefix.clone().unwrap_or_else(|| key.clone()), id.clone()));
+            match common_prefix {
+                Some(common_prefix) => common_prefixes.push(common_prefix),
                 None => uploads.push(MultipartUpload {
                     key: encoder.encode(Some(&key)),
                     upload_id: Some(id),
                     initiated: Some(begun.into()),
-                    owner: Some(self.owner()),
+                    owner: Some(self.caller_as_s3_owner()),
                     ..Default::default()
                 }),
             }
@@ -358,7 +369,7 @@ impl S3RequestHandler {
         let (next_key, next_upload_id_marker) = last.filter(|_| is_truncated).unzip();
         Ok(ListMultipartUploadsOutput {
             uploads: Some(uploads),
-            common_prefixes: encoder.encode_prefixes(&groups),
+            common_prefixes: encoder.encode_prefixes(&common_prefixes),
             is_truncated: Some(is_truncated),
             next_key_marker: encoder.encode(next_key.as_deref()),
             next_upload_id_marker,

@@ -29,12 +29,12 @@ const UPLOAD_ID_MAC_CONTEXT: &[u8] = b"ebb-gateway-upload";
 /// The text before the first address in the label of a gateway's cluster session. The whole label
 /// is `gateway at <address for S3 clients>, for gateways at <address for other gateways>`.
 const SESSION_LABEL_PREFIX: &str = "gateway at ";
-const SESSION_LABEL_PEER_SEPARATOR: &str = ", for gateways at ";
+const SESSION_LABEL_BEFORE_PEER_ADDRESS: &str = ", for gateways at ";
 
 /// Returns the label of a gateway's session with the cluster. Other gateways find this gateway's
 /// address by reading the label.
 pub(crate) fn gateway_session_label(for_clients: SocketAddr, for_peers: SocketAddr) -> String {
-    format!("{SESSION_LABEL_PREFIX}{for_clients}{SESSION_LABEL_PEER_SEPARATOR}{for_peers}")
+    format!("{SESSION_LABEL_PREFIX}{for_clients}{SESSION_LABEL_BEFORE_PEER_ADDRESS}{for_peers}")
 }
 
 /// Returns the addresses of all other gateways that have a session with the cluster. Only those can
@@ -50,7 +50,7 @@ pub(crate) async fn other_gateway_addresses(gateway: &Gateway) -> S3Result<BTree
     };
     let all = labels
         .iter()
-        .filter_map(|label| label.split_once(SESSION_LABEL_PEER_SEPARATOR)?.1.parse().ok());
+        .filter_map(|label| label.split_once(SESSION_LABEL_BEFORE_PEER_ADDRESS)?.1.parse().ok());
     Ok(all.filter(|address| *address != gateway.uploads.own_peer_address).collect())
 }
 
@@ -73,7 +73,7 @@ fn verify_and_decode_upload_id(key: &ClusterKey, id: &str) -> Option<(SocketAddr
 
 /// Returns the address of the gateway that owns the request's multipart upload, and the upload's
 /// user. Returns `None` unless the request has a valid upload id of another gateway.
-pub(crate) fn remote_upload_owner(
+pub(crate) fn remote_upload_gateway_and_user(
     gateway: &Gateway,
     uri: &hyper::Uri,
 ) -> Option<(SocketAddr, Arc<str>)> {
@@ -83,7 +83,7 @@ pub(crate) fn remote_upload_owner(
         .filter(|(owner, _)| *owner != gateway.uploads.own_peer_address)
 }
 
-pub(crate) async fn forward_to_upload_owner(
+pub(crate) async fn forward_to_owning_gateway(
     key: &ClusterKey,
     owner: SocketAddr,
     mut request: hyper::Request<Incoming>,

@@ -4,7 +4,7 @@
 
 use crate::access::AccessRight;
 use crate::error::{
-    file_folder_conflict_error, from_client_error, is_not_found, too_many_conflicts_error,
+    file_folder_conflict_error, from_client_error, is_not_found, key_contention_error,
 };
 use crate::headers::{
     self, build_object_metadata, etag_of, saturating_i64, stored_checksum, timestamp, to_s3_etag,
@@ -13,9 +13,10 @@ use crate::keys::ObjectPath;
 use crate::receive::{IncomingContent, source_conditions};
 use crate::sums::{ChecksumAlgorithm, ObjectChecksum, with_checksum};
 use crate::tree::{
-    CONFLICT_ATTEMPTS_MAX, OpenFile, S3RequestHandler, inherited_mode_and_owner, pause_before_retry,
+    KEY_CONTENTION_ATTEMPTS_MAX, OpenFile, S3RequestHandler, inherited_mode_and_owner,
+    pause_before_retry,
 };
-use ebb_client::{Attr, ClientError, FileKind, ReplaceCondition, SetAttr, TimeChange};
+use ebb_client::{Attr, ClientError, FileKind, FileReplaceCondition, SetAttr, TimeChange};
 use ebb_http::conditions::check_write_preconditions;
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::object::{DeleteTarget, Etag, GatewayPutMetadata, S3ObjectHeaders};
@@ -39,9 +40,9 @@ impl WritePreconditions {
     pub(crate) fn check_and_get_replace_condition(
         &self,
         found: Option<&Attr>,
-    ) -> S3Result<ReplaceCondition> {
+    ) -> S3Result<FileReplaceCondition> {
         if self.if_match.is_none() && self.if_none_match.is_none() {
-            return Ok(ReplaceCondition::Any);
+            return Ok(FileReplaceCondition::Any);
         }
         let etag = found.map(|attr| etag_of(attr).to_string());
         check_write_preconditions(
@@ -49,8 +50,8 @@ impl WritePreconditions {
             self.if_match.as_ref(),
             self.if_none_match.as_ref(),
         )?;
-        Ok(found.map_or(ReplaceCondition::Nothing, |attr| {
-            ReplaceCondition::Version(attr.inode, attr.ctime)
+        Ok(found.map_or(FileReplaceCondition::Nothing, |attr| {
+            FileReplaceCondition::Version(attr.inode, attr.ctime)
         }))
     }
 }
@@ -63,17 +64,17 @@ impl S3RequestHandler {
         path: &ObjectPath,
         conditions: &WritePreconditions,
     ) -> S3Result<Arc<OpenFile>> {
-        for attempt in 0..CONFLICT_ATTEMPTS_MAX {
+        for attempt in 0..KEY_CONTENTION_ATTEMPTS_MAX {
             pause_before_retry(attempt).await;
             let (folders, found) = self.resolve_object_path(path, AccessRight::Write).await?;
             conditions.check_and_get_replace_condition(found.as_ref())?;
-            if folders.is_blocked_by_file {
+            if folders.has_non_dir_component {
                 return Err(file_folder_conflict_error());
             }
             let name =
                 path.components.get(folders.ancestor_inodes.len()).cloned().unwrap_or_default();
             let file = match self
-                .call_within_user_limit(
+                .call_leader_with_user_permit(
                     self.fs
                         .create_tmpfile_to_publish(&folders.deepest_existing_dir, name.as_bytes()),
                 )
@@ -82,12 +83,12 @@ impl S3RequestHandler {
                 Err(e) if is_not_found(&e) => continue,
                 made => OpenFile::new(&self.fs, &made.map_err(from_client_error)?),
             };
-            if let Some(share) = self.caller.user_write_budget() {
-                self.fs.set_user_write_budget(file.handle, share).map_err(from_client_error)?;
+            if let Some(budget) = self.caller.user_write_budget() {
+                self.fs.set_user_write_budget(file.handle, budget).map_err(from_client_error)?;
             }
             return Ok(file);
         }
-        Err(too_many_conflicts_error())
+        Err(key_contention_error())
     }
 
     /// Makes an object visible, by linking its unnamed temporary file at `path`. In a write-through
@@ -114,20 +115,21 @@ impl S3RequestHandler {
         conditions: &WritePreconditions,
     ) -> S3Result<Attr> {
         let (_, name) = path.parents_and_name();
-        for attempt in 0..CONFLICT_ATTEMPTS_MAX {
+        for attempt in 0..KEY_CONTENTION_ATTEMPTS_MAX {
             pause_before_retry(attempt).await;
             let (folders, found) = self.resolve_object_path(path, AccessRight::Write).await?;
             let replace_condition = conditions.check_and_get_replace_condition(found.as_ref())?;
             let dir = match folders.ancestor_inodes.len() + 1 == path.components.len() {
                 true => folders.deepest_existing_dir,
                 false => {
-                    self.make_folders(path.parents_and_name().0, path.bucket_root_depth).await?
+                    self.make_folders(path.parents_and_name().0, path.bucket_component_count)
+                        .await?
                 }
             };
             let (mode, owner) = inherited_mode_and_owner(&dir, FileKind::File);
-            let new = ebb_client::NewFile { mode, owner, replace_condition };
+            let new = ebb_client::PublishFileOptions { mode, owner, replace_condition };
             match self
-                .call_within_user_limit(self.fs.publish_tmpfile_as_s3_object(
+                .call_leader_with_user_permit(self.fs.publish_tmpfile_as_s3_object(
                     file.handle,
                     dir.inode,
                     name,
@@ -144,7 +146,7 @@ impl S3RequestHandler {
                 // remove it, and try again.
                 Err(ClientError::Fs(FsError::IsDirectory)) => {
                     match self
-                        .call_within_user_limit(self.fs.delete(
+                        .call_leader_with_user_permit(self.fs.delete_for_s3_gateway(
                             dir.inode,
                             name,
                             DeleteTarget::Implied,
@@ -158,7 +160,7 @@ impl S3RequestHandler {
                 named => return named.map_err(from_client_error),
             }
         }
-        Err(too_many_conflicts_error())
+        Err(key_contention_error())
     }
 
     /// Handles the PUT of a directory marker object: an empty object whose key ends in `/`. Creates
@@ -168,11 +170,11 @@ impl S3RequestHandler {
         path: &ObjectPath,
         conditions: &WritePreconditions,
     ) -> S3Result<Attr> {
-        for attempt in 0..CONFLICT_ATTEMPTS_MAX {
+        for attempt in 0..KEY_CONTENTION_ATTEMPTS_MAX {
             pause_before_retry(attempt).await;
             let (folders, found) = self.resolve_object_path(path, AccessRight::Write).await?;
             conditions.check_and_get_replace_condition(found.as_ref())?;
-            if folders.is_blocked_by_file {
+            if folders.has_non_dir_component {
                 return Err(file_folder_conflict_error());
             }
             if let Some(marker) = found {
@@ -183,15 +185,15 @@ impl S3RequestHandler {
             // plain mkdir would give the parent one, too, because it changes the parent's
             // attributes. So create all folders without marker objects. Then set the last folder's
             // mtime, which creates its marker object.
-            let dir = self.make_folders(&path.components, path.bucket_root_depth).await?;
+            let dir = self.make_folders(&path.components, path.bucket_component_count).await?;
             let set = SetAttr { mtime: Some(TimeChange::Now), ..SetAttr::default() };
-            let made = self.call_within_user_limit(self.fs.setattr(dir.inode, set)).await;
+            let made = self.call_leader_with_user_permit(self.fs.setattr(dir.inode, set)).await;
             match made {
                 Err(e) if is_not_found(&e) => {}
                 made => return made.map_err(from_client_error),
             }
         }
-        Err(too_many_conflicts_error())
+        Err(key_contention_error())
     }
 
     async fn write_object(
@@ -211,7 +213,7 @@ impl S3RequestHandler {
                     ));
                 }
             }
-            let sum = source.finish()?.checksum;
+            let sum = source.verify_size_and_checksums()?.checksum;
             let marker = self.put_dir_marker(&path, &conditions).await?;
             return Ok((marker.clone(), etag_of(&marker), sum));
         }
@@ -219,7 +221,7 @@ impl S3RequestHandler {
         while let Some((at, piece)) = source.next_offset_and_bytes().await? {
             self.write_to_file(&file, at, &piece).await.map_err(from_client_error)?;
         }
-        let received = source.finish()?;
+        let received = source.verify_size_and_checksums()?;
         let etag = Etag { hash: received.md5, part_count: 0 };
         let object = build_object_metadata(headers, etag, received.checksum.as_ref(), &[]);
         Ok((
@@ -243,7 +245,9 @@ impl S3RequestHandler {
         let output = PutObjectOutput {
             e_tag: Some(to_s3_etag(etag)),
             size: Some(saturating_i64(crate::read::object_size_bytes(&attr))),
-            checksum_type: sum.as_ref().map(|sum| ChecksumType::from_static(sum.kind())),
+            checksum_type: sum
+                .as_ref()
+                .map(|sum| ChecksumType::from_static(sum.checksum_type_name())),
             ..Default::default()
         };
         Ok(with_checksum!(output, sum))
@@ -272,7 +276,7 @@ impl S3RequestHandler {
             self.stream_object_range(&object, 0..object.size),
             object.size,
         )?;
-        source.algorithm = match &input.checksum_algorithm {
+        source.checksum_algorithm = match &input.checksum_algorithm {
             Some(name) => Some(ChecksumAlgorithm::from_name(name.as_str())?),
             None => stored_checksum(&object.headers).map(|sum| sum.algorithm),
         };

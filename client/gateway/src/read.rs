@@ -6,10 +6,10 @@
 //! block them.
 
 use crate::access::AccessRight;
-use crate::error::{from_client_error, is_not_found, too_many_conflicts_error};
+use crate::error::{from_client_error, is_not_found, key_contention_error};
 use crate::keys::ObjectPath;
 use crate::shares::FairShareLimit;
-use crate::tree::{CONFLICT_ATTEMPTS_MAX, OpenFile, S3RequestHandler, pause_before_retry};
+use crate::tree::{KEY_CONTENTION_ATTEMPTS_MAX, OpenFile, S3RequestHandler, pause_before_retry};
 use bytes::Bytes;
 use ebb_client::{Advice, Attr, ClientError, FileKind, OpenFlags};
 use ebb_metaplane_protocol::attr::format_device_number;
@@ -25,7 +25,7 @@ use std::task::{Context, Poll};
 const READ_SIZE_BYTES: u64 = 1 << 20;
 /// Number of bytes that a GET reads at a time when the gateway's readahead memory is used up. Such
 /// a read is not charged to that memory.
-const LOW_MEMORY_READ_SIZE_BYTES: u64 = 64 << 10;
+const UNCHARGED_READ_SIZE_BYTES: u64 = 64 << 10;
 /// Maximum number of concurrent reads for one GET or copy.
 const READS_IN_FLIGHT_MAX: usize = 8;
 
@@ -37,7 +37,7 @@ pub(crate) struct ObjectSnapshot {
     /// The open file, if the object is a regular file and was opened for reading.
     file: Option<Arc<OpenFile>>,
     /// The content of a symbolic link or a device file, as the bucket stores it.
-    content: Bytes,
+    special_file_content: Bytes,
 }
 
 /// Returns the size in bytes that S3 clients see for a file, a folder or a device file.
@@ -59,7 +59,7 @@ impl S3RequestHandler {
         path: &ObjectPath,
         opens_file: bool,
     ) -> S3Result<ObjectSnapshot> {
-        for attempt in 0..CONFLICT_ATTEMPTS_MAX {
+        for attempt in 0..KEY_CONTENTION_ATTEMPTS_MAX {
             pause_before_retry(attempt).await;
             let attr = self
                 .resolve_object_path(path, AccessRight::Read)
@@ -69,13 +69,14 @@ impl S3RequestHandler {
             let (fs, inode) = (&self.fs, attr.inode);
             let opened = match attr.kind {
                 FileKind::File if opens_file => {
-                    let opened =
-                        self.call_within_user_limit(fs.open(inode, OpenFlags::default())).await;
+                    let opened = self
+                        .call_leader_with_user_permit(fs.open(inode, OpenFlags::default()))
+                        .await;
                     opened
                         .map(|file| (file.attr.clone(), Some(OpenFile::new(fs, &file)), Vec::new()))
                 }
                 FileKind::Symlink => self
-                    .call_within_user_limit(fs.readlink(inode))
+                    .call_leader_with_user_permit(fs.readlink(inode))
                     .await
                     .map(|target| (attr, None, target)),
                 FileKind::CharDevice | FileKind::BlockDevice => {
@@ -85,8 +86,15 @@ impl S3RequestHandler {
             };
             let found = async {
                 let (attr, file, content) = opened?;
-                let (headers, size) = (self.headers(&attr).await?, object_size_bytes(&attr));
-                Ok(ObjectSnapshot { attr, headers, size, file, content: content.into() })
+                let (headers, size) =
+                    (self.stored_object_headers(&attr).await?, object_size_bytes(&attr));
+                Ok(ObjectSnapshot {
+                    attr,
+                    headers,
+                    size,
+                    file,
+                    special_file_content: content.into(),
+                })
             };
             match found.await {
                 // The object was replaced or deleted after the lookup: try again.
@@ -94,7 +102,7 @@ impl S3RequestHandler {
                 found => return found.map_err(from_client_error),
             }
         }
-        Err(too_many_conflicts_error())
+        Err(key_contention_error())
     }
 
     /// Returns a stream of the bytes in `range` of `object`, which must have been opened.
@@ -106,10 +114,10 @@ impl S3RequestHandler {
         match &object.file {
             Some(file) => self.stream_file_range(file, range),
             None => {
-                let within = |at: u64| (at as usize).min(object.content.len());
+                let within = |at: u64| (at as usize).min(object.special_file_content.len());
                 let prefetched_bytes =
-                    Some(object.content.slice(within(range.start)..within(range.end)));
-                let (readahead_limit_and_user, reads_in_flight) = (
+                    Some(object.special_file_content.slice(within(range.start)..within(range.end)));
+                let (readahead_limit_and_user_name, reads_in_flight) = (
                     (self.gateway.readahead_memory_limit.clone(), Arc::clone(&self.caller.name)),
                     FuturesOrdered::new(),
                 );
@@ -117,7 +125,7 @@ impl S3RequestHandler {
                     prefetched_bytes,
                     file: None,
                     unrequested_range: 0..0,
-                    readahead_limit_and_user,
+                    readahead_limit_and_user_name,
                     reads_in_flight,
                 }
             }
@@ -131,7 +139,7 @@ impl S3RequestHandler {
     ) -> ObjectByteStream {
         // Ignore an error: if the handle is bad, the reads report it.
         let _ = self.fs.advise(file.handle, range.clone(), Advice::Exactly);
-        let (readahead_limit_and_user, reads_in_flight) = (
+        let (readahead_limit_and_user_name, reads_in_flight) = (
             (self.gateway.readahead_memory_limit.clone(), Arc::clone(&self.caller.name)),
             FuturesOrdered::new(),
         );
@@ -139,7 +147,7 @@ impl S3RequestHandler {
             prefetched_bytes: None,
             file: Some(Arc::clone(file)),
             unrequested_range: range,
-            readahead_limit_and_user,
+            readahead_limit_and_user_name,
             reads_in_flight,
         }
     }
@@ -152,7 +160,7 @@ pub(crate) struct ObjectByteStream {
     file: Option<Arc<OpenFile>>,
     /// The range for which no read has been started yet.
     unrequested_range: Range<u64>,
-    readahead_limit_and_user: (FairShareLimit, Arc<str>),
+    readahead_limit_and_user_name: (FairShareLimit, Arc<str>),
     reads_in_flight: FuturesOrdered<BoxFuture<'static, Result<Bytes, ClientError>>>,
 }
 
@@ -163,13 +171,13 @@ impl ObjectByteStream {
         {
             let Range { start, end } = self.unrequested_range;
             let piece = |most: u64| (most - start % most).min(end - start);
-            let share = self
-                .readahead_limit_and_user
-                .0
-                .try_reserve(&self.readahead_limit_and_user.1, piece(READ_SIZE_BYTES) as usize);
+            let share = self.readahead_limit_and_user_name.0.try_reserve(
+                &self.readahead_limit_and_user_name.1,
+                piece(READ_SIZE_BYTES) as usize,
+            );
             let length = match &share {
                 Some(_) => piece(READ_SIZE_BYTES),
-                None if self.reads_in_flight.is_empty() => piece(LOW_MEMORY_READ_SIZE_BYTES),
+                None if self.reads_in_flight.is_empty() => piece(UNCHARGED_READ_SIZE_BYTES),
                 None => return,
             };
             self.unrequested_range.start += length;
@@ -180,7 +188,7 @@ impl ObjectByteStream {
                     // A short read means that another client has truncated the file, so the
                     // announced length can't be sent.
                     _ if bytes.len() as u64 != length => Err(ClientError::Stale),
-                    Some(share) => Ok(share.release_when_bytes_drop(bytes)),
+                    Some(share) => Ok(share.attach_to_buffer(bytes)),
                     None => Ok(bytes),
                 }
             }));

@@ -4,10 +4,10 @@
 
 use crate::error::from_client_error;
 use crate::front::RequestContext;
-use crate::get::check_version;
+use crate::get::check_version_id_is_null;
 use crate::headers::etag_of;
 use crate::read::{ObjectByteStream, ObjectSnapshot};
-use crate::sums::{ChecksumAlgorithm, Hasher, ObjectChecksum};
+use crate::sums::{ChecksumAlgorithm, ChecksumHasher, ObjectChecksum};
 use crate::tree::S3RequestHandler;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -23,26 +23,26 @@ const BODY_BYTES_MAX: u64 = 5 << 30;
 
 /// A stream of bytes to write, with their declared length and checksums.
 pub(crate) struct IncomingContent {
-    pieces: BoxStream<'static, S3Result<Bytes>>,
-    pub(crate) length: Option<u64>,
+    byte_stream: BoxStream<'static, S3Result<Bytes>>,
+    pub(crate) declared_size_bytes: Option<u64>,
     /// The algorithm of the checksum to compute over the bytes, if any.
-    pub(crate) algorithm: Option<ChecksumAlgorithm>,
+    pub(crate) checksum_algorithm: Option<ChecksumAlgorithm>,
     declared_md5: Option<Vec<u8>>,
     /// The checksum that the client has sent in a header.
     declared_checksum: Option<String>,
     /// The request's trailing headers. The outer option is `Some` if the client has announced a
     /// checksum in a trailer.
-    trailers: Option<Option<TrailingHeaders>>,
+    trailers_if_announced: Option<Option<TrailingHeaders>>,
     context: Option<RequestContext>,
     /// Number of bytes received so far. The next two fields hash these bytes.
     received_bytes: u64,
     md5_hasher: Md5,
-    hasher: Option<Hasher>,
+    checksum_hasher: Option<ChecksumHasher>,
 }
 
 /// The size and checksums of bytes that have arrived and were verified.
 #[derive(Clone, Debug)]
-pub(crate) struct VerifiedContent {
+pub(crate) struct VerifiedSizeAndChecksums {
     pub(crate) size: u64,
     pub(crate) md5: [u8; 16],
     pub(crate) checksum: Option<ObjectChecksum>,
@@ -53,31 +53,34 @@ fn body_too_large_error() -> s3s::S3Error {
 }
 
 impl IncomingContent {
-    fn new(pieces: BoxStream<'static, S3Result<Bytes>>, length: Option<u64>) -> S3Result<Self> {
+    fn new(
+        byte_stream: BoxStream<'static, S3Result<Bytes>>,
+        length: Option<u64>,
+    ) -> S3Result<Self> {
         if length.is_some_and(|length| length > BODY_BYTES_MAX) {
             return Err(body_too_large_error());
         }
         let (
-            algorithm,
+            checksum_algorithm,
             declared_md5,
             declared_checksum,
-            trailers,
+            trailers_if_announced,
             context,
             received_bytes,
             md5_hasher,
-            hasher,
+            checksum_hasher,
         ) = Default::default();
         Ok(Self {
-            pieces,
-            length,
-            algorithm,
+            byte_stream,
+            declared_size_bytes: length,
+            checksum_algorithm,
             declared_md5,
             declared_checksum,
-            trailers,
+            trailers_if_announced,
             context,
             received_bytes,
             md5_hasher,
-            hasher,
+            checksum_hasher,
         })
     }
 
@@ -115,10 +118,10 @@ impl IncomingContent {
         let algorithm = ChecksumAlgorithm::from_request_headers(headers)?;
         let has_trailer = headers.contains_key("x-amz-trailer") && algorithm.is_some();
         Ok(Self {
-            algorithm,
+            checksum_algorithm: algorithm,
             declared_md5: md5.transpose()?,
-            declared_checksum: algorithm.and_then(|algorithm| text(algorithm.header())),
-            trailers: has_trailer.then(|| request.trailing_headers.clone()),
+            declared_checksum: algorithm.and_then(|algorithm| text(algorithm.header_name())),
+            trailers_if_announced: has_trailer.then(|| request.trailing_headers.clone()),
             context: request.extensions.get().cloned(),
             ..Self::new(pieces.boxed(), length.transpose()?)?
         })
@@ -127,10 +130,10 @@ impl IncomingContent {
     /// Returns the next buffer of the body, with its offset in the body. Fails if the body is
     /// longer than declared.
     pub(crate) async fn next_offset_and_bytes(&mut self) -> S3Result<Option<(u64, Bytes)>> {
-        let Some(piece) = self.pieces.try_next().await? else { return Ok(None) };
+        let Some(piece) = self.byte_stream.try_next().await? else { return Ok(None) };
         let at = self.received_bytes;
         self.received_bytes += piece.len() as u64;
-        match self.length {
+        match self.declared_size_bytes {
             Some(length) if self.received_bytes > length => {
                 return Err(s3_error!(IncompleteBody, "the body is longer than declared"));
             }
@@ -139,26 +142,31 @@ impl IncomingContent {
         }
         self.context.iter().for_each(|context| context.release_buffered_bytes(piece.len()));
         self.md5_hasher.update(&piece);
-        if let Some(algorithm) = self.algorithm {
-            self.hasher.get_or_insert_with(|| Hasher::new(algorithm)).update(&piece);
+        if let Some(algorithm) = self.checksum_algorithm {
+            self.checksum_hasher
+                .get_or_insert_with(|| ChecksumHasher::new(algorithm))
+                .update(&piece);
         }
         Ok(Some((at, piece)))
     }
 
     /// Verifies the length and the checksums of the body, after all of it was received.
-    pub(crate) fn finish(self) -> S3Result<VerifiedContent> {
+    pub(crate) fn verify_size_and_checksums(self) -> S3Result<VerifiedSizeAndChecksums> {
         let (size, md5): (_, [u8; 16]) = (self.received_bytes, self.md5_hasher.finalize().into());
-        if let Some(length) = self.length.filter(|length| *length != size) {
+        if let Some(length) = self.declared_size_bytes.filter(|length| *length != size) {
             return Err(s3_error!(IncompleteBody, "the body has {size} bytes, not {length}"));
         }
         if self.declared_md5.is_some_and(|claimed| claimed != md5) {
             return Err(s3_error!(BadDigest, "the body does not match its Content-MD5"));
         }
-        let sum = self.hasher.or(self.algorithm.map(Hasher::new)).map(Hasher::finish);
+        let sum = self
+            .checksum_hasher
+            .or(self.checksum_algorithm.map(ChecksumHasher::new))
+            .map(ChecksumHasher::finish);
         if let Some(ObjectChecksum { algorithm, base64_value }) = &sum {
-            let name = algorithm.header();
+            let name = algorithm.header_name();
             // If an announced trailer is missing, the empty string makes the comparison fail.
-            let in_trailer = self.trailers.map(|trailers| {
+            let in_trailer = self.trailers_if_announced.map(|trailers| {
                 let trailers = trailers.and_then(|trailers| trailers.take()).unwrap_or_default();
                 trailers.get(name).and_then(|v| v.to_str().ok()).unwrap_or_default().to_owned()
             });
@@ -170,7 +178,7 @@ impl IncomingContent {
                 return Err(s3_error!(BadDigest, "the body does not match its {name}"));
             }
         }
-        Ok(VerifiedContent { size, md5, checksum: sum })
+        Ok(VerifiedSizeAndChecksums { size, md5, checksum: sum })
     }
 }
 
@@ -202,7 +210,7 @@ impl S3RequestHandler {
         let Ok(CopySource::Bucket { bucket, key, version_id }) = &source else {
             return Err(s3_error!(NotImplemented, "the source of a copy is BUCKET/KEY"));
         };
-        check_version(version_id.as_deref())?;
+        check_version_id_is_null(version_id.as_deref())?;
         let path = self.key_to_path(bucket, key)?;
         let object = self.lookup_object(&path, true).await?;
         let etag = etag_of(&object.attr).to_string();

@@ -67,9 +67,9 @@ pub enum StartError {
 }
 
 /// Returns the configuration of the client library, through which the gateway uses the cluster.
-pub(crate) fn client_config() -> ebb_client::Config {
+pub(crate) fn client_config() -> ebb_client::ClientConfig {
     let write_buffer_bytes = WRITE_BUFFER_BYTES_MAX;
-    ebb_client::Config { write_buffer_bytes, ..Default::default() }
+    ebb_client::ClientConfig { write_buffer_bytes, ..Default::default() }
 }
 
 /// The state that all requests share.
@@ -107,10 +107,10 @@ impl Gateway {
         Ok(Self {
             meta_addresses: config.meta.clone(),
             session_label: crate::peers::gateway_session_label(address, for_peers),
-            cluster_call_timeout: ebb_client::Config::default().call_timeout,
+            cluster_call_timeout: ebb_client::ClientConfig::default().call_timeout,
             fs: OnceCell::new(),
             access: AccessControl::new(&cluster_key),
-            bucket_mapper: BucketPathMapper::from_cluster_bucket_url(&config.bucket)
+            bucket_mapper: BucketPathMapper::from_backing_bucket_url(&config.bucket)
                 .ok_or_else(no_bucket)?,
             header_cache: ObjectHeaderCache::default(),
             uploads: Uploads::new(for_peers),
@@ -126,8 +126,10 @@ impl Gateway {
     /// gateway costs the cluster nothing, and a gateway can start while the cluster is unreachable.
     pub(crate) async fn fs(&self) -> S3Result<&FileSystem> {
         let connect = || async {
-            let config =
-                ebb_client::Config { call_timeout: self.cluster_call_timeout, ..client_config() };
+            let config = ebb_client::ClientConfig {
+                call_timeout: self.cluster_call_timeout,
+                ..client_config()
+            };
             let cluster = Cluster::connect(
                 self.meta_addresses.clone(),
                 self.cluster_key.clone(),
@@ -150,7 +152,9 @@ impl Gateway {
         for (id, caller) in self.uploads.abort_idle_and_list_remaining() {
             match self.refresh_rights(fs, &caller).await {
                 Ok(()) => {}
-                Err(ClientError::Fs(FsError::Denied(_))) => self.uploads.end(&id, None),
+                Err(ClientError::Fs(FsError::Denied(_))) => {
+                    self.uploads.remove_and_remember_result(&id, None)
+                }
                 Err(_) => return,
             }
         }
@@ -158,7 +162,7 @@ impl Gateway {
 }
 
 /// A running gateway. Dropping it closes its connections.
-pub struct Server {
+pub struct GatewayServer {
     gateway: Arc<Gateway>,
     address: SocketAddr,
     metrics_server: MetricsServer,
@@ -206,7 +210,7 @@ fn public_port_config(
     port
 }
 
-impl Server {
+impl GatewayServer {
     /// Starts to serve on the current tokio runtime.
     pub async fn start(config: GatewayConfig) -> Result<Self, StartError> {
         let bad = StartError::Config;
@@ -268,7 +272,7 @@ impl Server {
 
     /// Serves `answer` on an additional address, with the gateway's TLS certificate. Returns the
     /// address that was bound. The web page uses this.
-    pub fn serve_on_extra_port(
+    pub fn add_http_listener(
         &mut self,
         address: SocketAddr,
         connections_max: usize,

@@ -11,7 +11,7 @@ use s3s::dto::*;
 use s3s::{S3, S3Request, S3Response, S3Result};
 use std::sync::Arc;
 
-pub(crate) struct Service(pub(crate) Arc<Gateway>);
+pub(crate) struct S3OperationDispatcher(pub(crate) Arc<Gateway>);
 
 type Reply<T> = S3Result<S3Response<T>>;
 
@@ -20,185 +20,189 @@ fn empty_response<T: Default>((): ()) -> S3Response<T> {
 }
 
 #[async_trait::async_trait]
-impl S3 for Service {
+impl S3 for S3OperationDispatcher {
     async fn list_buckets(&self, request: S3Request<ListBucketsInput>) -> Reply<ListBucketsOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.list_buckets(request.input).await.map(S3Response::new)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.list_buckets(request.input).await.map(S3Response::new)
     }
 
     async fn create_bucket(
         &self,
         request: S3Request<CreateBucketInput>,
     ) -> Reply<CreateBucketOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
         let bucket = request.input.bucket;
         let location = Some(format!("/{bucket}"));
         // As in the AWS region us-east-1, creating a bucket that the caller already has is no
         // error.
-        if tree.check_bucket_accessible(&bucket).await.is_err() {
+        if handler.check_bucket_accessible(&bucket).await.is_err() {
             if bucket.contains(".-") || bucket.contains("-.") {
                 return Err(s3s::s3_error!(InvalidBucketName, "a hyphen can't be beside a period"));
             }
-            let path =
-                ObjectPath { components: vec![bucket], bucket_root_depth: 0, is_dir_marker: true };
-            tree.put_dir_marker(&path, &WritePreconditions::default()).await?;
+            let path = ObjectPath {
+                components: vec![bucket],
+                bucket_component_count: 0,
+                is_dir_marker: true,
+            };
+            handler.put_dir_marker(&path, &WritePreconditions::default()).await?;
         }
         Ok(S3Response::new(CreateBucketOutput { location }))
     }
 
     async fn head_bucket(&self, request: S3Request<HeadBucketInput>) -> Reply<HeadBucketOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.check_bucket_accessible(&request.input.bucket).await.map(empty_response)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.check_bucket_accessible(&request.input.bucket).await.map(empty_response)
     }
 
     async fn get_bucket_location(
         &self,
         request: S3Request<GetBucketLocationInput>,
     ) -> Reply<GetBucketLocationOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.check_bucket_accessible(&request.input.bucket).await.map(empty_response)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.check_bucket_accessible(&request.input.bucket).await.map(empty_response)
     }
 
     async fn get_bucket_versioning(
         &self,
         request: S3Request<GetBucketVersioningInput>,
     ) -> Reply<GetBucketVersioningOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.check_bucket_accessible(&request.input.bucket).await.map(empty_response)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.check_bucket_accessible(&request.input.bucket).await.map(empty_response)
     }
 
     async fn delete_bucket(
         &self,
         request: S3Request<DeleteBucketInput>,
     ) -> Reply<DeleteBucketOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.delete_bucket(&request.input.bucket).await.map(empty_response)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.delete_bucket(&request.input.bucket).await.map(empty_response)
     }
 
     async fn list_objects(&self, request: S3Request<ListObjectsInput>) -> Reply<ListObjectsOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.list_v1(request.input).await.map(S3Response::new)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.list_v1(request.input).await.map(S3Response::new)
     }
 
     async fn list_objects_v2(
         &self,
         request: S3Request<ListObjectsV2Input>,
     ) -> Reply<ListObjectsV2Output> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.list_v2(request.input).await.map(S3Response::new)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.list_v2(request.input).await.map(S3Response::new)
     }
 
     async fn list_object_versions(
         &self,
         request: S3Request<ListObjectVersionsInput>,
     ) -> Reply<ListObjectVersionsOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.list_versions(request.input).await.map(S3Response::new)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.list_versions(request.input).await.map(S3Response::new)
     }
 
     async fn get_object(&self, request: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.get(request).await
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.get(request).await
     }
 
     async fn head_object(&self, request: S3Request<HeadObjectInput>) -> Reply<HeadObjectOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.head(request).await
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.head(request).await
     }
 
     async fn get_object_attributes(
         &self,
         request: S3Request<GetObjectAttributesInput>,
     ) -> Reply<GetObjectAttributesOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.get_object_attributes(request.input).await.map(S3Response::new)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.get_object_attributes(request.input).await.map(S3Response::new)
     }
 
     async fn get_object_tagging(
         &self,
         request: S3Request<GetObjectTaggingInput>,
     ) -> Reply<GetObjectTaggingOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
         // Objects have no tags, so return an empty set. The operation exists because the AWS CLI
         // asks for tags before it copies a large object.
-        tree.lookup_object(&tree.key_to_path(&request.input.bucket, &request.input.key)?, false)
+        handler
+            .lookup_object(&handler.key_to_path(&request.input.bucket, &request.input.key)?, false)
             .await?;
         Ok(empty_response(()))
     }
 
     async fn put_object(&self, request: S3Request<PutObjectInput>) -> Reply<PutObjectOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.put(request).await.map(S3Response::new)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.put(request).await.map(S3Response::new)
     }
 
     async fn copy_object(&self, request: S3Request<CopyObjectInput>) -> Reply<CopyObjectOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.copy(request).await.map(S3Response::new)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.copy(request).await.map(S3Response::new)
     }
 
     async fn delete_object(
         &self,
         request: S3Request<DeleteObjectInput>,
     ) -> Reply<DeleteObjectOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.delete(request.input).await.map(S3Response::new)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.delete(request.input).await.map(S3Response::new)
     }
 
     async fn delete_objects(
         &self,
         request: S3Request<DeleteObjectsInput>,
     ) -> Reply<DeleteObjectsOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.delete_many(request.input).await.map(S3Response::new)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.delete_many(request.input).await.map(S3Response::new)
     }
 
     async fn create_multipart_upload(
         &self,
         request: S3Request<CreateMultipartUploadInput>,
     ) -> Reply<CreateMultipartUploadOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.create_upload(request).await.map(S3Response::new)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.create_upload(request).await.map(S3Response::new)
     }
 
     async fn upload_part(&self, request: S3Request<UploadPartInput>) -> Reply<UploadPartOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.put_part(request).await.map(S3Response::new)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.put_part(request).await.map(S3Response::new)
     }
 
     async fn upload_part_copy(
         &self,
         request: S3Request<UploadPartCopyInput>,
     ) -> Reply<UploadPartCopyOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.copy_part(request).await.map(S3Response::new)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.copy_part(request).await.map(S3Response::new)
     }
 
     async fn complete_multipart_upload(
         &self,
         request: S3Request<CompleteMultipartUploadInput>,
     ) -> Reply<CompleteMultipartUploadOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.complete_multipart_upload(request).await.map(S3Response::new)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.complete_multipart_upload(request).await.map(S3Response::new)
     }
 
     async fn abort_multipart_upload(
         &self,
         request: S3Request<AbortMultipartUploadInput>,
     ) -> Reply<AbortMultipartUploadOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.abort_upload(request.input).await.map(empty_response)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.abort_upload(request.input).await.map(empty_response)
     }
 
     async fn list_parts(&self, request: S3Request<ListPartsInput>) -> Reply<ListPartsOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.list_parts(request.input).await.map(S3Response::new)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.list_parts(request.input).await.map(S3Response::new)
     }
 
     async fn list_multipart_uploads(
         &self,
         request: S3Request<ListMultipartUploadsInput>,
     ) -> Reply<ListMultipartUploadsOutput> {
-        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
-        tree.list_uploads(request.input).await.map(S3Response::new)
+        let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        handler.list_uploads(request.input).await.map(S3Response::new)
     }
 }

@@ -5,20 +5,20 @@
 use crate::access::OPERATOR_USER_NAME;
 use crate::lock;
 use bytes::Bytes;
-use ebb_dataplane_protocol::share::fair_share_allows_entry;
+use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 #[derive(Clone)]
 pub(crate) struct FairShareLimit {
-    capacity: usize,
+    capacity_units: usize,
     usage: Arc<Mutex<FairShareUsage>>,
 }
 
 #[derive(Default)]
 struct FairShareUsage {
-    total_amount: usize,
-    amount_by_user: HashMap<Arc<str>, usize>,
+    total_reserved_units: usize,
+    reserved_units_by_user: HashMap<Arc<str>, usize>,
 }
 
 /// A reservation of part of a shared limit, held by one request or upload. The reservation is
@@ -26,18 +26,18 @@ struct FairShareUsage {
 pub(crate) struct FairShareReservation {
     limit: FairShareLimit,
     user_name: Arc<str>,
-    amount: usize,
+    reserved_units: usize,
 }
 
 impl FairShareLimit {
-    pub(crate) fn new(capacity: usize) -> Self {
-        Self { capacity, usage: Arc::default() }
+    pub(crate) fn new(capacity_units: usize) -> Self {
+        Self { capacity_units, usage: Arc::default() }
     }
 
     /// Returns an empty reservation for `user` in this shared limit. The reservation can grow later
     /// with `try_resize`.
     pub(crate) fn new_empty_reservation(&self, user: &Arc<str>) -> FairShareReservation {
-        FairShareReservation { limit: self.clone(), user_name: Arc::clone(user), amount: 0 }
+        FairShareReservation { limit: self.clone(), user_name: Arc::clone(user), reserved_units: 0 }
     }
 
     pub(crate) fn try_reserve(
@@ -54,45 +54,46 @@ impl FairShareReservation {
     /// Resizes this reservation to `amount`. Returns `false`, and changes nothing, if the limit
     /// doesn't allow that.
     pub(crate) fn try_resize(&mut self, amount: usize) -> bool {
-        if amount == self.amount {
+        if amount == self.reserved_units {
             return true;
         }
-        let (max, mut used_amounts) = (self.limit.capacity, lock(&self.limit.usage));
-        let total_amount = used_amounts.total_amount - self.amount + amount;
-        let own =
-            used_amounts.amount_by_user.get(&self.user_name).unwrap_or(&0) - self.amount + amount;
+        let (max, mut used_amounts) = (self.limit.capacity_units, lock(&self.limit.usage));
+        let total_amount = used_amounts.total_reserved_units - self.reserved_units + amount;
+        let own = used_amounts.reserved_units_by_user.get(&self.user_name).unwrap_or(&0)
+            - self.reserved_units
+            + amount;
         let is_fair = || {
-            fair_share_allows_entry(max, total_amount - 1, own - 1)
+            is_user_within_table_fair_share(max, total_amount - 1, own - 1)
                 || *self.user_name == *OPERATOR_USER_NAME
         };
-        if amount > self.amount && (total_amount > max || !is_fair()) {
+        if amount > self.reserved_units && (total_amount > max || !is_fair()) {
             return false;
         }
         match own {
-            0 => used_amounts.amount_by_user.remove(&self.user_name),
-            own => used_amounts.amount_by_user.insert(Arc::clone(&self.user_name), own),
+            0 => used_amounts.reserved_units_by_user.remove(&self.user_name),
+            own => used_amounts.reserved_units_by_user.insert(Arc::clone(&self.user_name), own),
         };
-        (used_amounts.total_amount, self.amount) = (total_amount, amount);
+        (used_amounts.total_reserved_units, self.reserved_units) = (total_amount, amount);
         true
     }
 
-    pub(crate) fn try_grow_by_one(&mut self) -> bool {
-        self.try_resize(self.amount + 1)
+    pub(crate) fn try_reserve_one_more_unit(&mut self) -> bool {
+        self.try_resize(self.reserved_units + 1)
     }
 
     /// Attaches this reservation to `bytes`, so that the reservation is released when the buffer is
     /// dropped.
-    pub(crate) fn release_when_bytes_drop(self, bytes: Bytes) -> Bytes {
-        Bytes::from_owner(BytesWithReservation { bytes, _memory_reservation: self })
+    pub(crate) fn attach_to_buffer(self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(BytesWithMemoryReservation { bytes, _memory_reservation: self })
     }
 }
 
-struct BytesWithReservation {
+struct BytesWithMemoryReservation {
     bytes: Bytes,
     _memory_reservation: FairShareReservation,
 }
 
-impl AsRef<[u8]> for BytesWithReservation {
+impl AsRef<[u8]> for BytesWithMemoryReservation {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -117,6 +118,6 @@ mod tests {
         assert_eq!(shares_by_user.each_ref().map(Vec::len), [75, 25, 0]);
         drop(shares_by_user);
         assert_eq!(all_of(OPERATOR_USER_NAME).len(), 100);
-        assert!(lock(&shares.usage).amount_by_user.is_empty());
+        assert!(lock(&shares.usage).reserved_units_by_user.is_empty());
     }
 }

@@ -57,7 +57,7 @@ impl OidcIssuers {
     /// since 1970.
     fn verify_jwt(&self, text: &str) -> Result<(OidcIdentity, u64), String> {
         let jwt = Jwt::parse(text)?;
-        let found = self.0.iter().find(|(issuer, _)| issuer.issuer == jwt.issuer());
+        let found = self.0.iter().find(|(issuer, _)| issuer.issuer == jwt.unverified_issuer());
         let (issuer, known) = found.ok_or("the gateway's configuration lacks this issuer")?;
         let keys = {
             let mut known = crate::lock(known);

@@ -20,7 +20,7 @@ pub(crate) enum ChecksumAlgorithm {
 impl ChecksumAlgorithm {
     const ALL: [Self; 5] = [Self::Crc32, Self::Crc32c, Self::Crc64Nvme, Self::Sha1, Self::Sha256];
 
-    pub(crate) fn header(self) -> &'static str {
+    pub(crate) fn header_name(self) -> &'static str {
         match self {
             Self::Crc32 => "x-amz-checksum-crc32",
             Self::Crc32c => "x-amz-checksum-crc32c",
@@ -31,7 +31,7 @@ impl ChecksumAlgorithm {
     }
 
     pub(crate) fn name(self) -> &'static str {
-        self.header().trim_start_matches("x-amz-checksum-")
+        self.header_name().trim_start_matches("x-amz-checksum-")
     }
 
     pub(crate) fn from_name(name: &str) -> S3Result<Self> {
@@ -73,7 +73,7 @@ impl ChecksumAlgorithm {
     }
 }
 
-pub(crate) struct Hasher(ChecksumAlgorithm, HashState);
+pub(crate) struct ChecksumHasher(ChecksumAlgorithm, HashState);
 
 enum HashState {
     Crc(Box<crc_fast::Digest>, usize),
@@ -81,7 +81,7 @@ enum HashState {
     Sha256(Box<Sha256>),
 }
 
-impl Hasher {
+impl ChecksumHasher {
     pub(crate) fn new(algorithm: ChecksumAlgorithm) -> Self {
         let state = match algorithm.crc_and_width_bytes() {
             Some((crc, bytes)) => HashState::Crc(Box::new(crc_fast::Digest::new(crc)), bytes),
@@ -137,7 +137,7 @@ impl ObjectChecksum {
                 base64_value: BASE64.encode(&whole.to_be_bytes()[8 - bytes..]),
             };
         }
-        let mut hasher = Hasher::new(algorithm);
+        let mut hasher = ChecksumHasher::new(algorithm);
         parts.iter().for_each(|(bytes, _)| hasher.update(bytes));
         Self {
             algorithm,
@@ -146,7 +146,7 @@ impl ObjectChecksum {
     }
 
     /// S3's name for the checksum's type.
-    pub(crate) fn kind(&self) -> &'static str {
+    pub(crate) fn checksum_type_name(&self) -> &'static str {
         if self.base64_value.contains('-') { "COMPOSITE" } else { "FULL_OBJECT" }
     }
 
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     fn sum(algorithm: ChecksumAlgorithm, bytes: &[u8]) -> ObjectChecksum {
-        let mut hasher = Hasher::new(algorithm);
+        let mut hasher = ChecksumHasher::new(algorithm);
         hasher.update(bytes);
         hasher.finish()
     }

@@ -3,7 +3,7 @@
 
 use crate::access::{AccessRight, Caller};
 use crate::error::{
-    file_folder_conflict_error, from_client_error, is_not_found, too_many_conflicts_error,
+    file_folder_conflict_error, from_client_error, is_not_found, key_contention_error,
 };
 use crate::front::RequestContext;
 use crate::keys::ObjectPath;
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum number of attempts of an operation that can conflict with concurrent requests.
-pub(crate) const CONFLICT_ATTEMPTS_MAX: u32 = 32;
+pub(crate) const KEY_CONTENTION_ATTEMPTS_MAX: u32 = 32;
 
 /// Sleeps before an operation is retried after a conflict with a concurrent request on the same
 /// path. The pause gives the other request's change time to reach this gateway's metadata cache.
@@ -67,7 +67,7 @@ pub(crate) struct ResolvedFolders {
     /// The inodes of the ancestors of `deepest_existing_dir`, beginning with the root directory.
     pub(crate) ancestor_inodes: Vec<InodeId>,
     /// Whether resolution stopped at a path component that exists, but is not a folder.
-    pub(crate) is_blocked_by_file: bool,
+    pub(crate) has_non_dir_component: bool,
 }
 
 /// Handles one S3 request. Holds the client of the cluster's file system, the authenticated sender,
@@ -97,14 +97,14 @@ impl S3RequestHandler {
     }
 
     pub(crate) async fn lookup(&self, dir: InodeId, name: &[u8]) -> S3Result<Option<Attr>> {
-        match self.call_within_user_limit(self.fs.lookup(dir, name)).await {
+        match self.call_leader_with_user_permit(self.fs.lookup(dir, name)).await {
             Err(e) if is_not_found(&e) => Ok(None),
             found => found.map(Some).map_err(from_client_error),
         }
     }
 
     pub(crate) async fn getattr(&self, inode: InodeId) -> ebb_client::Result<Attr> {
-        self.call_within_user_limit(self.fs.getattr(inode)).await
+        self.call_leader_with_user_permit(self.fs.getattr(inode)).await
     }
 
     /// Writes `piece` to `file` at the offset `at`, after checking that the caller still has the
@@ -153,7 +153,11 @@ impl S3RequestHandler {
         if ancestor_inodes.len() < bucket_depth {
             return Err(s3_error!(NoSuchBucket, "no top-level folder has this name"));
         }
-        Ok(ResolvedFolders { deepest_existing_dir: dir, ancestor_inodes, is_blocked_by_file })
+        Ok(ResolvedFolders {
+            deepest_existing_dir: dir,
+            ancestor_inodes,
+            has_non_dir_component: is_blocked_by_file,
+        })
     }
 
     /// Resolves an object's path. Returns those of the object's parent folders that exist, and the
@@ -165,7 +169,7 @@ impl S3RequestHandler {
     ) -> S3Result<(ResolvedFolders, Option<Attr>)> {
         let (dirs, name) = path.parents_and_name();
         let names = if path.is_dir_marker { &path.components } else { dirs };
-        let folders = self.resolve_folders(names, path.bucket_root_depth, right).await?;
+        let folders = self.resolve_folders(names, path.bucket_component_count, right).await?;
         let found = match path.is_dir_marker {
             _ if folders.ancestor_inodes.len() < names.len() => None,
             true => Some(folders.deepest_existing_dir.clone())
@@ -186,21 +190,21 @@ impl S3RequestHandler {
         dirs: &[String],
         bucket_depth: usize,
     ) -> S3Result<Attr> {
-        'again: for attempt in 0..CONFLICT_ATTEMPTS_MAX {
+        'again: for attempt in 0..KEY_CONTENTION_ATTEMPTS_MAX {
             pause_before_retry(attempt).await;
             let ResolvedFolders {
                 deepest_existing_dir: mut dir,
                 ancestor_inodes,
-                is_blocked_by_file,
+                has_non_dir_component,
             } = self.resolve_folders(dirs, bucket_depth, AccessRight::Write).await?;
-            if is_blocked_by_file {
+            if has_non_dir_component {
                 return Err(file_folder_conflict_error());
             }
             for name in &dirs[ancestor_inodes.len()..] {
                 let (mode, owner) = inherited_mode_and_owner(&dir, FileKind::Directory);
                 let implied =
                     self.fs.mkdir_without_s3_marker(dir.inode, name.as_bytes(), mode, owner);
-                dir = match self.call_within_user_limit(implied).await {
+                dir = match self.call_leader_with_user_permit(implied).await {
                     Ok(made) => made,
                     Err(ClientError::Fs(FsError::Exists)) => continue 'again,
                     Err(e) if is_not_found(&e) => continue 'again,
@@ -209,7 +213,7 @@ impl S3RequestHandler {
             }
             return Ok(dir);
         }
-        Err(too_many_conflicts_error())
+        Err(key_contention_error())
     }
 
     /// Removes the parent folders of `path` that are empty and have no marker object (`folder/`),
@@ -223,7 +227,7 @@ impl S3RequestHandler {
         };
         let mut inode = deepest_existing_dir.inode;
         while let Some(parent) =
-            ancestor_inodes.pop().filter(|_| ancestor_inodes.len() >= path.bucket_root_depth)
+            ancestor_inodes.pop().filter(|_| ancestor_inodes.len() >= path.bucket_component_count)
         {
             let Ok(dir) = self.getattr(inode).await else { return };
             if !dir.is_dir_without_s3_marker
@@ -233,11 +237,17 @@ impl S3RequestHandler {
             }
             // Check with a read that the folder is empty, before trying to delete it. Even a failed
             // delete costs a Raft log entry, and most S3 DELETEs leave other objects in the folder.
-            let first = self.call_within_user_limit(self.fs.read_names(inode, b"", 1)).await;
+            let first = self
+                .call_leader_with_user_permit(self.fs.readdir_with_partial_attrs(inode, b"", 1))
+                .await;
             let name = dirs[ancestor_inodes.len()].as_bytes();
             if !first.is_ok_and(|(entries, _)| entries.is_empty())
                 || self
-                    .call_within_user_limit(self.fs.delete(parent, name, DeleteTarget::Implied))
+                    .call_leader_with_user_permit(self.fs.delete_for_s3_gateway(
+                        parent,
+                        name,
+                        DeleteTarget::Implied,
+                    ))
                     .await
                     .is_err()
             {

@@ -24,7 +24,7 @@ pub(crate) const UPLOADS_PER_PAGE_MAX: usize = 256;
 const CONCURRENT_PEER_QUERIES_MAX: usize = 4;
 /// Timeout for fetching one page of multipart uploads from another gateway. ListMultipartUploads
 /// asks all gateways, because each knows only its own uploads.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
+const PEER_UPLOAD_LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The HTTP header in which a gateway sends the MAC of the URL's query, which authenticates the
 /// request to another gateway.
 const UPLOAD_LIST_MAC_HEADER: &str = "x-ebb-uploads";
@@ -48,7 +48,7 @@ pub(crate) struct UploadPageRequest {
 }
 
 impl UploadPageRequest {
-    pub(crate) fn matches(&self, target: &UploadTarget, id: &str) -> bool {
+    pub(crate) fn should_list_upload(&self, target: &UploadTarget, id: &str) -> bool {
         *target.user == self.user
             && target.bucket == self.bucket
             && target.key.starts_with(&self.prefix)
@@ -74,7 +74,7 @@ impl UploadPageRequest {
 
 /// Answers another gateway's request for a page of this gateway's multipart uploads. Returns `None`
 /// if `request` is no such request, or its MAC is invalid.
-pub(crate) fn answer_peer_page_request<B>(
+pub(crate) fn answer_peer_upload_list_request<B>(
     gateway: &Gateway,
     request: &hyper::Request<B>,
 ) -> Option<HttpResponse> {
@@ -89,7 +89,7 @@ pub(crate) fn answer_peer_page_request<B>(
 }
 
 /// Fetches a page of multipart uploads from the gateway at `peer`.
-async fn fetch_page_from_peer(
+async fn fetch_upload_list_from_peer(
     gateway: &Gateway,
     peer: SocketAddr,
     query: &str,
@@ -103,7 +103,10 @@ async fn fetch_page_from_peer(
         let body = reply.into_body().collect().await.map_err(Error::other)?;
         serde_json::from_slice(&body.to_bytes()).map_err(Error::other)
     };
-    match tokio::time::timeout(PAGE_TIMEOUT, page).await.unwrap_or_else(|e| Err(e.into())) {
+    match tokio::time::timeout(PEER_UPLOAD_LIST_TIMEOUT, page)
+        .await
+        .unwrap_or_else(|e| Err(e.into()))
+    {
         Ok(page) => Ok(page),
         // A refused connection means that the other gateway has exited, so it has no uploads. It
         // was asked only because its session has not expired yet.
@@ -113,30 +116,36 @@ async fn fetch_page_from_peer(
 }
 
 /// A cursor over the matching multipart uploads of all gateways, ordered by key and then by id.
-pub(crate) struct AllGatewaysUploadCursor<'a> {
+pub(crate) struct MergedUploadListCursor<'a> {
     gateway: &'a Gateway,
-    peers: Vec<SocketAddr>,
+    peer_gateway_addresses: Vec<SocketAddr>,
     /// The request for the next page. `None`: `page` is the last page.
-    request: Option<UploadPageRequest>,
+    next_page_request: Option<UploadPageRequest>,
     page: std::vec::IntoIter<ListedUpload>,
 }
 
-impl<'a> AllGatewaysUploadCursor<'a> {
+impl<'a> MergedUploadListCursor<'a> {
     pub(crate) async fn new(gateway: &'a Gateway, request: UploadPageRequest) -> S3Result<Self> {
         let peers = peers::other_gateway_addresses(gateway).await?.into_iter().collect();
-        Ok(Self { gateway, peers, request: Some(request), page: Default::default() })
+        Ok(Self {
+            gateway,
+            peer_gateway_addresses: peers,
+            next_page_request: Some(request),
+            page: Default::default(),
+        })
     }
 
     pub(crate) async fn next(&mut self) -> S3Result<Option<ListedUpload>> {
         if self.page.as_slice().is_empty()
-            && let Some(request) = self.request.take()
+            && let Some(request) = self.next_page_request.take()
         {
             let page = self.merged_page(&request).await?;
-            self.request = page.get(UPLOADS_PER_PAGE_MAX - 1).map(|last| UploadPageRequest {
-                after_key: last.key.clone(),
-                after_id: last.id.clone(),
-                ..request
-            });
+            self.next_page_request =
+                page.get(UPLOADS_PER_PAGE_MAX - 1).map(|last| UploadPageRequest {
+                    after_key: last.key.clone(),
+                    after_id: last.id.clone(),
+                    ..request
+                });
             self.page = page.into_iter();
         }
         Ok(self.page.next())
@@ -148,7 +157,9 @@ impl<'a> AllGatewaysUploadCursor<'a> {
     async fn merged_page(&self, request: &UploadPageRequest) -> S3Result<Vec<ListedUpload>> {
         let (mut merged, query) = (self.gateway.uploads.list(request), request.to_query_string());
         let asks = Vec::from_iter(
-            self.peers.iter().map(|peer| fetch_page_from_peer(self.gateway, *peer, &query)),
+            self.peer_gateway_addresses
+                .iter()
+                .map(|peer| fetch_upload_list_from_peer(self.gateway, *peer, &query)),
         );
         let mut pages = futures::stream::iter(asks).buffer_unordered(CONCURRENT_PEER_QUERIES_MAX);
         while let Some(page) = pages.try_next().await? {
@@ -178,7 +189,8 @@ mod tests {
             let mac = hex::encode(signer.sign(&[UPLOAD_LIST_MAC_CONTEXT, query("ada").as_bytes()]));
             let request = hyper::Request::get(format!("/?{}", query(user)))
                 .header(UPLOAD_LIST_MAC_HEADER, mac);
-            answer_peer_page_request(&gateway, &request.body(()).expect("a request")).is_some()
+            answer_peer_upload_list_request(&gateway, &request.body(()).expect("a request"))
+                .is_some()
         };
         assert!(is_answered(&key, "ada"));
         assert!(!is_answered(&key, "bob") && !is_answered(&ClusterKey::new([2; 32]), "ada"));

@@ -11,7 +11,7 @@
 use crate::access::Caller;
 use crate::keys::ObjectPath;
 use crate::lock;
-use crate::receive::VerifiedContent;
+use crate::receive::VerifiedSizeAndChecksums;
 use crate::shares::{FairShareLimit, FairShareReservation};
 use crate::sums::{ChecksumAlgorithm, ObjectChecksum};
 use crate::tree::OpenFile;
@@ -28,7 +28,7 @@ use tokio::sync::{OnceCell, RwLock, watch};
 /// Maximum number of unfinished multipart uploads at one gateway.
 const UNFINISHED_UPLOADS_MAX: usize = 4_096;
 /// Maximum number of parts in all unfinished multipart uploads of one gateway.
-const UNFINISHED_PARTS_PER_GATEWAY_MAX: usize = 400_000;
+const PARTS_IN_UNFINISHED_UPLOADS_MAX: usize = 400_000;
 /// A multipart upload is aborted if it gets no request for this long.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// Maximum number of completed uploads whose results are remembered, so that a retried
@@ -37,7 +37,7 @@ const REMEMBERED_COMPLETED_UPLOADS_MAX: usize = 4_096;
 /// The alignment in bytes of the parts in a multipart upload's overflow file, so that no two parts
 /// share a block. The overflow file is a temporary file for the parts that can't be written at
 /// their offset in the object.
-const OVERFLOW_PART_ALIGNMENT_BYTES: u64 = 4_096;
+const MISPLACED_PART_ALIGNMENT_BYTES: u64 = 4_096;
 
 /// Where a part of a multipart upload is stored: in which of the upload's two temporary files, and
 /// at which offset.
@@ -46,14 +46,14 @@ const OVERFLOW_PART_ALIGNMENT_BYTES: u64 = 4_096;
 /// than part 1, or that was sent again, is appended to the second file, the overflow file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PartLocation {
-    pub(crate) is_in_overflow_file: bool,
+    pub(crate) is_in_misplaced_parts_file: bool,
     pub(crate) file_offset: u64,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct UploadedPart {
     pub(crate) location: PartLocation,
-    pub(crate) content_summary: VerifiedContent,
+    pub(crate) size_and_checksums: VerifiedSizeAndChecksums,
     pub(crate) uploaded_at: SystemTime,
 }
 
@@ -61,43 +61,45 @@ pub(crate) struct UploadedPart {
 /// A part goes into the in-place file, at its expected offset in the object, if possible. Otherwise
 /// the part is appended to the overflow file. No I/O.
 #[derive(Debug, Default)]
-pub(crate) struct PartAllocator {
+pub(crate) struct PartFileOffsetAllocator {
     /// The numbers of the parts that were already given their expected offset in the object. If a
     /// client sends such a part again, the new copy goes to a second temporary file, so that two
     /// requests never write the same bytes.
-    in_place_part_numbers: BTreeSet<u16>,
+    part_numbers_at_final_offset: BTreeSet<u16>,
     /// The highest end offset assigned so far in the multipart upload's in-place file: the
     /// temporary file that has parts at their expected offsets in the object.
-    pub(crate) in_place_parts_end_offset: u64,
+    pub(crate) final_offset_parts_end: u64,
     /// The next free offset in the multipart upload's overflow file: the temporary file for the
     /// parts that can't be written at their offset in the object.
-    overflow_parts_end_offset: u64,
+    misplaced_parts_end: u64,
 }
 
-impl PartAllocator {
-    /// Chooses where to store part `number` of a multipart upload. `stride` is the expected size of
-    /// each part in bytes, if it is known.
+impl PartFileOffsetAllocator {
+    /// Chooses where to store part `number` of a multipart upload. `expected_part_bytes` is the
+    /// expected size of each part in bytes, if it is known.
     ///
     /// The part goes to the offset `(number - 1) * stride` of the upload's first temporary file, if
     /// it fits there and that range is unused. Otherwise the part is appended to a second temporary
     /// file, the overflow file.
-    pub(crate) fn allocate_location(
+    pub(crate) fn assign_file_and_offset(
         &mut self,
         number: u16,
         length: u64,
-        stride: Option<u64>,
+        expected_part_bytes: Option<u64>,
     ) -> PartLocation {
-        let at = stride.filter(|stride| length <= *stride).map(|s| s * u64::from(number - 1));
+        let at = expected_part_bytes
+            .filter(|expected_part_bytes| length <= *expected_part_bytes)
+            .map(|s| s * u64::from(number - 1));
         if let Some(at) = at.filter(|at| at + length <= FILE_BYTES_MAX)
-            && self.in_place_part_numbers.insert(number)
+            && self.part_numbers_at_final_offset.insert(number)
         {
-            self.in_place_parts_end_offset = self.in_place_parts_end_offset.max(at + length);
-            return PartLocation { is_in_overflow_file: false, file_offset: at };
+            self.final_offset_parts_end = self.final_offset_parts_end.max(at + length);
+            return PartLocation { is_in_misplaced_parts_file: false, file_offset: at };
         }
-        let file_offset = self.overflow_parts_end_offset;
-        self.overflow_parts_end_offset =
-            (file_offset + length).next_multiple_of(OVERFLOW_PART_ALIGNMENT_BYTES);
-        PartLocation { is_in_overflow_file: true, file_offset }
+        let file_offset = self.misplaced_parts_end;
+        self.misplaced_parts_end =
+            (file_offset + length).next_multiple_of(MISPLACED_PART_ALIGNMENT_BYTES);
+        PartLocation { is_in_misplaced_parts_file: true, file_offset }
     }
 }
 
@@ -110,7 +112,7 @@ pub(crate) struct CompletedUpload {
 
 #[derive(Default)]
 pub(crate) struct UploadState {
-    pub(crate) allocator: PartAllocator,
+    pub(crate) part_offset_allocator: PartFileOffsetAllocator,
     pub(crate) parts: BTreeMap<u16, UploadedPart>,
     /// Whether a write to the upload's files has failed. It is unknown which part lost data, so the
     /// upload can't be completed.
@@ -134,26 +136,27 @@ pub(crate) struct Upload {
     pub(crate) headers: S3ObjectHeaders,
     /// The checksum algorithm of the parts, and whether the object's checksum is of all its bytes
     /// (`FULL_OBJECT`), not composite.
-    pub(crate) checksum_algorithm_and_type: Option<(ChecksumAlgorithm, bool)>,
+    pub(crate) checksum_algorithm_and_is_full_object: Option<(ChecksumAlgorithm, bool)>,
     pub(crate) initiated_at: SystemTime,
-    pub(crate) in_place_parts_file: Arc<OpenFile>,
-    pub(crate) overflow_parts_file: OnceCell<Arc<OpenFile>>,
-    /// The distance in bytes between the offsets of consecutive parts in `in_place_parts_file`.
+    pub(crate) final_offset_parts_file: Arc<OpenFile>,
+    pub(crate) misplaced_parts_file: OnceCell<Arc<OpenFile>>,
+    /// The distance in bytes between the offsets of consecutive parts in `final_offset_parts_file`.
     /// `None` until a part's length has determined it.
-    pub(crate) part_stride_bytes: watch::Sender<Option<u64>>,
+    pub(crate) expected_part_bytes: watch::Sender<Option<u64>>,
     /// Whether parts may still be written. Each write holds a read lock.
     pub(crate) is_open: RwLock<bool>,
     pub(crate) state: Mutex<UploadState>,
     /// The file with all parts in order, once a CompleteMultipartUpload has built it. The requests
     /// that complete or abort the upload hold this lock while they run.
-    pub(crate) assembled_file: tokio::sync::Mutex<Option<(CompletedUpload, Arc<OpenFile>)>>,
+    pub(crate) completion_result_and_file:
+        tokio::sync::Mutex<Option<(CompletedUpload, Arc<OpenFile>)>>,
 }
 
 struct OpenUploadEntry {
     upload: Arc<Upload>,
     last_request_at: Instant,
-    _upload_count_reservation: FairShareReservation,
-    part_count_reservation: FairShareReservation,
+    _upload_slot: FairShareReservation,
+    reserved_part_slots: FairShareReservation,
 }
 
 #[derive(Default)]
@@ -161,7 +164,7 @@ struct UploadTable {
     open_uploads: HashMap<String, OpenUploadEntry>,
     /// The results of completed uploads, by upload id, in two maps with the newer first. When the
     /// newer map is full, it replaces the older map, which bounds the memory.
-    recently_completed_by_id: [HashMap<String, (UploadTarget, CompletedUpload)>; 2],
+    new_and_old_completions_by_id: [HashMap<String, (UploadTarget, CompletedUpload)>; 2],
 }
 
 fn too_many_uploads_error() -> s3s::S3Error {
@@ -186,24 +189,24 @@ impl Uploads {
             own_peer_address,
             table: Mutex::default(),
             upload_count_limit: FairShareLimit::new(UNFINISHED_UPLOADS_MAX),
-            part_count_limit: FairShareLimit::new(UNFINISHED_PARTS_PER_GATEWAY_MAX),
+            part_count_limit: FairShareLimit::new(PARTS_IN_UNFINISHED_UPLOADS_MAX),
         }
     }
 
     pub(crate) fn add(&self, id: String, upload: Upload) -> S3Result<()> {
-        let _upload_count_reservation = self
+        let _upload_slot = self
             .upload_count_limit
             .try_reserve(&upload.target.user, 1)
             .ok_or_else(too_many_uploads_error)?;
-        let (part_count_reservation, last_request_at) =
+        let (reserved_part_slots, last_request_at) =
             (self.part_count_limit.new_empty_reservation(&upload.target.user), Instant::now());
         lock(&self.table).open_uploads.insert(
             id,
             OpenUploadEntry {
                 upload: Arc::new(upload),
                 last_request_at,
-                _upload_count_reservation,
-                part_count_reservation,
+                _upload_slot,
+                reserved_part_slots,
             },
         );
         Ok(())
@@ -224,31 +227,37 @@ impl Uploads {
         let mut table = lock(&self.table);
         let entry = table.open_uploads.get_mut(id).ok_or_else(no_such_upload)?;
         entry
-            .part_count_reservation
-            .try_grow_by_one()
+            .reserved_part_slots
+            .try_reserve_one_more_unit()
             .then_some(())
             .ok_or_else(too_many_uploads_error)
     }
 
     /// Removes a multipart upload from the table. If the upload was completed, remembers `outcome`
     /// for a retried request.
-    pub(crate) fn end(&self, id: &str, outcome: Option<(UploadTarget, CompletedUpload)>) {
+    pub(crate) fn remove_and_remember_result(
+        &self,
+        id: &str,
+        outcome: Option<(UploadTarget, CompletedUpload)>,
+    ) {
         let mut table = lock(&self.table);
         table.open_uploads.remove(id);
-        if table.recently_completed_by_id[0].len() >= REMEMBERED_COMPLETED_UPLOADS_MAX / 2 {
-            table.recently_completed_by_id[1] =
-                std::mem::take(&mut table.recently_completed_by_id[0]);
+        if table.new_and_old_completions_by_id[0].len() >= REMEMBERED_COMPLETED_UPLOADS_MAX / 2 {
+            table.new_and_old_completions_by_id[1] =
+                std::mem::take(&mut table.new_and_old_completions_by_id[0]);
         }
-        table.recently_completed_by_id[0].extend(outcome.map(|outcome| (id.to_owned(), outcome)));
+        table.new_and_old_completions_by_id[0]
+            .extend(outcome.map(|outcome| (id.to_owned(), outcome)));
     }
 
-    pub(crate) fn completed_upload(
+    pub(crate) fn find_completed_upload(
         &self,
         id: &str,
         target: &UploadTarget,
     ) -> Option<CompletedUpload> {
         let table = lock(&self.table);
-        let (of, outcome) = table.recently_completed_by_id.iter().find_map(|some| some.get(id))?;
+        let (of, outcome) =
+            table.new_and_old_completions_by_id.iter().find_map(|some| some.get(id))?;
         (of == target).then(|| outcome.clone())
     }
 
@@ -258,7 +267,8 @@ impl Uploads {
         let table = lock(&self.table);
         let all =
             table.open_uploads.iter().map(|(id, entry)| (&entry.upload.target, id, &entry.upload));
-        let mut found: Vec<_> = all.filter(|(target, id, _)| request.matches(target, id)).collect();
+        let mut found: Vec<_> =
+            all.filter(|(target, id, _)| request.should_list_upload(target, id)).collect();
         found.sort_unstable_by_key(|(target, id, _)| (&target.key, *id));
         let first = found.into_iter().take(UPLOADS_PER_PAGE_MAX);
         first
@@ -286,14 +296,13 @@ mod tests {
     #[test]
     fn no_two_writers_get_the_same_bytes() {
         let (mut allocator, mut given) =
-            (PartAllocator::default(), Vec::<(PartLocation, u64)>::new());
+            (PartFileOffsetAllocator::default(), Vec::<(PartLocation, u64)>::new());
         for n in 0..400u64 {
             let (number, length) = ((n * 7 % 23 + 1) as u16, n * 13 % 11 + 1);
-            let place = allocator.allocate_location(number, length, Some(8).filter(|_| n > 2));
-            for (other, size) in given
-                .iter()
-                .filter(|(other, _)| other.is_in_overflow_file == place.is_in_overflow_file)
-            {
+            let place = allocator.assign_file_and_offset(number, length, Some(8).filter(|_| n > 2));
+            for (other, size) in given.iter().filter(|(other, _)| {
+                other.is_in_misplaced_parts_file == place.is_in_misplaced_parts_file
+            }) {
                 assert!(
                     place.file_offset + length <= other.file_offset
                         || other.file_offset + size <= place.file_offset,
@@ -302,6 +311,6 @@ mod tests {
             }
             given.push((place, length));
         }
-        assert_eq!(given.iter().filter(|(place, _)| !place.is_in_overflow_file).count(), 23);
+        assert_eq!(given.iter().filter(|(place, _)| !place.is_in_misplaced_parts_file).count(), 23);
     }
 }

@@ -75,7 +75,7 @@ impl EbbtideStore {
 
     /// Runs `call`, which creates the object at `location`. If a directory without any files is in
     /// the way, removes that directory, and runs `call` again.
-    async fn create_object_over_empty_dirs<T, F>(
+    async fn create_replacing_empty_dir_tree<T, F>(
         &self,
         location: &Path,
         call: impl Fn() -> F,
@@ -132,7 +132,7 @@ impl EbbtideStore {
 
     /// Converts the error of a copy or a rename, and decides whether it is about the source or the
     /// target path.
-    async fn copy_or_rename_error(&self, from: &Path, to: &Path, e: ebbtide::Error) -> Error {
+    async fn map_two_path_error(&self, from: &Path, to: &Path, e: ebbtide::Error) -> Error {
         match self.client.stat(from.as_ref()).await {
             Ok(meta) if meta.kind == Kind::File && e.kind() != ErrorKind::NotFound => {
                 put_error_mapper(to)(e)
@@ -222,7 +222,7 @@ impl ObjectStore for EbbtideStore {
         };
         let (client, data) = (&self.client, Bytes::from(payload));
         match self
-            .create_object_over_empty_dirs(location, || {
+            .create_replacing_empty_dir_tree(location, || {
                 client.put_with(location.as_ref(), data.clone(), how)
             })
             .await
@@ -244,7 +244,7 @@ impl ObjectStore for EbbtideStore {
         self.try_remove_empty_dir_tree(location).await.map_err(put_error_mapper(location))?;
         let writer = self.client.writer_with(location.as_ref(), DURABLE_PUT).await;
         let writer = Some(Arc::new(writer.map_err(put_error_mapper(location))?));
-        Ok(Box::new(Upload { location: location.clone(), writer, length: 0 }))
+        Ok(Box::new(Upload { location: location.clone(), writer, next_part_offset: 0 }))
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
@@ -339,20 +339,22 @@ impl ObjectStore for EbbtideStore {
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
         let how = WriteOptions { if_absent: options.mode == CopyMode::Create, ..DURABLE_PUT };
         match self
-            .create_object_over_empty_dirs(to, || self.client.copy(from.as_ref(), to.as_ref(), how))
+            .create_replacing_empty_dir_tree(to, || {
+                self.client.copy(from.as_ref(), to.as_ref(), how)
+            })
             .await
         {
             Ok(_) => Ok(()),
-            Err(e) => Err(self.copy_or_rename_error(from, to, e).await),
+            Err(e) => Err(self.map_two_path_error(from, to, e).await),
         }
     }
 
     async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
         let if_absent = options.target_mode == RenameTargetMode::Create;
         let rename = || self.client.rename_with(from.as_ref(), to.as_ref(), if_absent);
-        match self.create_object_over_empty_dirs(to, rename).await {
+        match self.create_replacing_empty_dir_tree(to, rename).await {
             Ok(()) => Ok(()),
-            Err(e) => Err(self.copy_or_rename_error(from, to, e).await),
+            Err(e) => Err(self.map_two_path_error(from, to, e).await),
         }
     }
 }
@@ -384,7 +386,7 @@ struct Upload {
     location: Path,
     /// The writer of the object's file. `None` after the upload was completed or aborted.
     writer: Option<Arc<Writer>>,
-    length: u64,
+    next_part_offset: u64,
 }
 
 impl Upload {
@@ -398,8 +400,9 @@ impl Upload {
 #[async_trait]
 impl MultipartUpload for Upload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
-        let (writer, location, mut at) = (self.writer.clone(), self.location.clone(), self.length);
-        self.length += data.content_length() as u64;
+        let (writer, location, mut at) =
+            (self.writer.clone(), self.location.clone(), self.next_part_offset);
+        self.next_part_offset += data.content_length() as u64;
         let upload_ended_error = self.upload_ended_error();
         Box::pin(async move {
             let writer = writer.ok_or(upload_ended_error)?;

@@ -109,7 +109,7 @@ enum CallState {
 }
 
 impl CallState {
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_and_store_result(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Self::Running(future) = self {
             let polled = std::panic::catch_unwind(AssertUnwindSafe(|| future.poll_unpin(cx)));
             *self =
@@ -137,7 +137,7 @@ pub(crate) struct Call {
     process_runtime: &'static ProcessRuntime,
     /// The call's future, or its result. The mutex is held during each poll, so once `cancel` has
     /// the lock, the future no longer touches Python's memory.
-    state: ProcessLocal<Arc<Mutex<CallState>>>,
+    future_or_result: ProcessLocal<Arc<Mutex<CallState>>>,
     task_abort_handle: Mutex<Option<ProcessLocal<tokio::task::AbortHandle>>>,
     transferred_bytes: Option<ByteCounter>,
     /// The Python `bytes` object that a read fills, and then returns as its result.
@@ -152,11 +152,12 @@ impl Call {
     ) -> Self {
         let work =
             work.map(|result| result.map(|value| Box::new(value) as Box<dyn IntoPythonResult>));
-        let state = ProcessLocal::new(Arc::new(Mutex::new(CallState::Running(work.boxed()))));
+        let future_or_result =
+            ProcessLocal::new(Arc::new(Mutex::new(CallState::Running(work.boxed()))));
         let (task_abort_handle, buffers) = (Mutex::default(), BorrowedPythonBuffers::default());
         Self {
             process_runtime,
-            state,
+            future_or_result,
             task_abort_handle,
             transferred_bytes: None,
             result_py_bytes: None,
@@ -183,9 +184,9 @@ impl Call {
         self
     }
 
-    fn state_unless_forked(&self) -> PyResult<&Arc<Mutex<CallState>>> {
+    fn state_if_same_process(&self) -> PyResult<&Arc<Mutex<CallState>>> {
         let forked = || PyRuntimeError::new_err("the call began before the fork: repeat it");
-        self.state.get().ok_or_else(forked)
+        self.future_or_result.get().ok_or_else(forked)
     }
 
     /// Polls the call's future on this thread for at most one [`SIGNAL_CHECK_INTERVAL`]. Returns
@@ -195,7 +196,7 @@ impl Call {
         let _runtime = self.process_runtime.runtime().enter();
         let waker = Waker::from(Arc::new(ThreadUnparker(std::thread::current())));
         let begun = Instant::now();
-        while lock(state).poll(&mut Context::from_waker(&waker)).is_pending() {
+        while lock(state).poll_and_store_result(&mut Context::from_waker(&waker)).is_pending() {
             let Some(left) = SIGNAL_CHECK_INTERVAL.checked_sub(begun.elapsed()) else {
                 return false;
             };
@@ -214,7 +215,7 @@ impl Call {
     fn wait(&self, py: Python<'_>, tick: Option<&Bound<'_, PyAny>>) -> PyResult<Py<PyAny>> {
         park_thread_if_terminating(py);
         loop {
-            let state = self.state_unless_forked()?;
+            let state = self.state_if_same_process()?;
             if py.detach(|| self.poll_until_next_signal_check(state)) {
                 return self.result(py);
             }
@@ -234,10 +235,10 @@ impl Call {
     fn start(&self, py: Python<'_>, notifier: &Notifier, number: u64) -> PyResult<()> {
         park_thread_if_terminating(py);
         let (state, notifier) =
-            (Arc::clone(self.state_unless_forked()?), notifier.completion_queue()?);
+            (Arc::clone(self.state_if_same_process()?), notifier.completion_queue()?);
         let task = self.process_runtime.runtime().spawn(async move {
-            std::future::poll_fn(|cx| lock(&state).poll(cx)).await;
-            lock(&notifier.ended_call_numbers).push(number);
+            std::future::poll_fn(|cx| lock(&state).poll_and_store_result(cx)).await;
+            lock(&notifier.completed_call_ids).push(number);
             // Ignore the error: the write fails only if the eventfd's counter is full, and then the
             // eventfd is readable anyway.
             let _ = notifier.event_fd.write(1);
@@ -250,7 +251,7 @@ impl Call {
     /// cancelled, or its result was already taken.
     fn result(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         park_thread_if_terminating(py);
-        let mut state = lock(self.state_unless_forked()?);
+        let mut state = lock(self.state_if_same_process()?);
         let result = match std::mem::replace(&mut *state, CallState::Empty) {
             CallState::Done(result) => result,
             other => {
@@ -271,7 +272,7 @@ impl Call {
     /// Cancels the call if it is running. A change that the call has already sent to the cluster
     /// may still take effect. A call that has ended keeps its result.
     fn cancel(&self) {
-        let Some(state) = self.state.get() else { return };
+        let Some(state) = self.future_or_result.get() else { return };
         let mut state = lock(state);
         if matches!(*state, CallState::Running(_)) {
             let _runtime = self.process_runtime.runtime().enter();
@@ -296,20 +297,20 @@ impl Drop for Call {
     }
 }
 
-struct CallCompletionQueue {
+struct AsyncioCompletionQueue {
     event_fd: EventFd,
     /// The numbers that Python passed to `Call::start`, for the calls that have ended since the
     /// last `take`.
-    ended_call_numbers: Mutex<Vec<u64>>,
+    completed_call_ids: Mutex<Vec<u64>>,
 }
 
 /// An eventfd that becomes readable when calls have ended. An asyncio event loop watches the
 /// descriptor.
 #[pyclass(frozen, module = "ebbtide._native")]
-pub(crate) struct Notifier(ProcessLocal<Arc<CallCompletionQueue>>);
+pub(crate) struct Notifier(ProcessLocal<Arc<AsyncioCompletionQueue>>);
 
 impl Notifier {
-    fn completion_queue(&self) -> PyResult<Arc<CallCompletionQueue>> {
+    fn completion_queue(&self) -> PyResult<Arc<AsyncioCompletionQueue>> {
         let forked = || PyRuntimeError::new_err("this event loop belongs to the parent process");
         self.0.get().cloned().ok_or_else(forked)
     }
@@ -321,9 +322,9 @@ impl Notifier {
     fn new() -> PyResult<Self> {
         let fd = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK);
         let fd = fd.map_err(std::io::Error::from)?;
-        Ok(Self(ProcessLocal::new(Arc::new(CallCompletionQueue {
+        Ok(Self(ProcessLocal::new(Arc::new(AsyncioCompletionQueue {
             event_fd: fd,
-            ended_call_numbers: Mutex::default(),
+            completed_call_ids: Mutex::default(),
         }))))
     }
 
@@ -338,6 +339,6 @@ impl Notifier {
         // Read the eventfd to reset its counter. EAGAIN is harmless: it means that the counter is
         // already 0.
         let _ = notifier.event_fd.read();
-        Ok(std::mem::take(&mut *lock(&notifier.ended_call_numbers)))
+        Ok(std::mem::take(&mut *lock(&notifier.completed_call_ids)))
     }
 }

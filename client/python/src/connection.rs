@@ -177,7 +177,11 @@ impl Connection {
 
     /// Converts Python's put options to the library's. If the put doesn't sync, records that
     /// closing the session must sync.
-    fn prepare_put(&self, py: Python<'_>, options: PutOptions) -> PyResult<WriteOptions> {
+    fn convert_options_and_mark_unsynced(
+        &self,
+        py: Python<'_>,
+        options: PutOptions,
+    ) -> PyResult<WriteOptions> {
         let PutOptions { if_absent, if_version, sync } = options;
         let if_version = if_version.map(|version| version.parse()).transpose();
         let if_version =
@@ -192,7 +196,7 @@ impl Connection {
 /// Opens the file at `path`, and returns the bytes in `span`. If `span` has more than
 /// [`GET_IN_MEMORY_BYTES_MAX`] bytes, returns a `Reader` for the file instead. The `Reader` can
 /// read directly into Python's memory, which saves a copy.
-async fn get(
+async fn read_bytes_or_open_reader(
     client: &Client,
     path: &str,
     span: SliceBounds,
@@ -271,7 +275,7 @@ impl Connection {
         parts: Vec<PyBuffer<u8>>,
         options: PutOptions,
     ) -> PyResult<Call> {
-        let options = self.prepare_put(py, options)?;
+        let options = self.convert_options_and_mark_unsynced(py, options)?;
         let (mut buffers, transferred) = (BorrowedPythonBuffers::default(), ByteCounter::default());
         let parts = parts.into_iter().map(|part| buffers.add_input_buffer(part));
         let (parts, counter) = (parts.collect::<PyResult<Vec<_>>>()?, Arc::clone(&transferred));
@@ -315,7 +319,9 @@ impl Connection {
         end: Option<i64>,
     ) -> PyResult<Call> {
         let (process, span) = (ProcessRuntime::get(py)?, SliceBounds(start, end));
-        self.new_call_with_client(py, async move |client| get(&client, &path, span, process).await)
+        self.new_call_with_client(py, async move |client| {
+            read_bytes_or_open_reader(&client, &path, span, process).await
+        })
     }
 
     /// Prepares reading several byte ranges of files. Python runs the returned `Call`, and gets a
@@ -351,7 +357,8 @@ impl Connection {
     }
 
     fn writer(&self, py: Python<'_>, path: String, options: PutOptions) -> PyResult<Call> {
-        let (process, options) = (ProcessRuntime::get(py)?, self.prepare_put(py, options)?);
+        let (process, options) =
+            (ProcessRuntime::get(py)?, self.convert_options_and_mark_unsynced(py, options)?);
         self.new_call_with_client(py, async move |client| {
             Ok(Writer::new(process, client.writer_with(&path, options).await?))
         })
@@ -421,7 +428,7 @@ impl Connection {
         target: String,
         options: PutOptions,
     ) -> PyResult<Call> {
-        let options = self.prepare_put(py, options)?;
+        let options = self.convert_options_and_mark_unsynced(py, options)?;
         self.new_call_with_client(py, async move |client| {
             Ok(client.copy(&source, &target, options).await?)
         })

@@ -55,20 +55,20 @@ pub(crate) struct ProcessRuntime {
 }
 
 struct ModuleState {
-    process: Option<ProcessLocal<&'static ProcessRuntime>>,
+    process_runtime: Option<ProcessLocal<&'static ProcessRuntime>>,
     /// Whether this process is a `multiprocessing` worker, which `Pool.terminate` may end with
     /// SIGTERM.
-    is_pool_worker: bool,
+    is_multiprocessing_worker: bool,
 }
 
 /// The module's global state. Only a thread that holds the GIL locks this mutex. A fork needs the
 /// GIL too, so a forked child never finds the mutex locked.
 static MODULE_STATE: Mutex<ModuleState> =
-    Mutex::new(ModuleState { process: None, is_pool_worker: false });
+    Mutex::new(ModuleState { process_runtime: None, is_multiprocessing_worker: false });
 
 impl ModuleState {
-    fn process(&self) -> Option<&'static ProcessRuntime> {
-        self.process.as_ref()?.get().copied()
+    fn process_runtime(&self) -> Option<&'static ProcessRuntime> {
+        self.process_runtime.as_ref()?.get().copied()
     }
 }
 
@@ -77,7 +77,7 @@ impl ProcessRuntime {
     /// threads.
     pub(crate) fn get(_gil: Python<'_>) -> PyResult<&'static Self> {
         let mut state = lock(&MODULE_STATE);
-        if let Some(process) = state.process() {
+        if let Some(process) = state.process_runtime() {
             return Ok(process);
         }
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
@@ -87,8 +87,8 @@ impl ProcessRuntime {
             .enable_all()
             .build()?;
         let process = &*Box::leak(Box::new(Self { runtime, sessions: Mutex::default() }));
-        state.process = Some(ProcessLocal::new(process));
-        if state.is_pool_worker {
+        state.process_runtime = Some(ProcessLocal::new(process));
+        if state.is_multiprocessing_worker {
             process.start_sigterm_thread()?;
         }
         Ok(process)
@@ -105,7 +105,7 @@ impl ProcessRuntime {
     }
 
     /// Closes all sessions that this process has with Ebbtide clusters. Returns the first error.
-    async fn disconnect(&self) -> crate::failure::Result<()> {
+    async fn close_all_sessions(&self) -> crate::failure::Result<()> {
         let sessions: Vec<_> = lock(&self.sessions).iter().filter_map(Weak::upgrade).collect();
         let closed =
             futures::future::join_all(sessions.iter().map(|session| session.close())).await;
@@ -119,13 +119,14 @@ impl ProcessRuntime {
             if signals.read_exact(&mut [0]).is_ok() {
                 // Ignore errors from closing the sessions: the process is ending, and there is no
                 // caller to report them to.
-                let ending =
-                    async { tokio::time::timeout(SIGTERM_GRACE_PERIOD, self.disconnect()).await };
+                let ending = async {
+                    tokio::time::timeout(SIGTERM_GRACE_PERIOD, self.close_all_sessions()).await
+                };
                 let _ = self.runtime.block_on(ending);
-                raw::raise_default_sigterm();
+                raw::terminate_self_by_sigterm();
             }
         })?;
-        raw::forward_sigterm(pipe.into());
+        raw::forward_sigterm_to_pipe(pipe.into());
         Ok(())
     }
 }
@@ -142,8 +143,8 @@ pub(crate) fn park_thread_if_terminating(py: Python<'_>) {
 /// `None` if the process has had no session. A client that is used afterwards connects again.
 #[pyfunction]
 pub(crate) fn disconnect_all() -> Option<Call> {
-    let process = lock(&MODULE_STATE).process()?;
-    Some(Call::new(process, process.disconnect()))
+    let process = lock(&MODULE_STATE).process_runtime()?;
+    Some(Call::new(process, process.close_all_sessions()))
 }
 
 /// Arranges that SIGTERM first closes this process's sessions with the cluster, and only then ends
@@ -151,8 +152,8 @@ pub(crate) fn disconnect_all() -> Option<Call> {
 #[pyfunction]
 pub(crate) fn disconnect_at_sigterm() -> PyResult<()> {
     let mut state = lock(&MODULE_STATE);
-    let is_new = !std::mem::replace(&mut state.is_pool_worker, true);
-    match state.process() {
+    let is_new = !std::mem::replace(&mut state.is_multiprocessing_worker, true);
+    match state.process_runtime() {
         Some(process) if is_new => Ok(process.start_sigterm_thread()?),
         _ => Ok(()),
     }

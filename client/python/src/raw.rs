@@ -173,16 +173,16 @@ static SIGTERM_HANDLER_PID: AtomicU32 = AtomicU32::new(0);
 static SIGTERM_PIPE_FD: AtomicI32 = AtomicI32::new(-1);
 /// The id of the process that has received SIGTERM, or 0. A forked child inherits the value, but
 /// has another id.
-static TERMINATING_PID: AtomicU32 = AtomicU32::new(0);
+static SIGTERM_RECEIVED_BY_PID: AtomicU32 = AtomicU32::new(0);
 
 /// Whether SIGTERM has arrived, and the sessions are being ended.
 pub(crate) fn has_received_sigterm() -> bool {
-    let pid = TERMINATING_PID.load(SeqCst);
+    let pid = SIGTERM_RECEIVED_BY_PID.load(SeqCst);
     pid != 0 && pid == std::process::id()
 }
 
 /// Ends the process as SIGTERM does without a handler.
-pub(crate) fn raise_default_sigterm() {
+pub(crate) fn terminate_self_by_sigterm() {
     // SAFETY: both functions are async-signal-safe, and take no pointers.
     unsafe {
         libc::signal(libc::SIGTERM, libc::SIG_DFL);
@@ -195,8 +195,8 @@ extern "C" fn on_sigterm(_: libc::c_int) {
     // Normally the thread `ebb-sigterm` closes the cluster sessions before the process ends. A
     // forked child inherits this handler but not that thread, so the child ends at once. A second
     // SIGTERM also ends the process at once.
-    if SIGTERM_HANDLER_PID.load(SeqCst) != pid || TERMINATING_PID.swap(pid, SeqCst) == pid {
-        return raise_default_sigterm();
+    if SIGTERM_HANDLER_PID.load(SeqCst) != pid || SIGTERM_RECEIVED_BY_PID.swap(pid, SeqCst) == pid {
+        return terminate_self_by_sigterm();
     }
     // Only wake the thread that closes the cluster sessions, and don't wait for it. The thread that
     // this signal has interrupted may hold a lock that the closing needs.
@@ -212,7 +212,7 @@ extern "C" fn on_sigterm(_: libc::c_int) {
 
 /// From now on SIGTERM writes a byte to `pipe`, whose reader must end the process. Does nothing if
 /// the program handles or ignores the signal.
-pub(crate) fn forward_sigterm(pipe: OwnedFd) {
+pub(crate) fn forward_sigterm_to_pipe(pipe: OwnedFd) {
     let ours = on_sigterm as extern "C" fn(libc::c_int) as libc::sighandler_t;
     // SAFETY: zeros are a valid `sigaction`, and the handler is async-signal-safe.
     unsafe {

@@ -29,12 +29,12 @@ enum InlinePollState {
 
 /// The waker for the first poll of a future in [`poll_inline_then_spawn`]. If that poll returns
 /// `Pending`, this waker stores the future, and spawns it as a tokio task when woken.
-struct SpawnOnWake {
+struct TaskSpawningWaker {
     runtime: Handle,
     state: Mutex<InlinePollState>,
 }
 
-impl SpawnOnWake {
+impl TaskSpawningWaker {
     /// Replaces the poll state by the result of `to`, and returns the previous state.
     fn replace_poll_state(
         &self,
@@ -46,7 +46,7 @@ impl SpawnOnWake {
     }
 }
 
-impl Wake for SpawnOnWake {
+impl Wake for TaskSpawningWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -73,17 +73,17 @@ impl Wake for SpawnOnWake {
 pub fn poll_inline_then_spawn(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
     let _entered = runtime.enter();
     let mut work: BoxedTaskFuture = Box::pin(work);
-    let begun = Arc::new(SpawnOnWake {
+    let spawning_waker = Arc::new(TaskSpawningWaker {
         runtime: runtime.clone(),
         state: Mutex::new(InlinePollState::Polling),
     });
-    let waker = Waker::from(Arc::clone(&begun));
+    let waker = Waker::from(Arc::clone(&spawning_waker));
     if let Poll::Ready(()) = work.as_mut().poll(&mut Context::from_waker(&waker)) {
-        begun.replace_poll_state(|_| InlinePollState::DoneOrSpawned);
+        spawning_waker.replace_poll_state(|_| InlinePollState::DoneOrSpawned);
         return;
     }
     let mut work = Some(work);
-    begun.replace_poll_state(|state| match state {
+    spawning_waker.replace_poll_state(|state| match state {
         InlinePollState::Polling => {
             work.take().map_or(InlinePollState::DoneOrSpawned, InlinePollState::Parked)
         }

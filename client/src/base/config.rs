@@ -3,32 +3,32 @@
 
 use std::time::Duration;
 
-/// The default of [`Config::write_buffer_bytes`].
+/// The default of [`ClientConfig::write_buffer_bytes`].
 const WRITE_BUFFER_BYTES_DEFAULT: usize = 64 << 20;
-/// The default of [`Config::writes_in_flight_max`].
+/// The default of [`ClientConfig::writes_in_flight_max`].
 const WRITES_IN_FLIGHT_DEFAULT: usize = 16;
-/// The default of [`Config::read_cache_bytes`].
+/// The default of [`ClientConfig::read_cache_bytes`].
 const READ_CACHE_BYTES_DEFAULT: usize = 64 << 20;
-/// The default of [`Config::call_timeout`].
-const CALL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
+/// The default of [`ClientConfig::call_timeout`].
+const CLUSTER_CALL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 /// How long a write waits for space on full data nodes while no flush to S3 makes progress. Then
 /// the write fails with ENOSPC.
 pub(crate) const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of one request to a data node. It must allow for a read that misses the node's cache,
 /// and waits for S3.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const DATA_NODE_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum age of readahead data. Older data is dropped, and fetched again if it is needed.
-pub(crate) const READAHEAD_AGE_MAX: Duration = Duration::from_secs(2);
+pub(crate) const READAHEAD_DATA_AGE_MAX: Duration = Duration::from_secs(2);
 /// Maximum age of the cached attributes with which the client answers `stat` for a file that it is
 /// writing. Older attributes are fetched from the metadata leader again.
-pub(crate) const ATTR_AGE_MAX: Duration = Duration::from_secs(1);
+pub(crate) const WRITTEN_FILE_ATTR_CACHE_TTL: Duration = Duration::from_secs(1);
 /// Number of connections for writes and large reads to each data node core (a thread with its own
 /// port). Small reads use one additional connection.
 pub(crate) const BULK_CONNECTIONS_PER_CORE: u32 = 2;
 
 /// Limits of one [`crate::FileSystem`]. The defaults keep a mount well under 512 MiB.
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct ClientConfig {
     /// Maximum number of written bytes that no data node has acknowledged yet, over all files. A
     /// writer waits when the limit is reached.
     pub write_buffer_bytes: usize,
@@ -70,7 +70,7 @@ pub struct Config {
     pub is_in_global_client_list: bool,
 }
 
-impl Default for Config {
+impl Default for ClientConfig {
     fn default() -> Self {
         Self {
             write_buffer_bytes: WRITE_BUFFER_BYTES_DEFAULT,
@@ -80,7 +80,7 @@ impl Default for Config {
             read_cache_bytes: READ_CACHE_BYTES_DEFAULT,
             readahead_window_bytes: 8 << 20,
             readahead_request_bytes: 1 << 20,
-            call_timeout: CALL_TIMEOUT_DEFAULT,
+            call_timeout: CLUSTER_CALL_TIMEOUT_DEFAULT,
             queues_metadata_changes: false,
             s3_revalidation_interval: Duration::from_secs(1),
             caches_closed_small_files: true,

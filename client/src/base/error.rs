@@ -179,7 +179,7 @@ mod tests {
         assert_eq!(ClientError::from(FsError::Stale).errno(), libc::ESTALE);
         assert_eq!(ClientError::from(FsError::NotSupported("x".into())).errno(), libc::EOPNOTSUPP);
         assert_eq!(ClientError::from(FsError::NameTooLong).errno(), libc::ENAMETOOLONG);
-        let request = RequestId::of_read(ebb_dataplane_protocol::SessionId(1));
+        let request = RequestId::without_sequence(ebb_dataplane_protocol::SessionId(1));
         assert_eq!(ClientError::NoSpace(request).errno(), libc::ENOSPC);
     }
 }

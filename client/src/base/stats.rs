@@ -135,6 +135,6 @@ pub(crate) struct ClientStatsCounters {
     pub(crate) data_node_reads: ClientRequestCounters,
     pub(crate) data_node_writes: ClientRequestCounters,
     pub(crate) s3_reads: ClientRequestCounters,
-    pub(crate) write_through_flushes: ClientRequestCounters,
+    pub(crate) write_through_s3_flushes: ClientRequestCounters,
     pub(crate) delegation_recalls: AtomicU64,
 }

@@ -74,8 +74,11 @@ impl FileSystem {
                 content.and_then(|c| {
                     self.state.cluster.metadata_cache.small_file_cache.remove(&c.file_attr)
                 });
-                let freed =
-                    file.inode.state().readahead_blocks.invalidate_range(range.start, range.end);
+                let freed = file
+                    .inode
+                    .state()
+                    .readahead_blocks
+                    .drop_range_returning_bytes_freed(range.start, range.end);
                 self.state.read_budget.release(freed as usize);
             }
         }
@@ -106,11 +109,11 @@ impl NoReadaheadReader {
 
     /// Whether the file still has `size` bytes, and no handle of this client has it open for
     /// writing.
-    pub fn is_unmodified_at_size(&self, size: u64) -> bool {
+    pub fn has_size_and_no_local_writer(&self, size: u64) -> bool {
         let state = self.0.state();
         state.size() == size
             && !state
-                .registrations_by_open_file
+                .registrations_by_file_handle
                 .keys()
                 .any(|file| FileHandle(*file).is_for_writing())
     }
@@ -118,7 +121,7 @@ impl NoReadaheadReader {
     /// Returns when the nodes have fetched the whole file from S3.
     pub async fn prefetch(&self) -> Result<()> {
         let end = self.0.state().size();
-        prefetch_all(Arc::downgrade(&self.0), 0..end).await
+        prefetch_range_on_data_nodes(Arc::downgrade(&self.0), 0..end).await
     }
 }
 
@@ -127,17 +130,17 @@ fn spawn_prefetch(inode: &Arc<OpenInode>, range: Range<u64>) {
     let Ok(one) = Arc::clone(&inode.fs_state.prefetch_permits).try_acquire_owned() else { return };
     let weak = Arc::downgrade(inode);
     inode.fs_state.runtime.spawn(async move {
-        if let Err(e) = prefetch_all(weak, range.start..end).await {
+        if let Err(e) = prefetch_range_on_data_nodes(weak, range.start..end).await {
             tracing::debug!(error = %e, "could not fetch data that will be needed");
         }
         drop(one);
     });
 }
 
-async fn prefetch_all(inode: Weak<OpenInode>, range: Range<u64>) -> Result<()> {
+async fn prefetch_range_on_data_nodes(inode: Weak<OpenInode>, range: Range<u64>) -> Result<()> {
     let parts = stream::iter(split_at_chunks(range.start, range.end));
     parts
-        .map(|part| prefetch(inode.clone(), part))
+        .map(|part| prefetch_chunk_part(inode.clone(), part))
         .buffer_unordered(PREFETCH_REQUESTS_IN_FLIGHT_MAX)
         .try_collect()
         .await
@@ -145,7 +148,7 @@ async fn prefetch_all(inode: Weak<OpenInode>, range: Range<u64>) -> Result<()> {
 
 /// Makes the data node fetch the byte range `part` into its cache. Does nothing if the file was
 /// closed meanwhile.
-async fn prefetch(inode: Weak<OpenInode>, part: Range<u64>) -> Result<()> {
+async fn prefetch_chunk_part(inode: Weak<OpenInode>, part: Range<u64>) -> Result<()> {
     match inode.upgrade() {
         Some(inode) => transfer::prefetch_chunk_range(&inode, part.start, part.end).await,
         None => Ok(()),

@@ -5,14 +5,14 @@ use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::journal::call::{
-    Syscall, run_interruptible_until_side_effect, try_mark_syscall_side_effect,
+    Syscall, begin_side_effect_unless_interrupted, run_interruptible_if_no_side_effect,
 };
 use crate::journal::saved::{ClientJournalRecord, OpenFileRecord};
 use crate::open::append::AppendLock;
 use crate::open::file::{FileHandle, FileOwner, OpenFile, OpenFlags, OpenResult};
-use crate::open::inode::{OpenInode, RemoteFileHandle};
-use crate::open::phase::RegistrationAtLeader;
-use crate::open::writer::UnsentSegments;
+use crate::open::inode::{LeaderFileHandle, OpenInode};
+use crate::open::phase::OpenFileRegistration;
+use crate::open::writer::UnsentWriteSegments;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use ebb_dataplane_protocol::{InodeId, Lineage};
@@ -37,7 +37,7 @@ impl FileSystem {
         owner: FileOwner,
         flags: OpenFlags,
     ) -> Result<OpenResult> {
-        let mut file = match self.take_file_of_resent_syscall() {
+        let mut file = match self.take_file_opened_before_crash() {
             Some(file) => file,
             None if flags.write
                 && let Some(file) = self.queue_create(parent, name, mode, owner).await? =>
@@ -92,8 +92,8 @@ impl FileSystem {
             exclusive: flags.exclusive,
             open: OpenMode { write: flags.write, truncate: false },
         };
-        let (reply, epoch) = self.state.cluster.mutate_metadata(op, None).await?;
-        self.register_file_from_reply(reply, epoch, flags)
+        let (reply, session_epoch) = self.state.cluster.mutate_metadata(op, None).await?;
+        self.register_file_from_reply(reply, session_epoch, flags)
     }
 
     /// Records an open file in the mount's journal, so that the next server process can restore it
@@ -122,9 +122,9 @@ impl FileSystem {
     /// Returns the file that is already open for the current system call, if there is one. That
     /// happens after a crash of the mount's server process: the dead process opened the file but
     /// didn't reply, so the kernel has resent the call.
-    pub(crate) fn take_file_of_resent_syscall(&self) -> Option<OpenResult> {
+    pub(crate) fn take_file_opened_before_crash(&self) -> Option<OpenResult> {
         let (id, created) = Syscall::current()?
-            .with_already_applied_effects(|earlier| earlier.opened_file.take())?;
+            .with_effects_before_crash(|earlier| earlier.opened_handle_and_is_created.take())?;
         let attr = self.file(FileHandle(id)).ok()?.inode.state().effective_attr();
         Some(OpenResult { handle: FileHandle(id), attr, created })
     }
@@ -146,7 +146,7 @@ impl FileSystem {
         flags: OpenFlags,
         append: bool,
     ) -> Result<OpenResult> {
-        match self.take_file_of_resent_syscall() {
+        match self.take_file_opened_before_crash() {
             Some(file) => Ok(file),
             None => {
                 let file = self.open_existing(inode, flags, append).await?;
@@ -172,33 +172,33 @@ impl FileSystem {
         // An open for appending also acquires the file's append lock, the cluster-wide exclusive
         // right to append. Take the inode's local mutex first, to wait for an earlier close that
         // may still be releasing the append lock.
-        let ending = append.then(|| self.state.append_mutex(inode));
-        let ending = match &ending {
-            Some(ending) => {
-                Some(lock_with_deadline(ending, self.state.cluster.new_call_deadline()).await?)
-            }
+        let append_mutex = append.then(|| self.state.append_mutex(inode));
+        let append_mutex = match &append_mutex {
+            Some(append_mutex) => Some(
+                lock_with_deadline(append_mutex, self.state.cluster.new_call_deadline()).await?,
+            ),
             None => None,
         };
-        let op = match ending {
+        let op = match append_mutex {
             Some(_) => Op::Append { inode, handle: None },
             None => Op::Open { inode, open: OpenMode { write, truncate } },
         };
-        if reads && let Some(file) = self.open_with_open_lease(inode).await? {
+        if reads && let Some(file) = self.open_read_only_under_lease(inode).await? {
             return Ok(file);
         }
-        let known = self.state.inode(inode).filter(|_| flags.truncate);
+        let known = self.state.find_open_inode(inode).filter(|_| flags.truncate);
         let Some(known) = known else {
-            let (reply, epoch) = self.state.cluster.mutate_metadata(op, None).await?;
-            let claim = match &reply {
-                OpReply::Opened(opened) if ending.is_some() => {
-                    Some(AppendLock::from_open_reply(epoch, opened.has_other_writers))
+            let (reply, session_epoch) = self.state.cluster.mutate_metadata(op, None).await?;
+            let append_lock = match &reply {
+                OpReply::Opened(opened) if append_mutex.is_some() => {
+                    Some(AppendLock::from_open_reply(session_epoch, opened.has_other_writers))
                 }
                 _ => None,
             };
-            let file = self.register_file_from_reply(reply, epoch, flags)?;
-            if let Some(inode) = self.state.inode(inode) {
+            let file = self.register_file_from_reply(reply, session_epoch, flags)?;
+            if let Some(inode) = self.state.find_open_inode(inode) {
                 let mut state = inode.state();
-                state.append_lock = claim.or(state.append_lock.take());
+                state.append_lock = append_lock.or(state.append_lock.take());
             }
             return Ok(file);
         };
@@ -207,31 +207,35 @@ impl FileSystem {
         known.block_writes().await;
         known.drain_write_buffer().await;
         let result = self.state.cluster.mutate_metadata(op, None).await;
-        let result = result.and_then(|(reply, epoch)| {
+        let result = result.and_then(|(reply, session_epoch)| {
             if let OpReply::Opened(opened) = &reply {
                 known.record_truncate(&opened.attr);
             }
-            self.register_file_from_reply(reply, epoch, flags)
+            self.register_file_from_reply(reply, session_epoch, flags)
         });
         known.unblock_writes();
         result
     }
 
-    /// Registers an open file from the metadata leader's reply to an open or a create. `epoch` is
-    /// the session epoch at the time of the request: a counter that rises each time the client
-    /// replaces an expired session.
+    /// Registers an open file from the metadata leader's reply to an open or a create.
+    /// `session_epoch` is the session epoch at the time of the request: a counter that rises each
+    /// time the client replaces an expired session.
     pub(crate) fn register_file_from_reply(
         &self,
         reply: OpReply,
-        epoch: u64,
+        session_epoch: u64,
         flags: OpenFlags,
     ) -> Result<OpenResult> {
-        self.register_file_with_handle(self.state.allocate_file_handle(flags.write), reply, epoch)
+        self.register_reply_under_file_handle(
+            self.state.allocate_file_handle(flags.write),
+            reply,
+            session_epoch,
+        )
     }
 
     /// Registers an open file from the metadata leader's reply to an open or a create. The caller
     /// chooses the file's local handle, `file`.
-    pub(crate) fn register_file_with_handle(
+    pub(crate) fn register_reply_under_file_handle(
         &self,
         file: FileHandle,
         reply: OpReply,
@@ -240,23 +244,23 @@ impl FileSystem {
         let OpReply::Opened(opened) = reply else {
             return Err(ClientError::Metadata("no handle in the reply".into()));
         };
-        let inode = self.acquire_open_inode(&opened.attr, opened.object_lineage);
+        let inode = self.acquire_open_inode_ref(&opened.attr, opened.object_lineage);
         // If the signed access grant in the reply is malformed, the open fails. The handle that the
         // metadata leader created for this open is not released then; it ends with the session.
         inode
             .apply_open_reply(&opened, session_epoch)
-            .inspect_err(|_| self.release_open_inode(&inode))?;
+            .inspect_err(|_| self.release_open_inode_ref(&inode))?;
         // Set `is_create_uncommitted` for a newly created file. A chmod, chown or utimes then needs
         // no request of its own: it goes to the metadata leader with the file's first size update.
         // The handle must be writable, because the close of a read-only handle sends no size
         // update.
         inode.state().is_create_uncommitted |= opened.is_newly_created && file.is_for_writing();
-        let remote = RemoteFileHandle {
+        let remote = LeaderFileHandle {
             handle: opened.handle,
             session_epoch,
             is_open_for_write: file.is_for_writing(),
         };
-        let (handle, attr) = self.register_file(file, inode, RegistrationAtLeader::Handle(remote));
+        let (handle, attr) = self.register_file(file, inode, OpenFileRegistration::Handle(remote));
         Ok(OpenResult { handle, attr, created: opened.is_newly_created })
     }
 
@@ -266,12 +270,12 @@ impl FileSystem {
         &self,
         file: FileHandle,
         inode: Arc<OpenInode>,
-        phase: RegistrationAtLeader,
+        registration: OpenFileRegistration,
     ) -> (FileHandle, Attr) {
         let (id, is_open_for_write) = (file.0, file.is_for_writing());
         let (attr, failures) = {
             let mut state = inode.state();
-            state.registrations_by_open_file.insert(id, phase);
+            state.registrations_by_file_handle.insert(id, registration);
             (state.effective_attr(), state.write_failure_count)
         };
         let file = OpenFile {
@@ -289,7 +293,7 @@ impl FileSystem {
     /// Returns the state that all opens of an inode share, and counts one more open in it. Creates
     /// new state if the inode isn't open yet, or if another writer has replaced its S3 object. A
     /// replacement shows as a different `lineage`, a number that rises with each replacement.
-    pub(crate) fn acquire_open_inode(&self, attr: &Attr, lineage: Lineage) -> Arc<OpenInode> {
+    pub(crate) fn acquire_open_inode_ref(&self, attr: &Attr, lineage: Lineage) -> Arc<OpenInode> {
         let mut inodes = self.state.open_inodes();
         let same = |i: &&Arc<OpenInode>, lineage: Lineage| {
             let state = i.state();
@@ -298,7 +302,7 @@ impl FileSystem {
         let inode = match inodes.get(&attr.inode).filter(|i| same(i, lineage)) {
             Some(inode) => Arc::clone(inode),
             None => {
-                let number = self.state.allocate_handle_or_journal_key();
+                let number = self.state.allocate_mount_unique_id();
                 let new = OpenInode::new(Arc::clone(&self.state), attr.clone(), lineage, number);
                 let new = Arc::new(new);
                 if let Some(old) = inodes.insert(attr.inode, Arc::clone(&new)) {
@@ -312,15 +316,15 @@ impl FileSystem {
         // If the file was changed elsewhere, its readahead data is invalid.
         let old = state.effective_attr();
         let changed = old.etag != attr.etag || old.mtime != attr.mtime;
-        let freed = if changed { state.readahead_blocks.clear() } else { 0 };
+        let freed = if changed { state.readahead_blocks.clear_returning_bytes_freed() } else { 0 };
         drop(state);
         self.state.read_budget.release(freed as usize);
         inode
     }
 
-    /// Undoes one [`Self::acquire_open_inode`]. When no open is left, removes the inode from the
-    /// table of open inodes.
-    pub(crate) fn release_open_inode(&self, inode: &Arc<OpenInode>) {
+    /// Undoes one [`Self::acquire_open_inode_ref`]. When no open is left, removes the inode from
+    /// the table of open inodes.
+    pub(crate) fn release_open_inode_ref(&self, inode: &Arc<OpenInode>) {
         let mut inodes = self.state.open_inodes();
         let mut state = inode.state();
         state.open_file_count = state.open_file_count.saturating_sub(1);
@@ -334,7 +338,7 @@ impl FileSystem {
     /// Reads up to `len` bytes at `offset`; fewer only at the end of the file.
     pub async fn read(&self, handle: FileHandle, offset: u64, len: u64) -> Result<Bytes> {
         let file = self.file(handle)?;
-        run_interruptible_until_side_effect(file.inode.read(
+        run_interruptible_if_no_side_effect(file.inode.read(
             &file.read_pattern_detector,
             offset,
             len,
@@ -360,7 +364,7 @@ impl FileSystem {
         handle: FileHandle,
         offset: u64,
         data: &[u8],
-    ) -> Result<Option<UnsentSegments>> {
+    ) -> Result<Option<UnsentWriteSegments>> {
         self.writable_file(handle)?.inode.try_write(offset, data)
     }
 
@@ -395,7 +399,8 @@ impl FileSystem {
     /// the metadata plane, as inline data.
     pub async fn flush(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
-        if !file.is_open_for_write || file.inode.try_queue_inline_data(false).await.unwrap_or(false)
+        if !file.is_open_for_write
+            || file.inode.try_queue_content_as_inline_data(false).await.unwrap_or(false)
         {
             return Ok(());
         }
@@ -408,10 +413,10 @@ impl FileSystem {
     /// plane has recorded the file's new size and times.
     pub async fn fsync(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
-        file.inode.try_queue_inline_data(false).await?;
+        file.inode.try_queue_content_as_inline_data(false).await?;
         file.inode.sync_inline_data().await?;
         let mut committed = Self::sync_file(&file).await;
-        if committed.is_ok() && file.inode.state().inline_data_batch_number.is_some() {
+        if committed.is_ok() && file.inode.state().inline_data_change_batch_number.is_some() {
             // A concurrent close of another descriptor may have put this small file's bytes into
             // the client's queue of metadata changes, as inline data. The fsync must wait until
             // these bytes are durable, too.
@@ -421,7 +426,7 @@ impl FileSystem {
         // the error was taken, the program would get EINTR and never see the error. So first make
         // the system call uninterruptible, and only then take the error.
         if file.peek_write_failure().is_err() {
-            try_mark_syscall_side_effect()?;
+            begin_side_effect_unless_interrupted()?;
             file.take_write_failure()?;
         }
         committed?;
@@ -475,11 +480,13 @@ impl FileSystem {
         let file =
             self.state.open_files_by_handle().remove(&handle.0).ok_or(ClientError::BadHandle)?;
         let inode = &file.inode;
-        if !inode.try_queue_inline_data(true).await.unwrap_or(false) && inode.state().can_inline() {
+        if !inode.try_queue_content_as_inline_data(true).await.unwrap_or(false)
+            && inode.state().can_inline()
+        {
             // The metadata plane delays the S3 flush of a small new file, because it expects the
             // content to arrive as inline data. That won't happen for this file. So open the file
             // at the metadata leader, which ends the delay.
-            let _ = inode.acquire_remote_handles(self.state.cluster.new_call_deadline()).await;
+            let _ = inode.acquire_leader_handles(self.state.cluster.new_call_deadline()).await;
         }
         inode.drain_write_buffer().await;
         if inode.state().append_lock.is_some()
@@ -492,26 +499,26 @@ impl FileSystem {
             state.is_write_through
                 && state.change_count_at_last_flush != Some(state.local_change_count)
         };
-        let stored = if must_flush { Self::sync_file(&file).await } else { Ok(()) };
+        let flushed = if must_flush { Self::sync_file(&file).await } else { Ok(()) };
         let mut committed = Ok(());
-        if self.state.locks.has_locks_via_handle(inode.id, file.id) {
+        if self.state.locks.handle_may_hold_locks(inode.id, file.id) {
             // Send the file's new size and times to the metadata plane before releasing the locks.
             // The next owner of a lock must see what was written under that lock.
             committed = inode.commit_size_and_attrs().await;
             self.release_locks(&file).await;
         }
         let result = match committed {
-            Ok(()) => self.release_handle(&file).await,
+            Ok(()) => self.commit_and_release_at_leader(&file).await,
             Err(e) => Err(e),
         };
         self.state.unregister_open_file(&file);
-        self.release_open_inode(inode);
+        self.release_open_inode_ref(inode);
         let created_in_delegated_dir = {
             let mut state = inode.state();
             let is_done = !state
-                .registrations_by_open_file
+                .registrations_by_file_handle
                 .values()
-                .any(RegistrationAtLeader::is_unknown_to_leader);
+                .any(OpenFileRegistration::is_unknown_to_leader);
             state.delegated_parent_dir.take_if(|_| is_done)
         };
         if let Some(dir) = created_in_delegated_dir {
@@ -519,36 +526,38 @@ impl FileSystem {
                 .cluster
                 .lock_change_queue()
                 .delegations
-                .untrack_handleless_file(dir, inode.id);
+                .untrack_open_unknown_to_leader(dir, inode.id);
         }
         file.take_write_failure()?;
-        result.and(stored)
+        result.and(flushed)
     }
 
     /// Sends the file's remaining changes of size and attributes to the metadata plane, and then
     /// releases the file's handle there.
-    async fn release_handle(&self, file: &OpenFile) -> Result<()> {
+    async fn commit_and_release_at_leader(&self, file: &OpenFile) -> Result<()> {
         let (inode, deadline) = (&file.inode, self.state.cluster.new_call_deadline());
         if matches!(
-            inode.state().registrations_by_open_file.get(&file.id),
-            Some(RegistrationAtLeader::Leased(_))
+            inode.state().registrations_by_file_handle.get(&file.id),
+            Some(OpenFileRegistration::Leased(_))
         ) {
             // The file is open only for reading, under a lease instead of a handle at the metadata
             // plane. So there is no new size or attribute to send.
             return Ok(());
         }
         let _guard = lock_with_deadline(&inode.commit_lock, deadline).await?;
-        let phase = loop {
-            inode.commit_size_and_attrs_locked(deadline).await?;
+        let registration = loop {
+            inode.commit_with_lock_held(deadline).await?;
             // A chmod, chown or utimes on a file that is being written is held back, and sent along
             // with the file's size. Another such change may have come during the request above.
             // Repeat until none is left, because nothing is sent after the last close.
             let mut state = inode.state();
             if state.is_stale || state.deferred_setattr == SetAttr::default() {
-                break state.registrations_by_open_file.remove(&file.id);
+                break state.registrations_by_file_handle.remove(&file.id);
             }
         };
-        phase.into_iter().for_each(|phase| self.state.release_handle_or_lease(inode.id, phase));
+        registration
+            .into_iter()
+            .for_each(|registration| self.state.release_handle_or_lease(inode.id, registration));
         Ok(())
     }
 
@@ -558,7 +567,7 @@ impl FileSystem {
     }
 
     /// Grows a file to at least `end` bytes (fallocate without flags).
-    pub async fn extend(&self, handle: FileHandle, end: u64) -> Result<()> {
+    pub async fn grow_file_to(&self, handle: FileHandle, end: u64) -> Result<()> {
         let file = self.file(handle)?;
         if !file.is_open_for_write {
             return Err(ClientError::BadHandle);
@@ -571,7 +580,7 @@ impl FileSystem {
             file.inode.commit_size_and_attrs().await?;
         }
         let extend = Op::Extend { inode: file.inode.id, size: end };
-        let _own = file.inode.predict_etag_after_extend(end);
+        let _own = file.inode.predict_etag_after_file_growth(end);
         if let (OpReply::Attr(attr), _) = self.state.cluster.mutate_metadata(extend, None).await? {
             file.inode.state().update_attr(&attr);
         }
@@ -581,7 +590,7 @@ impl FileSystem {
 
 /// The error for an attempt to open an inode of this kind. `None` for a regular file, which can be
 /// opened.
-pub(crate) fn error_unless_file(kind: FileKind) -> Option<FsError> {
+pub(crate) fn open_error_for_file_kind(kind: FileKind) -> Option<FsError> {
     match kind {
         FileKind::File => None,
         FileKind::Directory => Some(FsError::IsDirectory),

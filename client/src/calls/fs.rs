@@ -2,7 +2,7 @@
 //! inode numbers, not paths. The calls on open files are in [`crate::calls::files`].
 
 use crate::Result;
-use crate::base::config::ATTR_AGE_MAX;
+use crate::base::config::WRITTEN_FILE_ATTR_CACHE_TTL;
 use crate::base::error::ClientError;
 use crate::base::stats::ClientStats;
 use crate::connection::cluster::Cluster;
@@ -79,15 +79,16 @@ impl FileSystem {
             return Err(FsError::NameTooLong.into());
         }
         cluster
-            .request_delegation(|core, now| {
-                core.is_dir_delegated(parent)
-                    .then(|| core.prefetch_delegations_for_rm_tree(parent, now))?
+            .request_delegation(|delegations, now| {
+                delegations
+                    .is_dir_delegated(parent)
+                    .then(|| delegations.request_delegations_ahead_of_rm(parent, now))?
             })
             .await?;
         let query = Query::Lookup {
             parent,
             name: name.to_vec(),
-            prefetch: cluster.metadata_cache.dir_entries_to_prefetch(),
+            prefetch: cluster.metadata_cache.dir_entry_prefetch_count(),
         };
         self.state.query_attr(query).await
     }
@@ -95,13 +96,13 @@ impl FileSystem {
     /// Returns the attributes of an inode. They include the effect of this client's writes that the
     /// metadata plane doesn't know of yet.
     pub async fn getattr(&self, inode: InodeId) -> Result<Attr> {
-        if let Some(open) = self.state.inode(inode) {
+        if let Some(open) = self.state.find_open_inode(inode) {
             let own = {
                 let state = open.state();
                 let seen = state.attr_fetched_at;
                 let is_own_current = state.can_defer_setattr_to_commit()
                     && !state.is_attr_outdated
-                    && seen.elapsed() < ATTR_AGE_MAX
+                    && seen.elapsed() < WRITTEN_FILE_ATTR_CACHE_TTL
                     && self.state.is_after_last_local_unlink(seen);
                 // While this client writes the file, its local attributes are newer than the
                 // leader's, so no request is needed.
@@ -120,14 +121,16 @@ impl FileSystem {
     /// called.
     pub fn attr_cache_ttl(&self, attr: &Attr) -> Option<Duration> {
         let (cluster, inode) = (&self.state.cluster, attr.inode);
-        if cluster.synthetic_dir_path(inode).is_some() {
+        if cluster.synthetic_ancestor_path(inode).is_some() {
             Some(crate::connection::synthetic_dirs::TOKEN_RIGHTS_CACHE_TTL)
-        } else if self.state.inode(inode).is_some() {
-            cluster.kernel_ttl_under_delegation(inode, |core, _| core.awaits_inline_data(inode))
+        } else if self.state.find_open_inode(inode).is_some() {
+            cluster.kernel_cache_ttl_if_delegated(inode, |delegations, _| {
+                delegations.awaits_inline_data(inode)
+            })
         } else {
             let held = || {
-                cluster.kernel_ttl_under_delegation(inode, |core, now| {
-                    core.attr(inode, now) == Some(attr)
+                cluster.kernel_cache_ttl_if_delegated(inode, |delegations, now| {
+                    delegations.attr(inode, now) == Some(attr)
                 })
             };
             cluster.metadata_cache.attr_lease_remaining(attr).or_else(held)
@@ -137,14 +140,14 @@ impl FileSystem {
     /// How long a cache such as the kernel's may keep the entry `name` of `dir`. `None` if the
     /// client has no lease on the entry, or if the entry doesn't point to `inode`.
     pub fn entry_cache_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Option<Duration> {
-        match self.state.cluster.synthetic_dir_path(dir) {
+        match self.state.cluster.synthetic_ancestor_path(dir) {
             Some(path) => (path != JOBS_PATH)
                 .then_some(crate::connection::synthetic_dirs::TOKEN_RIGHTS_CACHE_TTL),
             None => {
                 self.state.cluster.metadata_cache.name_lease_remaining(dir, name, inode).or_else(
                     || {
-                        self.state.cluster.kernel_ttl_under_delegation(dir, |core, now| {
-                            core.lookup_if_known(dir, name, now) == Some(Some(inode))
+                        self.state.cluster.kernel_cache_ttl_if_delegated(dir, |delegations, now| {
+                            delegations.lookup_if_known(dir, name, now) == Some(Some(inode))
                         })
                     },
                 )
@@ -163,7 +166,7 @@ impl FileSystem {
     ///   inodes;
     /// - must not call this file system.
     pub fn set_invalidation_callback(&self, forget: crate::known::leased::InvalidationCallback) {
-        self.state.cluster.metadata_cache.on_invalidation(forget);
+        self.state.cluster.metadata_cache.add_invalidation_callback(forget);
     }
 
     /// Adds a callback that runs when another client or another S3 writer has changed the bytes of
@@ -183,7 +186,7 @@ impl FileSystem {
     }
 
     /// Whether this client has a file open for writing.
-    pub fn has_writer(&self, inode: InodeId) -> bool {
+    pub fn has_local_writer(&self, inode: InodeId) -> bool {
         self.state
             .open_files_by_handle()
             .values()
@@ -193,7 +196,7 @@ impl FileSystem {
     /// Returns the object lineage of an open file: a number that rises whenever another writer
     /// replaces the file's S3 object. `None` if this client doesn't have the file open.
     pub fn object_lineage_of_open_file(&self, inode: InodeId) -> Option<Lineage> {
-        self.state.inode(inode).map(|open| open.state().object_lineage)
+        self.state.find_open_inode(inode).map(|open| open.state().object_lineage)
     }
 
     /// The parent of a directory.
@@ -203,7 +206,7 @@ impl FileSystem {
 
     /// Changes attributes (chmod, chown, utimes, truncate). Returns the new attributes.
     pub async fn setattr(&self, inode: InodeId, set: SetAttr) -> Result<Attr> {
-        let open = self.state.inode(inode).filter(|i| !i.state().is_stale);
+        let open = self.state.find_open_inode(inode).filter(|i| !i.state().is_stale);
         if let Some(open) = &open {
             if set.size.is_some() {
                 open.truncate(set).await?;
@@ -239,7 +242,7 @@ impl FileSystem {
     /// Like [`Self::readdir`], but cheaper: the leader doesn't ask S3 for the attributes of each
     /// object that another program has written. [`DirEntry::attr_completeness`] says which
     /// attributes of an entry are certain.
-    pub async fn read_names(
+    pub async fn readdir_with_partial_attrs(
         &self,
         inode: InodeId,
         after: &[u8],
@@ -251,12 +254,14 @@ impl FileSystem {
     async fn query_dir_page(&self, dir: InodeId, query: Query) -> Result<(Vec<DirEntry>, bool)> {
         self.state
             .cluster
-            .request_delegation(|core, now| core.prefetch_delegations_for_rm_tree(dir, now))
+            .request_delegation(|delegations, now| {
+                delegations.request_delegations_ahead_of_rm(dir, now)
+            })
             .await?;
         match self.state.cluster.query(query).await? {
             QueryReply::Page { mut entries, end } => {
                 for entry in &mut entries {
-                    if let Some(open) = self.state.inode(entry.attr.inode) {
+                    if let Some(open) = self.state.find_open_inode(entry.attr.inode) {
                         open.state().apply_uncommitted_changes(&mut entry.attr);
                     }
                 }
@@ -281,7 +286,7 @@ impl FileSystem {
         }
         let op = Op::Mkdir { parent, name: name.to_vec(), mode: mode & 0o7777, uid, gid };
         let made = self.state.mutate_returning_attr(op).await?;
-        self.state.cluster.lock_change_queue().delegations.inherit_parent_change_streak(
+        self.state.cluster.lock_change_queue().delegations.inherit_consecutive_change_count(
             parent,
             made.inode,
             Instant::now(),
@@ -340,12 +345,12 @@ impl FileSystem {
     /// name is a separate object.
     ///
     /// Fails with EPERM for a directory, and with EMLINK beyond
-    /// [`LINKS_MAX`](ebb_metaplane_protocol::attr::LINKS_MAX) names.
+    /// [`HARD_LINKS_PER_INODE_MAX`](ebb_metaplane_protocol::attr::LINKS_MAX) names.
     pub async fn link(&self, inode: InodeId, parent: InodeId, name: &[u8]) -> Result<Attr> {
         // Before an O_TMPFILE file gets its first name, send its size and times to the metadata
         // plane, so that other clients find the file complete under that name.
         let is_new = |open: &Arc<OpenInode>| open.state().last_known_attr().nlink == 0;
-        if let Some(open) = self.state.inode(inode).filter(is_new) {
+        if let Some(open) = self.state.find_open_inode(inode).filter(is_new) {
             open.commit_size_and_attrs().await?;
         }
         let op = Op::Link { inode, parent, name: name.to_vec() };
@@ -405,7 +410,7 @@ impl FileSystem {
 
     /// Returns the bytes in the write buffer, and the bytes of readahead data. Tests use this to
     /// check the memory limits.
-    pub fn buffer_usage_bytes(&self) -> (usize, usize) {
+    pub fn write_and_read_buffer_bytes(&self) -> (usize, usize) {
         (self.state.write_budget.used_bytes(), self.state.read_budget.used_bytes())
     }
 
@@ -414,14 +419,14 @@ impl FileSystem {
         let cluster = &self.state.cluster;
         let (counters, leases) = (&cluster.request_counters, cluster.metadata_cache.stats());
         let (queued_batches, has_lost_changes) =
-            cluster.lock_change_queue().batch_count_and_has_lost_changes();
+            cluster.lock_change_queue().pending_batch_count_and_loss_flag();
         ClientStats {
             leader_queries: counters.leader_queries.snapshot(),
             leader_changes: counters.leader_mutations.snapshot(),
             node_reads: counters.data_node_reads.snapshot(),
             node_writes: counters.data_node_writes.snapshot(),
             s3_reads: counters.s3_reads.snapshot(),
-            s3_stores: counters.write_through_flushes.snapshot(),
+            s3_stores: counters.write_through_s3_flushes.snapshot(),
             metadata_hits: leases.hit_count,
             metadata_misses: leases.miss_count,
             recalls: leases.recall_count + counters.delegation_recalls.load(Ordering::Relaxed),

@@ -7,11 +7,11 @@ use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::known::contents::CachedFileContent;
-use crate::known::leased::{OpenFileLease, ReadOpenPlan};
+use crate::known::leased::{OpenFileLease, OpenForReadPlan};
 use crate::lease::FileOpenedUnderLease;
 use crate::open::file::OpenResult;
 use crate::open::grant::CachedAccessGrant;
-use crate::open::phase::RegistrationAtLeader;
+use crate::open::phase::OpenFileRegistration;
 use crate::open::prefetch::prefetch_small_files;
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
@@ -21,13 +21,16 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// After this many opens in a row without a read, the bytes of small files are no longer
 /// prefetched. The kernel probably serves the reads from its page cache.
-const UNREAD_OPENS_TO_STOP_PREFETCH: u32 = 4;
+const PREFETCH_OPENS_WITHOUT_READ_MAX: u32 = 4;
 
 impl FileSystem {
     /// Opens a file for reading under an open lease, which the metadata leader records only in
     /// memory. Returns `None` if no lease is available. The caller must then do an ordinary open,
     /// which costs a Raft log entry.
-    pub(crate) async fn open_with_open_lease(&self, inode: InodeId) -> Result<Option<OpenResult>> {
+    pub(crate) async fn open_read_only_under_lease(
+        &self,
+        inode: InodeId,
+    ) -> Result<Option<OpenResult>> {
         let cluster = &self.state.cluster;
         let (session, epoch) = cluster.session.id_and_epoch();
         // If the file's directory is delegated to this client, drop the file's attributes from the
@@ -37,37 +40,37 @@ impl FileSystem {
         // - Only the leader's reply has the bytes of a small new file (its inline data).
         // - The leader may find during this open that the file's S3 object was replaced.
         cluster.lock_change_queue().delegations.invalidate_cached_inode(inode);
-        let unread = self.state.opens_since_last_read.fetch_add(1, Relaxed);
+        let unread = self.state.file_opens_since_any_read.fetch_add(1, Relaxed);
         let (ticket, ahead) = match cluster
             .metadata_cache
-            .plan_read_open(inode, cluster.config.s3_revalidation_interval)
+            .plan_open_for_read(inode, cluster.config.s3_revalidation_interval)
         {
-            ReadOpenPlan::Cached(leased_open) => {
-                return Ok(self.register_file_with_open_lease(*leased_open));
+            OpenForReadPlan::Cached(leased_open) => {
+                return Ok(self.register_file_opened_under_lease(*leased_open));
             }
-            ReadOpenPlan::Fetch(ticket, ahead) => (ticket, ahead),
-            ReadOpenPlan::NoLease => return Ok(None),
+            OpenForReadPlan::Fetch(ticket, ahead) => (ticket, ahead),
+            OpenForReadPlan::NoLease => return Ok(None),
         };
-        let mut fetched = match cluster.query_in_session(session, Query::Fetch(inode, ahead)).await
-        {
-            Ok(QueryReply::Fetched(Some(fetched))) => *fetched,
-            Ok(_) | Err(ClientError::Fs(FsError::SessionExpired)) => return Ok(None),
-            Err(e) => return Err(e),
-        };
+        let mut fetched =
+            match cluster.query_leader_uncached(session, Query::Fetch(inode, ahead)).await {
+                Ok(QueryReply::Fetched(Some(fetched))) => *fetched,
+                Ok(_) | Err(ClientError::Fs(FsError::SessionExpired)) => return Ok(None),
+                Err(e) => return Err(e),
+            };
         let leased_open = cluster.metadata_cache.store_open_reply(ticket, &mut fetched);
-        if !fetched.prefetched_files.is_empty() && unread < UNREAD_OPENS_TO_STOP_PREFETCH {
+        if !fetched.prefetched_files.is_empty() && unread < PREFETCH_OPENS_WITHOUT_READ_MAX {
             fetched
                 .prefetched_files
-                .splice(..0, leased_open.iter().map(|own| own.attr_and_grant.clone()));
+                .splice(..0, leased_open.iter().map(|own| own.attr_and_access_grant.clone()));
             prefetch_small_files(&self.state, &fetched.prefetched_files, epoch);
         }
-        Ok(leased_open.and_then(|leased_open| self.register_file_with_open_lease(leased_open)))
+        Ok(leased_open.and_then(|leased_open| self.register_file_opened_under_lease(leased_open)))
     }
 
     /// Looks up a name and opens its file for reading under a lease, with one request to the
     /// metadata leader. Returns `None` if the caller must do a separate lookup and open. If the
     /// leader has answered only the lookup, that answer is cached for the caller's lookup.
-    pub(crate) async fn open_name_with_open_lease(
+    pub(crate) async fn lookup_and_open_under_lease(
         &self,
         dir: InodeId,
         name: &[u8],
@@ -75,18 +78,22 @@ impl FileSystem {
         let cluster = &self.state.cluster;
         let (session, _) = cluster.session.id_and_epoch();
         let query = Query::FetchName { parent: dir, name: name.to_vec() };
-        let is_known =
-            cluster.synthetic_dir_path(dir).is_some() || cluster.cached_reply(&query).is_some();
+        let is_known = cluster.synthetic_ancestor_path(dir).is_some()
+            || cluster.cached_reply(&query).is_some();
         if is_known {
             return Ok(None);
         }
         let asked = cluster.metadata_cache.mark_request_start();
-        match cluster.query_in_session(session, query.clone()).await? {
+        match cluster.query_leader_uncached(session, query.clone()).await? {
             QueryReply::Fetched(Some(mut fetched)) => {
-                let leased_open =
-                    cluster.metadata_cache.store_open_by_name_reply(asked, dir, name, &mut fetched);
+                let leased_open = cluster.metadata_cache.store_dir_entry_and_open_reply(
+                    asked,
+                    dir,
+                    name,
+                    &mut fetched,
+                );
                 Ok(leased_open
-                    .and_then(|leased_open| self.register_file_with_open_lease(leased_open)))
+                    .and_then(|leased_open| self.register_file_opened_under_lease(leased_open)))
             }
             reply => cluster.metadata_cache.store_query_reply(asked, &query, reply).map(|_| None),
         }
@@ -94,23 +101,23 @@ impl FileSystem {
 
     /// All bytes of a file, if the cache has them. `None` for an open file, which may have newer
     /// writes.
-    pub(crate) fn cached_bytes(&self, inode: InodeId) -> Option<Bytes> {
-        let (cluster, is_open) = (&self.state.cluster, self.state.inode(inode).is_some());
+    pub(crate) fn cached_file_content(&self, inode: InodeId) -> Option<Bytes> {
+        let (cluster, is_open) = (&self.state.cluster, self.state.find_open_inode(inode).is_some());
         let bytes = (!is_open).then(|| {
             cluster
                 .metadata_cache
                 .small_file_content(inode, cluster.config.s3_revalidation_interval)
         })??;
-        self.state.opens_since_last_read.store(0, Relaxed);
+        self.state.file_opens_since_any_read.store(0, Relaxed);
         Some(bytes)
     }
 
     /// Adds a read-only open to the client's table of open files. The open has no handle at the
     /// metadata leader, only a lease in the leader's memory. Returns `None` if the lease was
     /// recalled meanwhile, or there is a new leader.
-    fn register_file_with_open_lease(
+    fn register_file_opened_under_lease(
         &self,
-        FileOpenedUnderLease { attr_and_grant: file, lease, request_start }: FileOpenedUnderLease,
+        FileOpenedUnderLease { attr_and_access_grant: file, lease, request_start }: FileOpenedUnderLease,
     ) -> Option<OpenResult> {
         let (cluster, id) = (&self.state.cluster, file.attr.inode);
         let (session, epoch) = cluster.session.id_and_epoch();
@@ -118,7 +125,7 @@ impl FileSystem {
             .ok()
             .filter(|g| g.decoded_grant.session == session);
         let Some(grant) = grant else {
-            cluster.metadata_cache.end_open_lease(id);
+            cluster.metadata_cache.release_open_lease(id);
             return None;
         };
         let content = match grant.decoded_grant.unmodified_inline_data() {
@@ -134,7 +141,7 @@ impl FileSystem {
             }
             None => cluster.metadata_cache.small_file_cache.remove(&file.attr),
         };
-        let inode = self.acquire_open_inode(&file.attr, file.attr.object_lineage);
+        let inode = self.acquire_open_inode_ref(&file.attr, file.attr.object_lineage);
         {
             let mut state = inode.state();
             state.update_attr(&file.attr);
@@ -147,7 +154,7 @@ impl FileSystem {
         let (handle, attr) = self.register_file(
             self.state.allocate_file_handle(false),
             Arc::clone(&inode),
-            RegistrationAtLeader::Leased(open_lease),
+            OpenFileRegistration::Leased(open_lease),
         );
         // Check the lease only after adding the file to the table of open files, so that no
         // concurrent recall of the lease is missed. This check sees an earlier recall, and a later
@@ -164,7 +171,7 @@ impl FileSystem {
         if let Some(file) = file {
             self.state.unregister_open_file(&file);
         }
-        self.release_open_inode(&inode);
+        self.release_open_inode_ref(&inode);
         None
     }
 }

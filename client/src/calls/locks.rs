@@ -13,7 +13,7 @@ use crate::calls::fs::FileSystem;
 use crate::journal::call::Syscall;
 use crate::journal::saved::ClientJournalRecord;
 use crate::open::file::{FileHandle, OpenFile};
-use crate::open::owners::{LockHolder, LockHolderUpdate};
+use crate::open::owners::{LockHolder, RecordedLockRequest};
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::lock::{
     ConflictingLock, LockMode, RETRY_REASON_LOCKED, RangeLockRequest,
@@ -46,7 +46,7 @@ impl FileSystem {
     ) -> Result<Option<Attr>> {
         let file = self.file(handle)?;
         let inode = &file.inode;
-        let has_some = self.state.locks.has_locks_of_owner(inode.id, lock.owner);
+        let has_some = self.state.locks.owner_may_hold_locks(inode.id, lock.owner);
         if lock.mode == LockMode::Unlock && !has_some {
             return Ok(None);
         }
@@ -66,11 +66,11 @@ impl FileSystem {
         // can't be interrupted.
         let mut is_held = false;
         if let Some(call) = Syscall::current().filter(|call| call.is_resent_by_kernel) {
-            let once = Box::pin(self.try_lock(&file, lock, false));
-            is_held = Syscall::new(call.id(), false).scope(once).await.is_ok();
+            let once = Box::pin(self.send_lock_request_once(&file, lock, false));
+            is_held = Syscall::new(call.id(), false).run_as_current_syscall(once).await.is_ok();
         }
         while !is_held {
-            match self.try_lock(&file, lock, wait).await {
+            match self.send_lock_request_once(&file, lock, wait).await {
                 Err(ClientError::Fs(FsError::Again { why, .. })) if why == RETRY_REASON_LOCKED => {}
                 Err(ClientError::Fs(FsError::Locked)) if wait => {
                     tokio::time::sleep(LOCK_RETRY_DELAY).await
@@ -87,7 +87,12 @@ impl FileSystem {
         self.state.getattr(inode.id).await.map(Some)
     }
 
-    async fn try_lock(&self, file: &OpenFile, lock: RangeLockRequest, wait: bool) -> Result<()> {
+    async fn send_lock_request_once(
+        &self,
+        file: &OpenFile,
+        lock: RangeLockRequest,
+        wait: bool,
+    ) -> Result<()> {
         let inode = &file.inode;
         let locks = &self.state.locks;
         let locker = LockHolder { owner: lock.owner, file_handle: file.id };
@@ -96,12 +101,12 @@ impl FileSystem {
         // The metadata leader drops a session's locks on a file once the session has no handle of
         // that file left at the leader. Some local opens have no handle at the leader yet, for
         // example a read-only open under a lease. So first get one for each local open of the file.
-        inode.acquire_remote_handles(deadline).await?;
-        let remote = inode.get_or_open_remote_handle(false, deadline).await?;
+        inode.acquire_leader_handles(deadline).await?;
+        let remote = inode.get_or_open_leader_handle(false, deadline).await?;
         let op = Op::Lock { inode: inode.id, file: file.id, lock, wait: permit.is_some() };
         let cluster = &self.state.cluster;
         let send = || {
-            cluster.mutate_metadata_no_retry_on(
+            cluster.mutate_metadata_with_retry_filter(
                 op,
                 Some(remote.session_epoch),
                 deadline,
@@ -125,7 +130,7 @@ impl FileSystem {
         }
         // The lock is recorded before the request is sent: if the reply is lost, the lock may
         // exist, and the close must release it.
-        let note = self.record_lock_holder(file, locker);
+        let note = self.record_possible_lock_holder(file, locker);
         let answer = send().await;
         match &answer {
             // These errors prove that the lock was not granted. If this request added the owner to
@@ -152,7 +157,7 @@ impl FileSystem {
             // The lock may have been granted, so add the owner to the table of possible lock
             // holders a second time. While this request waited, another thread of the same owner
             // may have unlocked the whole file, which removes the owner from the table.
-            _ => _ = self.record_lock_holder(file, locker),
+            _ => _ = self.record_possible_lock_holder(file, locker),
         }
         if answer.is_ok() {
             inode.state().session_epoch_of_file_locks = Some(remote.session_epoch);
@@ -170,8 +175,13 @@ impl FileSystem {
     /// The record is made before the lock request is sent, so that a close releases the lock even
     /// if the reply is lost. The result says whether the record is new, so that the caller can
     /// remove it after a refusal.
-    fn record_lock_holder(&self, file: &OpenFile, locker: LockHolder) -> LockHolderUpdate {
-        let record = ClientJournalRecord::Locker { file: locker.file_handle, owner: locker.owner };
+    fn record_possible_lock_holder(
+        &self,
+        file: &OpenFile,
+        locker: LockHolder,
+    ) -> RecordedLockRequest {
+        let record =
+            ClientJournalRecord::LockHolder { file: locker.file_handle, owner: locker.owner };
         let entry = || Some(self.state.cluster.journal.as_ref()?.add_record(&record));
         self.state.locks.record_possible_lock_holder(file.inode.id, locker, entry)
     }
@@ -204,7 +214,7 @@ impl FileSystem {
     pub async fn notify_leader_of_close(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         let inode = file.inode.id;
-        if self.state.locks.has_locks_via_handle(inode, file.id) {
+        if self.state.locks.handle_may_hold_locks(inode, file.id) {
             self.state.cluster.query(Query::AnnounceClose(inode)).await?;
         }
         Ok(())

@@ -6,7 +6,7 @@
 
 use crate::Result;
 use crate::calls::fs::FileSystem;
-use crate::calls::tmpfile::NewFile;
+use crate::calls::tmpfile::PublishFileOptions;
 use crate::open::file::{FileHandle, FileOwner};
 use crate::open::writer::UserWriteBudget;
 use ebb_dataplane_protocol::InodeId;
@@ -16,15 +16,15 @@ use ebb_metaplane_protocol::object::{DeleteTarget, GatewayPutMetadata};
 use std::sync::Arc;
 
 impl FileSystem {
-    /// Charges a file's buffered writes to `share`, the part of the client's write buffer that one
+    /// Charges a file's buffered writes to `budget`, the part of the client's write buffer that one
     /// user may fill. `handle` must come from [`Self::create_tmpfile_to_publish`]. Call this before
     /// the first write.
     pub fn set_user_write_budget(
         &self,
         handle: FileHandle,
-        share: &Arc<UserWriteBudget>,
+        budget: &Arc<UserWriteBudget>,
     ) -> Result<()> {
-        self.file(handle)?.inode.user_write_budget.get_or_init(|| Arc::clone(share));
+        self.file(handle)?.inode.user_write_budget.get_or_init(|| Arc::clone(budget));
         Ok(())
     }
 
@@ -37,7 +37,7 @@ impl FileSystem {
         handle: FileHandle,
         parent: InodeId,
         name: &[u8],
-        new: NewFile,
+        new: PublishFileOptions,
         object: &GatewayPutMetadata,
     ) -> Result<Attr> {
         self.publish_tmpfile_across_shards(handle, parent, name, new, Some(object)).await
@@ -66,7 +66,12 @@ impl FileSystem {
     /// Removes the entry `name` of `parent` for an S3 DELETE. `what` says what the caller expects
     /// there: a file, a directory's marker object (the empty object `dir/`), or an empty directory
     /// without a marker object.
-    pub async fn delete(&self, parent: InodeId, name: &[u8], what: DeleteTarget) -> Result<()> {
+    pub async fn delete_for_s3_gateway(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        what: DeleteTarget,
+    ) -> Result<()> {
         let removed = self
             .state
             .mutate_discarding_reply(Op::Delete { parent, name: name.to_vec(), what })

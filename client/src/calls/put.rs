@@ -8,18 +8,20 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::calls::tmpfile::NewFile;
+use crate::calls::tmpfile::PublishFileOptions;
 use crate::delegated::NewInodeSpec;
 use crate::open::file::FileOwner;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::InlineData;
-use ebb_metaplane_protocol::op::{NewFileContentSource, PublishFileRequest, ReplaceCondition};
+use ebb_metaplane_protocol::op::{
+    AtomicFilePublishRequest, FileReplaceCondition, NewFileContentSource,
+};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op};
 use std::time::{Duration, Instant};
 
 /// After the metadata plane has refused inline data for lack of space, files go to the data nodes
 /// for this time.
-const INLINE_TABLE_FULL_BACKOFF: Duration = Duration::from_secs(1);
+const INLINE_DATA_NO_SPACE_BACKOFF: Duration = Duration::from_secs(1);
 
 impl FileSystem {
     /// Atomically creates a file with the content `data`, of at most [`InlineData::BYTES_MAX`]
@@ -41,21 +43,22 @@ impl FileSystem {
         dir: &Attr,
         name: &[u8],
         data: Vec<u8>,
-        new_file: NewFile,
+        new_file: PublishFileOptions,
         wait: bool,
     ) -> Result<Attr> {
-        let NewFile { mode, owner: FileOwner { uid, gid }, replace_condition } = new_file;
+        let PublishFileOptions { mode, owner: FileOwner { uid, gid }, replace_condition } =
+            new_file;
         if data.len() > InlineData::BYTES_MAX {
             return Err(FsError::TooLarge.into());
         }
         // The client can queue a put locally, instead of asking the metadata leader, only if the
         // name is new. A put with the condition `Version` replaces an existing file, so it always
         // goes to the leader.
-        if !wait && !matches!(replace_condition, ReplaceCondition::Version(..)) {
+        if !wait && !matches!(replace_condition, FileReplaceCondition::Version(..)) {
             let new =
                 NewInodeSpec { kind: FileKind::File, mode, uid, gid, inline_data: Some(&data) };
-            let queued = self.queue_change_in_dir(dir.inode, |core, now| {
-                core.try_queue_create(dir.inode, name, new, now)
+            let queued = self.queue_change_in_dir(dir.inode, |delegations, now| {
+                delegations.try_queue_create(dir.inode, name, new, now)
             });
             if let Some(attr) = queued.await? {
                 return Ok(attr);
@@ -63,14 +66,15 @@ impl FileSystem {
         }
         let mode = mode & 0o7777;
         let (cluster, kind) = (&self.state.cluster, usize::from(dir.is_in_job_dir));
-        let inline_table_full_until = cluster.lock_change_queue().inline_data_backoff_until[kind];
+        let inline_table_full_until =
+            cluster.lock_change_queue().inline_backoff_until_by_is_job[kind];
         if inline_table_full_until.is_none_or(|until| until <= Instant::now()) {
             let (parent_dir, name, content_source) = (
                 dir.inode,
                 name.to_vec(),
                 NewFileContentSource::InlineData(InlineData(data.clone())),
             );
-            let op = Op::Publish(PublishFileRequest {
+            let op = Op::Publish(AtomicFilePublishRequest {
                 replace_condition,
                 parent_dir,
                 name,
@@ -81,8 +85,8 @@ impl FileSystem {
             });
             match self.state.mutate_returning_attr(op).await {
                 Err(ClientError::Fs(FsError::TooLarge)) => {
-                    cluster.lock_change_queue().inline_data_backoff_until[kind] =
-                        Some(Instant::now() + INLINE_TABLE_FULL_BACKOFF);
+                    cluster.lock_change_queue().inline_backoff_until_by_is_job[kind] =
+                        Some(Instant::now() + INLINE_DATA_NO_SPACE_BACKOFF);
                 }
                 result => return result,
             }
@@ -90,7 +94,13 @@ impl FileSystem {
         let handle = Box::pin(self.create_tmpfile_to_publish(dir, name)).await?.handle;
         let named = async {
             self.write(handle, 0, &data).await?;
-            self.publish_file(handle, dir.inode, name, NewFile { mode, ..new_file }).await
+            self.publish_tmpfile_under_name(
+                handle,
+                dir.inode,
+                name,
+                PublishFileOptions { mode, ..new_file },
+            )
+            .await
         };
         let named = Box::pin(named).await;
         // An error from closing the temporary file can be ignored. Either the file was published

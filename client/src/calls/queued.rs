@@ -8,10 +8,12 @@
 use crate::Result;
 use crate::calls::fs::FileSystem;
 use crate::connection::queue::ClientDelegationTable;
-use crate::delegated::{ClockReadings, NewInodeSpec, QueueChangeOutcome};
-use crate::journal::call::{already_created_or_removed_inode, try_mark_syscall_side_effect};
+use crate::delegated::{MonotonicAndWallTime, NewInodeSpec, QueueChangeOutcome};
+use crate::journal::call::{
+    begin_side_effect_unless_interrupted, pre_crash_created_or_removed_inode,
+};
 use crate::open::file::{FileOwner, OpenFlags, OpenResult};
-use crate::open::phase::RegistrationAtLeader;
+use crate::open::phase::OpenFileRegistration;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
 
@@ -23,22 +25,25 @@ impl FileSystem {
     pub(crate) async fn queue_change_in_dir(
         &self,
         dir: InodeId,
-        mut decide: impl FnMut(&mut ClientDelegationTable, ClockReadings) -> QueueChangeOutcome,
+        mut decide: impl FnMut(&mut ClientDelegationTable, MonotonicAndWallTime) -> QueueChangeOutcome,
     ) -> Result<Option<Attr>> {
         let cluster = &self.state.cluster;
         cluster
-            .request_delegation(|core, now| core.request_delegation_if_busy_dir(dir, now))
+            .request_delegation(|delegations, now| {
+                delegations.request_delegation_if_busy_dir(dir, now)
+            })
             .await?;
-        let decide = |core: &mut ClientDelegationTable, now| match core.is_dir_delegated(dir)
-            && try_mark_syscall_side_effect().is_ok()
+        let decide = |delegations: &mut ClientDelegationTable, now| match delegations
+            .is_dir_delegated(dir)
+            && begin_side_effect_unless_interrupted().is_ok()
         {
-            true => decide(core, now),
-            false => QueueChangeOutcome::Ask,
+            true => decide(delegations, now),
+            false => QueueChangeOutcome::SendToLeader,
         };
         cluster.try_queue_change(dir, decide).await
     }
 
-    fn queues_changes(&self) -> bool {
+    fn can_queue_metadata_changes(&self) -> bool {
         self.state.cluster.config.queues_metadata_changes
     }
 
@@ -51,12 +56,12 @@ impl FileSystem {
         name: &[u8],
         new: NewInodeSpec<'_>,
     ) -> Result<Option<Attr>> {
-        match already_created_or_removed_inode() {
+        match pre_crash_created_or_removed_inode() {
             Some(inode) => self.state.getattr(inode).await.map(Some),
-            None if !self.queues_changes() => Ok(None),
+            None if !self.can_queue_metadata_changes() => Ok(None),
             None => {
-                self.queue_change_in_dir(parent, |core, now| {
-                    core.try_queue_create(parent, name, new, now)
+                self.queue_change_in_dir(parent, |delegations, now| {
+                    delegations.try_queue_create(parent, name, new, now)
                 })
                 .await
             }
@@ -73,31 +78,31 @@ impl FileSystem {
         mode: u32,
         owner: FileOwner,
     ) -> Result<Option<OpenResult>> {
-        if let Some(inode) = already_created_or_removed_inode() {
+        if let Some(inode) = pre_crash_created_or_removed_inode() {
             let flags = OpenFlags { write: true, ..OpenFlags::default() };
             let file = Box::pin(self.open(inode, flags)).await?;
             return Ok(Some(OpenResult { created: true, ..file }));
-        } else if !self.queues_changes() {
+        } else if !self.can_queue_metadata_changes() {
             return Ok(None);
         }
         let FileOwner { uid, gid } = owner;
         let (new, mut file) =
             (NewInodeSpec { kind: FileKind::File, mode, uid, gid, inline_data: None }, None);
-        let made = self.queue_change_in_dir(parent, |core, now| {
-            let decided = core.try_queue_create(parent, name, new, now);
+        let made = self.queue_change_in_dir(parent, |delegations, now| {
+            let decided = delegations.try_queue_create(parent, name, new, now);
             // Register the open file while the change queue is still locked, so that a concurrent
             // return of the directory's delegation can't miss the file. The metadata leader doesn't
             // know of this open yet. The client must tell the leader of all such opens before it
             // returns the delegation.
-            if let QueueChangeOutcome::Made(attr) = &decided {
-                let inode = self.acquire_open_inode(attr, attr.object_lineage);
+            if let QueueChangeOutcome::Queued(attr) = &decided {
+                let inode = self.acquire_open_inode_ref(attr, attr.object_lineage);
                 {
                     let mut state = inode.state();
                     (state.delegated_parent_dir, state.is_create_uncommitted) =
                         (Some(parent), true);
-                    state.buffer.disable_early_first_send();
+                    state.buffer.disable_eager_first_write();
                 }
-                let phase = RegistrationAtLeader::Queued { awaits_inline_data: true };
+                let phase = OpenFileRegistration::Queued { awaits_inline_data: true };
                 let (handle, attr) =
                     self.register_file(self.state.allocate_file_handle(true), inode, phase);
                 file = Some(OpenResult { handle, attr, created: true });
@@ -117,12 +122,13 @@ impl FileSystem {
         name: &[u8],
         is_dir: bool,
     ) -> Result<bool> {
-        let is_open = |inode| self.state.inode(inode).is_some();
-        let remove = |core: &mut ClientDelegationTable, now| {
-            core.try_queue_remove(parent, name, is_dir, is_open, now)
+        let is_open = |inode| self.state.find_open_inode(inode).is_some();
+        let remove = |delegations: &mut ClientDelegationTable, now| {
+            delegations.try_queue_remove(parent, name, is_dir, is_open, now)
         };
-        Ok(already_created_or_removed_inode().is_some()
-            || self.queues_changes() && self.queue_change_in_dir(parent, remove).await?.is_some())
+        Ok(pre_crash_created_or_removed_inode().is_some()
+            || self.can_queue_metadata_changes()
+                && self.queue_change_in_dir(parent, remove).await?.is_some())
     }
 
     /// Changes the mode, owner or times of an inode in a delegated directory locally, and queues
@@ -133,29 +139,29 @@ impl FileSystem {
         inode: InodeId,
         set: &SetAttr,
     ) -> Result<Option<Attr>> {
-        if !self.queues_changes() {
+        if !self.can_queue_metadata_changes() {
             return Ok(None);
         }
-        let decide = |core: &mut ClientDelegationTable, now: ClockReadings| {
+        let decide = |delegations: &mut ClientDelegationTable, now: MonotonicAndWallTime| {
             // In general, an attribute change of an open file is not queued. But a new file may
             // only seem open: the kernel reports the last close after close(2) has returned. So the
             // change is queued for an open file if both of these hold:
             //
             // - No open of the file is registered at the metadata leader.
             // - No update of the file's size and times is waiting to be sent.
-            let open = self.state.inode(inode);
+            let open = self.state.find_open_inode(inode);
             let state = open.as_ref().map(|open| open.state());
-            let is_busy = state
-                .as_ref()
-                .is_some_and(|s| !s.has_only_local_opens() || s.can_defer_setattr_to_commit());
+            let is_busy = state.as_ref().is_some_and(|s| {
+                !s.are_opens_unknown_to_leader() || s.can_defer_setattr_to_commit()
+            });
             if is_busy
-                || core.attr(inode, now.monotonic).is_none()
-                || try_mark_syscall_side_effect().is_err()
+                || delegations.attr(inode, now.monotonic).is_none()
+                || begin_side_effect_unless_interrupted().is_err()
             {
-                return QueueChangeOutcome::Ask;
+                return QueueChangeOutcome::SendToLeader;
             }
-            let decided = core.try_queue_setattr(inode, set, now);
-            if let (QueueChangeOutcome::Made(attr), Some(mut state)) = (&decided, state) {
+            let decided = delegations.try_queue_setattr(inode, set, now);
+            if let (QueueChangeOutcome::Queued(attr), Some(mut state)) = (&decided, state) {
                 state.set_attr_after_queued_change(attr);
             }
             decided
@@ -166,7 +172,7 @@ impl FileSystem {
     /// Makes all queued changes of names and attributes durable. Doesn't wait for writes to open
     /// files.
     pub async fn sync_queued_changes(&self) -> Result<()> {
-        self.state.cluster.sync_queue(self.state.cluster.new_call_deadline()).await
+        self.state.cluster.sync_queued_changes(self.state.cluster.new_call_deadline()).await
     }
 
     /// Handles the fsync of a directory: waits until all metadata changes that this client has

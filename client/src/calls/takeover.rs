@@ -11,10 +11,10 @@
 //!    in the journal.
 
 use crate::Result;
-use crate::base::config::Config;
+use crate::base::config::ClientConfig;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::connection::cluster::{Cluster, JournalSetup};
+use crate::connection::cluster::{Cluster, MountRecoveryContext};
 use crate::connection::sender::check_no_changes_dropped;
 use crate::journal::batches::JournaledBatch;
 use crate::journal::call::Syscall;
@@ -22,18 +22,18 @@ use crate::journal::file::{InheritedJournal, JournalRecordGuard};
 use crate::journal::saved::{
     ClientJournalRecord, MutationPurpose, OpenFileRecord, OpenInodeRecord, SessionRecord,
 };
-use crate::journal::sequence::UnansweredSequenceGuard;
+use crate::journal::sequence::UnansweredRequestGuard;
 use crate::open::append::AppendLock;
 use crate::open::buffer::JournaledSegment;
 use crate::open::file::FileHandle;
-use crate::open::inode::{InodeState, OpenInode, RemoteFileHandle};
+use crate::open::inode::{InodeState, LeaderFileHandle, OpenInode};
 use crate::open::owners::LockHolder;
-use crate::open::phase::RegistrationAtLeader;
+use crate::open::phase::OpenFileRegistration;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{HandleId, InodeId, Sequence};
 use ebb_metaplane_protocol::batch::ALL_DELEGATED_DIRS_WILDCARD;
 use ebb_metaplane_protocol::op::OpenMode;
-use ebb_metaplane_protocol::query::{DIR_PAGE_ENTRIES_MAX, OpenHandle};
+use ebb_metaplane_protocol::query::{DIR_PAGE_ENTRIES_MAX, OpenHandleInfo};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op, OpReply, Query, QueryReply};
 use ebb_rpc::{Credential, LogLimiter};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -70,11 +70,11 @@ pub struct SessionTakeoverInput {
 struct InodeJournalRecords {
     open_file_records: Vec<(OpenFileRecord, JournalRecordGuard)>,
     inode_record: Option<(OpenInodeRecord, JournalRecordGuard)>,
-    segments: Vec<JournaledSegment>,
+    buffered_write_segments: Vec<JournaledSegment>,
     /// Set if the dead server process sent the file's size and attributes to the metadata leader,
     /// but could not note the success in the journal. The client numbers its writes and attribute
     /// changes of each file. The leader has all of them up to this number.
-    committed_up_to_change_number: Option<u64>,
+    committed_change_count: Option<u64>,
 }
 
 /// All records that the previous server process has left in the journal, sorted by kind.
@@ -87,9 +87,9 @@ struct JournalRecordsByKind {
     /// leader, by batch number.
     batches_by_number: BTreeMap<u64, JournaledBatch>,
     lost_changes_records_by_batch: BTreeMap<u64, JournalRecordGuard>,
-    records_by_open_inode_number: BTreeMap<u64, InodeJournalRecords>,
+    records_by_inode_journal_key: BTreeMap<u64, InodeJournalRecords>,
     /// The lock owners of each open file, by file handle.
-    lock_owners_by_file_handle: HashMap<u64, Vec<(u64, JournalRecordGuard)>>,
+    lock_owner_records_by_file_handle: HashMap<u64, Vec<(u64, JournalRecordGuard)>>,
 }
 
 /// The metadata leader's view of the session that this mount takes over from its dead server
@@ -98,8 +98,8 @@ struct SessionStateAtLeader {
     /// The outcome of each request that the journal lists as unanswered, by request sequence
     /// number: the metadata leader's reply if the request was applied, and `None` if it never will
     /// be. The whole map is `None` if the session has expired, so that the outcomes are unknown.
-    replies_by_sequence: Option<HashMap<Sequence, Option<OpReply>>>,
-    handles: BTreeMap<(InodeId, HandleId), OpenHandle>,
+    unanswered_request_outcomes: Option<HashMap<Sequence, Option<OpReply>>>,
+    handles: BTreeMap<(InodeId, HandleId), OpenHandleInfo>,
     /// The attributes of the open files that still exist.
     attrs: HashMap<InodeId, Attr>,
 }
@@ -119,9 +119,11 @@ impl JournalRecordsByKind {
                     .records_of_open_inode(saved.inode_journal_key)
                     .open_file_records
                     .push((saved, entry)),
-                ClientJournalRecord::Locker { file, owner } => {
-                    all.lock_owners_by_file_handle.entry(file).or_default().push((owner, entry))
-                }
+                ClientJournalRecord::LockHolder { file, owner } => all
+                    .lock_owner_records_by_file_handle
+                    .entry(file)
+                    .or_default()
+                    .push((owner, entry)),
                 ClientJournalRecord::Inode(saved) => {
                     let records = all.records_of_open_inode(saved.journal_key);
                     records.inode_record = Some((*saved, entry));
@@ -130,30 +132,32 @@ impl JournalRecordsByKind {
                     let payload_slot =
                         inherited.journal.restore_payload_slot(record.payload_slot_index);
                     all.records_of_open_inode(record.inode_journal_key)
-                        .segments
+                        .buffered_write_segments
                         .push(JournaledSegment { record, record_guard: entry, payload_slot });
                 }
                 ClientJournalRecord::Batch(saved) => {
-                    let extent = inherited.journal.restore_payload_slot(saved.payload_slot_index);
+                    let payload_slot =
+                        inherited.journal.restore_payload_slot(saved.payload_slot_index);
                     all.batches_by_number.insert(
                         saved.batch_number,
-                        JournaledBatch::from_parts(saved, entry, extent),
+                        JournaledBatch::from_parts(saved, entry, payload_slot),
                     );
                 }
                 ClientJournalRecord::ChangesLost(ended) => {
                     drop(all.lost_changes_records_by_batch.insert(ended, entry))
                 }
-                ClientJournalRecord::Note(_) | ClientJournalRecord::LongNote { .. } => {}
+                ClientJournalRecord::TakeoverNote(_)
+                | ClientJournalRecord::LongTakeoverNote { .. } => {}
             }
         }
         // Drop the journal records of inodes that have no open file. Either the file was closed, or
         // its open had not returned yet when the previous server process died.
-        all.records_by_open_inode_number.retain(|_, records| !records.open_file_records.is_empty());
+        all.records_by_inode_journal_key.retain(|_, records| !records.open_file_records.is_empty());
         all
     }
 
-    fn records_of_open_inode(&mut self, open_inode_number: u64) -> &mut InodeJournalRecords {
-        self.records_by_open_inode_number.entry(open_inode_number).or_default()
+    fn records_of_open_inode(&mut self, inode_journal_key: u64) -> &mut InodeJournalRecords {
+        self.records_by_inode_journal_key.entry(inode_journal_key).or_default()
     }
 }
 
@@ -173,7 +177,7 @@ impl FileSystem {
         addresses: Vec<String>,
         credential: Credential,
         label: &str,
-        config: Config,
+        config: ClientConfig,
         takeover: SessionTakeoverInput,
     ) -> Result<Self> {
         let SessionTakeoverInput {
@@ -182,11 +186,13 @@ impl FileSystem {
             kernel_cache_expires_at: cached_until,
         } = takeover;
         let journal = Arc::clone(&inherited_journal.journal);
-        let sorted = JournalRecordsByKind::from_journal(inherited_journal);
-        let session = sorted.session_record.as_ref().map(|(saved, _)| *saved);
-        let others = addresses.into_iter().filter(|given| !sorted.meta_addresses.contains(given));
-        let addresses: Vec<String> = sorted.meta_addresses.iter().cloned().chain(others).collect();
-        let setup = JournalSetup {
+        let journal_records = JournalRecordsByKind::from_journal(inherited_journal);
+        let session = journal_records.session_record.as_ref().map(|(saved, _)| *saved);
+        let others =
+            addresses.into_iter().filter(|given| !journal_records.meta_addresses.contains(given));
+        let addresses: Vec<String> =
+            journal_records.meta_addresses.iter().cloned().chain(others).collect();
+        let setup = MountRecoveryContext {
             mount_journal: Arc::clone(&journal),
             previous_session: session,
             kernel_cache_expires_at: cached_until,
@@ -198,7 +204,7 @@ impl FileSystem {
             let (addresses, credential, setup) =
                 (addresses.clone(), credential.clone(), Some(setup.clone()));
             let asked = async {
-                let cluster = Cluster::connect_with_journal_setup(
+                let cluster = Cluster::connect_with_recovery_context(
                     addresses,
                     credential,
                     label,
@@ -206,7 +212,7 @@ impl FileSystem {
                     setup,
                 )
                 .await?;
-                let leader = fetch_session_state_from_leader(&cluster, &sorted).await?;
+                let leader = fetch_session_state_from_leader(&cluster, &journal_records).await?;
                 Ok((cluster, leader))
             };
             match asked.await {
@@ -218,7 +224,7 @@ impl FileSystem {
                     return Err(e);
                 }
                 Err(e) if session.is_none() => return Err(e),
-                Err(e) if warnings.try_acquire().is_some() => {
+                Err(e) if warnings.try_log_and_take_omitted_count().is_some() => {
                     tracing::warn!(error = %e, "cannot take the session over yet");
                 }
                 Err(_) => {}
@@ -226,12 +232,12 @@ impl FileSystem {
             tokio::time::sleep(TAKEOVER_RETRY_DELAY).await;
         };
         let fs = Self::new(&cluster);
-        fs.restore_state_from_journal(sorted, leader, &repeated);
+        fs.restore_state_from_journal(journal_records, leader, &repeated);
         if session.is_some() {
             tokio::spawn(async move {
                 tokio::time::sleep_until(cached_until.into()).await;
                 let shared = &cluster.state;
-                (0..shared.meta.shard_count()).for_each(|shard| {
+                (0..shared.meta_client.shard_count()).for_each(|shard| {
                     shared.handle_delegation_recalls(shard, &[ALL_DELEGATED_DIRS_WILDCARD])
                 });
             });
@@ -241,68 +247,74 @@ impl FileSystem {
 
     fn restore_state_from_journal(
         &self,
-        mut sorted: JournalRecordsByKind,
+        mut journal_records: JournalRecordsByKind,
         mut leader: SessionStateAtLeader,
-        repeated: &[Arc<Syscall>],
+        resent_syscalls: &[Arc<Syscall>],
     ) {
         let cluster = &self.state.cluster;
         let (_, session_epoch) = cluster.session.id_and_epoch();
         let resent_syscalls_by_id: HashMap<u64, &Arc<Syscall>> =
-            repeated.iter().map(|c| (c.id(), c)).collect();
-        for (saved, _) in sorted
-            .records_by_open_inode_number
+            resent_syscalls.iter().map(|c| (c.id(), c)).collect();
+        for (saved, _) in journal_records
+            .records_by_inode_journal_key
             .values()
             .flat_map(|records| &records.open_file_records)
         {
             if let Some(call) = saved.open_syscall_id.and_then(|id| resent_syscalls_by_id.get(&id))
             {
-                call.with_already_applied_effects(|earlier| {
-                    earlier.opened_file = Some((saved.file_handle, saved.is_created_by_open))
+                call.with_effects_before_crash(|earlier| {
+                    earlier.opened_handle_and_is_created =
+                        Some((saved.file_handle, saved.is_created_by_open))
                 });
             }
         }
-        for copy in sorted.batches_by_number.values() {
+        for copy in journal_records.batches_by_number.values() {
             for (id, inode) in
                 copy.read_batch_with_syscall_ids().map_or(Vec::new(), |(_, made)| made)
             {
                 let Some(call) = resent_syscalls_by_id.get(&id) else { continue };
-                call.with_already_applied_effects(|earlier| {
+                call.with_effects_before_crash(|earlier| {
                     earlier.created_or_removed_inode = Some(inode)
                 });
-                copy.retain_until_syscall_reply(call);
+                copy.keep_journaled_until_syscall_reply(call);
             }
         }
         // The metadata leader may have applied a size and attribute update that the inode's journal
-        // record still shows as unsent. `tickets` keeps each such request marked as unanswered
-        // until the inode's record is rewritten. So after another crash, the next process can ask
-        // the leader for the outcome again.
-        let mut tickets: Vec<UnansweredSequenceGuard> = Vec::new();
-        for (sequence, purpose, entry) in sorted.unanswered_request_records {
-            let ticket =
-                cluster.metadata_request_sequences.restore_unanswered(sequence, Some(entry));
-            let made =
-                leader.replies_by_sequence.as_mut().map(|made| made.remove(&sequence).flatten());
+        // record still shows as unsent. `sequence_guards` keeps each such request marked as
+        // unanswered until the inode's record is rewritten. So after another crash, the next
+        // process can ask the leader for the outcome again.
+        let mut sequence_guards: Vec<UnansweredRequestGuard> = Vec::new();
+        for (sequence, purpose, entry) in journal_records.unanswered_request_records {
+            let sequence_guard = cluster
+                .metadata_request_sequences
+                .restore_unanswered_request(sequence, Some(entry));
+            let made = leader
+                .unanswered_request_outcomes
+                .as_mut()
+                .map(|made| made.remove(&sequence).flatten());
             match (purpose, made) {
                 (MutationPurpose::Commit { inode, change_count }, Some(Some(_))) => {
-                    sorted
-                        .records_by_open_inode_number
+                    journal_records
+                        .records_by_inode_journal_key
                         .entry(inode)
-                        .and_modify(|r| r.committed_up_to_change_number = Some(change_count));
-                    tickets.push(ticket);
+                        .and_modify(|r| r.committed_change_count = Some(change_count));
+                    sequence_guards.push(sequence_guard);
                 }
                 (MutationPurpose::Syscall(id, effect), made @ (None | Some(Some(_)))) => {
                     let Some(call) = resent_syscalls_by_id.get(&id) else { continue };
-                    call.with_already_applied_effects(|earlier| {
+                    call.with_effects_before_crash(|earlier| {
                         // The leader has created a file handle for this system call, but the
                         // mount's server died before it replied to the kernel. The resent call will
                         // get the same handle from the leader. So remove the handle from
                         // `leader.handles`: all handles that remain there are released below.
                         if let (Some(Some(OpReply::Opened(opened))), None) =
-                            (&made, earlier.opened_file)
+                            (&made, earlier.opened_handle_and_is_created)
                         {
                             leader.handles.remove(&(opened.attr.inode, opened.handle));
                         }
-                        earlier.mutations.push((effect, made.map(|_| ticket)));
+                        earlier
+                            .mutations_with_sequence_guards
+                            .push((effect, made.map(|_| sequence_guard)));
                     });
                 }
                 _ => {}
@@ -312,23 +324,24 @@ impl FileSystem {
             self.restore_inode(
                 number,
                 records,
-                &mut sorted.lock_owners_by_file_handle,
+                &mut journal_records.lock_owner_records_by_file_handle,
                 &mut leader,
                 &resent_syscalls_by_id,
             )
         };
         let restored: Vec<_> =
-            sorted.records_by_open_inode_number.into_iter().filter_map(restore).collect();
-        drop(tickets);
+            journal_records.records_by_inode_journal_key.into_iter().filter_map(restore).collect();
+        drop(sequence_guards);
         if let Some(journal) = &cluster.journal {
-            let new = || journal.add_record(&cluster.session.to_journal_record(&cluster.meta));
+            let new =
+                || journal.add_record(&cluster.session.to_journal_record(&cluster.meta_client));
             cluster.session.attach_journal_record(
-                sorted.session_record.map_or_else(new, |(_, entry)| entry),
-                &cluster.meta,
+                journal_records.session_record.map_or_else(new, |(_, entry)| entry),
+                &cluster.meta_client,
             );
         }
-        for OpenHandle { handle, has_had_write_grant, .. } in leader.handles.into_values() {
-            self.state.queue_handle_release(RemoteFileHandle {
+        for OpenHandleInfo { handle, has_had_write_grant, .. } in leader.handles.into_values() {
+            self.state.queue_handle_release(LeaderFileHandle {
                 handle,
                 session_epoch,
                 is_open_for_write: has_had_write_grant,
@@ -345,7 +358,7 @@ impl FileSystem {
             // mount in a crash loop would otherwise never release the lock.
             inode.spawn_append_lock_release();
         }
-        cluster.metadata_cache.finish_restoring_open_files();
+        cluster.metadata_cache.finish_takeover_file_restore();
     }
 
     /// Restores one open inode, with its file handles and buffered writes, from the mount's
@@ -353,7 +366,7 @@ impl FileSystem {
     /// sent again.
     fn restore_inode(
         &self,
-        number: u64,
+        inode_journal_key: u64,
         records: InodeJournalRecords,
         lock_owners_by_file: &mut HashMap<u64, Vec<(u64, JournalRecordGuard)>>,
         leader: &mut SessionStateAtLeader,
@@ -362,16 +375,16 @@ impl FileSystem {
         let InodeJournalRecords {
             open_file_records: files,
             inode_record: record,
-            mut segments,
-            committed_up_to_change_number,
+            buffered_write_segments: mut segments,
+            committed_change_count,
         } = records;
         let cluster = &self.state.cluster;
         let (_, session_epoch) = cluster.session.id_and_epoch();
         let OpenFileRecord { inode: id, object_lineage, .. } = files.first()?.0;
         let mut saved = record.as_ref().map(|(saved, _)| saved.clone()).unwrap_or_default();
         let found = leader.attrs.get(&id).filter(|attr| attr.object_lineage == object_lineage);
-        if let Some(changes) = committed_up_to_change_number {
-            saved.clear_committed_attr_changes(changes);
+        if let Some(changes) = committed_change_count {
+            saved.clear_attr_changes_up_to_count(changes);
         }
         saved.is_stale |= found.is_none();
         let attr = found.cloned().unwrap_or_else(|| Attr::blank(id, FileKind::File));
@@ -379,7 +392,7 @@ impl FileSystem {
         // has expired, a write that was already sent can't be repeated safely, because it might be
         // applied twice. Such a write counts as lost (R20).
         let is_unknown = |copy: &JournaledSegment| {
-            leader.replies_by_sequence.is_none() && copy.record.request_sequence.is_some()
+            leader.unanswered_request_outcomes.is_none() && copy.record.request_sequence.is_some()
         };
         let has_changes = !segments.is_empty() || !saved.uncommitted_end_offsets.is_empty();
         let is_lost = segments.iter().any(is_unknown) || saved.is_stale && has_changes;
@@ -387,7 +400,12 @@ impl FileSystem {
             (saved.uncommitted_end_offsets, saved.mtime, saved.deferred_setattr) =
                 Default::default();
         }
-        let inode = Arc::new(OpenInode::new(Arc::clone(&self.state), attr, object_lineage, number));
+        let inode = Arc::new(OpenInode::new(
+            Arc::clone(&self.state),
+            attr,
+            object_lineage,
+            inode_journal_key,
+        ));
         let ready = {
             let mut state = inode.state();
             state.journal_record = record;
@@ -432,19 +450,21 @@ impl FileSystem {
                 .min_by_key(|(_, h)| h.has_had_write_grant != file.is_for_writing())
                 .map(|(key, _)| *key);
             let handle = best.and_then(|key| handles.remove(&key));
-            let may_be_leased =
-                handle.is_none() && leader.replies_by_sequence.is_some() && !file.is_for_writing();
-            let open_lease = may_be_leased.then(|| cluster.metadata_cache.restore_open_lease(id));
-            let remote = handle.map(|h| RemoteFileHandle {
+            let may_be_leased = handle.is_none()
+                && leader.unanswered_request_outcomes.is_some()
+                && !file.is_for_writing();
+            let open_lease =
+                may_be_leased.then(|| cluster.metadata_cache.restore_dummy_open_lease(id));
+            let remote = handle.map(|h| LeaderFileHandle {
                 handle: h.handle,
                 session_epoch,
                 is_open_for_write: file.is_for_writing(),
             });
-            let phase = remote
-                .map(RegistrationAtLeader::Handle)
-                .or(open_lease.map(RegistrationAtLeader::Leased))
-                .unwrap_or(RegistrationAtLeader::Restored);
-            self.register_file(file, Arc::clone(&inode), phase);
+            let registration = remote
+                .map(OpenFileRegistration::Handle)
+                .or(open_lease.map(OpenFileRegistration::Leased))
+                .unwrap_or(OpenFileRegistration::Restored);
+            self.register_file(file, Arc::clone(&inode), registration);
             let file = self.file(file).ok()?;
             file.reported_write_failure_count
                 .store(saved.write_failure_count_at_open, Ordering::Release);
@@ -483,7 +503,7 @@ impl FileSystem {
         let op =
             Op::Open { inode, open: OpenMode { write: file.is_for_writing(), truncate: false } };
         let (reply, epoch) = self.state.cluster.mutate_metadata(op, None).await?;
-        let opened = self.register_file_with_handle(file, reply, epoch)?;
+        let opened = self.register_reply_under_file_handle(file, reply, epoch)?;
         if file.is_for_writing() {
             self.file(file)?.inode.state().record_write_failure(ClientError::UnsyncedLost);
         }
@@ -495,17 +515,17 @@ impl FileSystem {
 impl OpenInodeRecord {
     /// Clears the unsent times and attributes that have in fact reached the metadata leader. The
     /// client numbers its changes to a file, and the leader has all of them up to
-    /// `last_committed_change`. `uncommitted_end_offsets`, from which the leader learns the file's
+    /// `committed_change_count`. `uncommitted_end_offsets`, from which the leader learns the file's
     /// size, is kept: sending it twice does no harm.
-    fn clear_committed_attr_changes(&mut self, last_committed_change: u64) {
-        if self.change_count_at_last_setattr <= last_committed_change {
+    fn clear_attr_changes_up_to_count(&mut self, committed_change_count: u64) {
+        if self.change_count_at_last_setattr <= committed_change_count {
             self.deferred_setattr = Default::default();
         }
-        if self.change_count_at_last_write <= last_committed_change {
+        if self.change_count_at_last_write <= committed_change_count {
             self.mtime = None;
         }
         if self.change_count_at_last_setattr.max(self.change_count_at_last_write)
-            <= last_committed_change
+            <= committed_change_count
         {
             self.ctime = None;
         }
@@ -519,7 +539,7 @@ impl InodeState {
         resent_syscalls_by_id: &HashMap<u64, &Arc<Syscall>>,
     ) {
         self.uncommitted_end_offsets = saved.uncommitted_end_offsets.iter().copied().collect();
-        (self.mtime, self.ctime, self.deferred_setattr) =
+        (self.uncommitted_mtime, self.uncommitted_ctime, self.deferred_setattr) =
             (saved.mtime, saved.ctime, saved.deferred_setattr);
         (self.change_count_at_last_write, self.change_count_at_last_setattr) =
             (saved.change_count_at_last_write, saved.change_count_at_last_setattr);
@@ -535,8 +555,8 @@ impl InodeState {
         }
         for (id, offset) in &saved.write_offsets_by_syscall_id {
             if let Some(call) = resent_syscalls_by_id.get(id) {
-                call.with_already_applied_effects(|earlier| earlier.write_offset = Some(*offset));
-                self.write_offsets_by_syscall.push((Arc::downgrade(call), *id, *offset));
+                call.with_effects_before_crash(|earlier| earlier.write_offset = Some(*offset));
+                self.write_syscall_ids_and_offsets.push((Arc::downgrade(call), *id, *offset));
             }
         }
     }
@@ -545,11 +565,16 @@ impl InodeState {
 /// Resends the batches of metadata changes that were still queued when the mount's previous server
 /// process died. The batches come from the mount's crash recovery journal. Resending is safe,
 /// because the metadata plane applies each batch at most once.
-async fn resend_journaled_batches(cluster: &Cluster, sorted: &JournalRecordsByKind) -> Result<()> {
+async fn resend_journaled_batches(
+    cluster: &Cluster,
+    journal_records: &JournalRecordsByKind,
+) -> Result<()> {
     let (shared, (session, _)) = (&cluster.state, cluster.state.session.id_and_epoch());
-    let ended = sorted.lost_changes_records_by_batch.keys().next_back();
-    for copy in
-        sorted.batches_by_number.values().filter(|copy| Some(&copy.record.batch_number) > ended)
+    let ended = journal_records.lost_changes_records_by_batch.keys().next_back();
+    for copy in journal_records
+        .batches_by_number
+        .values()
+        .filter(|copy| Some(&copy.record.batch_number) > ended)
     {
         let sent = match copy.read_batch_with_syscall_ids() {
             Ok((batch, _)) => match shared.send_batch(&Op::Batch(batch), Vec::new()).await? {
@@ -578,24 +603,28 @@ async fn resend_journaled_batches(cluster: &Cluster, sorted: &JournalRecordsByKi
 /// nothing in the journal, so it can be repeated.
 async fn fetch_session_state_from_leader(
     cluster: &Cluster,
-    sorted: &JournalRecordsByKind,
+    journal_records: &JournalRecordsByKind,
 ) -> Result<SessionStateAtLeader> {
     let shared = &cluster.state;
     let (session, epoch) = shared.session.id_and_epoch();
     let mut leader = SessionStateAtLeader {
-        replies_by_sequence: None,
+        unanswered_request_outcomes: None,
         handles: BTreeMap::new(),
         attrs: HashMap::new(),
     };
-    if sorted.session_record.as_ref().is_some_and(|(saved, _)| saved.session_epoch == epoch) {
+    if journal_records
+        .session_record
+        .as_ref()
+        .is_some_and(|(saved, _)| saved.session_epoch == epoch)
+    {
         // Mark the sequence numbers of the dead process's requests as unanswered until the end of
         // this block. Otherwise the requests below would tell the metadata plane that it may forget
         // their replies.
         let sequences: Vec<Sequence> =
-            sorted.unanswered_request_records.iter().map(|ticket| ticket.0).collect();
+            journal_records.unanswered_request_records.iter().map(|ticket| ticket.0).collect();
         let _tickets: Vec<_> = sequences
             .iter()
-            .map(|s| shared.metadata_request_sequences.restore_unanswered(*s, None))
+            .map(|s| shared.metadata_request_sequences.restore_unanswered_request(*s, None))
             .collect();
         let cancel = async |sequence| {
             Ok::<_, ClientError>((
@@ -604,20 +633,20 @@ async fn fetch_session_state_from_leader(
             ))
         };
         let cancels = Vec::from_iter(sequences.into_iter().map(cancel));
-        leader.replies_by_sequence = Some(
+        leader.unanswered_request_outcomes = Some(
             stream::iter(cancels)
                 .buffer_unordered(SESSION_TAKEOVER_CONCURRENCY_MAX)
                 .try_collect()
                 .await?,
         );
-        resend_journaled_batches(cluster, sorted).await?;
+        resend_journaled_batches(cluster, journal_records).await?;
         // Each request of the mount's dead server process is now either applied or cancelled. So
         // the session's list of open handles can't change while it is read page by page.
-        for shard in 0..shared.meta.shard_count() {
+        for shard in 0..shared.meta_client.shard_count() {
             let mut after = None;
             loop {
                 let QueryReply::Handles(page) =
-                    shared.query_in_session(session, Query::Handles { shard, after }).await?
+                    shared.query_leader_uncached(session, Query::Handles { shard, after }).await?
                 else {
                     return Err(ClientError::Metadata("no handles in the reply".into()));
                 };
@@ -632,8 +661,8 @@ async fn fetch_session_state_from_leader(
         // locally, in a delegated directory. Only the delegation kept other clients from deleting
         // the file's data, and the delegation will be returned. So open each such file at the
         // leader now.
-        for (saved, _) in sorted
-            .records_by_open_inode_number
+        for (saved, _) in journal_records
+            .records_by_inode_journal_key
             .values()
             .flat_map(|records| &records.open_file_records)
         {
@@ -645,8 +674,12 @@ async fn fetch_session_state_from_leader(
             match shared.mutate_metadata(Op::Open { inode, open }, Some(epoch)).await {
                 Ok((OpReply::Opened(opened), _)) => {
                     let (handle, object_lineage) = (opened.handle, opened.object_lineage);
-                    let new =
-                        OpenHandle { inode, handle, object_lineage, has_had_write_grant: false };
+                    let new = OpenHandleInfo {
+                        inode,
+                        handle,
+                        object_lineage,
+                        has_had_write_grant: false,
+                    };
                     leader.handles.insert((inode, handle), new);
                 }
                 Err(e) if e.is_outage() => return Err(e),
@@ -654,24 +687,27 @@ async fn fetch_session_state_from_leader(
             }
         }
     } else {
-        resend_journaled_batches(cluster, sorted).await?;
+        resend_journaled_batches(cluster, journal_records).await?;
     }
-    let attr = async |inode| match shared.query_in_session(session, Query::GetAttr(inode)).await {
+    let attr = async |inode| match shared
+        .query_leader_uncached(session, Query::GetAttr(inode))
+        .await
+    {
         Ok(QueryReply::Attr(attr) | QueryReply::Leased(Some(attr), _)) => Ok(Some((inode, attr))),
         Err(e) if e.is_outage() => Err(e),
         _ => Ok(None),
     };
-    let inodes = sorted
-        .records_by_open_inode_number
+    let inodes = journal_records
+        .records_by_inode_journal_key
         .values()
         .filter_map(|records| Some(records.open_file_records.first()?.0.inode));
     let attrs = stream::iter(Vec::from_iter(inodes.map(attr)))
         .buffer_unordered(SESSION_TAKEOVER_CONCURRENCY_MAX);
     leader.attrs = attrs.try_collect::<Vec<_>>().await?.into_iter().flatten().collect();
-    if shared.synthetic_dirs.is_some() {
+    if shared.synthetic_ancestor_dirs.is_some() {
         // Check that the client's token is still valid. The attribute queries above treat a refusal
         // as "the file is gone", which would be wrong if the token had expired meanwhile.
-        shared.query_in_session(session, Query::Rights(None)).await?;
+        shared.query_leader_uncached(session, Query::Rights(None)).await?;
     }
     match shared.session.id_and_epoch().1 == epoch {
         true => Ok(leader),

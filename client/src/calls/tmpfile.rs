@@ -7,9 +7,11 @@ use crate::calls::fs::FileSystem;
 use crate::open::file::{FileHandle, FileOwner, OpenFlags, OpenResult};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, SetAttr, TimeChange};
-use ebb_metaplane_protocol::job::TmpfileDestination;
+use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
 use ebb_metaplane_protocol::object::GatewayPutMetadata;
-use ebb_metaplane_protocol::op::{NewFileContentSource, PublishFileRequest, ReplaceCondition};
+use ebb_metaplane_protocol::op::{
+    AtomicFilePublishRequest, FileReplaceCondition, NewFileContentSource,
+};
 use ebb_metaplane_protocol::shards::{shard_of_dir_entry, shard_of_inode};
 use ebb_metaplane_protocol::{FsError, Op};
 
@@ -20,25 +22,26 @@ const CROSS_SHARD_COPY_ATTEMPTS_MAX: usize = 8;
 /// The mode and owner of a new file, and which existing file it may replace. These options apply
 /// when the file is published, that is, atomically given its name with all its content.
 #[derive(Clone, Copy, Debug)]
-pub struct NewFile {
+pub struct PublishFileOptions {
     /// Permission bits.
     pub mode: u32,
     /// The user and group that own the new file.
     pub owner: FileOwner,
     /// Which existing file of the same name the new file may replace.
-    pub replace_condition: ReplaceCondition,
+    pub replace_condition: FileReplaceCondition,
 }
 
 impl FileSystem {
     /// Creates an unnamed temporary file, and opens it for writing. No other client can see the
-    /// file until [`Self::publish_file`] gives it a name. If the handle is released before that,
-    /// the file is removed.
+    /// file until [`Self::publish_tmpfile_under_name`] gives it a name. If the handle is released
+    /// before that, the file is removed.
     ///
     /// `dir` and `name` only select the metadata shard in which the file is created. Pass the
     /// file's future parent and name. If that parent doesn't exist yet, pass the deepest existing
     /// directory of the path, and the next name on the path.
     pub async fn create_tmpfile_to_publish(&self, dir: &Attr, name: &[u8]) -> Result<OpenResult> {
-        self.create_tmpfile_at_leader(TmpfileDestination::from_dir_attr(dir), dir.inode, name).await
+        self.create_tmpfile_at_leader(TmpfileTargetDirKind::from_dir_attr(dir), dir.inode, name)
+            .await
     }
 
     /// Waits until all writes to an unnamed temporary file are durable, and then gives the file its
@@ -47,12 +50,12 @@ impl FileSystem {
     ///
     /// Other clients see the complete file at once, and the name is durable when this returns. An
     /// existing file of that name is replaced if `new.replace_condition` allows it.
-    pub async fn publish_file(
+    pub async fn publish_tmpfile_under_name(
         &self,
         handle: FileHandle,
         parent: InodeId,
         name: &[u8],
-        new: NewFile,
+        new: PublishFileOptions,
     ) -> Result<Attr> {
         self.publish_tmpfile_across_shards(handle, parent, name, new, None).await
     }
@@ -65,18 +68,18 @@ impl FileSystem {
         handle: FileHandle,
         parent: InodeId,
         name: &[u8],
-        new: NewFile,
+        new: PublishFileOptions,
         object: Option<&GatewayPutMetadata>,
     ) -> Result<Attr> {
         let mut named = self.publish_tmpfile_in_own_shard(handle, parent, name, new, object).await;
-        let shard = |file| shard_of_inode(file, self.state.cluster.meta.shard_count());
+        let shard = |file| shard_of_inode(file, self.state.cluster.meta_client.shard_count());
         let mut refused = self.inode_of(handle)?;
         // EXDEV means that the directory is in another metadata shard than the tmpfile. Then the
         // file is copied to a tmpfile in that shard, and the copy gets the name.
         for _ in 0..CROSS_SHARD_COPY_ATTEMPTS_MAX {
             let Err(ClientError::Fs(FsError::CrossDevice)) = named else { break };
             let copy =
-                self.create_tmpfile_at_leader(TmpfileDestination::Bucket, parent, name).await?;
+                self.create_tmpfile_at_leader(TmpfileTargetDirKind::Bucket, parent, name).await?;
             let has_moved = shard(copy.attr.inode) != shard(refused);
             refused = copy.attr.inode;
             if has_moved {
@@ -104,10 +107,10 @@ impl FileSystem {
         handle: FileHandle,
         parent_dir: InodeId,
         name: &[u8],
-        new: NewFile,
+        new: PublishFileOptions,
         object: Option<&GatewayPutMetadata>,
     ) -> Result<Attr> {
-        let NewFile { mode, owner: FileOwner { uid, gid }, replace_condition } = new;
+        let PublishFileOptions { mode, owner: FileOwner { uid, gid }, replace_condition } = new;
         let file = self.writable_file(handle)?;
         let inode = &file.inode;
         inode.drain_write_buffer().await;
@@ -115,7 +118,7 @@ impl FileSystem {
         let op_of = |commit, handle| {
             let (name, object) = (name.to_vec(), object.cloned().map(Box::new));
             let content_source = NewFileContentSource::Reserved { handle, commit, object };
-            Op::Publish(PublishFileRequest {
+            Op::Publish(AtomicFilePublishRequest {
                 replace_condition,
                 parent_dir,
                 name,
@@ -130,9 +133,9 @@ impl FileSystem {
         {
             let (mut state, now) = (inode.state(), crate::base::now());
             state.deferred_setattr.atime.get_or_insert(TimeChange::At(now));
-            state.record_write(now);
+            state.record_write_time(now);
         }
-        inode.commit_size_and_attrs_with_op(&op_of, deadline).await?;
+        inode.commit_with_op_builder(&op_of, deadline).await?;
         drop(one);
         inode.flush_if_write_through().await?;
         Ok(inode.state().effective_attr())
@@ -140,14 +143,14 @@ impl FileSystem {
 
     async fn create_tmpfile_at_leader(
         &self,
-        purpose: TmpfileDestination,
+        purpose: TmpfileTargetDirKind,
         dir: InodeId,
         name: &[u8],
     ) -> Result<OpenResult> {
         let cluster = &self.state.cluster;
         let op = Op::CreateTmpfile {
             purpose,
-            shard: shard_of_dir_entry(dir, name, cluster.meta.shard_count()),
+            shard: shard_of_dir_entry(dir, name, cluster.meta_client.shard_count()),
             dir,
         };
         let flags = OpenFlags { write: true, ..OpenFlags::default() };
@@ -163,7 +166,7 @@ impl FileSystem {
         mode: u32,
         owner: FileOwner,
     ) -> Result<OpenResult> {
-        if let Some(file) = self.take_file_of_resent_syscall() {
+        if let Some(file) = self.take_file_opened_before_crash() {
             return Ok(file);
         }
         let mut file = self.create_tmpfile_to_publish(&self.getattr(dir).await?, b"").await?;

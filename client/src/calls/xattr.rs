@@ -5,12 +5,12 @@
 //! cached attributes say that the file has none. The values of extended attributes are not cached.
 
 use crate::Result;
-use crate::base::config::ATTR_AGE_MAX;
+use crate::base::config::WRITTEN_FILE_ATTR_CACHE_TTL;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
-use ebb_metaplane_protocol::xattr::{XattrMode, Xattrs, check_name};
+use ebb_metaplane_protocol::xattr::{SetXattrCondition, Xattrs, check_name};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
 
 impl FileSystem {
@@ -48,14 +48,14 @@ impl FileSystem {
         inode: InodeId,
         name: &[u8],
         value: &[u8],
-        how: XattrMode,
+        how: SetXattrCondition,
     ) -> Result<Attr> {
         self.change_xattr(inode, name, Some(value.to_vec()), how).await
     }
 
     /// Removes an extended attribute. ENODATA if it doesn't exist.
     pub async fn remove_xattr(&self, inode: InodeId, name: &[u8]) -> Result<Attr> {
-        self.change_xattr(inode, name, None, XattrMode::Any).await
+        self.change_xattr(inode, name, None, SetXattrCondition::Any).await
     }
 
     async fn change_xattr(
@@ -63,7 +63,7 @@ impl FileSystem {
         inode: InodeId,
         name: &[u8],
         value: Option<Vec<u8>>,
-        how: XattrMode,
+        how: SetXattrCondition,
     ) -> Result<Attr> {
         check_name(name)?;
         let op = Op::SetXattr { inode, name: name.to_vec(), value, how };
@@ -74,13 +74,13 @@ impl FileSystem {
     /// is needed.
     fn is_known_without_xattrs(&self, inode: InodeId) -> bool {
         let cluster = &self.state.cluster;
-        if let Some(open) = self.state.inode(inode) {
+        if let Some(open) = self.state.find_open_inode(inode) {
             let state = open.state();
             // While this client writes the file, it trusts its cached attributes of the file for
-            // `ATTR_AGE_MAX`, even without a lease on them from the metadata leader.
+            // `WRITTEN_FILE_ATTR_CACHE_TTL`, even without a lease on them from the metadata leader.
             let own = state.can_defer_setattr_to_commit()
                 && !state.is_attr_outdated
-                && state.attr_fetched_at.elapsed() < ATTR_AGE_MAX;
+                && state.attr_fetched_at.elapsed() < WRITTEN_FILE_ATTR_CACHE_TTL;
             if own && !state.last_known_attr().has_xattrs {
                 return true;
             }

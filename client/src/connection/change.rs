@@ -3,10 +3,10 @@
 use crate::Result;
 use crate::base::error::{ClientError, unexpected_reply_error};
 use crate::connection::cluster::{ClusterClientState, pause_before_retry};
-use crate::journal::call::{Syscall, syscall_effect_of, try_mark_syscall_side_effect};
+use crate::journal::call::{Syscall, begin_side_effect_unless_interrupted, syscall_effect_of};
 use crate::journal::saved::MutationPurpose;
-use crate::journal::sequence::UnansweredSequenceGuard;
-use crate::known::leased::InvalidatedForMutation;
+use crate::journal::sequence::UnansweredRequestGuard;
+use crate::known::leased::MutationCacheInvalidations;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{InodeId, RequestId, Sequence, SessionId};
 use ebb_metaplane_protocol::batch::RETRY_REASON_DIR_DELEGATED;
@@ -38,7 +38,7 @@ const WRITE_THROUGH_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// - `no_retry_reason`: normally the reply `Again` (retry later) causes a retry. If the reply has
 ///   this text, the call fails with that reply instead.
 #[derive(Clone, Copy)]
-pub(crate) struct SendOptions {
+pub(crate) struct MutationSendOptions {
     pub(crate) mutation_purpose: MutationPurpose,
     pub(crate) required_session_epoch: Option<u64>,
     pub(crate) deadline: Instant,
@@ -74,14 +74,14 @@ impl ClusterClientState {
         required_session_epoch: Option<u64>,
         deadline: Instant,
     ) -> Result<(OpReply, u64)> {
-        self.mutate_metadata_no_retry_on(op, required_session_epoch, deadline, None).await
+        self.mutate_metadata_with_retry_filter(op, required_session_epoch, deadline, None).await
     }
 
     /// Sends a metadata mutation to the leader, and retries until `deadline`. The leader applies
     /// the mutation at most once. If the leader replies `Again` (retry later) with the text
     /// `no_retry_reason`, the call fails with that reply instead of retrying.
     #[boxed]
-    pub(crate) async fn mutate_metadata_no_retry_on(
+    pub(crate) async fn mutate_metadata_with_retry_filter(
         &self,
         op: Op,
         required_session_epoch: Option<u64>,
@@ -90,7 +90,7 @@ impl ClusterClientState {
     ) -> Result<(OpReply, u64)> {
         let effect = syscall_effect_of(&op);
         let locks = matches!(&op, Op::Lock { lock, .. } if lock.mode != LockMode::Unlock);
-        let mut how = SendOptions {
+        let mut how = MutationSendOptions {
             mutation_purpose: MutationPurpose::Repeatable,
             required_session_epoch,
             deadline,
@@ -104,33 +104,40 @@ impl ClusterClientState {
         how.mutation_purpose = effect
             .map_or(how.mutation_purpose, |effect| MutationPurpose::Syscall(call.id(), effect));
         let (session, epoch) = self.session.id_and_epoch();
-        let earlier = call.with_already_applied_effects(|earlier| {
-            let at = earlier.mutations.iter().position(|(made, _)| Some(*made) == effect)?;
-            Some(earlier.mutations.remove(at).1)
+        let earlier = call.with_effects_before_crash(|earlier| {
+            let at = earlier
+                .mutations_with_sequence_guards
+                .iter()
+                .position(|(made, _)| Some(*made) == effect)?;
+            Some(earlier.mutations_with_sequence_guards.remove(at).1)
         });
-        let mut ticket = match earlier {
-            None => try_mark_syscall_side_effect()
+        let mut sequence_guard = match earlier {
+            None => begin_side_effect_unless_interrupted()
                 .map(|()| self.allocate_request_sequence(how.mutation_purpose))?,
-            Some(ticket) => {
+            Some(sequence_guard) => {
                 how.required_session_epoch = Some(epoch);
-                ticket.ok_or(ClientError::OutcomeLost(RequestId::of_read(session)))?
+                sequence_guard
+                    .ok_or(ClientError::OutcomeLost(RequestId::without_sequence(session)))?
             }
         };
         let sent = tokio::select! {
             biased;
-            result = self.send_mutation(&mut ticket, &op, how) => Some(result),
+            result = self.send_mutation(&mut sequence_guard, &op, how) => Some(result),
             () = call.interrupted() => None,
         };
         let result = match sent {
             Some(result) => result,
-            None => match self.cancel_mutation(session, ticket.sequence(), deadline).await {
-                Ok(Some(_)) => self.send_mutation(&mut ticket, &op, how).await,
+            None => match self
+                .cancel_mutation(session, sequence_guard.request_sequence(), deadline)
+                .await
+            {
+                Ok(Some(_)) => self.send_mutation(&mut sequence_guard, &op, how).await,
                 Ok(None) => Err(ClientError::Interrupted),
                 Err(e) => Err(e),
             },
         };
         if effect.is_some() {
-            call.retain_request_sequence(ticket);
+            call.keep_sequence_guard_until_reply(sequence_guard);
         }
         result
     }
@@ -141,17 +148,17 @@ impl ClusterClientState {
     /// plane keeps answering.
     pub(crate) async fn flush_to_s3_and_wait(&self, inode: InodeId) -> Result<()> {
         let request = Request::Admin(AdminCall::Store { inode });
-        let watch = async {
+        let liveness_poll = async {
             loop {
                 tokio::time::sleep(WRITE_THROUGH_POLL_INTERVAL).await;
                 self.query(Query::IsWriteThrough(inode)).await?;
             }
         };
-        let store = async {
+        let flush = async {
             loop {
                 let sent = std::time::Instant::now();
-                let called = self.meta.call(&request, WRITE_THROUGH_FLUSH_TIMEOUT).await;
-                self.request_counters.write_through_flushes.record_request(sent, 0);
+                let called = self.meta_client.call(&request, WRITE_THROUGH_FLUSH_TIMEOUT).await;
+                self.request_counters.write_through_s3_flushes.record_request(sent, 0);
                 match called? {
                     Response::Admin(Err(FsError::Again { .. } | FsError::Elsewhere { .. })) => {
                         tokio::time::sleep(WRITE_THROUGH_RETRY_DELAY).await;
@@ -162,7 +169,7 @@ impl ClusterClientState {
             }
         };
         Box::pin(async {
-            tokio::select! { end = store => end, end = watch => end }
+            tokio::select! { end = flush => end, end = liveness_poll => end }
         })
         .await
     }
@@ -172,7 +179,7 @@ impl ClusterClientState {
     pub(crate) fn allocate_request_sequence(
         &self,
         purpose: MutationPurpose,
-    ) -> UnansweredSequenceGuard {
+    ) -> UnansweredRequestGuard {
         self.metadata_request_sequences.allocate_journaled(purpose, self.journal.as_ref())
     }
 
@@ -189,7 +196,7 @@ impl ClusterClientState {
         deadline: Instant,
     ) -> Result<Option<OpReply>> {
         let mut made = None;
-        for shard in 0..self.meta.shard_count() {
+        for shard in 0..self.meta_client.shard_count() {
             let (lowest_unanswered_sequence, op) = (
                 self.metadata_request_sequences.lowest_unanswered_sequence(),
                 Op::Cancel { shard },
@@ -205,7 +212,7 @@ impl ClusterClientState {
             };
             let reply = loop {
                 match self
-                    .meta
+                    .meta_client
                     .client_for_shard(shard)
                     .call(&request, deadline.time_remaining())
                     .await?
@@ -225,44 +232,47 @@ impl ClusterClientState {
     }
 
     /// Sends a metadata mutation, with retries, until the leader has applied or refused it.
-    /// `ticket` holds the request's sequence number. A retry may replace it by a new number.
+    /// `sequence_guard` holds the request's sequence number. A retry may replace it by a new
+    /// number.
     pub(crate) async fn send_mutation(
         &self,
-        ticket: &mut UnansweredSequenceGuard,
+        sequence_guard: &mut UnansweredRequestGuard,
         op: &Op,
-        how: SendOptions,
+        how: MutationSendOptions,
     ) -> Result<(OpReply, u64)> {
-        if let Some(refusal) =
-            self.synthetic_dirs.as_ref().and_then(|synthetic| synthetic.read_only_error_for(op))
+        if let Some(refusal) = self
+            .synthetic_ancestor_dirs
+            .as_ref()
+            .and_then(|synthetic| synthetic.read_only_error_for(op))
         {
             return Err(refusal.into());
         }
         let mut pending = self.begin_mutation(op, how.deadline).await?;
-        let mut in_doubt = None;
+        let mut unanswered_request = None;
         let sent = self.retry_mutation_until_final_reply(
-            ticket,
+            sequence_guard,
             op,
             how,
             &mut pending.cache_invalidations,
-            &mut in_doubt,
+            &mut unanswered_request,
         );
         let result = sent.await;
-        pending.is_outcome_known = result.is_ok() || in_doubt.is_none();
+        pending.is_outcome_known = result.is_ok() || unanswered_request.is_none();
         result
     }
 
-    /// Runs the retry loop of [`Self::send_mutation`]. Sets `in_doubt` to the request's id if an
-    /// attempt got no reply, and so may have been applied.
+    /// Runs the retry loop of [`Self::send_mutation`]. Sets `unanswered_request` to the request's
+    /// id if an attempt got no reply, and so may have been applied.
     #[boxed]
     pub(crate) async fn retry_mutation_until_final_reply(
         &self,
-        ticket: &mut UnansweredSequenceGuard,
+        sequence_guard: &mut UnansweredRequestGuard,
         op: &Op,
-        how: SendOptions,
-        forgotten: &mut InvalidatedForMutation,
-        in_doubt: &mut Option<RequestId>,
+        how: MutationSendOptions,
+        cache_invalidations: &mut MutationCacheInvalidations,
+        unanswered_request: &mut Option<RequestId>,
     ) -> Result<(OpReply, u64)> {
-        let SendOptions {
+        let MutationSendOptions {
             mutation_purpose: purpose,
             required_session_epoch,
             deadline,
@@ -276,15 +286,15 @@ impl ClusterClientState {
         // Wait for them only here, not before each retry. A change batch that was queued later may
         // be blocked until this mutation has its reply, so a retry that waited for the batch would
         // deadlock (R19).
-        match op.effects().is_invisible_to_other_sessions || matches!(op, Op::Batch(_)) {
+        match op.effects().is_repeatable_in_new_session || matches!(op, Op::Batch(_)) {
             true => {
                 self.wait_for_queued_batches(
-                    Some(shard_of_op(op, self.meta.shard_count())),
+                    Some(shard_of_op(op, self.meta_client.shard_count())),
                     deadline,
                 )
                 .await?
             }
-            false => self.sync_queue(deadline).await?,
+            false => self.sync_queued_changes(deadline).await?,
         }
         loop {
             let (session, epoch) = self.session.id_and_epoch();
@@ -293,32 +303,38 @@ impl ClusterClientState {
             }
             let request = Request::Mutate {
                 session,
-                sequence: ticket.sequence(),
+                sequence: sequence_guard.request_sequence(),
                 lowest_unanswered_sequence: self
                     .metadata_request_sequences
                     .lowest_unanswered_sequence(),
                 op: op.clone(),
-                dropped_from_cache: forgotten.dropped_leases.clone(),
-                recall_exempt: forgotten.recall_exemptions.clone(),
+                dropped_from_cache: cache_invalidations.dropped_cache_leases.clone(),
+                recall_exempt: cache_invalidations.recall_exempt_inodes_and_epochs.clone(),
             };
-            let id = RequestId(session, ticket.sequence());
+            let id = RequestId(session, sequence_guard.request_sequence());
             let span = tracing::debug_span!(target: RequestId::LOG_TARGET, "mutate", request = %id);
             tracing::debug!(target: RequestId::LOG_TARGET, parent: &span, ?op, "sent");
             let sent = std::time::Instant::now();
             let called = self
-                .meta
+                .meta_client
                 .call_and_detect_lost_reply(&request, deadline.time_remaining())
                 .instrument(span)
                 .await;
             self.request_counters.leader_mutations.record_request(sent, 0);
             if !matches!(called, Ok((_, false))) {
-                *in_doubt = Some(id);
+                *unanswered_request = Some(id);
             }
-            let (response, doubt) = called.map_err(|e| ClientError::from(e).with_request_id(id))?;
+            let (response, has_lost_reply) =
+                called.map_err(|e| ClientError::from(e).with_request_id(id))?;
             let reply = match response {
                 Response::Op(reply) => reply,
                 Response::Leased(reply, changed) => {
-                    self.metadata_cache.store_mutation_reply(forgotten, asked, op, &changed);
+                    self.metadata_cache.store_attrs_and_end_mutation(
+                        cache_invalidations,
+                        asked,
+                        op,
+                        &changed,
+                    );
                     Ok(reply)
                 }
                 other => return Err(unexpected_reply_error(&other)),
@@ -340,8 +356,11 @@ impl ClusterClientState {
                     // A rename keeps its number, because it may already have begun in another
                     // metadata shard.
                     let waits_for_delegation = matches!(&e, FsError::Again { why, .. } if why == RETRY_REASON_DIR_DELEGATED);
-                    if waits_for_delegation && in_doubt.is_none() && !op.effects().is_rename() {
-                        *ticket = self.allocate_request_sequence(purpose);
+                    if waits_for_delegation
+                        && unanswered_request.is_none()
+                        && !op.effects().is_rename()
+                    {
+                        *sequence_guard = self.allocate_request_sequence(purpose);
                     }
                     pause_before_retry(deadline, e).await.map_err(|e| e.with_request_id(id))?;
                 }
@@ -349,16 +368,16 @@ impl ClusterClientState {
                 // shard, because the inode is moving between shards. So no shard has applied the
                 // mutation, and a retry under a new sequence number can't apply it twice.
                 Err(FsError::Elsewhere { .. }) if Instant::now() < deadline => {
-                    *ticket = self.allocate_request_sequence(purpose);
+                    *sequence_guard = self.allocate_request_sequence(purpose);
                 }
                 Err(FsError::SessionExpired) => {
                     self.reopen_session(epoch, deadline).await?;
                     // After the session has expired, no server remembers whether an unanswered
                     // attempt was applied. Repeating the change could undo what other clients did
                     // since, so the call fails.
-                    if doubt
+                    if has_lost_reply
                         && required_session_epoch.is_none()
-                        && !op.effects().is_invisible_to_other_sessions
+                        && !op.effects().is_repeatable_in_new_session
                     {
                         return Err(ClientError::OutcomeLost(id));
                     }

@@ -2,19 +2,19 @@
 //! and the connections to the data nodes.
 
 use crate::Result;
-use crate::base::config::Config;
+use crate::base::config::ClientConfig;
 use crate::base::error::{ClientError, unexpected_reply_error};
 use crate::base::stats::ClientStatsCounters;
-use crate::connection::map::MapCache;
+use crate::connection::map::ClusterMapCache;
 use crate::connection::pool::DataNodeConnectionPool;
 use crate::connection::queue::MetadataChangeQueue;
 use crate::connection::session::Session;
-use crate::connection::synthetic_dirs::SyntheticDirs;
-use crate::connection::watch::run_watch_loop;
-use crate::journal::call::run_interruptible_until_side_effect;
+use crate::connection::synthetic_dirs::SyntheticAncestorDirs;
+use crate::connection::watch::run_lease_watch_loop;
+use crate::journal::call::run_interruptible_if_no_side_effect;
 use crate::journal::file::Journal;
 use crate::journal::saved::SessionRecord;
-use crate::journal::sequence::{RequestSequenceAllocator, first_id_from_boot_clock};
+use crate::journal::sequence::{RequestSequenceAllocator, first_unused_id_since_boot};
 use crate::known::leased::MetadataCache;
 use crate::lease::MetadataCacheStats as LeaseCounts;
 use async_recursion::async_recursion as boxed;
@@ -43,15 +43,15 @@ pub(crate) struct ClusterClientState {
     /// background tasks, such as the task that sends queued metadata changes.
     pub(crate) weak_self: Weak<Self>,
     pub(crate) runtime: Handle,
-    pub(crate) config: Config,
+    pub(crate) config: ClientConfig,
     credential: Credential,
     /// The directories above the token's volumes, which exist only in this client. `None` for a
     /// client that has the cluster key instead of a token.
-    pub(crate) synthetic_dirs: Option<SyntheticDirs>,
+    pub(crate) synthetic_ancestor_dirs: Option<SyntheticAncestorDirs>,
     pub(crate) session_label: String,
-    pub(crate) meta: MetaClient,
+    pub(crate) meta_client: MetaClient,
     pub(crate) session: Session,
-    pub(crate) map: MapCache,
+    pub(crate) cluster_map_cache: ClusterMapCache,
     pub(crate) data_node_connections: DataNodeConnectionPool,
     pub(crate) journal: Option<Arc<Journal>>,
     pub(crate) metadata_request_sequences: RequestSequenceAllocator,
@@ -60,14 +60,14 @@ pub(crate) struct ClusterClientState {
     /// Attributes and names that are cached under leases.
     pub(crate) metadata_cache: Arc<MetadataCache>,
     pub(crate) request_counters: ClientStatsCounters,
-    watch_task: OnceLock<JoinHandle<()>>,
+    lease_watch_task: OnceLock<JoinHandle<()>>,
 }
 
 /// The extra arguments for connecting a FUSE mount to the cluster. A mount keeps a crash recovery
 /// journal. If the mount's previous server process has died, the new process uses the journal to
 /// take over the old session.
 #[derive(Clone)]
-pub(crate) struct JournalSetup {
+pub(crate) struct MountRecoveryContext {
     pub(crate) mount_journal: Arc<Journal>,
     /// The session of the mount's previous server process, if the journal has one.
     pub(crate) previous_session: Option<SessionRecord>,
@@ -82,21 +82,21 @@ static PROCESS_CLIENTS: std::sync::Mutex<Vec<Weak<ClusterClientState>>> =
     std::sync::Mutex::new(Vec::new());
 
 impl ClusterClientState {
-    fn stop_watch_task(&self) {
-        self.watch_task.get().inspect(|task| task.abort());
+    fn stop_lease_watch_task(&self) {
+        self.lease_watch_task.get().inspect(|task| task.abort());
     }
 }
 
 impl Drop for ClusterClientState {
     fn drop(&mut self) {
-        self.stop_watch_task();
+        self.stop_lease_watch_task();
     }
 }
 
 impl std::fmt::Debug for Cluster {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Cluster")
-            .field("metadata", &self.state.meta.addresses())
+            .field("metadata", &self.state.meta_client.configured_addresses())
             .field("session", &self.state.session.id_and_epoch().0)
             .finish_non_exhaustive()
     }
@@ -110,62 +110,70 @@ impl Cluster {
         addresses: Vec<String>,
         credential: impl Into<Credential>,
         label: &str,
-        config: Config,
+        config: ClientConfig,
     ) -> Result<Self> {
-        Self::connect_with_journal_setup(addresses, credential.into(), label, config, None).await
+        Self::connect_with_recovery_context(addresses, credential.into(), label, config, None).await
     }
 
     #[boxed]
-    pub(crate) async fn connect_with_journal_setup(
+    pub(crate) async fn connect_with_recovery_context(
         addresses: Vec<String>,
         credential: Credential,
         label: &str,
-        config: Config,
-        setup: Option<JournalSetup>,
+        config: ClientConfig,
+        setup: Option<MountRecoveryContext>,
     ) -> Result<Self> {
         let earlier = setup.as_ref().and_then(|setup| setup.previous_session);
         let meta =
             MetaClient::new(addresses, CallerIdentity::new(credential.clone(), CallerRole::Client));
-        let mut synthetic_dirs = None;
+        let mut synthetic_ancestor_dirs = None;
         if credential.token().is_some() {
             let rights = Request::Query { session: SessionId(0), query: Query::Rights(None) };
-            synthetic_dirs = match meta.call(&rights, config.call_timeout).await? {
-                Response::Query(Ok(QueryReply::Rights(rights))) => Some(SyntheticDirs::new(rights)),
+            synthetic_ancestor_dirs = match meta.call(&rights, config.call_timeout).await? {
+                Response::Query(Ok(QueryReply::Rights(rights))) => {
+                    Some(SyntheticAncestorDirs::new(rights))
+                }
                 Response::Query(Err(e)) => return Err(e.into()),
                 other => return Err(unexpected_reply_error(&other)),
             };
         }
         let session = Session::open(&meta, earlier, label, config.call_timeout).await?;
-        let map = MapCache::default();
-        map.refresh(&meta, MapVersion(0), false, Instant::now() + config.call_timeout).await?;
-        let used = earlier.map(|_| first_id_from_boot_clock());
+        let cluster_map_cache = ClusterMapCache::default();
+        cluster_map_cache
+            .refresh(&meta, MapVersion(0), false, Instant::now() + config.call_timeout)
+            .await?;
+        let id_floor = earlier.map(|_| first_unused_id_since_boot());
         let until = setup.as_ref().map(|setup| setup.kernel_cache_expires_at);
-        let metadata_cache = Arc::new(MetadataCache::new(used.zip(until)));
+        let metadata_cache = Arc::new(MetadataCache::new(id_floor.zip(until)));
         let journal = setup.map(|setup| setup.mount_journal);
         let shared = Arc::new_cyclic(|me| ClusterClientState {
             weak_self: Weak::clone(me),
             runtime: Handle::current(),
             config,
             change_queue: MetadataChangeQueue::new(
-                synthetic_dirs.is_some(),
+                synthetic_ancestor_dirs.is_some(),
                 Arc::clone(&metadata_cache),
                 journal.clone(),
             ),
             credential,
-            synthetic_dirs,
+            synthetic_ancestor_dirs,
             session_label: label.to_owned(),
-            meta,
+            meta_client: meta,
             session,
-            map,
+            cluster_map_cache,
             data_node_connections: DataNodeConnectionPool::default(),
             journal,
-            metadata_request_sequences: RequestSequenceAllocator::starting_after(used.unwrap_or(0)),
-            data_request_sequences: RequestSequenceAllocator::starting_after(used.unwrap_or(0)),
+            metadata_request_sequences: RequestSequenceAllocator::starting_after(
+                id_floor.unwrap_or(0),
+            ),
+            data_request_sequences: RequestSequenceAllocator::starting_after(id_floor.unwrap_or(0)),
             metadata_cache,
             request_counters: ClientStatsCounters::default(),
-            watch_task: OnceLock::new(),
+            lease_watch_task: OnceLock::new(),
         });
-        shared.watch_task.get_or_init(|| tokio::spawn(run_watch_loop(Arc::downgrade(&shared))));
+        shared
+            .lease_watch_task
+            .get_or_init(|| tokio::spawn(run_lease_watch_loop(Arc::downgrade(&shared))));
         if shared.config.is_in_global_client_list {
             let mut all = PROCESS_CLIENTS.lock().unwrap_or_else(PoisonError::into_inner);
             all.retain(|other| other.strong_count() > 0);
@@ -191,46 +199,49 @@ impl Cluster {
     /// loses its access to the data nodes. Buffered writes are not sent, so the caller must sync
     /// its files first.
     pub async fn close(&self) -> Result<()> {
-        self.state.stop_watch_task();
+        self.state.stop_lease_watch_task();
         self.state.metadata_cache.reset();
-        self.state.session.close(&self.state.meta, Duration::from_secs(5)).await
+        self.state.session.close(&self.state.meta_client, Duration::from_secs(5)).await
     }
 
     /// The session's number in `ebb status`. It changes if the session expires.
-    pub fn session(&self) -> SessionId {
+    pub fn session_id(&self) -> SessionId {
         self.state.session.id_and_epoch().0
     }
 
     /// Whether `inode` is a synthetic directory. An access token opens only certain directory trees
     /// (volumes), so the client makes up their ancestor directories locally. The cluster doesn't
     /// know the inode numbers of these synthetic directories.
-    pub fn is_synthetic_dir(&self, inode: InodeId) -> bool {
-        self.state.synthetic_dir_path(inode).is_some()
+    pub fn is_synthetic_ancestor(&self, inode: InodeId) -> bool {
+        self.state.synthetic_ancestor_path(inode).is_some()
     }
 
     /// The last cluster map that this client has seen.
     pub fn map(&self) -> Arc<ClusterMap> {
-        self.state.map.get()
+        self.state.cluster_map_cache.get()
     }
 
     /// Fetches the cluster map if there is a newer one.
     pub async fn refresh_map(&self) -> Result<Arc<ClusterMap>> {
         let have = self.map().version;
-        self.state.map.refresh(&self.state.meta, have, false, self.state.new_call_deadline()).await
+        self.state
+            .cluster_map_cache
+            .refresh(&self.state.meta_client, have, false, self.state.new_call_deadline())
+            .await
     }
 
     /// Sends an administrative request to the leader, after waiting until all queued changes are
     /// durable.
     pub async fn send_admin_call(&self, call: AdminCall, timeout: Duration) -> Result<AdminReply> {
-        self.state.sync_queue(self.state.new_call_deadline()).await?;
-        match self.state.meta.call(&Request::Admin(call), timeout).await? {
+        self.state.sync_queued_changes(self.state.new_call_deadline()).await?;
+        match self.state.meta_client.call(&Request::Admin(call), timeout).await? {
             Response::Admin(reply) => Ok(reply?),
             other => Err(unexpected_reply_error(&other)),
         }
     }
 
     /// Hits and misses of the metadata cache.
-    pub fn lease_counts(&self) -> LeaseCounts {
+    pub fn metadata_cache_stats(&self) -> LeaseCounts {
         self.state.metadata_cache.stats()
     }
 
@@ -258,25 +269,25 @@ impl ClusterClientState {
     /// Answers a linearizable read of metadata from the cache, or else sends it to the leader.
     /// Repeats the request while the reply is `Again` (retry later).
     pub(crate) async fn query(&self, query: Query) -> Result<QueryReply> {
-        if let Some(synthetic) = &self.synthetic_dirs
-            && let Some(reply) = self.query_synthetic_dir(synthetic, &query).await?
+        if let Some(synthetic) = &self.synthetic_ancestor_dirs
+            && let Some(reply) = self.query_synthetic_ancestor(synthetic, &query).await?
         {
             return Ok(reply);
         }
-        self.query_leader(query).await
+        self.query_cache_or_leader(query).await
     }
 
     /// Returns the path of `inode` if it is a synthetic directory, and `None` for a real inode. A
     /// token gives access only to certain directory trees (volumes), so the client makes up their
     /// ancestor directories locally.
-    pub(crate) fn synthetic_dir_path(&self, inode: InodeId) -> Option<String> {
-        self.synthetic_dirs.as_ref()?.path_of_inode(inode)
+    pub(crate) fn synthetic_ancestor_path(&self, inode: InodeId) -> Option<String> {
+        self.synthetic_ancestor_dirs.as_ref()?.path_of_inode(inode)
     }
 
     /// Answers a metadata query from the client's cache, or else sends it to the leader, with
     /// retries. Unlike [`Self::query`], this doesn't handle the ancestor directories that the
     /// client makes up locally for a token user.
-    pub(crate) async fn query_leader(&self, query: Query) -> Result<QueryReply> {
+    pub(crate) async fn query_cache_or_leader(&self, query: Query) -> Result<QueryReply> {
         if let Some(known) = self.cached_reply(&query) {
             return known;
         }
@@ -285,11 +296,11 @@ impl ClusterClientState {
             let asked = self.metadata_cache.mark_request_start();
             let session = self.session.id_and_epoch().0;
             if let Some(reply) =
-                run_interruptible_until_side_effect(self.send_query_once(session, &query, deadline))
+                run_interruptible_if_no_side_effect(self.send_query_once(session, &query, deadline))
                     .await?
             {
                 let reply = self.metadata_cache.store_query_reply(asked, &query, reply);
-                self.record_lookup_result(&query, &reply, asked.started_at());
+                self.record_lookup_result(&query, &reply, asked.request_sent_at());
                 return reply;
             }
         }
@@ -298,7 +309,7 @@ impl ClusterClientState {
     /// Sends a query to the leader in the name of `session`, with retries. Unlike [`Self::query`],
     /// this neither reads nor fills the cache.
     #[boxed]
-    pub(crate) async fn query_in_session(
+    pub(crate) async fn query_leader_uncached(
         &self,
         session: SessionId,
         query: Query,
@@ -306,7 +317,7 @@ impl ClusterClientState {
         let deadline = self.new_call_deadline();
         loop {
             if let Some(reply) =
-                run_interruptible_until_side_effect(self.send_query_once(session, &query, deadline))
+                run_interruptible_if_no_side_effect(self.send_query_once(session, &query, deadline))
                     .await?
             {
                 return Ok(reply);
@@ -329,15 +340,15 @@ impl ClusterClientState {
         // These replies are not cached either.
         if !matches!(query, Query::Resolve { .. } | Query::Rights(_) | Query::StatFs) {
             self.wait_for_queued_batches(
-                Some(shard_of_request(&request, self.meta.shard_count())),
+                Some(shard_of_request(&request, self.meta_client.shard_count())),
                 deadline,
             )
             .await?;
         }
-        let id = RequestId::of_read(session);
+        let id = RequestId::without_sequence(session);
         tracing::debug!(target: RequestId::LOG_TARGET, request = %id, ?query, "asking");
         let sent = std::time::Instant::now();
-        let called = self.meta.call(&request, deadline.time_remaining()).await;
+        let called = self.meta_client.call(&request, deadline.time_remaining()).await;
         self.request_counters.leader_queries.record_request(sent, 0);
         let reply = match called {
             Ok(Response::Query(Err(e @ (FsError::Again { .. } | FsError::S3Unavailable(_))))) => {
@@ -353,13 +364,13 @@ impl ClusterClientState {
     /// Opens a new session in place of the expired session with this `epoch`, unless another task
     /// has already done so. Drops all state of the old session.
     pub(crate) async fn reopen_session(&self, epoch: u64, deadline: Instant) -> Result<()> {
-        if self.session.reopen(&self.meta, &self.session_label, epoch, deadline).await? {
+        if self.session.reopen(&self.meta_client, &self.session_label, epoch, deadline).await? {
             tracing::warn!(
                 label = self.session_label,
                 "the session had expired, and a new one was opened"
             );
-            self.map.clear();
-            self.meta.reset_membership_log_index();
+            self.cluster_map_cache.clear();
+            self.meta_client.reset_membership_log_index();
             self.data_node_connections.close_all();
             self.metadata_cache.reset();
         }
@@ -381,7 +392,7 @@ impl ClusterClientState {
             cluster,
             session,
             connection_index,
-            offers_to_skip_tls: true,
+            should_offer_to_skip_tls: true,
             ..CallerIdentity::new(self.credential.for_data_nodes(user, pass), CallerRole::Client)
         }
     }

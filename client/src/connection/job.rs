@@ -8,8 +8,8 @@ use ebb_metaplane_protocol::{JobHints, JobInfo, Op, OpReply, Query, QueryReply};
 use std::time::Duration;
 
 impl Cluster {
-    /// Begins a job: a directory for temporary files, at [`JobInfo::path`], that is removed when
-    /// the job ends.
+    /// Begins a job: a directory for temporary files, at [`JobInfo::dir_path`], that is removed
+    /// when the job ends.
     ///
     /// The job ends by itself when this client's session has ended and `min_hold_time` (30 days at
     /// most) has passed. Fails with EINVAL for a bad label, and with EPERM if there are already
@@ -31,7 +31,11 @@ impl Cluster {
     /// Makes this client the one that keeps a job, a directory of temporary files, alive. From now
     /// on the job lasts as long as this client's session, instead of the previous client's, and at
     /// least for `min_hold_time`. Fails with ENOENT if the job has ended.
-    pub async fn hold_job(&self, job_number: u64, min_hold_time: Duration) -> Result<JobInfo> {
+    pub async fn take_over_job_hold(
+        &self,
+        job_number: u64,
+        min_hold_time: Duration,
+    ) -> Result<JobInfo> {
         self.send_job_op(Op::HoldJob { job: job_number, hold_ms: saturating_millis(min_hold_time) })
             .await
     }
@@ -62,6 +66,6 @@ impl Cluster {
     }
 }
 
-fn saturating_millis(min_hold_time: Duration) -> u64 {
-    u64::try_from(min_hold_time.as_millis()).unwrap_or(u64::MAX)
+fn saturating_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -15,12 +15,12 @@ use std::sync::{Arc, PoisonError, RwLock};
 /// The newest cluster map that this client has seen. The map says which data nodes serve each
 /// placement group.
 #[derive(Default)]
-pub(crate) struct MapCache {
+pub(crate) struct ClusterMapCache {
     map: RwLock<Arc<ClusterMap>>,
     fetch_lock: tokio::sync::Mutex<()>,
 }
 
-impl MapCache {
+impl ClusterMapCache {
     pub(crate) fn get(&self) -> Arc<ClusterMap> {
         Arc::clone(&self.map.read().unwrap_or_else(PoisonError::into_inner))
     }

@@ -15,7 +15,7 @@ use std::time::Duration;
 /// Maximum number of files for which a connection to a data node remembers that it has already sent
 /// the file's signed access grant. At the limit the connection forgets them all, and sends each
 /// grant again at the file's next read or write.
-const SENT_GRANTS_PER_CONNECTION_MAX: usize = 8192;
+const REMEMBERED_SENT_GRANTS_MAX: usize = 8192;
 /// Timeout of a connect with its handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -55,7 +55,7 @@ impl DataNodeConnection {
         let mut sent_grants = lock(&self.sent_grant_versions);
         match grant_version {
             Some(grant_version) => {
-                if sent_grants.len() >= SENT_GRANTS_PER_CONNECTION_MAX {
+                if sent_grants.len() >= REMEMBERED_SENT_GRANTS_MAX {
                     sent_grants.clear();
                 }
                 sent_grants.insert(inode, grant_version);
@@ -99,10 +99,10 @@ type CoreAndConnectionIndex = (CoreRef, u32);
 /// waited for an attempt share its error. Otherwise, if the node is dead, each caller in turn would
 /// wait for its own timeout. That would delay the callers' switch to the placement group's new
 /// primary.
-type SharedConnectAttempt = Arc<ConnectAttempt>;
+type SharedConnectFailures = Arc<ConnectFailures>;
 
 #[derive(Default)]
-struct ConnectAttempt {
+struct ConnectFailures {
     /// The address and the error message of the last failed attempt to connect. The mutex is held
     /// during an attempt.
     last_failed_address_and_error: tokio::sync::Mutex<Option<(String, String)>>,
@@ -112,7 +112,7 @@ struct ConnectAttempt {
 #[derive(Default)]
 struct ConnectionPoolState {
     connections: HashMap<CoreAndConnectionIndex, Arc<DataNodeConnection>>,
-    connect_attempts: HashMap<CoreAndConnectionIndex, SharedConnectAttempt>,
+    connect_failures: HashMap<CoreAndConnectionIndex, SharedConnectFailures>,
 }
 
 /// The client's open connections to data nodes.
@@ -150,7 +150,7 @@ impl DataNodeConnectionPool {
         if let Some(link) = self.find_open_connection(key, session_epoch, at) {
             return Ok(link);
         }
-        let slot = Arc::clone(lock(&self.state).connect_attempts.entry(key).or_default());
+        let slot = Arc::clone(lock(&self.state).connect_failures.entry(key).or_default());
         let before = slot.failure_count.load(Ordering::Acquire);
         let mut failed = slot.last_failed_address_and_error.lock().await;
         if let Some(link) = self.find_open_connection(key, session_epoch, at) {
@@ -180,7 +180,7 @@ impl DataNodeConnectionPool {
         state.connections.retain(|(core, _), l| {
             !l.rpc_connection.is_closed() && map.nodes.iter().any(|n| n.id == core.node)
         });
-        state.connect_attempts.retain(|(core, _), _| map.nodes.iter().any(|n| n.id == core.node));
+        state.connect_failures.retain(|(core, _), _| map.nodes.iter().any(|n| n.id == core.node));
         if let Some(old) = state.connections.insert(key, Arc::clone(&link)) {
             old.close();
         }

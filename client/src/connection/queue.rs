@@ -14,23 +14,23 @@ use crate::Result;
 use crate::base::error::ClientError;
 use crate::connection::cluster::ClusterClientState;
 use crate::delegated::{
-    ChangeBatchQueue, ClockReadings, DelegationTable, KERNEL_CACHE_TTL, QueueChangeOutcome,
+    ChangeBatchQueue, DelegationTable, KERNEL_CACHE_TTL, MonotonicAndWallTime, QueueChangeOutcome,
     QueuedChangeObserver,
 };
 use crate::journal::batches::JournaledBatch;
 use crate::journal::call::{Syscall, run_interruptible};
 use crate::journal::file::{Journal, JournalRecordGuard};
 use crate::journal::saved::ClientJournalRecord;
-use crate::journal::sequence::first_id_from_boot_clock;
-use crate::known::leased::{InvalidatedForMutation, MetadataCache, OpTargetInodes};
+use crate::journal::sequence::first_unused_id_since_boot;
+use crate::known::leased::{MetadataCache, MutationCacheInvalidations, OpTargetInodes};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::{
-    ALL_DELEGATED_DIRS_WILDCARD, CHANGE_BATCH_BYTES_MAX, ChangeBatch, DelegatedChange,
-    TOKEN_USER_BATCH_BYTES_MAX,
+    ALL_DELEGATED_DIRS_WILDCARD, BATCH_BYTES_WITH_TOKEN_AUTH_MAX, CHANGE_BATCH_BYTES_MAX,
+    ChangeBatch, DelegatedChange,
 };
 use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 use ebb_metaplane_protocol::query::{AttrCompleteness, DIR_PAGE_ENTRIES_MAX};
-use ebb_metaplane_protocol::shards::{shard_of_op, shard_of_root_name};
+use ebb_metaplane_protocol::shards::{shard_of_op, shard_of_root_dir_entry};
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::xattr::REPLICAS_XATTR;
 use ebb_metaplane_protocol::{Attr, FsError, Op, Query, QueryReply};
@@ -43,14 +43,14 @@ use tokio::sync::Notify;
 
 /// If the metadata leader hasn't answered the change batch in flight for this long, new metadata
 /// changes block instead of being queued.
-const BLOCK_CHANGES_AFTER_NO_REPLY: Duration = Duration::from_millis(100);
+const BATCH_AGE_TO_STOP_QUEUEING: Duration = Duration::from_millis(100);
 /// Requests to the metadata leader normally wait until the client's queued changes are applied. If
 /// a change batch has been unanswered for this long, the requests that don't depend on the queued
 /// changes stop waiting.
-const BYPASS_QUEUE_AFTER_NO_REPLY: Duration = Duration::from_secs(1);
+const BATCH_AGE_TO_BYPASS_CHANGE_QUEUE: Duration = Duration::from_secs(1);
 /// After a mount has lost queued changes, all its metadata changes and syncs return an error for
 /// this long. The period begins when the first system call gets the error.
-const LOST_CHANGES_REPORT_PERIOD: Duration = Duration::from_secs(5);
+const LOST_CHANGES_ERROR_DURATION: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
     /// This task-local value is set only in the background task that sends the client's queued
@@ -70,7 +70,7 @@ pub(crate) struct PendingChangeBatch {
     /// The cache leases that the client has dropped because this batch changes their inodes, as
     /// pairs of inode and lease number. The list is sent with the batch, so that the metadata
     /// leader needn't recall these leases.
-    pub(crate) dropped_lease_numbers: Vec<(InodeId, u64)>,
+    pub(crate) dropped_cache_leases: Vec<(InodeId, u64)>,
     /// The directories that this batch changes inside a job, a temporary directory tree that ends
     /// with its program. If the job has ended, the metadata leader drops the changes in them, and
     /// the client doesn't report that as a loss (R87).
@@ -100,7 +100,7 @@ impl QueuedChangeObserver for ChangeQueueObserver {
             self.pending_batches_by_number.entry(batch.batch_number).or_insert_with(|| {
                 PendingChangeBatch {
                     first_and_last_queued_at: (now, now),
-                    dropped_lease_numbers: Vec::new(),
+                    dropped_cache_leases: Vec::new(),
                     changed_job_dirs: BTreeSet::new(),
                     shard: batch.shard,
                     has_changes: false,
@@ -113,8 +113,7 @@ impl QueuedChangeObserver for ChangeQueueObserver {
             });
         (pending.first_and_last_queued_at.1, pending.last_changed_dir) = (now, change.dir);
         pending.has_changes |= !change.is_delegation_return();
-        self.metadata_cache
-            .invalidate_for_queued_change(change, &mut pending.dropped_lease_numbers);
+        self.metadata_cache.invalidate_for_queued_change(change, &mut pending.dropped_cache_leases);
         pending.journal_copy.iter_mut().for_each(|copy| copy.append_change(change));
     }
 }
@@ -143,7 +142,7 @@ pub(crate) struct ChangeQueueState {
     /// Until this time, the bytes of small new files go to the data nodes, because the metadata
     /// plane had no space to store them as inline data. Index 1 is for temporary files in job
     /// directories, and index 0 for all other files.
-    pub(crate) inline_data_backoff_until: [Option<Instant>; 2],
+    pub(crate) inline_backoff_until_by_is_job: [Option<Instant>; 2],
     /// Whether the leader has recalled a delegation that is not returned yet. Another client may be
     /// waiting, so the return is sent without delay.
     pub(crate) has_pending_delegation_recall: bool,
@@ -162,7 +161,7 @@ pub(crate) struct ChangeQueueState {
     /// Whether a request has overtaken the client's queued changes on the way to the metadata
     /// leader. The reply then doesn't reflect these changes, but may have been cached. So while
     /// this is set, the metadata cache is cleared each time a change batch ends.
-    pub(crate) was_queue_bypassed: bool,
+    pub(crate) has_request_overtaken_changes: bool,
     /// The client is about to end, and queues no more changes.
     pub(crate) is_stopping: bool,
 }
@@ -174,7 +173,7 @@ impl ChangeQueueState {
     pub(crate) fn record_lost_changes(&mut self, error: &ClientError) {
         tracing::error!(%error, "the last changes of this client may be lost");
         let record = ClientJournalRecord::ChangesLost(
-            self.delegations.batch_queue.last_finished_batch_number(),
+            self.delegations.batch_queue.last_answered_or_failed_batch(),
         );
         self.lost_changes = Some(LostQueuedChanges {
             error: ClientError::ChangesLost(error.to_string()),
@@ -204,7 +203,7 @@ impl ChangeQueueState {
     ///    answered yet. Batches that only give back delegations don't count.
     /// 2. Whether calls currently fail because the client had reported queued changes as
     ///    successful, but then could not make them durable.
-    pub(crate) fn batch_count_and_has_lost_changes(&self) -> (u64, bool) {
+    pub(crate) fn pending_batch_count_and_loss_flag(&self) -> (u64, bool) {
         let batches = self
             .delegations
             .change_observer
@@ -215,7 +214,7 @@ impl ChangeQueueState {
     }
 
     /// Whether a change batch is in flight, and has had no reply for longer than `time`.
-    fn is_batch_unanswered_longer_than(&self, time: Duration) -> bool {
+    fn is_in_flight_batch_older_than(&self, time: Duration) -> bool {
         self.in_flight_batch_sent_at.is_some_and(|sent| sent.elapsed() > time)
     }
 }
@@ -241,8 +240,8 @@ impl MetadataChangeQueue {
         journal: Option<Arc<Journal>>,
     ) -> Self {
         let queue = ChangeBatchQueue::new(
-            first_id_from_boot_clock(),
-            if is_token { TOKEN_USER_BATCH_BYTES_MAX } else { CHANGE_BATCH_BYTES_MAX },
+            first_unused_id_since_boot(),
+            if is_token { BATCH_BYTES_WITH_TOKEN_AUTH_MAX } else { CHANGE_BATCH_BYTES_MAX },
         );
         let delegations = ClientDelegationTable::new(
             queue,
@@ -257,7 +256,7 @@ impl MetadataChangeQueue {
             is_delegation_return_task_running,
             highest_awaited_batch_number,
             in_flight_batch_sent_at,
-            inline_data_backoff_until,
+            inline_backoff_until_by_is_job,
             lost_changes,
         ) = Default::default();
         let (
@@ -265,7 +264,7 @@ impl MetadataChangeQueue {
             dirs_with_lost_changes,
             batch_auth_error,
             lost_batch_numbers,
-            was_queue_bypassed,
+            has_request_overtaken_changes,
             is_stopping,
         ) = Default::default();
         let state = ChangeQueueState {
@@ -274,13 +273,13 @@ impl MetadataChangeQueue {
             is_delegation_return_task_running,
             highest_awaited_batch_number,
             in_flight_batch_sent_at,
-            inline_data_backoff_until,
+            inline_backoff_until_by_is_job,
             has_pending_delegation_recall,
             lost_changes,
             dirs_with_lost_changes,
             batch_auth_error,
             lost_batch_numbers,
-            was_queue_bypassed,
+            has_request_overtaken_changes,
             is_stopping,
         };
         let (sender_wakeup, delegation_return_wakeup, batch_ended_notify) = Default::default();
@@ -298,8 +297,8 @@ impl MetadataChangeQueue {
 /// change at any moment.
 pub(crate) struct PendingMutationGuard<'a> {
     cluster: &'a ClusterClientState,
-    mutation_number: u64,
-    pub(crate) cache_invalidations: InvalidatedForMutation,
+    local_mutation_id: u64,
+    pub(crate) cache_invalidations: MutationCacheInvalidations,
     /// Whether the client knows if the mutation was applied. `false` if the mutation has not
     /// succeeded and one of its attempts got no reply, because the leader may still apply that
     /// attempt.
@@ -308,8 +307,8 @@ pub(crate) struct PendingMutationGuard<'a> {
 
 impl Drop for PendingMutationGuard<'_> {
     fn drop(&mut self) {
-        self.cluster.lock_change_queue().delegations.end_mutation(self.mutation_number);
-        if !self.cache_invalidations.recall_exemptions.is_empty() {
+        self.cluster.lock_change_queue().delegations.end_mutation(self.local_mutation_id);
+        if !self.cache_invalidations.recall_exempt_inodes_and_epochs.is_empty() {
             if !self.is_outcome_known {
                 // The metadata leader may still apply the mutation later. The request told the
                 // leader not to recall this client's leases on the affected inodes (R84), so the
@@ -325,7 +324,9 @@ impl Drop for PendingMutationGuard<'_> {
 impl ClusterClientState {
     pub(crate) fn lock_change_queue(&self) -> MutexGuard<'_, ChangeQueueState> {
         let mut state = self.change_queue.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.delegations.set_session(self.session.id_and_epoch().0, self.meta.shard_count());
+        state
+            .delegations
+            .set_session(self.session.id_and_epoch().0, self.meta_client.shard_count());
         state
     }
 
@@ -362,7 +363,9 @@ impl ClusterClientState {
                 match state.delegations.lookup_if_known(*parent, name, now) {
                     Some(None) => return Some(Err(FsError::NotFound.into())),
                     Some(inode) => inode?,
-                    None => self.metadata_cache.inode_at(*parent, std::slice::from_ref(name))?,
+                    None => self
+                        .metadata_cache
+                        .cached_inode_at_path(*parent, std::slice::from_ref(name))?,
                 }
             }
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {
@@ -385,15 +388,16 @@ impl ClusterClientState {
     /// on this client's directory delegations. `None` means that no delegation allows the caching.
     /// `is_known` must confirm that the delegation table has the attributes or the entry that the
     /// kernel will get.
-    pub(crate) fn kernel_ttl_under_delegation(
+    pub(crate) fn kernel_cache_ttl_if_delegated(
         &self,
         inode: InodeId,
         is_known: impl FnOnce(&ClientDelegationTable, Instant) -> bool,
     ) -> Option<Duration> {
         let (mut state, now) = (self.lock_change_queue(), Instant::now());
         let left = self.delegation_time_left(&mut state, inode)?;
-        (is_known(&state.delegations, now) && state.delegations.allow_kernel_cache(inode, now))
-            .then_some(left.min(KERNEL_CACHE_TTL))
+        (is_known(&state.delegations, now)
+            && state.delegations.try_register_kernel_caching(inode, now))
+        .then_some(left.min(KERNEL_CACHE_TTL))
     }
 
     /// Asks the metadata leader for directory delegations if they are needed, and waits for the
@@ -408,7 +412,7 @@ impl ClusterClientState {
     ) -> Result<()> {
         let batch = {
             let mut state = self.lock_change_queue();
-            if state.is_batch_unanswered_longer_than(BYPASS_QUEUE_AFTER_NO_REPLY) {
+            if state.is_in_flight_batch_older_than(BATCH_AGE_TO_BYPASS_CHANGE_QUEUE) {
                 return Ok(());
             }
             let batch = request(&mut state.delegations, Instant::now());
@@ -433,7 +437,7 @@ impl ClusterClientState {
     pub(crate) async fn try_queue_change(
         &self,
         inode: InodeId,
-        mut decide: impl FnMut(&mut ClientDelegationTable, ClockReadings) -> QueueChangeOutcome,
+        mut decide: impl FnMut(&mut ClientDelegationTable, MonotonicAndWallTime) -> QueueChangeOutcome,
     ) -> Result<Option<Attr>> {
         // Don't queue the change of a system call that the kernel has resent after a crash of the
         // mount's server process. The dead process may already have sent the change to the metadata
@@ -443,9 +447,9 @@ impl ClusterClientState {
         }
         loop {
             match self.try_queue_change_once(inode, &mut decide) {
-                QueueChangeOutcome::Made(attr) => return Ok(Some(attr)),
-                QueueChangeOutcome::Ask => return Ok(None),
-                QueueChangeOutcome::After(batch) => {
+                QueueChangeOutcome::Queued(attr) => return Ok(Some(attr)),
+                QueueChangeOutcome::SendToLeader => return Ok(None),
+                QueueChangeOutcome::RetryAfterBatch(batch) => {
                     let must_wait =
                         |state: &mut ChangeQueueState| state.delegations.is_under_delegation(inode);
                     let ended =
@@ -459,26 +463,26 @@ impl ClusterClientState {
     fn try_queue_change_once(
         &self,
         inode: InodeId,
-        decide: impl FnOnce(&mut ClientDelegationTable, ClockReadings) -> QueueChangeOutcome,
+        decide: impl FnOnce(&mut ClientDelegationTable, MonotonicAndWallTime) -> QueueChangeOutcome,
     ) -> QueueChangeOutcome {
         let (mut state, monotonic) = (self.lock_change_queue(), Instant::now());
         state.raise_error_if_dir_lost_changes(inode);
-        let is_open = state.lost_changes.is_none()
+        let can_queue = state.lost_changes.is_none()
             && !state.is_stopping
             && state.delegations.is_under_delegation(inode);
-        if !is_open || self.delegation_time_left(&mut state, inode).is_none() {
-            return QueueChangeOutcome::Ask;
+        if !can_queue || self.delegation_time_left(&mut state, inode).is_none() {
+            return QueueChangeOutcome::SendToLeader;
         }
-        if state.is_batch_unanswered_longer_than(BLOCK_CHANGES_AFTER_NO_REPLY) {
-            return QueueChangeOutcome::After(
-                state.delegations.batch_queue.last_finished_batch_number() + 1,
+        if state.is_in_flight_batch_older_than(BATCH_AGE_TO_STOP_QUEUEING) {
+            return QueueChangeOutcome::RetryAfterBatch(
+                state.delegations.batch_queue.last_answered_or_failed_batch() + 1,
             );
         }
         let decided = decide(
             &mut state.delegations,
-            ClockReadings { monotonic, wall_clock: crate::base::now() },
+            MonotonicAndWallTime { monotonic, wall_clock: crate::base::now() },
         );
-        if let QueueChangeOutcome::Made(Attr { is_in_job_dir: true, .. }) = decided
+        if let QueueChangeOutcome::Queued(Attr { is_in_job_dir: true, .. }) = decided
             && let Some(pending) =
                 state.delegations.change_observer.pending_batches_by_number.values_mut().next_back()
         {
@@ -502,26 +506,29 @@ impl ClusterClientState {
             let batch = {
                 let mut state = self.lock_change_queue();
                 let may_return = touches.unlinked_name().is_some() || sets_replica_count;
-                match state.delegations.delegation_request_batch_number().filter(|_| {
+                match state.delegations.batch_requesting_delegations().filter(|_| {
                     may_return
-                        && !state.is_batch_unanswered_longer_than(BYPASS_QUEUE_AFTER_NO_REPLY)
+                        && !state.is_in_flight_batch_older_than(BATCH_AGE_TO_BYPASS_CHANGE_QUEUE)
                 }) {
                     Some(batch) => batch,
                     None => {
                         touches
                             .affected_names()
                             .for_each(|place| state.raise_error_if_dir_lost_changes(place.dir));
-                        let named = OpTargetInodes::resolve_op_names(&touches, |place| {
+                        let named = OpTargetInodes::resolve_entry_names(&touches, |place| {
                             state
                                 .delegations
                                 .last_known_inode(place)
-                                .or_else(|| self.metadata_cache.cached_inode(place))
+                                .or_else(|| self.metadata_cache.last_known_inode(place))
                         });
                         if matches!(op, Op::EndJob { .. })
                             && state.delegations.delegated_dir_count() > 0
                         {
                             state.delegations.handle_recall(
-                                shard_of_root_name(RESERVED_DIR_NAME, self.meta.shard_count()),
+                                shard_of_root_dir_entry(
+                                    RESERVED_DIR_NAME,
+                                    self.meta_client.shard_count(),
+                                ),
                                 ALL_DELEGATED_DIRS_WILDCARD,
                             );
                         }
@@ -540,21 +547,21 @@ impl ClusterClientState {
         };
         let mut pending = PendingMutationGuard {
             cluster: self,
-            mutation_number: number,
-            cache_invalidations: InvalidatedForMutation::default(),
+            local_mutation_id: number,
+            cache_invalidations: MutationCacheInvalidations::default(),
             is_outcome_known: false,
         };
         for file in open {
-            self.metadata_cache.acquire_remote_handles(file).await?;
+            self.metadata_cache.acquire_leader_handles(file).await?;
             let mut state = self.lock_change_queue();
-            touches
-                .affected_names()
-                .for_each(|place| state.delegations.untrack_handleless_file(place.dir, file));
+            touches.affected_names().for_each(|place| {
+                state.delegations.untrack_open_unknown_to_leader(place.dir, file)
+            });
         }
         pending.cache_invalidations = self.metadata_cache.begin_local_mutation(
             &touches,
             named,
-            shard_of_op(op, self.meta.shard_count()),
+            shard_of_op(op, self.meta_client.shard_count()),
         );
         Ok(pending)
     }
@@ -590,7 +597,7 @@ impl ClusterClientState {
         let last = {
             let queue = &self.lock_change_queue().delegations.batch_queue;
             Some(queue.last_created_batch_number())
-                .filter(|last| *last > queue.last_finished_batch_number())
+                .filter(|last| *last > queue.last_answered_or_failed_batch())
         };
         let Some(last) = last.filter(|_| IS_BATCH_SENDER_TASK.try_get().is_err()) else {
             return Ok(());
@@ -601,8 +608,8 @@ impl ClusterClientState {
             };
             let must_wait =
                 state.delegations.change_observer.pending_batches_by_number.values().any(is_own);
-            state.was_queue_bypassed |=
-                !must_wait && shard.is_some() && self.meta.shard_count() > 1;
+            state.has_request_overtaken_changes |=
+                !must_wait && shard.is_some() && self.meta_client.shard_count() > 1;
             must_wait
         };
         Box::pin(self.wait_for_batch_reply(last, must_wait, deadline)).await
@@ -611,17 +618,17 @@ impl ClusterClientState {
     /// Waits until all metadata changes that the client has queued for the leader are durable.
     /// Fails if an earlier queued change was refused or could not be delivered, because later
     /// changes must not be applied without it.
-    pub(crate) async fn sync_queue(&self, deadline: awake::Instant) -> Result<()> {
+    pub(crate) async fn sync_queued_changes(&self, deadline: awake::Instant) -> Result<()> {
         self.wait_for_queued_batches(None, deadline).await?;
         let failure = &mut self.lock_change_queue().lost_changes;
         // After queued changes were lost, a program that uses the client library gets the error
         // until it reconnects. A mount can't reconnect, and also serves unrelated programs. So a
-        // mount clears the error after `LOST_CHANGES_REPORT_PERIOD`. `Syscall::current()` is set
+        // mount clears the error after `LOST_CHANGES_ERROR_DURATION`. `Syscall::current()` is set
         // only in a mount.
         failure.take_if(|failure| {
             Syscall::current().is_some()
                 && failure.first_reported_at.get_or_insert(Instant::now()).elapsed()
-                    > LOST_CHANGES_REPORT_PERIOD
+                    > LOST_CHANGES_ERROR_DURATION
         });
         failure.as_ref().map_or(Ok(()), |failure| Err(failure.error.clone()))
     }
@@ -643,8 +650,8 @@ impl ClusterClientState {
             let ended = self.change_queue.batch_ended_notify.notified();
             {
                 let mut state = self.lock_change_queue();
-                if state.delegations.batch_queue.last_finished_batch_number() >= batch
-                    || state.is_batch_unanswered_longer_than(BYPASS_QUEUE_AFTER_NO_REPLY)
+                if state.delegations.batch_queue.last_answered_or_failed_batch() >= batch
+                    || state.is_in_flight_batch_older_than(BATCH_AGE_TO_BYPASS_CHANGE_QUEUE)
                         && !must_wait(&mut state)
                 {
                     return Ok(());
@@ -659,7 +666,7 @@ impl ClusterClientState {
             }
             self.change_queue.sender_wakeup.notify_one();
             let _ = tokio::time::timeout(
-                deadline.time_remaining().min(BYPASS_QUEUE_AFTER_NO_REPLY),
+                deadline.time_remaining().min(BATCH_AGE_TO_BYPASS_CHANGE_QUEUE),
                 ended,
             )
             .await;

@@ -5,14 +5,14 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
-use crate::connection::change::SendOptions;
+use crate::connection::change::MutationSendOptions;
 use crate::connection::cluster::ClusterClientState;
 use crate::connection::queue::{ChangeQueueState, IS_BATCH_SENDER_TASK};
 use crate::journal::saved::MutationPurpose;
-use crate::known::leased::InvalidatedForMutation;
+use crate::known::leased::MutationCacheInvalidations;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::{BatchReply, ChangeBatch};
-use ebb_metaplane_protocol::lease::DROPPED_INODES_PER_MUTATION_MAX;
+use ebb_metaplane_protocol::lease::CACHE_DROPS_PER_MUTATION_MAX;
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 /// A batch of queued metadata changes is sent to the leader after this time without a new change.
 /// The batch is sent earlier if it is full, or if a caller waits for it.
-const BATCH_SEND_AFTER_IDLE: Duration = Duration::from_millis(30);
+const BATCH_SEND_DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
 /// Maximum time from the first change in a batch of queued metadata changes until the batch is
 /// sent. It is long enough for a slow machine to collect many changes.
 const BATCH_SEND_DELAY_MAX: Duration = Duration::from_millis(200);
@@ -40,11 +40,11 @@ impl ChangeQueueState {
             .delegations
             .change_observer
             .pending_batches_by_number
-            .get(&(queue.last_finished_batch_number() + 1))?
+            .get(&(queue.last_answered_or_failed_batch() + 1))?
             .first_and_last_queued_at;
-        let is_urgent = self.highest_awaited_batch_number > queue.last_finished_batch_number()
+        let is_urgent = self.highest_awaited_batch_number > queue.last_answered_or_failed_batch()
             || queue.has_full_batch();
-        Some((first + BATCH_SEND_DELAY_MAX).min(last + BATCH_SEND_AFTER_IDLE))
+        Some((first + BATCH_SEND_DELAY_MAX).min(last + BATCH_SEND_DEBOUNCE_DELAY))
             .filter(|at| !is_urgent && Instant::now() < *at)
     }
 }
@@ -58,7 +58,7 @@ impl ClusterClientState {
     /// directory delegations back. Each is started only if it has work and isn't running yet.
     pub(crate) fn start_change_queue_tasks(&self, state: &mut ChangeQueueState) {
         let queue = &state.delegations.batch_queue;
-        if queue.last_created_batch_number() > queue.last_finished_batch_number()
+        if queue.last_created_batch_number() > queue.last_answered_or_failed_batch()
             && !state.is_sender_task_running
         {
             let Some(shared) = self.weak_self.upgrade() else { return };
@@ -72,7 +72,7 @@ impl ClusterClientState {
             && !self.session.is_closed()
         {
             state.is_delegation_return_task_running = true;
-            self.runtime.spawn(return_delegations(Weak::clone(&self.weak_self)));
+            self.runtime.spawn(run_delegation_return_loop(Weak::clone(&self.weak_self)));
         }
     }
 
@@ -118,7 +118,7 @@ impl ClusterClientState {
                     .pending_batches_by_number
                     .get_mut(&batch.batch_number);
                 let parts = pending.map(|own| {
-                    (take(&mut own.dropped_lease_numbers), take(&mut own.changed_job_dirs))
+                    (take(&mut own.dropped_cache_leases), take(&mut own.changed_job_dirs))
                 });
                 (batch, parts.unwrap_or_default())
             };
@@ -129,7 +129,7 @@ impl ClusterClientState {
                 .as_ref()
                 .map_err(Clone::clone)
                 .and_then(|r| check_no_changes_dropped(r, &changed_job_dirs));
-            if self.lock_change_queue().was_queue_bypassed {
+            if self.lock_change_queue().has_request_overtaken_changes {
                 self.metadata_cache.reset();
             }
             self.end_batch(batch, reply.ok(), &result, sent);
@@ -164,17 +164,17 @@ impl ClusterClientState {
                     .as_ref()
                     .map_or(taken.batch_number, |lost| *lost.start());
                 state.lost_batch_numbers =
-                    Some(first..=state.delegations.batch_queue.last_finished_batch_number());
+                    Some(first..=state.delegations.batch_queue.last_answered_or_failed_batch());
                 state.record_lost_changes(error);
             }
         }
-        let ended = state.delegations.batch_queue.last_finished_batch_number();
+        let ended = state.delegations.batch_queue.last_answered_or_failed_batch();
         state
             .delegations
             .change_observer
             .pending_batches_by_number
             .retain(|number, _| *number > ended);
-        state.was_queue_bypassed &=
+        state.has_request_overtaken_changes &=
             !state.delegations.change_observer.pending_batches_by_number.is_empty();
         self.start_change_queue_tasks(&mut state);
         drop(state);
@@ -186,17 +186,21 @@ impl ClusterClientState {
     pub(crate) async fn send_batch(
         &self,
         op: &Op,
-        mut dropped_leases: Vec<(InodeId, u64)>,
+        mut dropped_cache_leases: Vec<(InodeId, u64)>,
     ) -> Result<BatchReply> {
-        dropped_leases.truncate(DROPPED_INODES_PER_MUTATION_MAX);
-        let (mut forgotten, mutation_purpose) = (
-            InvalidatedForMutation { dropped_leases, recall_exemptions: Vec::new() },
+        dropped_cache_leases.truncate(CACHE_DROPS_PER_MUTATION_MAX);
+        let (mut cache_invalidations, mutation_purpose) = (
+            MutationCacheInvalidations {
+                dropped_cache_leases,
+                recall_exempt_inodes_and_epochs: Vec::new(),
+            },
             MutationPurpose::Repeatable,
         );
-        let (mut ticket, mut in_doubt) = (self.allocate_request_sequence(mutation_purpose), None);
+        let (mut sequence_guard, mut unanswered_request) =
+            (self.allocate_request_sequence(mutation_purpose), None);
         loop {
             let (required_session_epoch, deadline) = (None, self.new_call_deadline());
-            let how = SendOptions {
+            let how = MutationSendOptions {
                 mutation_purpose,
                 required_session_epoch,
                 deadline,
@@ -205,11 +209,11 @@ impl ClusterClientState {
             let is_used = || self.weak_self.strong_count() > 1 && !self.session.is_closed();
             match self
                 .retry_mutation_until_final_reply(
-                    &mut ticket,
+                    &mut sequence_guard,
                     op,
                     how,
-                    &mut forgotten,
-                    &mut in_doubt,
+                    &mut cache_invalidations,
+                    &mut unanswered_request,
                 )
                 .await
             {
@@ -258,7 +262,7 @@ pub(crate) fn check_no_changes_dropped(
 /// The background task that gives directory delegations back to the metadata leader when they are
 /// recalled or idle (R161). A delegation is given back through the change queue, behind the changes
 /// in its directory (R162). The task ends when the client has no delegation left.
-async fn return_delegations(shared: Weak<ClusterClientState>) {
+async fn run_delegation_return_loop(shared: Weak<ClusterClientState>) {
     while let Some(shared) = shared.upgrade() {
         let open = {
             let mut state = shared.lock_change_queue();
@@ -269,7 +273,7 @@ async fn return_delegations(shared: Weak<ClusterClientState>) {
             }
             let (held, open) = (
                 state.delegations.delegated_dir_count(),
-                state.delegations.return_due_delegations(Instant::now()),
+                state.delegations.return_due_and_list_blocking_opens(Instant::now()),
             );
             // Giving a delegation back is an entry in the change queue. Send the queue at once if
             // no delegation is left, or if the leader has recalled a delegation and may be waiting.
@@ -283,9 +287,11 @@ async fn return_delegations(shared: Weak<ClusterClientState>) {
             open
         };
         let take = async |(dir, file)| {
-            let taken = shared.metadata_cache.acquire_remote_handles(file).await;
+            let taken = shared.metadata_cache.acquire_leader_handles(file).await;
             match &taken {
-                Ok(()) => shared.lock_change_queue().delegations.untrack_handleless_file(dir, file),
+                Ok(()) => {
+                    shared.lock_change_queue().delegations.untrack_open_unknown_to_leader(dir, file)
+                }
                 Err(error) => tracing::debug!(%file, %error, "a new file has no handle yet"),
             }
             taken.is_ok()

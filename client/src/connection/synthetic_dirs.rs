@@ -26,13 +26,13 @@ use std::time::{Duration, Instant};
 pub(crate) const TOKEN_RIGHTS_CACHE_TTL: Duration = Duration::from_secs(1);
 /// Maximum number of cached root directories of volumes and jobs. When it is reached, all cached
 /// entries are dropped.
-const VOLUME_ROOTS_MAX: usize = 16_384;
+const CACHED_VOLUME_ROOTS_MAX: usize = 16_384;
 /// The base timestamp of synthetic directories, which exist only in this client: 2026-01-01
-/// 00:00:00 UTC. `synthetic_dir_attr` adds a fraction of a second that encodes the cluster's id, so
-/// that `ebb job` can tell the mounts of two clusters apart.
-const SYNTHETIC_DIR_TIMESTAMP: UnixNanos = UnixNanos(1_767_225_600_000_000_000);
+/// 00:00:00 UTC. `synthetic_ancestor_attr` adds a fraction of a second that encodes the cluster's
+/// id, so that `ebb job` can tell the mounts of two clusters apart.
+const SYNTHETIC_ANCESTOR_TIMESTAMP: UnixNanos = UnixNanos(1_767_225_600_000_000_000);
 
-struct SyntheticDirsState {
+struct SyntheticAncestorDirsState {
     token_rights: Arc<TokenRights>,
     token_rights_fetched_at: Instant,
     /// The path of each synthetic directory. These directories exist only in this client. They
@@ -50,7 +50,7 @@ struct SyntheticDirsState {
 /// The directories that the client makes up locally if it uses a user's token. The token gives
 /// access only to certain directory trees (volumes), and these directories stand in for the
 /// ancestors of those trees.
-pub(crate) struct SyntheticDirs(Mutex<SyntheticDirsState>);
+pub(crate) struct SyntheticAncestorDirs(Mutex<SyntheticAncestorDirsState>);
 
 /// Whether an inode number can belong to a directory that the client has made up locally. Such
 /// numbers have zero upper bits. In each real inode except the root, the upper bits hold the
@@ -63,17 +63,17 @@ fn join(dir: &str, name: &str) -> String {
     if dir.is_empty() { name.to_owned() } else { format!("{dir}/{name}") }
 }
 
-fn is_synthetic_dir_path(rights: &TokenRights, path: &str) -> bool {
+fn is_synthetic_ancestor_path(rights: &TokenRights, path: &str) -> bool {
     let leads_to_jobs = rights.own_jobs_right.is_some() && [".ebb", JOBS_PATH].contains(&path);
     path.is_empty() || leads_to_jobs || !rights.visible_names_in_dir(path).is_empty()
 }
 
-impl SyntheticDirs {
+impl SyntheticAncestorDirs {
     pub(crate) fn new(rights: TokenRights) -> Self {
         let (rights, token_rights_fetched_at) = (Arc::new(rights), Instant::now());
         let (dir_paths_by_inode, volume_roots_by_path, parent_dir_by_volume_root) =
             Default::default();
-        let state = SyntheticDirsState {
+        let state = SyntheticAncestorDirsState {
             token_rights: Arc::clone(&rights),
             token_rights_fetched_at,
             dir_paths_by_inode,
@@ -86,7 +86,7 @@ impl SyntheticDirs {
         // without a new lookup.
         let mut paths = vec![String::new(), ".ebb".into(), JOBS_PATH.into()];
         while let Some(path) = paths.pop() {
-            if is_synthetic_dir_path(&rights, &path) {
+            if is_synthetic_ancestor_path(&rights, &path) {
                 synthetic.inode_for_path(&path);
                 paths.extend(
                     rights.visible_names_in_dir(&path).iter().map(|name| join(&path, name)),
@@ -96,7 +96,7 @@ impl SyntheticDirs {
         synthetic
     }
 
-    fn lock_state(&self) -> MutexGuard<'_, SyntheticDirsState> {
+    fn lock_state(&self) -> MutexGuard<'_, SyntheticAncestorDirsState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -127,13 +127,13 @@ impl SyntheticDirs {
 
     /// Finds the volume that contains `path`. Returns the inode of the volume's root directory, and
     /// the number of path components up to it. `None` if that inode isn't cached.
-    pub(crate) fn cached_volume_root_and_depth(
+    pub(crate) fn cached_volume_root_on_path(
         &self,
         path: &[EntryName],
     ) -> Option<(InodeId, usize)> {
         let text = String::from_utf8(path.join(&b'/')).ok()?;
         let state = self.lock_state();
-        let volume = &state.token_rights.volume_at(&text)?.path;
+        let volume = &state.token_rights.volume_containing_path(&text)?.path;
         Some((*state.volume_roots_by_path.get(volume)?, volume.split('/').count()))
     }
 
@@ -163,12 +163,12 @@ impl SyntheticDirs {
 impl ClusterClientState {
     async fn cached_or_fetched_token_rights(
         &self,
-        synthetic: &SyntheticDirs,
+        synthetic: &SyntheticAncestorDirs,
         age_max: Duration,
     ) -> Result<Arc<TokenRights>> {
         if synthetic.lock_state().token_rights_fetched_at.elapsed() >= age_max {
             let QueryReply::Rights(rights) =
-                self.query_in_session(SessionId(0), Query::Rights(None)).await?
+                self.query_leader_uncached(SessionId(0), Query::Rights(None)).await?
             else {
                 return Err(ClientError::Metadata("no rights in the reply".into()));
             };
@@ -184,11 +184,12 @@ impl ClusterClientState {
 
     /// Builds the attributes of the synthetic directory at `path`. The directory exists only in
     /// this client, so the metadata leader has no attributes for it.
-    fn synthetic_dir_attr(&self, synthetic: &SyntheticDirs, path: &str) -> Attr {
+    fn synthetic_ancestor_attr(&self, synthetic: &SyntheticAncestorDirs, path: &str) -> Attr {
         // The directory's times encode the cluster's id, so that `ebb job` can tell the mounts of
         // two clusters apart.
         let time = UnixNanos(
-            SYNTHETIC_DIR_TIMESTAMP.0 + (self.map.get().cluster.0 % 1_000_000_000) as i64,
+            SYNTHETIC_ANCESTOR_TIMESTAMP.0
+                + (self.cluster_map_cache.get().cluster.0 % 1_000_000_000) as i64,
         );
         let blank = Attr::blank(synthetic.inode_for_path(path), FileKind::Directory);
         // An `nlink` of 1 tells `find` and `du` that the number of subdirectories is unknown.
@@ -198,9 +199,9 @@ impl ClusterClientState {
     /// Answers a query about a synthetic directory, which exists only in this client. Returns
     /// `None` if the query is about a real inode, and must go to the metadata leader.
     #[boxed]
-    pub(crate) async fn query_synthetic_dir(
+    pub(crate) async fn query_synthetic_ancestor(
         &self,
-        synthetic: &SyntheticDirs,
+        synthetic: &SyntheticAncestorDirs,
         query: &Query,
     ) -> Result<Option<QueryReply>> {
         let inode = match query {
@@ -209,9 +210,8 @@ impl ClusterClientState {
                     { synthetic.lock_state().parent_dir_by_volume_root.get(dir).copied() } =>
             {
                 let parent = synthetic.path_of_inode(parent);
-                return Ok(
-                    parent.map(|path| QueryReply::Attr(self.synthetic_dir_attr(synthetic, &path)))
-                );
+                return Ok(parent
+                    .map(|path| QueryReply::Attr(self.synthetic_ancestor_attr(synthetic, &path))));
             }
             query => match query.required_rights() {
                 Some(ebb_metaplane_protocol::rights::RequiredRight::Inode(inode, _))
@@ -224,47 +224,47 @@ impl ClusterClientState {
         };
         let rights = self.cached_or_fetched_token_rights(synthetic, TOKEN_RIGHTS_CACHE_TTL).await?;
         let Some(dir) = synthetic.path_of_inode(inode) else { return Ok(None) };
-        if !is_synthetic_dir_path(&rights, &dir) {
+        if !is_synthetic_ancestor_path(&rights, &dir) {
             return Err(FsError::Stale.into());
         }
         Ok(Some(match query {
             Query::Lookup { name, .. } | Query::FetchName { name, .. } => {
                 let name = str::from_utf8(name).map_err(|_| FsError::NotFound)?;
                 QueryReply::Attr(
-                    self.lookup_in_synthetic_dir(synthetic, &rights, &dir, name).await?,
+                    self.lookup_in_synthetic_ancestor(synthetic, &rights, &dir, name).await?,
                 )
             }
             Query::ReadDir { after, limit, .. } | Query::ReadNames { after, limit, .. } => {
-                self.list_synthetic_dir(synthetic, &rights, &dir, after, *limit).await?
+                self.list_synthetic_ancestor(synthetic, &rights, &dir, after, *limit).await?
             }
             Query::Parent(_) => {
                 let parent = dir.rsplit_once('/').map_or("", |(parent, _)| parent);
-                QueryReply::Attr(self.synthetic_dir_attr(synthetic, parent))
+                QueryReply::Attr(self.synthetic_ancestor_attr(synthetic, parent))
             }
             Query::Xattrs(_) => QueryReply::Xattrs(Vec::new()),
             Query::IsWriteThrough(_) => QueryReply::IsWriteThrough(false),
             Query::ReadLink(_) => return Err(FsError::Invalid("not a symbolic link".into()).into()),
             Query::Locked(..) | Query::AnnounceClose(_) => QueryReply::Locked(None),
             Query::Fetch(..) => return Err(FsError::IsDirectory.into()),
-            _ => QueryReply::Attr(self.synthetic_dir_attr(synthetic, &dir)),
+            _ => QueryReply::Attr(self.synthetic_ancestor_attr(synthetic, &dir)),
         }))
     }
 
     /// Looks up `name` in `dir`, a synthetic directory that exists only in this client. The entry
     /// is either another synthetic directory, or the real root of a directory tree that the user
     /// may access.
-    async fn lookup_in_synthetic_dir(
+    async fn lookup_in_synthetic_ancestor(
         &self,
-        synthetic: &SyntheticDirs,
+        synthetic: &SyntheticAncestorDirs,
         rights: &TokenRights,
         dir: &str,
         name: &str,
     ) -> Result<Attr> {
         let path = join(dir, name);
-        if is_synthetic_dir_path(rights, &path) {
-            return Ok(self.synthetic_dir_attr(synthetic, &path));
+        if is_synthetic_ancestor_path(rights, &path) {
+            return Ok(self.synthetic_ancestor_attr(synthetic, &path));
         }
-        if dir != JOBS_PATH && rights.volume_at(&path).is_none() {
+        if dir != JOBS_PATH && rights.volume_containing_path(&path).is_none() {
             return Err(FsError::NotFound.into());
         }
         // The root directory of a volume is never renamed, so its cached inode can be used. The
@@ -277,17 +277,19 @@ impl ClusterClientState {
             .copied()
             .filter(|_| dir != JOBS_PATH);
         if let Some(inode) = known
-            && let Ok(QueryReply::Attr(attr)) = self.query_leader(Query::GetAttr(inode)).await
+            && let Ok(QueryReply::Attr(attr)) =
+                self.query_cache_or_leader(Query::GetAttr(inode)).await
         {
             return Ok(attr);
         }
         let names = path.split('/').map(|name| name.as_bytes().to_vec()).collect();
-        let QueryReply::Attr(attr) = self.query_leader(Query::Resolve { path: names }).await?
+        let QueryReply::Attr(attr) =
+            self.query_cache_or_leader(Query::Resolve { path: names }).await?
         else {
             return Err(ClientError::Metadata("no attributes in the reply".into()));
         };
         let (parent, mut state) = (synthetic.inode_for_path(dir), synthetic.lock_state());
-        if state.parent_dir_by_volume_root.len() >= VOLUME_ROOTS_MAX {
+        if state.parent_dir_by_volume_root.len() >= CACHED_VOLUME_ROOTS_MAX {
             (state.volume_roots_by_path, state.parent_dir_by_volume_root) = Default::default();
         }
         state.volume_roots_by_path.insert(path, attr.inode);
@@ -295,9 +297,9 @@ impl ClusterClientState {
         Ok(attr)
     }
 
-    async fn list_synthetic_dir(
+    async fn list_synthetic_ancestor(
         &self,
-        synthetic: &SyntheticDirs,
+        synthetic: &SyntheticAncestorDirs,
         rights: &TokenRights,
         dir: &str,
         after: &[u8],
@@ -305,8 +307,8 @@ impl ClusterClientState {
     ) -> Result<QueryReply> {
         let mut names: Vec<String> = match dir {
             ".ebb" => vec!["jobs".into()],
-            JOBS_PATH => match self.query_leader(Query::Jobs).await? {
-                QueryReply::Jobs(jobs) => jobs.iter().map(|job| job.name()).collect(),
+            JOBS_PATH => match self.query_cache_or_leader(Query::Jobs).await? {
+                QueryReply::Jobs(jobs) => jobs.iter().map(|job| job.dir_name()).collect(),
                 _ => Vec::new(),
             },
             _ => rights.visible_names_in_dir(dir).into_iter().map(str::to_owned).collect(),
@@ -317,7 +319,7 @@ impl ClusterClientState {
             if entries.len() >= limit.max(1) as usize {
                 return Ok(QueryReply::Page { entries, end: false });
             }
-            match self.lookup_in_synthetic_dir(synthetic, rights, dir, &name).await {
+            match self.lookup_in_synthetic_ancestor(synthetic, rights, dir, &name).await {
                 Ok(attr) => {
                     entries.push(DirEntry {
                         name: name.into(),
@@ -329,7 +331,7 @@ impl ClusterClientState {
                 // synthetic directory `dir` exists only while the user may access something below
                 // it. Fetch the access token's rights again, to check that this is still so.
                 Err(ClientError::Fs(FsError::NotFound)) => {
-                    if !is_synthetic_dir_path(
+                    if !is_synthetic_ancestor_path(
                         &*self.cached_or_fetched_token_rights(synthetic, Duration::ZERO).await?,
                         dir,
                     ) {

@@ -3,7 +3,7 @@
 //! (docs/change/PROTOCOL-CLIENTS.md, R52).
 
 use crate::connection::cluster::ClusterClientState;
-use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, WatchReply};
+use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, RecallWatchReply};
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
 use ebb_rpc::RpcError;
 use std::sync::atomic::Ordering::Relaxed;
@@ -21,23 +21,23 @@ const REFUSED_HANDSHAKE_PAUSE: Duration = Duration::from_secs(1);
 /// Renews the session and the leases until the client ends. For that, the client always has one
 /// long poll (a watch call) waiting at the leader of each metadata shard. The leader replies when
 /// it recalls a lease, or else after a while.
-pub(crate) async fn run_watch_loop(shared: Weak<ClusterClientState>) {
+pub(crate) async fn run_lease_watch_loop(shared: Weak<ClusterClientState>) {
     // The tasks for the other metadata shards. They are aborted when this function ends.
     let mut others = JoinSet::new();
     let (mut watched_shards, mut saved, mut last_reply_at) = (1, Vec::new(), Instant::now());
     loop {
         let Some(strong) = shared.upgrade() else { return };
-        let shards = strong.meta.shard_count();
+        let shards = strong.meta_client.shard_count();
         for shard in watched_shards..shards {
-            others.spawn(run_watch_loop_for_shard(Weak::clone(&shared), shard));
+            others.spawn(run_shard_lease_watch_loop(Weak::clone(&shared), shard));
         }
         watched_shards = watched_shards.max(shards);
-        let addresses = strong.meta.known_addresses();
+        let addresses = strong.meta_client.known_addresses();
         if addresses != saved {
             // The list of metadata servers has changed. Save it in the mount's crash recovery
             // journal, so that a process that replaces this one after a crash can reach the current
             // servers.
-            strong.session.save_to_journal(&strong.meta);
+            strong.session.save_to_journal(&strong.meta_client);
             saved = addresses;
         }
         if !try_send_watch_call(&strong, 0, &mut last_reply_at).await {
@@ -47,13 +47,13 @@ pub(crate) async fn run_watch_loop(shared: Weak<ClusterClientState>) {
     }
 }
 
-async fn run_watch_loop_for_shard(shared: Weak<ClusterClientState>, shard: u8) {
+async fn run_shard_lease_watch_loop(shared: Weak<ClusterClientState>, shard: u8) {
     let mut last_reply_at = Instant::now();
     loop {
         let Some(shared) = shared.upgrade() else { return };
         // After a restart the cluster may have fewer metadata shards. The task of a missing shard
         // only sleeps.
-        let is_there = shard < shared.meta.shard_count();
+        let is_there = shard < shared.meta_client.shard_count();
         if !is_there || !try_send_watch_call(&shared, shard, &mut last_reply_at).await {
             drop(shared);
             tokio::time::sleep(WATCH_RETRY_DELAY).await;
@@ -87,16 +87,16 @@ async fn try_send_watch_call(
     // to TTL / 3.
     let third = shared.session.ttl() / 3;
     let timeout = if last_reply_at.elapsed() < third { CACHE_LEASE_DURATION } else { third };
-    let answer = shared.meta.client_for_shard(shard).call(&request, timeout).await;
+    let answer = shared.meta_client.client_for_shard(shard).call(&request, timeout).await;
     match answer {
         Ok(Response::Session(Ok(_))) => *last_reply_at = Instant::now(),
-        _ => shared.metadata_cache.requeue_returned_open_leases(&watch),
+        _ => shared.metadata_cache.requeue_unacked_lease_returns(&watch),
     }
     match answer {
         Ok(Response::Session(Ok(SessionReply::Watch(answer)))) => {
             if shared.session.id_and_epoch().1 == epoch {
                 shared.metadata_cache.handle_watch_reply(shard, &watch, sent, &answer);
-                if !shared.metadata_cache.is_restoring_open_files() {
+                if !shared.metadata_cache.is_takeover_restoring_files() {
                     shared
                         .request_counters
                         .delegation_recalls
@@ -104,12 +104,12 @@ async fn try_send_watch_call(
                     shared.handle_delegation_recalls(shard, &answer.recalled_delegations);
                     shared
                         .metadata_cache
-                        .spawn_open_lease_return(&answer.recalled_open_leases, answer.cache_epoch);
+                        .spawn_lease_return_task(&answer.recalled_open_leases, answer.cache_epoch);
                 } else if !answer.recalled_open_leases.is_empty() {
                     tokio::time::sleep(WATCH_RETRY_DELAY).await;
                 }
             }
-            let WatchReply { cache_epoch, cache_lease_ms, .. } = answer;
+            let RecallWatchReply { cache_epoch, cache_lease_ms, .. } = answer;
             cache_epoch != 0 && cache_lease_ms != 0
         }
         Ok(Response::Session(Err(FsError::SessionExpired))) => {

@@ -5,7 +5,7 @@
 //! If a change might fail, the caller is told to send it to the leader, which decides.
 
 use super::{
-    CachedInode, ClockReadings, DelegatedDir, DelegationTable, QueuedChangeObserver,
+    CachedInode, DelegatedDir, DelegationTable, MonotonicAndWallTime, QueuedChangeObserver,
     S3_REVALIDATION_INTERVAL,
 };
 use ebb_dataplane_protocol::{ContentId, Generation, InlineData, InodeId, Lineage, NAME_BYTES_MAX};
@@ -13,7 +13,7 @@ use ebb_metaplane_protocol::attr::{
     Attr, FileKind, SetAttr, TimeChange, UnixNanos, inherited_mode_and_gid,
 };
 use ebb_metaplane_protocol::batch::{
-    DelegatedChange, DelegatedChangeKind, DelegatedInodeAttrs, non_memory_pool_and_shard,
+    DelegatedChange, DelegatedChangeKind, DelegatedInodeAttrs, device_pg_pool_and_shard_bits,
 };
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::query::AttrCompleteness;
@@ -25,11 +25,11 @@ const DELEGATED_DIRS_MAX: usize = 8_192;
 const DELEGATED_NAMES_TOTAL_MAX: usize = 1_000_000;
 /// Maximum number of inodes with cached attributes. At the limit, the attributes of closed files
 /// are dropped.
-const CACHED_INODES_MAX: usize = 65_536;
+const DELEGATED_CACHED_INODES_MAX: usize = 65_536;
 /// Maximum number of files in one delegated directory that this client has created locally and
 /// still has open. The metadata leader doesn't know of these opens, and must be told of each before
 /// the delegation is given back.
-const HANDLELESS_OPENS_PER_DIR_MAX: usize = 64;
+const OPENS_UNKNOWN_TO_LEADER_PER_DIR_MAX: usize = 64;
 /// Maximum length in bytes of the target of a symbolic link that the client creates locally in a
 /// delegated directory. A link with a longer target is created by the metadata leader.
 const SYMLINK_TARGET_BYTES_MAX: usize = 1_024;
@@ -40,12 +40,12 @@ const SYMLINK_TARGET_BYTES_MAX: usize = 1_024;
 pub enum QueueChangeOutcome {
     /// The metadata change was made locally, and is queued for the leader. The `Attr` belongs to
     /// the inode that was created, changed or removed.
-    Made(Attr),
+    Queued(Attr),
     /// The change can't be queued yet. Try again when the metadata leader has answered the change
     /// batch with this number.
-    After(u64),
+    RetryAfterBatch(u64),
     /// The change can't be queued. The caller must send it to the metadata leader directly.
-    Ask,
+    SendToLeader,
 }
 
 /// The description of an inode that is to be created in a delegated directory.
@@ -137,8 +137,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// wall-clock time, corrected if it differs from the metadata leader's clock. The client
     /// estimates an earliest and a latest value for the leader's clock from the last reply, and
     /// clamps its own time to that range.
-    fn timestamp_for_change(&self, now: ClockReadings) -> UnixNanos {
-        let Some((leader, sent, received)) = self.leader_clock_sample else {
+    fn timestamp_for_change(&self, now: MonotonicAndWallTime) -> UnixNanos {
+        let Some((leader, sent, received)) = self.leader_time_with_sent_and_reply_at else {
             return now.wall_clock;
         };
         let since = |then| now.monotonic.saturating_duration_since(then).as_nanos() as i64;
@@ -155,16 +155,18 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// and queue it. Otherwise returns what the caller must do instead: wait for a change batch, or
     /// send the change to the metadata leader directly.
     fn outcome_if_cannot_queue(&self, dir: InodeId) -> Option<QueueChangeOutcome> {
-        match (self.delegated_dirs.get(&dir), self.delegation_request_batch_number) {
+        match (self.delegated_dirs.get(&dir), self.batch_requesting_delegations) {
             (None | Some(DelegatedDir { is_being_returned: true, .. }), _) => {
-                Some(QueueChangeOutcome::Ask)
+                Some(QueueChangeOutcome::SendToLeader)
             }
             // The client has asked the leader for more delegations, and awaits the reply. The reply
             // may bring a new listing of this directory, which replaces the local entries. A change
             // made now would be missing from that listing, so the change must wait.
-            (_, Some(batch)) => Some(QueueChangeOutcome::After(batch)),
+            (_, Some(batch)) => Some(QueueChangeOutcome::RetryAfterBatch(batch)),
             _ => self.batch_queue.is_full().then(|| {
-                QueueChangeOutcome::After(self.batch_queue.last_finished_batch_number() + 1)
+                QueueChangeOutcome::RetryAfterBatch(
+                    self.batch_queue.last_answered_or_failed_batch() + 1,
+                )
             }),
         }
     }
@@ -178,10 +180,13 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         let mut next = Some(change.dir);
         while let Some(held) = next.and_then(|dir| self.delegated_dirs.get_mut(&dir)) {
             held.last_used_at = now;
-            next = self.cached_inodes.get(&held.attr.inode).map(|node| node.parent_dir);
+            next = self
+                .cached_inodes
+                .get(&held.attr.inode)
+                .map(|cached_inode| cached_inode.parent_dir);
         }
-        self.idle_timer_instants = Some((now, now));
-        self.enqueue_in_delegation_shard(change);
+        self.last_activity_and_idle_check_at = Some((now, now));
+        self.enqueue_in_shard_of_delegations(change);
     }
 
     /// Tries to create a file, a directory or a symbolic link locally in the delegated directory
@@ -191,7 +196,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         dir: InodeId,
         name: &[u8],
         new: NewInodeSpec<'_>,
-        now: ClockReadings,
+        now: MonotonicAndWallTime,
     ) -> QueueChangeOutcome {
         if let Some(outcome) = self.outcome_if_cannot_queue(dir) {
             return outcome;
@@ -200,30 +205,33 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             (self.timestamp_for_change(now), self.has_room_for_more_entries());
         let (is_dir, kind) = (new.kind == FileKind::Directory, new.kind);
         let fits = |held: &&mut DelegatedDir| {
-            name.len() < held.s3_key_headroom_bytes
-                && held.handleless_open_files.len() < HANDLELESS_OPENS_PER_DIR_MAX
+            name.len() < held.s3_key_length_left_bytes
+                && held.opens_unknown_to_leader.len() < OPENS_UNKNOWN_TO_LEADER_PER_DIR_MAX
                 && !held.entries.contains_key(name)
         };
         let is_valid = has_capacity && is_valid_entry_name(name) && new.is_valid();
         let Some(held) = self.delegated_dirs.get_mut(&dir).filter(|held| is_valid && fits(held))
         else {
-            return QueueChangeOutcome::Ask;
+            return QueueChangeOutcome::SendToLeader;
         };
         let shard_state = &mut self.shard_state;
         let Some(number) = shard_state.reserved_inodes.first() else {
-            let next = self.batch_queue.last_finished_batch_number() + 1;
+            let next = self.batch_queue.last_answered_or_failed_batch() + 1;
             return if next <= self.batch_queue.last_created_batch_number() {
-                QueueChangeOutcome::After(next)
+                QueueChangeOutcome::RetryAfterBatch(next)
             } else {
-                QueueChangeOutcome::Ask
+                QueueChangeOutcome::SendToLeader
             };
         };
         shard_state.next_inode_number = number + 1;
         shard_state.reserved_inodes.discard_numbers_below(shard_state.next_inode_number);
         let avoids_memory = self.is_memory_node_space_low && kind == FileKind::File;
-        let origin =
-            if avoids_memory { non_memory_pool_and_shard(dir) } else { dir.pool_and_shard() };
-        let inode = InodeId(number).with_pool_and_shard(origin);
+        let origin = if avoids_memory {
+            device_pg_pool_and_shard_bits(dir)
+        } else {
+            dir.pg_pool_and_shard_bits()
+        };
+        let inode = InodeId(number).with_pg_pool_and_shard_bits(origin);
         let (attr, at) = (
             new.initial_attr(inode, &held.attr, time),
             held.update_times_and_nlink(time, is_dir.into()),
@@ -239,11 +247,11 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         {
             held.revalidated_at = held.revalidated_at.max(now.monotonic);
         }
-        held.handleless_open_files.extend(awaits_inline_data.then(|| (inode, name.to_vec())));
+        held.opens_unknown_to_leader.extend(awaits_inline_data.then(|| (inode, name.to_vec())));
         if is_dir {
             let below = DelegatedDir::new(
                 attr.clone(),
-                held.s3_key_headroom_bytes - name.len() - 1,
+                held.s3_key_length_left_bytes - name.len() - 1,
                 now.monotonic,
             );
             self.delegated_dirs.insert(inode, below);
@@ -267,16 +275,16 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             inline_data,
         };
         self.queue_change(DelegatedChange { dir, inode, kind: act }, now.monotonic);
-        QueueChangeOutcome::Made(attr)
+        QueueChangeOutcome::Queued(attr)
     }
 
-    pub(super) fn cache_inode(&mut self, node: CachedInode) {
-        if self.cached_inodes.len() >= CACHED_INODES_MAX {
-            self.cached_inodes.retain(|inode, node| {
-                node.awaits_inline_data || self.delegated_dirs.contains_key(inode)
+    pub(super) fn cache_inode(&mut self, cached_inode: CachedInode) {
+        if self.cached_inodes.len() >= DELEGATED_CACHED_INODES_MAX {
+            self.cached_inodes.retain(|inode, cached_inode| {
+                cached_inode.awaits_inline_data || self.delegated_dirs.contains_key(inode)
             });
         }
-        self.cached_inodes.insert(node.attr.inode, node);
+        self.cached_inodes.insert(cached_inode.attr.inode, cached_inode);
     }
 
     /// Handles a chmod, chown or utimes of an inode in a delegated directory. If possible, applies
@@ -286,11 +294,11 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         &mut self,
         inode: InodeId,
         attr_changes: &SetAttr,
-        now: ClockReadings,
+        now: MonotonicAndWallTime,
     ) -> QueueChangeOutcome {
         let is_change = attr_changes.size.is_none() && *attr_changes != SetAttr::default();
         let Some(old) = self.attr(inode, now.monotonic).filter(|_| is_change) else {
-            return QueueChangeOutcome::Ask;
+            return QueueChangeOutcome::SendToLeader;
         };
         let ctime = self.timestamp_for_change(now);
         let time = |change| if let TimeChange::At(at) = change { at } else { ctime };
@@ -309,7 +317,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// be queued as inline data. Inline data is a small file's bytes, sent to the metadata plane
     /// instead of to the data nodes.
     pub fn awaits_inline_data(&self, file: InodeId) -> bool {
-        self.cached_inodes.get(&file).is_some_and(|node| node.awaits_inline_data)
+        self.cached_inodes.get(&file).is_some_and(|cached_inode| cached_inode.awaits_inline_data)
     }
 
     /// Adds the attributes and the content of a small new file to the queue of changes for the
@@ -323,14 +331,14 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         file: InodeId,
         stat: DelegatedInodeAttrs,
         inline_data: impl FnOnce() -> Option<InlineData>,
-        now: ClockReadings,
+        now: MonotonicAndWallTime,
     ) -> QueueChangeOutcome {
         let stat =
             DelegatedInodeAttrs { ctime: stat.ctime.min(self.timestamp_for_change(now)), ..stat };
         if self.awaits_inline_data(file) {
             self.try_queue_attr_change(file, stat, inline_data, now)
         } else {
-            QueueChangeOutcome::Ask
+            QueueChangeOutcome::SendToLeader
         }
     }
 
@@ -339,20 +347,24 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         inode: InodeId,
         stat: DelegatedInodeAttrs,
         inline_data: impl FnOnce() -> Option<InlineData>,
-        now: ClockReadings,
+        now: MonotonicAndWallTime,
     ) -> QueueChangeOutcome {
-        let Some(dir) = self.cached_inodes.get(&inode).map(|node| node.parent_dir) else {
-            return QueueChangeOutcome::Ask;
+        let Some(dir) = self.cached_inodes.get(&inode).map(|cached_inode| cached_inode.parent_dir)
+        else {
+            return QueueChangeOutcome::SendToLeader;
         };
         let own = || self.outcome_if_cannot_queue(inode).filter(|_| self.is_dir_delegated(inode));
         if let Some(outcome) = self.outcome_if_cannot_queue(dir).or_else(own) {
             return outcome;
         }
-        let (Some(node), inline_data) = (self.cached_inodes.get_mut(&inode), inline_data()) else {
-            return QueueChangeOutcome::Ask;
+        let (Some(cached_inode), inline_data) = (self.cached_inodes.get_mut(&inode), inline_data())
+        else {
+            return QueueChangeOutcome::SendToLeader;
         };
-        let attr =
-            self.delegated_dirs.get_mut(&inode).map_or(&mut node.attr, |held| &mut held.attr);
+        let attr = self
+            .delegated_dirs
+            .get_mut(&inode)
+            .map_or(&mut cached_inode.attr, |held| &mut held.attr);
         (attr.mode, attr.uid, attr.gid) = (stat.mode, stat.uid, stat.gid);
         (attr.atime, attr.mtime, attr.is_dirty) = (stat.atime, stat.mtime, true);
         attr.is_dir_without_s3_marker = false;
@@ -367,7 +379,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         if let Some(inline_data) = &inline_data {
             attr.size = inline_data.0.len() as u64;
             attr.etag = Etag::default().derive_after_write(inode, attr.ctime);
-            (node.awaits_inline_data, node.cached_at) = (false, now.monotonic);
+            (cached_inode.awaits_inline_data, cached_inode.cached_at) = (false, now.monotonic);
         }
         let attr = attr.clone();
         let kind = DelegatedChangeKind::Set {
@@ -376,7 +388,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             inline_data,
         };
         self.queue_change(DelegatedChange { dir, inode, kind }, now.monotonic);
-        QueueChangeOutcome::Made(attr)
+        QueueChangeOutcome::Queued(attr)
     }
 
     /// Tries to remove an entry of a delegated directory locally, and to queue the removal for the
@@ -390,12 +402,12 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         name: &[u8],
         is_dir: bool,
         is_open: impl FnOnce(InodeId) -> bool,
-        now: ClockReadings,
+        now: MonotonicAndWallTime,
     ) -> QueueChangeOutcome {
         if let Some(outcome) = self.outcome_if_cannot_queue(dir) {
             return outcome;
         }
-        let may_go = |attr: &&Attr| match attr.kind {
+        let is_removable = |attr: &&Attr| match attr.kind {
             _ if self.is_s3_delete_denied && !attr.is_in_job_dir => false,
             FileKind::Directory => {
                 is_dir
@@ -406,16 +418,18 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             }
             _ => !is_dir && !is_open(attr.inode),
         };
-        let node = self
+        let cached_inode = self
             .lookup_if_known(dir, name, now.monotonic)
             .and_then(|inode| self.cached_inodes.get(&inode?));
-        let (attr, time) =
-            (node.map(|node| &node.attr).filter(may_go).cloned(), self.timestamp_for_change(now));
+        let (attr, time) = (
+            cached_inode.map(|cached_inode| &cached_inode.attr).filter(is_removable).cloned(),
+            self.timestamp_for_change(now),
+        );
         let (Some(attr), Some(held)) = (attr, self.delegated_dirs.get_mut(&dir)) else {
-            return QueueChangeOutcome::Ask;
+            return QueueChangeOutcome::SendToLeader;
         };
         held.entries.remove(name);
-        held.expected_rmdir_count += usize::from(is_dir);
+        held.predicted_subdir_removal_count += usize::from(is_dir);
         let at = held.update_times_and_nlink(time, -i32::from(is_dir));
         self.total_dir_entry_count -= 1;
         self.cached_inodes.remove(&attr.inode);
@@ -423,6 +437,6 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         let kind =
             DelegatedChangeKind::Remove { name: name.to_vec(), at, lineage: attr.object_lineage };
         self.queue_change(DelegatedChange { dir, inode: attr.inode, kind }, now.monotonic);
-        QueueChangeOutcome::Made(attr)
+        QueueChangeOutcome::Queued(attr)
     }
 }

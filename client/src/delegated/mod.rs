@@ -24,7 +24,7 @@ mod queue;
 mod tests;
 
 pub use decide::{NewInodeSpec, QueueChangeOutcome};
-pub use policy::{DELEGATION_IDLE_TIMEOUT, IDLE_TIMER_PAUSE_MAX};
+pub use policy::{DELEGATION_IDLE_TIMEOUT, DELEGATION_IDLE_TIMER_PAUSE_MAX};
 pub use queue::ChangeBatchQueue;
 
 use ebb_dataplane_protocol::hash::HashMap;
@@ -50,7 +50,7 @@ pub const KERNEL_CACHE_TTL: Duration = KERNEL_CACHE_GRACE_PERIOD_MAX;
 
 /// The current time on both clocks of the client: the monotonic clock and the wall clock.
 #[derive(Clone, Copy, Debug)]
-pub struct ClockReadings {
+pub struct MonotonicAndWallTime {
     /// The current time on the monotonic clock.
     pub monotonic: Instant,
     /// The wall-clock time.
@@ -100,10 +100,10 @@ struct DelegatedDir {
     /// The files that this client has created locally in this directory and still has open, with
     /// their names. The metadata leader may not know of these opens, so each file needs a handle
     /// there before the delegation is given back.
-    handleless_open_files: BTreeMap<InodeId, EntryName>,
+    opens_unknown_to_leader: BTreeMap<InodeId, EntryName>,
     /// The number of bytes of S3's key length limit that are left for a path below this directory.
     /// A file's path is its S3 key, so the client creates a name locally only if the name fits.
-    s3_key_headroom_bytes: usize,
+    s3_key_length_left_bytes: usize,
     listed_at: Instant,
     /// When the client last asked the leader for this directory's listing.
     listing_requested_at: Instant,
@@ -123,7 +123,7 @@ struct DelegatedDir {
     kernel_cache_expiries: VecDeque<(Instant, InodeId)>,
     /// The number of this directory's subdirectories that a running `rm -r` is expected to remove
     /// next. The client asks for up to that many delegations in advance.
-    expected_rmdir_count: usize,
+    predicted_subdir_removal_count: usize,
     /// Whether the client is about to give this directory's delegation back to the metadata leader.
     /// From then on, the client makes no more local changes in the directory.
     is_being_returned: bool,
@@ -160,7 +160,7 @@ struct PendingMutation {
     affected_dir_entries: Vec<(InodeId, EntryName)>,
     affected_inode: Option<InodeId>,
     is_rename: bool,
-    has_ended: bool,
+    is_answered_or_given_up: bool,
 }
 
 /// The directories that the metadata leader has delegated to this client for exclusive use, and the
@@ -181,11 +181,11 @@ pub struct DelegationTable<O = ()> {
     /// The mutations that this client is sending directly to the metadata leader, by number. A
     /// newly delegated directory arrives with a listing, which may miss the effect of a mutation.
     /// So while a request for delegations is unanswered, finished mutations stay here, too.
-    pending_mutations_by_number: BTreeMap<u64, PendingMutation>,
-    last_mutation_number: u64,
+    pending_mutations_by_local_id: BTreeMap<u64, PendingMutation>,
+    last_local_mutation_id: u64,
     /// While the client waits for the metadata leader to grant directory delegations: the number of
     /// the change batch that carries this request.
-    delegation_request_batch_number: Option<u64>,
+    batch_requesting_delegations: Option<u64>,
     /// Whether the client has postponed giving a delegation back. No delegation is given back while
     /// a request for more delegations is unanswered. While this flag is set, the client makes no
     /// new such request, so that it can't postpone the return for ever.
@@ -193,7 +193,7 @@ pub struct DelegationTable<O = ()> {
     /// For each directory that is not delegated to this client: how many changes this client has
     /// made there in a row, and the time of the last change. After enough changes, the client asks
     /// for the directory's delegation.
-    change_streak_by_dir: HashMap<InodeId, (u32, Instant)>,
+    consecutive_changes_by_dir: HashMap<InodeId, (u32, Instant)>,
     /// The directory and the time of the last queued change, if that change was a removal. Used to
     /// recognise `rm -r`.
     last_unlink_dir_and_time: Option<(InodeId, Instant)>,
@@ -201,16 +201,16 @@ pub struct DelegationTable<O = ()> {
     /// idle. The two instants for that are:
     ///
     /// 1. When the client last queued a change or got a delegation. The idle timers pause for at
-    ///    most [`IDLE_TIMER_PAUSE_MAX`] after this instant.
-    /// 2. When `pause_idle_timers_while_waiting` last ran.
-    idle_timer_instants: Option<(Instant, Instant)>,
+    ///    most [`DELEGATION_IDLE_TIMER_PAUSE_MAX`] after this instant.
+    /// 2. When `exclude_waits_from_idle_time` last ran.
+    last_activity_and_idle_check_at: Option<(Instant, Instant)>,
     /// The last time at which the periodic maintenance found this client waiting for the metadata
     /// leader's reply to a mutation.
-    pending_mutation_seen_at: Option<Instant>,
+    last_awaiting_mutation_reply_at: Option<Instant>,
     /// The metadata leader's wall-clock time from its last reply to a change batch, followed by the
     /// local instants at which the batch was sent and the reply arrived. The leader read its clock
     /// between these two instants, which lets the client estimate the leader's current time.
-    leader_clock_sample: Option<(UnixNanos, Instant, Instant)>,
+    leader_time_with_sent_and_reply_at: Option<(UnixNanos, Instant, Instant)>,
     is_s3_delete_denied: bool,
     is_memory_node_space_low: bool,
 }
@@ -227,15 +227,15 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             cached_inodes: HashMap::default(),
             total_dir_entry_count: 0,
             shard_state: ShardDelegationState::default(),
-            pending_mutations_by_number: BTreeMap::new(),
-            last_mutation_number: 0,
-            delegation_request_batch_number: None,
+            pending_mutations_by_local_id: BTreeMap::new(),
+            last_local_mutation_id: 0,
+            batch_requesting_delegations: None,
             has_deferred_delegation_return: false,
-            change_streak_by_dir: HashMap::default(),
+            consecutive_changes_by_dir: HashMap::default(),
             last_unlink_dir_and_time: None,
-            idle_timer_instants: None,
-            pending_mutation_seen_at: None,
-            leader_clock_sample: None,
+            last_activity_and_idle_check_at: None,
+            last_awaiting_mutation_reply_at: None,
+            leader_time_with_sent_and_reply_at: None,
             is_s3_delete_denied: false,
             is_memory_node_space_low: false,
         }
@@ -272,7 +272,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         (!self.delegated_dirs.is_empty()).then_some(self.shard_state.shard)
     }
 
-    fn enqueue_in_delegation_shard(&mut self, change: DelegatedChange) {
+    fn enqueue_in_shard_of_delegations(&mut self, change: DelegatedChange) {
         self.enqueue_in_shard(self.shard_state.shard, change);
     }
 
@@ -288,15 +288,16 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         if let Some(held) = self.delegated_dirs.get(&inode) {
             return held.is_attr_current.then_some(&held.attr);
         }
-        let node = self.cached_inodes.get(&inode)?;
+        let cached_inode = self.cached_inodes.get(&inode)?;
         // A delegation covers the files in a directory, but not the contents of its subdirectories.
         // If this inode is a directory, it has no delegation of its own (checked above). Other
         // clients can change it, so don't use its cached attributes.
-        let is_attr_exact = node.valid_attr_fields == AttrCompleteness::Attrs
-            && node.attr.kind != FileKind::Directory;
+        let is_attr_exact = cached_inode.valid_attr_fields == AttrCompleteness::Attrs
+            && cached_inode.attr.kind != FileKind::Directory;
         (is_attr_exact
-            && (node.awaits_inline_data || now < node.cached_at + S3_REVALIDATION_INTERVAL))
-            .then_some(&node.attr)
+            && (cached_inode.awaits_inline_data
+                || now < cached_inode.cached_at + S3_REVALIDATION_INTERVAL))
+            .then_some(&cached_inode.attr)
     }
 
     /// Looks up a name in a delegated directory. `Some(None)`: the name doesn't exist. `None`: the
@@ -311,10 +312,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         match held.entries.get(name) {
             None => (now < held.revalidated_at + S3_REVALIDATION_INTERVAL).then_some(None),
             Some(inode) => {
-                let node = self.cached_inodes.get(&(*inode)?)?;
-                let is_sure = self.is_dir_delegated(node.attr.inode)
-                    || now < node.cached_at + S3_REVALIDATION_INTERVAL;
-                (is_sure || node.awaits_inline_data).then_some(*inode)
+                let cached_inode = self.cached_inodes.get(&(*inode)?)?;
+                let is_sure = self.is_dir_delegated(cached_inode.attr.inode)
+                    || now < cached_inode.cached_at + S3_REVALIDATION_INTERVAL;
+                (is_sure || cached_inode.awaits_inline_data).then_some(*inode)
             }
         }
     }
@@ -342,8 +343,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// Returns the number of the change batch (a group of queued changes) in which the client has
     /// asked the metadata leader for delegations. `None` if no request for delegations is
     /// unanswered. The client gives no delegation back until that batch is answered.
-    pub fn delegation_request_batch_number(&self) -> Option<u64> {
-        self.delegation_request_batch_number
+    pub fn batch_requesting_delegations(&self) -> Option<u64> {
+        self.batch_requesting_delegations
     }
 
     /// Lists a delegated directory: at most `limit` entries after the name `after`, and whether
@@ -360,12 +361,12 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             .get(&dir)
             .filter(|held| now < held.listed_at + S3_REVALIDATION_INTERVAL)?;
         let entry = |(name, inode): (&EntryName, &Option<InodeId>)| {
-            let node = self.cached_inodes.get(&(*inode)?)?;
+            let cached_inode = self.cached_inodes.get(&(*inode)?)?;
             let (attr, attr_completeness) =
-                match (self.attr(node.attr.inode, now), node.valid_attr_fields) {
+                match (self.attr(cached_inode.attr.inode, now), cached_inode.valid_attr_fields) {
                     (Some(attr), _) => (attr, AttrCompleteness::Attrs),
-                    (None, AttrCompleteness::Name) => (&node.attr, AttrCompleteness::Name),
-                    (None, _) => (&node.attr, AttrCompleteness::Kind),
+                    (None, AttrCompleteness::Name) => (&cached_inode.attr, AttrCompleteness::Name),
+                    (None, _) => (&cached_inode.attr, AttrCompleteness::Kind),
                 };
             Some(DirEntry { name: name.clone(), attr: attr.clone(), attr_completeness })
         };
@@ -377,11 +378,11 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// Returns whether the kernel may cache the attributes of `inode`, and for a directory its
     /// entries, for [`KERNEL_CACHE_TTL`]. If so, records when that cache expires. Caching is
     /// allowed only if a delegation covers `inode`, and is not about to be given back.
-    pub fn allow_kernel_cache(&mut self, inode: InodeId, now: Instant) -> bool {
+    pub fn try_register_kernel_caching(&mut self, inode: InodeId, now: Instant) -> bool {
         let parent = self
             .cached_inodes
             .get(&inode)
-            .map(|node| node.parent_dir)
+            .map(|cached_inode| cached_inode.parent_dir)
             .filter(|_| !self.is_dir_delegated(inode));
         let held = self
             .delegated_dirs
@@ -421,7 +422,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 .delegated_dirs
                 .get(dir)
                 .into_iter()
-                .flat_map(|held| &held.handleless_open_files);
+                .flat_map(|held| &held.opens_unknown_to_leader);
             // The leader must learn of each local open of a file that this mutation affects.
             // Normally the name identifies that file. But if another S3 writer has created the same
             // name, the leader renames the local file to `name.conflict-<id>`, without telling the
@@ -432,22 +433,26 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             );
         }
         let (affected_inode, is_rename) = (touches.target_inode, touches.is_rename());
-        let mutation =
-            PendingMutation { affected_dir_entries, affected_inode, is_rename, has_ended: false };
+        let mutation = PendingMutation {
+            affected_dir_entries,
+            affected_inode,
+            is_rename,
+            is_answered_or_given_up: false,
+        };
         self.invalidate_affected_entries(&mutation);
-        self.last_mutation_number += 1;
-        self.pending_mutations_by_number.insert(self.last_mutation_number, mutation);
-        (self.last_mutation_number, open)
+        self.last_local_mutation_id += 1;
+        self.pending_mutations_by_local_id.insert(self.last_local_mutation_id, mutation);
+        (self.last_local_mutation_id, open)
     }
 
     /// Ends the tracking that [`Self::begin_mutation`] started. Call this when the metadata leader
     /// has answered the mutation, or the client has stopped waiting for the answer.
-    pub fn end_mutation(&mut self, mutation_number: u64) {
-        match self.pending_mutations_by_number.get_mut(&mutation_number) {
-            Some(mutation) if self.delegation_request_batch_number.is_some() => {
-                mutation.has_ended = true
+    pub fn end_mutation(&mut self, mutation_id: u64) {
+        match self.pending_mutations_by_local_id.get_mut(&mutation_id) {
+            Some(mutation) if self.batch_requesting_delegations.is_some() => {
+                mutation.is_answered_or_given_up = true
             }
-            _ => drop(self.pending_mutations_by_number.remove(&mutation_number)),
+            _ => drop(self.pending_mutations_by_local_id.remove(&mutation_id)),
         }
     }
 
@@ -510,7 +515,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             !r.is_rename && r.affected_dir_entries.iter().all(|(at, _)| *at != dir)
         };
         if let Some(attr) =
-            self.pending_mutations_by_number.values().all(spares).then(cached).flatten()
+            self.pending_mutations_by_local_id.values().all(spares).then(cached).flatten()
         {
             (held.attr, held.is_attr_current) = (attr, true);
         }
@@ -519,7 +524,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// Removes `file` from the list of files in `dir` that are open without the metadata leader's
     /// knowledge. Call this when the file was closed, or was opened at the leader. The delegation
     /// of `dir` can be given back only when that list is empty.
-    pub fn untrack_handleless_file(&mut self, dir: InodeId, file: InodeId) {
-        self.delegated_dirs.get_mut(&dir).and_then(|held| held.handleless_open_files.remove(&file));
+    pub fn untrack_open_unknown_to_leader(&mut self, dir: InodeId, file: InodeId) {
+        self.delegated_dirs
+            .get_mut(&dir)
+            .and_then(|held| held.opens_unknown_to_leader.remove(&file));
     }
 }

@@ -11,9 +11,9 @@ use super::{
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::batch::{
-    ALL_DELEGATED_DIRS_WILDCARD, BatchReply, ChangeBatch, DELEGATED_ENTRIES_PER_BATCH_MAX,
-    DELEGATED_S3_KEY_HEADROOM_BYTES, DELEGATION_REQUEST_DIRS_MAX, DELEGATION_RETURN_INODES_MAX,
-    DelegatedChange, DelegatedDirListing, DelegationRequest,
+    ALL_DELEGATED_DIRS_WILDCARD, BatchReply, ChangeBatch, DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX,
+    DELEGATED_ENTRIES_PER_BATCH_MAX, DELEGATION_REQUEST_DIRS_MAX, DelegatedChange,
+    DelegatedDirListing, DelegationRequest, KERNEL_CACHED_INODES_PER_DIR_MAX,
 };
 use ebb_metaplane_protocol::shards::shard_of_inode;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,36 +24,36 @@ use std::time::{Duration, Instant};
 pub const DELEGATION_IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The idle timers of directory delegations pause while the client waits for the metadata leader,
 /// or for a program to close a new file. This is the maximum length of such a pause.
-pub const IDLE_TIMER_PAUSE_MAX: Duration = Duration::from_secs(3);
+pub const DELEGATION_IDLE_TIMER_PAUSE_MAX: Duration = Duration::from_secs(3);
 /// The client asks for a directory's delegation at this many consecutive changes in the directory.
 /// If the metadata leader refuses, the client asks again at 8, 16, 32, … changes.
-const CHANGE_STREAK_TO_DELEGATE_MIN: u32 = 4;
+const CHANGES_TO_REQUEST_DELEGATION_MIN: u32 = 4;
 /// The client repeats a refused request for a directory's delegation after 8, 16, 32, … consecutive
 /// changes there. The gap between two requests stops growing at this number of changes.
-const CHANGE_STREAK_RETRY_STEP: u32 = 256;
+const CHANGES_BETWEEN_DELEGATION_RETRIES_MAX: u32 = 256;
 /// Each consecutive change in a directory raises by this many entries the size of the directory
 /// that the client accepts as a delegation. A delegation comes with the directory's whole listing,
 /// so a large directory is worth delegating only after many changes.
-const LISTING_LIMIT_GROWTH_PER_CHANGE: u32 = 64;
+const DELEGABLE_DIR_ENTRIES_PER_CHANGE: u32 = 64;
 /// Maximum number of directories for which the client counts its consecutive changes, in order to
 /// decide when to ask for a delegation. At the limit, all counts are dropped.
-const DIRS_WITH_CHANGE_STREAK_MAX: usize = 4_096;
+const CHANGE_COUNTED_DIRS_MAX: usize = 4_096;
 
 impl DelegatedDir {
-    pub(super) fn new(attr: Attr, s3_key_headroom_bytes: usize, now: Instant) -> Self {
+    pub(super) fn new(attr: Attr, s3_key_length_left_bytes: usize, now: Instant) -> Self {
         Self {
             attr,
             is_attr_current: true,
             entries: BTreeMap::new(),
-            handleless_open_files: BTreeMap::new(),
-            s3_key_headroom_bytes,
+            opens_unknown_to_leader: BTreeMap::new(),
+            s3_key_length_left_bytes,
             listed_at: now,
             listing_requested_at: now,
             revalidated_at: now,
             last_negative_lookup_at: now,
             last_used_at: now,
             kernel_cache_expiries: VecDeque::new(),
-            expected_rmdir_count: 0,
+            predicted_subdir_removal_count: 0,
             is_being_returned: false,
             is_recalled: false,
         }
@@ -63,7 +63,7 @@ impl DelegatedDir {
         while self.kernel_cache_expiries.pop_front_if(|(end, _)| *end <= now).is_some() {}
     }
 
-    fn recall(&mut self) {
+    fn mark_recalled(&mut self) {
         (self.is_being_returned, self.is_recalled) = (true, true);
     }
 
@@ -77,7 +77,10 @@ impl DelegatedDir {
     /// - The delegation is recalled.
     /// - This client has a pending mutation, which the delegation may be blocking.
     /// - The inodes fit into one message.
-    fn kernel_cached_inodes_for_return(&self, has_pending_mutation: bool) -> Option<Vec<InodeId>> {
+    fn kernel_cached_inodes_if_returnable(
+        &self,
+        has_pending_mutation: bool,
+    ) -> Option<Vec<InodeId>> {
         // Give the delegation back before the kernel's cache has expired only if this client's own
         // mutation may be blocked by it. A recall for another client is no reason to return early:
         // that client would wait for the kernel cache grace period instead.
@@ -86,7 +89,7 @@ impl DelegatedDir {
         }
         let inodes =
             BTreeSet::from_iter(self.kernel_cache_expiries.iter().map(|(_, inode)| *inode));
-        (inodes.len() <= DELEGATION_RETURN_INODES_MAX).then(|| Vec::from_iter(inodes))
+        (inodes.len() <= KERNEL_CACHED_INODES_PER_DIR_MAX).then(|| Vec::from_iter(inodes))
     }
 }
 
@@ -96,23 +99,24 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// batch that carries this request, so that the caller can wait for the leader's answer.
     pub fn request_delegation_if_busy_dir(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
         if self.is_dir_delegated(dir) {
-            return self.prefetch_delegations_for_rm_tree(dir, now);
+            return self.request_delegations_ahead_of_rm(dir, now);
         }
         // A program that has emptied a delegated directory is likely to continue in its parent.
         let emptied = self.last_unlink_dir_and_time.take_if(|(last, _)| {
             self.delegated_dirs.get(last).is_some_and(|held| held.entries.is_empty())
         });
-        let streak = self
-            .dir_change_streak(dir)
+        let change_count = self
+            .consecutive_change_count(dir)
             .wrapping_add(1)
-            .max(emptied.map_or(0, |_| CHANGE_STREAK_TO_DELEGATE_MIN));
-        self.set_dir_change_streak(dir, streak, now);
-        let is_due = streak.is_power_of_two() || streak.is_multiple_of(CHANGE_STREAK_RETRY_STEP);
-        if streak < CHANGE_STREAK_TO_DELEGATE_MIN || !is_due || dir == InodeId::ROOT {
+            .max(emptied.map_or(0, |_| CHANGES_TO_REQUEST_DELEGATION_MIN));
+        self.set_consecutive_change_count(dir, change_count, now);
+        let is_due = change_count.is_power_of_two()
+            || change_count.is_multiple_of(CHANGES_BETWEEN_DELEGATION_RETRIES_MAX);
+        if change_count < CHANGES_TO_REQUEST_DELEGATION_MIN || !is_due || dir == InodeId::ROOT {
             return None;
         }
-        let total_dir_entries_max = streak
-            .saturating_mul(LISTING_LIMIT_GROWTH_PER_CHANGE)
+        let total_dir_entries_max = change_count
+            .saturating_mul(DELEGABLE_DIR_ENTRIES_PER_CHANGE)
             .min(DELEGATED_ENTRIES_PER_BATCH_MAX);
         // If the parent of `dir` is already delegated, the program is probably working its way down
         // a tree. So ask for the delegations of the subdirectories of `dir`, too.
@@ -124,35 +128,46 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         })
     }
 
-    fn dir_change_streak(&self, dir: InodeId) -> u32 {
+    fn consecutive_change_count(&self, dir: InodeId) -> u32 {
         // For a subdirectory of a delegated directory, the count of changes starts just below
-        // `CHANGE_STREAK_TO_DELEGATE_MIN`. So the first change in the subdirectory makes the client
-        // ask for its delegation.
+        // `CHANGES_TO_REQUEST_DELEGATION_MIN`. So the first change in the subdirectory makes the
+        // client ask for its delegation.
         let inherited = if self.cached_inodes.contains_key(&dir) {
-            CHANGE_STREAK_TO_DELEGATE_MIN - 1
+            CHANGES_TO_REQUEST_DELEGATION_MIN - 1
         } else {
             0
         };
-        self.change_streak_by_dir.get(&dir).map_or(inherited, |(streak, _)| *streak)
+        self.consecutive_changes_by_dir
+            .get(&dir)
+            .map_or(inherited, |(change_count, _)| *change_count)
     }
 
-    fn set_dir_change_streak(&mut self, dir: InodeId, streak: u32, now: Instant) {
-        if self.change_streak_by_dir.len() >= DIRS_WITH_CHANGE_STREAK_MAX {
-            self.change_streak_by_dir.clear();
+    fn set_consecutive_change_count(&mut self, dir: InodeId, change_count: u32, now: Instant) {
+        if self.consecutive_changes_by_dir.len() >= CHANGE_COUNTED_DIRS_MAX {
+            self.consecutive_changes_by_dir.clear();
         }
-        self.change_streak_by_dir.insert(dir, (streak, now));
+        self.consecutive_changes_by_dir.insert(dir, (change_count, now));
     }
 
     /// Records that this client has created `dir` in `parent` through the metadata leader. The
     /// client asks for a directory's delegation after several consecutive changes there. The new
     /// directory inherits its parent's count of changes, so that the client asks sooner.
-    pub fn inherit_parent_change_streak(&mut self, parent: InodeId, dir: InodeId, now: Instant) {
-        let streak = if self.is_dir_delegated(parent) {
-            CHANGE_STREAK_TO_DELEGATE_MIN
+    pub fn inherit_consecutive_change_count(
+        &mut self,
+        parent: InodeId,
+        dir: InodeId,
+        now: Instant,
+    ) {
+        let change_count = if self.is_dir_delegated(parent) {
+            CHANGES_TO_REQUEST_DELEGATION_MIN
         } else {
-            self.dir_change_streak(parent)
+            self.consecutive_change_count(parent)
         };
-        self.set_dir_change_streak(dir, streak.min(CHANGE_STREAK_TO_DELEGATE_MIN - 1), now);
+        self.set_consecutive_change_count(
+            dir,
+            change_count.min(CHANGES_TO_REQUEST_DELEGATION_MIN - 1),
+            now,
+        );
     }
 
     /// Speeds up `rm -r`. If a program is removing a tree, asks in advance for the delegations of
@@ -161,7 +176,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     ///
     /// Must be called before a listing, and before a lookup in a delegated directory. These calls
     /// show where the program goes next.
-    pub fn prefetch_delegations_for_rm_tree(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
+    pub fn request_delegations_ahead_of_rm(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
         let (last, _) =
             self.last_unlink_dir_and_time.filter(|(_, at)| now < *at + DELEGATION_IDLE_TIMEOUT)?;
         let Some(held) = self.delegated_dirs.get_mut(&dir) else {
@@ -194,15 +209,18 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             .get(&self.cached_inodes.get(&first)?.parent_dir)
             .filter(|parent| !parent.is_being_returned)?;
         let is_wanted = |inode: &&InodeId| {
-            let is_dir = |node: &CachedInode| node.attr.kind == FileKind::Directory;
+            let is_dir = |cached_inode: &CachedInode| cached_inode.attr.kind == FileKind::Directory;
             self.cached_inodes.get(inode).is_some_and(is_dir) && !self.is_dir_delegated(**inode)
         };
         let (mut dirs, mut at) = (vec![first], first);
-        while let Some(parent) =
-            self.cached_inodes.get(&at).and_then(|node| self.delegated_dirs.get(&node.parent_dir))
+        while let Some(parent) = self
+            .cached_inodes
+            .get(&at)
+            .and_then(|cached_inode| self.delegated_dirs.get(&cached_inode.parent_dir))
         {
             let later = parent.entries.values().flatten().skip_while(|inode| **inode != at).skip(1);
-            let most = parent.expected_rmdir_count.min(DELEGATION_REQUEST_DIRS_MAX - dirs.len());
+            let most =
+                parent.predicted_subdir_removal_count.min(DELEGATION_REQUEST_DIRS_MAX - dirs.len());
             dirs.extend(
                 later.take(DELEGATED_ENTRIES_PER_BATCH_MAX as usize).filter(is_wanted).take(most),
             );
@@ -214,9 +232,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// Tries to select `shard` as the metadata shard for this client's directory delegations. Only
     /// one shard is allowed at a time, because the client has a single ordered queue of changes.
     /// Returns `false` if the client still has delegations or unconfirmed changes in another shard.
-    fn try_select_delegation_shard(&mut self, shard: u8) -> bool {
+    fn try_switch_delegations_to_shard(&mut self, shard: u8) -> bool {
         let is_free = !self.shard_state.may_hold_delegations
-            && self.batch_queue.last_finished_batch_number()
+            && self.batch_queue.last_answered_or_failed_batch()
                 == self.batch_queue.last_created_batch_number();
         if is_free && shard != self.shard_state.shard {
             self.shard_state = ShardDelegationState { shard, ..ShardDelegationState::default() };
@@ -226,16 +244,18 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
 
     fn queue_delegation_request(&mut self, wanted: DelegationRequest) -> Option<u64> {
         let shard = shard_of_inode(*wanted.dirs.first()?, self.shard_count);
-        let is_busy = self.delegation_request_batch_number.is_some()
+        let is_busy = self.batch_requesting_delegations.is_some()
             || self.shard_state.are_all_delegations_recalled
             || self.has_deferred_delegation_return;
-        if is_busy || !self.has_room_for_more_entries() || !self.try_select_delegation_shard(shard)
+        if is_busy
+            || !self.has_room_for_more_entries()
+            || !self.try_switch_delegations_to_shard(shard)
         {
             return None;
         }
         self.batch_queue.request_delegations(self.session, shard, wanted);
-        self.delegation_request_batch_number = Some(self.batch_queue.last_created_batch_number());
-        self.delegation_request_batch_number
+        self.batch_requesting_delegations = Some(self.batch_queue.last_created_batch_number());
+        self.batch_requesting_delegations
     }
 
     /// Handles the metadata leader's reply to the change batch in flight, which was first sent at
@@ -248,10 +268,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         sent: Instant,
         now: Instant,
     ) {
-        self.pause_idle_timers_while_waiting(now);
+        self.exclude_waits_from_idle_time(now);
         self.batch_queue.finish_batch_in_flight();
         let has_asked = self
-            .delegation_request_batch_number
+            .batch_requesting_delegations
             .take_if(|number| *number == batch.batch_number)
             .is_some();
         match reply {
@@ -261,13 +281,13 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             Some(BatchReply {
                 outcome: applied,
                 listings,
-                leader_time: leader,
+                leader_time: leader_time,
                 is_s3_delete_denied,
                 is_memory_node_space_low,
             }) => {
                 self.is_memory_node_space_low = is_memory_node_space_low;
-                (self.leader_clock_sample, self.is_s3_delete_denied) =
-                    (Some((leader, sent, now)), is_s3_delete_denied);
+                (self.leader_time_with_sent_and_reply_at, self.is_s3_delete_denied) =
+                    (Some((leader_time, sent, now)), is_s3_delete_denied);
                 let shard_state = &mut self.shard_state;
                 shard_state.may_hold_delegations |= !applied.delegated_dirs.is_empty();
                 shard_state.reserved_inodes = applied.reserved_inodes;
@@ -291,10 +311,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             }
         }
         if has_asked {
-            let mut requests = std::mem::take(&mut self.pending_mutations_by_number);
+            let mut requests = std::mem::take(&mut self.pending_mutations_by_local_id);
             requests.values().for_each(|request| self.invalidate_affected_entries(request));
-            requests.retain(|_, request| !request.has_ended);
-            self.pending_mutations_by_number = requests;
+            requests.retain(|_, request| !request.is_answered_or_given_up);
+            self.pending_mutations_by_local_id = requests;
         }
     }
 
@@ -305,23 +325,24 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         now: Instant,
     ) {
         let (dir, mut held) =
-            (dir_attr.inode, DelegatedDir::new(dir_attr, DELEGATED_S3_KEY_HEADROOM_BYTES, now));
-        held.expected_rmdir_count = if expects_removals { DELEGATION_REQUEST_DIRS_MAX } else { 0 };
+            (dir_attr.inode, DelegatedDir::new(dir_attr, DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX, now));
+        held.predicted_subdir_removal_count =
+            if expects_removals { DELEGATION_REQUEST_DIRS_MAX } else { 0 };
         if let Some(DelegatedDir {
-            handleless_open_files,
+            opens_unknown_to_leader,
             kernel_cache_expiries,
             is_being_returned,
             is_recalled,
-            expected_rmdir_count,
+            predicted_subdir_removal_count,
             ..
         }) = self.remove_delegated_dir(dir)
         {
             held = DelegatedDir {
-                handleless_open_files,
+                opens_unknown_to_leader,
                 kernel_cache_expiries,
                 is_being_returned,
                 is_recalled,
-                expected_rmdir_count,
+                predicted_subdir_removal_count,
                 ..held
             };
         }
@@ -342,9 +363,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             }
         }
         self.total_dir_entry_count += held.entries.len();
-        self.change_streak_by_dir.remove(&dir);
+        self.consecutive_changes_by_dir.remove(&dir);
         self.delegated_dirs.insert(dir, held);
-        self.idle_timer_instants = Some((now, now));
+        self.last_activity_and_idle_check_at = Some((now, now));
     }
 
     fn remove_delegated_dir(&mut self, dir: InodeId) -> Option<DelegatedDir> {
@@ -358,32 +379,32 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// [`ALL_DELEGATED_DIRS_WILDCARD`], all delegations in `shard` are recalled.
     ///
     /// Recalled directories are only marked here. The caller must then call
-    /// [`Self::return_due_delegations`], which gives them back.
+    /// [`Self::return_due_and_list_blocking_opens`], which gives them back.
     pub fn handle_recall(&mut self, shard: u8, dir: InodeId) {
-        if !self.try_select_delegation_shard(shard) {
+        if !self.try_switch_delegations_to_shard(shard) {
             // This process has no delegations in that metadata shard. But it may have taken over
             // the session of a crashed mount server process that had some. So tell the shard's
             // leader that the session gives back all its delegations.
             self.enqueue_in_shard(
                 shard,
-                DelegatedChange::delegation_return(ALL_DELEGATED_DIRS_WILDCARD),
+                DelegatedChange::new_delegation_return(ALL_DELEGATED_DIRS_WILDCARD),
             );
         } else if dir == ALL_DELEGATED_DIRS_WILDCARD {
             (
                 self.shard_state.may_hold_delegations,
                 self.shard_state.are_all_delegations_recalled,
             ) = (true, true);
-            self.delegated_dirs.values_mut().for_each(DelegatedDir::recall);
+            self.delegated_dirs.values_mut().for_each(DelegatedDir::mark_recalled);
         } else if let Some(held) = self.delegated_dirs.get_mut(&dir) {
-            held.recall();
-        } else if self.delegation_request_batch_number.is_none() {
+            held.mark_recalled();
+        } else if self.batch_requesting_delegations.is_none() {
             // The leader has recalled a delegation that the client doesn't have. Reply at once that
             // it is given back.
             //
             // While a request for delegations is unanswered, the client ignores such a recall
             // instead: the recall may have overtaken the reply that grants the delegation. The
             // leader then sends the recall again.
-            self.enqueue_in_delegation_shard(DelegatedChange::delegation_return(dir));
+            self.enqueue_in_shard_of_delegations(DelegatedChange::new_delegation_return(dir));
         }
     }
 
@@ -406,34 +427,34 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// entries is kept, because the kernel may still have their names cached.
     pub(super) fn return_delegation_if_empty(&mut self, dir: InodeId) {
         let is_empty = |held: &DelegatedDir| {
-            held.entries.values().all(Option::is_none) && held.handleless_open_files.is_empty()
+            held.entries.values().all(Option::is_none) && held.opens_unknown_to_leader.is_empty()
         };
-        if self.delegation_request_batch_number.is_none()
+        if self.batch_requesting_delegations.is_none()
             && self.delegated_dirs.get(&dir).is_some_and(is_empty)
         {
             self.remove_delegated_dir(dir);
-            self.enqueue_in_delegation_shard(DelegatedChange::delegation_return(dir));
+            self.enqueue_in_shard_of_delegations(DelegatedChange::new_delegation_return(dir));
         }
     }
 
-    /// Whether [`Self::return_due_delegations`] must still be called periodically. It has work
-    /// while the client may hold delegations, and while `change_streak_by_dir` has counts that must
-    /// expire.
+    /// Whether [`Self::return_due_and_list_blocking_opens`] must still be called periodically. It
+    /// has work while the client may hold delegations, and while `consecutive_changes_by_dir` has
+    /// counts that must expire.
     pub fn needs_periodic_maintenance(&self) -> bool {
-        !self.change_streak_by_dir.is_empty() || self.shard_state.may_hold_delegations
+        !self.consecutive_changes_by_dir.is_empty() || self.shard_state.may_hold_delegations
     }
 
     /// Keeps waiting time from counting as idle time, after which a delegation is given back. The
     /// client may be waiting for the metadata leader, or for a program to close a new file. If so,
     /// this function advances each delegation's `last_used_at` by the time since it last ran.
-    fn pause_idle_timers_while_waiting(&mut self, now: Instant) {
-        let Some((worked, accounted)) = &mut self.idle_timer_instants else { return };
-        let end = now.min(*worked + IDLE_TIMER_PAUSE_MAX);
+    fn exclude_waits_from_idle_time(&mut self, now: Instant) {
+        let Some((worked, accounted)) = &mut self.last_activity_and_idle_check_at else { return };
+        let end = now.min(*worked + DELEGATION_IDLE_TIMER_PAUSE_MAX);
         let waited = end.saturating_duration_since(std::mem::replace(accounted, now));
-        let is_asking =
-            self.batch_queue.has_batch_in_flight() || !self.pending_mutations_by_number.is_empty();
+        let is_asking = self.batch_queue.has_batch_in_flight()
+            || !self.pending_mutations_by_local_id.is_empty();
         if is_asking
-            || self.delegated_dirs.values().any(|held| !held.handleless_open_files.is_empty())
+            || self.delegated_dirs.values().any(|held| !held.opens_unknown_to_leader.is_empty())
         {
             self.delegated_dirs.values_mut().for_each(|held| held.last_used_at += waited);
             self.last_unlink_dir_and_time.iter_mut().for_each(|(_, at)| *at += waited);
@@ -445,19 +466,28 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     ///
     /// On a slow link, the requests for a single file can take longer than that. So while the
     /// client keeps sending mutations, the most recently changed directory keeps its count for up
-    /// to [`IDLE_TIMER_PAUSE_MAX`].
-    fn expire_idle_change_streaks(&mut self, now: Instant) {
-        if !self.pending_mutations_by_number.is_empty() {
-            self.pending_mutation_seen_at = Some(now);
+    /// to [`DELEGATION_IDLE_TIMER_PAUSE_MAX`].
+    fn expire_consecutive_change_counts(&mut self, now: Instant) {
+        if !self.pending_mutations_by_local_id.is_empty() {
+            self.last_awaiting_mutation_reply_at = Some(now);
         }
-        let is_waiting =
-            self.pending_mutation_seen_at.is_some_and(|at| now < at + DELEGATION_IDLE_TIMEOUT);
-        let latest =
-            self.change_streak_by_dir.values().map(|(_, last)| *last).max().filter(|_| is_waiting);
+        let is_waiting = self
+            .last_awaiting_mutation_reply_at
+            .is_some_and(|at| now < at + DELEGATION_IDLE_TIMEOUT);
+        let latest = self
+            .consecutive_changes_by_dir
+            .values()
+            .map(|(_, last)| *last)
+            .max()
+            .filter(|_| is_waiting);
         let limit = |last| {
-            if Some(last) == latest { IDLE_TIMER_PAUSE_MAX } else { DELEGATION_IDLE_TIMEOUT }
+            if Some(last) == latest {
+                DELEGATION_IDLE_TIMER_PAUSE_MAX
+            } else {
+                DELEGATION_IDLE_TIMEOUT
+            }
         };
-        self.change_streak_by_dir.retain(|_, (_, last)| now < *last + limit(*last));
+        self.consecutive_changes_by_dir.retain(|_, (_, last)| now < *last + limit(*last));
     }
 
     /// Gives the recalled and the idle delegations back to the metadata leader, through the change
@@ -465,26 +495,28 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     ///
     /// A delegation can't be given back while its directory has files that are open without the
     /// leader's knowledge. The result lists these files, as pairs of directory and file. The caller
-    /// must open each file at the leader, and then call [`Self::untrack_handleless_file`].
-    pub fn return_due_delegations(&mut self, now: Instant) -> Vec<(InodeId, InodeId)> {
-        self.pause_idle_timers_while_waiting(now);
-        self.expire_idle_change_streaks(now);
+    /// must open each file at the leader, and then call [`Self::untrack_open_unknown_to_leader`].
+    pub fn return_due_and_list_blocking_opens(&mut self, now: Instant) -> Vec<(InodeId, InodeId)> {
+        self.exclude_waits_from_idle_time(now);
+        self.expire_consecutive_change_counts(now);
         let (mut open, mut due) = (Vec::new(), Vec::new());
         for (dir, held) in &mut self.delegated_dirs {
-            held.is_being_returned |= self.delegation_request_batch_number.is_none()
+            held.is_being_returned |= self.batch_requesting_delegations.is_none()
                 && now >= held.last_used_at + DELEGATION_IDLE_TIMEOUT;
             held.drop_expired_kernel_cache_entries(now);
             if held.is_being_returned {
-                open.extend(held.handleless_open_files.keys().map(|file| (*dir, *file)));
+                open.extend(held.opens_unknown_to_leader.keys().map(|file| (*dir, *file)));
                 let in_kernel = held
-                    .kernel_cached_inodes_for_return(!self.pending_mutations_by_number.is_empty())
-                    .filter(|_| held.handleless_open_files.is_empty());
+                    .kernel_cached_inodes_if_returnable(
+                        !self.pending_mutations_by_local_id.is_empty(),
+                    )
+                    .filter(|_| held.opens_unknown_to_leader.is_empty());
                 due.extend(in_kernel.map(|inodes| (*dir, inodes)));
             }
         }
         self.has_deferred_delegation_return =
-            self.delegation_request_batch_number.is_some() && !due.is_empty();
-        if self.delegation_request_batch_number.is_some() {
+            self.batch_requesting_delegations.is_some() && !due.is_empty();
+        if self.batch_requesting_delegations.is_some() {
             return open;
         }
         due.iter().for_each(|(dir, _)| _ = self.remove_delegated_dir(*dir));
@@ -494,9 +526,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             // never skip it if the kernel still caches inodes of this directory: the wildcard
             // message can't list inodes.
             if !self.delegated_dirs.is_empty() || !in_kernel.is_empty() {
-                self.enqueue_in_delegation_shard(DelegatedChange::early_delegation_return(
-                    dir, in_kernel,
-                ));
+                self.enqueue_in_shard_of_delegations(
+                    DelegatedChange::new_return_with_kernel_cache(dir, in_kernel),
+                );
             }
         }
         if self.delegated_dirs.is_empty() && self.shard_state.may_hold_delegations {
@@ -504,7 +536,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 self.shard_state.may_hold_delegations,
                 self.shard_state.are_all_delegations_recalled,
             ) = (false, false);
-            self.enqueue_in_delegation_shard(DelegatedChange::delegation_return(
+            self.enqueue_in_shard_of_delegations(DelegatedChange::new_delegation_return(
                 ALL_DELEGATED_DIRS_WILDCARD,
             ));
         }

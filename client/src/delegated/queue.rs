@@ -22,10 +22,10 @@ pub struct ChangeBatchQueue {
     batch_bytes_max: usize,
     /// The number of the newest batch of metadata changes that this queue has created. Batches are
     /// numbered consecutively, so this number is never below `last_sent_batch_number` or
-    /// `last_finished_batch_number`.
+    /// `last_answered_or_failed_batch`.
     last_created_batch_number: u64,
     last_sent_batch_number: u64,
-    last_finished_batch_number: u64,
+    last_answered_or_failed_batch: u64,
 }
 
 impl ChangeBatchQueue {
@@ -39,7 +39,7 @@ impl ChangeBatchQueue {
             batch_bytes_max,
             last_created_batch_number: last,
             last_sent_batch_number: last,
-            last_finished_batch_number: last,
+            last_answered_or_failed_batch: last,
         }
     }
 
@@ -73,17 +73,17 @@ impl ChangeBatchQueue {
     }
 
     /// Adds a metadata change to the newest unsent batch, or to a new batch if it doesn't fit.
-    /// First calls the hook `note` with the chosen batch and the change, so that the caller can
-    /// update its cache and its journal.
+    /// First calls the hook `on_change` with the chosen batch and the change, so that the caller
+    /// can update its cache and its journal.
     pub(super) fn push_change(
         &mut self,
         session: SessionId,
         shard: u8,
         change: DelegatedChange,
-        note: impl FnOnce(&ChangeBatch, &DelegatedChange),
+        on_change: impl FnOnce(&ChangeBatch, &DelegatedChange),
     ) {
         let batch = self.batch_with_room_for(session, shard, change.encoded_bytes_max());
-        note(batch, &change);
+        on_change(batch, &change);
         batch.push(change);
     }
 
@@ -104,7 +104,7 @@ impl ChangeBatchQueue {
     pub fn take_next_batch(&mut self) -> Option<ChangeBatch> {
         let next = self
             .unsent_batches
-            .pop_front_if(|_| self.last_sent_batch_number == self.last_finished_batch_number)?;
+            .pop_front_if(|_| self.last_sent_batch_number == self.last_answered_or_failed_batch)?;
         self.last_sent_batch_number = next.batch_number;
         Some(next)
     }
@@ -112,7 +112,7 @@ impl ChangeBatchQueue {
     /// Records that the metadata leader has answered the change batch in flight, or that the client
     /// has given up sending it.
     pub(super) fn finish_batch_in_flight(&mut self) {
-        self.last_finished_batch_number = self.last_sent_batch_number;
+        self.last_answered_or_failed_batch = self.last_sent_batch_number;
     }
 
     /// Returns the number of the newest batch of metadata changes that this queue has created.
@@ -122,8 +122,8 @@ impl ChangeBatchQueue {
 
     /// Returns the number of the last change batch that the metadata leader has answered, or that
     /// the client has given up sending.
-    pub fn last_finished_batch_number(&self) -> u64 {
-        self.last_finished_batch_number
+    pub fn last_answered_or_failed_batch(&self) -> u64 {
+        self.last_answered_or_failed_batch
     }
 
     /// Whether the oldest unsent change batch is complete, so that there is no reason to delay it.
@@ -134,11 +134,11 @@ impl ChangeBatchQueue {
 
     /// Whether a batch is in flight: it was taken for sending, and has no reply yet.
     pub(super) fn has_batch_in_flight(&self) -> bool {
-        self.last_sent_batch_number > self.last_finished_batch_number
+        self.last_sent_batch_number > self.last_answered_or_failed_batch
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.last_created_batch_number - self.last_finished_batch_number
+        self.last_created_batch_number - self.last_answered_or_failed_batch
             >= QUEUED_BATCHES_MAX as u64
     }
 }

@@ -5,14 +5,14 @@
 use super::*;
 use ebb_metaplane_protocol::batch::{
     ALL_DELEGATED_DIRS_WILDCARD, BatchOutcome, BatchReply, CHANGE_BATCH_BYTES_MAX,
-    DELEGATION_RETURN_INODES_MAX, DelegatedDirListing,
+    DelegatedDirListing, KERNEL_CACHED_INODES_PER_DIR_MAX,
 };
 use ebb_metaplane_protocol::shards::shard_of_inode;
 use std::collections::BTreeSet;
 
 /// A directory of one of two metadata shards.
 fn dir_in(shard: u8) -> InodeId {
-    let mut all = (0..).map(|origin| InodeId(9).with_pool_and_shard(origin));
+    let mut all = (0..).map(|origin| InodeId(9).with_pg_pool_and_shard_bits(origin));
     all.find(|dir| shard_of_inode(*dir, 2) == shard).expect("an origin")
 }
 
@@ -42,11 +42,11 @@ fn a_client_has_delegations_in_one_metadata_shard_at_a_time() {
     let (mut core, now) = (DelegationTable::new(ChangeBatchQueue::new(0, 999), ()), Instant::now());
     ask(&mut core, dir_in(0), now).expect("it asks");
     assert_eq!(ask(&mut core, dir_in(1), now), None);
-    core.return_due_delegations(now + DELEGATION_IDLE_TIMEOUT);
+    core.return_due_and_list_blocking_opens(now + DELEGATION_IDLE_TIMEOUT);
     let batch = core.batch_queue.take_next_batch().expect("a return");
     assert_eq!(
         (batch.shard, &batch.changes[..]),
-        (0, &[DelegatedChange::delegation_return(ALL_DELEGATED_DIRS_WILDCARD)][..])
+        (0, &[DelegatedChange::new_delegation_return(ALL_DELEGATED_DIRS_WILDCARD)][..])
     );
     assert_eq!(ask(&mut core, dir_in(1), now), None, "the first shard may be away");
     core.handle_batch_reply(&batch, Some(BatchReply::default()), now, now);
@@ -61,7 +61,7 @@ fn a_client_that_waits_for_a_reply_is_not_idle_for_some_seconds() {
         ask(&mut core, dir_in(0), now).expect("it asks");
         let (request, _) = core.begin_mutation(&OpEffects::default(), None);
         let returned = (0..9_000).step_by(10).find(|ms| {
-            core.return_due_delegations(now + Duration::from_millis(*ms));
+            core.return_due_and_list_blocking_opens(now + Duration::from_millis(*ms));
             if *ms == waits_ms {
                 core.end_mutation(request);
             }
@@ -81,9 +81,9 @@ fn a_client_asks_for_a_delegation_although_each_request_is_slow() {
             let now = now + Duration::from_secs(*second);
             let batch = core.request_delegation_if_busy_dir(dir_in(0), now);
             let request = is_waiting.then(|| core.begin_mutation(&OpEffects::default(), None).0);
-            core.return_due_delegations(now + Duration::from_millis(900));
+            core.return_due_and_list_blocking_opens(now + Duration::from_millis(900));
             request.into_iter().for_each(|request| core.end_mutation(request));
-            core.return_due_delegations(now + Duration::from_millis(990));
+            core.return_due_and_list_blocking_opens(now + Duration::from_millis(990));
             batch.is_some()
         });
         assert_eq!(delegation_requested_at, asks_at);
@@ -110,9 +110,9 @@ fn a_directory_that_is_recalled_during_a_request_is_returned_at_once() {
             });
         }
         assert!(
-            inodes
-                .iter()
-                .all(|inode| core.allow_kernel_cache(*inode, now + DELEGATION_IDLE_TIMEOUT))
+            inodes.iter().all(
+                |inode| core.try_register_kernel_caching(*inode, now + DELEGATION_IDLE_TIMEOUT)
+            )
         );
         if has_request {
             core.begin_mutation(&OpEffects::default(), None);
@@ -120,27 +120,30 @@ fn a_directory_that_is_recalled_during_a_request_is_returned_at_once() {
         recalled.into_iter().for_each(|recalled| core.handle_recall(0, recalled));
         // Closes the directory: a client that waits for a request isn't idle.
         core.invalidate_cached_inode(dir);
-        core.return_due_delegations(at + DELEGATION_IDLE_TIMEOUT);
-        let listed = DelegatedChange::early_delegation_return(dir, Vec::from_iter(inodes));
+        core.return_due_and_list_blocking_opens(at + DELEGATION_IDLE_TIMEOUT);
+        let listed = DelegatedChange::new_return_with_kernel_cache(dir, Vec::from_iter(inodes));
         let changes = core.batch_queue.take_next_batch()?.changes;
         assert_eq!(
             changes.last(),
-            Some(&DelegatedChange::delegation_return(ALL_DELEGATED_DIRS_WILDCARD))
+            Some(&DelegatedChange::new_delegation_return(ALL_DELEGATED_DIRS_WILDCARD))
         );
         Some(changes.contains(&listed))
     };
     assert_eq!(returns_with(3, Some(dir), true, now), Some(true));
     assert_eq!(
         returns_with(
-            DELEGATION_RETURN_INODES_MAX - 1,
+            KERNEL_CACHED_INODES_PER_DIR_MAX - 1,
             Some(ALL_DELEGATED_DIRS_WILDCARD),
             true,
             now
         ),
         Some(true)
     );
-    let waiting =
-        [(3, None, true), (3, Some(dir), false), (DELEGATION_RETURN_INODES_MAX, Some(dir), true)];
+    let waiting = [
+        (3, None, true),
+        (3, Some(dir), false),
+        (KERNEL_CACHED_INODES_PER_DIR_MAX, Some(dir), true),
+    ];
     for (files, recalled, has_request) in waiting {
         let at = |time| returns_with(files, recalled, has_request, time);
         assert_eq!(at(now), None, "it waits for the kernel");

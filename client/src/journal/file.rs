@@ -31,15 +31,15 @@ const RECORD_SLOT_BYTES: usize = 1 << 10;
 pub(crate) const PAYLOAD_SLOT_BYTES: usize = 1 << 20;
 /// The offset that divides the journal file. Below it are the 1 KiB slots for records. From it on
 /// are the 1 MiB payload slots, for data that doesn't fit into a record.
-const PAYLOAD_SLOTS_START_OFFSET: u64 = 1 << 30;
+const PAYLOAD_AREA_FILE_OFFSET: u64 = 1 << 30;
 /// The journal stores large data in 1 MiB slots. The first this many slots keep their memory pages
 /// between uses, until the client is idle. They are used for sequential writes and for queued
 /// metadata changes, which would otherwise allocate pages again and again.
-const RESIDENT_PAYLOAD_SLOT_COUNT: u32 = 32;
+const PAGE_KEEPING_PAYLOAD_SLOT_COUNT: u32 = 32;
 /// Maximum size in bytes of a takeover note that is stored directly in a journal record. A takeover
 /// note is state that the FUSE layer saves in order to survive a crash. A longer note goes into a
 /// separate 1 MiB payload slot.
-const TAKEOVER_NOTE_IN_RECORD_BYTES_MAX: usize = 900;
+const INLINE_TAKEOVER_NOTE_BYTES_MAX: usize = 900;
 
 /// Allocates the numbers of fixed-size slots in the journal file, lowest free number first. The
 /// journal has one allocator for its 1 KiB record slots, and one for its 1 MiB payload slots.
@@ -70,11 +70,11 @@ struct FreeSpace {
     payload_slot_allocator: SlotAllocator,
     /// The numbers of the free resident slots, with the most recently used slot last. A resident
     /// slot is a 1 MiB area of the journal that keeps its memory pages between uses.
-    free_resident_payload_slots: Vec<u32>,
+    free_page_keeping_slots: Vec<u32>,
     /// How long no resident slot has been allocated, counted in calls of `free_idle_pages`.
     /// Resident slots are the journal's reusable 1 MiB buffers. `None` if their memory has already
     /// been freed.
-    resident_slots_idle_tick_count: Option<u32>,
+    kept_pages_idle_tick_count: Option<u32>,
 }
 
 /// A mount's crash recovery journal: a file in memory with the client's session, open files,
@@ -85,8 +85,8 @@ pub struct Journal {
     space: Mutex<FreeSpace>,
     /// Number of further writes that reach the journal file; 0 if the journal is read-only. Tests
     /// set this to simulate a crash at any write.
-    writes_until_read_only: AtomicU64,
-    rejected_write_hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    remaining_write_allowance: AtomicU64,
+    simulated_crash_hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 impl std::fmt::Debug for Journal {
@@ -111,7 +111,7 @@ pub struct InheritedJournal {
 
 impl Journal {
     /// Makes an empty file for a journal.
-    pub fn new_file() -> io::Result<OwnedFd> {
+    pub fn create_empty_memfd() -> io::Result<OwnedFd> {
         Ok(memfd_create("ebb-journal", MFdFlags::MFD_CLOEXEC)?)
     }
 
@@ -134,19 +134,19 @@ impl Journal {
         let space = FreeSpace {
             record_slot_allocator: SlotAllocator::with_used_slots(1, &slots),
             payload_slot_allocator: SlotAllocator::with_used_slots(
-                RESIDENT_PAYLOAD_SLOT_COUNT,
+                PAGE_KEEPING_PAYLOAD_SLOT_COUNT,
                 &payload_slots,
             ),
-            free_resident_payload_slots: (0..RESIDENT_PAYLOAD_SLOT_COUNT)
+            free_page_keeping_slots: (0..PAGE_KEEPING_PAYLOAD_SLOT_COUNT)
                 .filter(|n| !payload_slots.contains(n))
                 .collect(),
-            resident_slots_idle_tick_count: Some(0),
+            kept_pages_idle_tick_count: Some(0),
         };
         let journal = Arc::new(Self {
             file,
             space: Mutex::new(space),
-            writes_until_read_only: u64::MAX.into(),
-            rejected_write_hook: OnceLock::new(),
+            remaining_write_allowance: u64::MAX.into(),
+            simulated_crash_hook: OnceLock::new(),
         });
         let entry = |slot_index| JournalRecordGuard { journal: Arc::clone(&journal), slot_index };
         let records = records.into_iter().map(|(record, slot)| (record, entry(slot))).collect();
@@ -157,31 +157,31 @@ impl Journal {
     /// it as it is now. Call this before the process exits. Otherwise the destructors of the record
     /// guards would erase their records from the journal.
     pub fn set_read_only(&self) {
-        self.set_read_only_after_writes(0);
+        self.simulate_crash_after_writes(0);
     }
 
     /// Lets `write_count` more writes reach the journal file, and ignores all later writes. Tests
     /// use this to simulate a crash at a given write.
-    pub fn set_read_only_after_writes(&self, write_count: u64) {
-        self.writes_until_read_only.store(write_count, Ordering::SeqCst);
+    pub fn simulate_crash_after_writes(&self, write_count: u64) {
+        self.remaining_write_allowance.store(write_count, Ordering::SeqCst);
     }
 
     /// Sets a function that is called in place of each write after the journal has become
     /// read-only. Tests pass a function that never returns, to simulate a crash at that write.
-    pub fn set_rejected_write_hook(&self, die: impl Fn() + Send + Sync + 'static) {
-        let _ = self.rejected_write_hook.set(Box::new(die));
+    pub fn set_simulated_crash_hook(&self, crash_hook: impl Fn() + Send + Sync + 'static) {
+        let _ = self.simulated_crash_hook.set(Box::new(crash_hook));
     }
 
     /// Whether the journal ignores writes, so that it may no longer match the client's state.
     pub fn is_read_only(&self) -> bool {
-        self.writes_until_read_only.load(Ordering::SeqCst) == 0
+        self.remaining_write_allowance.load(Ordering::SeqCst) == 0
     }
 
-    fn count_write_unless_read_only(&self) -> bool {
+    fn try_consume_write_allowance(&self) -> bool {
         let less = |left: u64| left.checked_sub(1);
         let left =
-            self.writes_until_read_only.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
-        left.map_err(|_| self.rejected_write_hook.get().map(|die| die())).is_ok()
+            self.remaining_write_allowance.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
+        left.map_err(|_| self.simulated_crash_hook.get().map(|crash_hook| crash_hook())).is_ok()
     }
 
     fn space(&self) -> MutexGuard<'_, FreeSpace> {
@@ -189,7 +189,7 @@ impl Journal {
     }
 
     fn write(&self, at: u64, bytes: &[u8]) {
-        if self.count_write_unless_read_only()
+        if self.try_consume_write_allowance()
             && let Err(e) = self.file.write_all_at(bytes, at)
         {
             self.disable(&e.to_string());
@@ -213,7 +213,7 @@ impl Journal {
             payload_slot_file_offset(payload_slots.start),
             payload_slots.len() * PAYLOAD_SLOT_BYTES,
         );
-        if self.count_write_unless_read_only() {
+        if self.try_consume_write_allowance() {
             // An error from punching the hole is harmless: the memory pages stay allocated, and are
             // reused the next time that this area of the journal is written.
             let _ = fallocate(&self.file, how, at as i64, bytes as i64);
@@ -225,16 +225,16 @@ impl Journal {
     /// eight calls of this function. The client's periodic maintenance calls this.
     pub(crate) fn free_idle_pages(&self) {
         let mut space = self.space();
-        space.resident_slots_idle_tick_count = match space.resident_slots_idle_tick_count {
+        space.kept_pages_idle_tick_count = match space.kept_pages_idle_tick_count {
             Some(ticks)
                 if ticks < 8
-                    || space.free_resident_payload_slots.len()
-                        < RESIDENT_PAYLOAD_SLOT_COUNT as usize =>
+                    || space.free_page_keeping_slots.len()
+                        < PAGE_KEEPING_PAYLOAD_SLOT_COUNT as usize =>
             {
                 Some(ticks.saturating_add(1))
             }
             Some(_) => {
-                self.free_payload_slot_pages(0..RESIDENT_PAYLOAD_SLOT_COUNT);
+                self.free_payload_slot_pages(0..PAGE_KEEPING_PAYLOAD_SLOT_COUNT);
                 None
             }
             None => None,
@@ -263,9 +263,9 @@ impl Journal {
     ) -> JournalPayloadSlot {
         let mut space = self.space();
         let resident_slot =
-            if prefers_resident { space.free_resident_payload_slots.pop() } else { None };
+            if prefers_resident { space.free_page_keeping_slots.pop() } else { None };
         if resident_slot.is_some() {
-            space.resident_slots_idle_tick_count = Some(0);
+            space.kept_pages_idle_tick_count = Some(0);
         }
         let number = resident_slot.unwrap_or_else(|| space.payload_slot_allocator.allocate());
         self.restore_payload_slot(number)
@@ -282,20 +282,20 @@ impl Journal {
     /// the mount after a crash. The bytes stay until the returned [`TakeoverNote`] is dropped.
     pub fn add_takeover_note(self: &Arc<Self>, bytes: &[u8]) -> TakeoverNote {
         let (record, payload_slot) = self.build_takeover_note_record(bytes);
-        TakeoverNote { record_guard: self.add_record(&record), overflow_payload_slot: payload_slot }
+        TakeoverNote { record_guard: self.add_record(&record), payload_slot_if_large: payload_slot }
     }
 
     fn build_takeover_note_record(
         self: &Arc<Self>,
         bytes: &[u8],
     ) -> (ClientJournalRecord, Option<JournalPayloadSlot>) {
-        if bytes.len() <= TAKEOVER_NOTE_IN_RECORD_BYTES_MAX {
-            return (ClientJournalRecord::Note(bytes.to_vec()), None);
+        if bytes.len() <= INLINE_TAKEOVER_NOTE_BYTES_MAX {
+            return (ClientJournalRecord::TakeoverNote(bytes.to_vec()), None);
         }
         let payload_slot = self.allocate_payload_slot(false);
         payload_slot.write_at(0, bytes);
         (
-            ClientJournalRecord::LongNote {
+            ClientJournalRecord::LongTakeoverNote {
                 payload_slot_index: payload_slot.slot_index,
                 len: bytes.len() as u32,
             },
@@ -316,10 +316,10 @@ fn read_records_with_slots(file: &File) -> io::Result<Option<Vec<(ClientJournalR
     let (mut end, mut from) = (0, 0);
     while let Some(data) = lseek(file, from, Whence::SeekData)
         .ok()
-        .filter(|at| (*at as u64) < PAYLOAD_SLOTS_START_OFFSET)
+        .filter(|at| (*at as u64) < PAYLOAD_AREA_FILE_OFFSET)
     {
         from = lseek(file, data, Whence::SeekHole)?;
-        end = PAYLOAD_SLOTS_START_OFFSET.min(from as u64);
+        end = PAYLOAD_AREA_FILE_OFFSET.min(from as u64);
     }
     let mut slots = vec![0; end as usize];
     file.read_exact_at(&mut slots, 0)?;
@@ -345,7 +345,7 @@ fn read_records_with_slots(file: &File) -> io::Result<Option<Vec<(ClientJournalR
 }
 
 fn payload_slot_file_offset(payload_slot: u32) -> u64 {
-    PAYLOAD_SLOTS_START_OFFSET + u64::from(payload_slot) * PAYLOAD_SLOT_BYTES as u64
+    PAYLOAD_AREA_FILE_OFFSET + u64::from(payload_slot) * PAYLOAD_SLOT_BYTES as u64
 }
 
 impl InheritedJournal {
@@ -367,18 +367,21 @@ impl InheritedJournal {
     /// with the guard that keeps them in the journal.
     pub fn remove_takeover_notes(&mut self) -> io::Result<Vec<(Vec<u8>, TakeoverNote)>> {
         let is_note = |(r, _): &mut (ClientJournalRecord, _)| {
-            matches!(r, ClientJournalRecord::Note(_) | ClientJournalRecord::LongNote { .. })
+            matches!(
+                r,
+                ClientJournalRecord::TakeoverNote(_) | ClientJournalRecord::LongTakeoverNote { .. }
+            )
         };
         let read = |(record, record_guard)| match record {
-            ClientJournalRecord::LongNote { payload_slot_index: payload_slot, len } => {
+            ClientJournalRecord::LongTakeoverNote { payload_slot_index: payload_slot, len } => {
                 let payload_slot = self.journal.restore_payload_slot(payload_slot);
                 Ok((
                     payload_slot.read(len as usize)?,
-                    TakeoverNote { record_guard, overflow_payload_slot: Some(payload_slot) },
+                    TakeoverNote { record_guard, payload_slot_if_large: Some(payload_slot) },
                 ))
             }
-            ClientJournalRecord::Note(bytes) => {
-                Ok((bytes, TakeoverNote { record_guard, overflow_payload_slot: None }))
+            ClientJournalRecord::TakeoverNote(bytes) => {
+                Ok((bytes, TakeoverNote { record_guard, payload_slot_if_large: None }))
             }
             _ => Err(io::Error::other("not a note")),
         };
@@ -402,8 +405,7 @@ impl JournalRecordGuard {
     pub(crate) fn overwrite(&self, record: &ClientJournalRecord) {
         let bytes = codec::encode(record);
         let slot = [&(bytes.len() as u32).to_le_bytes(), &bytes[..]].concat();
-        match slot.len() <= RECORD_SLOT_BYTES
-            && self.slot_file_offset() < PAYLOAD_SLOTS_START_OFFSET
+        match slot.len() <= RECORD_SLOT_BYTES && self.slot_file_offset() < PAYLOAD_AREA_FILE_OFFSET
         {
             true => self.journal.write(self.slot_file_offset(), &slot),
             false => self.journal.disable("a record doesn't fit"),
@@ -446,8 +448,8 @@ impl JournalPayloadSlot {
 
 impl Drop for JournalPayloadSlot {
     fn drop(&mut self) {
-        if self.slot_index < RESIDENT_PAYLOAD_SLOT_COUNT {
-            return self.journal.space().free_resident_payload_slots.push(self.slot_index);
+        if self.slot_index < PAGE_KEEPING_PAYLOAD_SLOT_COUNT {
+            return self.journal.space().free_page_keeping_slots.push(self.slot_index);
         }
         self.journal.free_payload_slot_pages(self.slot_index..self.slot_index + 1);
         self.journal.space().payload_slot_allocator.free_slots.insert(self.slot_index);
@@ -459,7 +461,7 @@ impl Drop for JournalPayloadSlot {
 #[derive(Debug)]
 pub struct TakeoverNote {
     record_guard: JournalRecordGuard,
-    overflow_payload_slot: Option<JournalPayloadSlot>,
+    payload_slot_if_large: Option<JournalPayloadSlot>,
 }
 
 impl TakeoverNote {
@@ -468,7 +470,7 @@ impl TakeoverNote {
     pub fn overwrite(&mut self, bytes: &[u8]) {
         let (record, payload_slot) = self.record_guard.journal.build_takeover_note_record(bytes);
         self.record_guard.overwrite(&record);
-        self.overflow_payload_slot = payload_slot;
+        self.payload_slot_if_large = payload_slot;
     }
 }
 
@@ -477,7 +479,7 @@ pub(crate) mod tests {
     use super::*;
 
     pub(crate) fn empty() -> Arc<Journal> {
-        Journal::open(Journal::new_file().expect("a file")).expect("a journal").journal
+        Journal::open(Journal::create_empty_memfd().expect("a file")).expect("a journal").journal
     }
 
     /// Opens the journal again, as the next server would.
@@ -499,7 +501,7 @@ pub(crate) mod tests {
         for writes in 0..10 {
             let journal = empty();
             let mut note = journal.add_takeover_note(&versions[0]);
-            journal.set_read_only_after_writes(writes);
+            journal.simulate_crash_after_writes(writes);
             versions[1..].iter().for_each(|next| note.overwrite(next));
             drop(note);
             let found = notes(&journal).pop();

@@ -17,14 +17,14 @@ pub(crate) enum ClientJournalRecord {
     File(OpenFileRecord),
     /// Records that the lock owner `owner` has requested a file lock through the open file `file`,
     /// and so possibly holds one.
-    Locker {
+    LockHolder {
         file: u64,
         owner: u64,
     },
     Inode(Box<OpenInodeRecord>),
     Segment(WriteSegmentRecord),
-    Note(Vec<u8>),
-    LongNote {
+    TakeoverNote(Vec<u8>),
+    LongTakeoverNote {
         payload_slot_index: u32,
         len: u32,
     },
@@ -42,7 +42,7 @@ impl ClientJournalRecord {
         match self {
             Self::Segment(WriteSegmentRecord { payload_slot_index, .. })
             | Self::Batch(ChangeBatchRecord { payload_slot_index, .. })
-            | Self::LongNote { payload_slot_index, .. } => Some(*payload_slot_index),
+            | Self::LongTakeoverNote { payload_slot_index, .. } => Some(*payload_slot_index),
             _ => None,
         }
     }
@@ -198,7 +198,7 @@ mod tests {
                 is_created_by_open,
                 write_failure_count_at_open: 22,
             }),
-            ClientJournalRecord::Locker { file: 23, owner: 24 },
+            ClientJournalRecord::LockHolder { file: 23, owner: 24 },
             ClientJournalRecord::Inode(Box::new(full)),
             ClientJournalRecord::Segment(WriteSegmentRecord {
                 inode_journal_key: 25,
@@ -208,7 +208,7 @@ mod tests {
                 is_in_flight,
                 request_sequence: Some(sequence),
             }),
-            ClientJournalRecord::Note(vec![29; 900]),
+            ClientJournalRecord::TakeoverNote(vec![29; 900]),
             ClientJournalRecord::Batch(ChangeBatchRecord {
                 session: SessionId(30),
                 shard: 31,
@@ -246,8 +246,10 @@ mod tests {
             ),
             ("ebb-journal-5", 3_630_260_628)
         );
-        let change =
-            DelegatedChange::early_delegation_return(InodeId(40), vec![InodeId(41), InodeId(42)]);
+        let change = DelegatedChange::new_return_with_kernel_cache(
+            InodeId(40),
+            vec![InodeId(41), InodeId(42)],
+        );
         let (most, change) = (
             change.encoded_bytes_max(),
             codec::encode(&QueuedChangeRecord { syscall_id: open_syscall_id, change }),

@@ -22,8 +22,8 @@ struct RequestSequenceState {
 /// Marks the sequence number of a request as unanswered. Drop the guard when the request has its
 /// reply, or will never be sent again.
 #[derive(Debug)]
-pub(crate) struct UnansweredSequenceGuard {
-    sequence: u64,
+pub(crate) struct UnansweredRequestGuard {
+    request_sequence: u64,
     allocator_state: Arc<Mutex<RequestSequenceState>>,
     journal_record: Option<JournalRecordGuard>,
 }
@@ -35,7 +35,7 @@ fn lock(state: &Mutex<RequestSequenceState>) -> MutexGuard<'_, RequestSequenceSt
 /// Returns the µs since the machine booted, as the starting value for a counter of requests, calls
 /// or files. No counter of a client advances faster than once per µs. So the value is higher than
 /// any id that an earlier process on this machine has used.
-pub fn first_id_from_boot_clock() -> u64 {
+pub fn first_unused_id_since_boot() -> u64 {
     let since = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME);
     since.map_or(0, |t| std::time::Duration::from(t).as_micros() as u64)
 }
@@ -53,13 +53,13 @@ impl RequestSequenceAllocator {
 
     /// Allocates the next request sequence number. The number counts as unanswered until the
     /// returned guard is dropped.
-    pub(crate) fn allocate(&self) -> UnansweredSequenceGuard {
+    pub(crate) fn allocate(&self) -> UnansweredRequestGuard {
         let mut s = lock(&self.state);
         s.last_allocated_sequence += 1;
-        let sequence = s.last_allocated_sequence;
-        s.unanswered_sequences.insert(sequence);
-        UnansweredSequenceGuard {
-            sequence,
+        let request_sequence = s.last_allocated_sequence;
+        s.unanswered_sequences.insert(request_sequence);
+        UnansweredRequestGuard {
+            request_sequence,
             allocator_state: Arc::clone(&self.state),
             journal_record: None,
         }
@@ -71,10 +71,10 @@ impl RequestSequenceAllocator {
         &self,
         purpose: MutationPurpose,
         journal: Option<&Arc<Journal>>,
-    ) -> UnansweredSequenceGuard {
+    ) -> UnansweredRequestGuard {
         let mut guard = self.allocate();
         guard.journal_record = journal.map(|j| {
-            j.add_record(&ClientJournalRecord::RequestSequence(guard.sequence(), purpose))
+            j.add_record(&ClientJournalRecord::RequestSequence(guard.request_sequence(), purpose))
         });
         guard
     }
@@ -82,14 +82,14 @@ impl RequestSequenceAllocator {
     /// Takes over a request sequence number from the mount's previous server process. The number
     /// counts as still awaiting a reply until the returned guard is dropped. Call this before this
     /// process sends its first request.
-    pub(crate) fn restore_unanswered(
+    pub(crate) fn restore_unanswered_request(
         &self,
         sequence: Sequence,
         journal_record: Option<JournalRecordGuard>,
-    ) -> UnansweredSequenceGuard {
+    ) -> UnansweredRequestGuard {
         lock(&self.state).unanswered_sequences.insert(sequence.0);
-        UnansweredSequenceGuard {
-            sequence: sequence.0,
+        UnansweredRequestGuard {
+            request_sequence: sequence.0,
             allocator_state: Arc::clone(&self.state),
             journal_record,
         }
@@ -103,20 +103,20 @@ impl RequestSequenceAllocator {
     }
 }
 
-impl UnansweredSequenceGuard {
+impl UnansweredRequestGuard {
     /// Returns the request sequence number that this guard marks as unanswered.
-    pub(crate) fn sequence(&self) -> Sequence {
-        Sequence(self.sequence)
+    pub(crate) fn request_sequence(&self) -> Sequence {
+        Sequence(self.request_sequence)
     }
 }
 
-impl Drop for UnansweredSequenceGuard {
+impl Drop for UnansweredRequestGuard {
     fn drop(&mut self) {
         // Erase the request's journal record before marking the request as answered. Once the
         // request counts as answered, the metadata plane may forget the reply. In the other order,
         // a crash in between would leave a record whose reply the next process needs but can't get.
         self.journal_record = None;
-        lock(&self.allocator_state).unanswered_sequences.remove(&self.sequence);
+        lock(&self.allocator_state).unanswered_sequences.remove(&self.request_sequence);
     }
 }
 
@@ -129,13 +129,16 @@ mod tests {
         let s = RequestSequenceAllocator::default();
         assert_eq!(s.lowest_unanswered_sequence(), Sequence(1));
         let (a, b, c) = (s.allocate(), s.allocate(), s.allocate());
-        assert_eq!((a.sequence().0, b.sequence().0, c.sequence().0), (1, 2, 3));
+        assert_eq!(
+            (a.request_sequence().0, b.request_sequence().0, c.request_sequence().0),
+            (1, 2, 3)
+        );
         drop(b);
         assert_eq!(s.lowest_unanswered_sequence(), Sequence(1));
         drop(a);
         assert_eq!(s.lowest_unanswered_sequence(), Sequence(3));
         drop(c);
         assert_eq!(s.lowest_unanswered_sequence(), Sequence(4));
-        assert_eq!(s.allocate().sequence(), Sequence(4));
+        assert_eq!(s.allocate().request_sequence(), Sequence(4));
     }
 }

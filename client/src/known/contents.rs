@@ -5,7 +5,7 @@
 //! used only while the metadata cache has the same version under a lease (docs/change/PROTOCOL.md,
 //! R170).
 
-use crate::base::config::READAHEAD_AGE_MAX;
+use crate::base::config::READAHEAD_DATA_AGE_MAX;
 use crate::lease::TwoGenerationCache;
 use bytes::Bytes;
 use ebb_metaplane_protocol::attr::Attr;
@@ -50,11 +50,11 @@ impl CachedFileContent {
     ///
     /// - The bytes become invalid when `write_generation` changes, which counts the file's flushes
     ///   to S3.
-    /// - The bytes of a dirty file expire after [`READAHEAD_AGE_MAX`].
+    /// - The bytes of a dirty file expire after [`READAHEAD_DATA_AGE_MAX`].
     pub(crate) fn matches_version(&self, attr: &Attr) -> bool {
         let version = |a: &Attr| (a.inode, a.object_lineage, a.write_generation, a.etag, a.ctime);
         version(&self.file_attr) == version(attr)
-            && (!self.file_attr.is_dirty || self.created_at.elapsed() < READAHEAD_AGE_MAX)
+            && (!self.file_attr.is_dirty || self.created_at.elapsed() < READAHEAD_DATA_AGE_MAX)
     }
 }
 

@@ -4,16 +4,18 @@
 
 use crate::Result;
 use crate::known::contents::{CachedFileContent, SmallFileCache};
-use crate::lease::{FileOpenedUnderLease, LeasedMetadataCache, MetadataCacheStats, RequestStart};
+use crate::lease::{
+    FileOpenedUnderLease, LeasedMetadataCache, MetadataCacheStats, RequestStartMarker,
+};
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::batch::{DelegatedChange, DelegatedChangeKind};
 use ebb_metaplane_protocol::lease::{
-    CacheLease, CacheUpdate, WatchReply, WatchRequest, issuing_shard_of,
+    CacheLease, CacheUpdate, RecallWatchReply, RecallWatchRequest, shard_of_lease_or_cache_epoch,
 };
 use ebb_metaplane_protocol::query::{
-    DIR_PAGE_ENTRIES_MAX, LeasedDirPage, OpenWithLeaseReply, PrefetchRequest,
+    DIR_PAGE_ENTRIES_MAX, LeasedDirPage, OpenPrefetchRequest, OpenWithLeaseReply,
 };
 use ebb_metaplane_protocol::touches::{NameInDir, OpEffects};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
@@ -46,7 +48,7 @@ pub enum CacheInvalidationCause {
 /// No leader ever issues the `cache_epoch` value `u64::MAX`, so the dummy always counts as
 /// outdated. That makes the client open the file properly, with a handle that the leader records in
 /// its Raft log.
-pub(crate) const PLACEHOLDER_OPEN_LEASE: CacheLease =
+pub(crate) const RESTORED_OPEN_DUMMY_LEASE: CacheLease =
     CacheLease { cache_epoch: u64::MAX, lease_number: 0 };
 
 /// The lease under which a file is open for reading. Such an open is only in the metadata leader's
@@ -56,16 +58,16 @@ pub(crate) struct OpenFileLease {
     pub(crate) lease: CacheLease,
     /// Marks the moment just before the lease was requested. The cache compares later invalidations
     /// with this mark, to detect that the lease was recalled since.
-    pub(crate) request_start: RequestStart,
+    pub(crate) request_start: RequestStartMarker,
 }
 
 /// The next step of an open for reading.
-pub(crate) enum ReadOpenPlan {
+pub(crate) enum OpenForReadPlan {
     /// The cache already has a lease that allows opening the file, so no request is needed.
     Cached(Box<FileOpenedUnderLease>),
     /// The caller must ask the leader for a lease to open the file. The same request may prefetch
-    /// the files in the `PrefetchRequest`.
-    Fetch(RequestStart, PrefetchRequest),
+    /// the files in the `OpenPrefetchRequest`.
+    Fetch(RequestStartMarker, OpenPrefetchRequest),
     /// The client has no valid metadata lease now, so the file must be opened with a handle.
     NoLease,
 }
@@ -91,21 +93,21 @@ pub(crate) trait OpenFileTable: Send + Sync {
     /// Makes sure that the metadata leader has a durable record (a handle) of each local open of
     /// `file`. Opens under a lease or in a delegated directory have none at first. Does nothing if
     /// the file isn't open.
-    fn acquire_remote_handles(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>>;
+    fn acquire_leader_handles(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>>;
 }
 
 /// The cache entries that this client has dropped before sending a metadata mutation. The
 /// mutation's request lists them, so that the leader needn't recall their leases from this client.
 #[derive(Clone, Default)]
-pub(crate) struct InvalidatedForMutation {
+pub(crate) struct MutationCacheInvalidations {
     /// The inodes of which the client no longer caches anything, each with the serial number of the
     /// lease under which it was cached.
-    pub(crate) dropped_leases: Vec<(InodeId, u64)>,
+    pub(crate) dropped_cache_leases: Vec<(InodeId, u64)>,
     /// All inodes that the mutation changes. The leader needn't recall them from this client,
     /// because the client doesn't cache them until [`MetadataCache::end_local_mutation`]. Each
     /// inode is paired with the cache epoch, a number that changes when the client's cache is
     /// reset. The exemption holds only in that epoch.
-    pub(crate) recall_exemptions: Vec<(InodeId, u64)>,
+    pub(crate) recall_exempt_inodes_and_epochs: Vec<(InodeId, u64)>,
 }
 
 /// The inodes behind the directory entries that a metadata mutation, such as a rename, removes or
@@ -115,17 +117,17 @@ pub(crate) struct OpTargetInodes {
     /// The inode that loses a link, because the metadata mutation removes or replaces its directory
     /// entry.
     pub(crate) unlinked_inode: Option<InodeId>,
-    removed_and_added_inodes: [Option<InodeId>; 2],
+    old_and_new_entry_inodes: [Option<InodeId>; 2],
 }
 
 impl OpTargetInodes {
-    pub(crate) fn resolve_op_names(
+    pub(crate) fn resolve_entry_names(
         touches: &OpEffects<'_>,
         lookup: impl Fn(NameInDir<'_>) -> Option<InodeId>,
     ) -> Self {
-        let removed_and_added_inodes =
+        let old_and_new_entry_inodes =
             [touches.removed_name, touches.added_name].map(|place| lookup(place?));
-        Self { unlinked_inode: touches.unlinked_name().and_then(lookup), removed_and_added_inodes }
+        Self { unlinked_inode: touches.unlinked_name().and_then(lookup), old_and_new_entry_inodes }
     }
 }
 
@@ -153,24 +155,24 @@ pub(crate) struct MetadataCache {
     /// True until the open files of the mount's previous server process are restored. Meanwhile the
     /// client gives back no delegation and no lease on an open file. The leader repeats its recalls
     /// later.
-    is_restoring_open_files: AtomicBool,
+    is_takeover_restoring_files: AtomicBool,
 }
 
 impl MetadataCache {
-    /// Creates an empty cache. `earlier` is set if this process replaces a mount's server process
-    /// that has died, and holds two values:
+    /// Creates an empty cache. `previous_server` is set if this process replaces a mount's server
+    /// process that has died, and holds two values:
     ///
     /// - the highest number that the dead process may have given to a watch call (the long poll
     ///   that renews the cache lease);
     /// - the time until which the kernel may use names and attributes from the dead process.
-    pub(crate) fn new(earlier: Option<(u64, Instant)>) -> Self {
-        let (call, until) = earlier.unzip();
+    pub(crate) fn new(previous_server: Option<(u64, Instant)>) -> Self {
+        let (call, until) = previous_server.unzip();
         Self {
             cache: Mutex::new(LeasedMetadataCache::with_initial_watch_call_number(
                 call.unwrap_or(0),
             )),
             kernel_cache_expires_at: Mutex::new(until),
-            is_restoring_open_files: earlier.is_some().into(),
+            is_takeover_restoring_files: previous_server.is_some().into(),
             ..Self::default()
         }
     }
@@ -178,22 +180,22 @@ impl MetadataCache {
     /// Records that this process has restored the files that were open when the mount's previous
     /// server process died. Until then, the client ignores the leader's recalls of delegations, and
     /// of leases on open files. From now on it obeys them.
-    pub(crate) fn finish_restoring_open_files(&self) {
-        self.is_restoring_open_files.store(false, Ordering::SeqCst);
+    pub(crate) fn finish_takeover_file_restore(&self) {
+        self.is_takeover_restoring_files.store(false, Ordering::SeqCst);
     }
 
-    pub(crate) fn is_restoring_open_files(&self) -> bool {
-        self.is_restoring_open_files.load(Ordering::SeqCst)
+    pub(crate) fn is_takeover_restoring_files(&self) -> bool {
+        self.is_takeover_restoring_files.load(Ordering::SeqCst)
     }
 
     /// Restores a read-only open of the mount's previous server process, for which the leader had
     /// granted only an in-memory lease and no handle. That lease was lost with the process. Returns
-    /// a dummy lease, [`PLACEHOLDER_OPEN_LEASE`], which the client soon replaces by a handle.
-    pub(crate) fn restore_open_lease(&self, inode: InodeId) -> OpenFileLease {
+    /// a dummy lease, [`RESTORED_OPEN_DUMMY_LEASE`], which the client soon replaces by a handle.
+    pub(crate) fn restore_dummy_open_lease(&self, inode: InodeId) -> OpenFileLease {
         let mut cache = self.cache();
         cache.retain_open_lease(inode, 0);
         let request_start = cache.mark_request_start(Instant::now());
-        OpenFileLease { lease: PLACEHOLDER_OPEN_LEASE, request_start }
+        OpenFileLease { lease: RESTORED_OPEN_DUMMY_LEASE, request_start }
     }
 
     fn cache(&self) -> MutexGuard<'_, LeasedMetadataCache> {
@@ -211,7 +213,7 @@ impl MetadataCache {
     }
 
     /// The inode that a name had when it was cached.
-    pub(crate) fn cached_inode(&self, place: NameInDir<'_>) -> Option<InodeId> {
+    pub(crate) fn last_known_inode(&self, place: NameInDir<'_>) -> Option<InodeId> {
         self.cache().last_known_inode(place.dir, place.name)
     }
 
@@ -238,27 +240,27 @@ impl MetadataCache {
 
     /// Returns how many directory entries after the looked-up name the next lookup request should
     /// prefetch.
-    pub(crate) fn dir_entries_to_prefetch(&self) -> u32 {
-        self.cache().dir_entries_to_prefetch(Instant::now())
+    pub(crate) fn dir_entry_prefetch_count(&self) -> u32 {
+        self.cache().dir_entry_prefetch_count(Instant::now())
     }
 
     /// Notes the time of a query, for [`Self::store_query_reply`]. Must be called before the query
     /// is sent.
-    pub(crate) fn mark_request_start(&self) -> RequestStart {
+    pub(crate) fn mark_request_start(&self) -> RequestStartMarker {
         self.cache().mark_request_start(Instant::now())
     }
 
     /// Caches the leader's reply to a query. Returns the same reply without the lease information.
     pub(crate) fn store_query_reply(
         &self,
-        request_start: RequestStart,
+        request_start: RequestStartMarker,
         query: &Query,
         reply: QueryReply,
     ) -> Result<QueryReply> {
         if let Query::Lookup { parent, name, .. } = query {
             let exists =
                 matches!(reply, QueryReply::Leased(Some(_), _) | QueryReply::LeasedPage(_));
-            self.cache().record_lookup_miss(*parent, name, exists, Instant::now());
+            self.cache().record_uncached_lookup(*parent, name, exists, Instant::now());
         }
         let (attr, lease) = match reply {
             QueryReply::LeasedPage(page) if let Query::Lookup { parent, name, .. } = query => {
@@ -299,21 +301,22 @@ impl MetadataCache {
     /// [`Self::begin_local_mutation`].
     pub(crate) fn end_local_mutation(
         &self,
-        invalidated: &mut InvalidatedForMutation,
+        invalidated: &mut MutationCacheInvalidations,
         store_reply: impl FnOnce(&mut LeasedMetadataCache),
     ) {
-        let inodes =
-            Vec::from_iter(invalidated.recall_exemptions.drain(..).map(|(inode, _)| inode));
+        let inodes = Vec::from_iter(
+            invalidated.recall_exempt_inodes_and_epochs.drain(..).map(|(inode, _)| inode),
+        );
         self.cache().end_local_mutation(&inodes, store_reply);
     }
 
     /// Caches the changed attributes from the reply to this client's mutation `op`. While `op` was
     /// in flight, caching was suspended for the inodes that it changes. This function resumes it,
     /// by calling [`Self::end_local_mutation`].
-    pub(crate) fn store_mutation_reply(
+    pub(crate) fn store_attrs_and_end_mutation(
         &self,
-        invalidated: &mut InvalidatedForMutation,
-        request_start: RequestStart,
+        invalidated: &mut MutationCacheInvalidations,
+        request_start: RequestStartMarker,
         op: &Op,
         changed: &CacheUpdate,
     ) {
@@ -336,18 +339,18 @@ impl MetadataCache {
     /// Begins an open for reading, and says whether the client must ask the metadata leader. No
     /// request is needed if the client has a cached lease on the file, and the leader has
     /// revalidated the file against S3 within `age_max`.
-    pub(crate) fn plan_read_open(&self, inode: InodeId, age_max: Duration) -> ReadOpenPlan {
+    pub(crate) fn plan_open_for_read(&self, inode: InodeId, age_max: Duration) -> OpenForReadPlan {
         let mut cache = self.cache();
         if cache.cache_epoch(0) == 0 {
-            return ReadOpenPlan::NoLease;
+            return OpenForReadPlan::NoLease;
         }
         let now = Instant::now();
-        cache.record_read_open(inode, now);
+        cache.record_open_for_read(inode, now);
         match cache.open_cached(inode, now, age_max) {
-            Some(leased_open) => ReadOpenPlan::Cached(Box::new(leased_open)),
-            None => ReadOpenPlan::Fetch(
+            Some(leased_open) => OpenForReadPlan::Cached(Box::new(leased_open)),
+            None => OpenForReadPlan::Fetch(
                 cache.mark_request_start(now),
-                cache.plan_open_prefetch(inode, now, age_max),
+                cache.plan_next_files_prefetch(inode, now, age_max),
             ),
         }
     }
@@ -360,7 +363,7 @@ impl MetadataCache {
     /// `fetched.prefetched_files`.
     pub(crate) fn store_open_reply(
         &self,
-        request_start: RequestStart,
+        request_start: RequestStartMarker,
         fetched: &mut OpenWithLeaseReply,
     ) -> Option<FileOpenedUnderLease> {
         let (mut cache, lease) = (self.cache(), fetched.cache_lease);
@@ -376,9 +379,9 @@ impl MetadataCache {
 
     /// Caches the leader's reply to an open by name, including the directory entry. Then opens the
     /// file under the lease from that reply, as [`Self::store_open_reply`] does.
-    pub(crate) fn store_open_by_name_reply(
+    pub(crate) fn store_dir_entry_and_open_reply(
         &self,
-        request_start: RequestStart,
+        request_start: RequestStartMarker,
         dir: InodeId,
         name: &[u8],
         fetched: &mut OpenWithLeaseReply,
@@ -402,13 +405,14 @@ impl MetadataCache {
     /// Returns all bytes of a small file from the cache. Returns `None` if opening or reading the
     /// file would need a request.
     pub(crate) fn small_file_content(&self, inode: InodeId, age_max: Duration) -> Option<Bytes> {
-        let attr = self.cache().open_and_close_from_cache(inode, Instant::now(), age_max)?.clone();
+        let attr =
+            self.cache().touch_open_lease_and_get_attr(inode, Instant::now(), age_max)?.clone();
         self.small_file_cache.bytes_of(&attr)
     }
 
     /// Returns whether `content` holds the file's current bytes, judging by the cached attributes.
     /// Returns `false` if the lease on those attributes has expired.
-    pub(crate) fn is_current(&self, content: &CachedFileContent) -> bool {
+    pub(crate) fn is_content_current(&self, content: &CachedFileContent) -> bool {
         let cache = self.cache();
         cache
             .unexpired_attr(content.file_attr.inode, Instant::now())
@@ -417,8 +421,8 @@ impl MetadataCache {
 
     /// Drops a file's cached bytes, and the cached lease that allows opening the file. The file's
     /// next open and read then send requests.
-    pub(crate) fn drop_open_lease_and_content(&self, attr: &Attr) {
-        self.cache().drop_cached_open_lease(attr.inode);
+    pub(crate) fn evict_open_lease_and_content(&self, attr: &Attr) {
+        self.cache().evict_cached_open_lease(attr.inode);
         self.small_file_cache.remove(attr);
     }
 
@@ -430,15 +434,15 @@ impl MetadataCache {
 
     /// Records that one open file no longer uses the inode's open lease (the leader's in-memory
     /// record of an open for reading). After the last use, the client gives the lease back.
-    pub(crate) fn end_open_lease(&self, inode: InodeId) {
+    pub(crate) fn release_open_lease(&self, inode: InodeId) {
         self.cache().release_open_lease(inode);
     }
 
     /// Handles a watch call (the long poll that renews the cache lease) that got no reply. The call
     /// listed leases on files that the client gives back, so the next watch call must list them
     /// again.
-    pub(crate) fn requeue_returned_open_leases(&self, watch: &WatchRequest) {
-        self.cache().requeue_returned_open_leases(watch);
+    pub(crate) fn requeue_unacked_lease_returns(&self, watch: &RecallWatchRequest) {
+        self.cache().requeue_unacked_lease_returns(watch);
     }
 
     /// Registers a `FileSystem`'s table of open files, so that the leader's recalls of leases and
@@ -450,15 +454,14 @@ impl MetadataCache {
     /// Starts a task that gives the leader back leases under which files were opened for reading.
     /// These are the `recalled` leases, and all outdated ones. A lease is outdated unless it was
     /// granted in `cache_epoch`, a number that changes with a new leader or a reset of the cache.
-    pub(crate) fn spawn_open_lease_return(
+    pub(crate) fn spawn_lease_return_task(
         self: &Arc<Self>,
         recalled: &[(InodeId, u64)],
         cache_epoch: u64,
     ) {
         let mut cache = self.cache();
-        cache.handle_open_lease_recall(recalled);
-        if cache_epoch == 0
-            || recalled.is_empty() && cache.are_all_open_leases_in_epoch(cache_epoch)
+        cache.handle_recall_of_open_leases(recalled);
+        if cache_epoch == 0 || recalled.is_empty() && cache.are_open_leases_reconciled(cache_epoch)
         {
             return;
         }
@@ -477,7 +480,7 @@ impl MetadataCache {
                     return;
                 }
             }
-            leased.cache().mark_all_open_leases_in_epoch(cache_epoch);
+            leased.cache().mark_open_leases_reconciled(cache_epoch);
         });
     }
 
@@ -490,17 +493,17 @@ impl MetadataCache {
     /// Makes sure that the metadata leader has a durable record (a handle) of each local open of
     /// `file`. Opens under a lease or in a delegated directory have none at first. Covers every
     /// `FileSystem` that shares this cache.
-    pub(crate) async fn acquire_remote_handles(&self, file: InodeId) -> Result<()> {
+    pub(crate) async fn acquire_leader_handles(&self, file: InodeId) -> Result<()> {
         for files in self.open_file_tables() {
             if let Some(files) = files.upgrade() {
-                files.acquire_remote_handles(file).await?;
+                files.acquire_leader_handles(file).await?;
             }
         }
         Ok(())
     }
 
     /// Adds a callback that runs whenever this cache drops the attributes or names of inodes.
-    pub(crate) fn on_invalidation(&self, forget: InvalidationCallback) {
+    pub(crate) fn add_invalidation_callback(&self, forget: InvalidationCallback) {
         self.invalidation_callbacks.write().unwrap_or_else(PoisonError::into_inner).push(forget);
     }
 
@@ -537,7 +540,7 @@ impl MetadataCache {
     }
 
     /// The inode at a path, if the cache has all names on the way. Follows no symbolic link.
-    pub(crate) fn inode_at(&self, from: InodeId, path: &[Vec<u8>]) -> Option<InodeId> {
+    pub(crate) fn cached_inode_at_path(&self, from: InodeId, path: &[Vec<u8>]) -> Option<InodeId> {
         let (cache, now) = (self.cache(), Instant::now());
         path.iter().try_fold(from, |dir, name| {
             let inode = cache.last_known_inode(dir, name)?;
@@ -554,53 +557,59 @@ impl MetadataCache {
     pub(crate) fn begin_local_mutation(
         &self,
         touches: &OpEffects<'_>,
-        named: OpTargetInodes,
+        target_inodes: OpTargetInodes,
         shard: u8,
-    ) -> InvalidatedForMutation {
-        let mut invalidated = InvalidatedForMutation::default();
+    ) -> MutationCacheInvalidations {
+        let mut invalidated = MutationCacheInvalidations::default();
         let mut cache = self.cache();
-        // `ends` is the inode that the mutation unlinks, and that is dropped from the cache
-        // completely. A directory with cached children is exempt: removing a non-empty directory
-        // will fail, so the kernel may go on using its entries.
-        let ends = named.unlinked_inode.filter(|inode| !cache.has_cached_children(*inode));
-        let stay = named
-            .removed_and_added_inodes
+        // `unlinked_inode` is the inode that the mutation unlinks, and that is dropped from the
+        // cache completely. A directory with cached children is exempt: removing a non-empty
+        // directory will fail, so the kernel may go on using its entries.
+        let unlinked_inode =
+            target_inodes.unlinked_inode.filter(|inode| !cache.has_cached_children(*inode));
+        let stay = target_inodes
+            .old_and_new_entry_inodes
             .into_iter()
             .flatten()
             .chain(touches.target_inode.filter(|_| touches.may_change_attrs));
-        let own: Vec<InodeId> = stay.filter(|inode| Some(*inode) != ends).collect();
+        let own: Vec<InodeId> = stay.filter(|inode| Some(*inode) != unlinked_inode).collect();
         let changed = touches.affected_names().map(|place| (place.dir, place.name));
         let mut leases = BTreeMap::new();
         for (inode, name) in changed.chain(own.into_iter().map(|inode| (inode, &b""[..]))) {
             let lease: &mut Option<_> = leases.entry(inode).or_default();
-            *lease = cache.invalidate_dir_entry(inode, name).or(*lease);
+            *lease = cache.invalidate_dir_entry_and_attr(inode, name).or(*lease);
         }
-        if let Some(ends) = ends {
-            let lease = cache.invalidate_inodes(&[ends]).pop().map(|(_, number)| (number, false));
-            leases.insert(ends, lease.or(leases.get(&ends).copied().flatten()));
+        if let Some(unlinked_inode) = unlinked_inode {
+            let lease =
+                cache.invalidate_inodes(&[unlinked_inode]).pop().map(|(_, number)| (number, false));
+            leases.insert(unlinked_inode, lease.or(leases.get(&unlinked_inode).copied().flatten()));
         }
         for (inode, lease) in &leases {
             if let Some((number, false)) = lease {
-                invalidated.dropped_leases.push((*inode, *number));
+                invalidated.dropped_cache_leases.push((*inode, *number));
             }
             // A lease number encodes the metadata shard that issued the lease. But the root
             // directory has a lease from every shard, so for the root use the shard that gets the
             // mutation.
             let lease = lease.filter(|_| *inode != InodeId::ROOT);
-            let shard = lease.map_or(shard, |(number, _)| issuing_shard_of(number));
-            invalidated.recall_exemptions.push(cache.begin_local_mutation(*inode, shard));
+            let shard = lease.map_or(shard, |(number, _)| shard_of_lease_or_cache_epoch(number));
+            invalidated
+                .recall_exempt_inodes_and_epochs
+                .push(cache.begin_local_mutation(*inode, shard));
         }
         // The mutation may reach any metadata shard. Each shard knows this client's cache by a
         // different number, the cache epoch. List the epochs of all shards, so that any shard
         // recognises the mutation as this client's own (R171).
         if let Some(first) = leases.keys().next() {
-            for other in cache.shards_with_cache_epoch() {
+            for other in cache.shards_tracking_this_cache() {
                 if invalidated
-                    .recall_exemptions
+                    .recall_exempt_inodes_and_epochs
                     .iter()
                     .all(|(_, epoch)| *epoch != cache.cache_epoch(other))
                 {
-                    invalidated.recall_exemptions.push(cache.begin_local_mutation(*first, other));
+                    invalidated
+                        .recall_exempt_inodes_and_epochs
+                        .push(cache.begin_local_mutation(*first, other));
                 }
             }
         }
@@ -612,7 +621,7 @@ impl MetadataCache {
 
     /// Drops the cached names and attributes that `change` modifies. `change` is a create, removal
     /// or attribute change that the client has queued in a delegated directory. If nothing of an
-    /// inode stays cached, adds the inode and its lease number to `dropped_leases`.
+    /// inode stays cached, adds the inode and its lease number to `dropped_cache_leases`.
     pub(crate) fn invalidate_for_queued_change(
         &self,
         change: &DelegatedChange,
@@ -628,7 +637,7 @@ impl MetadataCache {
                 (change.dir, &name[..])
             }
         };
-        if let Some((number, false)) = cache.invalidate_dir_entry(inode, name) {
+        if let Some((number, false)) = cache.invalidate_dir_entry_and_attr(inode, name) {
             dropped_leases.push((inode, number));
         }
     }
@@ -637,7 +646,7 @@ impl MetadataCache {
     /// the session was replaced, or when the cache is full.
     pub(crate) fn reset(&self) {
         let mut kernel_cache_expiry = self.lock_kernel_cache_expiry();
-        let had = self.cache().reset();
+        let had = self.cache().reset_returning_dropped_inodes();
         *kernel_cache_expiry = self
             .run_invalidation_callbacks(&had, CacheInvalidationCause::All)
             .max(*kernel_cache_expiry);
@@ -653,7 +662,10 @@ impl MetadataCache {
     ///
     /// The leader accepts only a limited delay. `Err(time)` means that the delay is still above the
     /// limit, and the caller must wait until `time`.
-    pub(crate) fn build_watch_call(&self, shard: u8) -> std::result::Result<WatchRequest, Instant> {
+    pub(crate) fn build_watch_call(
+        &self,
+        shard: u8,
+    ) -> std::result::Result<RecallWatchRequest, Instant> {
         let kernel_cache_expiry = self.lock_kernel_cache_expiry();
         self.small_file_cache.evict_expired();
         let (mut cache, now) = (self.cache(), Instant::now());
@@ -666,9 +678,9 @@ impl MetadataCache {
     pub(crate) fn handle_watch_reply(
         &self,
         shard: u8,
-        watch: &WatchRequest,
+        watch: &RecallWatchRequest,
         sent: Instant,
-        answer: &WatchReply,
+        answer: &RecallWatchReply,
     ) {
         let mut kernel_cache_expiry = self.lock_kernel_cache_expiry();
         let mut cache = self.cache();

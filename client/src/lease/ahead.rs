@@ -10,17 +10,17 @@
 //! own streak, and prefetch the next entries of their directory.
 
 use super::cache::CachedDirEntry;
-use super::{LeasedMetadataCache, RequestStart};
+use super::{LeasedMetadataCache, RequestStartMarker};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::FileKind;
 use ebb_metaplane_protocol::lease::CacheLease;
-use ebb_metaplane_protocol::query::{DirEntry, PREFETCH_FILES_MAX, PrefetchRequest};
+use ebb_metaplane_protocol::query::{DirEntry, OpenPrefetchRequest, PREFETCH_FILES_MAX};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
 /// Opens or lookups count as one sequential scan of a directory only while the pauses between them
 /// are shorter than this.
-const SEQUENTIAL_ACCESS_GAP_MAX: Duration = Duration::from_secs(1);
+const DIR_SCAN_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Prefetching starts once a program has opened this many files in a row, in the order in which
 /// their directory lists them.
 const OPENS_BEFORE_PREFETCH_MIN: u32 = 2;
@@ -29,55 +29,66 @@ const OPENS_BEFORE_PREFETCH_MIN: u32 = 2;
 const LOOKUPS_BEFORE_PREFETCH_MIN: u32 = 8;
 /// Maximum number of cached directory entries that one open examines to choose files for
 /// prefetching.
-const ENTRIES_SCANNED_PER_OPEN_MAX: usize = 512;
+const PREFETCH_PLAN_DIR_ENTRIES_MAX: usize = 512;
 
 /// Detects a program that scans a directory, for prefetching. Counts how many opens in a row
 /// followed the order of the directory's listing, or how many lookups in a row came in name order.
 #[derive(Default)]
-pub(super) struct SequentialAccessCounter {
-    access_count: u32,
-    last_access_at: Option<Instant>,
+pub(super) struct DirScanDetector {
+    in_order_access_count: u32,
+    last_open_or_lookup_at: Option<Instant>,
 }
 
-impl SequentialAccessCounter {
-    fn access_count_at(&self, now: Instant) -> u32 {
-        let is_recent = |at| now.saturating_duration_since(at) < SEQUENTIAL_ACCESS_GAP_MAX;
-        if self.last_access_at.is_some_and(is_recent) { self.access_count } else { 0 }
+impl DirScanDetector {
+    fn in_order_access_count_at(&self, now: Instant) -> u32 {
+        let is_recent = |at| now.saturating_duration_since(at) < DIR_SCAN_PAUSE_MAX;
+        if self.last_open_or_lookup_at.is_some_and(is_recent) {
+            self.in_order_access_count
+        } else {
+            0
+        }
     }
 
     fn record_access(&mut self, is_sequential: bool, now: Instant) {
-        let length = self.access_count_at(now);
-        self.access_count =
+        let length = self.in_order_access_count_at(now);
+        self.in_order_access_count =
             if is_sequential { (length + 1).min(PREFETCH_FILES_MAX) } else { length / 2 };
-        self.last_access_at = Some(now);
+        self.last_open_or_lookup_at = Some(now);
     }
 }
 
 impl LeasedMetadataCache {
     /// Counts a lookup that missed the cache, to detect lookups in name order. Must be called
     /// before the reply is stored.
-    pub fn record_lookup_miss(&mut self, dir: InodeId, name: &[u8], exists: bool, now: Instant) {
+    pub fn record_uncached_lookup(
+        &mut self,
+        dir: InodeId,
+        name: &[u8],
+        exists: bool,
+        now: Instant,
+    ) {
         let names = self.dirs.get(&dir).map(|dir| &dir.entry_and_shard_by_name);
         let next = names.and_then(|n| n.range::<[u8], _>((Excluded(name), Unbounded)).next());
-        let next = next.and_then(|(_, (entry, _))| self.kind_of(entry));
+        let next = next.and_then(|(_, (entry, _))| self.inode_and_kind_of(entry));
         let is_last = next.is_none_or(|(inode, _)| self.unexpired_attr(inode, now).is_none());
-        self.sequential_lookup_counter.record_access(exists && is_last, now);
+        self.lookup_scan_detector.record_access(exists && is_last, now);
     }
 
     /// The number of following directory entries that the next lookup request should prefetch. 0
     /// unless recent lookups came in name order.
-    pub fn dir_entries_to_prefetch(&self, now: Instant) -> u32 {
-        Some(self.sequential_lookup_counter.access_count_at(now))
+    pub fn dir_entry_prefetch_count(&self, now: Instant) -> u32 {
+        Some(self.lookup_scan_detector.in_order_access_count_at(now))
             .filter(|length| *length >= LOOKUPS_BEFORE_PREFETCH_MIN)
             .unwrap_or(0)
     }
 
     /// Counts an open for reading, to detect a program that opens files in the order in which their
     /// directory lists them. Must be called before [`Self::open_cached`].
-    pub fn record_read_open(&mut self, inode: InodeId, now: Instant) {
-        let is_recent = |at: Instant| now.saturating_duration_since(at) < SEQUENTIAL_ACCESS_GAP_MAX;
-        let opened =
-            |file| self.open_leases.cached_leases.get(file).map(|cached| cached.last_opened_at);
+    pub fn record_open_for_read(&mut self, inode: InodeId, now: Instant) {
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < DIR_SCAN_PAUSE_MAX;
+        let opened = |file| {
+            self.open_leases.cached_leases_by_inode.get(file).map(|cached| cached.last_opened_at)
+        };
         let is_sequential = match opened(inode) {
             Some(None) => true,
             Some(Some(at)) if is_recent(at) => return,
@@ -87,7 +98,7 @@ impl LeasedMetadataCache {
                 .flatten()
                 .is_some_and(is_recent),
         };
-        self.sequential_open_counter.record_access(is_sequential, now);
+        self.open_scan_detector.record_access(is_sequential, now);
     }
 
     /// An inode's directory and name, if that directory was listed.
@@ -96,7 +107,7 @@ impl LeasedMetadataCache {
         self.dirs.get(dir)?.has_entries_from_listing.then_some((*dir, name))
     }
 
-    fn kind_of(&self, entry: &CachedDirEntry) -> Option<(InodeId, FileKind)> {
+    fn inode_and_kind_of(&self, entry: &CachedDirEntry) -> Option<(InodeId, FileKind)> {
         let CachedDirEntry::Present(inode) = entry else { return None };
         Some((*inode, self.attrs.get(inode)?.attr.kind))
     }
@@ -109,8 +120,10 @@ impl LeasedMetadataCache {
             .get(&dir)?
             .entry_and_shard_by_name
             .range::<[u8], _>((Unbounded, Excluded(name)));
-        let mut before =
-            before.rev().take(ENTRIES_SCANNED_PER_OPEN_MAX).filter_map(|(_, e)| self.kind_of(&e.0));
+        let mut before = before
+            .rev()
+            .take(PREFETCH_PLAN_DIR_ENTRIES_MAX)
+            .filter_map(|(_, e)| self.inode_and_kind_of(&e.0));
         before.find(|(_, kind)| *kind == FileKind::File).map(|(file, _)| file)
     }
 
@@ -120,18 +133,18 @@ impl LeasedMetadataCache {
     ///
     /// A file can't be opened from the cache if it has no cached lease, or was not revalidated
     /// against S3 within `age_max`.
-    pub fn plan_open_prefetch(
+    pub fn plan_next_files_prefetch(
         &self,
         inode: InodeId,
         now: Instant,
         age_max: Duration,
-    ) -> PrefetchRequest {
-        if self.sequential_open_counter.access_count < OPENS_BEFORE_PREFETCH_MIN {
-            return PrefetchRequest::default();
+    ) -> OpenPrefetchRequest {
+        if self.open_scan_detector.in_order_access_count < OPENS_BEFORE_PREFETCH_MIN {
+            return OpenPrefetchRequest::default();
         }
-        let files_max = (2 * self.sequential_open_counter.access_count).min(PREFETCH_FILES_MAX);
+        let files_max = (2 * self.open_scan_detector.in_order_access_count).min(PREFETCH_FILES_MAX);
         let (mut next, mut at) = (Vec::new(), self.parent_and_name_from_listing(inode));
-        for _ in 0..ENTRIES_SCANNED_PER_OPEN_MAX {
+        for _ in 0..PREFETCH_PLAN_DIR_ENTRIES_MAX {
             let Some((dir, after)) = at.filter(|_| next.len() < files_max as usize) else { break };
             let names = self.dirs.get(&dir).map(|dir| &dir.entry_and_shard_by_name);
             let entry = names.and_then(|n| n.range::<[u8], _>((Excluded(after), Unbounded)).next());
@@ -140,7 +153,7 @@ impl LeasedMetadataCache {
                 continue;
             };
             at = Some((dir, name));
-            match self.kind_of(entry) {
+            match self.inode_and_kind_of(entry) {
                 Some((file, FileKind::File)) if !self.has_cached_lease(file, now, age_max) => {
                     next.push(file);
                 }
@@ -151,14 +164,14 @@ impl LeasedMetadataCache {
                 _ => {}
             }
         }
-        PrefetchRequest { candidate_inodes: next, files_max }
+        OpenPrefetchRequest { candidate_inodes: next, files_max }
     }
 
     /// Caches the complete directory listings that the leader has sent along with its reply to an
     /// open.
     pub fn store_listings(
         &mut self,
-        request_start: RequestStart,
+        request_start: RequestStartMarker,
         lease: CacheLease,
         all: &[(InodeId, Vec<DirEntry>)],
     ) {

@@ -8,7 +8,7 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::SignedGrant;
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_metaplane_protocol::attr::FileKind;
-use ebb_metaplane_protocol::lease::{CacheLease, OPEN_LEASES_PER_SESSION_MAX, WatchReply};
+use ebb_metaplane_protocol::lease::{CacheLease, OPEN_LEASES_PER_SESSION_MAX, RecallWatchReply};
 use ebb_metaplane_protocol::query::{
     AttrCompleteness, DirEntry, FileWithOpenLease, LeasedDirPage, PREFETCH_FILES_MAX,
 };
@@ -58,13 +58,17 @@ impl Program {
         let (mut cache, now) = (LeasedMetadataCache::default(), Instant::now());
         let (watch, answer) = (
             cache.build_watch_call(0),
-            WatchReply { cache_epoch: 1, cache_lease_ms: 60_000, ..WatchReply::default() },
+            RecallWatchReply {
+                cache_epoch: 1,
+                cache_lease_ms: 60_000,
+                ..RecallWatchReply::default()
+            },
         );
         cache.handle_watch_reply(0, &watch, now, &answer);
         Self { tree, cache, now, requests: 0, fetched: BTreeSet::new() }
     }
 
-    fn request(&mut self) -> (RequestStart, CacheLease) {
+    fn request(&mut self) -> (RequestStartMarker, CacheLease) {
         self.requests += 1;
         (
             self.cache.mark_request_start(self.now),
@@ -77,7 +81,7 @@ impl Program {
             entries: self.tree[&dir].clone(),
             is_last_page: true,
             cache_lease,
-            is_revalidated: true,
+            is_revalidated_against_s3: true,
         }
     }
 
@@ -93,9 +97,9 @@ impl Program {
 
     fn read(&mut self, file: InodeId) {
         self.now += Duration::from_micros(200);
-        self.cache.record_read_open(file, self.now);
+        self.cache.record_open_for_read(file, self.now);
         if self.cache.open_cached(file, self.now, AGE_MAX).is_none() {
-            let mut ahead = self.cache.plan_open_prefetch(file, self.now, AGE_MAX);
+            let mut ahead = self.cache.plan_next_files_prefetch(file, self.now, AGE_MAX);
             let (ticket, lease) = self.request();
             ahead.candidate_inodes.reverse();
             while let Some(next) = ahead.candidate_inodes.pop().filter(|_| ahead.files_max > 0) {
@@ -183,10 +187,10 @@ fn few_files_are_fetched_for_a_program_that_picks_files_or_stops() {
 #[test]
 fn a_listing_ends_with_a_change_a_recall_or_its_second() {
     let ends: [fn(&mut Program); 5] = [
-        |p| _ = p.cache.invalidate_dir_entry(TOP, b"a new name"),
-        |p| _ = p.cache.invalidate_dir_entry(p.tree[&TOP][0].attr.inode, b""),
+        |p| _ = p.cache.invalidate_dir_entry_and_attr(TOP, b"a new name"),
+        |p| _ = p.cache.invalidate_dir_entry_and_attr(p.tree[&TOP][0].attr.inode, b""),
         |p| _ = p.cache.invalidate_inodes(&[TOP]),
-        |p| _ = p.cache.reset(),
+        |p| _ = p.cache.reset_returning_dropped_inodes(),
         |p| p.now += Duration::from_secs(1),
     ];
     for (case, end) in ends.into_iter().enumerate() {
@@ -208,7 +212,7 @@ fn only_a_whole_page_that_was_compared_is_a_listing() {
     let parts: [(&[u8], Change); 4] = [
         (b"after", |_| ()),
         (b"", |page| page.is_last_page = false),
-        (b"", |page| page.is_revalidated = false),
+        (b"", |page| page.is_revalidated_against_s3 = false),
         (b"", |page| page.entries[0].attr_completeness = AttrCompleteness::Kind),
     ];
     for (case, (after, change)) in parts.into_iter().enumerate() {
@@ -249,9 +253,9 @@ fn only_look_ups_in_the_order_of_names_fetch_entries() {
             let fetches = |number: &usize| {
                 let (name, attr) = (number.to_string().into_bytes(), tests::attr(*number, 0));
                 let (ticket, lease) = program.request();
-                program.cache.record_lookup_miss(TOP, &name, true, program.now);
+                program.cache.record_uncached_lookup(TOP, &name, true, program.now);
                 program.cache.store_dir_entry(ticket, lease, TOP, &name, Some(&attr));
-                program.cache.dir_entries_to_prefetch(program.now) > 0
+                program.cache.dir_entry_prefetch_count(program.now) > 0
             };
             let count = numbers.into_iter().filter(fetches).count();
             assert!(if is_sorted { count > 990 } else { count < 10 }, "seed {seed}: {count}");

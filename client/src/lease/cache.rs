@@ -1,14 +1,14 @@
 //! The client's cache of attributes, names and directory listings, and of the leases that allow
 //! opening a file without a request.
 
-use super::ahead::SequentialAccessCounter;
+use super::ahead::DirScanDetector;
 use super::open_leases::OpenLeases;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::lease::{
-    CLOCK_DRIFT_MAX, CacheLease, KERNEL_CACHE_GRACE_PERIOD_MAX, WatchReply, WatchRequest,
-    issuing_shard_of,
+    CLOCK_DRIFT_MAX, CacheLease, KERNEL_CACHE_GRACE_PERIOD_MAX, RecallWatchReply,
+    RecallWatchRequest, shard_of_lease_or_cache_epoch,
 };
 use ebb_metaplane_protocol::op::EntryName;
 use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry, LeasedDirPage};
@@ -78,7 +78,7 @@ struct ShardLeaseState {
     last_watch_call_number: u64,
     /// The lowest number of a watch call (the long poll that renews the cache lease) whose reply is
     /// still accepted. Earlier calls were sent before the cache was last reset.
-    accepted_watch_call_number_min: u64,
+    lowest_valid_watch_call_number: u64,
     last_completed_recall_number: u64,
     expires_at: Option<Instant>,
 }
@@ -87,15 +87,15 @@ struct ShardLeaseState {
 /// it arrives.
 #[derive(Clone, Copy, Debug)]
 #[must_use]
-pub struct RequestStart {
-    last_invalidation_number: u64,
-    started_at: Instant,
+pub struct RequestStartMarker {
+    invalidation_clock_at_start: u64,
+    request_sent_at: Instant,
 }
 
-impl RequestStart {
+impl RequestStartMarker {
     /// Returns the time just before the request was sent to the metadata leader.
-    pub fn started_at(self) -> Instant {
-        self.started_at
+    pub fn request_sent_at(self) -> Instant {
+        self.request_sent_at
     }
 }
 
@@ -120,29 +120,29 @@ pub struct LeasedMetadataCache {
     pub(super) attrs: HashMap<InodeId, CachedAttr>,
     pub(super) dirs: HashMap<InodeId, CachedDir>,
     pub(super) open_leases: OpenLeases,
-    pub(super) sequential_open_counter: SequentialAccessCounter,
-    pub(super) sequential_lookup_counter: SequentialAccessCounter,
+    pub(super) open_scan_detector: DirScanDetector,
+    pub(super) lookup_scan_detector: DirScanDetector,
     dir_entry_count: usize,
     /// The number of metadata shards, as reported with the root directory's attributes; 0 until
     /// such a reply is cached. All shards share the root directory. So its cached attributes are
     /// valid only while the client has a lease from every shard.
-    root_dir_shard_count: u8,
+    metadata_shard_count: u8,
     is_full: bool,
     /// A logical clock that advances each time an inode is dropped from the cache. Each request
-    /// notes this value in its [`RequestStart`]. A reply is outdated if its inode was dropped after
-    /// the noted value.
-    last_invalidation_number: u64,
-    invalidation_number_by_inode: HashMap<InodeId, u64>,
+    /// notes this value in its [`RequestStartMarker`]. A reply is outdated if its inode was dropped
+    /// after the noted value.
+    invalidation_clock: u64,
+    invalidation_tick_by_inode: HashMap<InodeId, u64>,
     /// For each recently invalidated inode: the number of the latest lease that the client was
     /// granted but didn't use. That happens if the inode is invalidated while the reply is in
     /// flight. The leader keeps the lease on record until this client reports its number (R84).
-    unused_lease_number_by_inode: HashMap<InodeId, u64>,
+    discarded_reply_lease_by_inode: HashMap<InodeId, u64>,
     /// For each inode, the number of this client's operations in flight that change it. Replies
     /// about such an inode are not cached.
     local_mutations_in_flight: HashMap<InodeId, u32>,
     /// The value that `last_invalidation_number` had at the last invalidation of all inodes.
     /// Replies to requests that began before that are not cached.
-    last_full_invalidation_number: u64,
+    last_full_invalidation_tick: u64,
     stats: MetadataCacheStats,
     /// This cache numbers its watch calls (the long polls that renew the cache lease) from above
     /// this value. After a crash, the mount continues the session of its dead server process, and
@@ -160,19 +160,19 @@ impl LeasedMetadataCache {
 
     /// Builds the next watch call (the long poll that renews the cache lease) to a metadata shard.
     /// Only one call per shard may be in flight. Pass the reply to [`Self::handle_watch_reply`].
-    pub fn build_watch_call(&mut self, shard: u8) -> WatchRequest {
+    pub fn build_watch_call(&mut self, shard: u8) -> RecallWatchRequest {
         let of = self.leases_by_shard.entry(shard).or_default();
         of.last_watch_call_number =
             of.last_watch_call_number.max(self.initial_watch_call_number) + 1;
         let (cache_epoch, watch_call_number, completed_recall_number) =
             (of.cache_epoch, of.last_watch_call_number, of.last_completed_recall_number);
-        let mut watch = WatchRequest {
+        let mut watch = RecallWatchRequest {
             cache_epoch,
             watch_call_number,
             completed_recall_number,
-            ..WatchRequest::default()
+            ..RecallWatchRequest::default()
         };
-        self.open_leases.add_returned_leases_to_watch(shard, &mut watch);
+        self.open_leases.move_lease_returns_into_request(shard, &mut watch);
         watch
     }
 
@@ -188,7 +188,7 @@ impl LeasedMetadataCache {
         shard: u8,
         used_until: Option<Instant>,
         now: Instant,
-    ) -> Result<WatchRequest, Instant> {
+    ) -> Result<RecallWatchRequest, Instant> {
         let grace = used_until.map_or(Duration::ZERO, |end| end.saturating_duration_since(now));
         let grace_max = if self.cache_epoch(shard) == 0 {
             Duration::ZERO
@@ -198,7 +198,7 @@ impl LeasedMetadataCache {
         if grace > grace_max {
             return Err(now + (grace - grace_max));
         }
-        Ok(WatchRequest {
+        Ok(RecallWatchRequest {
             kernel_cache_grace_ms: grace.as_nanos().div_ceil(1_000_000) as u32,
             ..self.build_watch_call(shard)
         })
@@ -206,7 +206,7 @@ impl LeasedMetadataCache {
 
     /// Returns the metadata shards whose data this client may cache. These are the shards that have
     /// registered the client's cache, by assigning it a non-zero number (the cache epoch).
-    pub fn shards_with_cache_epoch(&self) -> Vec<u8> {
+    pub fn shards_tracking_this_cache(&self) -> Vec<u8> {
         self.leases_by_shard
             .iter()
             .filter(|(_, of)| of.cache_epoch != 0)
@@ -220,7 +220,7 @@ impl LeasedMetadataCache {
     ///
     /// The caller must invalidate them in the kernel, too. The kernel may still use entries that
     /// came from other shards, whose leases have not expired.
-    pub fn dirs_invalidated_by_reply(&self, shard: u8, answer: &WatchReply) -> Vec<InodeId> {
+    pub fn dirs_invalidated_by_reply(&self, shard: u8, answer: &RecallWatchReply) -> Vec<InodeId> {
         match answer.cache_epoch == self.cache_epoch(shard) {
             true => Vec::new(),
             false => self.dirs.keys().copied().collect(),
@@ -232,21 +232,21 @@ impl LeasedMetadataCache {
     pub fn handle_watch_reply(
         &mut self,
         shard: u8,
-        watch: &WatchRequest,
+        watch: &RecallWatchRequest,
         sent: Instant,
-        answer: &WatchReply,
+        answer: &RecallWatchReply,
     ) {
         let of = self.leases_by_shard.entry(shard).or_default();
-        if watch.watch_call_number < of.accepted_watch_call_number_min {
+        if watch.watch_call_number < of.lowest_valid_watch_call_number {
             return;
         }
         if answer.cache_epoch != of.cache_epoch {
-            let (cache_epoch, last_watch_call_number, accepted_watch_call_number_min) =
-                (answer.cache_epoch, of.last_watch_call_number, of.accepted_watch_call_number_min);
+            let (cache_epoch, last_watch_call_number, lowest_valid_watch_call_number) =
+                (answer.cache_epoch, of.last_watch_call_number, of.lowest_valid_watch_call_number);
             *of = ShardLeaseState {
                 cache_epoch,
                 last_watch_call_number,
-                accepted_watch_call_number_min,
+                lowest_valid_watch_call_number,
                 ..ShardLeaseState::default()
             };
             // A changed `cache_epoch` means that the metadata shard has voided all of this client's
@@ -275,14 +275,14 @@ impl LeasedMetadataCache {
 
     /// Clears the cache, because it is full or the session is a new one. Returns the inodes whose
     /// attributes or names it had.
-    pub fn reset(&mut self) -> Vec<InodeId> {
+    pub fn reset_returning_dropped_inodes(&mut self) -> Vec<InodeId> {
         let only_names = self.dirs.keys().filter(|dir| !self.attrs.contains_key(dir));
         let had = self.attrs.keys().chain(only_names).copied().collect();
         self.clear();
         for of in self.leases_by_shard.values_mut() {
             *of = ShardLeaseState {
                 last_watch_call_number: of.last_watch_call_number,
-                accepted_watch_call_number_min: of.last_watch_call_number + 1,
+                lowest_valid_watch_call_number: of.last_watch_call_number + 1,
                 ..ShardLeaseState::default()
             };
         }
@@ -297,18 +297,18 @@ impl LeasedMetadataCache {
 
     fn clear(&mut self) {
         self.open_leases
-            .cached_leases
+            .cached_leases_by_inode
             .clear()
             .into_iter()
             .for_each(|inode| self.release_open_lease(inode));
         self.attrs.clear();
         self.dirs.clear();
         self.dir_entry_count = 0;
-        (self.is_full, self.root_dir_shard_count) = (false, 0);
-        self.last_invalidation_number += 1;
-        self.last_full_invalidation_number = self.last_invalidation_number;
-        self.invalidation_number_by_inode.clear();
-        self.unused_lease_number_by_inode.clear();
+        (self.is_full, self.metadata_shard_count) = (false, 0);
+        self.invalidation_clock += 1;
+        self.last_full_invalidation_tick = self.invalidation_clock;
+        self.invalidation_tick_by_inode.clear();
+        self.discarded_reply_lease_by_inode.clear();
         self.stats.reset_count += 1;
     }
 
@@ -322,11 +322,11 @@ impl LeasedMetadataCache {
     fn attr_with_expiry(&self, inode: InodeId) -> Option<(&Attr, Instant)> {
         let known = self.attrs.get(&inode)?;
         let until = match inode {
-            InodeId::ROOT if self.root_dir_shard_count > 1 => (0..self.root_dir_shard_count)
+            InodeId::ROOT if self.metadata_shard_count > 1 => (0..self.metadata_shard_count)
                 .map(|shard| self.lease_expires_at(shard))
                 .min()
                 .flatten(),
-            _ => self.lease_expires_at(issuing_shard_of(known.lease_number)),
+            _ => self.lease_expires_at(shard_of_lease_or_cache_epoch(known.lease_number)),
         };
         let Attr { is_dirty, is_in_job_dir, kind, .. } = known.attr;
         let awaits_object = is_dirty && !is_in_job_dir && kind != FileKind::Directory;
@@ -398,47 +398,49 @@ impl LeasedMetadataCache {
         known
     }
 
-    /// Returns a [`RequestStart`] that marks the start of a request, for storing its reply later.
-    /// Must be called before the request is sent.
-    pub fn mark_request_start(&self, now: Instant) -> RequestStart {
-        RequestStart { last_invalidation_number: self.last_invalidation_number, started_at: now }
+    /// Returns a [`RequestStartMarker`] that marks the start of a request, for storing its reply
+    /// later. Must be called before the request is sent.
+    pub fn mark_request_start(&self, now: Instant) -> RequestStartMarker {
+        RequestStartMarker {
+            invalidation_clock_at_start: self.invalidation_clock,
+            request_sent_at: now,
+        }
     }
 
     /// Whether a reply may be cached: the inode was not removed from the cache since the request.
     pub(super) fn can_cache_reply(
         &self,
-        request_start: RequestStart,
+        request_start: RequestStartMarker,
         lease: CacheLease,
         inode: InodeId,
     ) -> bool {
         lease.cache_epoch != 0
             && self
                 .leases_by_shard
-                .get(&issuing_shard_of(lease.cache_epoch))
+                .get(&shard_of_lease_or_cache_epoch(lease.cache_epoch))
                 .is_some_and(|of| of.cache_epoch == lease.cache_epoch)
-            && request_start.last_invalidation_number >= self.last_full_invalidation_number
+            && request_start.invalidation_clock_at_start >= self.last_full_invalidation_tick
             && self
-                .invalidation_number_by_inode
+                .invalidation_tick_by_inode
                 .get(&inode)
-                .is_none_or(|at| *at <= request_start.last_invalidation_number)
+                .is_none_or(|at| *at <= request_start.invalidation_clock_at_start)
             && !self.local_mutations_in_flight.contains_key(&inode)
     }
 
     /// Returns whether a reply about `inode` is fresh enough to be cached
     /// ([`Self::can_cache_reply`]). If not, remembers that `lease`, which came with the reply, is
     /// unused. The client later tells the leader that it caches nothing under that lease.
-    fn can_cache_or_record_unused_lease(
+    fn try_admit_reply(
         &mut self,
-        request_start: RequestStart,
+        request_start: RequestStartMarker,
         lease: CacheLease,
         inode: InodeId,
     ) -> bool {
         let may_cache_reply = self.can_cache_reply(request_start, lease, inode);
         let is_of_epoch =
-            lease.cache_epoch == self.cache_epoch(issuing_shard_of(lease.cache_epoch));
-        if !may_cache_reply && is_of_epoch && self.invalidation_number_by_inode.contains_key(&inode)
-        {
-            let latest = self.unused_lease_number_by_inode.entry(inode).or_default();
+            lease.cache_epoch == self.cache_epoch(shard_of_lease_or_cache_epoch(lease.cache_epoch));
+        if !may_cache_reply && is_of_epoch && self.invalidation_tick_by_inode.contains_key(&inode) {
+            let latest = self.discarded_reply_lease_by_inode.entry(inode).or_default();
             *latest = lease.lease_number.max(*latest);
         }
         may_cache_reply
@@ -452,8 +454,13 @@ impl LeasedMetadataCache {
     }
 
     /// Caches attributes from a reply.
-    pub fn store_attr(&mut self, request_start: RequestStart, lease: CacheLease, attr: &Attr) {
-        if !self.can_cache_or_record_unused_lease(request_start, lease, attr.inode) {
+    pub fn store_attr(
+        &mut self,
+        request_start: RequestStartMarker,
+        lease: CacheLease,
+        attr: &Attr,
+    ) {
+        if !self.try_admit_reply(request_start, lease, attr.inode) {
             return;
         }
         if self.attrs.len() >= CACHED_ATTRS_MAX && !self.attrs.contains_key(&attr.inode) {
@@ -464,7 +471,8 @@ impl LeasedMetadataCache {
         // the higher lease number is newer. A reply from another shard always wins: the inode has
         // moved to that shard, and the former shard has recalled its lease.
         let is_newer = |known: u64| {
-            issuing_shard_of(known) != issuing_shard_of(lease.lease_number)
+            shard_of_lease_or_cache_epoch(known)
+                != shard_of_lease_or_cache_epoch(lease.lease_number)
                 || known < lease.lease_number
         };
         if self.attrs.get(&attr.inode).is_none_or(|a| is_newer(a.lease_number)) {
@@ -476,7 +484,7 @@ impl LeasedMetadataCache {
                 CachedAttr {
                     attr,
                     lease_number,
-                    requested_at: request_start.started_at,
+                    requested_at: request_start.request_sent_at,
                     parent_and_name,
                 },
             );
@@ -487,18 +495,18 @@ impl LeasedMetadataCache {
     /// expire as soon as the lease from any shard expires.
     pub fn store_root_dir_attr(
         &mut self,
-        request_start: RequestStart,
+        request_start: RequestStartMarker,
         leases: &[CacheLease],
         attr: &Attr,
     ) {
         let keeps = |(shard, lease): (u8, &CacheLease)| {
-            issuing_shard_of(lease.cache_epoch) == shard
+            shard_of_lease_or_cache_epoch(lease.cache_epoch) == shard
                 && self.can_cache_reply(request_start, *lease, attr.inode)
         };
         if (0..).zip(leases).all(keeps)
             && let (Some(first), Ok(shards)) = (leases.first(), u8::try_from(leases.len()))
         {
-            let (lease_number, requested_at) = (first.lease_number, request_start.started_at);
+            let (lease_number, requested_at) = (first.lease_number, request_start.request_sent_at);
             let known = CachedAttr {
                 attr: attr.clone(),
                 lease_number,
@@ -506,14 +514,14 @@ impl LeasedMetadataCache {
                 parent_and_name: None,
             };
             self.attrs.insert(attr.inode, known);
-            self.root_dir_shard_count = shards;
+            self.metadata_shard_count = shards;
         }
     }
 
     /// Caches an entry, or its absence, from a reply.
     pub fn store_dir_entry(
         &mut self,
-        request_start: RequestStart,
+        request_start: RequestStartMarker,
         lease: CacheLease,
         dir: InodeId,
         name: &[u8],
@@ -522,14 +530,14 @@ impl LeasedMetadataCache {
         if let Some(attr) = attr {
             self.store_attr(request_start, lease, attr);
         }
-        if !self.can_cache_or_record_unused_lease(request_start, lease, dir) {
+        if !self.try_admit_reply(request_start, lease, dir) {
             return;
         }
         if self.dir_entry_count >= CACHED_DIR_ENTRIES_MAX {
             self.is_full = true;
             return;
         }
-        let entry = attr.map_or(CachedDirEntry::Absent(request_start.started_at), |a| {
+        let entry = attr.map_or(CachedDirEntry::Absent(request_start.request_sent_at), |a| {
             CachedDirEntry::Present(a.inode)
         });
         if let Some(known) = attr.and_then(|attr| self.attrs.get_mut(&attr.inode)) {
@@ -538,7 +546,7 @@ impl LeasedMetadataCache {
         let CachedDir { entry_and_shard_by_name, latest_lease_number, .. } =
             self.dirs.entry(dir).or_default();
         *latest_lease_number = lease.lease_number.max(*latest_lease_number);
-        let entry = (entry, issuing_shard_of(lease.lease_number));
+        let entry = (entry, shard_of_lease_or_cache_epoch(lease.lease_number));
         self.dir_entry_count +=
             usize::from(entry_and_shard_by_name.insert(name.to_vec(), entry).is_none());
     }
@@ -548,7 +556,7 @@ impl LeasedMetadataCache {
     /// has just revalidated the directory against S3.
     pub(super) fn store_listing_entries(
         &mut self,
-        request_start: RequestStart,
+        request_start: RequestStartMarker,
         lease: CacheLease,
         dir: InodeId,
         page: &[DirEntry],
@@ -562,7 +570,7 @@ impl LeasedMetadataCache {
         for e in page.iter().filter(|e| e.attr_completeness == AttrCompleteness::Attrs) {
             self.store_dir_entry(request_start, lease, dir, &e.name, Some(&e.attr));
         }
-        if self.can_cache_or_record_unused_lease(request_start, lease, dir) {
+        if self.try_admit_reply(request_start, lease, dir) {
             // Each listed directory counts as one name in the cache's limit. Otherwise the number
             // of cached empty directories would be unbounded.
             let cached = self.dirs.entry(dir).or_default();
@@ -570,26 +578,27 @@ impl LeasedMetadataCache {
                 usize::from(!std::mem::replace(&mut cached.has_entries_from_listing, true));
             cached.latest_lease_number = lease.lease_number.max(cached.latest_lease_number);
             if is_all && page.iter().all(|e| e.attr_completeness == AttrCompleteness::Attrs) {
-                cached.fully_listed_at = cached.fully_listed_at.max(Some(request_start.started_at));
+                cached.fully_listed_at =
+                    cached.fully_listed_at.max(Some(request_start.request_sent_at));
             }
         }
         if is_all {
-            self.mark_files_revalidated(page, request_start.started_at);
+            self.mark_files_revalidated(page, request_start.request_sent_at);
         }
     }
 
     /// Caches one page of the listing of `dir`. The page begins after the name `after`.
     pub fn store_readdir_reply(
         &mut self,
-        request_start: RequestStart,
+        request_start: RequestStartMarker,
         dir: InodeId,
         after: &[u8],
         page: &LeasedDirPage,
     ) {
-        let is_all = page.is_revalidated && page.is_last_page && after.is_empty();
+        let is_all = page.is_revalidated_against_s3 && page.is_last_page && after.is_empty();
         self.store_listing_entries(request_start, page.cache_lease, dir, &page.entries, is_all);
-        if page.is_revalidated && !is_all {
-            self.mark_files_revalidated(&page.entries, request_start.started_at);
+        if page.is_revalidated_against_s3 && !is_all {
+            self.mark_files_revalidated(&page.entries, request_start.request_sent_at);
         }
     }
 
@@ -599,7 +608,7 @@ impl LeasedMetadataCache {
             dir.fully_listed_at
                 .is_some_and(|at| now.saturating_duration_since(at) < NEGATIVE_ENTRY_TTL)
                 && self
-                    .lease_expires_at(issuing_shard_of(dir.latest_lease_number))
+                    .lease_expires_at(shard_of_lease_or_cache_epoch(dir.latest_lease_number))
                     .is_some_and(|until| now < until)
         })
     }
@@ -626,20 +635,20 @@ impl LeasedMetadataCache {
     /// Records that an inode was dropped from the cache, so that replies to earlier requests about
     /// the inode aren't cached.
     pub(super) fn record_invalidation(&mut self, inode: InodeId) {
-        self.last_invalidation_number += 1;
-        if self.invalidation_number_by_inode.len() >= INVALIDATION_RECORDS_MAX {
-            self.invalidation_number_by_inode.clear();
-            self.unused_lease_number_by_inode.clear();
-            self.last_full_invalidation_number = self.last_invalidation_number;
+        self.invalidation_clock += 1;
+        if self.invalidation_tick_by_inode.len() >= INVALIDATION_RECORDS_MAX {
+            self.invalidation_tick_by_inode.clear();
+            self.discarded_reply_lease_by_inode.clear();
+            self.last_full_invalidation_tick = self.invalidation_clock;
         }
-        self.invalidation_number_by_inode.insert(inode, self.last_invalidation_number);
+        self.invalidation_tick_by_inode.insert(inode, self.invalidation_clock);
     }
 
     /// Removes all that is cached for an inode: its attributes, its directory entries, and the
     /// lease that allows opening it. Returns the serial number of the latest lease on the inode.
     fn invalidate_inode(&mut self, inode: InodeId) -> Option<u64> {
         self.record_invalidation(inode);
-        self.drop_cached_open_lease(inode);
+        self.evict_cached_open_lease(inode);
         let names = self.invalidate_dir_entries(inode);
         self.invalidate_attr(inode).max(names)
     }
@@ -650,7 +659,7 @@ impl LeasedMetadataCache {
         self.attrs
             .remove(&inode)
             .map(|a| a.lease_number)
-            .max(self.unused_lease_number_by_inode.remove(&inode))
+            .max(self.discarded_reply_lease_by_inode.remove(&inode))
     }
 
     /// Removes all entries of a directory from the cache. Returns the serial number of the latest
@@ -690,9 +699,13 @@ impl LeasedMetadataCache {
     ///
     /// Returns the number by which the leader identifies this client's latest lease on `dir`, and
     /// whether other entries of `dir` stay cached. If none do, the caller can give that lease back.
-    pub fn invalidate_dir_entry(&mut self, dir: InodeId, name: &[u8]) -> Option<(u64, bool)> {
+    pub fn invalidate_dir_entry_and_attr(
+        &mut self,
+        dir: InodeId,
+        name: &[u8],
+    ) -> Option<(u64, bool)> {
         self.record_invalidation(dir);
-        self.drop_cached_open_lease(dir);
+        self.evict_cached_open_lease(dir);
         let number = self.invalidate_attr(dir);
         let Some(CachedDir {
             entry_and_shard_by_name,
@@ -728,7 +741,7 @@ impl LeasedMetadataCache {
     /// Counterpart of [`Self::begin_local_mutation`]. `store_reply` caches the mutation's reply.
     ///
     /// If the mutation got no reply and may still be applied, the caller must first clear the cache
-    /// with [`Self::reset`].
+    /// with [`Self::reset_returning_dropped_inodes`].
     pub fn end_local_mutation(&mut self, inodes: &[InodeId], store_reply: impl FnOnce(&mut Self)) {
         for inode in inodes {
             if let Some(others @ 1..) =

@@ -7,8 +7,8 @@
 use super::tests::attr;
 use super::*;
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::lease::{CacheLease, WatchReply, WatchRequest};
-use ebb_voter::leases::{CacheLeaseTable, RecallExemption};
+use ebb_metaplane_protocol::lease::{CacheLease, RecallWatchReply, RecallWatchRequest};
+use ebb_voter::leases::{CacheLeaseTable, SenderRecallExemption};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::time::{Duration, Instant};
@@ -46,11 +46,11 @@ struct Op {
 }
 
 enum Message {
-    Lookup { dir: usize, ticket: RequestStart },
-    Found { dir: usize, ticket: RequestStart, version: u64, lease: CacheLease },
+    Lookup { dir: usize, ticket: RequestStartMarker },
+    Found { dir: usize, ticket: RequestStartMarker, version: u64, lease: CacheLease },
     Op(Op),
-    Watch { shard: u8, watch: WatchRequest, sent: Instant },
-    WatchReply { shard: u8, watch: WatchRequest, sent: Instant, answer: WatchReply },
+    Watch { shard: u8, watch: RecallWatchRequest, sent: Instant },
+    WatchReply { shard: u8, watch: RecallWatchRequest, sent: Instant, answer: RecallWatchReply },
 }
 
 #[derive(Clone, Copy)]
@@ -176,13 +176,15 @@ impl Sim {
             Message::Op(op) => {
                 let shard = usize::from(self.shard_of[op.dir]);
                 let dirs = match self.without {
-                    Break::AnyEpoch => RecallExemption::entry_exempting_no_inode(
+                    Break::AnyEpoch => SenderRecallExemption::cache_epoch_only_entry(
                         mount.cache.cache_epoch(shard as u8),
                     ),
-                    _ => RecallExemption::entry_exempting_no_inode(op.epochs[shard]),
+                    _ => SenderRecallExemption::cache_epoch_only_entry(op.epochs[shard]),
                 };
-                let own =
-                    RecallExemption { session: session(m), dirs_with_cache_epoch: dirs.as_slice() };
+                let own = SenderRecallExemption {
+                    session: session(m),
+                    exempt_dirs_with_cache_epoch: dirs.as_slice(),
+                };
                 let changes = self.leaders[shard].invalidate_caches_for_command(
                     &[],
                     &[id(op.dir)],
@@ -231,7 +233,7 @@ impl Sim {
         }
         if op.moves {
             let from = usize::from(self.shard_of[op.dir]);
-            let mut in_grace = self.leaders[from].inodes_in_kernel_cache_grace(session(author));
+            let mut in_grace = self.leaders[from].unleased_kernel_cached_inodes(session(author));
             in_grace.retain(|inode| *inode == id(op.dir));
             if self.without != Break::NotCarried {
                 self.leaders[1 - from].begin_kernel_cache_grace(
@@ -254,7 +256,7 @@ impl Sim {
         let (is_alone, mount) = (self.mounts.len() == 1, &mut self.mounts[m]);
         match self.rng.random_range(0..200) {
             0 if !is_alone => {
-                let had = mount.cache.reset();
+                let had = mount.cache.reset_returning_dropped_inodes();
                 mount.forgotten(&had);
                 mount.resets += 1;
             }
@@ -292,7 +294,7 @@ impl Sim {
     }
 
     fn kernel_waits(&self) -> u64 {
-        self.leaders.iter().map(CacheLeaseTable::kernel_cache_expiry_wait_count).sum()
+        self.leaders.iter().map(CacheLeaseTable::kernel_cache_wait_count).sum()
     }
 }
 
@@ -335,10 +337,10 @@ fn only_other_sessions_read_an_inode_after_its_grace_period() {
     let (holder, other) = (session(0), session(1));
     leases.reset_if_new_leader_term(0, 1);
     leases.begin_kernel_cache_grace(holder, &[id(0)], began);
-    assert_eq!(leases.delay_read_until_grace_ends(holder, &[id(0)], began), None);
-    assert_eq!(leases.delay_read_until_grace_ends(other, &[id(1)], began), None);
+    assert_eq!(leases.delay_read_for_kernel_caches(holder, &[id(0)], began), None);
+    assert_eq!(leases.delay_read_for_kernel_caches(other, &[id(1)], began), None);
 
-    let wait = leases.delay_read_until_grace_ends(other, &[id(0), id(1)], began).expect("a wait");
+    let wait = leases.delay_read_for_kernel_caches(other, &[id(0), id(1)], began).expect("a wait");
     // A later change of what the reply shows must not become visible before the reply.
     assert_eq!(leases.invalidate_caches_for_command(&[], &[id(1)], None, began), [wait]);
     leases.expire(began + IN_KERNEL);
@@ -346,5 +348,5 @@ fn only_other_sessions_read_an_inode_after_its_grace_period() {
     let over = began + ebb_metaplane_protocol::lease::KERNEL_CACHE_GRACE_PERIOD_MAX;
     leases.expire(over);
     assert!(!leases.is_any_invalidation_pending(&[wait]));
-    assert_eq!(leases.delay_read_until_grace_ends(other, &[id(0)], over), None);
+    assert_eq!(leases.delay_read_for_kernel_caches(other, &[id(0)], over), None);
 }

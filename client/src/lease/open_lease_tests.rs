@@ -8,7 +8,9 @@ use super::*;
 use ebb_dataplane_protocol::hash::HashSet;
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, CacheLease, WatchReply, WatchRequest};
+use ebb_metaplane_protocol::lease::{
+    CACHE_LEASE_DURATION, CacheLease, RecallWatchReply, RecallWatchRequest,
+};
 use ebb_voter::leases::{CacheLeaseTable, OpenLeaseTable};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -52,21 +54,21 @@ enum Message {
     /// The first file is that of the open.
     Fetch {
         files: Vec<InodeId>,
-        ask: (u64, RequestStart),
+        ask: (u64, RequestStartMarker),
     },
     OpenLeaseTable {
         files: Vec<InodeId>,
-        ask: (u64, RequestStart),
+        ask: (u64, RequestStartMarker),
         lease: Option<CacheLease>,
     },
     Watch {
-        watch: WatchRequest,
+        watch: RecallWatchRequest,
         sent: Instant,
     },
     WatchReply {
-        watch: WatchRequest,
+        watch: RecallWatchRequest,
         sent: Instant,
-        answer: WatchReply,
+        answer: RecallWatchReply,
     },
     Open {
         file: InodeId,
@@ -94,7 +96,7 @@ struct Client {
     open: BTreeMap<u64, (InodeId, Hold)>,
     wanted: HashSet<InodeId>,
     paused: Option<Instant>,
-    calling: Option<(WatchRequest, Instant)>,
+    calling: Option<(RecallWatchRequest, Instant)>,
 }
 
 /// A file in the log.
@@ -205,7 +207,7 @@ impl Sim {
             // Cached open leases get old, or make room for others.
             75..85 => {
                 if let Some(file) = self.any_file() {
-                    self.clients[client].cache.drop_cached_open_lease(file);
+                    self.clients[client].cache.evict_cached_open_lease(file);
                 }
             }
             _ => {}
@@ -244,14 +246,14 @@ impl Sim {
         if self.now < self.serves_from {
             return;
         }
-        if self.open_leases.are_prior_term_holders_unknown() {
+        if self.open_leases.needs_prior_term_lease_holders() {
             let all = (0..CLIENTS).map(session);
             let none = self.without == Break::EarlierForgotten;
             self.open_leases.set_prior_term_lease_holders(self.term, all.filter(|_| !none));
         }
         let unnamed = self.files.iter().filter(|f| !f.1.named && !f.1.reaped).map(|f| *f.0);
         for file in unnamed.collect::<Vec<_>>() {
-            if self.open_leases.is_deletable_else_recall_leases(file, |_| ())
+            if self.open_leases.recall_leases_and_check_deletable(file, |_| ())
                 || self.without == Break::NobodyAsked
             {
                 let at = self.now + self.ms(100);
@@ -329,7 +331,7 @@ impl Sim {
         if let Some((watch, sent)) = &c.calling
             && now >= *sent + CACHE_LEASE_DURATION
         {
-            c.cache.requeue_returned_open_leases(watch);
+            c.cache.requeue_unacked_lease_returns(watch);
             c.calling = None;
         }
         let mut out = Vec::new();
@@ -347,7 +349,7 @@ impl Sim {
         }
         let old = |hold: &Hold| matches!(hold, Hold::Leased(l) | Hold::Taking(l) if l.cache_epoch != epoch);
         if epoch != 0 && !c.open.values().any(|(_, hold)| old(hold)) {
-            c.cache.mark_all_open_leases_in_epoch(epoch);
+            c.cache.mark_open_leases_reconciled(epoch);
         }
         if c.calling.is_none() {
             let watch = c.cache.build_watch_call(0);
@@ -369,7 +371,7 @@ impl Sim {
                 let lease = may.then(|| self.leases.grant(session(client), &files, now)).flatten();
                 files.retain(|f| {
                     lease.is_some_and(|l| {
-                        self.open_leases.try_grant_open_lease(session(client), *f, l.lease_number)
+                        self.open_leases.try_grant(session(client), *f, l.lease_number)
                     })
                 });
                 self.send(client, Message::OpenLeaseTable { files, ask, lease });
@@ -409,8 +411,8 @@ impl Sim {
                 self.open_leases
                     .release_returned_leases(session(client), &watch.returned_open_leases);
                 let mut answer = self.leases.handle_watch_call(session(client), &watch, now);
-                if watch.cache_epoch_of_open_leases != 0
-                    && watch.cache_epoch_of_open_leases == answer.cache_epoch
+                if watch.open_leases_granted_in_epoch != 0
+                    && watch.open_leases_granted_in_epoch == answer.cache_epoch
                     || without == Break::SettledEarly
                 {
                     self.open_leases.release_leases_older_than(session(client), answer.cache_epoch);
@@ -429,7 +431,7 @@ impl Sim {
                 }
                 c.calling = None;
                 c.cache.handle_watch_reply(0, &watch, sent, &answer);
-                c.cache.handle_open_lease_recall(&answer.recalled_open_leases);
+                c.cache.handle_recall_of_open_leases(&answer.recalled_open_leases);
                 c.wanted = answer.recalled_open_leases.iter().map(|w| w.0).collect();
             }
             Message::Open { file, local } => {

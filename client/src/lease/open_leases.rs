@@ -5,12 +5,12 @@
 //! [`LeasedMetadataCache`] holds another, together with the file's signed access grant, so that the
 //! next open needs no request. When the last reference is dropped, the client gives the lease back.
 
-use super::{LeasedMetadataCache, RequestStart, TwoGenerationCache};
+use super::{LeasedMetadataCache, RequestStartMarker, TwoGenerationCache};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{InodeId, SignedGrant};
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::lease::{
-    CacheLease, RETURNED_LEASES_PER_WATCH_MAX, WatchRequest, issuing_shard_of,
+    CacheLease, OPEN_LEASE_RETURNS_PER_WATCH_MAX, RecallWatchRequest, shard_of_lease_or_cache_epoch,
 };
 use ebb_metaplane_protocol::query::{DirEntry, FileWithOpenLease};
 use std::time::{Duration, Instant};
@@ -18,10 +18,10 @@ use std::time::{Duration, Instant};
 /// Maximum number of files that the client can open from cached leases, without a request. If a
 /// lease carries a small file's bytes, each KiB counts as one more file. The leader's limit on a
 /// session's leases of this kind is twice as high.
-const CACHED_LEASES_MAX: usize = 32_768;
+const CACHED_OPEN_LEASES_MAX: usize = 32_768;
 /// How long the cache may keep a lease that allows opening a file without a request. An older lease
 /// is evicted.
-const CACHED_LEASE_AGE_MAX: Duration = Duration::from_secs(60);
+const CACHED_OPEN_LEASE_AGE_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct CachedOpenLease {
     grant: SignedGrant,
@@ -37,12 +37,12 @@ pub(super) struct CachedOpenLease {
 #[derive(Debug)]
 pub struct FileOpenedUnderLease {
     /// The file's attributes, and the signed access grant for reading the file on the data nodes.
-    pub attr_and_grant: FileWithOpenLease,
+    pub attr_and_access_grant: FileWithOpenLease,
     /// Identifies the lease under which the file is open, as the metadata leader has numbered it.
     pub lease: CacheLease,
     /// Marks the moment of the open. [`LeasedMetadataCache::is_open_lease_valid`] compares later
     /// invalidations with this mark, to detect that the leader has recalled the lease since.
-    pub request_start: RequestStart,
+    pub request_start: RequestStartMarker,
 }
 
 /// The leases under which this client may open files for reading, without a Raft log entry.
@@ -52,17 +52,17 @@ pub(super) struct OpenLeases {
     /// For each file: the reference count of its lease, and the highest lease number granted for
     /// the file. Only that number is remembered and given back. So if two metadata shards have
     /// granted a lease on the file, one of them has to recall its lease.
-    usage_by_inode: HashMap<InodeId, (usize, u64)>,
-    pub(super) cached_leases: TwoGenerationCache<CachedOpenLease>,
+    refcount_and_number_by_inode: HashMap<InodeId, (usize, u64)>,
+    pub(super) cached_leases_by_inode: TwoGenerationCache<CachedOpenLease>,
     /// The unused leases on files (inode and lease number) that the client will give back with its
     /// next long poll at the leader. The list needs no limit of its own: these leases still count
     /// toward the leader's limit for this session.
-    leases_to_return: Vec<(InodeId, u64)>,
+    lease_numbers_to_return: Vec<(InodeId, u64)>,
     /// For each metadata shard: the cache epoch to which all leases of this client's open files are
     /// known to belong. A cache epoch is a number that changes with a new leader or a reset of the
     /// cache. If the value is the current epoch, no open file relies on an outdated lease. Set by
-    /// [`LeasedMetadataCache::mark_all_open_leases_in_epoch`].
-    sole_lease_epoch_by_shard: HashMap<u8, u64>,
+    /// [`LeasedMetadataCache::mark_open_leases_reconciled`].
+    reconciled_cache_epoch_by_shard: HashMap<u8, u64>,
     #[cfg(test)]
     pub(super) uses_replies_from_before_a_return: bool,
 }
@@ -71,7 +71,8 @@ impl LeasedMetadataCache {
     /// Adds one reference to the inode's open lease (the leader's in-memory record of an open for
     /// reading), which was granted with `lease_number`.
     pub fn retain_open_lease(&mut self, inode: InodeId, lease_number: u64) {
-        let (uses, latest) = self.open_leases.usage_by_inode.entry(inode).or_default();
+        let (uses, latest) =
+            self.open_leases.refcount_and_number_by_inode.entry(inode).or_default();
         (*uses, *latest) = (*uses + 1, lease_number.max(*latest));
     }
 
@@ -79,13 +80,16 @@ impl LeasedMetadataCache {
     /// file is closed, or when the client replaces the lease by an ordinary file handle from the
     /// leader. After the last reference, the client gives the lease back.
     pub fn release_open_lease(&mut self, inode: InodeId) {
-        let Some((uses, number)) = self.open_leases.usage_by_inode.get_mut(&inode) else { return };
+        let Some((uses, number)) = self.open_leases.refcount_and_number_by_inode.get_mut(&inode)
+        else {
+            return;
+        };
         *uses -= 1;
         if *uses > 0 {
             return;
         }
-        self.open_leases.leases_to_return.push((inode, *number));
-        self.open_leases.usage_by_inode.remove(&inode);
+        self.open_leases.lease_numbers_to_return.push((inode, *number));
+        self.open_leases.refcount_and_number_by_inode.remove(&inode);
         #[cfg(test)]
         if self.open_leases.uses_replies_from_before_a_return {
             return;
@@ -101,7 +105,7 @@ impl LeasedMetadataCache {
     /// - No lease on the file was recalled or given back since `request_start`.
     pub fn is_open_lease_valid(
         &self,
-        request_start: RequestStart,
+        request_start: RequestStartMarker,
         lease: CacheLease,
         inode: InodeId,
     ) -> bool {
@@ -112,7 +116,7 @@ impl LeasedMetadataCache {
     /// request. If the lease is already invalid, gives it back and returns `false`.
     pub fn try_store_open_lease(
         &mut self,
-        request_start: RequestStart,
+        request_start: RequestStartMarker,
         lease: CacheLease,
         file: &FileWithOpenLease,
     ) -> bool {
@@ -123,16 +127,16 @@ impl LeasedMetadataCache {
             return false;
         }
         self.store_attr(request_start, lease, &file.attr);
-        self.evict_expired_open_leases(request_start.started_at());
+        self.evict_expired_open_leases(request_start.request_sent_at());
         let cached = CachedOpenLease {
             grant: file.grant.clone(),
             lease,
-            revalidated_at: request_start.started_at(),
+            revalidated_at: request_start.request_sent_at(),
             last_opened_at: None,
         };
         if self
             .open_leases
-            .cached_leases
+            .cached_leases_by_inode
             .insert(inode, cached, 1 + file.grant.encoded_grant.len() / 1_024)
             .is_some()
         {
@@ -150,7 +154,7 @@ impl LeasedMetadataCache {
             attr.is_in_job_dir || now.saturating_duration_since(cached.revalidated_at) < age_max
         };
         self.open_leases
-            .cached_leases
+            .cached_leases_by_inode
             .get(inode)
             .zip(self.unexpired_attr(inode, now))
             .is_some_and(is_good)
@@ -168,14 +172,14 @@ impl LeasedMetadataCache {
             return None;
         }
         let attr = self.unexpired_attr(inode, now)?.clone();
-        let grant = self.open_leases.cached_leases.get(inode)?.grant.clone();
+        let grant = self.open_leases.cached_leases_by_inode.get(inode)?.grant.clone();
         self.open_under_new_lease(FileWithOpenLease { attr, grant }, now)
     }
 
     /// Acts like an open that is closed at once, without a request. Returns the file's attributes,
     /// or `None` if the client has no usable cached lease on the file. The access counts for
     /// prefetching. The caller has nothing to release.
-    pub fn open_and_close_from_cache(
+    pub fn touch_open_lease_and_get_attr(
         &mut self,
         inode: InodeId,
         now: Instant,
@@ -184,8 +188,8 @@ impl LeasedMetadataCache {
         if !self.has_cached_lease(inode, now, age_max) {
             return None;
         }
-        self.record_read_open(inode, now);
-        self.open_leases.cached_leases.get_mut(inode)?.last_opened_at = Some(now);
+        self.record_open_for_read(inode, now);
+        self.open_leases.cached_leases_by_inode.get_mut(inode)?.last_opened_at = Some(now);
         self.unexpired_attr(inode, now)
     }
 
@@ -197,15 +201,16 @@ impl LeasedMetadataCache {
     /// reply the check would fail.
     pub fn open_under_new_lease(
         &mut self,
-        attr_and_grant: FileWithOpenLease,
+        attr_and_access_grant: FileWithOpenLease,
         now: Instant,
     ) -> Option<FileOpenedUnderLease> {
-        let cached = self.open_leases.cached_leases.get_mut(attr_and_grant.attr.inode)?;
+        let cached =
+            self.open_leases.cached_leases_by_inode.get_mut(attr_and_access_grant.attr.inode)?;
         cached.last_opened_at = Some(now);
         let lease = cached.lease;
-        self.retain_open_lease(attr_and_grant.attr.inode, lease.lease_number);
+        self.retain_open_lease(attr_and_access_grant.attr.inode, lease.lease_number);
         Some(FileOpenedUnderLease {
-            attr_and_grant,
+            attr_and_access_grant,
             lease,
             request_start: self.mark_request_start(now),
         })
@@ -217,7 +222,7 @@ impl LeasedMetadataCache {
         // Skip files with several hard links. Their S3 object may be in another directory, and the
         // leader has revalidated only the directory that `entries` came from.
         for attr in entries.iter().map(|entry| &entry.attr).filter(|attr| attr.nlink == 1) {
-            if let Some(cached) = self.open_leases.cached_leases.get_mut(attr.inode) {
+            if let Some(cached) = self.open_leases.cached_leases_by_inode.get_mut(attr.inode) {
                 cached.revalidated_at = cached.revalidated_at.max(at);
             }
         }
@@ -225,19 +230,19 @@ impl LeasedMetadataCache {
 
     /// Drops the cached lease that allows opening the file without a request. If the file isn't
     /// open, the lease then goes back to the leader.
-    pub fn drop_cached_open_lease(&mut self, inode: InodeId) {
-        if self.open_leases.cached_leases.remove(inode).is_some() {
+    pub fn evict_cached_open_lease(&mut self, inode: InodeId) {
+        if self.open_leases.cached_leases_by_inode.remove(inode).is_some() {
             self.release_open_lease(inode);
         }
     }
 
-    /// Evicts cached leases on files, so that the cache stays within [`CACHED_LEASE_AGE_MAX`] and
-    /// [`CACHED_LEASES_MAX`].
+    /// Evicts cached leases on files, so that the cache stays within [`CACHED_OPEN_LEASE_AGE_MAX`]
+    /// and [`CACHED_OPEN_LEASES_MAX`].
     pub fn evict_expired_open_leases(&mut self, now: Instant) {
-        let dropped = self.open_leases.cached_leases.rotate_if_due(
+        let dropped = self.open_leases.cached_leases_by_inode.rotate_if_due(
             now,
-            CACHED_LEASES_MAX,
-            CACHED_LEASE_AGE_MAX,
+            CACHED_OPEN_LEASES_MAX,
+            CACHED_OPEN_LEASE_AGE_MAX,
         );
         dropped.into_iter().for_each(|inode| self.release_open_lease(inode));
     }
@@ -245,13 +250,13 @@ impl LeasedMetadataCache {
     /// Handles the leader's recall of leases that allow opening files for reading.
     /// `recalled_leases` has pairs of inode and lease number. If a file isn't open, its lease is
     /// queued to be given back.
-    pub fn handle_open_lease_recall(&mut self, recalled_leases: &[(InodeId, u64)]) {
+    pub fn handle_recall_of_open_leases(&mut self, recalled_leases: &[(InodeId, u64)]) {
         for &(inode, number) in recalled_leases {
             self.retain_open_lease(inode, number);
             // Drop the cache's own reference to the recalled lease, or the lease would never be
             // given back. The cache may still have one, because the leader recalls leases not only
             // for unlinked files (R143).
-            self.drop_cached_open_lease(inode);
+            self.evict_cached_open_lease(inode);
             self.release_open_lease(inode);
         }
     }
@@ -259,36 +264,43 @@ impl LeasedMetadataCache {
     /// Records that this client's open files no longer use any outdated lease from one metadata
     /// shard. All their leases from that shard belong to `cache_epoch`, a number that changes with
     /// a new leader or a reset of the cache. The shard's number is encoded in `cache_epoch`.
-    pub fn mark_all_open_leases_in_epoch(&mut self, cache_epoch: u64) {
+    pub fn mark_open_leases_reconciled(&mut self, cache_epoch: u64) {
         self.open_leases
-            .sole_lease_epoch_by_shard
-            .insert(issuing_shard_of(cache_epoch), cache_epoch);
+            .reconciled_cache_epoch_by_shard
+            .insert(shard_of_lease_or_cache_epoch(cache_epoch), cache_epoch);
     }
 
-    /// Returns whether [`Self::mark_all_open_leases_in_epoch`] has recorded `cache_epoch`, the
+    /// Returns whether [`Self::mark_open_leases_reconciled`] has recorded `cache_epoch`, the
     /// number by which a metadata shard knows this client's cache. If so, no open file still relies
     /// on an older lease from that shard, such as a previous leader's.
-    pub fn are_all_open_leases_in_epoch(&self, cache_epoch: u64) -> bool {
-        self.open_leases.sole_lease_epoch_by_shard.get(&issuing_shard_of(cache_epoch))
+    pub fn are_open_leases_reconciled(&self, cache_epoch: u64) -> bool {
+        self.open_leases
+            .reconciled_cache_epoch_by_shard
+            .get(&shard_of_lease_or_cache_epoch(cache_epoch))
             == Some(&cache_epoch)
     }
 
     /// Handles a watch call (the long poll that renews the cache lease) that got no reply. The call
     /// listed leases that the client gives back, and may not have arrived. So this queues those
     /// leases again, for the next watch call.
-    pub fn requeue_returned_open_leases(&mut self, watch: &WatchRequest) {
-        self.open_leases.leases_to_return.extend_from_slice(&watch.returned_open_leases);
+    pub fn requeue_unacked_lease_returns(&mut self, watch: &RecallWatchRequest) {
+        self.open_leases.lease_numbers_to_return.extend_from_slice(&watch.returned_open_leases);
     }
 }
 
 impl OpenLeases {
     /// Fills in the leases that the client gives back in `watch`, the next long poll to the
     /// metadata shard `shard`. Removes those leases from the queue.
-    pub(super) fn add_returned_leases_to_watch(&mut self, shard: u8, watch: &mut WatchRequest) {
-        let own =
-            self.leases_to_return.extract_if(.., |(_, number)| issuing_shard_of(*number) == shard);
-        watch.returned_open_leases = own.take(RETURNED_LEASES_PER_WATCH_MAX).collect();
-        watch.cache_epoch_of_open_leases =
-            self.sole_lease_epoch_by_shard.get(&shard).copied().unwrap_or(0);
+    pub(super) fn move_lease_returns_into_request(
+        &mut self,
+        shard: u8,
+        watch: &mut RecallWatchRequest,
+    ) {
+        let own = self
+            .lease_numbers_to_return
+            .extract_if(.., |(_, number)| shard_of_lease_or_cache_epoch(*number) == shard);
+        watch.returned_open_leases = own.take(OPEN_LEASE_RETURNS_PER_WATCH_MAX).collect();
+        watch.open_leases_granted_in_epoch =
+            self.reconciled_cache_epoch_by_shard.get(&shard).copied().unwrap_or(0);
     }
 }

@@ -8,9 +8,10 @@ use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{ContentId, Generation, InodeId, Lineage, SessionId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, UnixNanos};
 use ebb_metaplane_protocol::lease::{
-    CACHE_LEASE_DURATION, CacheLease, LEASE_NUMBER_SHARD_SHIFT, WatchReply, WatchRequest,
+    CACHE_LEASE_DURATION, CacheLease, LEASE_NUMBER_SHARD_SHIFT, RecallWatchReply,
+    RecallWatchRequest,
 };
-use ebb_voter::leases::{CacheLeaseTable, RecallExemption};
+use ebb_voter::leases::{CacheLeaseTable, SenderRecallExemption};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;
@@ -95,36 +96,36 @@ enum Break {
 enum Message {
     Query {
         id: usize,
-        ticket: RequestStart,
+        ticket: RequestStartMarker,
     },
     Told {
         id: usize,
-        ticket: RequestStart,
+        ticket: RequestStartMarker,
         saw: Vec<Version>,
         lease: Option<CacheLease>,
     },
     Op {
         id: usize,
-        ticket: RequestStart,
+        ticket: RequestStartMarker,
         dropped: Vec<(InodeId, u64)>,
         exempted: Vec<(InodeId, u64)>,
     },
     Done {
         id: usize,
-        ticket: RequestStart,
+        ticket: RequestStartMarker,
         saw: Vec<Version>,
         lease: Option<CacheLease>,
     },
     Watch {
         shard: usize,
-        watch: WatchRequest,
+        watch: RecallWatchRequest,
         sent: Instant,
     },
     WatchReply {
         shard: usize,
-        watch: WatchRequest,
+        watch: RecallWatchRequest,
         sent: Instant,
-        answer: WatchReply,
+        answer: RecallWatchReply,
     },
 }
 
@@ -327,8 +328,9 @@ impl Sim {
             match name_of(item) {
                 None => dropped.extend(cache.invalidate_inodes(&[inode])),
                 Some(name) => {
-                    let lease =
-                        cache.invalidate_dir_entry(inode, &name).filter(|(_, keeps)| !keeps);
+                    let lease = cache
+                        .invalidate_dir_entry_and_attr(inode, &name)
+                        .filter(|(_, keeps)| !keeps);
                     dropped.extend(lease.map(|(number, _)| (inode, number)));
                 }
             }
@@ -336,8 +338,10 @@ impl Sim {
         let mut inodes = ids(&changes);
         let exempted = inodes.iter().map(|id| cache.begin_local_mutation(*id, shard as u8));
         // Without an epoch, this simulation's first inode would stand for all.
-        let exempted =
-            Vec::from_iter(exempted.filter(|exempted| *exempted != RecallExemption::ALL_INODES));
+        let exempted = Vec::from_iter(
+            exempted
+                .filter(|exempted| *exempted != SenderRecallExemption::ALL_INODES_WILDCARD_ENTRY),
+        );
         if self.without == Break::CachedWhileChanging {
             cache.end_local_mutation(&std::mem::take(&mut inodes), |_| {});
         }
@@ -362,7 +366,7 @@ impl Sim {
         let oldest = self.asked.iter_mut().find_map(|asked| asked.in_flight.take_if(is_own));
         let Some((_, inodes)) = oldest else { return };
         if self.without != Break::DoubtNotReset {
-            self.clients[client].reset();
+            self.clients[client].reset_returning_dropped_inodes();
             self.calling[client] = [None; SHARDS];
         }
         self.clients[client].end_local_mutation(&inodes, |_| {});
@@ -457,7 +461,7 @@ impl Sim {
                     Break::ReadsNotNoted => {
                         self.leases[shard].pending_invalidation_ids_of(&ids(&reads))
                     }
-                    _ => self.leases[shard].invalidations_blocking_read(&ids(&reads)),
+                    _ => self.leases[shard].invalidation_ids_blocking_read(&ids(&reads)),
                 };
                 let told = Message::Told { id: asked, ticket, saw: self.see(&reads), lease };
                 self.waiting.push((shard, waits, client, told));
@@ -475,10 +479,12 @@ impl Sim {
                 if self.without == Break::ExemptThoughOthersChange {
                     // For any session, and for any change.
                     exempt = self.rng.random_range(0..CLIENTS);
-                    exempted = vec![RecallExemption::ALL_INODES];
+                    exempted = vec![SenderRecallExemption::ALL_INODES_WILDCARD_ENTRY];
                 }
-                let exemption =
-                    RecallExemption { session: session(exempt), dirs_with_cache_epoch: &exempted };
+                let exemption = SenderRecallExemption {
+                    session: session(exempt),
+                    exempt_dirs_with_cache_epoch: &exempted,
+                };
                 let mut waits = self.apply(shard, asked, exemption);
                 if self.without == Break::OpsDoNotWait {
                     waits.clear();
@@ -496,7 +502,7 @@ impl Sim {
                     // Delayed for a while, as in the real server; the reply has the recalls that
                     // came meanwhile.
                     (answer.recalled_inodes, answer.last_recall_number) = self.leases[shard]
-                        .next_recalls_to_send(session(client), answer.cache_epoch);
+                        .next_recalls_and_last_number(session(client), answer.cache_epoch);
                 }
                 self.recalls += answer.recalled_inodes.len() as u64;
                 self.send(client, Message::WatchReply { shard, watch, sent, answer });
@@ -506,7 +512,12 @@ impl Sim {
     }
 
     /// Carries out a command, once. Returns the changes that its reply has to wait for.
-    fn apply(&mut self, shard: usize, asked: usize, exemption: RecallExemption<'_>) -> Vec<u64> {
+    fn apply(
+        &mut self,
+        shard: usize,
+        asked: usize,
+        exemption: SenderRecallExemption<'_>,
+    ) -> Vec<u64> {
         let Asked { reads, changes, applied, .. } = &self.asked[asked];
         let reply = reply_of(asked);
         if *applied {
@@ -635,7 +646,7 @@ impl Sim {
                 self.paused[client] = self.now + pause;
             }
             2 if awake => {
-                self.clients[client].reset();
+                self.clients[client].reset_returning_dropped_inodes();
                 self.calling[client] = [None; SHARDS];
             }
             3..20 if awake => self.change(client),
@@ -750,7 +761,7 @@ impl Sim {
 /// Puts items of a reply into a client's cache.
 fn keep(
     cache: &mut LeasedMetadataCache,
-    ticket: RequestStart,
+    ticket: RequestStartMarker,
     lease: Option<CacheLease>,
     saw: &[Version],
 ) {
@@ -829,7 +840,7 @@ fn every_part_of_the_rules_is_needed() {
 fn a_client_that_confirms_recalls_slowly_loses_its_lease() {
     let (mut leader, mut now, session) = (CacheLeaseTable::default(), Instant::now(), SessionId(1));
     leader.reset_if_new_leader_term(0, 1);
-    let mut watch = WatchRequest { watch_call_number: 1, ..WatchRequest::default() };
+    let mut watch = RecallWatchRequest { watch_call_number: 1, ..RecallWatchRequest::default() };
     watch.cache_epoch = leader.handle_watch_call(session, &watch, now).cache_epoch;
     let inodes: Vec<InodeId> = (1..20_000).map(InodeId).collect();
     leader.grant(session, &inodes, now).expect("leased");

@@ -11,8 +11,8 @@ use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::shared::FileSystemState;
-use crate::open::writer::{UnsentSegments, check_end_offset};
-use ebb_metaplane_protocol::lock::{APPEND_LOCK_DUMMY_FILE_ID, LockMode, new_append_lock_request};
+use crate::open::writer::{UnsentWriteSegments, check_end_offset};
+use ebb_metaplane_protocol::lock::{APPEND_LOCK_OPEN_FILE_ID, LockMode, new_append_lock_request};
 use ebb_metaplane_protocol::{FsError, Op};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -58,25 +58,29 @@ pub struct AppendResult {
     pub offset: u64,
     /// The buffered byte ranges that are ready to be sent to the data nodes after this append.
     /// Dropping this field sends them.
-    pub unsent_segments: UnsentSegments,
+    pub unsent_segments: UnsentWriteSegments,
 }
 
 impl InodeState {
     /// Returns whether this client has the exclusive right to append to the file, and knows the
-    /// file's end offset. No other client can then move the end of the file. `epoch` identifies the
-    /// client's current session; a right from an earlier session doesn't count.
-    fn has_current_append_lock(&self, epoch: u64) -> bool {
+    /// file's end offset. No other client can then move the end of the file. `session_epoch`
+    /// identifies the client's current session; a right from an earlier session doesn't count.
+    fn has_current_append_lock(&self, session_epoch: u64) -> bool {
         self.append_lock
             .as_ref()
-            .is_some_and(|c| c.session_epoch == epoch && !c.is_end_offset_outdated)
+            .is_some_and(|c| c.session_epoch == session_epoch && !c.is_end_offset_outdated)
     }
 
-    /// Returns whether the append lock should be released: the lock has been held for `age`, or has
-    /// been unused for `idle`.
-    pub(crate) fn is_append_lock_due_for_release(&self, age: Duration, idle: Duration) -> bool {
-        self.append_lock
-            .as_ref()
-            .is_some_and(|c| c.acquired_at.elapsed() >= age || c.last_used_at.elapsed() >= idle)
+    /// Returns whether the append lock should be released: the lock has been held for `age_max`, or
+    /// has been unused for `idle_max`.
+    pub(crate) fn is_append_lock_due_for_release(
+        &self,
+        age_max: Duration,
+        idle_max: Duration,
+    ) -> bool {
+        self.append_lock.as_ref().is_some_and(|c| {
+            c.acquired_at.elapsed() >= age_max || c.last_used_at.elapsed() >= idle_max
+        })
     }
 }
 
@@ -84,10 +88,10 @@ impl OpenInode {
     /// Copies `data` into the write buffer at the file's end offset, if that needs no waiting.
     /// Never blocks. `Ok(None)`: nothing was copied.
     pub(crate) fn try_append(self: &Arc<Self>, data: &[u8]) -> Result<Option<AppendResult>> {
-        if let Some(offset) = crate::journal::call::already_written_offset() {
+        if let Some(offset) = crate::journal::call::write_offset_before_crash() {
             return Ok(Some(AppendResult {
                 offset,
-                unsent_segments: UnsentSegments::new(self, Vec::new()),
+                unsent_segments: UnsentWriteSegments::new(self, Vec::new()),
             }));
         }
         let (_, epoch) = self.fs_state.cluster.session.id_and_epoch();
@@ -114,7 +118,7 @@ impl OpenInode {
         if is_shared {
             self.spawn_append_lock_release();
         }
-        Ok(Some(AppendResult { offset, unsent_segments: UnsentSegments::new(self, ready) }))
+        Ok(Some(AppendResult { offset, unsent_segments: UnsentWriteSegments::new(self, ready) }))
     }
 
     /// Asks the leader for the append lock, the exclusive right to append to the file. Does nothing
@@ -133,7 +137,7 @@ impl OpenInode {
         self.drain_write_buffer().await;
         self.commit_size_and_attrs().await?;
         let (opened, epoch) = self
-            .send_op_with_handle(true, deadline, |handle| Op::Append {
+            .send_grant_op_with_leader_handle(true, deadline, |handle| Op::Append {
                 inode: self.id,
                 handle: Some(handle),
             })
@@ -152,7 +156,7 @@ impl OpenInode {
         let Some(append_lock) = self.state().append_lock.take() else { return Ok(()) };
         self.drain_write_buffer().await;
         let committed = self.commit_size_and_attrs().await;
-        let current = self.fs_state.inode(self.id);
+        let current = self.fs_state.find_open_inode(self.id);
         if current.is_some_and(|i| !Arc::ptr_eq(&i, self) && i.state().append_lock.is_some()) {
             // The file's S3 object was replaced, and this client has opened the file again, with a
             // new `OpenInode`. That newer open now uses the file's append lock at the leader, so
@@ -161,7 +165,7 @@ impl OpenInode {
         }
         let op = Op::Lock {
             inode: self.id,
-            file: APPEND_LOCK_DUMMY_FILE_ID,
+            file: APPEND_LOCK_OPEN_FILE_ID,
             lock: new_append_lock_request(LockMode::Unlock),
             wait: false,
         };

@@ -9,7 +9,7 @@
 
 use crate::journal::file::{Journal, JournalPayloadSlot, JournalRecordGuard};
 use crate::journal::saved::{ClientJournalRecord, WriteSegmentRecord};
-use crate::journal::sequence::{RequestSequenceAllocator, UnansweredSequenceGuard};
+use crate::journal::sequence::{RequestSequenceAllocator, UnansweredRequestGuard};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ struct InFlightSegment {
     /// process. The crashed process may already have sent the bytes under this request sequence
     /// number. The new process resends them under the same number, so that the write is applied
     /// only once.
-    restored_request_sequence: Option<UnansweredSequenceGuard>,
+    request_sequence_from_journal: Option<UnansweredRequestGuard>,
 }
 
 /// A copy of one contiguous range of buffered bytes in the mount's journal, where the bytes survive
@@ -72,25 +72,28 @@ pub(crate) struct WriteBuffer {
     /// Each segment (a contiguous range of buffered bytes) has an increasing id. Segments with an
     /// id up to this value are sent as soon as possible, even if they have not reached
     /// `segment_bytes_max`.
-    last_segment_to_force_send: SegmentId,
-    /// Turns off [`Self::send_first_write_early`], which sends a file's first short write to a data
-    /// node at once. Set for a new file whose bytes may go to the metadata plane instead, as inline
-    /// data.
-    is_early_first_send_disabled: bool,
+    force_send_up_to_id: SegmentId,
+    /// Turns off [`Self::mark_first_write_for_eager_send`], which sends a file's first short write
+    /// to a data node at once. Set for a new file whose bytes may go to the metadata plane instead,
+    /// as inline data.
+    is_eager_first_write_disabled: bool,
     /// The mount's journal, and the number that identifies this open inode in the journal.
-    journal_and_key: Option<(Arc<Journal>, u64)>,
+    journal_and_inode_key: Option<(Arc<Journal>, u64)>,
 }
 
 impl WriteBuffer {
-    pub(crate) fn new(segment_bytes: usize, journal_and_key: Option<(Arc<Journal>, u64)>) -> Self {
+    pub(crate) fn new(
+        segment_bytes: usize,
+        journal_and_inode_key: Option<(Arc<Journal>, u64)>,
+    ) -> Self {
         Self {
-            journal_and_key,
+            journal_and_inode_key,
             segment_bytes_max: segment_bytes.max(1) as u64,
             dirty_by_offset: BTreeMap::new(),
             in_flight_by_offset: BTreeMap::new(),
             next_id: 1,
-            last_segment_to_force_send: 0,
-            is_early_first_send_disabled: false,
+            force_send_up_to_id: 0,
+            is_eager_first_write_disabled: false,
         }
     }
 
@@ -199,7 +202,7 @@ impl WriteBuffer {
     }
 
     fn insert(&mut self, file_offset: u64, data: Vec<u8>, created_at: Instant) {
-        let journal_copy = self.journal_and_key.as_ref().map(|(journal, number)| {
+        let journal_copy = self.journal_and_inode_key.as_ref().map(|(journal, number)| {
             let is_in_order = file_offset.is_multiple_of(self.segment_bytes_max);
             let payload_slot = journal
                 .allocate_payload_slot(is_in_order || data.len() >= STREAMING_WRITE_BYTES_MIN);
@@ -271,14 +274,14 @@ impl WriteBuffer {
                 (self.new_id(), copy.payload_slot.read(len as usize)?, Some(copy));
             bytes += data.len();
             if is_in_flight {
-                let (data, restored_request_sequence) = (
+                let (data, request_sequence_from_journal) = (
                     Bytes::from(data),
-                    request_sequence.map(|s| sequences.restore_unanswered(s, None)),
+                    request_sequence.map(|s| sequences.restore_unanswered_request(s, None)),
                 );
                 ready.push((request_sequence.is_none(), file_offset, data.clone()));
                 self.in_flight_by_offset.insert(
                     file_offset,
-                    InFlightSegment { id, data, journal_copy: copy, restored_request_sequence },
+                    InFlightSegment { id, data, journal_copy: copy, request_sequence_from_journal },
                 );
             } else {
                 self.dirty_by_offset.insert(
@@ -301,14 +304,16 @@ impl WriteBuffer {
         &mut self,
         start: u64,
         sequences: &RequestSequenceAllocator,
-    ) -> UnansweredSequenceGuard {
+    ) -> UnansweredRequestGuard {
         let Some(in_flight) = self.in_flight_by_offset.get_mut(&start) else {
             return sequences.allocate();
         };
         let sequence_guard =
-            in_flight.restored_request_sequence.take().unwrap_or_else(|| sequences.allocate());
+            in_flight.request_sequence_from_journal.take().unwrap_or_else(|| sequences.allocate());
         if let Some(copy) = &mut in_flight.journal_copy {
-            copy.update_record(|saved| saved.request_sequence = Some(sequence_guard.sequence()));
+            copy.update_record(|saved| {
+                saved.request_sequence = Some(sequence_guard.request_sequence())
+            });
         }
         sequence_guard
     }
@@ -317,10 +322,10 @@ impl WriteBuffer {
     /// [`STREAMING_WRITE_BYTES_MIN`] bytes. Most new files are written in one call. Sending early
     /// overlaps the transfer with the program's chmod and utimes calls before the close. Later
     /// writes are buffered as usual.
-    pub(crate) fn send_first_write_early(&mut self) {
+    pub(crate) fn mark_first_write_for_eager_send(&mut self) {
         let first = self.next_id == 2
-            && self.last_segment_to_force_send == 0
-            && !self.is_early_first_send_disabled;
+            && self.force_send_up_to_id == 0
+            && !self.is_eager_first_write_disabled;
         if first && self.dirty_by_offset.values().all(|d| d.data.len() < STREAMING_WRITE_BYTES_MIN)
         {
             self.force_send_all_segments();
@@ -328,23 +333,23 @@ impl WriteBuffer {
     }
 
     /// Turns off the optimisation that sends a file's first write to a data node at once
-    /// ([`Self::send_first_write_early`]). Used for a new file whose bytes may instead go to the
-    /// metadata plane at the close, as inline data.
-    pub(crate) fn disable_early_first_send(&mut self) {
-        self.is_early_first_send_disabled = true;
+    /// ([`Self::mark_first_write_for_eager_send`]). Used for a new file whose bytes may instead go
+    /// to the metadata plane at the close, as inline data.
+    pub(crate) fn disable_eager_first_write(&mut self) {
+        self.is_eager_first_write_disabled = true;
     }
 
     /// Marks all buffered byte ranges (segments) for sending to the data nodes, even those that
     /// could still grow. Returns the newest segment's id, for [`Self::has_segments_up_to`].
     pub(crate) fn force_send_all_segments(&mut self) -> SegmentId {
-        self.last_segment_to_force_send = self.next_id - 1;
-        self.last_segment_to_force_send
+        self.force_send_up_to_id = self.next_id - 1;
+        self.force_send_up_to_id
     }
 
-    /// Marks all buffered data for sending, if any unsent data has been in the buffer since `limit`
-    /// or earlier. Returns whether the buffer had data that old.
-    pub(crate) fn force_send_all_if_any_older(&mut self, limit: Instant) -> bool {
-        let old = self.dirty_by_offset.values().any(|d| d.created_at <= limit);
+    /// Marks all buffered data for sending, if any unsent data has been in the buffer since
+    /// `dirtied_before` or earlier. Returns whether the buffer had data that old.
+    pub(crate) fn force_send_all_if_overdue(&mut self, dirtied_before: Instant) -> bool {
+        let old = self.dirty_by_offset.values().any(|d| d.created_at <= dirtied_before);
         if old {
             self.force_send_all_segments();
         }
@@ -361,8 +366,7 @@ impl WriteBuffer {
             .filter(|(start, d)| {
                 let end = **start + d.data.len() as u64;
                 let full = end.is_multiple_of(self.segment_bytes_max);
-                (full || d.id <= self.last_segment_to_force_send)
-                    && !self.overlaps_in_flight(**start, end)
+                (full || d.id <= self.force_send_up_to_id) && !self.overlaps_in_flight(**start, end)
             })
             .map(|(start, _)| *start)
             .collect();
@@ -380,7 +384,7 @@ impl WriteBuffer {
                         id,
                         data: data.clone(),
                         journal_copy: copy,
-                        restored_request_sequence: None,
+                        request_sequence_from_journal: None,
                     },
                 );
                 out.push((start, data));
@@ -560,7 +564,7 @@ mod tests {
                     (RequestSequenceAllocator::starting_after(life << 20), Instant::now());
                 let mut buffer = WriteBuffer::new(SEGMENT, Some((Arc::clone(&journal), 1)));
                 let is_last = life == 6;
-                journal.set_read_only_after_writes(if is_last {
+                journal.simulate_crash_after_writes(if is_last {
                     u64::MAX
                 } else {
                     rng.random_range(1..150)
@@ -588,7 +592,9 @@ mod tests {
                     } else {
                         let (at, data) = flights.swap_remove(rng.random_range(0..flights.len()));
                         let sequence_guard = buffer.assign_request_sequence(at, &sequences);
-                        if !journal.is_read_only() && applied.insert(sequence_guard.sequence()) {
+                        if !journal.is_read_only()
+                            && applied.insert(sequence_guard.request_sequence())
+                        {
                             node[at as usize..][..data.len()].copy_from_slice(&data);
                         }
                         buffer.remove_in_flight_segment(at);
@@ -614,14 +620,14 @@ mod tests {
     fn only_the_first_short_segment_goes_early() {
         let mut b = WriteBuffer::new(1 << 20, None);
         b.write(0, &[1; 10], Instant::now());
-        b.send_first_write_early();
+        b.mark_first_write_for_eager_send();
         assert_eq!(b.take_sendable_segments().len(), 1);
         b.write(10, &[2; 10], Instant::now());
-        b.send_first_write_early();
+        b.mark_first_write_for_eager_send();
         assert!(b.take_sendable_segments().is_empty(), "the second write is collected");
         let mut stream = WriteBuffer::new(1 << 20, None);
         stream.write(0, &[1; STREAMING_WRITE_BYTES_MIN], Instant::now());
-        stream.send_first_write_early();
+        stream.mark_first_write_for_eager_send();
         assert!(
             stream.take_sendable_segments().is_empty(),
             "a long write is sent in whole segments"
@@ -631,9 +637,9 @@ mod tests {
     #[test]
     fn a_first_write_that_may_become_inline_data_stays_in_the_buffer() {
         let mut b = WriteBuffer::new(1 << 20, None);
-        b.disable_early_first_send();
+        b.disable_eager_first_write();
         b.write(0, &[1; 10], Instant::now());
-        b.send_first_write_early();
+        b.mark_first_write_for_eager_send();
         assert!(b.take_sendable_segments().is_empty());
     }
 

@@ -4,11 +4,11 @@
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
-use crate::connection::change::SendOptions;
+use crate::connection::change::MutationSendOptions;
 use crate::journal::saved::MutationPurpose;
-use crate::journal::sequence::UnansweredSequenceGuard;
+use crate::journal::sequence::UnansweredRequestGuard;
 use crate::open::inode::OpenInode;
-use crate::open::phase::RegistrationAtLeader;
+use crate::open::phase::OpenFileRegistration;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::HandleId;
 use ebb_metaplane_protocol::attr::{FileKind, SetAttr, TimeChange};
@@ -21,8 +21,8 @@ impl OpenInode {
     /// Builds the request that reports the file's new size, times and attributes to the metadata
     /// plane. Also returns the count of local changes that the request covers. Returns `None` if
     /// there is nothing to report.
-    fn build_pending_commit(&self) -> Option<(WriteCommitRequest, u64)> {
-        self.state().build_pending_commit()
+    fn build_commit_with_change_count(&self) -> Option<(WriteCommitRequest, u64)> {
+        self.state().build_commit_with_change_count()
     }
 
     /// Sends `op`, which reports the file's new size and attributes to the metadata plane.
@@ -32,19 +32,19 @@ impl OpenInode {
     /// The returned guard keeps the request's sequence number in the mount's crash recovery
     /// journal. Hold the guard until the result is stored in the inode's state. After a crash
     /// before that, the next server process uses the number to learn whether `op` was applied.
-    async fn send_commit(
+    async fn send_size_and_attrs_commit(
         &self,
         op: &Op,
         change_count: u64,
         epoch: u64,
         deadline: ebb_rpc::awake::Instant,
-    ) -> (Result<(OpReply, u64)>, UnansweredSequenceGuard) {
+    ) -> (Result<(OpReply, u64)>, UnansweredRequestGuard) {
         let (cluster, mutation_purpose) = (
             &self.fs_state.cluster,
             MutationPurpose::Commit { inode: self.journal_key, change_count },
         );
         let mut sequence_guard = cluster.allocate_request_sequence(mutation_purpose);
-        let how = SendOptions {
+        let how = MutationSendOptions {
             mutation_purpose,
             required_session_epoch: Some(epoch),
             deadline,
@@ -64,7 +64,7 @@ impl OpenInode {
     /// Records that the metadata plane has refused the file's new size and attributes, because the
     /// file's S3 object was replaced. These changes are lost, so each open handle of the file
     /// reports the error once.
-    fn record_lost_commit(&self, commit: &WriteCommitRequest) {
+    fn fail_commit_as_stale(&self, commit: &WriteCommitRequest) {
         self.mark_stale();
         self.clear_committed_changes(commit, u64::MAX);
         self.state().record_write_failure(ClientError::Stale);
@@ -93,10 +93,10 @@ impl OpenInode {
             }
         }
         if state.change_count_at_last_write <= change_count {
-            state.mtime = None;
+            state.uncommitted_mtime = None;
         }
-        if state.ctime == done.mtime {
-            state.ctime = None;
+        if state.uncommitted_ctime == done.mtime {
+            state.uncommitted_ctime = None;
         }
         let clear_if_committed = |now: &mut Option<u32>, done: Option<u32>| {
             if *now == done {
@@ -113,7 +113,7 @@ impl OpenInode {
             state.deferred_setattr.mtime = None;
         }
         if !state.has_uncommitted_changes() {
-            state.ctime = None;
+            state.uncommitted_ctime = None;
         }
         state.is_create_uncommitted = false;
         state.oldest_uncommitted_change_at = state.has_uncommitted_changes().then(Instant::now);
@@ -134,15 +134,15 @@ impl OpenInode {
             // client would go on holding back attribute changes, such as chmod, after the close.
             !state.is_create_uncommitted && state.committed_change_count >= wanted
         };
-        if covered { Ok(()) } else { self.commit_size_and_attrs_locked(deadline).await }
+        if covered { Ok(()) } else { self.commit_with_lock_held(deadline).await }
     }
 
     /// Like [`Self::commit_size_and_attrs`], for a caller that has locked `commit_lock`.
-    pub(crate) async fn commit_size_and_attrs_locked(
+    pub(crate) async fn commit_with_lock_held(
         self: &Arc<Self>,
         deadline: ebb_rpc::awake::Instant,
     ) -> Result<()> {
-        self.commit_size_and_attrs_with_op(&|commit, _| Op::Commit(commit), deadline).await
+        self.commit_with_op_builder(&|commit, _| Op::Commit(commit), deadline).await
     }
 
     /// Reports the file's pending size and attribute changes to the metadata plane. `op_of` builds
@@ -150,12 +150,12 @@ impl OpenInode {
     /// combine the report with another operation, such as giving the file its name. The caller must
     /// hold `commit_lock`.
     #[boxed]
-    pub(crate) async fn commit_size_and_attrs_with_op(
+    pub(crate) async fn commit_with_op_builder(
         &self,
         op_of: &(dyn Fn(WriteCommitRequest, HandleId) -> Op + Sync),
         deadline: ebb_rpc::awake::Instant,
     ) -> Result<()> {
-        let Some((commit, change_count)) = self.build_pending_commit() else {
+        let Some((commit, change_count)) = self.build_commit_with_change_count() else {
             let mut state = self.state();
             state.is_create_uncommitted = false;
             let lost = state.is_stale && state.has_uncommitted_changes();
@@ -165,15 +165,16 @@ impl OpenInode {
         // client's current session. If the session expires meanwhile, the next attempt opens the
         // file again (PROTOCOL §5).
         for _ in 0..3 {
-            let remote = self.get_or_open_remote_handle(true, deadline).await.inspect_err(|e| {
+            let remote = self.get_or_open_leader_handle(true, deadline).await.inspect_err(|e| {
                 if matches!(e, ClientError::Stale) {
-                    self.record_lost_commit(&commit);
+                    self.fail_commit_as_stale(&commit);
                 }
             })?;
             let op = op_of(commit.clone(), remote.handle);
             let _own = self.predict_etag_after_commit(&commit);
-            let (reply, _sequence_guard) =
-                self.send_commit(&op, change_count, remote.session_epoch, deadline).await;
+            let (reply, _sequence_guard) = self
+                .send_size_and_attrs_commit(&op, change_count, remote.session_epoch, deadline)
+                .await;
             match reply {
                 Ok((
                     ref reply @ (OpReply::Attr(ref attr) | OpReply::WriteThrough(ref attr)),
@@ -195,7 +196,7 @@ impl OpenInode {
                     return Err(e);
                 }
                 Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
-                    self.record_lost_commit(&commit);
+                    self.fail_commit_as_stale(&commit);
                     return Err(ClientError::Stale);
                 }
                 Err(e) => return Err(e),
@@ -229,11 +230,14 @@ impl OpenInode {
         // of such a file sends no request to the metadata plane, so the changes would never be
         // sent.
         if !state.can_defer_setattr_to_commit()
-            || state.registrations_by_open_file.values().all(RegistrationAtLeader::is_leased)
+            || state
+                .registrations_by_file_handle
+                .values()
+                .all(OpenFileRegistration::is_under_open_lease)
         {
             return false;
         }
-        if crate::journal::call::try_mark_syscall_side_effect().is_err() {
+        if crate::journal::call::begin_side_effect_unless_interrupted().is_err() {
             return false;
         }
         let fixed = |t: TimeChange| match t {
@@ -252,7 +256,7 @@ impl OpenInode {
         state.deferred_setattr.gid = set.gid.or(state.deferred_setattr.gid);
         state.deferred_setattr.atime = set.atime.map(fixed).or(state.deferred_setattr.atime);
         state.deferred_setattr.mtime = set.mtime.map(fixed).or(state.deferred_setattr.mtime);
-        state.ctime = Some(crate::base::now());
+        state.uncommitted_ctime = Some(crate::base::now());
         state.record_uncommitted_change();
         state.change_count_at_last_setattr = state.local_change_count;
         if state.is_create_uncommitted && !state.buffer.is_empty() && !state.can_inline() {
@@ -302,11 +306,11 @@ impl OpenInode {
         state.change_count_at_last_flush = None;
         // The truncate is later than any write whose times the client has not yet reported. So the
         // truncate's mtime and ctime replace those pending times.
-        (state.mtime, state.ctime) = (None, None);
+        (state.uncommitted_mtime, state.uncommitted_ctime) = (None, None);
         state.deferred_setattr.mtime = None;
         state.update_attr(attr);
         state.access_grant = None;
-        let freed = state.readahead_blocks.clear();
+        let freed = state.readahead_blocks.clear_returning_bytes_freed();
         drop(state);
         self.fs_state.read_budget.release(freed as usize);
     }

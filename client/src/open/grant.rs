@@ -4,10 +4,10 @@
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
-use crate::open::inode::{OpenInode, RemoteFileHandle};
-use crate::open::phase::RegistrationAtLeader;
+use crate::open::inode::{LeaderFileHandle, OpenInode};
+use crate::open::phase::OpenFileRegistration;
 use async_recursion::async_recursion as boxed;
-use ebb_dataplane_protocol::{FileAccessGrant, GrantMode, HandleId, SignedGrant};
+use ebb_dataplane_protocol::{AccessGrantMode, FileAccessGrant, HandleId, SignedGrant};
 use ebb_metaplane_protocol::op::{OpenFileReply, OpenMode};
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
 use ebb_rpc::awake::Instant;
@@ -37,7 +37,7 @@ impl CachedAccessGrant {
         match write_end {
             None => true,
             Some(end) => {
-                self.decoded_grant.mode == GrantMode::Write
+                self.decoded_grant.mode == AccessGrantMode::Write
                     && end <= self.decoded_grant.write_offset_limit
             }
         }
@@ -85,13 +85,14 @@ impl OpenInode {
         // The metadata leader issues a signed access grant only for a file that is open there. So
         // open the file at the leader if necessary. The reply to that open includes a grant, which
         // may save the request below.
-        self.get_or_open_remote_handle(write, deadline).await?;
+        self.get_or_open_leader_handle(write, deadline).await?;
         if let Some(grant) = self.usable_cached_grant(write_end, refused)? {
             return Ok(grant);
         }
         let regrant =
             |handle| Op::Regrant { handle, write, write_end: write_end.unwrap_or_default() };
-        let (opened, epoch) = self.send_op_with_handle(write, deadline, regrant).await?;
+        let (opened, epoch) =
+            self.send_grant_op_with_leader_handle(write, deadline, regrant).await?;
         let grant = self.apply_open_reply(&opened, epoch)?;
         if !grant.allows_access(write_end) {
             return Err(ClientError::Metadata(
@@ -105,7 +106,7 @@ impl OpenInode {
     /// signed access grant. `op` builds the operation for the given handle. Retries in a new
     /// session if the session expires. Returns the reply, and the epoch number that identifies the
     /// session that was used.
-    pub(crate) async fn send_op_with_handle(
+    pub(crate) async fn send_grant_op_with_leader_handle(
         &self,
         write: bool,
         deadline: Instant,
@@ -114,7 +115,7 @@ impl OpenInode {
         // If the session expires during an attempt, the next attempt opens a handle in the new
         // session. Three attempts are enough for that.
         for _ in 0..3 {
-            let remote = self.get_or_open_remote_handle(write, deadline).await?;
+            let remote = self.get_or_open_leader_handle(write, deadline).await?;
             let op = op(remote.handle);
             match self
                 .fs_state
@@ -141,12 +142,12 @@ impl OpenInode {
     /// Returns whether this client no longer has the handle `remote`, because it was released while
     /// a request that used it was in flight. An error from that request then doesn't mean that the
     /// file is gone.
-    fn is_handle_released(&self, remote: &RemoteFileHandle) -> bool {
+    fn is_handle_released(&self, remote: &LeaderFileHandle) -> bool {
         let state = self.state();
         let mut handles = state
-            .registrations_by_open_file
+            .registrations_by_file_handle
             .values()
-            .filter_map(RegistrationAtLeader::remote_handle);
+            .filter_map(OpenFileRegistration::leader_handle);
         !handles.any(|r| r.handle == remote.handle && r.session_epoch == remote.session_epoch)
     }
 
@@ -159,7 +160,7 @@ impl OpenInode {
         refused: Option<&Arc<CachedAccessGrant>>,
     ) -> Result<Option<Arc<CachedAccessGrant>>> {
         let (_, epoch) = self.fs_state.cluster.session.id_and_epoch();
-        self.fail_if_locks_lost(epoch)?;
+        self.fail_if_file_locks_lost(epoch)?;
         let state = self.state();
         if state.is_stale {
             return Err(ClientError::Stale);
@@ -179,19 +180,19 @@ impl OpenInode {
     /// session. Opens a new handle if there is none, for example after the session has expired.
     /// Fails with ESTALE if the file's S3 object was replaced since the file was opened (PROTOCOL
     /// §5).
-    pub(crate) async fn get_or_open_remote_handle(
+    pub(crate) async fn get_or_open_leader_handle(
         &self,
         write: bool,
         deadline: Instant,
-    ) -> Result<RemoteFileHandle> {
+    ) -> Result<LeaderFileHandle> {
         let (_, epoch) = self.fs_state.cluster.session.id_and_epoch();
-        self.fail_if_locks_lost(epoch)?;
+        self.fail_if_file_locks_lost(epoch)?;
         let old = {
             let state = self.state();
             let handles = state
-                .registrations_by_open_file
+                .registrations_by_file_handle
                 .values()
-                .filter_map(RegistrationAtLeader::remote_handle);
+                .filter_map(OpenFileRegistration::leader_handle);
             // Prefer a handle that is open for writing. The leader delays a file's flush to S3
             // while a handle that got permission to write is open (R107). A reader's handle may
             // stay open long after the writer has closed the file.
@@ -200,25 +201,30 @@ impl OpenInode {
             {
                 return Ok(r);
             }
-            state.registrations_by_open_file.keys().next_back().copied()
+            state.registrations_by_file_handle.keys().next_back().copied()
         };
         let Some(file_handle) = old else { return Err(ClientError::BadHandle) };
-        let remote = self.open_new_handle(write, deadline).await?.ok_or(ClientError::Stale)?;
+        let remote =
+            self.open_new_leader_handle(write, deadline).await?.ok_or(ClientError::Stale)?;
         let old = {
             let mut state = self.state();
             // `remote` is the leader's new handle for this file. Assign it to one of the local
             // opens, whose close will release it. Prefer the local open `file_handle`. If that was
             // closed during the request, use another local open.
+            let owner = state
+                .registrations_by_file_handle
+                .contains_key(&file_handle)
+                .then_some(file_handle);
             let owner =
-                state.registrations_by_open_file.contains_key(&file_handle).then_some(file_handle);
-            let owner =
-                owner.or_else(|| state.registrations_by_open_file.keys().next_back().copied());
+                owner.or_else(|| state.registrations_by_file_handle.keys().next_back().copied());
             owner.and_then(|owner| {
-                state.registrations_by_open_file.insert(owner, RegistrationAtLeader::Handle(remote))
+                state
+                    .registrations_by_file_handle
+                    .insert(owner, OpenFileRegistration::Handle(remote))
             })
         };
         let Some(old) = old else {
-            self.fs_state.release_handle_or_lease(self.id, RegistrationAtLeader::Handle(remote));
+            self.fs_state.release_handle_or_lease(self.id, OpenFileRegistration::Handle(remote));
             return Err(ClientError::BadHandle);
         };
         self.fs_state.release_handle_or_lease(self.id, old);
@@ -228,11 +234,11 @@ impl OpenInode {
     /// Opens another handle of this file. `None`: the file no longer exists, and is marked as
     /// stale.
     #[boxed]
-    pub(crate) async fn open_new_handle(
+    pub(crate) async fn open_new_leader_handle(
         &self,
         is_open_for_write: bool,
         deadline: Instant,
-    ) -> Result<Option<RemoteFileHandle>> {
+    ) -> Result<Option<LeaderFileHandle>> {
         let open = OpenMode { write: is_open_for_write, truncate: false };
         let op = Op::Open { inode: self.id, open };
         let (opened, epoch) =
@@ -246,7 +252,7 @@ impl OpenInode {
                 Err(e) => return Err(e),
             };
         let remote =
-            RemoteFileHandle { handle: opened.handle, session_epoch: epoch, is_open_for_write };
+            LeaderFileHandle { handle: opened.handle, session_epoch: epoch, is_open_for_write };
         match self.apply_open_reply(&opened, epoch) {
             Ok(_) => Ok(Some(remote)),
             Err(ClientError::Stale) => {
@@ -269,7 +275,7 @@ impl OpenInode {
         // Drop the cached bytes of a small file, for two reasons. The program may be taking a file
         // lock, and must then see the latest data. Also, the reply may bring a newer signed access
         // grant than the one with which the bytes were read.
-        self.fs_state.cluster.metadata_cache.drop_open_lease_and_content(&opened.attr);
+        self.fs_state.cluster.metadata_cache.evict_open_lease_and_content(&opened.attr);
         let mut state = self.state();
         state.cached_content = None;
         if opened.object_lineage != state.object_lineage {

@@ -8,9 +8,9 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::delegated::QueueChangeOutcome;
-use crate::journal::call::run_interruptible_until_side_effect;
+use crate::journal::call::run_interruptible_if_no_side_effect;
 use crate::open::inode::{InodeState, OpenInode};
-use crate::open::phase::RegistrationAtLeader;
+use crate::open::phase::OpenFileRegistration;
 use ebb_dataplane_protocol::InlineData;
 use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
 
@@ -20,11 +20,11 @@ impl InodeState {
     /// - this client has no more than one `FileHandle` for the file;
     /// - the file is not open at the leader, and has no signed access grant;
     /// - no truncate is running, and the inode isn't stale.
-    pub(crate) fn has_only_local_opens(&self) -> bool {
+    pub(crate) fn are_opens_unknown_to_leader(&self) -> bool {
         let is_unknown = self
-            .registrations_by_open_file
+            .registrations_by_file_handle
             .values()
-            .all(RegistrationAtLeader::is_unknown_to_leader);
+            .all(OpenFileRegistration::is_unknown_to_leader);
         is_unknown
             && self.open_file_count <= 1
             && self.access_grant.is_none()
@@ -36,8 +36,8 @@ impl InodeState {
     /// a data node. The file must be small, and none of its bytes may have been sent yet. Also, the
     /// client must have created it in a delegated directory, without asking the leader.
     pub(crate) fn can_inline(&self) -> bool {
-        self.registrations_by_open_file.values().any(RegistrationAtLeader::awaits_inline_data)
-            && self.has_only_local_opens()
+        self.registrations_by_file_handle.values().any(OpenFileRegistration::awaits_inline_data)
+            && self.are_opens_unknown_to_leader()
             && self.write_failure_count == 0
             && self.buffer.has_nothing_in_flight()
             && self.size() <= InlineData::BYTES_MAX as u64
@@ -50,13 +50,14 @@ impl OpenInode {
     /// made durable, records a write failure, which each handle reports once.
     pub(crate) async fn sync_inline_data(&self) -> Result<()> {
         let cluster = &self.fs_state.cluster;
-        let synced =
-            run_interruptible_until_side_effect(cluster.sync_queue(cluster.new_call_deadline()))
-                .await;
+        let synced = run_interruptible_if_no_side_effect(
+            cluster.sync_queued_changes(cluster.new_call_deadline()),
+        )
+        .await;
         let (queue, mut state) = (cluster.lock_change_queue(), self.state());
         let is_lost =
             |batch: &mut u64| queue.lost_batch_numbers.as_ref().is_some_and(|l| l.contains(batch));
-        if state.inline_data_batch_number.take_if(is_lost).is_some() {
+        if state.inline_data_change_batch_number.take_if(is_lost).is_some() {
             state.record_write_failure(ClientError::UnsyncedLost);
         }
         synced
@@ -69,7 +70,10 @@ impl OpenInode {
     /// `is_last_close` says that the file has no other descriptor. Before the last close, an empty
     /// file's content is not queued, so that a later close can still queue it. A shell, for
     /// example, closes one descriptor before it writes through another.
-    pub(crate) async fn try_queue_inline_data(&self, is_last_close: bool) -> Result<bool> {
+    pub(crate) async fn try_queue_content_as_inline_data(
+        &self,
+        is_last_close: bool,
+    ) -> Result<bool> {
         {
             let mut state = self.state();
             if !state.can_inline() {
@@ -82,7 +86,7 @@ impl OpenInode {
         let queued = self.fs_state.cluster.try_queue_change(self.id, |core, now| {
             let mut state = self.state();
             if !state.can_inline() {
-                return QueueChangeOutcome::Ask;
+                return QueueChangeOutcome::SendToLeader;
             }
             let has_data = is_last_close || !state.buffer.is_empty();
             let data = || has_data.then(|| InlineData(state.buffer.contiguous_bytes()));
@@ -92,19 +96,20 @@ impl OpenInode {
                 data,
                 now,
             );
-            if let QueueChangeOutcome::Made(attr) = &decided {
+            if let QueueChangeOutcome::Queued(attr) = &decided {
                 // The file's bytes are now journaled as part of a queued change batch. So the write
                 // buffer can drop its own copies, in memory and in the journal.
                 self.release_buffer(state.buffer.discard_dirty_segments());
                 // Record whether the file's content is still to come. If only the attributes were
                 // queued, a later close may queue the content. The loop changes at most one entry,
                 // because `can_inline` requires that the file has a single open.
-                for registration in state.registrations_by_open_file.values_mut() {
-                    if let RegistrationAtLeader::Queued { awaits_inline_data } = registration {
+                for registration in state.registrations_by_file_handle.values_mut() {
+                    if let OpenFileRegistration::Queued { awaits_inline_data } = registration {
                         *awaits_inline_data = !has_data;
                     }
                 }
-                state.inline_data_batch_number = Some(core.batch_queue.last_created_batch_number());
+                state.inline_data_change_batch_number =
+                    Some(core.batch_queue.last_created_batch_number());
                 state.set_attr_after_queued_change(attr);
             }
             decided

@@ -14,9 +14,9 @@ use crate::known::contents::CachedFileContent;
 use crate::open::append::AppendLock;
 use crate::open::buffer::WriteBuffer;
 use crate::open::grant::CachedAccessGrant;
-use crate::open::phase::RegistrationAtLeader;
-use crate::open::readahead::ReadaheadBlocks;
-use crate::open::refresh::FileRefreshState;
+use crate::open::phase::OpenFileRegistration;
+use crate::open::readahead::ReadaheadBlockCache;
+use crate::open::refresh::OpenFileRefreshState;
 use crate::open::shared::FileSystemState;
 use crate::open::writer::UserWriteBudget;
 use bytes::Bytes;
@@ -33,7 +33,7 @@ use tokio::sync::Notify;
 /// The handle under which the metadata plane knows an open file. It is valid only in the session
 /// that opened it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RemoteFileHandle {
+pub(crate) struct LeaderFileHandle {
     pub(crate) handle: HandleId,
     /// The epoch of the client's session in which the handle was opened.
     pub(crate) session_epoch: u64,
@@ -42,8 +42,8 @@ pub(crate) struct RemoteFileHandle {
 }
 
 /// Maximum number of unanswered write(2) calls that the mount's journal records for one file, in
-/// [`InodeState::write_offsets_by_syscall`]. The limit keeps the inode's journal record within its
-/// fixed size.
+/// [`InodeState::write_syscall_ids_and_offsets`]. The limit keeps the inode's journal record within
+/// its fixed size.
 ///
 /// Beyond this, the oldest call is forgotten. After a crash of the mount's server, that write may
 /// be applied twice, which is harmless at a fixed offset. It would harm an append. But an append is
@@ -83,7 +83,7 @@ pub(crate) struct InodeState {
     pub(crate) attr_fetched_at: Instant,
     /// Whether another client has changed the attributes since they were last fetched.
     pub(crate) is_attr_outdated: bool,
-    pub(crate) refresh_state: FileRefreshState,
+    pub(crate) refresh_state: OpenFileRefreshState,
     pub(crate) object_lineage: Lineage,
     /// The cached bytes of a small file. Set when the file is opened for reading under a lease from
     /// the metadata leader.
@@ -94,7 +94,7 @@ pub(crate) struct InodeState {
     pub(crate) session_epoch_of_file_locks: Option<u64>,
     /// How the metadata leader knows of each open of this inode: by a handle in its log, a lease or
     /// a delegation. The key is the number of the client's own `FileHandle`.
-    pub(crate) registrations_by_open_file: BTreeMap<u64, RegistrationAtLeader>,
+    pub(crate) registrations_by_file_handle: BTreeMap<u64, OpenFileRegistration>,
     /// Number of `FileHandle`s through which this client has the inode open.
     pub(crate) open_file_count: usize,
     pub(crate) access_grant: Option<Arc<CachedAccessGrant>>,
@@ -111,16 +111,16 @@ pub(crate) struct InodeState {
     /// batch of queued changes that has them. An fsync uses the number to check whether that batch
     /// was lost. Every fsync must check that, so the field stays set even after the file was opened
     /// at the leader.
-    pub(crate) inline_data_batch_number: Option<u64>,
+    pub(crate) inline_data_change_batch_number: Option<u64>,
     pub(crate) buffer: WriteBuffer,
     /// The end offsets of acknowledged writes that the client must still report to the metadata
     /// plane, which derives the file's size from them. Each flush to S3 begins a new write
     /// generation, and the map keeps the highest end offset of each generation.
     pub(crate) uncommitted_end_offsets: BTreeMap<Generation, u64>,
     /// Time of the last uncommitted write.
-    pub(crate) mtime: Option<UnixNanos>,
+    pub(crate) uncommitted_mtime: Option<UnixNanos>,
     /// Time of the last uncommitted change of any kind.
-    pub(crate) ctime: Option<UnixNanos>,
+    pub(crate) uncommitted_ctime: Option<UnixNanos>,
     /// Attribute changes (chmod, chown, utimes) that the client holds back, to send them to the
     /// metadata plane together with the file's new size.
     pub(crate) deferred_setattr: SetAttr,
@@ -162,15 +162,15 @@ pub(crate) struct InodeState {
     /// Whether a truncate of this file is running. Writes wait until it has ended.
     pub(crate) is_truncating: bool,
     /// The blocks that were read ahead, or are being read ahead.
-    pub(crate) readahead_blocks: ReadaheadBlocks<ReadaheadFuture>,
+    pub(crate) readahead_blocks: ReadaheadBlockCache<ReadaheadFuture>,
     /// The write(2) calls whose data is buffered, but which the mount may not have answered yet.
     /// Each entry is (system call, system call id, file offset).
     ///
     /// The list is saved in the mount's journal. After a crash of the mount's server, the kernel
     /// resends unanswered calls. The list keeps their data from being written twice.
-    pub(crate) write_offsets_by_syscall: Vec<(Weak<Syscall>, u64, u64)>,
+    pub(crate) write_syscall_ids_and_offsets: Vec<(Weak<Syscall>, u64, u64)>,
     /// The mount's journal, and the number that identifies this open inode in the journal.
-    journal_and_key: Option<(Arc<Journal>, u64)>,
+    journal_and_inode_key: Option<(Arc<Journal>, u64)>,
     /// The inode's record in the journal, as it was last written.
     pub(crate) journal_record: Option<(OpenInodeRecord, JournalRecordGuard)>,
 }
@@ -179,7 +179,7 @@ pub(crate) struct InodeState {
 /// journal before unlocking.
 pub(crate) struct InodeStateGuard<'a> {
     state: MutexGuard<'a, InodeState>,
-    is_changed: bool,
+    needs_journal_save: bool,
 }
 
 impl Deref for InodeStateGuard<'_> {
@@ -192,14 +192,14 @@ impl Deref for InodeStateGuard<'_> {
 
 impl DerefMut for InodeStateGuard<'_> {
     fn deref_mut(&mut self) -> &mut InodeState {
-        self.is_changed = true;
+        self.needs_journal_save = true;
         &mut self.state
     }
 }
 
 impl Drop for InodeStateGuard<'_> {
     fn drop(&mut self) {
-        if self.is_changed {
+        if self.needs_journal_save {
             self.state.save_to_journal();
         }
     }
@@ -229,7 +229,7 @@ impl OpenInode {
 
     pub(crate) fn state(&self) -> InodeStateGuard<'_> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        InodeStateGuard { state, is_changed: false }
+        InodeStateGuard { state, needs_journal_save: false }
     }
 
     pub(crate) fn mark_stale(&self) {
@@ -238,7 +238,7 @@ impl OpenInode {
 
     /// Drops the readahead data.
     pub(crate) fn drop_readahead_blocks(&self) {
-        let freed = self.state().readahead_blocks.clear();
+        let freed = self.state().readahead_blocks.clear_returning_bytes_freed();
         self.fs_state.read_budget.release(freed as usize);
     }
 }
@@ -254,7 +254,7 @@ impl InodeState {
         attr: Attr,
         object_lineage: Lineage,
         segment_bytes: usize,
-        journal_and_key: Option<(Arc<Journal>, u64)>,
+        journal_and_inode_key: Option<(Arc<Journal>, u64)>,
     ) -> Self {
         Self {
             object_lineage,
@@ -262,17 +262,17 @@ impl InodeState {
             session_epoch_of_file_locks: None,
             attr_fetched_at: Instant::now(),
             is_attr_outdated: false,
-            refresh_state: FileRefreshState::default(),
-            registrations_by_open_file: BTreeMap::new(),
+            refresh_state: OpenFileRefreshState::default(),
+            registrations_by_file_handle: BTreeMap::new(),
             open_file_count: 0,
             access_grant: None,
             is_stale: false,
             delegated_parent_dir: None,
-            inline_data_batch_number: None,
-            buffer: WriteBuffer::new(segment_bytes, journal_and_key.clone()),
+            inline_data_change_batch_number: None,
+            buffer: WriteBuffer::new(segment_bytes, journal_and_inode_key.clone()),
             uncommitted_end_offsets: BTreeMap::new(),
-            mtime: None,
-            ctime: None,
+            uncommitted_mtime: None,
+            uncommitted_ctime: None,
             deferred_setattr: SetAttr::default(),
             oldest_uncommitted_change_at: None,
             local_change_count: 0,
@@ -288,9 +288,9 @@ impl InodeState {
             change_count_at_last_flush: None,
             write_failure_count: 0,
             is_truncating: false,
-            readahead_blocks: ReadaheadBlocks::default(),
-            write_offsets_by_syscall: Vec::new(),
-            journal_and_key,
+            readahead_blocks: ReadaheadBlockCache::default(),
+            write_syscall_ids_and_offsets: Vec::new(),
+            journal_and_inode_key,
             journal_record: None,
             attr,
         }
@@ -299,12 +299,12 @@ impl InodeState {
     /// Writes the inode's state to its journal record, if the state has changed since the last
     /// write.
     pub(crate) fn save_to_journal(&mut self) {
-        let Some((journal, number)) = &self.journal_and_key else { return };
+        let Some((journal, number)) = &self.journal_and_inode_key else { return };
         let now = OpenInodeRecord {
             journal_key: *number,
             write_buffer_end_offset: self.buffer.end_offset(),
             write_offsets_by_syscall_id: self
-                .write_offsets_by_syscall
+                .write_syscall_ids_and_offsets
                 .iter()
                 .map(|(_, call, offset)| (*call, *offset))
                 .collect(),
@@ -313,8 +313,8 @@ impl InodeState {
                 .iter()
                 .map(|(generation, end)| (*generation, *end))
                 .collect(),
-            mtime: self.mtime,
-            ctime: self.ctime,
+            mtime: self.uncommitted_mtime,
+            ctime: self.uncommitted_ctime,
             deferred_setattr: self.deferred_setattr,
             change_count_at_last_write: self.change_count_at_last_write,
             change_count_at_last_setattr: self.change_count_at_last_setattr,
@@ -343,12 +343,12 @@ impl InodeState {
     /// server dies before it replies, the kernel sends the call to the next server. This record
     /// keeps that server from writing the data again.
     pub(crate) fn record_write_syscall(&mut self, offset: u64) {
-        if let Some(call) = self.journal_and_key.as_ref().and_then(|_| Syscall::current()) {
-            self.write_offsets_by_syscall.retain(|(call, ..)| call.strong_count() > 0);
-            if self.write_offsets_by_syscall.len() >= JOURNALED_WRITE_SYSCALLS_MAX {
-                self.write_offsets_by_syscall.remove(0);
+        if let Some(call) = self.journal_and_inode_key.as_ref().and_then(|_| Syscall::current()) {
+            self.write_syscall_ids_and_offsets.retain(|(call, ..)| call.strong_count() > 0);
+            if self.write_syscall_ids_and_offsets.len() >= JOURNALED_WRITE_SYSCALLS_MAX {
+                self.write_syscall_ids_and_offsets.remove(0);
             }
-            self.write_offsets_by_syscall.push((Arc::downgrade(&call), call.id(), offset));
+            self.write_syscall_ids_and_offsets.push((Arc::downgrade(&call), call.id(), offset));
         }
     }
 
@@ -365,13 +365,13 @@ impl InodeState {
     }
 
     /// The end offset (exclusive) of this client's uncommitted writes.
-    fn local_end_offset(&self) -> u64 {
+    fn uncommitted_writes_end_offset(&self) -> u64 {
         self.uncommitted_end_offsets.values().copied().fold(self.buffer.end_offset(), u64::max)
     }
 
     /// The size, including this client's writes.
     pub(crate) fn size(&self) -> u64 {
-        self.attr.size.max(self.local_end_offset())
+        self.attr.size.max(self.uncommitted_writes_end_offset())
     }
 
     /// Returns the stored attributes, without the effect of buffered writes or held-back attribute
@@ -387,8 +387,12 @@ impl InodeState {
     pub(crate) fn set_attr_after_queued_change(&mut self, attr: &Attr) {
         (self.attr, self.attr_fetched_at, self.is_create_uncommitted) =
             (attr.clone(), Instant::now(), false);
-        (self.mtime, self.ctime, self.deferred_setattr, self.oldest_uncommitted_change_at) =
-            Default::default();
+        (
+            self.uncommitted_mtime,
+            self.uncommitted_ctime,
+            self.deferred_setattr,
+            self.oldest_uncommitted_change_at,
+        ) = Default::default();
         self.committed_change_count = self.local_change_count;
     }
 
@@ -403,9 +407,9 @@ impl InodeState {
     /// Updates `a`, which came from the metadata plane, with the local size, times and attribute
     /// changes that this client has not reported yet.
     pub(crate) fn apply_uncommitted_changes(&self, a: &mut Attr) {
-        a.size = a.size.max(self.local_end_offset());
-        a.mtime = self.mtime.unwrap_or(a.mtime);
-        if let Some(t) = self.ctime {
+        a.size = a.size.max(self.uncommitted_writes_end_offset());
+        a.mtime = self.uncommitted_mtime.unwrap_or(a.mtime);
+        if let Some(t) = self.uncommitted_ctime {
             // The ctime never goes backwards. The metadata plane uses the same rule when it
             // receives these changes, so the ctime that `stat` shows doesn't jump then.
             a.ctime = if t < a.ctime { UnixNanos(a.ctime.0.saturating_add(1)) } else { t };
@@ -431,24 +435,26 @@ impl InodeState {
     /// reported to the metadata plane.
     pub(crate) fn has_uncommitted_changes(&self) -> bool {
         !self.uncommitted_end_offsets.is_empty()
-            || self.mtime.is_some()
+            || self.uncommitted_mtime.is_some()
             || self.deferred_setattr != SetAttr::default()
     }
 
     /// Builds the request that reports the file's new size, times and attributes to the metadata
     /// plane. Also returns the count of local changes that the request covers. Returns `None` if
     /// there is nothing to report, or if the inode is stale.
-    pub(crate) fn build_pending_commit(&self) -> Option<(WriteCommitRequest, u64)> {
+    pub(crate) fn build_commit_with_change_count(&self) -> Option<(WriteCommitRequest, u64)> {
         // If `is_stale` is set, send nothing to the metadata plane. The writes then belong to an S3
         // object that was replaced, and must not change the size of the new object.
         let pending = || {
             let mut set = self.deferred_setattr;
-            if self.ctime != self.mtime {
+            if self.uncommitted_ctime != self.uncommitted_mtime {
                 // The last local change was a chmod, chown or utimes, not a write. The program may
                 // already have seen the file's mtime, so the mtime must stay. Set it explicitly,
                 // because the metadata plane would otherwise change it when it applies this
                 // request.
-                let written = self.mtime.or(self.is_create_uncommitted.then_some(self.attr.mtime));
+                let written = self
+                    .uncommitted_mtime
+                    .or(self.is_create_uncommitted.then_some(self.attr.mtime));
                 set.mtime = set.mtime.or(written.map(TimeChange::At));
             }
             WriteCommitRequest {
@@ -458,7 +464,7 @@ impl InodeState {
                     .iter()
                     .map(|(g, e)| (*g, *e))
                     .collect(),
-                mtime: set.mtime.and(self.ctime).or(self.mtime),
+                mtime: set.mtime.and(self.uncommitted_ctime).or(self.uncommitted_mtime),
                 attr_changes: set,
             }
         };
@@ -487,8 +493,8 @@ impl InodeState {
 
     /// Records that the file was written at the time `at`, which becomes its uncommitted mtime and
     /// ctime.
-    pub(crate) fn record_write(&mut self, at: UnixNanos) {
-        (self.mtime, self.ctime) = (Some(at), Some(at));
+    pub(crate) fn record_write_time(&mut self, at: UnixNanos) {
+        (self.uncommitted_mtime, self.uncommitted_ctime) = (Some(at), Some(at));
         self.record_uncommitted_change();
         self.change_count_at_last_write = self.local_change_count;
     }

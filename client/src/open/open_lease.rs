@@ -9,13 +9,13 @@
 
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
-use crate::known::leased::{OpenFileLease, PLACEHOLDER_OPEN_LEASE};
+use crate::known::leased::{OpenFileLease, RESTORED_OPEN_DUMMY_LEASE};
 use crate::open::file::OpenFile;
 use crate::open::inode::OpenInode;
-use crate::open::phase::RegistrationAtLeader;
+use crate::open::phase::OpenFileRegistration;
 use crate::open::shared::FileSystemState;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::lease::issuing_shard_of;
+use ebb_metaplane_protocol::lease::shard_of_lease_or_cache_epoch;
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ impl FileSystemState {
     /// Ends the registration of `file` at the metadata leader, by releasing the handle or the lease
     /// under which the file was open.
     pub(crate) fn unregister_open_file(self: &Arc<Self>, file: &OpenFile) {
-        let registration = file.inode.state().registrations_by_open_file.remove(&file.id);
+        let registration = file.inode.state().registrations_by_file_handle.remove(&file.id);
         if let Some(registration) = registration {
             self.release_handle_or_lease(file.inode.id, registration);
         }
@@ -34,28 +34,30 @@ impl FileSystemState {
     pub(crate) fn release_handle_or_lease(
         self: &Arc<Self>,
         inode: InodeId,
-        registration: RegistrationAtLeader,
+        registration: OpenFileRegistration,
     ) {
         match registration {
-            RegistrationAtLeader::Queued { .. } | RegistrationAtLeader::Restored => {}
-            RegistrationAtLeader::Handle(remote) => self.queue_handle_release(remote),
-            RegistrationAtLeader::Leased(_) => self.cluster.metadata_cache.end_open_lease(inode),
+            OpenFileRegistration::Queued { .. } | OpenFileRegistration::Restored => {}
+            OpenFileRegistration::Handle(remote) => self.queue_handle_release(remote),
+            OpenFileRegistration::Leased(_) => {
+                self.cluster.metadata_cache.release_open_lease(inode)
+            }
         }
     }
 
     /// Returns the files that are open under a lease, filtered by `matches`, which gets each file's
     /// inode and lease.
-    fn files_under_lease(
+    fn leased_open_files_matching(
         &self,
         matches: impl Fn(InodeId, &OpenFileLease) -> bool,
     ) -> Vec<Arc<OpenFile>> {
         let has = |file: &&Arc<OpenFile>| match file
             .inode
             .state()
-            .registrations_by_open_file
+            .registrations_by_file_handle
             .get(&file.id)
         {
-            Some(RegistrationAtLeader::Leased(open_lease)) => matches(file.inode.id, open_lease),
+            Some(OpenFileRegistration::Leased(open_lease)) => matches(file.inode.id, open_lease),
             _ => false,
         };
         self.open_files_by_handle().values().filter(has).cloned().collect()
@@ -66,23 +68,24 @@ impl FileSystemState {
     ///
     /// - leases on the `recalled` inodes;
     /// - leases that one metadata shard granted before its leader changed or the client's cache was
-    ///   reset. `epoch` identifies that shard and the current cache;
+    ///   reset. `cache_epoch` identifies that shard and the current cache;
     /// - leases of the mount's previous server process.
     pub(crate) async fn return_open_leases(
         self: &Arc<Self>,
         recalled: &HashSet<InodeId>,
-        epoch: u64,
+        cache_epoch: u64,
     ) -> Result<()> {
         let is_old = |of: u64| {
-            of != epoch && issuing_shard_of(of) == issuing_shard_of(epoch)
-                || of == PLACEHOLDER_OPEN_LEASE.cache_epoch
+            of != cache_epoch
+                && shard_of_lease_or_cache_epoch(of) == shard_of_lease_or_cache_epoch(cache_epoch)
+                || of == RESTORED_OPEN_DUMMY_LEASE.cache_epoch
         };
         let matches = |inode: InodeId, open_lease: &OpenFileLease| {
             is_old(open_lease.lease.cache_epoch) || recalled.contains(&inode)
         };
         let deadline = self.cluster.new_call_deadline();
-        for file in self.files_under_lease(matches) {
-            file.inode.acquire_remote_handle(file.id, deadline).await?;
+        for file in self.leased_open_files_matching(matches) {
+            file.inode.acquire_leader_handle(file.id, deadline).await?;
         }
         Ok(())
     }
@@ -91,21 +94,21 @@ impl FileSystemState {
 impl OpenInode {
     /// Registers each open of this inode in the metadata leader's Raft log, unless that open
     /// already has a handle there.
-    pub(crate) async fn acquire_remote_handles(
+    pub(crate) async fn acquire_leader_handles(
         &self,
         deadline: ebb_rpc::awake::Instant,
     ) -> Result<()> {
         let without_handle: Vec<u64> = {
             let state = self.state();
             state
-                .registrations_by_open_file
+                .registrations_by_file_handle
                 .iter()
-                .filter(|h| h.1.lacks_remote_handle())
+                .filter(|h| h.1.lacks_leader_handle())
                 .map(|h| *h.0)
                 .collect()
         };
         for file_handle in without_handle {
-            self.acquire_remote_handle(file_handle, deadline).await?;
+            self.acquire_leader_handle(file_handle, deadline).await?;
         }
         Ok(())
     }
@@ -113,7 +116,7 @@ impl OpenInode {
     /// Registers the local open `file_handle` in the metadata leader's Raft log. Does nothing if
     /// that open is already registered there. If the file no longer exists, later calls on the
     /// inode fail with ESTALE.
-    async fn acquire_remote_handle(
+    async fn acquire_leader_handle(
         &self,
         file_handle: u64,
         deadline: ebb_rpc::awake::Instant,
@@ -123,9 +126,9 @@ impl OpenInode {
         // leader knows of the open, and other clients may be waiting for that.
         let is_local = self
             .state()
-            .registrations_by_open_file
+            .registrations_by_file_handle
             .get(&file_handle)
-            .is_some_and(RegistrationAtLeader::is_unknown_to_leader);
+            .is_some_and(OpenFileRegistration::is_unknown_to_leader);
         let _guard = if is_local {
             None
         } else {
@@ -133,9 +136,9 @@ impl OpenInode {
         };
         let needs_handle = || {
             self.state()
-                .registrations_by_open_file
+                .registrations_by_file_handle
                 .get(&file_handle)
-                .is_some_and(RegistrationAtLeader::lacks_remote_handle)
+                .is_some_and(OpenFileRegistration::lacks_leader_handle)
         };
         if !needs_handle() {
             return Ok(());
@@ -143,20 +146,20 @@ impl OpenInode {
         let opened = if self.state().is_stale {
             None
         } else {
-            self.open_new_handle(false, deadline).await?
+            self.open_new_leader_handle(false, deadline).await?
         };
         let ended = {
             let mut state = self.state();
-            match (state.registrations_by_open_file.get(&file_handle), &opened) {
-                (Some(registration), Some(remote)) if registration.lacks_remote_handle() => state
-                    .registrations_by_open_file
-                    .insert(file_handle, RegistrationAtLeader::Handle(*remote)),
-                (Some(RegistrationAtLeader::Leased(_)), None) => {
-                    state.registrations_by_open_file.remove(&file_handle)
+            match (state.registrations_by_file_handle.get(&file_handle), &opened) {
+                (Some(registration), Some(remote)) if registration.lacks_leader_handle() => state
+                    .registrations_by_file_handle
+                    .insert(file_handle, OpenFileRegistration::Handle(*remote)),
+                (Some(OpenFileRegistration::Leased(_)), None) => {
+                    state.registrations_by_file_handle.remove(&file_handle)
                 }
                 // While the request to the leader was in flight, the file was closed or got another
                 // handle. So release the handle that the request has just opened.
-                (_, Some(remote)) => Some(RegistrationAtLeader::Handle(*remote)),
+                (_, Some(remote)) => Some(OpenFileRegistration::Handle(*remote)),
                 (_, None) => None,
             }
         };

@@ -39,7 +39,7 @@ struct LockHolderRecord {
 /// The result of [`FileLockTracker::record_possible_lock_holder`]: the logical timestamp of the
 /// lock owner's table entry, and whether that entry is new.
 #[derive(Clone, Copy)]
-pub(crate) struct LockHolderUpdate {
+pub(crate) struct RecordedLockRequest {
     pub(crate) lock_request_number: u64,
     /// Whether the call has added this pair of lock owner and open file to the client's table,
     /// instead of updating an existing entry.
@@ -76,7 +76,7 @@ impl FileLockTracker {
     }
 
     /// Whether an owner may have locks on a file.
-    pub(crate) fn has_locks_of_owner(&self, inode: InodeId, owner: u64) -> bool {
+    pub(crate) fn owner_may_hold_locks(&self, inode: InodeId, owner: u64) -> bool {
         let own =
             LockHolder { owner, file_handle: 0 }..=LockHolder { owner, file_handle: u64::MAX };
         self.holders_by_inode().get(&inode).is_some_and(|all| all.range(own).next().is_some())
@@ -84,7 +84,7 @@ impl FileLockTracker {
 
     /// Whether any lock owner may hold locks that were taken through the open file with the handle
     /// number `file`.
-    pub(crate) fn has_locks_via_handle(&self, inode: InodeId, file_handle: u64) -> bool {
+    pub(crate) fn handle_may_hold_locks(&self, inode: InodeId, file_handle: u64) -> bool {
         self.holders_by_inode()
             .get(&inode)
             .is_some_and(|all| all.keys().any(|locker| locker.file_handle == file_handle))
@@ -103,7 +103,7 @@ impl FileLockTracker {
         inode: InodeId,
         locker: LockHolder,
         entry: impl FnOnce() -> Option<JournalRecordGuard>,
-    ) -> LockHolderUpdate {
+    ) -> RecordedLockRequest {
         let mut lock_holders = self.holders_by_inode();
         let (all, lock_request_number) =
             (lock_holders.entry(inode).or_default(), self.allocate_lock_request_number());
@@ -116,7 +116,7 @@ impl FileLockTracker {
                 journal_record: known.map_or_else(entry, |known| known.journal_record),
             },
         );
-        LockHolderUpdate { lock_request_number, is_new_holder }
+        RecordedLockRequest { lock_request_number, is_new_holder }
     }
 
     /// Forgets the lock owners that are known to hold no file locks on `inode`. The closure
@@ -142,11 +142,11 @@ impl FileLockTracker {
 
 impl OpenInode {
     /// Fails with ESTALE, and marks the inode as stale, if its file locks were lost with an expired
-    /// session. `epoch` is the number of the client's current session; locks from any other session
-    /// are lost.
-    pub(crate) fn fail_if_locks_lost(&self, epoch: u64) -> Result<()> {
+    /// session. `session_epoch` is the number of the client's current session; locks from any other
+    /// session are lost.
+    pub(crate) fn fail_if_file_locks_lost(&self, session_epoch: u64) -> Result<()> {
         let mut state = self.state();
-        if state.session_epoch_of_file_locks.is_some_and(|of| of != epoch) {
+        if state.session_epoch_of_file_locks.is_some_and(|of| of != session_epoch) {
             state.is_stale = true;
             return Err(ClientError::Stale);
         }

@@ -22,13 +22,13 @@
 //! shared by all opens of an inode, and so are kept elsewhere.
 
 use crate::known::leased::OpenFileLease;
-use crate::open::inode::RemoteFileHandle;
+use crate::open::inode::LeaderFileHandle;
 
 /// How one open of a file is registered at the metadata leader, so that an unlink doesn't delete
 /// the file while it is open. The open is covered by the parent directory's delegation, by a lease
 /// in the leader's memory, or by a handle in the Raft log.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum RegistrationAtLeader {
+pub(crate) enum OpenFileRegistration {
     /// The client has created the file by itself, in a directory that is delegated to it. The
     /// leader doesn't know of the open, but no other client can delete the file while the
     /// delegation lasts.
@@ -44,7 +44,7 @@ pub(crate) enum RegistrationAtLeader {
     /// The open is recorded in the metadata plane's Raft log, and the leader has returned this
     /// handle for it. If the handle's session has expired, the client opens a new handle at the
     /// next use.
-    Handle(RemoteFileHandle),
+    Handle(LeaderFileHandle),
     /// The mount's server process has crashed, and its successor has restored this open file from
     /// the journal. But the leader no longer knows that the file is open: the old session has
     /// expired, or the file is gone. Until the client opens the file at the leader again, nothing
@@ -52,21 +52,21 @@ pub(crate) enum RegistrationAtLeader {
     Restored,
 }
 
-impl RegistrationAtLeader {
+impl OpenFileRegistration {
     /// Returns the metadata leader's handle for this open, if there is one. The handle may be
     /// invalid, if the session that opened it has expired.
-    pub(crate) fn remote_handle(&self) -> Option<RemoteFileHandle> {
+    pub(crate) fn leader_handle(&self) -> Option<LeaderFileHandle> {
         match self {
             Self::Handle(handle) => Some(*handle),
             Self::Queued { .. } | Self::Leased(_) | Self::Restored => None,
         }
     }
 
-    pub(crate) fn lacks_remote_handle(&self) -> bool {
-        self.remote_handle().is_none()
+    pub(crate) fn lacks_leader_handle(&self) -> bool {
+        self.leader_handle().is_none()
     }
 
-    pub(crate) fn is_leased(&self) -> bool {
+    pub(crate) fn is_under_open_lease(&self) -> bool {
         matches!(self, Self::Leased(_))
     }
 

@@ -35,24 +35,30 @@ struct SmallFilePrefetch {
     cache_entry_guard: ContentFetchGuard,
 }
 
-/// Starts to prefetch the bytes of each of `files` that is small and not cached yet. `epoch` is the
-/// epoch of the client session to which the leader has granted access to the files.
+/// Starts to prefetch the bytes of each of `files` that is small and not cached yet.
+/// `session_epoch` is the epoch of the client session to which the leader has granted access to the
+/// files.
 pub(crate) fn prefetch_small_files(
     shared: &crate::open::shared::FileSystemState,
     files: &[FileWithOpenLease],
-    epoch: u64,
+    session_epoch: u64,
 ) {
     let (cluster, mut by_core) =
         (&shared.cluster, BTreeMap::<CoreRef, Vec<SmallFilePrefetch>>::new());
-    let map = cluster.map.get();
+    let map = cluster.cluster_map_cache.get();
     for file in files {
-        if let Some((core, prefetch)) = plan_prefetch(cluster, &map, file, epoch) {
+        if let Some((core, prefetch)) = plan_prefetch(cluster, &map, file, session_epoch) {
             by_core.entry(core).or_default().push(prefetch);
         }
     }
     for (core, prefetches) in by_core {
-        let read =
-            prefetch_from_core(Arc::clone(cluster), Arc::clone(&map), core, epoch, prefetches);
+        let read = prefetch_from_core(
+            Arc::clone(cluster),
+            Arc::clone(&map),
+            core,
+            session_epoch,
+            prefetches,
+        );
         shared.runtime.spawn(tokio::time::timeout(PREFETCH_TIMEOUT, read));
     }
 }
@@ -64,10 +70,10 @@ fn plan_prefetch(
     cluster: &ClusterClientState,
     map: &ClusterMap,
     file: &FileWithOpenLease,
-    epoch: u64,
+    session_epoch: u64,
 ) -> Option<(CoreRef, SmallFilePrefetch)> {
     let (inode, chunk) = (file.attr.inode, ChunkIndex(0));
-    let grant = CachedAccessGrant::new(file.grant.clone(), epoch).ok();
+    let grant = CachedAccessGrant::new(file.grant.clone(), session_epoch).ok();
     let grant = grant.filter(|grant| grant.decoded_grant.unmodified_inline_data().is_none())?;
     let cache_entry_guard =
         cluster.metadata_cache.small_file_cache.try_lock_for_fetch(&file.attr)?;
@@ -86,16 +92,17 @@ async fn prefetch_from_core(
     cluster: Arc<ClusterClientState>,
     map: Arc<ClusterMap>,
     core: CoreRef,
-    epoch: u64,
+    session_epoch: u64,
     prefetches: Vec<SmallFilePrefetch>,
 ) -> Option<()> {
-    let (session, _) = Some(cluster.session.id_and_epoch()).filter(|(_, now)| *now == epoch)?;
+    let (session, _) =
+        Some(cluster.session.id_and_epoch()).filter(|(_, now)| *now == session_epoch)?;
     let identity =
         || cluster.identity_for_data_node(map.cluster, session, SMALL_READ_CONNECTION_INDEX);
     let address = map.address(core).map(|(host, port)| DataNodeCoreAddress { host, port })?;
     let link = cluster
         .data_node_connections
-        .get_or_connect(&map, core, address, SMALL_READ_CONNECTION_INDEX, epoch, identity)
+        .get_or_connect(&map, core, address, SMALL_READ_CONNECTION_INDEX, session_epoch, identity)
         .await
         .ok()?;
     let read = async |SmallFilePrefetch { access_grant, request, mut cache_entry_guard }| {

@@ -1,13 +1,13 @@
 //! Decides when and how far to read ahead, and caches the blocks that were read. Does no I/O.
 //!
 //! Each open file has a [`ReadPatternDetector`], which sees all its reads. After
-//! [`READAHEAD_TRIGGER_BYTES`] bytes in a row, the detector opens a *window*: the number of bytes
-//! to fetch beyond the current read. The window doubles with each read that advances, up to the
-//! configured limit. A seek closes it. Advice from the program overrides the detection.
+//! [`READAHEAD_SEQUENTIAL_BYTES_MIN`] bytes in a row, the detector opens a *window*: the number of
+//! bytes to fetch beyond the current read. The window doubles with each read that advances, up to
+//! the configured limit. A seek closes it. Advice from the program overrides the detection.
 //!
 //! [`crate::open::reader`] fetches the window in aligned blocks, and puts them into the inode's
-//! [`ReadaheadBlocks`]. A block leaves when it was read completely, when a write overlaps it, when
-//! it is too old, or when its memory is needed for another read.
+//! [`ReadaheadBlockCache`]. A block leaves when it was read completely, when a write overlaps it,
+//! when it is too old, or when its memory is needed for another read.
 
 use bytes::Bytes;
 use ebb_dataplane_protocol::header::{FLAG_RANDOM_READ, FLAG_SEQUENTIAL_READ};
@@ -19,7 +19,7 @@ use std::time::Instant;
 /// sends several reads of a sequential reader at once, and they arrive in any order.
 const READ_REORDER_TOLERANCE_BYTES: u64 = 4 << 20;
 /// Number of bytes that must be read sequentially before readahead starts.
-const READAHEAD_TRIGGER_BYTES: u64 = 256 << 10;
+const READAHEAD_SEQUENTIAL_BYTES_MIN: u64 = 256 << 10;
 
 /// The access pattern that a reader has announced with [`crate::Advice`], if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -87,7 +87,7 @@ impl ReadPatternDetector {
             && offset.saturating_add(READ_REORDER_TOLERANCE_BYTES) >= self.next_offset;
         let forward = offset + len > self.next_offset;
         let contiguous = offset == self.next_offset
-            || (self.sequential_bytes >= READAHEAD_TRIGGER_BYTES && near);
+            || (self.sequential_bytes >= READAHEAD_SEQUENTIAL_BYTES_MIN && near);
         if contiguous {
             self.sequential_bytes = self.sequential_bytes.saturating_add(len);
             if forward {
@@ -98,7 +98,7 @@ impl ReadPatternDetector {
             self.readahead_bytes = 0;
             self.next_offset = offset + len;
         }
-        if self.sequential_bytes < READAHEAD_TRIGGER_BYTES {
+        if self.sequential_bytes < READAHEAD_SEQUENTIAL_BYTES_MIN {
             return 0;
         }
         if forward {
@@ -118,25 +118,25 @@ pub(crate) struct ReadaheadBlock<F> {
     /// Bytes of the block that were not returned to a reader yet.
     unread_bytes: u64,
     created_at: Instant,
-    /// The value of the use counter in [`ReadaheadBlocks`] when this block was last used. The block
-    /// with the lowest value is evicted first.
+    /// The value of the use counter in [`ReadaheadBlockCache`] when this block was last used. The
+    /// block with the lowest value is evicted first.
     last_use_tick: u64,
 }
 
 /// The readahead blocks of one file, keyed by their start offset.
-pub(crate) struct ReadaheadBlocks<F> {
-    entries: BTreeMap<u64, ReadaheadBlock<F>>,
+pub(crate) struct ReadaheadBlockCache<F> {
+    blocks_by_file_offset: BTreeMap<u64, ReadaheadBlock<F>>,
     /// Counts uses, to find the least recently used block.
     lru_clock: u64,
 }
 
-impl<F> Default for ReadaheadBlocks<F> {
+impl<F> Default for ReadaheadBlockCache<F> {
     fn default() -> Self {
-        Self { entries: BTreeMap::new(), lru_clock: 0 }
+        Self { blocks_by_file_offset: BTreeMap::new(), lru_clock: 0 }
     }
 }
 
-impl<F: Clone> ReadaheadBlocks<F> {
+impl<F: Clone> ReadaheadBlockCache<F> {
     /// Looks up the readahead block that starts at the file offset `start`, and counts `take` of
     /// its bytes as read. Returns the future for the block's data, and the number of bytes of
     /// memory that this call has freed.
@@ -146,7 +146,7 @@ impl<F: Clone> ReadaheadBlocks<F> {
     /// - It ends before `end`, or was created before `oldest`. Then no future is returned.
     /// - All its bytes have now been read. The future is still returned, and the kernel's page
     ///   cache will keep the bytes.
-    pub(crate) fn get(
+    pub(crate) fn consume_block_bytes(
         &mut self,
         start: u64,
         end: u64,
@@ -155,7 +155,7 @@ impl<F: Clone> ReadaheadBlocks<F> {
     ) -> (Option<F>, u64) {
         self.lru_clock += 1;
         let use_counter = self.lru_clock;
-        let Some(e) = self.entries.get_mut(&start) else { return (None, 0) };
+        let Some(e) = self.blocks_by_file_offset.get_mut(&start) else { return (None, 0) };
         if e.range.end < end || oldest.is_some_and(|oldest| e.created_at < oldest) {
             return (None, self.remove_block(start));
         }
@@ -167,27 +167,27 @@ impl<F: Clone> ReadaheadBlocks<F> {
     }
 
     pub(crate) fn contains(&self, start: u64) -> bool {
-        self.entries.contains_key(&start)
+        self.blocks_by_file_offset.contains_key(&start)
     }
 
     pub(crate) fn insert(&mut self, range: Range<u64>, data_future: F, now: Instant) {
         self.lru_clock += 1;
         let unread_bytes = range.end - range.start;
         let last_use_tick = self.lru_clock;
-        self.entries.insert(
+        self.blocks_by_file_offset.insert(
             range.start,
             ReadaheadBlock { range, data_future, unread_bytes, created_at: now, last_use_tick },
         );
     }
 
     fn remove_block(&mut self, start_offset: u64) -> u64 {
-        self.entries.remove(&start_offset).map_or(0, |e| e.range.end - e.range.start)
+        self.blocks_by_file_offset.remove(&start_offset).map_or(0, |e| e.range.end - e.range.start)
     }
 
     /// Drops blocks that overlap a written range. Returns the freed bytes.
-    pub(crate) fn invalidate_range(&mut self, start: u64, end: u64) -> u64 {
+    pub(crate) fn drop_range_returning_bytes_freed(&mut self, start: u64, end: u64) -> u64 {
         let hit: Vec<u64> = self
-            .entries
+            .blocks_by_file_offset
             .range(..end)
             .filter(|(_, e)| e.range.end > start)
             .map(|(s, _)| *s)
@@ -196,23 +196,28 @@ impl<F: Clone> ReadaheadBlocks<F> {
     }
 
     /// Drops all blocks. Returns the freed bytes.
-    pub(crate) fn clear(&mut self) -> u64 {
-        let freed = self.entries.values().map(|e| e.range.end - e.range.start).sum();
-        self.entries.clear();
+    pub(crate) fn clear_returning_bytes_freed(&mut self) -> u64 {
+        let freed = self.blocks_by_file_offset.values().map(|e| e.range.end - e.range.start).sum();
+        self.blocks_by_file_offset.clear();
         freed
     }
 
     /// Drops the block that was unused for the longest time. Returns the freed bytes, 0 if none.
     pub(crate) fn evict_least_recently_used(&mut self) -> u64 {
-        let oldest = self.entries.iter().min_by_key(|(_, e)| e.last_use_tick).map(|(s, _)| *s);
+        let oldest =
+            self.blocks_by_file_offset.iter().min_by_key(|(_, e)| e.last_use_tick).map(|(s, _)| *s);
         oldest.map_or(0, |s| self.remove_block(s))
     }
 
     /// Drops the readahead blocks that were created before `limit`. Returns the number of freed
     /// bytes.
     pub(crate) fn evict_older_than(&mut self, limit: Instant) -> u64 {
-        let old: Vec<u64> =
-            self.entries.iter().filter(|(_, e)| e.created_at < limit).map(|(s, _)| *s).collect();
+        let old: Vec<u64> = self
+            .blocks_by_file_offset
+            .iter()
+            .filter(|(_, e)| e.created_at < limit)
+            .map(|(s, _)| *s)
+            .collect();
         old.into_iter().map(|s| self.remove_block(s)).sum()
     }
 }
@@ -300,7 +305,7 @@ mod tests {
     fn written_blocks_are_forgotten_and_bytes_are_counted() {
         for seed in 0..100 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut blocks: ReadaheadBlocks<u64> = ReadaheadBlocks::default();
+            let mut blocks: ReadaheadBlockCache<u64> = ReadaheadBlockCache::default();
             let mut held = 0;
             for _ in 0..200 {
                 let start = rng.random_range(0..32) * MIB;
@@ -311,18 +316,19 @@ mod tests {
                     }
                     2 => {
                         let at = start + rng.random_range(0..MIB);
-                        held -= blocks.invalidate_range(at, at + 1);
+                        held -= blocks.drop_range_returning_bytes_freed(at, at + 1);
                         assert!(!blocks.contains(start), "seed {seed}");
                     }
                     3 => {
-                        let (got, freed) = blocks.get(start, start + MIB, MIB / 2, None);
+                        let (got, freed) =
+                            blocks.consume_block_bytes(start, start + MIB, MIB / 2, None);
                         held -= freed;
                         assert!(got.is_none_or(|s| s == start), "seed {seed}");
                     }
                     _ => held -= blocks.evict_least_recently_used(),
                 }
             }
-            assert_eq!(held, blocks.clear(), "seed {seed}");
+            assert_eq!(held, blocks.clear_returning_bytes_freed(), "seed {seed}");
         }
     }
 }

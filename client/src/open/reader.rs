@@ -7,7 +7,7 @@
 //! node.
 
 use crate::Result;
-use crate::base::config::READAHEAD_AGE_MAX;
+use crate::base::config::READAHEAD_DATA_AGE_MAX;
 use crate::base::error::ClientError;
 use crate::known::contents::CachedFileContent;
 use crate::open::inode::{InodeState, OpenInode, ReadaheadFuture};
@@ -55,12 +55,15 @@ impl OpenInode {
         offset: u64,
         len: u64,
     ) -> Result<Bytes> {
-        self.fs_state.opens_since_last_read.store(0, Relaxed);
+        self.fs_state.file_opens_since_any_read.store(0, Relaxed);
         if let Some(content) = self.current_cached_content() {
             let size = content.file_attr.size;
             let (start, end) = (offset.min(size), offset.saturating_add(len).min(size));
             return match start < end {
-                true => Ok(self.read_whole(&content).await?.slice(start as usize..end as usize)),
+                true => Ok(self
+                    .get_or_fetch_content(&content)
+                    .await?
+                    .slice(start as usize..end as usize)),
                 false => Ok(Bytes::new()),
             };
         }
@@ -87,16 +90,16 @@ impl OpenInode {
             let hint_flags = detector.read_hint_flags();
             drop(detector);
             let parts = match ahead {
-                0 => split_read_by_chunk(offset, end, hint_flags),
+                0 => plan_read_requests_by_chunk(offset, end, hint_flags),
                 ahead => self.plan_read_with_readahead(&mut state, offset, end, ahead, hint_flags),
             };
             (overlay, parts, offset, end)
         };
         let mut parts = parts;
         let base = match parts.pop() {
-            Some(only) if parts.is_empty() => self.fetch(only).await?,
+            Some(only) if parts.is_empty() => self.fetch_read_segment(only).await?,
             last => {
-                let all = parts.into_iter().chain(last).map(|part| self.fetch(part));
+                let all = parts.into_iter().chain(last).map(|part| self.fetch_read_segment(part));
                 let pieces = try_join_all(all).await?;
                 let mut whole = BytesMut::with_capacity((end - start) as usize);
                 for piece in &pieces {
@@ -122,12 +125,12 @@ impl OpenInode {
                 .filter(|c| is_plain && c.matches_version(state.last_known_attr()))?
                 .clone()
         };
-        self.fs_state.cluster.metadata_cache.is_current(&content).then_some(content)
+        self.fs_state.cluster.metadata_cache.is_content_current(&content).then_some(content)
     }
 
     /// The bytes of a cached small file. Fetches them if no other task has.
     #[boxed]
-    async fn read_whole(&self, content: &CachedFileContent) -> Result<Bytes> {
+    async fn get_or_fetch_content(&self, content: &CachedFileContent) -> Result<Bytes> {
         let mut bytes = content.bytes.lock().await;
         if let Some(bytes) = &*bytes {
             return Ok(bytes.clone());
@@ -138,7 +141,7 @@ impl OpenInode {
         Ok(bytes.insert(Bytes::copy_from_slice(&read)).clone())
     }
 
-    async fn fetch(&self, part: ReadSegmentSource) -> Result<Bytes> {
+    async fn fetch_read_segment(&self, part: ReadSegmentSource) -> Result<Bytes> {
         match part {
             ReadSegmentSource::Request { start, end, hint_flags } => {
                 transfer::read_chunk_range(self, start, end, hint_flags).await
@@ -163,16 +166,18 @@ impl OpenInode {
         let config = &self.fs_state.cluster.config;
         let block = config.readahead_request_bytes;
         let size = state.size();
-        let oldest = Instant::now().checked_sub(READAHEAD_AGE_MAX);
+        let oldest = Instant::now().checked_sub(READAHEAD_DATA_AGE_MAX);
         let mut parts = Vec::new();
         let mut at = offset;
         while at < end {
             let first = at / block * block;
             let upto = end.min(first + block);
-            let (mut found, freed) = state.readahead_blocks.get(first, upto, upto - at, oldest);
+            let (mut found, freed) =
+                state.readahead_blocks.consume_block_bytes(first, upto, upto - at, oldest);
             self.fs_state.read_budget.release(freed as usize);
             if found.is_none() && self.start_block_fetch(state, first, size, true, hint_flags) {
-                let (begun, freed) = state.readahead_blocks.get(first, upto, upto - at, None);
+                let (begun, freed) =
+                    state.readahead_blocks.consume_block_bytes(first, upto, upto - at, None);
                 self.fs_state.read_budget.release(freed as usize);
                 found = begun;
             }
@@ -243,7 +248,7 @@ impl OpenInode {
 }
 
 /// Splits the byte range `offset..end` into one read request for each chunk that it touches.
-fn split_read_by_chunk(offset: u64, end: u64, hint_flags: u16) -> Vec<ReadSegmentSource> {
+fn plan_read_requests_by_chunk(offset: u64, end: u64, hint_flags: u16) -> Vec<ReadSegmentSource> {
     let mut parts = Vec::new();
     let mut start = offset;
     while start < end {
@@ -263,7 +268,7 @@ mod tests {
         let chunk = u64::from(CHUNK_BYTES);
         for (a, b) in [(0, 1), (0, chunk), (chunk - 1, chunk + 1), (5, 3 * chunk + 7)] {
             let mut at = a;
-            for part in split_read_by_chunk(a, b, 0) {
+            for part in plan_read_requests_by_chunk(a, b, 0) {
                 let ReadSegmentSource::Request { start, end, .. } = part else { panic!("asked") };
                 assert_eq!(start, at);
                 assert_eq!(start / chunk, (end - 1) / chunk);

@@ -10,7 +10,7 @@
 use crate::Result;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::shared::{FileSystemState, MAINTENANCE_INTERVAL};
-use ebb_dataplane_protocol::{GrantMode, InodeId};
+use ebb_dataplane_protocol::{AccessGrantMode, InodeId};
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::op::WriteCommitRequest;
@@ -24,7 +24,7 @@ use tokio::sync::Semaphore;
 const CONCURRENT_FILE_REFRESHES_MAX: usize = 16;
 /// Timeout of each request with which the client checks an open file for changes by other clients.
 /// It keeps one slow file from holding up the checks of other files.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const REFRESH_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the invalidation of a file's cached pages waits for a read of the file's last byte.
 /// That byte is needed when another client has made the file longer: storing it in the page cache
 /// makes the kernel raise the file's size.
@@ -32,11 +32,11 @@ const LAST_BYTE_READ_WAIT_MAX: Duration = Duration::from_millis(100);
 /// Interval at which the client polls the leader for changes of an open file on which it has no
 /// lease. With a lease no polling is needed, because the leader announces a change by recalling the
 /// lease.
-const REFRESH_INTERVAL_WITHOUT_LEASE: Duration = Duration::from_millis(750);
+const UNLEASED_ATTR_POLL_INTERVAL: Duration = Duration::from_millis(750);
 /// The longest time that a restart of the mount's server is assumed to take. Another client may
 /// change a file unnoticed during the restart. So the new server drops the kernel's cached pages of
 /// each open file whose ctime is more recent than this.
-const MOUNT_RESTART_DURATION_MAX: Duration = Duration::from_secs(3_600);
+const RESTART_CHANGE_LOOKBACK: Duration = Duration::from_secs(3_600);
 
 /// A callback that drops the cached bytes of an open file. If the file has grown, the callback also
 /// gets the new attributes and the file's last byte. A mount stores that byte in the page cache,
@@ -70,10 +70,10 @@ impl OpenFileRefresher {
 /// Tracks whether another client has changed the bytes of one open inode, and whether a check for
 /// that is running.
 #[derive(Default)]
-pub(crate) struct FileRefreshState {
+pub(crate) struct OpenFileRefreshState {
     /// The etag that the file will have once the metadata plane has applied this client's pending
     /// write or size change. Any other new etag means that another client has changed the file.
-    predicted_etag: Option<Etag>,
+    etag_expected_from_own_change: Option<Etag>,
     is_cached_data_outdated: bool,
     /// Whether another client has made the file longer since this client last dropped the file's
     /// cached bytes.
@@ -84,12 +84,12 @@ pub(crate) struct FileRefreshState {
     next_refresh_allowed_at: Option<Instant>,
 }
 
-impl FileRefreshState {
+impl OpenFileRefreshState {
     /// Compares the `new` attributes with the `known` ones. If the etag has changed, and not by
     /// this client's own change, marks the cached bytes as outdated.
     pub(crate) fn detect_remote_change(&mut self, known: &Attr, new: &Attr) {
         if new.etag != known.etag {
-            let is_remote_change = self.predicted_etag.take() != Some(new.etag);
+            let is_remote_change = self.etag_expected_from_own_change.take() != Some(new.etag);
             self.is_cached_data_outdated |= is_remote_change;
             self.has_file_grown_remotely |= is_remote_change && new.size > known.size;
         }
@@ -101,14 +101,14 @@ impl FileRefreshState {
 /// that the change is its own, and keeps its cached bytes. Hold the guard until the reply's
 /// attributes are stored.
 #[must_use]
-pub(crate) struct PredictedEtagGuard<'a>(&'a OpenInode);
+pub(crate) struct OwnChangeEtagGuard<'a>(&'a OpenInode);
 
-impl Drop for PredictedEtagGuard<'_> {
+impl Drop for OwnChangeEtagGuard<'_> {
     fn drop(&mut self) {
         // Forget the etag that this client's own change was expected to produce. If the change has
         // failed, another client's change could produce that same etag, and must not be mistaken
         // for this client's own.
-        self.0.state().refresh_state.predicted_etag = None;
+        self.0.state().refresh_state.etag_expected_from_own_change = None;
     }
 }
 
@@ -128,7 +128,7 @@ impl InodeState {
     fn may_be_outdated(&self, leased: Option<&Attr>) -> bool {
         // Whether this client has created the file in a directory delegated to it, and the leader
         // doesn't know of the open yet. No other client can have changed such a file.
-        let is_queued = self.delegated_parent_dir.is_some() && self.has_only_local_opens();
+        let is_queued = self.delegated_parent_dir.is_some() && self.are_opens_unknown_to_leader();
         !leased.is_some_and(|attr| self.is_same_version_as(attr))
             && !is_queued
             && !self.refresh_state.is_object_gone
@@ -148,13 +148,13 @@ impl OpenInode {
     fn predict_etag_after_local_change(
         &self,
         etag_change_count: impl FnOnce(&Attr) -> usize,
-    ) -> PredictedEtagGuard<'_> {
+    ) -> OwnChangeEtagGuard<'_> {
         let mut state = self.state();
         let known = state.last_known_attr();
         let etag = (0..etag_change_count(known))
             .fold(known.etag, |etag, _| etag.derive_after_write(self.id, known.ctime));
-        state.refresh_state.predicted_etag = Some(etag);
-        PredictedEtagGuard(self)
+        state.refresh_state.etag_expected_from_own_change = Some(etag);
+        OwnChangeEtagGuard(self)
     }
 
     /// Predicts the file's etag after the metadata plane has applied `commit`, the report of this
@@ -164,7 +164,7 @@ impl OpenInode {
     pub(crate) fn predict_etag_after_commit(
         &self,
         commit: &WriteCommitRequest,
-    ) -> PredictedEtagGuard<'_> {
+    ) -> OwnChangeEtagGuard<'_> {
         self.predict_etag_after_local_change(|known| {
             let (mut size, mut etag_change_count) =
                 (known.size, usize::from(!commit.end_offsets_by_generation.is_empty()));
@@ -179,7 +179,7 @@ impl OpenInode {
     /// Predicts and records the etag that the file will have after this client extends it to `end`
     /// bytes. The client then doesn't mistake the new etag for another client's change, and keeps
     /// its cached bytes. A truncate needs no prediction, because it drops all cached bytes anyway.
-    pub(crate) fn predict_etag_after_extend(&self, end: u64) -> PredictedEtagGuard<'_> {
+    pub(crate) fn predict_etag_after_file_growth(&self, end: u64) -> OwnChangeEtagGuard<'_> {
         self.predict_etag_after_local_change(|known| usize::from(end > known.size))
     }
 
@@ -189,7 +189,7 @@ impl OpenInode {
     /// first sends `Query::Version`, which recalls nothing. A reply without a lease means that the
     /// directory may be delegated. If such a reply shows that the file is unchanged, this returns
     /// `None` and asks no further.
-    async fn fetch_attr_avoiding_recall(&self) -> Result<Option<Attr>> {
+    async fn poll_attr_sparing_delegation(&self) -> Result<Option<Attr>> {
         let cluster = &self.fs_state.cluster;
         if cluster.metadata_cache.attr(self.id).is_none()
             && let QueryReply::Attr(attr) = cluster.query(Query::Version(self.id)).await?
@@ -204,11 +204,13 @@ impl OpenInode {
     /// Asks the leader for the file's current version, which also renews the lease on the file.
     /// Marks the inode as stale if its S3 object was replaced.
     async fn refresh_version_from_leader(&self) {
-        let asked = tokio::time::timeout(REQUEST_TIMEOUT, self.fetch_attr_avoiding_recall()).await;
+        let asked =
+            tokio::time::timeout(REFRESH_REQUEST_TIMEOUT, self.poll_attr_sparing_delegation())
+                .await;
         let is_leased = self.fs_state.cluster.metadata_cache.attr(self.id).is_some();
         let mut state = self.state();
         state.refresh_state.next_refresh_allowed_at =
-            (!is_leased).then(|| Instant::now() + REFRESH_INTERVAL_WITHOUT_LEASE);
+            (!is_leased).then(|| Instant::now() + UNLEASED_ATTR_POLL_INTERVAL);
         let Ok(Ok(Some(attr))) = asked else { return };
         state.refresh_state.is_object_gone = attr.object_lineage.0 > state.object_lineage.0;
         if state.is_backing_object_replaced(&attr) {
@@ -226,7 +228,8 @@ impl OpenInode {
         };
         let detector = Mutex::default();
         let read = self.read(&detector, attr.size.checked_sub(1)?, 1);
-        let last = *tokio::time::timeout(REQUEST_TIMEOUT, read).await.ok()?.ok()?.first()?;
+        let last =
+            *tokio::time::timeout(REFRESH_REQUEST_TIMEOUT, read).await.ok()?.ok()?.first()?;
         Some((attr, last))
     }
 
@@ -243,7 +246,7 @@ impl OpenInode {
             // return the old bytes (R14).
             let generation = state.last_known_attr().write_generation;
             state.access_grant.take_if(|old| {
-                old.decoded_grant.mode == GrantMode::Read
+                old.decoded_grant.mode == AccessGrantMode::Read
                     && old.decoded_grant.write_generation < generation
             });
         }
@@ -265,9 +268,13 @@ impl OpenInode {
         self.run_data_invalidation_callbacks(attr_and_last_byte).await;
     }
 
-    async fn run_data_invalidation_callbacks(&self, attr_and_last_byte: Option<(Attr, u8)>) {
-        let drop_bytes =
-            |drop_bytes: &DataInvalidationCallback| drop_bytes(self.id, attr_and_last_byte.clone());
+    async fn run_data_invalidation_callbacks(
+        &self,
+        grown_file_attr_and_last_byte: Option<(Attr, u8)>,
+    ) {
+        let drop_bytes = |drop_bytes: &DataInvalidationCallback| {
+            drop_bytes(self.id, grown_file_attr_and_last_byte.clone())
+        };
         let drops = Vec::from_iter(
             self.fs_state.refresher.data_invalidation_callbacks().iter().map(drop_bytes),
         );
@@ -320,8 +327,7 @@ impl FileSystemState {
     /// also marks the cached bytes of all dirty or recently changed open files as outdated.
     pub(crate) fn add_data_invalidation_callback(&self, drop_bytes: DataInvalidationCallback) {
         self.refresher.data_invalidation_callbacks().push(drop_bytes);
-        let since =
-            crate::base::now().0.saturating_sub(MOUNT_RESTART_DURATION_MAX.as_nanos() as i64);
+        let since = crate::base::now().0.saturating_sub(RESTART_CHANGE_LOOKBACK.as_nanos() as i64);
         let open = Vec::from_iter(self.open_inodes().values().cloned());
         for inode in open {
             let mut state = inode.state();

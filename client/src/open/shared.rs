@@ -3,12 +3,12 @@
 
 use crate::Result;
 use crate::base::budget::MemoryBudget;
-use crate::base::config::READAHEAD_AGE_MAX;
+use crate::base::config::READAHEAD_DATA_AGE_MAX;
 use crate::base::error::ClientError;
 use crate::connection::cluster::{self};
 use crate::known::leased::{CacheInvalidationCause, OpenFileTable};
 use crate::open::file::{FileHandle, OpenFile};
-use crate::open::inode::{OpenInode, RemoteFileHandle};
+use crate::open::inode::{LeaderFileHandle, OpenInode};
 use crate::open::owners::FileLockTracker;
 use crate::open::refresh::OpenFileRefresher;
 use ebb_dataplane_protocol::InodeId;
@@ -50,17 +50,17 @@ pub(crate) struct FileSystemState {
     open_files_by_handle: Mutex<HashMap<u64, Arc<OpenFile>>>,
     /// The counter that numbers `FileHandle`s and open inodes. An open inode's number identifies it
     /// in the mount's crash-recovery journal.
-    next_handle_or_journal_key: AtomicU64,
+    next_mount_unique_id: AtomicU64,
     /// The first handle number of this process. Files with lower numbers were opened by earlier
     /// server processes of the mount.
     pub(crate) first_file_handle: u64,
     /// Handles that were closed here, but not yet released at the metadata plane. The maintenance
     /// task sends them in one request; they are sent earlier if there are many.
-    handles_to_release: Mutex<Vec<RemoteFileHandle>>,
+    handles_to_release: Mutex<Vec<LeaderFileHandle>>,
     /// Number of opens for reading since this client last got a read call. Many opens without a
     /// read mean that the kernel serves the reads from its page cache. Prefetching files is then
     /// useless.
-    pub(crate) opens_since_last_read: AtomicU32,
+    pub(crate) file_opens_since_any_read: AtomicU32,
     pub(crate) locks: FileLockTracker,
     pub(crate) refresher: OpenFileRefresher,
     /// One mutex for each file, so that only one task at a time acquires or returns the right to
@@ -80,7 +80,7 @@ impl FileSystemState {
     /// runtime.
     pub(crate) fn new(cluster: &Arc<cluster::ClusterClientState>) -> Arc<Self> {
         let config = &cluster.config;
-        let first_number = crate::journal::sequence::first_id_from_boot_clock() << 1;
+        let first_number = crate::journal::sequence::first_unused_id_since_boot() << 1;
         let shared = Arc::new(Self {
             runtime: Handle::current(),
             write_budget: MemoryBudget::new(config.write_buffer_bytes),
@@ -89,10 +89,10 @@ impl FileSystemState {
             write_request_permits: Semaphore::new(config.writes_in_flight_max.max(1)),
             open_inodes: Mutex::default(),
             open_files_by_handle: Mutex::default(),
-            next_handle_or_journal_key: AtomicU64::new(first_number),
+            next_mount_unique_id: AtomicU64::new(first_number),
             first_file_handle: first_number,
             handles_to_release: Mutex::default(),
-            opens_since_last_read: AtomicU32::new(0),
+            file_opens_since_any_read: AtomicU32::new(0),
             locks: FileLockTracker::default(),
             refresher: OpenFileRefresher::default(),
             append_mutexes_by_inode: Mutex::default(),
@@ -101,10 +101,10 @@ impl FileSystemState {
         });
         tokio::spawn(run_maintenance(Arc::downgrade(&shared)));
         let files = Arc::downgrade(&shared);
-        cluster.metadata_cache.on_invalidation(Box::new(move |inodes, why| {
+        cluster.metadata_cache.add_invalidation_callback(Box::new(move |inodes, why| {
             let shared = files.upgrade()?;
             if why == CacheInvalidationCause::Others {
-                for open in inodes.iter().filter_map(|inode| shared.inode(*inode)) {
+                for open in inodes.iter().filter_map(|inode| shared.find_open_inode(*inode)) {
                     open.state().is_attr_outdated = true;
                 }
             }
@@ -119,12 +119,12 @@ impl FileSystemState {
     /// Allocates a unique number, for a `FileHandle` or to identify an open inode in the mount's
     /// crash-recovery journal. No earlier server process of the mount has used the number. The
     /// number is even, because bit 0 of a handle means "open for writing".
-    pub(crate) fn allocate_handle_or_journal_key(&self) -> u64 {
-        self.next_handle_or_journal_key.fetch_add(2, Ordering::Relaxed)
+    pub(crate) fn allocate_mount_unique_id(&self) -> u64 {
+        self.next_mount_unique_id.fetch_add(2, Ordering::Relaxed)
     }
 
     pub(crate) fn allocate_file_handle(&self, write: bool) -> FileHandle {
-        FileHandle(self.allocate_handle_or_journal_key() | u64::from(write))
+        FileHandle(self.allocate_mount_unique_id() | u64::from(write))
     }
 
     pub(crate) fn open_inodes(&self) -> MutexGuard<'_, HashMap<InodeId, Arc<OpenInode>>> {
@@ -135,23 +135,23 @@ impl FileSystemState {
         lock(&self.open_files_by_handle)
     }
 
-    pub(crate) fn inode(&self, id: InodeId) -> Option<Arc<OpenInode>> {
+    pub(crate) fn find_open_inode(&self, id: InodeId) -> Option<Arc<OpenInode>> {
         self.open_inodes().get(&id).cloned()
     }
 
     /// The mutex that a task holds while it acquires or returns the right to append to the file
     /// `id`.
     pub(crate) fn append_mutex(&self, id: InodeId) -> Arc<tokio::sync::Mutex<()>> {
-        let mut append_claim_locks = lock(&self.append_mutexes_by_inode);
+        let mut append_mutexes = lock(&self.append_mutexes_by_inode);
         // Removes locks that no task uses.
-        append_claim_locks.retain(|other, mutex| *other == id || Arc::strong_count(mutex) > 1);
-        Arc::clone(append_claim_locks.entry(id).or_default())
+        append_mutexes.retain(|other, mutex| *other == id || Arc::strong_count(mutex) > 1);
+        Arc::clone(append_mutexes.entry(id).or_default())
     }
 
     /// If the file is open, stores `attr` in its open inode, and returns the attributes with this
     /// client's uncommitted changes applied. Otherwise returns `attr` unchanged.
-    pub(crate) fn merge_attr(&self, attr: Attr) -> Attr {
-        match self.inode(attr.inode) {
+    pub(crate) fn merge_attr_with_open_inode(&self, attr: Attr) -> Attr {
+        match self.find_open_inode(attr.inode) {
             None => attr,
             Some(open) => {
                 let mut state = open.state();
@@ -166,7 +166,7 @@ impl FileSystemState {
 
     pub(crate) async fn query_attr(&self, query: Query) -> Result<Attr> {
         match self.cluster.query(query).await? {
-            QueryReply::Attr(attr) => Ok(self.merge_attr(attr)),
+            QueryReply::Attr(attr) => Ok(self.merge_attr_with_open_inode(attr)),
             _ => Err(missing_attr_error()),
         }
     }
@@ -189,7 +189,7 @@ impl FileSystemState {
     /// Sends an operation whose reply has the attributes of an inode.
     pub(crate) async fn mutate_returning_attr(&self, op: Op) -> Result<Attr> {
         match self.cluster.mutate_metadata(op, None).await?.0 {
-            OpReply::Attr(attr) => Ok(self.merge_attr(attr)),
+            OpReply::Attr(attr) => Ok(self.merge_attr_with_open_inode(attr)),
             OpReply::WriteThrough(attr) => {
                 self.cluster.flush_to_s3_and_wait(attr.inode).await.map(|()| attr)
             }
@@ -202,7 +202,7 @@ impl FileSystemState {
     }
 
     /// Sends all buffered writes of all files, because a writer waits for buffer space.
-    pub(crate) fn send_all_buffers(&self) {
+    pub(crate) fn send_all_buffered_writes(&self) {
         let open: Vec<_> = self.open_inodes().values().cloned().collect();
         for inode in open {
             let ready = {
@@ -217,7 +217,7 @@ impl FileSystemState {
     /// Queues the handle of a closed file for release at the metadata plane. Releases are sent
     /// later, many in one request. The file's new size and attributes must already have been
     /// reported.
-    pub(crate) fn queue_handle_release(self: &Arc<Self>, remote: RemoteFileHandle) {
+    pub(crate) fn queue_handle_release(self: &Arc<Self>, remote: LeaderFileHandle) {
         let many = {
             let mut pending_releases = lock(&self.handles_to_release);
             pending_releases.push(remote);
@@ -269,7 +269,7 @@ async fn run_maintenance(shared: Weak<FileSystemState>) {
                 None => (false, Vec::new()),
                 Some(limit) => {
                     let mut state = inode.state();
-                    let due = state.buffer.force_send_all_if_any_older(limit);
+                    let due = state.buffer.force_send_all_if_overdue(limit);
                     let ready =
                         if due { state.buffer.take_sendable_segments() } else { Vec::new() };
                     (state.oldest_uncommitted_change_at.is_some_and(|since| since <= limit), ready)
@@ -277,7 +277,7 @@ async fn run_maintenance(shared: Weak<FileSystemState>) {
             };
             inode.send_segments(ready);
             shared.release_append_lock_if_due(&inode, MAINTENANCE_INTERVAL);
-            if let Some(limit) = Instant::now().checked_sub(READAHEAD_AGE_MAX) {
+            if let Some(limit) = Instant::now().checked_sub(READAHEAD_DATA_AGE_MAX) {
                 inode.state().cached_content.take_if(|content| content.created_at < limit);
                 let freed = inode.state().readahead_blocks.evict_older_than(limit);
                 shared.read_budget.release(freed as usize);
@@ -311,10 +311,10 @@ impl OpenFileTable for FileSystemState {
         Box::pin(async move { self.return_open_leases(recalled, epoch).await })
     }
 
-    fn acquire_remote_handles(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>> {
+    fn acquire_leader_handles(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
-            let Some(open) = self.inode(file) else { return Ok(()) };
-            open.acquire_remote_handles(self.cluster.new_call_deadline()).await
+            let Some(open) = self.find_open_inode(file) else { return Ok(()) };
+            open.acquire_leader_handles(self.cluster.new_call_deadline()).await
         })
     }
 }

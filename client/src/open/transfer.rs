@@ -8,7 +8,7 @@
 //! may the write continue under a new grant (I5, I7).
 
 use crate::Result;
-use crate::base::config::{BULK_CONNECTIONS_PER_CORE, NO_SPACE_TIMEOUT, REQUEST_TIMEOUT};
+use crate::base::config::{BULK_CONNECTIONS_PER_CORE, DATA_NODE_REQUEST_TIMEOUT, NO_SPACE_TIMEOUT};
 use crate::base::error::ClientError;
 use crate::connection::cluster::ClusterClientState;
 use crate::connection::pool::{DataNodeConnection, DataNodeCoreAddress};
@@ -21,7 +21,7 @@ use ebb_dataplane_protocol::checksum::per_block_checksums;
 use ebb_dataplane_protocol::data::{
     DataRequestContext, WriteReply, decode_checksums, encode_checksums,
 };
-use ebb_dataplane_protocol::header::{FLAG_PREFETCH, FLAG_WRITE_TO_JOB_FILE};
+use ebb_dataplane_protocol::header::{FLAG_JOB_TEMP_FILE_WRITE, FLAG_PREFETCH};
 use ebb_dataplane_protocol::{
     BLOCK_BYTES, CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef, Generation, Header, Opcode, PgEntry,
     PgEpoch, PgId, ReplyStatus, RequestId, Sequence, crc32c,
@@ -35,13 +35,13 @@ use tracing::Instrument;
 
 /// Reads of up to this many bytes use a separate connection, so that they don't wait behind large
 /// transfers.
-const SMALL_READ_BYTES: u64 = 64 << 10;
+const SMALL_READ_BYTES_MAX: u64 = 64 << 10;
 /// The client has several connections to each data node core. The connection with this index is
 /// reserved for small reads.
 pub(crate) const SMALL_READ_CONNECTION_INDEX: u32 = BULK_CONNECTIONS_PER_CORE;
 /// Maximum number of attempts of a request that gets `BackingChanged`, `Forbidden`, `Internal` or
 /// `Corrupt`. Then the request fails with EIO.
-const RETRIES_MAX: u32 = 6;
+const FAILED_ATTEMPTS_MAX: u32 = 6;
 /// The first pause before a retry after a lost connection. Each further pause is twice as long, up
 /// to the maximum below.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
@@ -49,7 +49,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 /// Maximum pause between retries while a cluster that was scaled to zero starts its data nodes.
 /// Each retry fetches the cluster map. Frequent retries are cheap, because all waiting transfers of
 /// a client share one such fetch.
-const SCALE_FROM_ZERO_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
+const NODE_STARTUP_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 /// After this time without a reply, the client checks the cluster map. A data node that hangs keeps
 /// its connections open, and another node may have taken over its placement groups.
 const PRIMARY_CHANGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -105,7 +105,7 @@ pub(crate) async fn write_chunk_range(
         Some(WritePayload { data, encoded_block_crcs, request_sequence }),
     );
     if inode.state().last_known_attr().is_in_job_dir {
-        t.header_flags = FLAG_WRITE_TO_JOB_FILE;
+        t.header_flags = FLAG_JOB_TEMP_FILE_WRITE;
     }
     loop {
         let span = tracing::debug_span!(target: RequestId::LOG_TARGET, "write", request = %t.id());
@@ -121,7 +121,7 @@ pub(crate) async fn write_chunk_range(
         if let Some(reply) = WriteReply::decode(&frame.body) {
             return Ok(reply.write_generation);
         }
-        t.grant_of_unanswered_write = Some(grant);
+        t.unanswered_write_grant = Some(grant);
         t.record_unanswered_attempt();
         t.back_off_with_retry_limit("the reply to a write has no generation".to_owned()).await?;
     }
@@ -179,15 +179,15 @@ pub(crate) async fn send_request_with_grant(
     request: Frame,
 ) -> std::result::Result<(ReplyStatus, Frame, u32), RpcError> {
     let inode = request.header.inode;
-    let tag = grant.decoded_grant.version();
-    if link.was_grant_sent(inode, tag) {
+    let grant_version = grant.decoded_grant.version();
+    if link.was_grant_sent(inode, grant_version) {
         let [frame] = link.rpc_connection.call_pipelined([request]).await?;
         let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
         return Ok((status, frame, retry));
     }
     // Mark the signed access grant as sent before the reply arrives, so that concurrent requests on
     // this connection needn't send it again.
-    link.set_sent_grant_version(inode, Some(tag));
+    link.set_sent_grant_version(inode, Some(grant_version));
     let [presented, frame] = link.send_grant_and_request(&grant.signed_grant, request).await?;
     let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
     if presented.header.status != ReplyStatus::Ok {
@@ -218,33 +218,33 @@ struct ChunkTransfer<'a> {
     deadline: Instant,
     /// The state of the wait for free space on the data nodes. `None` until the first `NoSpace`
     /// reply.
-    free_space_wait_state: Option<FreeSpaceWaitState>,
+    enospc_retry_state: Option<EnospcRetryState>,
     /// The signed access grant that a data node has last refused. The next attempt must get another
     /// grant from the leader.
-    grant_refused_by_node: Option<Arc<CachedAccessGrant>>,
+    last_refused_grant: Option<Arc<CachedAccessGrant>>,
     /// The signed access grant of a write attempt that got no reply. The write must be repeated
     /// under the same grant, so that the data node can recognise a duplicate.
-    grant_of_unanswered_write: Option<Arc<CachedAccessGrant>>,
+    unanswered_write_grant: Option<Arc<CachedAccessGrant>>,
     /// The placement group's epoch at the last attempt.
-    pg_epoch_of_last_attempt: PgEpoch,
+    last_attempt_pg_epoch: PgEpoch,
     /// The placement group's epoch at the first attempt that got no reply. A primary recognises
     /// retries by remembering which writes it has applied. If the placement group has lost that
     /// memory since this epoch, a retry could apply the write twice, so the write fails (R27).
-    pg_epoch_of_first_lost_reply: Option<PgEpoch>,
-    failed_attempts: u32,
+    first_lost_reply_pg_epoch: Option<PgEpoch>,
+    failed_attempt_count: u32,
     grant_refusal_count: u32,
     next_retry_delay: Duration,
 }
 
 /// The state of a write that waits for free space on the data nodes.
-struct FreeSpaceWaitState {
+struct EnospcRetryState {
     /// The time at which the waiting write gives up with ENOSPC. Postponed whenever flushes to S3
     /// make progress.
     deadline: Instant,
     flush_progress_polled_at: Instant,
     /// Two cluster-wide values from the last poll: the dirty bytes, and a counter that rises while
     /// uploads send bytes to S3. A change in either value shows that flushes make progress.
-    last_flush_progress: Option<(u64, u64)>,
+    last_dirty_bytes_and_progress: Option<(u64, u64)>,
 }
 
 impl<'a> ChunkTransfer<'a> {
@@ -263,12 +263,12 @@ impl<'a> ChunkTransfer<'a> {
             write_payload,
             header_flags: 0,
             deadline: Instant::now() + cluster.config.call_timeout,
-            free_space_wait_state: None,
-            grant_refused_by_node: None,
-            grant_of_unanswered_write: None,
-            pg_epoch_of_last_attempt: PgEpoch(0),
-            pg_epoch_of_first_lost_reply: None,
-            failed_attempts: 0,
+            enospc_retry_state: None,
+            last_refused_grant: None,
+            unanswered_write_grant: None,
+            last_attempt_pg_epoch: PgEpoch(0),
+            first_lost_reply_pg_epoch: None,
+            failed_attempt_count: 0,
             grant_refusal_count: 0,
             next_retry_delay: RETRY_DELAY_MIN,
         }
@@ -278,19 +278,18 @@ impl<'a> ChunkTransfer<'a> {
     /// record is never cleared: even if a later attempt is refused, the earlier attempt may have
     /// been applied.
     fn record_unanswered_attempt(&mut self) {
-        self.pg_epoch_of_first_lost_reply.get_or_insert(self.pg_epoch_of_last_attempt);
+        self.first_lost_reply_pg_epoch.get_or_insert(self.last_attempt_pg_epoch);
     }
 
     /// Returns the id of this request, for logs and error messages. The id includes the client's
     /// session. For a write that got no reply, that is the session in which it was sent, even if
     /// the client has a new session by now.
     fn id(&self) -> RequestId {
-        let sent_by =
-            self.grant_of_unanswered_write.as_ref().map(|grant| grant.decoded_grant.session);
+        let sent_by = self.unanswered_write_grant.as_ref().map(|grant| grant.decoded_grant.session);
         let session = sent_by.unwrap_or_else(|| self.cluster.session.id_and_epoch().0);
         match &self.write_payload {
             Some(out) => RequestId(session, out.request_sequence),
-            None => RequestId::of_read(session),
+            None => RequestId::without_sequence(session),
         }
     }
 
@@ -324,13 +323,13 @@ impl<'a> ChunkTransfer<'a> {
         self.sleep_before_retry(pause, why).await
     }
 
-    /// Counts a failed attempt and waits, or fails after [`RETRIES_MAX`] attempts.
+    /// Counts a failed attempt and waits, or fails after [`FAILED_ATTEMPTS_MAX`] attempts.
     async fn back_off_with_retry_limit(&mut self, why: String) -> Result<()> {
-        self.failed_attempts += 1;
-        if self.failed_attempts >= RETRIES_MAX {
+        self.failed_attempt_count += 1;
+        if self.failed_attempt_count >= FAILED_ATTEMPTS_MAX {
             return Err(self.transfer_error(why));
         }
-        self.sleep_before_retry(RETRY_DELAY_MIN * (1 << self.failed_attempts), why).await
+        self.sleep_before_retry(RETRY_DELAY_MIN * (1 << self.failed_attempt_count), why).await
     }
 
     async fn fetch_newer_cluster_map(
@@ -339,15 +338,18 @@ impl<'a> ChunkTransfer<'a> {
         starts_nodes: bool,
     ) -> Result<Arc<ClusterMap>> {
         let deadline = self.deadline.max(Instant::now() + RETRY_DELAY_MAX);
-        self.cluster.map.refresh(&self.cluster.meta, map.version, starts_nodes, deadline).await
+        self.cluster
+            .cluster_map_cache
+            .refresh(&self.cluster.meta_client, map.version, starts_nodes, deadline)
+            .await
     }
 
     /// Chooses which of the client's several connections to the primary carries this request. Small
     /// reads have their own connection, so that they don't wait behind a large reply, and so that
     /// many of them share a system call on both sides.
     fn connection_index(&self, chunk: ChunkIndex) -> u32 {
-        let small =
-            self.write_payload.is_none() && self.end_offset - self.start_offset <= SMALL_READ_BYTES;
+        let small = self.write_payload.is_none()
+            && self.end_offset - self.start_offset <= SMALL_READ_BYTES_MAX;
         if small { SMALL_READ_CONNECTION_INDEX } else { chunk.0 % BULK_CONNECTIONS_PER_CORE }
     }
 
@@ -358,7 +360,7 @@ impl<'a> ChunkTransfer<'a> {
     #[boxed]
     async fn send_with_retries(&mut self) -> Result<(Frame, Arc<CachedAccessGrant>)> {
         loop {
-            let grant = match &self.grant_of_unanswered_write {
+            let grant = match &self.unanswered_write_grant {
                 Some(grant) if grant.session_epoch == self.cluster.session.id_and_epoch().1 => {
                     Arc::clone(grant)
                 }
@@ -368,13 +370,13 @@ impl<'a> ChunkTransfer<'a> {
                     self.inode
                         .get_or_request_grant(
                             write_end,
-                            self.grant_refused_by_node.as_ref(),
+                            self.last_refused_grant.as_ref(),
                             self.deadline,
                         )
                         .await?
                 }
             };
-            let mut map = self.cluster.map.get();
+            let mut map = self.cluster.cluster_map_cache.get();
             if map.version < grant.decoded_grant.min_map_version {
                 map = self.fetch_newer_cluster_map(&map, false).await?;
                 if map.version < grant.decoded_grant.min_map_version {
@@ -389,14 +391,14 @@ impl<'a> ChunkTransfer<'a> {
                 self.fetch_newer_cluster_map(&map, false).await?;
                 continue;
             };
-            if self.pg_epoch_of_first_lost_reply.is_some_and(|sent| entry.windows_since > sent) {
+            if self.first_lost_reply_pg_epoch.is_some_and(|sent| entry.windows_since > sent) {
                 return Err(self.lost_write_error());
             }
             let Some(primary) = entry.primary() else {
                 // The placement group has no primary, because the cluster is scaled to zero. This
                 // request for the cluster map makes the cluster start data nodes.
                 self.fetch_newer_cluster_map(&map, true).await?;
-                self.next_retry_delay = self.next_retry_delay.min(SCALE_FROM_ZERO_RETRY_DELAY_MAX);
+                self.next_retry_delay = self.next_retry_delay.min(NODE_STARTUP_RETRY_DELAY_MAX);
                 self.wait_with_backoff(
                     "no data node has this part of the file: the cluster may be starting nodes"
                         .into(),
@@ -431,27 +433,30 @@ impl<'a> ChunkTransfer<'a> {
                     continue;
                 }
             };
-            self.pg_epoch_of_last_attempt = entry.epoch;
+            self.last_attempt_pg_epoch = entry.epoch;
             let sent = std::time::Instant::now();
             let answer = tokio::select! {
                 biased;
                 answer = self.send_once(&link, &grant, &map, pg, entry) => answer,
                 e = self.wait_for_timeout_or_new_primary(&link, &map, pg, primary) => Err(e),
             };
-            self.count_attempt(sent, answer.as_ref().ok().map(|(_, frame, _)| &frame.header));
+            self.record_attempt_stats(
+                sent,
+                answer.as_ref().ok().map(|(_, frame, _)| &frame.header),
+            );
             match answer {
                 Ok((status, frame, retry)) => {
-                    self.grant_of_unanswered_write = None;
+                    self.unanswered_write_grant = None;
                     match retry_action_for_status(status, retry) {
                         None => return Ok((frame, grant)),
                         Some(a) => {
-                            self.handle_refusal(a, status, &frame, &link, grant, &map).await?
+                            self.handle_error_reply(a, status, &frame, &link, grant, &map).await?
                         }
                     }
                 }
                 Err(e) => {
                     if self.write_payload.is_some() && e.may_have_taken_effect() {
-                        self.grant_of_unanswered_write = Some(grant);
+                        self.unanswered_write_grant = Some(grant);
                         self.record_unanswered_attempt();
                     }
                     link.close();
@@ -463,7 +468,7 @@ impl<'a> ChunkTransfer<'a> {
     }
 
     /// Adds a finished attempt to the client's stats of reads or writes.
-    fn count_attempt(&self, sent: std::time::Instant, reply: Option<&Header>) {
+    fn record_attempt_stats(&self, sent: std::time::Instant, reply: Option<&Header>) {
         let (counters, done) =
             (&self.cluster.request_counters, reply.filter(|r| r.status == ReplyStatus::Ok));
         if self.write_payload.is_some() {
@@ -494,13 +499,13 @@ impl<'a> ChunkTransfer<'a> {
         tokio::time::sleep(PRIMARY_CHANGE_POLL_INTERVAL).await;
         let new_primary = self.wait_for_new_primary(map, pg, from);
         match ebb_rpc::awake::timeout_excluding_stalls(
-            REQUEST_TIMEOUT - PRIMARY_CHANGE_POLL_INTERVAL,
+            DATA_NODE_REQUEST_TIMEOUT - PRIMARY_CHANGE_POLL_INTERVAL,
             new_primary,
         )
         .await
         {
             Ok(()) => link.connection_closed_error(),
-            Err(_) => link.rpc_connection.timeout_error(REQUEST_TIMEOUT),
+            Err(_) => link.rpc_connection.timeout_error(DATA_NODE_REQUEST_TIMEOUT),
         }
     }
 
@@ -510,8 +515,11 @@ impl<'a> ChunkTransfer<'a> {
     async fn wait_for_new_primary(&self, map: &ClusterMap, pg: PgId, from: CoreRef) {
         let mut known = map.version;
         loop {
-            if let Ok(map) =
-                self.cluster.map.refresh(&self.cluster.meta, known, false, self.deadline).await
+            if let Ok(map) = self
+                .cluster
+                .cluster_map_cache
+                .refresh(&self.cluster.meta_client, known, false, self.deadline)
+                .await
             {
                 if map.pg(pg).and_then(PgEntry::primary) != Some(from) {
                     return;
@@ -563,7 +571,7 @@ impl<'a> ChunkTransfer<'a> {
     /// out `action`, for example by waiting or by fetching the cluster map. Returns an error if the
     /// request must not be retried.
     #[boxed]
-    async fn handle_refusal(
+    async fn handle_error_reply(
         &mut self,
         action: RetryAction,
         status: ReplyStatus,
@@ -583,17 +591,17 @@ impl<'a> ChunkTransfer<'a> {
                 // means that the node keeps a different grant for this file, and won't replace it
                 // with ours. The node accepts only a newer grant, so get one from the leader.
                 if self.grant_refusal_count > 0 {
-                    self.grant_refused_by_node = Some(grant);
+                    self.last_refused_grant = Some(grant);
                 }
                 self.back_off_after_grant_refusal(why).await?;
             }
             RetryAction::Regrant => {
-                self.grant_refused_by_node = Some(grant);
+                self.last_refused_grant = Some(grant);
                 self.back_off_after_grant_refusal(why).await?;
             }
             RetryAction::MapAndRegrant => {
                 self.fetch_newer_cluster_map(map, false).await?;
-                self.grant_refused_by_node = Some(grant);
+                self.last_refused_grant = Some(grant);
                 self.back_off_after_grant_refusal(why).await?;
             }
             RetryAction::Wait(pause) => self.sleep_before_retry(pause, why).await?,
@@ -608,12 +616,12 @@ impl<'a> ChunkTransfer<'a> {
                 // this cluster changed the object, by a flush or a rename, the next grant names the
                 // new object.
                 let _ = self.cluster.query(Query::CompareWithS3(self.inode.id)).await;
-                self.grant_refused_by_node = Some(grant);
+                self.last_refused_grant = Some(grant);
                 self.back_off_with_retry_limit(why).await?;
             }
             RetryAction::SendAgain => self.back_off_with_retry_limit(why).await?,
             RetryAction::RetryLimited => {
-                self.grant_refused_by_node = Some(grant);
+                self.last_refused_grant = Some(grant);
                 self.back_off_with_retry_limit(why).await?;
             }
             RetryAction::Reconnect => {
@@ -647,10 +655,10 @@ impl<'a> ChunkTransfer<'a> {
 
     async fn wait_for_space(&mut self, pause: Duration) -> Result<()> {
         let now = Instant::now();
-        let space_wait = self.free_space_wait_state.get_or_insert(FreeSpaceWaitState {
+        let space_wait = self.enospc_retry_state.get_or_insert(EnospcRetryState {
             deadline: now + NO_SPACE_TIMEOUT,
             flush_progress_polled_at: now,
-            last_flush_progress: None,
+            last_dirty_bytes_and_progress: None,
         });
         // If another write to this file has just failed for lack of space, this write fails at
         // once: it was queued behind that write, and so has waited long enough.
@@ -661,7 +669,7 @@ impl<'a> ChunkTransfer<'a> {
             return Err(ClientError::NoSpace(self.id()));
         }
         tokio::time::sleep(pause).await;
-        if space_wait.last_flush_progress.is_none()
+        if space_wait.last_dirty_bytes_and_progress.is_none()
             || space_wait.flush_progress_polled_at.elapsed() >= FLUSH_PROGRESS_POLL_INTERVAL
         {
             space_wait.flush_progress_polled_at = Instant::now();
@@ -671,7 +679,7 @@ impl<'a> ChunkTransfer<'a> {
                 // New writes don't explain such a change, because full data nodes refuse them.
                 let flush_progress = (s.dirty_bytes, s.upload_progress_count);
                 if space_wait
-                    .last_flush_progress
+                    .last_dirty_bytes_and_progress
                     .replace(flush_progress)
                     .is_some_and(|before| before != flush_progress)
                 {

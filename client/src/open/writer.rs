@@ -4,10 +4,11 @@
 use crate::Result;
 use crate::base::begin::poll_inline_then_spawn;
 use crate::base::budget::MemoryBudget;
-use crate::base::config::Config;
+use crate::base::config::ClientConfig;
 use crate::base::error::ClientError;
 use crate::journal::call::{
-    already_written_offset, run_interruptible_until_side_effect, try_mark_syscall_side_effect,
+    begin_side_effect_unless_interrupted, run_interruptible_if_no_side_effect,
+    write_offset_before_crash,
 };
 use crate::open::buffer::SegmentId;
 use crate::open::inode::{InodeState, OpenInode};
@@ -21,7 +22,7 @@ use tokio::sync::Semaphore;
 
 /// A buffered write of up to this many bytes starts its transfer on the calling thread. For a
 /// larger write, a task is spawned at once.
-const SEND_WITHOUT_TASK_BYTES_MAX: usize = 64 << 10;
+const CALLER_THREAD_SEND_BYTES_MAX: usize = 64 << 10;
 
 /// Segments of the write buffer that are ready to be sent, as pairs of file offset and data.
 pub(crate) type SendableWriteSegments = Vec<(u64, Bytes)>;
@@ -38,7 +39,7 @@ pub struct UserWriteBudget {
 impl UserWriteBudget {
     /// Creates the limits for one user. The user may take three quarters of
     /// `config.write_buffer_bytes`, and three quarters of `config.writes_in_flight_max`.
-    pub fn from_config(config: &Config) -> Self {
+    pub fn from_config(config: &ClientConfig) -> Self {
         let part = |all: usize| (all - all / 4).max(1);
         let write_request_permits = Semaphore::new(part(config.writes_in_flight_max));
         Self {
@@ -51,24 +52,24 @@ impl UserWriteBudget {
 /// The buffered byte ranges that are ready to be sent to the data nodes after a write. They are
 /// sent when this value is dropped, so the caller can reply to the writing program first.
 #[must_use]
-pub struct UnsentSegments {
+pub struct UnsentWriteSegments {
     inode: Arc<OpenInode>,
     segments: SendableWriteSegments,
 }
 
-impl std::fmt::Debug for UnsentSegments {
+impl std::fmt::Debug for UnsentWriteSegments {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Unsent").field("segments", &self.segments.len()).finish_non_exhaustive()
     }
 }
 
-impl UnsentSegments {
+impl UnsentWriteSegments {
     pub(crate) fn new(inode: &Arc<OpenInode>, segments: SendableWriteSegments) -> Self {
         Self { inode: Arc::clone(inode), segments }
     }
 }
 
-impl Drop for UnsentSegments {
+impl Drop for UnsentWriteSegments {
     fn drop(&mut self) {
         let ready = std::mem::take(&mut self.segments);
         self.inode.send_segments(ready);
@@ -98,8 +99,10 @@ impl OpenInode {
         // reservation.
         while !self.try_reserve_buffer(bytes) {
             for budget in own.into_iter().chain([&self.fs_state.write_budget]) {
-                run_interruptible_until_side_effect(
-                    budget.wait_for_space(bytes, || self.fs_state.send_all_buffers()).map(Ok),
+                run_interruptible_if_no_side_effect(
+                    budget
+                        .wait_for_space(bytes, || self.fs_state.send_all_buffered_writes())
+                        .map(Ok),
                 )
                 .await?;
             }
@@ -118,10 +121,10 @@ impl OpenInode {
         self: &Arc<Self>,
         offset: u64,
         data: &[u8],
-    ) -> Result<Option<UnsentSegments>> {
+    ) -> Result<Option<UnsentWriteSegments>> {
         check_end_offset(offset, data.len())?;
-        if already_written_offset().is_some() {
-            return Ok(Some(UnsentSegments::new(self, SendableWriteSegments::new())));
+        if write_offset_before_crash().is_some() {
+            return Ok(Some(UnsentWriteSegments::new(self, SendableWriteSegments::new())));
         }
         let mut state = self.state();
         if state.is_stale {
@@ -131,13 +134,13 @@ impl OpenInode {
             return Ok(None);
         }
         let ready = self.buffer_write(&mut state, offset, data)?;
-        Ok(Some(UnsentSegments::new(self, ready)))
+        Ok(Some(UnsentWriteSegments::new(self, ready)))
     }
 
     /// Copies a write into the buffer. Waits for space, and for a running truncate.
     pub(crate) async fn write(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
         check_end_offset(offset, data.len())?;
-        if already_written_offset().is_some() {
+        if write_offset_before_crash().is_some() {
             return Ok(());
         }
         // Buffer the data in pieces of at most `write_segment_bytes`, so that a write can be larger
@@ -183,15 +186,15 @@ impl OpenInode {
         offset: u64,
         data: &[u8],
     ) -> Result<SendableWriteSegments> {
-        try_mark_syscall_side_effect().inspect_err(|_| self.release_buffer(data.len()))?;
+        begin_side_effect_unless_interrupted().inspect_err(|_| self.release_buffer(data.len()))?;
         state.record_write_syscall(offset);
         let grown = state.buffer.write(offset, data, Instant::now());
-        state.record_write(crate::base::now());
+        state.record_write_time(crate::base::now());
         // A write sets the mtime to now. So discard the mtime from an earlier `utimes` that has not
         // been sent to the metadata plane yet.
         state.deferred_setattr.mtime = None;
         if state.is_create_uncommitted {
-            state.buffer.send_first_write_early();
+            state.buffer.mark_first_write_for_eager_send();
         }
         self.release_buffer(data.len() - grown);
         Ok(state.buffer.take_sendable_segments())
@@ -203,7 +206,7 @@ impl OpenInode {
         for (start, data) in ready {
             let len = data.len();
             let sending = Arc::clone(self).send_segment_to_node(start, data);
-            if len <= SEND_WITHOUT_TASK_BYTES_MAX {
+            if len <= CALLER_THREAD_SEND_BYTES_MAX {
                 poll_inline_then_spawn(&self.fs_state.runtime, sending);
             } else {
                 self.fs_state.runtime.spawn(sending);
@@ -226,7 +229,8 @@ impl OpenInode {
                 .buffer
                 .assign_request_sequence(start, &self.fs_state.cluster.data_request_sequences);
             (
-                transfer::write_chunk_range(&self, start, data, sequence_guard.sequence()).await,
+                transfer::write_chunk_range(&self, start, data, sequence_guard.request_sequence())
+                    .await,
                 sequence_guard,
             )
         };
@@ -234,7 +238,7 @@ impl OpenInode {
             let mut state = self.state();
             // Drops the readahead blocks of this range. They may predate the write, and from now on
             // reads no longer get the written bytes from the buffer.
-            let freed = state.readahead_blocks.invalidate_range(start, end);
+            let freed = state.readahead_blocks.drop_range_returning_bytes_freed(start, end);
             match result {
                 Ok(generation) => {
                     let known = state.uncommitted_end_offsets.entry(generation).or_default();

@@ -4,13 +4,13 @@ use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::advise::Advice;
 use crate::calls::fs::FileSystem;
-use crate::calls::tmpfile::NewFile;
+use crate::calls::tmpfile::PublishFileOptions;
 use crate::open::file::{FileHandle, FileOwner, OpenFlags, OpenResult};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, TimeChange};
-use ebb_metaplane_protocol::op::ReplaceCondition;
+use ebb_metaplane_protocol::op::FileReplaceCondition;
 
 /// The numbers of files, directories and bytes that [`FileSystem::copy`] has copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl FileSystem {
             }
             Ok(old)
                 if old.kind == FileKind::Directory
-                    && !self.read_names(old.inode, b"", 1).await?.0.is_empty() =>
+                    && !self.readdir_with_partial_attrs(old.inode, b"", 1).await?.0.is_empty() =>
             {
                 return Err(FsError::NotEmpty.into());
             }
@@ -164,9 +164,12 @@ impl FileSystem {
             let mut inode = to.attr.inode;
             if let Some((parent, name)) = place {
                 let owner = FileOwner { uid: source.uid, gid: source.gid };
-                let new =
-                    NewFile { mode: source.mode, owner, replace_condition: ReplaceCondition::Any };
-                inode = self.publish_file(to.handle, parent, name, new).await?.inode;
+                let new = PublishFileOptions {
+                    mode: source.mode,
+                    owner,
+                    replace_condition: FileReplaceCondition::Any,
+                };
+                inode = self.publish_tmpfile_under_name(to.handle, parent, name, new).await?.inode;
             }
             self.setattr(inode, mtime_update_from(source)).await?;
             self.flush(to.handle).await?;

@@ -4,7 +4,7 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::advise::Advice;
-use crate::calls::files::error_unless_file;
+use crate::calls::files::open_error_for_file_kind;
 use crate::calls::fs::FileSystem;
 use crate::open::file::{FileHandle, FileOwner, OpenFlags, OpenResult};
 use bytes::Bytes;
@@ -71,18 +71,19 @@ impl FileSystem {
     /// instead, as Linux does. Otherwise returns `result` unchanged.
     pub async fn enoent_if_dir_removed<T>(&self, dirs: &[InodeId], result: Result<T>) -> Result<T> {
         if result.as_ref().is_err_and(|e| e.errno() == nix::libc::ESTALE) {
-            for dir in
-                dirs.iter().filter(|dir| self.state.cluster.synthetic_dir_path(**dir).is_none())
+            for dir in dirs
+                .iter()
+                .filter(|dir| self.state.cluster.synthetic_ancestor_path(**dir).is_none())
             {
                 // Check at the leader whether `dir` still exists. The cache may still have `dir`
                 // after another client has removed it, because the recall of this client's lease
                 // may not have arrived yet.
                 let cluster = &self.state.cluster;
                 let found = cluster
-                    .query_in_session(cluster.session.id_and_epoch().0, Query::GetAttr(*dir))
+                    .query_leader_uncached(cluster.session.id_and_epoch().0, Query::GetAttr(*dir))
                     .await;
                 if let Err(ClientError::Fs(FsError::Stale)) = found
-                    && self.is_stale_due_to_removal(*dir, VolumeId::NONE).await?
+                    && self.is_estale_from_inode_removal(*dir, VolumeId::NONE).await?
                 {
                     return Err(FsError::NotFound.into());
                 }
@@ -100,11 +101,15 @@ impl FileSystem {
     ///
     /// Pass [`VolumeId::NONE`] if the volume is unknown. Sends up to two requests.
     #[async_recursion::async_recursion]
-    pub async fn is_stale_due_to_removal(&self, inode: InodeId, volume: VolumeId) -> Result<bool> {
+    pub async fn is_estale_from_inode_removal(
+        &self,
+        inode: InodeId,
+        volume: VolumeId,
+    ) -> Result<bool> {
         // Fetch the token's rights and the cluster map from the leader, because the client's cached
         // copies may be out of date.
-        let ask = |query| self.state.cluster.query_in_session(SessionId(0), query);
-        if self.state.cluster.synthetic_dirs.is_some()
+        let ask = |query| self.state.cluster.query_leader_uncached(SessionId(0), query);
+        if self.state.cluster.synthetic_ancestor_dirs.is_some()
             && volume != VolumeId::NONE
             && let QueryReply::Rights(rights) = ask(Query::Rights(None)).await?
             && rights.right_in(volume).is_none()
@@ -202,11 +207,11 @@ impl FileSystem {
     fn cached_inode(&self, path: &[Vec<u8>]) -> Option<InodeId> {
         let cluster = &self.state.cluster;
         let top = cluster
-            .synthetic_dirs
+            .synthetic_ancestor_dirs
             .as_ref()
-            .and_then(|synthetic| synthetic.cached_volume_root_and_depth(path));
+            .and_then(|synthetic| synthetic.cached_volume_root_on_path(path));
         let (from, depth) = top.unwrap_or((InodeId::ROOT, 0));
-        cluster.metadata_cache.inode_at(from, &path[depth..])
+        cluster.metadata_cache.cached_inode_at_path(from, &path[depth..])
     }
 
     /// Opens the file at `path` for reading. If the file is replaced between the look-up and the
@@ -214,7 +219,7 @@ impl FileSystem {
     pub async fn open_path(&self, path: &[u8]) -> Result<OpenResult> {
         if self.cached_inode(&components(path)?).is_none() {
             let (dir, name) = self.resolve_parent(path).await?;
-            let leased_open = Box::pin(self.open_name_with_open_lease(dir.inode, &name)).await;
+            let leased_open = Box::pin(self.lookup_and_open_under_lease(dir.inode, &name)).await;
             if let Some(file) = self.enoent_if_dir_removed(&[dir.inode], leased_open).await? {
                 return Ok(file);
             }
@@ -231,7 +236,7 @@ impl FileSystem {
     }
 
     async fn open_inode(&self, attr: &Attr) -> Result<OpenResult> {
-        match error_unless_file(attr.kind) {
+        match open_error_for_file_kind(attr.kind) {
             Some(e) => Err(e.into()),
             None => self.open(attr.inode, OpenFlags::default()).await,
         }
@@ -240,7 +245,7 @@ impl FileSystem {
     /// Reads a whole file into memory. Meant for small files.
     pub async fn read_file(&self, path: &[u8]) -> Result<Bytes> {
         if let Some(bytes) =
-            self.cached_inode(&components(path)?).and_then(|i| self.cached_bytes(i))
+            self.cached_inode(&components(path)?).and_then(|i| self.cached_file_content(i))
         {
             // Yields to the runtime now and then. A loop of cached reads never waits, and would
             // starve the tasks that answer the leader's recalls.
@@ -362,14 +367,15 @@ impl FileSystem {
         // once its listing is empty.
         let mut stack = vec![(parent, name.to_vec(), attr.inode)];
         while let Some((parent, name, dir)) = stack.last().cloned() {
-            let listed =
-                self.enoent_if_dir_removed(&[dir], self.read_names(dir, b"", 256).await).await;
+            let listed = self
+                .enoent_if_dir_removed(&[dir], self.readdir_with_partial_attrs(dir, b"", 256).await)
+                .await;
             let (page, _) = none_if_not_found(listed)?.unwrap_or_default();
             if page.is_empty() {
                 let removed =
                     self.enoent_if_dir_removed(&[parent], self.rmdir(parent, &name).await).await;
                 if none_if_not_found(removed)?.is_none()
-                    && !self.is_stale_due_to_removal(dir, attr.volume).await?
+                    && !self.is_estale_from_inode_removal(dir, attr.volume).await?
                 {
                     return Err(FsError::Stale.into());
                 }
@@ -381,7 +387,7 @@ impl FileSystem {
             // The futures are collected into a `Vec` first. If the stream held the closure, rustc
             // could not prove that this function's future is `Send`.
             let removed: Vec<_> =
-                files.iter().map(|entry| self.unlink_if_there(dir, &entry.name)).collect();
+                files.iter().map(|entry| self.unlink_if_exists(dir, &entry.name)).collect();
             futures::stream::iter(removed)
                 .buffer_unordered(CONCURRENT_UNLINKS_MAX)
                 .try_collect::<()>()
@@ -391,7 +397,7 @@ impl FileSystem {
         Ok(())
     }
 
-    async fn unlink_if_there(&self, dir: InodeId, name: &[u8]) -> Result<()> {
+    async fn unlink_if_exists(&self, dir: InodeId, name: &[u8]) -> Result<()> {
         none_if_not_found(self.enoent_if_dir_removed(&[dir], self.unlink(dir, name).await).await)
             .map(drop)
     }

@@ -7,7 +7,7 @@ mod proxy;
 
 pub use proxy::Rules;
 
-use ebb_client::{Cluster, Config, FileSystem};
+use ebb_client::{ClientConfig, Cluster, FileSystem};
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::{ClusterId, CoreId, CoreRef, NodeId, NodeState, PgId, SessionId};
 use ebb_local_s3::{EmbeddedServer, ServerConfig};
@@ -78,14 +78,14 @@ pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl F
 /// The options of a put with the mode 644.
 pub fn new_file(
     owner: ebb_client::FileOwner,
-    replace_condition: ebb_client::ReplaceCondition,
-) -> ebb_client::NewFile {
-    ebb_client::NewFile { mode: 0o644, owner, replace_condition }
+    replace_condition: ebb_client::FileReplaceCondition,
+) -> ebb_client::PublishFileOptions {
+    ebb_client::PublishFileOptions { mode: 0o644, owner, replace_condition }
 }
 
 /// The settings of a client that queues its changes.
-pub fn queueing() -> Config {
-    Config { queues_metadata_changes: true, ..Config::default() }
+pub fn queueing() -> ClientConfig {
+    ClientConfig { queues_metadata_changes: true, ..ClientConfig::default() }
 }
 
 impl TestCluster {
@@ -205,7 +205,7 @@ impl TestCluster {
                 key_file: key_file.clone(),
                 meta: vec![address.clone()],
                 scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
-                scrub_rest_s: ebb_dataplane::config::SCRUB_REST_BETWEEN_PASSES_S,
+                scrub_rest_s: ebb_dataplane::config::SCRUB_PAUSE_BETWEEN_PASSES_S,
                 metrics: None,
                 encrypt: true,
                 name: None,
@@ -270,10 +270,10 @@ impl TestCluster {
     }
 
     pub async fn connect(&self, label: &str) -> Cluster {
-        self.connect_with(label, Config::default()).await
+        self.connect_with(label, ClientConfig::default()).await
     }
 
-    pub async fn connect_with(&self, label: &str, config: Config) -> Cluster {
+    pub async fn connect_with(&self, label: &str, config: ClientConfig) -> Cluster {
         Cluster::connect(vec![self.address.clone()], self.key.clone(), label, config)
             .await
             .expect("a session")
@@ -286,7 +286,7 @@ impl TestCluster {
 
     /// The same, but its lease exists when this returns.
     pub async fn leased_fs(&self, label: &str) -> FileSystem {
-        self.leased_with(label, Config::default()).await
+        self.leased_with(label, ClientConfig::default()).await
     }
 
     /// The same for a client that queues its changes, as a mount does.
@@ -294,12 +294,12 @@ impl TestCluster {
         self.leased_with(label, queueing()).await
     }
 
-    async fn leased_with(&self, label: &str, config: Config) -> FileSystem {
+    async fn leased_with(&self, label: &str, config: ClientConfig) -> FileSystem {
         let fs = FileSystem::new(&self.connect_with(label, config).await);
         until("the root is remembered", || async {
-            let before = fs.cluster().lease_counts().hit_count;
+            let before = fs.cluster().metadata_cache_stats().hit_count;
             fs.getattr(ebb_client::InodeId::ROOT).await.expect("the root");
-            (fs.cluster().lease_counts().hit_count > before).then_some(())
+            (fs.cluster().metadata_cache_stats().hit_count > before).then_some(())
         })
         .await;
         fs

@@ -8,7 +8,7 @@ use ebb_dataplane_protocol::data::DATA_REQUEST_CONTEXT_BYTES;
 use ebb_dataplane_protocol::header::HEADER_BYTES;
 use ebb_dataplane_protocol::{ClusterId, Opcode, SessionId};
 use ebb_rpc::CallerIdentity;
-use ebb_rpc::blocking::Stream;
+use ebb_rpc::blocking::BlockingConnection;
 use ebb_rpc::handshake::ListenerAuth;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -170,18 +170,24 @@ fn join(
     let (client, node) = (client.into_std().ok()?, std::net::TcpStream::connect(to).ok()?);
     client.set_nonblocking(false).ok()?;
     let (client, hello) =
-        Stream::accept(client, &ListenerAuth::new(key.clone(), cluster), true).ok()?;
-    let HelloRequest { caller_role, session, connection_index, peer: peer_core_ids, .. } = hello;
-    let offers_to_skip_tls = hello.addresses_for_skipping_tls.is_some();
+        BlockingConnection::accept(client, &ListenerAuth::new(key.clone(), cluster), true).ok()?;
+    let HelloRequest {
+        caller_role,
+        session,
+        connection_index,
+        core_to_core_hello: peer_core_hello,
+        ..
+    } = hello;
+    let should_offer_to_skip_tls = hello.plaintext_proposal_addresses.is_some();
     let identity = CallerIdentity {
         session,
         connection_index,
-        peer_core_ids,
-        offers_to_skip_tls,
+        peer_core_hello,
+        should_offer_to_skip_tls,
         ..CallerIdentity::new(key, caller_role)
     };
-    let node = Stream::connect(node, &identity).ok()?;
-    if !offers_to_skip_tls {
+    let node = BlockingConnection::connect(node, &identity).ok()?;
+    if !should_offer_to_skip_tls {
         let ways = [(client.try_clone().ok()?, node.try_clone().ok()?), (node, client)];
         for (mut from, mut to) in ways {
             std::thread::spawn(move || {
@@ -191,7 +197,7 @@ fn join(
         }
         return None;
     }
-    let of_tokio = |stream: Stream| {
+    let of_tokio = |stream: BlockingConnection| {
         let socket = stream.into_plaintext_socket()?;
         socket.set_nonblocking(true).ok()?;
         TcpStream::from_std(socket).ok()

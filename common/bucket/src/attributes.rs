@@ -1,4 +1,4 @@
-//! Stores file attributes in an S3 object's metadata. Also defines the [`ObjectOriginTag`], the
+//! Stores file attributes in an S3 object's metadata. Also defines the [`ObjectWriterTag`], the
 //! metadata entry that marks an object as written by Ebbtide.
 //!
 //! The attributes' names and formats are those of AWS's file services (FSx for Lustre, File
@@ -25,8 +25,8 @@ const ATIME_METADATA_KEY: &str = "file-atime";
 pub const USER_AGENT_METADATA_KEY: &str = "user-agent";
 const EBB_USER_AGENT: &str = "ebbtide";
 /// The name of the object metadata entry that says which Ebbtide cluster, and which of its
-/// requests, wrote the object ([`ObjectOriginTag`]).
-pub const ORIGIN_TAG_METADATA_KEY: &str = "ebb";
+/// requests, wrote the object ([`ObjectWriterTag`]).
+pub const WRITER_TAG_METADATA_KEY: &str = "ebb";
 /// The name of the object metadata entry that marks the objects of a hard-linked file as one file
 /// (docs/change/PROTOCOL.md, R58).
 pub const HARD_LINK_METADATA_KEY: &str = "ebb-link";
@@ -37,7 +37,7 @@ pub const XATTRS_METADATA_KEY: &str = "ebb-xattrs";
 /// The names of the object metadata entries that Ebbtide writes. If they exceed S3's size limit for
 /// metadata, they are dropped in this order.
 ///
-/// The entry that identifies the writing request ([`ObjectOriginTag`]) is dropped last. Without it,
+/// The entry that identifies the writing request ([`ObjectWriterTag`]) is dropped last. Without it,
 /// after a lost reply Ebbtide could mistake its own object for another writer's.
 pub const EBBTIDE_METADATA_KEYS: [&str; 10] = [
     CHECKSUMS_METADATA_KEY,
@@ -49,7 +49,7 @@ pub const EBBTIDE_METADATA_KEYS: [&str; 10] = [
     GROUP_METADATA_KEY,
     OWNER_METADATA_KEY,
     PERMISSIONS_METADATA_KEY,
-    ORIGIN_TAG_METADATA_KEY,
+    WRITER_TAG_METADATA_KEY,
 ];
 
 const S_IFMT: u32 = 0o170000;
@@ -246,25 +246,25 @@ fn parse_time(text: &str) -> Option<TimestampNanos> {
 /// `nonce` is a random number that the metadata plane logs before the request is sent. If the
 /// request's reply is lost and a HEAD returns this nonce, the request has succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct ObjectOriginTag {
+pub struct ObjectWriterTag {
     pub cluster: u128,
     pub inode: u64,
     pub generation: u64,
     pub nonce: u128,
 }
 
-impl ObjectOriginTag {
-    /// Version of the text format in which an `ObjectOriginTag` is stored in object metadata.
+impl ObjectWriterTag {
+    /// Version of the text format in which an `ObjectWriterTag` is stored in object metadata.
     const VERSION: &'static str = "1";
 
     /// Reads the metadata entry that marks an object as written by Ebbtide. Returns `None` if the
     /// entry is missing or damaged. The object then counts as another writer's.
     pub fn from_metadata(metadata: &Metadata) -> Option<Self> {
-        Self::parse(metadata.get(ORIGIN_TAG_METADATA_KEY)?)
+        Self::parse(metadata.get(WRITER_TAG_METADATA_KEY)?)
     }
 
     pub fn write_to_metadata(&self, metadata: &mut Metadata) {
-        metadata.insert(ORIGIN_TAG_METADATA_KEY.into(), self.to_string());
+        metadata.insert(WRITER_TAG_METADATA_KEY.into(), self.to_string());
     }
 
     pub fn parse(text: &str) -> Option<Self> {
@@ -286,7 +286,7 @@ impl ObjectOriginTag {
     }
 }
 
-impl fmt::Display for ObjectOriginTag {
+impl fmt::Display for ObjectWriterTag {
     /// Formats the tag as `1.CLUSTER.INODE.GENERATION.NONCE`, all in hexadecimal.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
@@ -402,7 +402,7 @@ mod tests {
     fn tags_survive_their_text() {
         for seed in 1..=2000u64 {
             let mut random = Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
-            let tag = ObjectOriginTag {
+            let tag = ObjectWriterTag {
                 cluster: random.wide(),
                 inode: random.next(),
                 generation: random.next() >> (random.next() % 64),
@@ -410,7 +410,7 @@ mod tests {
             };
             let mut metadata = Metadata::new();
             tag.write_to_metadata(&mut metadata);
-            assert_eq!(ObjectOriginTag::from_metadata(&metadata), Some(tag), "seed {seed}");
+            assert_eq!(ObjectWriterTag::from_metadata(&metadata), Some(tag), "seed {seed}");
         }
     }
 
@@ -428,7 +428,7 @@ mod tests {
             "1.a..c.d",
             "1.a.10000000000000000.c.d",
         ] {
-            assert_eq!(ObjectOriginTag::parse(bad), None, "{bad}");
+            assert_eq!(ObjectWriterTag::parse(bad), None, "{bad}");
         }
     }
 }

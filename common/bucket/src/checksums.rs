@@ -30,17 +30,17 @@ const CHECKSUMS_FORMAT_VERSION: &str = "1";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checksums {
     md5: [u8; 16],
-    crcs: Vec<u32>,
+    crcs_per_256_kib: Vec<u32>,
 }
 
 impl Checksums {
     pub(crate) fn of(pieces: &[Bytes]) -> Self {
-        let (mut md5, mut units) = (Md5::new(), CrcListHasher::default());
+        let (mut md5, mut units) = (Md5::new(), CrcPer256KibHasher::default());
         for piece in pieces {
             md5.update(piece);
             units.update(piece);
         }
-        Self { md5: md5.finalize().into(), crcs: units.finish() }
+        Self { md5: md5.finalize().into(), crcs_per_256_kib: units.finish() }
     }
 
     /// Reads the checksums of an object of `size` bytes from its metadata.
@@ -55,17 +55,18 @@ impl Checksums {
         let crcs: Vec<u32> = crcs.iter().map(|crc| u32::from_be_bytes(*crc)).collect();
         let fits = rest.is_empty() && crcs.len() as u64 == size.div_ceil(CHECKSUM_UNIT_BYTES);
         let md5 = base64::decode(md5).ok()?.try_into().ok()?;
-        fits.then_some(Self { md5, crcs })
+        fits.then_some(Self { md5, crcs_per_256_kib: crcs })
     }
 
     /// Adds the checksums to an object's metadata. Leaves them out if the object is empty, or if
     /// the metadata would exceed S3's size limit.
     pub fn write_to_metadata(&self, metadata: &mut Metadata) {
         metadata.remove(CHECKSUMS_METADATA_KEY);
-        if self.crcs.is_empty() {
+        if self.crcs_per_256_kib.is_empty() {
             return;
         }
-        let bytes: Vec<u8> = self.crcs.iter().flat_map(|crc| crc.to_be_bytes()).collect();
+        let bytes: Vec<u8> =
+            self.crcs_per_256_kib.iter().flat_map(|crc| crc.to_be_bytes()).collect();
         let text = format!(
             "{CHECKSUMS_FORMAT_VERSION}.{}.{}",
             base64::encode(self.md5),
@@ -78,8 +79,8 @@ impl Checksums {
     }
 
     /// Returns the CRC-32C of each 256 KiB of the object.
-    pub(crate) fn crcs(self) -> Vec<u32> {
-        self.crcs
+    pub(crate) fn into_crcs(self) -> Vec<u32> {
+        self.crcs_per_256_kib
     }
 
     /// The value for the header `Content-MD5`.
@@ -95,7 +96,7 @@ impl Checksums {
 
 /// Computes the CRC-32C of each 256 KiB of an object while the bytes arrive.
 #[derive(Debug, Default)]
-pub(crate) struct CrcListHasher {
+pub(crate) struct CrcPer256KibHasher {
     finished_crcs: Vec<u32>,
     unfinished_crc: u32,
     /// Number of bytes that `unfinished_crc` covers so far. At 256 KiB that CRC is complete, and
@@ -103,7 +104,7 @@ pub(crate) struct CrcListHasher {
     bytes_in_unfinished_crc: u64,
 }
 
-impl CrcListHasher {
+impl CrcPer256KibHasher {
     fn update(&mut self, mut piece: &[u8]) {
         while !piece.is_empty() {
             let left = usize::try_from(CHECKSUM_UNIT_BYTES - self.bytes_in_unfinished_crc)
@@ -157,7 +158,7 @@ pub(crate) enum ChecksumVerifier {
     /// first such piece are not verified.
     Units {
         skip: u64,
-        found: CrcListHasher,
+        found: CrcPer256KibHasher,
         known: Vec<Option<u32>>,
         is_certain: bool,
     },
@@ -168,8 +169,10 @@ impl ChecksumVerifier {
     /// object's metadata.
     pub(crate) fn new(known: Checksums, etag: &Etag, range: &Range<u64>, size: u64) -> Self {
         let is_certain = known.etag() == *etag;
-        let from_first =
-            known.crcs.into_iter().skip(range.start.div_ceil(CHECKSUM_UNIT_BYTES) as usize);
+        let from_first = known
+            .crcs_per_256_kib
+            .into_iter()
+            .skip(range.start.div_ceil(CHECKSUM_UNIT_BYTES) as usize);
         Self::from_crc_list(from_first.map(Some), is_certain, range, size)
     }
 
@@ -191,7 +194,7 @@ impl ChecksumVerifier {
         };
         let known = known.take(end.saturating_sub(first) as usize).collect();
         let skip = first * CHECKSUM_UNIT_BYTES - range.start;
-        Self::Units { skip, found: CrcListHasher::default(), known, is_certain }
+        Self::Units { skip, found: CrcPer256KibHasher::default(), known, is_certain }
     }
 
     /// Starts to verify a whole object against its etag, for lack of other checksums. The etag is
@@ -259,7 +262,10 @@ mod tests {
             let (one, two) = body.split_at(size / 3);
             let pieces = [Bytes::copy_from_slice(one), Bytes::new(), Bytes::copy_from_slice(two)];
             let found = Checksums::of(&pieces);
-            assert_eq!(found.crcs, body.chunks(unit).map(crc32c::crc32c).collect::<Vec<_>>());
+            assert_eq!(
+                found.crcs_per_256_kib,
+                body.chunks(unit).map(crc32c::crc32c).collect::<Vec<_>>()
+            );
             let mut metadata = Metadata::new();
             found.write_to_metadata(&mut metadata);
             assert_eq!(Checksums::from_metadata(&metadata, size as u64), Some(found));

@@ -48,8 +48,8 @@ pub struct BucketConfig {
     /// Nothing is written to the bucket, and no credentials are needed if it is public.
     #[serde(default)]
     pub read_only: bool,
-    /// The server-side encryption of new objects: one of [`ENCRYPTIONS`]. Default: the bucket's own
-    /// setting.
+    /// The server-side encryption of new objects: one of [`SERVER_SIDE_ENCRYPTION_MODES`]. Default:
+    /// the bucket's own setting.
     #[serde(default)]
     pub sse: Option<String>,
     /// The id of the KMS key for the encryption `aws:kms`. Default: the account's own key for S3.
@@ -95,7 +95,7 @@ pub enum EtagForm {
 }
 
 /// The values of [`BucketConfig::sse`]: SSE-S3, SSE-KMS, and SSE-KMS with two layers.
-pub const ENCRYPTIONS: [&str; 3] = ["AES256", "aws:kms", "aws:kms:dsse"];
+pub const SERVER_SIDE_ENCRYPTION_MODES: [&str; 3] = ["AES256", "aws:kms", "aws:kms:dsse"];
 /// The S3 storage classes whose objects can't be read without a restore. Ebbtide never writes
 /// objects in these classes, because it must be able to read them back.
 pub(crate) const ARCHIVE_STORAGE_CLASSES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
@@ -211,8 +211,11 @@ impl BucketConfig {
             ));
         }
         let sse = self.sse.as_deref();
-        if let Some(sse) = sse.filter(|sse| !ENCRYPTIONS.contains(sse)) {
-            return Err(format!("sse {sse:?} is unknown: use one of {}", ENCRYPTIONS.join(", ")));
+        if let Some(sse) = sse.filter(|sse| !SERVER_SIDE_ENCRYPTION_MODES.contains(sse)) {
+            return Err(format!(
+                "sse {sse:?} is unknown: use one of {}",
+                SERVER_SIDE_ENCRYPTION_MODES.join(", ")
+            ));
         }
         if self.sse_kms_key_id.is_some() && !sse.is_some_and(|sse| sse.starts_with("aws:kms")) {
             return Err("a KMS key needs sse aws:kms".into());
@@ -242,7 +245,7 @@ impl BucketConfig {
 
     /// Returns the configured default attributes for an object whose metadata has none. `modified`
     /// is the object's Last-Modified time.
-    pub fn attributes_for(&self, key: &str, modified: TimestampNanos) -> PosixAttributes {
+    pub fn default_attributes_for(&self, key: &str, modified: TimestampNanos) -> PosixAttributes {
         let permissions = if key.ends_with('/') { self.dir_mode } else { self.file_mode };
         let plain = PosixAttributes::default_for(key, modified);
         PosixAttributes { permissions, uid: self.uid, gid: self.gid, ..plain }

@@ -1,7 +1,7 @@
 //! Checks how object attributes and tags are parsed, because other tools may write to a bucket.
 //! Used by `tests/fuzz/` and the mutation test, not by any server.
 
-use crate::attributes::{ObjectOriginTag, PosixAttributes, TimestampNanos};
+use crate::attributes::{ObjectWriterTag, PosixAttributes, TimestampNanos};
 use crate::checksums::Checksums;
 use crate::types::Metadata;
 
@@ -20,8 +20,8 @@ pub fn attributes(bytes: &[u8]) {
     assert_eq!(again, found, "attributes change when written and read again");
     assert_eq!(found.mode() & 0o7777, found.permissions);
     let tags = metadata.values().map(String::as_str).chain([&*text]);
-    for tag in tags.filter_map(ObjectOriginTag::parse) {
-        assert_eq!(ObjectOriginTag::parse(&tag.to_string()), Some(tag));
+    for tag in tags.filter_map(ObjectWriterTag::parse) {
+        assert_eq!(ObjectWriterTag::parse(&tag.to_string()), Some(tag));
     }
     for size in [1, 300_000] {
         if let Some(checksums) = Checksums::from_metadata(&metadata, size) {
@@ -30,16 +30,16 @@ pub fn attributes(bytes: &[u8]) {
             assert_eq!(Checksums::from_metadata(&written, size), Some(checksums));
         }
     }
-    if let Some(tag) = ObjectOriginTag::from_metadata(&metadata) {
+    if let Some(tag) = ObjectWriterTag::from_metadata(&metadata) {
         let mut written = Metadata::new();
         tag.write_to_metadata(&mut written);
-        assert_eq!(ObjectOriginTag::from_metadata(&written), Some(tag));
+        assert_eq!(ObjectWriterTag::from_metadata(&written), Some(tag));
     }
 }
 
 /// Valid inputs to start from.
 pub fn seeds() -> Vec<Vec<u8>> {
-    let tag = ObjectOriginTag { cluster: 5, inode: 6, generation: 7, nonce: u128::MAX };
+    let tag = ObjectWriterTag { cluster: 5, inode: 6, generation: 7, nonce: u128::MAX };
     vec![
         format!(
             "a/f\nfile-permissions=0100644\nfile-owner=500\nfile-group=501\n\

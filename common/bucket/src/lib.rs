@@ -31,7 +31,7 @@ mod outcome;
 pub mod probe;
 pub mod types;
 
-pub use attributes::{FileKind, ObjectOriginTag, PosixAttributes, TimestampNanos};
+pub use attributes::{FileKind, ObjectWriterTag, PosixAttributes, TimestampNanos};
 pub use checksums::Checksums;
 pub use client::{Bucket, CHECKSUMMED_PART_BYTES, GetBody, SHORT_LIVED_SIGNATURE_TTL, UploadBody};
 pub use config::{BucketConfig, EtagForm, StaticCredentials, Timeouts};

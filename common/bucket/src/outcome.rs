@@ -19,7 +19,7 @@ impl From<&PutPrecondition> for WritePrecondition {
 impl S3Error {
     /// Converts the error of an S3 mutation into the outcome that data nodes and the leader report:
     /// the mutation certainly had no effect, or may have had one.
-    pub fn outcome(&self) -> S3UploadOutcome {
+    pub fn to_upload_outcome(&self) -> S3UploadOutcome {
         use ErrorKind::*;
         match self.kind {
             Ambiguous => S3UploadOutcome::Ambiguous,
@@ -31,7 +31,7 @@ impl S3Error {
 
     /// Returns the outcome of a mutation that was never sent, because an earlier request failed
     /// with this error.
-    pub fn outcome_for_unsent_mutation(&self) -> S3UploadOutcome {
+    pub fn to_outcome_before_upload_sent(&self) -> S3UploadOutcome {
         match self.is_permanent() {
             true => S3UploadOutcome::Refused(self.to_string()),
             false => S3UploadOutcome::Failed(self.to_string()),

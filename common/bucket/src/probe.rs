@@ -108,14 +108,17 @@ impl S3Capabilities {
 
 /// Tests which conditions the S3 server supports. Fails only if plain requests fail (no bucket, no
 /// access, no server); an unsupported condition is not an error. Callers that may probe at the same
-/// time must pass different values of `who`. Afterwards `bucket` sends `If-Match` in the form that
-/// the server accepts.
+/// time must pass different values of `prober_name`. Afterwards `bucket` sends `If-Match` in the
+/// form that the server accepts.
 #[boxed]
-pub async fn probe_s3_capabilities(bucket: &Bucket, who: &str) -> Result<S3Capabilities, S3Error> {
+pub async fn probe_s3_capabilities(
+    bucket: &Bucket,
+    prober_name: &str,
+) -> Result<S3Capabilities, S3Error> {
     let (mut form, mut found) =
-        (EtagForm::Quoted, test_with_etag_form(bucket, who, EtagForm::Quoted).await?);
+        (EtagForm::Quoted, probe_with_if_match_form(bucket, prober_name, EtagForm::Quoted).await?);
     if !(found.put_if_match && found.complete_if_match) {
-        let bare = test_with_etag_form(bucket, who, EtagForm::Bare).await?;
+        let bare = probe_with_if_match_form(bucket, prober_name, EtagForm::Bare).await?;
         if bare.unsupported_precondition_names().len()
             < found.unsupported_precondition_names().len()
         {
@@ -128,9 +131,9 @@ pub async fn probe_s3_capabilities(bucket: &Bucket, who: &str) -> Result<S3Capab
 
 /// Runs all tests of the S3 server's capabilities once, and sends the etags in `If-Match` quoted or
 /// bare, as `form` says.
-async fn test_with_etag_form(
+async fn probe_with_if_match_form(
     bucket: &Bucket,
-    who: &str,
+    prober_name: &str,
     form: EtagForm,
 ) -> Result<S3Capabilities, S3Error> {
     let (bucket, mut random) = (&bucket.for_capability_probe(form), [0u8; 8]);
@@ -139,10 +142,15 @@ async fn test_with_etag_form(
         S3Error::new(ErrorKind::Invalid, Operation::Put, PROBE_PREFIX, text)
     })?;
     let folder = format!("{PROBE_PREFIX}{}/", hex::encode(random));
-    let delete_denied = is_denied(bucket.delete(&format!("{folder}delete"), None).await)?;
-    let folder = if delete_denied { format!("{PROBE_PREFIX}{who}/") } else { folder };
-    let run =
-        S3CapabilityProbe { bucket, folder, delete_denied, abort_denied: AtomicBool::new(false) };
+    let is_delete_denied =
+        was_request_access_denied(bucket.delete(&format!("{folder}delete"), None).await)?;
+    let folder = if is_delete_denied { format!("{PROBE_PREFIX}{prober_name}/") } else { folder };
+    let run = S3CapabilityProbe {
+        bucket,
+        folder,
+        is_delete_denied,
+        is_multipart_abort_denied: AtomicBool::new(false),
+    };
     let found = run.detect_capabilities().await;
     let swept = run.delete_test_objects().await;
     let found = found?;
@@ -153,12 +161,12 @@ async fn test_with_etag_form(
 struct S3CapabilityProbe<'a> {
     bucket: &'a Bucket,
     folder: String,
-    delete_denied: bool,
-    abort_denied: AtomicBool,
+    is_delete_denied: bool,
+    is_multipart_abort_denied: AtomicBool,
 }
 
 /// Whether the credentials lack the right for the request.
-fn is_denied(reply: Result<(), S3Error>) -> Result<bool, S3Error> {
+fn was_request_access_denied(reply: Result<(), S3Error>) -> Result<bool, S3Error> {
     match reply {
         Err(e) if e.kind == ErrorKind::Denied => Ok(true),
         reply => reply.map(|()| false),
@@ -166,13 +174,13 @@ fn is_denied(reply: Result<(), S3Error>) -> Result<bool, S3Error> {
 }
 
 /// An etag that no test object has.
-fn etag_of_no_object() -> Etag {
+fn mismatching_etag() -> Etag {
     Etag::new("00000000000000000000000000000000")
 }
 
 /// Whether the server refused a test request because of its condition. Errors that are unrelated to
 /// the condition are returned.
-fn was_request_refused<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
+fn was_precondition_enforced<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
     match reply {
         Ok(_) => Ok(false),
         Err(e) => match e.kind {
@@ -231,7 +239,7 @@ impl S3CapabilityProbe<'_> {
         let etag = self.put_test_object(name).await?;
         let (key, none) = (self.key(name), Metadata::new());
         let other = Bytes::from_static(b"another body");
-        let is_refused = was_request_refused(
+        let is_refused = was_precondition_enforced(
             self.bucket.put(&key, other.clone(), &none, &false_precondition).await,
         )?;
         if !is_refused || !self.still_has_etag(name, &etag).await? {
@@ -261,8 +269,8 @@ impl S3CapabilityProbe<'_> {
         upload: &UploadId,
         parts: &[Part],
     ) -> Result<(), S3Error> {
-        if is_denied(self.bucket.abort_multipart(key, upload).await)? {
-            self.abort_denied.store(true, Ordering::Relaxed);
+        if was_request_access_denied(self.bucket.abort_multipart(key, upload).await)? {
+            self.is_multipart_abort_denied.store(true, Ordering::Relaxed);
             was_request_accepted(
                 self.bucket.complete_multipart(key, upload, parts, &WritePrecondition::None).await,
             )?;
@@ -281,7 +289,7 @@ impl S3CapabilityProbe<'_> {
         let (upload, parts) = self.start_upload(name).await?;
         let reply =
             self.bucket.complete_multipart(&key, &upload, &parts, &false_precondition).await;
-        let is_refused = was_request_refused(reply)?;
+        let is_refused = was_precondition_enforced(reply)?;
         let mut honoured = is_refused && self.still_has_etag(name, &etag).await?;
         if is_refused {
             self.abort_or_complete_upload(&key, &upload, &parts).await?;
@@ -304,9 +312,9 @@ impl S3CapabilityProbe<'_> {
 
     async fn supports_copy_source_if_match(&self) -> Result<bool, S3Error> {
         let (from, to) = (self.key("copy-source"), self.key("copied"));
-        was_request_refused(
+        was_precondition_enforced(
             self.bucket
-                .copy(&from, Some(&etag_of_no_object()), &to, None, &WritePrecondition::None)
+                .copy(&from, Some(&mismatching_etag()), &to, None, &WritePrecondition::None)
                 .await,
         )
     }
@@ -320,7 +328,7 @@ impl S3CapabilityProbe<'_> {
         let etag = self.put_test_object(name).await?;
         let (from, to) = (self.key("copy-source"), self.key(name));
         let reply = self.bucket.copy(&from, Some(source), &to, None, &false_precondition).await;
-        Ok(was_request_refused(reply)? && self.still_has_etag(name, &etag).await?)
+        Ok(was_precondition_enforced(reply)? && self.still_has_etag(name, &etag).await?)
     }
 
     /// Runs all tests of the S3 server concurrently. Each test has its own keys, except for the
@@ -335,11 +343,13 @@ impl S3CapabilityProbe<'_> {
             )),
             Box::pin(self.supports_conditional_put(
                 "put-match",
-                WritePrecondition::IfMatch(etag_of_no_object()),
+                WritePrecondition::IfMatch(mismatching_etag()),
                 true,
             )),
             Box::pin(self.supports_get_if_match()),
-            Box::pin(async { Ok(!self.delete_denied && self.supports_delete_if_match().await?) }),
+            Box::pin(async {
+                Ok(!self.is_delete_denied && self.supports_delete_if_match().await?)
+            }),
             Box::pin(self.supports_conditional_complete(
                 "complete-absent",
                 WritePrecondition::IfAbsent,
@@ -347,7 +357,7 @@ impl S3CapabilityProbe<'_> {
             )),
             Box::pin(self.supports_conditional_complete(
                 "complete-match",
-                WritePrecondition::IfMatch(etag_of_no_object()),
+                WritePrecondition::IfMatch(mismatching_etag()),
                 true,
             )),
             Box::pin(self.supports_copy_source_if_match()),
@@ -359,13 +369,13 @@ impl S3CapabilityProbe<'_> {
             Box::pin(self.supports_conditional_copy(
                 "copy-match",
                 source,
-                WritePrecondition::IfMatch(etag_of_no_object()),
+                WritePrecondition::IfMatch(mismatching_etag()),
             )),
             Box::pin(self.supports_part_copy()),
             Box::pin(self.supports_part_copy_if_match(source)),
             Box::pin(self.supports_short_lived_signatures()),
             Box::pin(async { self.bucket.are_tags_denied(&self.key("copy-source")).await }),
-            Box::pin(self.has_dir_markers_without_metadata()),
+            Box::pin(self.server_drops_dir_marker_metadata()),
         ];
         // Each test runs to its end even if another fails, so that no test leaves a multipart
         // upload behind.
@@ -392,15 +402,15 @@ impl S3CapabilityProbe<'_> {
             copy_if_match,
             part_copy,
             part_copy_if_match,
-            delete_denied: self.delete_denied,
-            abort_denied: self.abort_denied.load(Ordering::Relaxed),
+            delete_denied: self.is_delete_denied,
+            abort_denied: self.is_multipart_abort_denied.load(Ordering::Relaxed),
         })
     }
 
     async fn supports_get_if_match(&self) -> Result<bool, S3Error> {
         let etag = self.put_test_object("get").await?;
         let key = self.key("get");
-        let bad = self.bucket.get(&key, Some(&etag_of_no_object()), None).await;
+        let bad = self.bucket.get(&key, Some(&mismatching_etag()), None).await;
         if bad.as_ref().is_err_and(|e| e.kind == ErrorKind::Integrity) {
             // The GET had a wrong etag in If-Match, yet the server sent the object. So the server
             // ignores If-Match. The `Integrity` error comes from this client, which has noticed
@@ -408,14 +418,14 @@ impl S3CapabilityProbe<'_> {
             return Ok(false);
         }
         let good = self.bucket.get(&key, Some(&etag), None).await.map(drop);
-        Ok(was_request_refused(bad.map(drop))? && was_request_accepted(good)?)
+        Ok(was_precondition_enforced(bad.map(drop))? && was_request_accepted(good)?)
     }
 
     async fn supports_delete_if_match(&self) -> Result<bool, S3Error> {
         let etag = self.put_test_object("delete").await?;
         let key = self.key("delete");
         let is_refused =
-            was_request_refused(self.bucket.delete(&key, Some(&etag_of_no_object())).await)?;
+            was_precondition_enforced(self.bucket.delete(&key, Some(&mismatching_etag())).await)?;
         if !is_refused || !self.still_has_etag("delete", &etag).await? {
             return Ok(false);
         }
@@ -457,8 +467,9 @@ impl S3CapabilityProbe<'_> {
     }
 
     async fn supports_part_copy_if_match(&self, source: &Etag) -> Result<bool, S3Error> {
-        Ok(was_request_refused(self.copy_part("parts-match", Some(&etag_of_no_object())).await?)?
-            && was_request_accepted(self.copy_part("parts-match", Some(source)).await?)?)
+        Ok(was_precondition_enforced(
+            self.copy_part("parts-match", Some(&mismatching_etag())).await?,
+        )? && was_request_accepted(self.copy_part("parts-match", Some(source)).await?)?)
     }
 
     async fn supports_short_lived_signatures(&self) -> Result<bool, S3Error> {
@@ -466,8 +477,10 @@ impl S3CapabilityProbe<'_> {
         let copy = |by: Bucket| async move {
             by.copy(from, None, to, None, &WritePrecondition::None).await
         };
-        let Some((short_lived, expired)) =
-            self.bucket.with_short_lived_signatures().zip(self.bucket.with_expired_signatures())
+        let Some((short_lived, expired)) = self
+            .bucket
+            .with_short_lived_signatures()
+            .zip(self.bucket.with_expired_signature_for_probe())
         else {
             return Ok(false);
         };
@@ -490,7 +503,7 @@ impl S3CapabilityProbe<'_> {
         Ok(is_refused && works)
     }
 
-    async fn has_dir_markers_without_metadata(&self) -> Result<bool, S3Error> {
+    async fn server_drops_dir_marker_metadata(&self) -> Result<bool, S3Error> {
         let (key, name) = (self.key("marker/"), "probe");
         let metadata = Metadata::from([(name.to_owned(), "kept".to_owned())]);
         // A server that refuses directory markers can still store files, so the refusal doesn't
@@ -501,7 +514,7 @@ impl S3CapabilityProbe<'_> {
             return Ok(false);
         }
         let found = self.bucket.head(&key).await;
-        if !self.delete_denied {
+        if !self.is_delete_denied {
             self.bucket.delete(&key, None).await?;
         }
         match found {
@@ -527,7 +540,7 @@ impl S3CapabilityProbe<'_> {
             "parts-match",
             "brief",
         ];
-        let keys = names.into_iter().filter(|_| !self.delete_denied).map(|name| self.key(name));
+        let keys = names.into_iter().filter(|_| !self.is_delete_denied).map(|name| self.key(name));
         let deletes = keys.map(|key| async move { self.bucket.delete(&key, None).await });
         try_join_all(Vec::from_iter(deletes)).await?;
         Ok(())

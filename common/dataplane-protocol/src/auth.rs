@@ -34,7 +34,7 @@ impl std::fmt::Debug for ClusterKey {
 /// A key file that is not 64 hexadecimal digits.
 #[derive(Debug, thiserror::Error)]
 #[error("a cluster key is 64 hexadecimal digits")]
-pub struct BadKey;
+pub struct InvalidClusterKeyHex;
 
 impl ClusterKey {
     /// Builds a cluster key from its 32 bytes.
@@ -43,9 +43,9 @@ impl ClusterKey {
         Self { bytes, keyed_hmac }
     }
     /// Parses the content of a key file (64 hexadecimal digits, surrounding white space ignored).
-    pub fn from_hex(text: &str) -> Result<Self, BadKey> {
+    pub fn from_hex(text: &str) -> Result<Self, InvalidClusterKeyHex> {
         let mut key = [0u8; 32];
-        hex::decode_to_slice(text.trim(), &mut key).map_err(|_| BadKey)?;
+        hex::decode_to_slice(text.trim(), &mut key).map_err(|_| InvalidClusterKeyHex)?;
         Ok(Self::new(key))
     }
     /// Formats the key as 64 hexadecimal digits: the content of a key file.
@@ -54,7 +54,7 @@ impl ClusterKey {
     }
 
     /// Derives the cluster id from the key. Used when no id is configured.
-    pub fn cluster(&self) -> ClusterId {
+    pub fn derive_cluster_id(&self) -> ClusterId {
         let mac = self.sign(&[b"ebb-cluster"]);
         ClusterId(mac.into_iter().take(16).fold(0, |id, byte| id << 8 | u128::from(byte)))
     }
@@ -103,7 +103,7 @@ pub enum CallerRole {
     /// The controller, or an operator's tool. It may ask a data node for its statistics.
     Controller,
     /// A core of a data node that calls a core of another node. The caller identifies itself in
-    /// [`PeerHello`].
+    /// [`CoreToCoreHello`].
     Node,
 }
 
@@ -111,7 +111,7 @@ pub enum CallerRole {
 /// and another node may listen on the port by now. That node's replies must not be mistaken for
 /// those of the intended node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct PeerHello {
+pub struct CoreToCoreHello {
     /// The data node, and the core (thread) on that node, that opens the connection.
     pub caller_core: CoreRef,
     /// The random id of the calling node's on-device store. A wiped disk gets a new id.
@@ -151,24 +151,24 @@ impl AuthProof {
 /// The client sessions that were opened with a user's token and have not ended. Data nodes get this
 /// list with their heartbeats, and stop serving the token sessions that have ended (R118).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct LiveSessions {
+pub struct LiveTokenSessions {
     /// A version number by which an outdated copy of this list is detected. It changes whenever a
     /// token-authenticated session ends, or the user table changes.
     pub list_version: u64,
     /// The highest session number that had been assigned when this list was made. Session numbers
     /// count up. A session with a higher number is newer than the list, so it may be alive although
-    /// `live` lacks it.
-    pub newest_session_number: u64,
+    /// `live_session_ids` lacks it.
+    pub highest_issued_session_number: u64,
     /// The token-authenticated sessions that the metadata plane has not ended, sorted by id.
-    pub live: Vec<SessionId>,
+    pub live_session_ids: Vec<SessionId>,
 }
 
-impl LiveSessions {
+impl LiveTokenSessions {
     /// Whether `session` was opened with a token and is known to have ended.
     pub fn has_ended(&self, session: SessionId) -> bool {
         session.is_token_authenticated()
-            && session.number() <= self.newest_session_number
-            && self.live.binary_search(&session).is_err()
+            && session.number() <= self.highest_issued_session_number
+            && self.live_session_ids.binary_search(&session).is_err()
     }
 }
 
@@ -215,11 +215,11 @@ pub struct HelloRequest {
     /// The called core keeps only one connection for each pair of calling core and
     /// `connection_index`. When a second connection authenticates, the called core closes the first
     /// before accepting a request.
-    pub peer: Option<PeerHello>,
+    pub core_to_core_hello: Option<CoreToCoreHello>,
     /// If set, the caller proposes to continue without TLS. The value has the connection's two
     /// addresses as the caller sees them. The server compares them with its own view, to detect a
     /// proxy in between.
-    pub addresses_for_skipping_tls: Option<ConnectionAddresses>,
+    pub plaintext_proposal_addresses: Option<ConnectionAddresses>,
 }
 
 impl HelloRequest {
@@ -246,7 +246,7 @@ impl HelloRequest {
     /// (R112). It never agrees if the two sides see different addresses, because a proxy or a
     /// tunnel is then in between.
     pub fn can_skip_tls(&self, seen_by_node: &ConnectionAddresses, encrypt: bool) -> bool {
-        let Some(seen_by_caller) = &self.addresses_for_skipping_tls else { return false };
+        let Some(seen_by_caller) = &self.plaintext_proposal_addresses else { return false };
         let is_for_data = matches!(self.caller_role, CallerRole::Client | CallerRole::Node);
         let is_direct = (seen_by_node.caller, seen_by_node.server)
             == (seen_by_caller.caller, seen_by_caller.server);
@@ -286,7 +286,7 @@ mod tests {
             AuthProof::Pass(UserId(1), mac(key.derive_data_node_credential(session, UserId(1)))),
         ] {
             let (cluster, caller_role, node) = (ClusterId(0), CallerRole::Client, NodeId(0));
-            let (peer, addresses_for_skipping_tls) = (None, None);
+            let (core_to_core_hello, plaintext_proposal_addresses) = (None, None);
             let hello = HelloRequest {
                 auth_proof,
                 cluster,
@@ -294,8 +294,8 @@ mod tests {
                 session,
                 node,
                 connection_index: 0,
-                peer,
-                addresses_for_skipping_tls,
+                core_to_core_hello,
+                plaintext_proposal_addresses,
             };
             assert!(hello.is_authenticated(&key, &[1; 32]));
             assert!(!hello.is_authenticated(&ClusterKey::new([8; 32]), &[1; 32]));
@@ -327,7 +327,7 @@ mod tests {
         // The answers of a node that encrypts, and of one with `encrypt = false`.
         let answers =
             |caller_role, there: Option<&ConnectionAddresses>, here: &ConnectionAddresses| {
-                let (session, node, addresses_for_skipping_tls) =
+                let (session, node, plaintext_proposal_addresses) =
                     (SessionId(1), NodeId(0), there.cloned());
                 let (auth_proof, cluster) = (AuthProof::Key([0; 32]), ClusterId(0));
                 let hello = HelloRequest {
@@ -337,8 +337,8 @@ mod tests {
                     session,
                     node,
                     connection_index: 0,
-                    peer: None,
-                    addresses_for_skipping_tls,
+                    core_to_core_hello: None,
+                    plaintext_proposal_addresses,
                 };
                 [true, false].map(|encrypt| hello.can_skip_tls(here, encrypt))
             };

@@ -10,7 +10,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Bytes that are not a valid archive of the expected type.
 #[derive(Debug, thiserror::Error)]
 #[error("malformed {expected_type_name}: {reason}")]
-pub struct Malformed {
+pub struct DecodeError {
     /// The type that was expected.
     pub expected_type_name: &'static str,
     /// The error message from rkyv's validation of the bytes.
@@ -32,7 +32,7 @@ where
 }
 
 /// Validates and deserialises a value; `bytes` may be unaligned.
-pub fn decode<T>(bytes: &[u8]) -> Result<T, Malformed>
+pub fn decode<T>(bytes: &[u8]) -> Result<T, DecodeError>
 where
     T: Archive,
     T::Archived:
@@ -46,7 +46,7 @@ where
         aligned.extend_from_slice(bytes);
         rkyv::from_bytes::<T, Rancor>(&aligned)
     };
-    decoded.map_err(|e| Malformed {
+    decoded.map_err(|e| DecodeError {
         expected_type_name: std::any::type_name::<T>().rsplit("::").next().unwrap_or("value"),
         reason: e.to_string(),
     })

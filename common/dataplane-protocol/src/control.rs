@@ -17,7 +17,7 @@ pub const USAGE_SCAN_FILES_MAX: usize = 4_096;
 /// The limit for writes to jobs' temporary files, in thousandths of the space that a core allows
 /// for dirty data ([`CoreStats::pressure_permille`]). Above this level, those writes wait. The rest
 /// of the space thus stays free for ordinary files, even while S3 is unavailable (R90).
-pub const JOB_WRITE_SPACE_PRESSURE_MAX: u16 = 900;
+pub const JOB_SPACE_PRESSURE_PERMILLE_MAX: u16 = 900;
 
 /// Maximum number of write deduplication entries in one message, when a placement group moves to
 /// another core.
@@ -37,7 +37,7 @@ pub enum ControlRequest {
     /// group's primary. It decides by a cluster map of at least the given version.
     ///
     /// A repeated request returns the same pinned ranges. Reply [`ControlReply::Sealed`].
-    Seal(MapVersion, Vec<InodeSealRequest>),
+    Seal(MapVersion, Vec<WriteGenerationSealRequest>),
     /// Uploads whole files to S3, each with a single PUT. Each file has at most 16 MiB. Files are
     /// spread over placement groups in stripes of that size, so the receiver has all of the file's
     /// data. Reply [`ControlReply::Stored`], with one result per file.
@@ -143,7 +143,7 @@ pub enum ControlRequest {
 /// the flush will upload, so that later writes go into the next flush. Part of
 /// [`ControlRequest::Seal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct InodeSealRequest {
+pub struct WriteGenerationSealRequest {
     /// The file that is about to be flushed to S3.
     pub inode: InodeId,
     /// The write generation to flush. Each write carries such a per-file number, and the flush
@@ -158,7 +158,7 @@ pub struct InodeSealRequest {
 /// A data node core's reply to the start of a file's flush: which unflushed data of the file the
 /// core has, and now keeps unchanged for the upload.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct InodeSealReply {
+pub struct WriteGenerationSealReply {
     /// The file that is being flushed, as named in the request.
     pub inode: InodeId,
     /// The request's `generation_to_seal`. The flush uploads the file's writes up to this write
@@ -198,9 +198,9 @@ pub struct PutObject {
     pub sealed_generation: Generation,
     /// A signed access grant for reading the file. It names the file's existing S3 object, which
     /// has the bytes that were not rewritten since the last flush.
-    pub grant: SignedGrant,
+    pub read_access_grant: SignedGrant,
     /// The S3 key to write.
-    pub key: String,
+    pub s3_key: String,
     /// The size of the file, and so of the new object, in bytes. At most 16 MiB ([`STRIPE_BYTES`]).
     pub size: u64,
     /// The S3 metadata of the new object. It includes the request nonce, a random number by which
@@ -220,9 +220,9 @@ pub struct UploadPart {
     pub sealed_generation: Generation,
     /// A signed access grant for reading the file. It names the file's existing S3 object, which
     /// has the bytes that were not rewritten since the last flush.
-    pub grant: SignedGrant,
+    pub read_access_grant: SignedGrant,
     /// The S3 key of the object that the multipart upload creates.
-    pub key: String,
+    pub s3_key: String,
     /// S3's upload id.
     pub upload_id: String,
     /// S3's part number: the stripe's index plus one.
@@ -230,7 +230,7 @@ pub struct UploadPart {
     /// The index of the 16 MiB stripe of the file that this part consists of.
     pub stripe: StripeIndex,
     /// Length of the part in bytes: 16 MiB, or less for the file's last part.
-    pub length: u32,
+    pub part_bytes: u32,
 }
 
 /// The result of one S3 mutation.
@@ -264,14 +264,14 @@ pub enum S3UploadOutcome {
 }
 
 /// Tells a data node core that a file's flush is complete. S3 now has all writes up to
-/// `flushed_generation`, so the core may treat them as clean.
+/// `flushed_write_generation`, so the core may treat them as clean.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FlushCommitNotification {
     /// The inode.
     pub inode: InodeId,
     /// Identifies the completed flush. Each write to the file carries a write generation, and S3
     /// now has all writes up to this one.
-    pub flushed_generation: Generation,
+    pub flushed_write_generation: Generation,
     /// The content id of the new S3 object: a number that names this version of the file's bytes.
     /// The data node labels clean data with this id, to tell it from cached data of other versions.
     pub new_content_id: ContentId,
@@ -316,7 +316,7 @@ pub struct PgDirtyState {
     /// Bytes of dirty data.
     pub dirty_bytes: u64,
     /// Number of inodes with blocks that are pinned for a flush.
-    pub flush_pinned_inode_count: u64,
+    pub inodes_pinned_for_flush_count: u64,
     /// Inodes with dirty data, at most [`INODES_PER_REQUEST_MAX`] of them.
     pub dirty_inodes: Vec<InodeId>,
     /// Whether the placement group is frozen, and so refuses writes.
@@ -441,7 +441,7 @@ pub enum ControlReply {
     /// The core has not carried out the control request. The string says why.
     Refused(String),
     /// Reply to `Seal`.
-    Sealed(Vec<InodeSealReply>),
+    Sealed(Vec<WriteGenerationSealReply>),
     /// Reply to `PutObjects`, in order.
     Stored(Vec<S3UploadOutcome>),
     /// Reply to `UploadPart`.
@@ -475,7 +475,7 @@ pub struct UsageScanCursor {
     ///
     /// The caller starts a scan with a random value, and each reply has the value for the next
     /// page.
-    pub sampling_phase_bytes: u64,
+    pub small_file_sample_offset_bytes: u64,
 }
 
 /// The space that a file takes on a data node core. A core with many files reports only a sample of
@@ -486,7 +486,7 @@ pub struct FileUsage {
     /// The file whose space this entry reports.
     pub inode: InodeId,
     /// Bytes of the file's blocks on this core.
-    pub bytes: u64,
+    pub stored_bytes: u64,
     /// Bytes of the file's blocks on this core that S3 doesn't have yet.
     pub dirty_bytes: u64,
 }

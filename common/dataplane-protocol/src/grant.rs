@@ -5,7 +5,7 @@
 //! S3 keys, lengths and permissions only from a grant, never from a client's unsigned request.
 
 use crate::auth::{ClusterKey, MAC_BYTES};
-use crate::codec::{self, Malformed};
+use crate::codec::{self, DecodeError};
 use crate::ids::*;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -54,14 +54,14 @@ impl std::fmt::Debug for InlineData {
 }
 
 /// A truncate that the data nodes have yet to apply. It removes the bytes from `new_size_bytes` on,
-/// but only those that were written before the truncate. `last_affected_generation` tells the
-/// earlier writes from the later ones.
+/// but only those that were written before the truncate. `last_truncated_write_generation` tells
+/// the earlier writes from the later ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
 pub struct PendingTruncate {
     /// Each write carries a per-file number, its write generation, which rises with each truncate
     /// or flush. Writes up to this generation came before the truncate, and are cut. Writes of
     /// higher generations are kept.
-    pub last_affected_generation: Generation,
+    pub last_truncated_write_generation: Generation,
     /// The file's size after the truncate, in bytes.
     pub new_size_bytes: u64,
 }
@@ -128,7 +128,7 @@ impl FileLayout {
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Archive, Serialize, Deserialize,
 )]
-pub enum GrantMode {
+pub enum AccessGrantMode {
     /// The client may read the file, but not write it.
     Read,
     /// The client may read and write the file. Each write must carry
@@ -144,7 +144,7 @@ pub struct FileAccessGrant {
     /// The file to which this grant gives access.
     pub inode: InodeId,
     /// Whether the client may only read the file, or also write it.
-    pub mode: GrantMode,
+    pub mode: AccessGrantMode,
     /// The file's current write generation (the number of the flush that a write belongs to).
     /// Writes under this grant carry that number. Reads are not limited by it: they may return
     /// dirty data of any generation.
@@ -190,7 +190,7 @@ pub struct GrantVersion {
     pub min_map_version: MapVersion,
     /// The access that the client is permitted: read only, or read and write
     /// ([`FileAccessGrant::mode`]).
-    pub mode: GrantMode,
+    pub mode: AccessGrantMode,
 }
 
 impl FileAccessGrant {
@@ -233,7 +233,7 @@ pub enum BadGrant {
     /// The grant has a valid signature but can't be decoded, because a program of another version
     /// made it.
     #[error(transparent)]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] DecodeError),
 }
 
 impl SignedGrant {
@@ -253,7 +253,7 @@ impl SignedGrant {
     }
     /// Decodes the grant without checking the MAC. Clients use this, because they trust the
     /// metadata server that sent the grant.
-    pub fn decode_unverified(&self) -> Result<FileAccessGrant, Malformed> {
+    pub fn decode_unverified(&self) -> Result<FileAccessGrant, DecodeError> {
         codec::decode(&self.encoded_grant)
     }
 }
@@ -268,7 +268,7 @@ mod tests {
         let grant = FileAccessGrant {
             cluster: ClusterId(5),
             inode: InodeId(9),
-            mode: GrantMode::Write,
+            mode: AccessGrantMode::Write,
             write_generation: Generation(3),
             session: SessionId(4),
             layout: FileLayout::default(),

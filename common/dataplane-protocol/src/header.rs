@@ -43,7 +43,7 @@ pub const FLAG_RANDOM_READ: u16 = 4;
 pub const FLAG_PREFETCH: u16 = 8;
 /// Flag of a write: the file is one of a job's temporary files. Such a write must not use the part
 /// of the data node's space that is reserved for ordinary files (R90).
-pub const FLAG_WRITE_TO_JOB_FILE: u16 = 16;
+pub const FLAG_JOB_TEMP_FILE_WRITE: u16 = 16;
 /// Flag of a read's reply: the node's cache lacked some of the data. Only for statistics.
 pub const FLAG_CACHE_MISS: u16 = 32;
 /// The kind of request. A reply carries the opcode of its request.
@@ -159,7 +159,7 @@ pub struct Header {
     /// Bits for optional protocol features that this frame uses. Always 0 in this version.
     pub features: u32,
     /// The file that a read or write is for. A metadata server's reply uses this field for
-    /// [`Self::membership_log_index`] instead.
+    /// [`Self::raft_membership_index`] instead.
     pub inode: InodeId,
     /// The index of the file's 4 MiB chunk that a read or write is for.
     pub chunk: ChunkIndex,
@@ -213,14 +213,14 @@ impl Header {
     /// Returns this reply header with `index` in the inode field, which metadata servers don't
     /// otherwise use. `index` is the Raft log index of the last membership change that the replying
     /// server knows.
-    pub const fn with_membership_log_index(mut self, index: u64) -> Self {
+    pub const fn with_raft_membership_index(mut self, index: u64) -> Self {
         self.inode = InodeId(index);
         self
     }
 
     /// Returns the Raft log index of the last membership change that the replying metadata server
     /// knows; 0: not set.
-    pub const fn membership_log_index(&self) -> u64 {
+    pub const fn raft_membership_index(&self) -> u64 {
         self.inode.0
     }
 

@@ -11,11 +11,13 @@ use crate::auth::{
 };
 use crate::codec;
 use crate::control::{
-    ControlReply, ControlRequest, CoreStats, DedupEntry, FlushCommitNotification, InodeSealRequest,
+    ControlReply, ControlRequest, CoreStats, DedupEntry, FlushCommitNotification,
+    WriteGenerationSealRequest,
 };
 use crate::data::{DataRequestContext, WriteReply, decode_checksums, encode_checksums};
 use crate::grant::{
-    BackingObject, ByteRange, FileAccessGrant, FileLayout, GrantMode, PendingTruncate, SignedGrant,
+    AccessGrantMode, BackingObject, ByteRange, FileAccessGrant, FileLayout, PendingTruncate,
+    SignedGrant,
 };
 use crate::header::{HEADER_BYTES, Header, Opcode};
 use crate::ids::*;
@@ -229,7 +231,7 @@ pub fn grant(bytes: &[u8]) {
 
 /// Checks the messages of the handshake.
 pub fn auth(bytes: &[u8]) {
-    archive::<crate::auth::LiveSessions>(bytes);
+    archive::<crate::auth::LiveTokenSessions>(bytes);
     archive::<HelloRequest>(bytes);
     archive::<HelloReply>(bytes);
     if let Ok(hello) = codec::decode::<HelloRequest>(bytes) {
@@ -251,7 +253,7 @@ fn some_grant() -> FileAccessGrant {
         truncated_to_bytes: 8000,
     };
     let truncate =
-        PendingTruncate { last_affected_generation: Generation(2), new_size_bytes: 4096 };
+        PendingTruncate { last_truncated_write_generation: Generation(2), new_size_bytes: 4096 };
     let layout = FileLayout {
         backing_object: Some(backing),
         truncates: vec![truncate],
@@ -260,7 +262,7 @@ fn some_grant() -> FileAccessGrant {
     FileAccessGrant {
         cluster: ClusterId(5),
         inode: InodeId(9),
-        mode: GrantMode::Write,
+        mode: AccessGrantMode::Write,
         write_generation: Generation(3),
         session: SessionId(4),
         layout,
@@ -306,7 +308,7 @@ fn controls() -> Vec<Vec<u8>> {
     };
     let done = FlushCommitNotification {
         inode,
-        flushed_generation: write_generation,
+        flushed_write_generation: write_generation,
         new_content_id: ContentId(3),
         old_content_id: ContentId(2),
         new_object_valid_bytes: 10,
@@ -317,7 +319,7 @@ fn controls() -> Vec<Vec<u8>> {
     let calls = [
         ControlRequest::Seal(
             MapVersion(1),
-            vec![InodeSealRequest {
+            vec![WriteGenerationSealRequest {
                 inode,
                 generation_to_seal: write_generation,
                 write_offset_limit: 9,
@@ -354,7 +356,7 @@ fn controls() -> Vec<Vec<u8>> {
         }],
     };
     let mut all: Vec<_> = calls.iter().map(codec::encode).collect();
-    let op = ReplicationOp::Stage { inode, chunk: ChunkIndex(1), crcs: vec![1, 2, 3] };
+    let op = ReplicationOp::Stage { inode, chunk: ChunkIndex(1), block_crcs: vec![1, 2, 3] };
     let (pg, epoch, map_version) = (PgId(1), PgEpoch(2), MapVersion(3));
     let shipped =
         ReplicationMessage { pg, epoch, map_version, stream_id: 4, position_in_stream: 5, op };
@@ -377,8 +379,8 @@ fn handshakes() -> Vec<Vec<u8>> {
         session: SessionId(2),
         node: NodeId(3),
         connection_index: 1,
-        peer: None,
-        addresses_for_skipping_tls: None,
+        core_to_core_hello: None,
+        plaintext_proposal_addresses: None,
     };
     vec![
         codec::encode(&hello),
@@ -387,7 +389,11 @@ fn handshakes() -> Vec<Vec<u8>> {
             ..hello.clone()
         }),
         codec::encode(&HelloRequest {
-            addresses_for_skipping_tls: Some(ConnectionAddresses::new(at, at, Some("net".into()))),
+            plaintext_proposal_addresses: Some(ConnectionAddresses::new(
+                at,
+                at,
+                Some("net".into()),
+            )),
             ..hello
         }),
         codec::encode(&HelloReply { cluster: ClusterId(5), skips_tls: true }),

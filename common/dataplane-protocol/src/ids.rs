@@ -185,17 +185,17 @@ impl InodeId {
     /// time that a new cluster takes over the bucket, as after `ebb down`.
     pub const CLUSTER_INCARNATION_BITS: u32 = 16;
     /// Number of high bits of an inode id that name the file's pool of placement groups (4 bits)
-    /// and its metadata shard (8 bits). See [`Self::pool_and_shard`].
-    const POOL_AND_SHARD_BITS: u32 = 12;
+    /// and its metadata shard (8 bits). See [`Self::pg_pool_and_shard_bits`].
+    const PG_POOL_AND_SHARD_BITS: u32 = 12;
     /// Number of low bits of `st_ino` that hold fixed-width fields ([`Self::to_st_ino`]):
     ///
-    /// - 12 bits are [`Self::pool_and_shard`];
+    /// - 12 bits are [`Self::pg_pool_and_shard_bits`];
     /// - 4 bits give the width of the variable-width field above them, which holds
     ///   [`Self::cluster_incarnation`].
-    const ST_INO_LOW_FIELDS_BITS: u32 = Self::POOL_AND_SHARD_BITS + 4;
+    const ST_INO_FIXED_FIELDS_BITS: u32 = Self::PG_POOL_AND_SHARD_BITS + 4;
 
-    /// Builds an inode id from its fields. Only the low 12 bits of `pool_and_shard` are used.
-    /// Panics unless `counter` fits into 36 bits.
+    /// Builds an inode id from its fields. Only the low 12 bits of `pg_pool_and_shard_bits` are
+    /// used. Panics unless `counter` fits into 36 bits.
     pub const fn new(pool_and_shard: u16, incarnation: Incarnation, counter: u64) -> Self {
         assert!(counter < 1 << Self::INODE_COUNTER_BITS, "inode counter exhausted");
         Self(
@@ -208,13 +208,13 @@ impl InodeId {
 
     /// Returns the upper 12 bits of the inode id. They name the pool of placement groups for the
     /// file's data, and the metadata shard in which the inode was created.
-    pub const fn pool_and_shard(self) -> u16 {
+    pub const fn pg_pool_and_shard_bits(self) -> u16 {
         (self.0 >> (Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BITS)) as u16
     }
-    /// Returns this inode id with its upper 12 bits replaced by `pool_and_shard`. Those bits name
-    /// the pool of placement groups and the metadata shard.
+    /// Returns this inode id with its upper 12 bits replaced by `pg_pool_and_shard_bits`. Those
+    /// bits name the pool of placement groups and the metadata shard.
     #[must_use]
-    pub const fn with_pool_and_shard(self, pool_and_shard: u16) -> Self {
+    pub const fn with_pg_pool_and_shard_bits(self, pool_and_shard: u16) -> Self {
         let shift = Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BITS;
         Self((pool_and_shard as u64 & 0xfff) << shift | self.0 & ((1 << shift) - 1))
     }
@@ -222,7 +222,7 @@ impl InodeId {
     /// top four bits of the inode id. Only valid if the cluster has several pools
     /// ([`PgCount::has_multiple_pg_pools`]).
     pub const fn pg_pool_index(self) -> u16 {
-        self.pool_and_shard() >> 8
+        self.pg_pool_and_shard_bits() >> 8
     }
     /// Returns the cluster incarnation in which the inode was created. That number rises each time
     /// that a cluster is started on the bucket. 0 for the root directory.
@@ -235,9 +235,9 @@ impl InodeId {
     ///
     /// `st_ino` also contains `incarnation`, the count of the cluster's starts. So a high
     /// `incarnation` leaves fewer bits for the serial number.
-    pub const fn inode_counter_limit(incarnation: Incarnation) -> u64 {
+    pub const fn counter_limit_to_fit_st_ino(incarnation: Incarnation) -> u64 {
         let free_bits =
-            u64::BITS - Self::ST_INO_LOW_FIELDS_BITS - significant_bits(incarnation.0 as u64);
+            u64::BITS - Self::ST_INO_FIXED_FIELDS_BITS - significant_bits(incarnation.0 as u64);
         1 << if free_bits < Self::INODE_COUNTER_BITS { free_bits } else { Self::INODE_COUNTER_BITS }
     }
 
@@ -260,7 +260,7 @@ impl InodeId {
         let counter = self.0 & ((1 << Self::INODE_COUNTER_BITS) - 1);
         let bits = significant_bits(self.cluster_incarnation());
         let upper = (counter << bits | self.cluster_incarnation()) << 4 | (bits - 1) as u64;
-        upper << Self::POOL_AND_SHARD_BITS | self.pool_and_shard() as u64
+        upper << Self::PG_POOL_AND_SHARD_BITS | self.pg_pool_and_shard_bits() as u64
     }
 
     /// Returns the other numbers, besides [`Self::to_st_ino`], that [`Self::from_st_ino`] decodes
@@ -269,17 +269,17 @@ impl InodeId {
     /// They exist because the encoding has a field of variable width. Each of them stores that
     /// field in more bits than needed, or sets unused high bits. The result is empty for the root
     /// directory.
-    pub fn st_ino_aliases(self) -> impl Iterator<Item = u64> {
+    pub fn noncanonical_st_ino_encodings(self) -> impl Iterator<Item = u64> {
         let counter = self.0 & ((1 << Self::INODE_COUNTER_BITS) - 1);
         let lengths = significant_bits(self.cluster_incarnation())..=Self::CLUSTER_INCARNATION_BITS;
         let numbers = lengths.flat_map(move |bits| {
-            let spare = (u64::BITS - Self::ST_INO_LOW_FIELDS_BITS - Self::INODE_COUNTER_BITS)
+            let spare = (u64::BITS - Self::ST_INO_FIXED_FIELDS_BITS - Self::INODE_COUNTER_BITS)
                 .saturating_sub(bits);
             (0..1 << spare).map(move |above: u64| {
                 let upper = (above << Self::INODE_COUNTER_BITS | counter) << bits
                     | self.cluster_incarnation();
-                (upper << 4 | u64::from(bits - 1)) << Self::POOL_AND_SHARD_BITS
-                    | u64::from(self.pool_and_shard())
+                (upper << 4 | u64::from(bits - 1)) << Self::PG_POOL_AND_SHARD_BITS
+                    | u64::from(self.pg_pool_and_shard_bits())
             })
         });
         numbers.filter(move |n| {
@@ -293,11 +293,11 @@ impl InodeId {
         if number == Self::ROOT.0 {
             return Self::ROOT;
         }
-        let bits = (number >> Self::POOL_AND_SHARD_BITS & 0xf) as u32 + 1;
-        let upper = number >> Self::ST_INO_LOW_FIELDS_BITS;
+        let bits = (number >> Self::PG_POOL_AND_SHARD_BITS & 0xf) as u32 + 1;
+        let upper = number >> Self::ST_INO_FIXED_FIELDS_BITS;
         let counter = upper >> bits & ((1 << Self::INODE_COUNTER_BITS) - 1);
         let incarnation = Incarnation((upper & ((1 << bits) - 1)) as u16);
-        let pool_and_shard = number & ((1 << Self::POOL_AND_SHARD_BITS) - 1);
+        let pool_and_shard = number & ((1 << Self::PG_POOL_AND_SHARD_BITS) - 1);
         Self::new(pool_and_shard as u16, incarnation, counter)
     }
 }
@@ -356,9 +356,9 @@ const fn splitmix64(mut z: u64) -> u64 {
 /// pools.
 ///
 /// A *pool* is a set of placement groups with one replication setting
-/// ([`ReplicationPolicy::of_pool`]). The top four bits of a file's inode id select its pool. A
-/// cluster has just one pool if it dates from before pools existed, or has more than
-/// [`PgCount::PER_POOL_MAX`] groups.
+/// ([`ReplicationPolicy::from_pg_pool_index`]). The top four bits of a file's inode id select its
+/// pool. A cluster has just one pool if it dates from before pools existed, or has more than
+/// [`PgCount::PGS_PER_POOL_MAX`] groups.
 ///
 /// The superblock and the cluster map store this value in 16 bits. The highest bit is set if there
 /// are several pools, and the others are the number of groups per pool.
@@ -371,32 +371,32 @@ impl PgCount {
     pub const PG_POOL_COUNT: u16 = 16;
     /// The index of the pool of placement groups for the temporary files of latency-sensitive jobs.
     /// Data nodes that keep their data in RAM hold only groups of this pool (PROTOCOL R92).
-    pub const MEMORY_POOL_INDEX: u16 = Self::PG_POOL_COUNT - 1;
+    pub const MEMORY_NODE_PG_POOL_INDEX: u16 = Self::PG_POOL_COUNT - 1;
     /// Maximum number of placement groups per pool, in a cluster with several pools.
-    pub const PER_POOL_MAX: u16 = 256;
+    pub const PGS_PER_POOL_MAX: u16 = 256;
     const HAS_POOLS_FLAG: u16 = 1 << 15;
 
     /// Builds the `PgCount` of a new cluster. Placement groups come in pools of `groups` each, and
     /// all groups of a pool have the same replica count. The cluster gets several pools if `groups`
-    /// is at most [`Self::PER_POOL_MAX`], and otherwise only one.
+    /// is at most [`Self::PGS_PER_POOL_MAX`], and otherwise only one.
     pub const fn new(groups: u16) -> Self {
         match groups {
-            1..=Self::PER_POOL_MAX => Self(groups | Self::HAS_POOLS_FLAG),
+            1..=Self::PGS_PER_POOL_MAX => Self(groups | Self::HAS_POOLS_FLAG),
             _ => Self(groups & !Self::HAS_POOLS_FLAG),
         }
     }
     /// Decodes a placement group count from the 16-bit form in which the superblock and the cluster
     /// map store it. Returns `None` if the value is invalid.
-    pub const fn of_raw(raw: u16) -> Option<Self> {
+    pub const fn from_encoded(raw: u16) -> Option<Self> {
         match raw & !Self::HAS_POOLS_FLAG {
-            1..=Self::PER_POOL_MAX => Some(Self(raw)),
+            1..=Self::PGS_PER_POOL_MAX => Some(Self(raw)),
             _ if raw & Self::HAS_POOLS_FLAG == 0 => Some(Self(raw)),
             _ => None,
         }
     }
     /// Returns the placement group count in the 16-bit form in which the superblock and the cluster
     /// map store it.
-    pub const fn raw(self) -> u16 {
+    pub const fn to_encoded(self) -> u16 {
         self.0
     }
     /// Returns whether the cluster has several pools of placement groups. If so, the top four bits
@@ -450,27 +450,27 @@ impl ReplicationPolicy {
     ///
     /// - `replica_count` is at most [`Self::REPLICA_COUNT_MAX`];
     /// - `min_in_sync` is from 1 to 4, and at most `replica_count`.
-    pub const fn pg_pool_index(self) -> Option<u16> {
+    pub const fn to_pg_pool_index(self) -> Option<u16> {
         let (replicas, least) = (self.replica_count as u16, self.min_in_sync as u16);
         if least == 0 || least > replicas || self.replica_count > Self::REPLICA_COUNT_MAX {
             return None;
         }
         match replicas * (replicas - 1) / 2 + least {
-            PgCount::MEMORY_POOL_INDEX => None,
+            PgCount::MEMORY_NODE_PG_POOL_INDEX => None,
             pool => Some(pool),
         }
     }
 
     /// Returns the replication setting of a pool. `None` for pool 0, which uses the cluster's
     /// default (`--replicas`), and for invalid pool numbers.
-    pub fn of_pool(pool: u16) -> Option<Self> {
-        if pool == PgCount::MEMORY_POOL_INDEX {
+    pub fn from_pg_pool_index(pool: u16) -> Option<Self> {
+        if pool == PgCount::MEMORY_NODE_PG_POOL_INDEX {
             return Some(Self { replica_count: 1, min_in_sync: 1 });
         }
         let all = (1..=Self::REPLICA_COUNT_MAX).flat_map(|replica_count| {
             (1..=replica_count).map(move |min_in_sync| Self { replica_count, min_in_sync })
         });
-        all.into_iter().find(|copies| copies.pg_pool_index() == Some(pool))
+        all.into_iter().find(|copies| copies.to_pg_pool_index() == Some(pool))
     }
 }
 
@@ -506,7 +506,7 @@ impl RequestId {
 
     /// Returns the request id of a read or a query. These have no sequence number, so the id is
     /// `SESSION-0`.
-    pub fn of_read(session: SessionId) -> Self {
+    pub fn without_sequence(session: SessionId) -> Self {
         Self(session, Sequence(0))
     }
 }
@@ -537,7 +537,7 @@ mod tests {
         assert_eq!(round_trip(InodeId::ROOT), 1, "the kernel's number of a root");
         for shard in [0, 1, 0x7f, 0xff, 0xfff] {
             for incarnation in (0..=u16::MAX).step_by(7).chain([1, u16::MAX]).map(Incarnation) {
-                let end = InodeId::inode_counter_limit(incarnation);
+                let end = InodeId::counter_limit_to_fit_st_ino(incarnation);
                 assert!(end >= 1 << 32);
                 for counter in [2, 3, 1 << 20, end / 3, end - 1] {
                     let number = round_trip(InodeId::new(shard, incarnation, counter));
@@ -558,17 +558,17 @@ mod tests {
 
     #[test]
     fn every_pool_but_the_first_and_the_last_stands_for_its_own_copies() {
-        assert_eq!(ReplicationPolicy::of_pool(0), None);
-        let copies: Vec<_> = (1..PgCount::MEMORY_POOL_INDEX)
-            .map(|p| ReplicationPolicy::of_pool(p).expect("all used"))
+        assert_eq!(ReplicationPolicy::from_pg_pool_index(0), None);
+        let copies: Vec<_> = (1..PgCount::MEMORY_NODE_PG_POOL_INDEX)
+            .map(|p| ReplicationPolicy::from_pg_pool_index(p).expect("all used"))
             .collect();
         for (i, c) in copies.iter().enumerate() {
-            assert_eq!(c.pg_pool_index(), Some(i as u16 + 1));
+            assert_eq!(c.to_pg_pool_index(), Some(i as u16 + 1));
             assert!(!copies[..i].contains(c));
         }
-        assert_eq!(ReplicationPolicy::of_pool(PgCount::PG_POOL_COUNT), None);
+        assert_eq!(ReplicationPolicy::from_pg_pool_index(PgCount::PG_POOL_COUNT), None);
         for (replica_count, min_in_sync) in [(0, 0), (2, 0), (2, 3), (5, 5), (6, 1), (255, 255)] {
-            assert_eq!(ReplicationPolicy { replica_count, min_in_sync }.pg_pool_index(), None);
+            assert_eq!(ReplicationPolicy { replica_count, min_in_sync }.to_pg_pool_index(), None);
         }
     }
 
@@ -588,7 +588,7 @@ mod tests {
         assert_eq!(PgCount::from(u16::MAX).total(), i16::MAX as u16);
         for raw in 0..=u16::MAX {
             let sound = raw < 1 << 15 || (1..=256).contains(&(raw & 0x7fff));
-            assert_eq!(PgCount::of_raw(raw).map(PgCount::raw), sound.then_some(raw));
+            assert_eq!(PgCount::from_encoded(raw).map(PgCount::to_encoded), sound.then_some(raw));
         }
     }
 }

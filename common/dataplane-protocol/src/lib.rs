@@ -42,8 +42,8 @@ pub mod token;
 
 pub use checksum::{crc32c, crc32c_append};
 pub use grant::{
-    BackingObject, ByteRange, FileAccessGrant, FileLayout, GrantMode, GrantVersion, InlineData,
-    PendingTruncate, SignedGrant,
+    AccessGrantMode, BackingObject, ByteRange, FileAccessGrant, FileLayout, GrantVersion,
+    InlineData, PendingTruncate, SignedGrant,
 };
 pub use header::{Header, Opcode};
 pub use ids::*;

@@ -230,7 +230,7 @@ impl ClusterMap {
     /// [`PgId::of_stripe`] needs this to hash a file's data to a placement group.
     pub fn pg_count(&self) -> PgCount {
         match self.per_pool {
-            1..=PgCount::PER_POOL_MAX => PgCount::new(self.per_pool),
+            1..=PgCount::PGS_PER_POOL_MAX => PgCount::new(self.per_pool),
             // The cluster has a single pool, so count all placement groups. Saturate the count,
             // because a peer could send a map with more entries than a 16-bit `PgId` can address.
             _ => PgCount::from(u16::try_from(self.pgs.len()).unwrap_or(u16::MAX)),
@@ -250,32 +250,33 @@ impl ClusterMap {
     /// is not in use yet. A group with a non-default replica count comes into use when a directory
     /// is configured with that setting.
     pub fn pg(&self, pg: PgId) -> Option<&PgEntry> {
-        self.pgs.get(usize::from(pg.0)).filter(|_| self.is_pg_pool_in_use(pg))
+        self.pgs.get(usize::from(pg.0)).filter(|_| self.is_pg_in_enabled_pool(pg))
     }
     /// The placement groups of all pools in use.
     pub fn pgs_in_use(&self) -> impl Iterator<Item = (PgId, &PgEntry)> {
         let all = self.pgs.iter().take(usize::from(u16::MAX)).enumerate();
-        all.map(|(i, entry)| (PgId(i as u16), entry)).filter(|(pg, _)| self.is_pg_pool_in_use(*pg))
+        all.map(|(i, entry)| (PgId(i as u16), entry))
+            .filter(|(pg, _)| self.is_pg_in_enabled_pool(*pg))
     }
     /// Returns the replication setting of the placement group's pool. `None`: the cluster's default
     /// applies.
     pub fn replication_policy(&self, pg: PgId) -> Option<ReplicationPolicy> {
         match (pg.0.checked_div(self.per_pool)?, self.pg(pg).map(|e| e.min_in_sync)) {
             // Compatibility with clusters from before wire version 21. Today the placement groups
-            // at `MEMORY_POOL_INDEX` are for nodes that keep data in RAM, and have one replica. In
-            // those old clusters they were ordinary groups with five replicas. A `min_in_sync` of 5
-            // identifies such a cluster, which keeps its five replicas.
-            (PgCount::MEMORY_POOL_INDEX, Some(5)) => {
+            // at `MEMORY_NODE_PG_POOL_INDEX` are for nodes that keep data in RAM, and have one
+            // replica. In those old clusters they were ordinary groups with five replicas. A
+            // `min_in_sync` of 5 identifies such a cluster, which keeps its five replicas.
+            (PgCount::MEMORY_NODE_PG_POOL_INDEX, Some(5)) => {
                 Some(ReplicationPolicy { replica_count: 5, min_in_sync: 5 })
             }
-            (pool, _) => ReplicationPolicy::of_pool(pool),
+            (pool, _) => ReplicationPolicy::from_pg_pool_index(pool),
         }
     }
     /// Returns whether `pg` is one of the placement groups for latency-sensitive temporary files. A
     /// data node that keeps its data in RAM may hold only these groups. A node with a device may
     /// hold any group, including these.
-    pub fn is_memory_pool_pg(&self, pg: PgId) -> bool {
-        pg.0.checked_div(self.per_pool) == Some(PgCount::MEMORY_POOL_INDEX)
+    pub fn is_pg_for_memory_nodes(&self, pg: PgId) -> bool {
+        pg.0.checked_div(self.per_pool) == Some(PgCount::MEMORY_NODE_PG_POOL_INDEX)
             && self.replica_count_or_default(pg, 0) == 1
     }
     /// Whether the node keeps its data in memory instead of on a device.
@@ -291,7 +292,7 @@ impl ClusterMap {
     /// always is. Each other pool provides one replication setting, and comes into use when a
     /// directory is configured with that setting. A `min_in_sync` above 0 shows that this has
     /// happened.
-    fn is_pg_pool_in_use(&self, pg: PgId) -> bool {
+    fn is_pg_in_enabled_pool(&self, pg: PgId) -> bool {
         let asked = |e: &PgEntry| e.min_in_sync > 0;
         self.per_pool == 0
             || pg.0 < self.per_pool

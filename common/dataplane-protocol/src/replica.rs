@@ -78,7 +78,7 @@ pub enum ReplicationOp {
         /// The index of the file's 4 MiB chunk to which the transferred blocks belong.
         chunk: ChunkIndex,
         /// The CRC-32C of each 4 KiB block in the message's payload.
-        crcs: Vec<u32>,
+        block_crcs: Vec<u32>,
     },
     /// Sends a list of block ranges during a backfill. The list says where in a chunk the blocks
     /// from [`ReplicationOp::Stage`] belong, and replaces the replica's own list.
@@ -144,7 +144,7 @@ pub struct ReplicatedWrite {
     /// block that contains this byte.
     pub offset_in_chunk: u32,
     /// Bytes that the client wrote.
-    pub len: u32,
+    pub written_bytes: u32,
     /// The file's write generation (the number of the flush that a write belongs to) under which
     /// the primary has applied the write.
     pub write_generation: Generation,
@@ -155,7 +155,7 @@ pub struct ReplicatedWrite {
     /// The client has the replies to all its writes with a lower sequence number than this.
     pub lowest_unanswered_sequence: Sequence,
     /// The CRC-32C of each 4 KiB block in the message's payload.
-    pub crcs: Vec<u32>,
+    pub block_crcs: Vec<u32>,
 }
 
 impl ReplicatedWrite {
@@ -209,14 +209,14 @@ pub struct BackfillExtent {
     /// Number of blocks in the extent.
     pub block_count: u16,
     /// Number of valid bytes in the extent's last 4 KiB block, which may be only partly filled.
-    pub last_block_bytes: u16,
+    pub last_block_valid_bytes: u16,
     /// The write generation of these blocks: a per-file number that says which flush to S3 will
     /// include them.
     pub write_generation: Generation,
     /// Where to find the data of this run of blocks. The primary has already sent the chunk's
     /// blocks, with [`ReplicationOp::Stage`]. This is the position of the run's first block among
     /// those.
-    pub index_in_transferred_blocks: u16,
+    pub first_staged_block_index: u16,
 }
 
 /// The per-file state that a primary sends to a replica during a backfill, for one placement group.
@@ -246,12 +246,12 @@ pub struct BackfillInodeState {
     pub end_offset_by_sealed_generation: Vec<(Generation, u64)>,
     /// For each write generation (the number of the flush that a write belongs to) that is not in
     /// S3 yet: the highest end offset of its writes.
-    pub written_end_offsets: Vec<(Generation, u64)>,
+    pub written_end_offset_by_generation: Vec<(Generation, u64)>,
 }
 
 /// Maximum number of requests to change placement groups' members that a data node sends with one
-/// heartbeat. The limit applies to each list in [`PgMembershipRequests`]. Further requests follow
-/// in later heartbeats.
+/// heartbeat. The limit applies to each list in [`PgMembershipRequestLists`]. Further requests
+/// follow in later heartbeats.
 pub const MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX: usize = 1024;
 
 /// The membership changes that a data node requests for the placement groups in which it is the
@@ -260,7 +260,7 @@ pub const MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX: usize = 1024;
 /// A request changes nothing by itself. A command of the metadata plane changes the members, and
 /// only if the group is still in the request's epoch (R43).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct PgMembershipRequests {
+pub struct PgMembershipRequestLists {
     /// Replicas that have caught up, and should be added to the end of their placement group's list
     /// of in-sync members (R47). Each has acknowledged the end of its backfill, and every mutation
     /// since. The primary already waits for their acknowledgements.
@@ -280,7 +280,7 @@ pub struct PgMembershipRequests {
     /// To refuse outdated writes, a primary keeps a small record for each file, even after the
     /// file's data is evicted. A newly appointed primary refuses all older access grants anyway,
     /// and so can free those records (R96).
-    pub primary_term_requests: Vec<(CoreRef, MapVersion)>,
+    pub cores_requesting_new_primary_term: Vec<(CoreRef, MapVersion)>,
 }
 
 /// A request to change the state of one member of a placement group.

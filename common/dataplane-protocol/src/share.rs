@@ -4,7 +4,7 @@
 /// Returns whether a user who has `user_entries` may add one more to a table in which
 /// `total_entries` of `table_capacity` are taken. The last quarter of the table is reserved for
 /// users who have less than a quarter. So one user alone can take three quarters, and no more.
-pub const fn fair_share_allows_entry(
+pub const fn is_user_within_table_fair_share(
     table_capacity: usize,
     total_entries: usize,
     user_entries: usize,
@@ -16,8 +16,8 @@ pub const fn fair_share_allows_entry(
 #[test]
 fn one_user_leaves_a_quarter_to_the_others() {
     for size in 2..100_usize {
-        let taken = (0..size).take_while(|n| fair_share_allows_entry(size, *n, *n)).count();
+        let taken = (0..size).take_while(|n| is_user_within_table_fair_share(size, *n, *n)).count();
         assert_eq!(taken, (size - size.div_ceil(4)).max(1), "of {size}");
-        assert!(fair_share_allows_entry(size, size - 1, 0));
+        assert!(is_user_within_table_fair_share(size, size - 1, 0));
     }
 }

@@ -5,7 +5,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// A disk is slow if its syncs take this long. A sync of an NVMe device takes about 1 ms.
 pub const SLOW_SYNC_MS: u64 = 100;
 /// Number of recent syncs whose durations are kept for the median.
-const RECENT_SYNCS_MAX: usize = 9;
+const SYNC_LATENCY_SAMPLES_MAX: usize = 9;
 /// Minimum number of recent syncs for a meaningful median. With fewer syncs, the median is reported
 /// as 0.
 const MEDIAN_SAMPLE_COUNT_MIN: usize = 3;
@@ -82,7 +82,7 @@ pub struct DiskSyncLatency {
     /// When the sync in progress began.
     current_sync_started_at_ms: Option<u64>,
     /// The most recent syncs, as (end time, duration) in ms.
-    recent_sync_samples: [Option<(u64, u64)>; RECENT_SYNCS_MAX],
+    sync_end_and_duration_samples_ms: [Option<(u64, u64)>; SYNC_LATENCY_SAMPLES_MAX],
 }
 
 impl DiskSyncLatency {
@@ -95,7 +95,8 @@ impl DiskSyncLatency {
     pub fn record_sync_end(&mut self, now_ms: u64) {
         let Some(started_at_ms) = self.current_sync_started_at_ms.take() else { return };
         let took_ms = now_ms.saturating_sub(started_at_ms);
-        self.recent_sync_samples[self.count as usize % RECENT_SYNCS_MAX] = Some((now_ms, took_ms));
+        self.sync_end_and_duration_samples_ms[self.count as usize % SYNC_LATENCY_SAMPLES_MAX] =
+            Some((now_ms, took_ms));
         self.count += 1;
         self.total_ms += took_ms;
     }
@@ -107,8 +108,13 @@ impl DiskSyncLatency {
     /// If a sync is stuck, and has run for longer than the median, returns that sync's age instead.
     pub fn recent_sync_latency_ms(&self, now_ms: u64) -> u64 {
         let is_recent = |(end_ms, _): &&(u64, u64)| now_ms < end_ms + RECENT_SYNC_AGE_MAX_MS;
-        let mut times: Vec<u64> =
-            self.recent_sync_samples.iter().flatten().filter(is_recent).map(|s| s.1).collect();
+        let mut times: Vec<u64> = self
+            .sync_end_and_duration_samples_ms
+            .iter()
+            .flatten()
+            .filter(is_recent)
+            .map(|s| s.1)
+            .collect();
         times.sort_unstable();
         let median =
             if times.len() < MEDIAN_SAMPLE_COUNT_MIN { 0 } else { times[(times.len() - 1) / 2] };

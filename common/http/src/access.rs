@@ -28,7 +28,9 @@ impl S3Access for RequireSignature {
         if cx.credentials().is_none() {
             return Err(s3_error!(AccessDenied, "Signature is required"));
         }
-        if let Some(name) = unsigned_header(cx.uri().query().unwrap_or_default(), cx.headers()) {
+        if let Some(name) =
+            find_unsigned_amz_header(cx.uri().query().unwrap_or_default(), cx.headers())
+        {
             return Err(s3_error!(AccessDenied, "the signature does not cover the header {name}"));
         }
         if let Some(OnAuthenticated(proved)) = cx.extensions_mut().get() {
@@ -41,7 +43,7 @@ impl S3Access for RequireSignature {
 /// Finds an `x-amz-` header that the request's signature doesn't cover. A request may have several
 /// lists of signed headers, and the s3s library has checked only one list. So a header counts as
 /// signed only if it is in all lists.
-fn unsigned_header<'h>(query: &str, headers: &'h HeaderMap) -> Option<&'h str> {
+fn find_unsigned_amz_header<'h>(query: &str, headers: &'h HeaderMap) -> Option<&'h str> {
     let in_query = form_urlencoded::parse(query.as_bytes());
     let in_query = in_query.filter(|(name, _)| name == "X-Amz-SignedHeaders");
     let mut lists: Vec<String> = in_query.map(|(_, list)| list.into_owned()).collect();

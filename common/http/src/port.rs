@@ -86,22 +86,22 @@ pub struct HttpListenerConfig {
 
 /// The connections that the HTTP listener may close to admit a new connection.
 #[derive(Default)]
-struct EvictableConnections {
-    last_enqueue_number: u64,
+struct ConnectionEvictionQueues {
+    last_queue_key: u64,
     /// Two queues, oldest first: unauthenticated connections, and authenticated connections that
     /// are idle. Notifying an entry closes its connection.
-    queues_by_auth_state: [BTreeMap<u64, Arc<Notify>>; 2],
+    unauthenticated_and_idle_queues: [BTreeMap<u64, Arc<Notify>>; 2],
     /// Counts the connections that were told to close, but are still finishing a reply. Each of
     /// them holds a clone of this `Arc`, so its strong count gives their number.
-    draining_connection_counter: Arc<()>,
+    draining_connection_refcount: Arc<()>,
 }
 
-impl EvictableConnections {
+impl ConnectionEvictionQueues {
     /// Picks the connection to close when the listener has reached `connections_max`, and removes
     /// it from its queue. Picks the oldest unauthenticated connection if those take a quarter of
     /// the limit, or if no other connection is idle. Otherwise picks the longest idle one.
     fn pop_eviction_candidate(&mut self, connections_max: usize) -> Option<Arc<Notify>> {
-        let [unauthenticated, idle] = &mut self.queues_by_auth_state;
+        let [unauthenticated, idle] = &mut self.unauthenticated_and_idle_queues;
         let queue = if unauthenticated.len() * 4 >= connections_max || idle.is_empty() {
             unauthenticated
         } else {
@@ -111,58 +111,60 @@ impl EvictableConnections {
     }
 }
 
-/// One connection's handle on [`EvictableConnections`], the queues from which the HTTP listener
+/// One connection's handle on [`ConnectionEvictionQueues`], the queues from which the HTTP listener
 /// picks a connection to close when it is at its limit.
-struct ConnectionEvictionEntry {
-    eviction_queues: Arc<Mutex<EvictableConnections>>,
+struct EvictableConnection {
+    eviction_queues: Arc<Mutex<ConnectionEvictionQueues>>,
     eviction_signal: Arc<Notify>,
     /// The connection's state, as a pair:
     ///
     /// - whether the connection has sent a correctly signed request;
-    /// - its position in one of the [`EvictableConnections`] queues, or `None` while it is busy.
-    state: Mutex<(bool, Option<u64>)>,
+    /// - its position in one of the [`ConnectionEvictionQueues`] queues, or `None` while it is
+    ///   busy.
+    is_authenticated_and_queue_key: Mutex<(bool, Option<u64>)>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl ConnectionEvictionEntry {
-    /// Marks the connection as authenticated and busy. Until [`Self::mark_idle`] is called, the
-    /// HTTP listener won't close the connection to make room for another.
+impl EvictableConnection {
+    /// Marks the connection as authenticated and busy. Until [`Self::enqueue_as_idle`] is called,
+    /// the HTTP listener won't close the connection to make room for another.
     fn mark_authenticated_and_busy(&self) {
-        let mut state = lock(&self.state);
+        let mut state = lock(&self.is_authenticated_and_queue_key);
         if let (was_authenticated, Some(number)) = std::mem::replace(&mut *state, (true, None)) {
-            lock(&self.eviction_queues).queues_by_auth_state[usize::from(was_authenticated)]
-                .remove(&number);
+            lock(&self.eviction_queues).unauthenticated_and_idle_queues
+                [usize::from(was_authenticated)]
+            .remove(&number);
         }
     }
 
-    fn mark_idle(&self) {
-        let mut state = lock(&self.state);
+    fn enqueue_as_idle(&self) {
+        let mut state = lock(&self.is_authenticated_and_queue_key);
         if state.1.is_none() {
             let mut evictable = lock(&self.eviction_queues);
-            evictable.last_enqueue_number += 1;
-            let number = evictable.last_enqueue_number;
-            evictable.queues_by_auth_state[usize::from(state.0)]
+            evictable.last_queue_key += 1;
+            let number = evictable.last_queue_key;
+            evictable.unauthenticated_and_idle_queues[usize::from(state.0)]
                 .insert(number, Arc::clone(&self.eviction_signal));
             state.1 = Some(number);
         }
     }
 }
 
-impl Drop for ConnectionEvictionEntry {
+impl Drop for EvictableConnection {
     fn drop(&mut self) {
         self.mark_authenticated_and_busy();
     }
 }
 
 /// The body of a reply. Dropping the body marks its connection as idle.
-struct ReplyBody(Body, Arc<ConnectionEvictionEntry>);
+struct ReplyBody(Body, Arc<EvictableConnection>);
 
 impl Drop for ReplyBody {
     fn drop(&mut self) {
-        self.1.mark_idle();
+        self.1.enqueue_as_idle();
     }
 }
 
@@ -193,7 +195,7 @@ pub async fn serve(
     mut stop: watch::Receiver<bool>,
 ) {
     let permits = Arc::new(Semaphore::new(port.connections_max));
-    let (port, evictable) = (Arc::new(port), Arc::<Mutex<EvictableConnections>>::default());
+    let (port, evictable) = (Arc::new(port), Arc::<Mutex<ConnectionEvictionQueues>>::default());
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
@@ -212,10 +214,10 @@ pub async fn serve(
             () = wait_for_stop(&mut stop) => break,
             accepted = next => match accepted {
                 Ok((stream, permit)) => {
-                    let (eviction_signal, state) = Default::default();
-                    let slot = ConnectionEvictionEntry { eviction_queues: Arc::clone(&evictable), eviction_signal, state };
+                    let (eviction_signal, is_authenticated_and_queue_key) = Default::default();
+                    let slot = EvictableConnection { eviction_queues: Arc::clone(&evictable), eviction_signal, is_authenticated_and_queue_key };
                     let slot = Arc::new(slot);
-                    slot.mark_idle();
+                    slot.enqueue_as_idle();
                     let serving = serve_connection(stream, slot, Arc::clone(&port), stop.clone());
                     connections.spawn(async move {
                         if let Err(error) = serving.await {
@@ -248,7 +250,7 @@ async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
 
 async fn serve_connection(
     stream: TcpStream,
-    slot: Arc<ConnectionEvictionEntry>,
+    slot: Arc<EvictableConnection>,
     port: Arc<HttpListenerConfig>,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
@@ -274,7 +276,7 @@ async fn serve_connection(
 async fn serve_http_requests(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     from: std::net::SocketAddr,
-    slot: Arc<ConnectionEvictionEntry>,
+    slot: Arc<EvictableConnection>,
     port: &HttpListenerConfig,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
@@ -298,11 +300,12 @@ async fn serve_http_requests(
     let (timeout, graceful_evictions) = tokio::select! {
         ended = connection.as_mut() => return ended.map_err(io::Error::other),
         () = slot.eviction_signal.notified() => {
-            (CONNECTION_DRAIN_TIMEOUT, Arc::clone(&lock(&slot.eviction_queues).draining_connection_counter))
+            (CONNECTION_DRAIN_TIMEOUT, Arc::clone(&lock(&slot.eviction_queues).draining_connection_refcount))
         }
         () = wait_for_stop(&mut stop) => (SHUTDOWN_TIMEOUT, Arc::default()),
     };
-    if !lock(&slot.state).0 || Arc::strong_count(&graceful_evictions) > 1 + DRAINING_CONNECTIONS_MAX
+    if !lock(&slot.is_authenticated_and_queue_key).0
+        || Arc::strong_count(&graceful_evictions) > 1 + DRAINING_CONNECTIONS_MAX
     {
         return Ok(());
     }

@@ -2,7 +2,7 @@
 
 use crate::attr::UnixNanos;
 use crate::bill::BillLine;
-use crate::check::{CheckProgress, Repair, StrayDataReport};
+use crate::check::{FsckProgress, Repair, StrayDirtyDataReport};
 use crate::dump::{DumpLoadStep, DumpPage, DumpRecord};
 use crate::history::ClusterLoadHistory;
 use crate::job::JobTotals;
@@ -19,7 +19,7 @@ use std::time::Duration;
 /// While `ebb down` shuts the cluster down, it must keep calling the leader until it sends
 /// `ConfirmShutdown`. After this long without a call, the leader cancels the shutdown, and serves
 /// clients again (PROTOCOL R102).
-pub const SHUTDOWN_CONFIRM_CALL_TIMEOUT: Duration = Duration::from_secs(10);
+pub const UNCONFIRMED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request of an operator or the controller.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -103,7 +103,7 @@ pub enum AdminCall {
     /// [`AdminReply::Flushed`].
     ///
     /// The caller repeats this call until nothing remains dirty, and then sends `ConfirmShutdown`.
-    /// If neither call comes for [`SHUTDOWN_CONFIRM_CALL_TIMEOUT`], the leader cancels the
+    /// If neither call comes for [`UNCONFIRMED_SHUTDOWN_TIMEOUT`], the leader cancels the
     /// shutdown.
     Shutdown {
         /// Whether to discard dirty data instead of flushing it.
@@ -155,8 +155,8 @@ pub enum AdminCall {
     ///
     /// Only one dump runs at a time. Its snapshot is deleted if no call continues the dump.
     Dump(Option<(u64, Vec<u8>)>),
-    /// Loads part of a dump, in order; at most [`crate::dump::RECORDS_PER_PAGE_MAX`] records. Reply
-    /// `Done`.
+    /// Loads part of a dump, in order; at most [`crate::dump::DUMP_RECORDS_PER_PAGE_MAX`] records.
+    /// Reply `Done`.
     Load(DumpLoadStep, Vec<DumpRecord>),
     /// Lists the Raft voters, and how far each voter has replicated the log. Reply
     /// [`AdminReply::Voters`].
@@ -682,12 +682,12 @@ pub enum AdminReply {
     Voters(Vec<VoterStatus>),
     /// The progress and findings of a consistency check of the namespace. Reply to
     /// [`AdminCall::Check`].
-    Check(CheckProgress),
+    Check(FsckProgress),
     /// A page of a dump.
     Dump(DumpPage),
     /// The result of searching the data nodes for dirty data that the namespace doesn't know of.
     /// The report also names the nodes that didn't answer, and so weren't searched.
-    StrayData(StrayDataReport),
+    StrayData(StrayDirtyDataReport),
     /// All users of the cluster.
     Users(Vec<User>),
     /// Volumes, in the order of their paths.

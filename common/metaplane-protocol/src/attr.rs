@@ -24,7 +24,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub struct UnixNanos(pub i64);
 
 /// Maximum number of names of one file (its hard links). Each has its own object in the bucket.
-pub const LINKS_MAX: u32 = 1_000;
+pub const HARD_LINKS_PER_INODE_MAX: u32 = 1_000;
 
 /// Kind of an inode.
 #[derive(
@@ -79,7 +79,7 @@ impl FileKind {
     /// Returns [`Attr::size`] for a symbolic link or a special file, whose content `text` is stored
     /// in the inode itself. The size is the length of `text` in bytes. For a character or block
     /// device, `text` is "MAJOR:MINOR", and the result is that device number instead.
-    pub fn stat_size_from_content(self, text: &[u8]) -> u64 {
+    pub fn st_size_for_content(self, text: &[u8]) -> u64 {
         match self {
             Self::CharDevice | Self::BlockDevice => parse_device_number(text).map_or(0, u64::from),
             _ => text.len() as u64,

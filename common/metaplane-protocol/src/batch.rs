@@ -17,7 +17,7 @@ pub const CHANGE_BATCH_BYTES_MAX: usize = 768 << 10;
 /// Maximum size in bytes of a [`ChangeBatch`] from a client that authenticates with a user's token.
 /// It is below [`CHANGE_BATCH_BYTES_MAX`], because all requests of these clients must be smaller
 /// than those of clients with the cluster key.
-pub const TOKEN_USER_BATCH_BYTES_MAX: usize = 160 << 10;
+pub const BATCH_BYTES_WITH_TOKEN_AUTH_MAX: usize = 160 << 10;
 /// Maximum number of directories whose delegation a client can request with one [`ChangeBatch`].
 pub const DELEGATION_REQUEST_DIRS_MAX: usize = 32;
 /// Maximum total number of entries in the directories that the leader delegates in reply to one
@@ -26,7 +26,7 @@ pub const DELEGATED_ENTRIES_PER_BATCH_MAX: u32 = 4_096;
 /// How many bytes a client may add to a delegated directory's S3 key prefix, when it creates a file
 /// there without asking the leader. The leader delegates a directory only if its prefix leaves this
 /// much room below S3's limit on key length.
-pub const DELEGATED_S3_KEY_HEADROOM_BYTES: usize = 400;
+pub const DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX: usize = 400;
 /// A wildcard that is used in place of a directory's id. It stands for all directories that are
 /// delegated to a session in one metadata shard. The root directory's id is free for this purpose,
 /// because the root is never delegated.
@@ -35,16 +35,18 @@ pub const ALL_DELEGATED_DIRS_WILDCARD: InodeId = InodeId::ROOT;
 pub const RETRY_REASON_DIR_DELEGATED: &str = "delegated";
 /// The bytes that each [`DelegatedChange`] counts towards the size limit of a request, in addition
 /// to its entry name and any file content.
-const CHANGE_OVERHEAD_BYTES: usize = 160;
+const BATCH_OVERHEAD_BYTES_PER_CHANGE: usize = 160;
 /// Maximum number of inodes that a client can report as still cached by its kernel when it gives
 /// back one delegation ([`DelegatedChangeKind::Return`]).
-pub const DELEGATION_RETURN_INODES_MAX: usize = 1_000;
+pub const KERNEL_CACHED_INODES_PER_DIR_MAX: usize = 1_000;
 /// Maximum total number of `kernel_cached_inodes` in one [`ChangeBatch`]. A client lists these
 /// inodes when it gives delegations back, because its kernel may still have them cached. More
 /// wouldn't fit into [`CHANGE_BATCH_BYTES_MAX`].
-pub const RETURNED_INODES_PER_BATCH_MAX: usize = CHANGE_BATCH_BYTES_MAX / CHANGE_OVERHEAD_BYTES;
+pub const KERNEL_CACHED_INODES_PER_BATCH_MAX: usize =
+    CHANGE_BATCH_BYTES_MAX / BATCH_OVERHEAD_BYTES_PER_CHANGE;
 const _: () = assert!(
-    (1 + DELEGATION_RETURN_INODES_MAX) * CHANGE_OVERHEAD_BYTES <= TOKEN_USER_BATCH_BYTES_MAX
+    (1 + KERNEL_CACHED_INODES_PER_DIR_MAX) * BATCH_OVERHEAD_BYTES_PER_CHANGE
+        <= BATCH_BYTES_WITH_TOKEN_AUTH_MAX
 );
 
 /// The inode attributes that a client may set locally, without asking the leader, while it holds
@@ -90,7 +92,7 @@ pub enum DelegatedChangeKind {
     ///
     /// The client chooses the new inode id. It takes a number that is reserved for its session
     /// ([`ReservedInodeRanges`]), and copies the upper 12 bits from the parent directory's id
-    /// ([`InodeId::pool_and_shard`]).
+    /// ([`InodeId::pg_pool_and_shard_bits`]).
     Make {
         /// The name of the new inode.
         name: EntryName,
@@ -130,9 +132,9 @@ pub enum DelegatedChangeKind {
     /// the directory, gives back all delegations of the session.
     Return {
         /// The inodes that the client's kernel may still have cached: the directory, and files in
-        /// it. At most [`DELEGATION_RETURN_INODES_MAX`]. The leader briefly delays other clients'
-        /// reads and changes of these inodes, until the kernel's cache has expired (R171). The list
-        /// isn't written to the Raft log.
+        /// it. At most [`KERNEL_CACHED_INODES_PER_DIR_MAX`]. The leader briefly delays other
+        /// clients' reads and changes of these inodes, until the kernel's cache has expired (R171).
+        /// The list isn't written to the Raft log.
         kernel_cached_inodes: Vec<InodeId>,
     },
 }
@@ -140,13 +142,13 @@ pub enum DelegatedChangeKind {
 impl DelegatedChange {
     /// Builds a change that gives the delegation of `dir` back to the leader. If `dir` is
     /// [`ALL_DELEGATED_DIRS_WILDCARD`], the change gives back all delegations.
-    pub fn delegation_return(dir: InodeId) -> Self {
-        Self::early_delegation_return(dir, Vec::new())
+    pub fn new_delegation_return(dir: InodeId) -> Self {
+        Self::new_return_with_kernel_cache(dir, Vec::new())
     }
 
     /// Builds a change that gives the delegation of `dir` back to the leader, although the client's
     /// kernel may still have `kernel_cached_inodes` in its cache.
-    pub fn early_delegation_return(dir: InodeId, kernel_cached_inodes: Vec<InodeId>) -> Self {
+    pub fn new_return_with_kernel_cache(dir: InodeId, kernel_cached_inodes: Vec<InodeId>) -> Self {
         Self { dir, inode: dir, kind: DelegatedChangeKind::Return { kernel_cached_inodes } }
     }
 
@@ -181,9 +183,9 @@ impl DelegatedChange {
         if let DelegatedChangeKind::Return { kernel_cached_inodes } = &self.kind {
             // The leader has to check each inode in `kernel_cached_inodes`. So each inode counts as
             // much towards the size limit as a whole change.
-            return CHANGE_OVERHEAD_BYTES * (1 + kernel_cached_inodes.len());
+            return BATCH_OVERHEAD_BYTES_PER_CHANGE * (1 + kernel_cached_inodes.len());
         }
-        CHANGE_OVERHEAD_BYTES
+        BATCH_OVERHEAD_BYTES_PER_CHANGE
             + self.entry_name().map_or(0, <[u8]>::len)
             + self.inline_data().map_or(0, |data| data.0.len())
     }
@@ -236,13 +238,13 @@ impl ChangeBatch {
 
     /// Returns the inodes that the client's kernel may still have cached. They are listed in the
     /// batch's [`DelegatedChangeKind::Return`] changes. Takes only as many inodes as fit into a
-    /// batch of `bytes_max` bytes.
-    pub fn kernel_cached_inodes(&self, bytes_max: usize) -> BTreeSet<InodeId> {
+    /// batch of `batch_bytes_max` bytes.
+    pub fn client_kernel_cached_inodes(&self, batch_bytes_max: usize) -> BTreeSet<InodeId> {
         let lists = self.changes.iter().filter_map(|change| match &change.kind {
             DelegatedChangeKind::Return { kernel_cached_inodes } => Some(kernel_cached_inodes),
             _ => None,
         });
-        lists.flatten().copied().take(bytes_max / CHANGE_OVERHEAD_BYTES).collect()
+        lists.flatten().copied().take(batch_bytes_max / BATCH_OVERHEAD_BYTES_PER_CHANGE).collect()
     }
 
     /// Splits the changes into slices of consecutive changes in the same directory. A change that
@@ -282,7 +284,7 @@ impl ChangeBatch {
 /// The ranges are ascending and half-open.
 ///
 /// The numbers lack the upper 12 bits of an inode id. The client copies those bits from the parent
-/// directory's id ([`InodeId::pool_and_shard`]).
+/// directory's id ([`InodeId::pg_pool_and_shard_bits`]).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ReservedInodeRanges(pub Vec<(u64, u64)>);
 
@@ -312,7 +314,7 @@ impl ReservedInodeRanges {
 
     /// Takes `number` out of the session's reserved inode numbers, for a new inode. Also discards
     /// all lower numbers. Returns whether `number` was among the reserved ones.
-    pub fn try_take_number(&mut self, number: u64) -> bool {
+    pub fn try_consume_inode_number(&mut self, number: u64) -> bool {
         self.discard_numbers_below(number);
         let is_there = self.first() == Some(number);
         self.discard_numbers_below(number.saturating_add(1));
@@ -364,20 +366,20 @@ pub struct BatchReply {
     /// (docs/change/PROTOCOL.md, R106).
     pub is_s3_delete_denied: bool,
     /// Whether a memory node (a data node that keeps its data in RAM) is half full. The client then
-    /// places new files on nodes with storage devices ([`non_memory_pool_and_shard`]).
+    /// places new files on nodes with storage devices ([`device_pg_pool_and_shard_bits`]).
     pub is_memory_node_space_low: bool,
 }
 
 /// Returns the upper 12 bits of the inode id for a new file in `dir`, such that the file's data
 /// isn't kept in RAM. These bits select the pool of placement groups and the metadata shard
-/// ([`InodeId::pool_and_shard`]).
+/// ([`InodeId::pg_pool_and_shard_bits`]).
 ///
 /// The result equals `dir`'s own bits, except that the pool for RAM-backed nodes is replaced by the
 /// default pool.
-pub fn non_memory_pool_and_shard(dir: InodeId) -> u16 {
-    if dir.pg_pool_index() == PgCount::MEMORY_POOL_INDEX {
-        dir.pool_and_shard() & 0xFF
+pub fn device_pg_pool_and_shard_bits(dir: InodeId) -> u16 {
+    if dir.pg_pool_index() == PgCount::MEMORY_NODE_PG_POOL_INDEX {
+        dir.pg_pool_and_shard_bits() & 0xFF
     } else {
-        dir.pool_and_shard()
+        dir.pg_pool_and_shard_bits()
     }
 }

@@ -29,7 +29,7 @@ pub fn hours_since_epoch(time: UnixNanos) -> u64 {
     serde::Serialize,
     serde::Deserialize,
 )]
-pub struct ByteMillisUsage {
+pub struct StorageByteMillis {
     /// The total size of the volume's files multiplied by time, in byte-milliseconds. The value is
     /// exact, and doesn't depend on where the bytes are stored.
     pub stored: u128,
@@ -41,7 +41,7 @@ pub struct ByteMillisUsage {
     pub memory: u128,
 }
 
-impl ByteMillisUsage {
+impl StorageByteMillis {
     /// The sum of two usages.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
@@ -90,7 +90,7 @@ pub struct BillLine {
     /// a job's temporary directory.
     pub path: String,
     /// The storage that the volume or job has used, in byte-milliseconds.
-    pub used: ByteMillisUsage,
+    pub used: StorageByteMillis,
 }
 
 /// The storage usage that a metadata shard has recorded for billing, and may not yet have saved in

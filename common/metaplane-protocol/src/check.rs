@@ -109,7 +109,7 @@ pub enum Invariant {
 
 /// A violation of an invariant that `ebb fsck` found.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Finding {
+pub struct FsckFinding {
     /// The invariant that is violated.
     pub invariant: Invariant,
     /// Where and how the invariant is violated, as a text for operators.
@@ -118,7 +118,7 @@ pub struct Finding {
     pub repair: Option<Repair>,
 }
 
-/// A change of the metadata that fixes one [`Finding`].
+/// A change of the metadata that fixes one [`FsckFinding`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Repair {
     /// Rebuilds the records that are derived from this inode:
@@ -240,7 +240,7 @@ pub struct StrayDirtyData {
 #[derive(
     Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
-pub struct StrayDataReport {
+pub struct StrayDirtyDataReport {
     /// Number of dirty inodes that the data nodes have reported. Each was checked against the
     /// namespace.
     pub compared: u64,
@@ -252,7 +252,7 @@ pub struct StrayDataReport {
 
 /// Progress of a running consistency check of the namespace (`ebb fsck`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct CheckProgress {
+pub struct FsckProgress {
     /// The number that identifies this check. The caller passes it in its next call to continue.
     pub check_id: u64,
     /// Counts of the records that the check has read so far.
@@ -260,14 +260,14 @@ pub struct CheckProgress {
     /// Approximate total number of records to check; 0: unknown.
     pub estimated_total_records: u64,
     /// Findings since the previous call.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<FsckFinding>,
     /// Number of findings that were omitted, because there were too many to keep.
     pub omitted_finding_count: u64,
     /// Whether the check has ended.
     pub is_done: bool,
 }
 
-impl CheckProgress {
+impl FsckProgress {
     /// A copy without the findings.
     pub fn clone_without_findings(&self) -> Self {
         let Self {

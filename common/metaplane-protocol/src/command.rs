@@ -243,7 +243,7 @@ pub enum Command {
     /// The command also plans each inode's S3 request, and logs a random id (nonce) for the
     /// request. If S3's reply is lost, that id shows whether the request succeeded. Reply
     /// [`CommandReply::Plans`].
-    FlushSealed(Vec<InodeSealResult>),
+    FlushSealed(Vec<WriteGenerationSealResult>),
     /// Aborts flushes to S3 in their first phase, in which the primaries must close the set of
     /// writes to upload. That step has failed or taken too long. Each inode is dirty again, and its
     /// write generation (the number that new writes carry) rises.
@@ -254,7 +254,7 @@ pub enum Command {
     /// Reports how far each file was written, after the primaries have fenced a writer whose
     /// session ended (PROTOCOL §4). The file grows to the highest written end offset, unless a
     /// later truncate has cut those writes off.
-    Fenced(Vec<InodeSealResult>),
+    Fenced(Vec<WriteGenerationSealResult>),
     /// Deletes queued messages to primaries ([`crate::flush::NotificationToPrimary`]) that every
     /// primary has acknowledged. The numbers are their keys in the queue.
     NoticesDone(Vec<u64>),
@@ -295,13 +295,13 @@ pub enum Command {
     SetIngestAttrs(Vec<(InodeId, String, AttrsFromS3Object)>),
     /// Applies changes that other programs made to objects in the bucket, which the leader found by
     /// comparing files with S3.
-    Adopt(Vec<OutsideS3Change>),
+    Adopt(Vec<OutsideChangeToS3Object>),
     /// Records that flushes found a file's backing S3 object replaced or deleted. The flush needed
     /// that object for the parts of the file that weren't rewritten.
     BaseChanged(Vec<BackingObjectChange>),
     /// Records that a file's dirty ranges were uploaded as separate S3 objects. The file can't be
     /// uploaded whole, because the S3 object that held the rest of its bytes is lost.
-    Rescued(RescuedDirtyRanges),
+    Rescued(DirtyRangeRescueReport),
     /// Continues pending directory renames. Marks up to this many inodes below the renamed
     /// directories as dirty, so that flushes move their objects to the new S3 keys.
     ContinueDirRenames(u32),
@@ -312,7 +312,7 @@ pub enum Command {
     /// Even if the lookup finds nothing, S3 may still execute the request until its signature
     /// expires. The leader waits for that expiry. Meanwhile it repeats this command with the
     /// remaining time, so that a new leader needn't start the wait anew.
-    RecordLostReplies(Vec<LostS3ReplyRecord>),
+    RecordLostReplies(Vec<UnansweredS3RequestTtl>),
     /// Applies repairs that `ebb fsck` proposed. Skips those that are no longer needed.
     Repair(Vec<Repair>),
     /// Carries out one step of `ebb meta load`, which restores the namespace from a dump file. The

@@ -17,10 +17,10 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const DUMP_VERSION: u32 = 1;
 /// Maximum number of records that one request or reply carries while a namespace is dumped or
 /// loaded. Chosen so that this many of the longest records fit into one network frame.
-pub const RECORDS_PER_PAGE_MAX: usize = 500;
+pub const DUMP_RECORDS_PER_PAGE_MAX: usize = 500;
 /// Maximum length in bytes of one line of a namespace dump. That is enough for a [`DumpRecord`]
 /// with a path, an S3 key and a symlink target, all escaped.
-pub const RECORD_BYTES_MAX: usize = 64 << 10;
+pub const DUMP_RECORD_BYTES_MAX: usize = 64 << 10;
 
 fn is_false(b: &bool) -> bool {
     !b

@@ -40,17 +40,17 @@ pub const SHORT_LIVED_PUT_SIGNATURE_TTL_S: u64 = 40;
 ///
 /// S3 checks the signature only before it reads the request's body. So a larger PUT may complete
 /// long after its signature has expired, unless the sender is known to have stopped.
-pub const SHORT_LIVED_PUT_BYTES_MAX: u64 = 1 << 20;
+pub const SHORT_LIVED_SIGNATURE_PUT_BYTES_MAX: u64 = 1 << 20;
 /// The time in ms within which a PUT with a short-lived signature takes effect, if it ever does.
 /// That is the signature's validity ([`SHORT_LIVED_PUT_SIGNATURE_TTL_S`]), plus 10 s for S3's work
 /// on a request that it has accepted.
-pub const SHORT_LIVED_PUT_DELAY_MAX_MS: u64 = (SHORT_LIVED_PUT_SIGNATURE_TTL_S + 10) * 1_000;
+pub const LATE_PUT_EFFECT_DELAY_MAX_MS: u64 = (SHORT_LIVED_PUT_SIGNATURE_TTL_S + 10) * 1_000;
 
 /// The combined replies of a file's primaries after a seal. A seal closes the set of writes made so
 /// far, for example before a flush to S3. The primaries then refuse further writes under the
 /// existing access grants.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct InodeSealResult {
+pub struct WriteGenerationSealResult {
     /// The file whose primaries have closed its current set of writes, for example for a flush to
     /// S3.
     pub inode: InodeId,
@@ -67,7 +67,7 @@ pub struct InodeSealResult {
     /// When the signature of the flush's PUT expires, in seconds since 1970 by S3's clock. That is
     /// [`SHORT_LIVED_PUT_SIGNATURE_TTL_S`] from now. `None`: the S3 server doesn't support
     /// signatures that expire so soon.
-    pub signature_expires_at_unix_s: Option<u64>,
+    pub put_signature_expires_at_unix_s: Option<u64>,
 }
 
 /// What the leader must do next to flush an inode, once the set of writes to upload is closed.
@@ -139,7 +139,7 @@ pub struct ObjectUploadPlan {
     ///
     /// Each name of such a file has an S3 object of its own. The leader derives a signed metadata
     /// entry from this value. That entry shows which objects are the same version of one file.
-    pub hard_link_version: Option<HardLinkVersion>,
+    pub hard_link_version: Option<HardLinkedFileVersion>,
     /// Whether the S3 object that this upload replaces has something that Ebbtide didn't write:
     /// headers, metadata, or a body in a directory's `dir/` object. The new object must preserve
     /// what the old one had (R76).
@@ -153,7 +153,7 @@ pub struct ObjectUploadPlan {
     pub forces_multipart: bool,
     /// When the PUT's signature expires, in seconds since 1970 by S3's clock. An early expiry
     /// limits how late a lost request can take effect. `None`: the PUT gets an ordinary signature.
-    pub signature_expires_at_unix_s: Option<u64>,
+    pub put_signature_expires_at_unix_s: Option<u64>,
 }
 
 /// The kind of S3 request that writes the object of an [`ObjectUploadPlan`].
@@ -245,14 +245,14 @@ pub enum S3MutationResult {
     /// Another writer's object is at the target S3 key, and wasn't overwritten. For a file, both
     /// versions are kept: the object appears under the file's path, and the cluster's own file is
     /// renamed to `name.conflict-<id>` (PROTOCOL §9).
-    Foreign(ForeignObject),
+    Foreign(ForeignS3Object),
     /// The request expected this cluster's earlier object at the S3 key, but another program has
     /// deleted that object. The state machine records the key as empty. The inode stays dirty, and
     /// is flushed again.
     Missing,
     /// The S3 key holds the object of an earlier request of this cluster. The leader had stopped
     /// waiting for that request, but S3 executed it later (R33).
-    LateObject(LateS3Object),
+    LateObject(LateWrittenS3Object),
     /// It is unknown whether the S3 mutation took effect: S3's reply didn't say, and neither did a
     /// HEAD of the key. The leader looks the key up again later.
     Ambiguous,
@@ -282,7 +282,7 @@ impl S3MutationResult {
 /// An object that this cluster wrote unexpectedly: the leader got no reply to an S3 request and
 /// stopped waiting, but S3 executed the request later.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct LateS3Object {
+pub struct LateWrittenS3Object {
     /// The random id in the object's metadata, which identifies the S3 request that wrote the
     /// object.
     pub request_nonce: u128,
@@ -299,11 +299,11 @@ pub struct BackingObjectChange {
     /// The file whose backing S3 object was replaced or deleted.
     pub inode: InodeId,
     /// The S3 key of the file's backing object, as the metadata records it.
-    pub expected_key: String,
+    pub recorded_s3_key: String,
     /// The etag of the file's backing S3 object, as the metadata records it.
-    pub expected_etag: String,
+    pub recorded_etag: String,
     /// What the flush found in S3 in place of the file's backing object.
-    pub actual_content: UnexpectedS3KeyContent,
+    pub found_in_s3: UnexpectedS3KeyContent,
 }
 
 /// What was found at an S3 key, when the file's expected object wasn't there.
@@ -311,9 +311,9 @@ pub struct BackingObjectChange {
 pub enum UnexpectedS3KeyContent {
     /// An object from an earlier request of this cluster. The leader had stopped waiting for that
     /// request, but S3 executed it later.
-    LateObject(LateS3Object),
+    LateObject(LateWrittenS3Object),
     /// An object of another program.
-    Foreign(ForeignObject),
+    Foreign(ForeignS3Object),
     /// The key holds no object.
     Gone,
 }
@@ -321,19 +321,19 @@ pub enum UnexpectedS3KeyContent {
 /// A report that a file's dirty ranges were uploaded as separate S3 objects. The file can't be
 /// uploaded whole, because the S3 object that held the rest of its bytes is lost.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct RescuedDirtyRanges {
+pub struct DirtyRangeRescueReport {
     /// The file whose backing S3 object is lost. The file can't be uploaded whole, so each dirty
     /// range was uploaded as a separate object.
     pub inode: InodeId,
     /// The write generation (the number of the flush) whose dirty ranges were uploaded.
     pub sealed_generation: Generation,
     /// The file's dirty byte ranges, each of which is now a separate S3 object.
-    pub ranges: Vec<RescuedDirtyRange>,
+    pub uploaded_ranges: Vec<RescuedDirtyRangeObject>,
 }
 
 /// A dirty range that was saved as the S3 object `<key of the file>/<offset>-<length>`.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct RescuedDirtyRange {
+pub struct RescuedDirtyRangeObject {
     /// The range's byte offset in the file.
     pub file_offset: u64,
     /// The range's length in bytes.
@@ -345,7 +345,7 @@ pub struct RescuedDirtyRange {
 
 /// An S3 object that another program wrote, with the file attributes from its metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct ForeignObject {
+pub struct ForeignS3Object {
     /// The object's etag.
     pub etag: String,
     /// The size in bytes.
@@ -369,7 +369,7 @@ pub struct AttrsFromS3Object {
     pub mtime: crate::attr::UnixNanos,
     /// The attributes that few objects have: a symlink target, extended attributes, and the tag
     /// that identifies a file with hard links.
-    pub extra_attrs: ExtraObjectAttrs,
+    pub optional_attrs: OptionalObjectAttrs,
     /// Whether the attributes come from a HEAD. If false they come from a LIST, and a HEAD must
     /// complete them before a client sees them.
     pub is_from_head_request: bool,
@@ -383,7 +383,7 @@ pub struct AttrsFromS3Object {
 /// These attributes share one field of [`AttrsFromS3Object`], so that old Raft log entries stay
 /// readable. In those entries the field was an `Option` with only the symlink target.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum ExtraObjectAttrs {
+pub enum OptionalObjectAttrs {
     /// The S3 object has no symlink target, no extended attributes and no hard link tag.
     None,
     /// The S3 object is a symlink with this target, and has no other extra attributes.
@@ -392,14 +392,14 @@ pub enum ExtraObjectAttrs {
     Xattrs(Xattrs),
     /// Holds all of these attributes, for the cases that no other variant covers. The object either
     /// is one of several hard links of a file, or is a symlink with extended attributes.
-    CombinedExtraAttrs(Box<CombinedExtraAttrs>),
+    AllOptionalObjectAttrs(Box<AllOptionalObjectAttrs>),
 }
 
-/// All rare attributes of an S3 object together ([`ExtraObjectAttrs::CombinedExtraAttrs`]). Used in
-/// two cases: the object stores one name of a file with hard links, or the object is a symlink with
-/// extended attributes.
+/// All rare attributes of an S3 object together ([`OptionalObjectAttrs::AllOptionalObjectAttrs`]).
+/// Used in two cases: the object stores one name of a file with hard links, or the object is a
+/// symlink with extended attributes.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct CombinedExtraAttrs {
+pub struct AllOptionalObjectAttrs {
     /// Target of a symlink.
     pub symlink_target: Option<Vec<u8>>,
     /// Extended attributes.
@@ -415,7 +415,7 @@ pub struct CombinedExtraAttrs {
 /// version, and puts it into each object's metadata. These entries show that the objects are one
 /// file (docs/change/PROTOCOL.md, R58).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct HardLinkVersion {
+pub struct HardLinkedFileVersion {
     /// The file's inode.
     pub inode_id: u64,
     /// Identifies the version of the file's bytes (a
@@ -430,7 +430,7 @@ pub struct HardLinkVersion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct HardLinkTag(pub [u8; 32]);
 
-impl ExtraObjectAttrs {
+impl OptionalObjectAttrs {
     /// Combines an S3 object's symlink `target`, extended attributes and hard link tag `link`. Uses
     /// the boxed variant only if no simpler variant of this enum can hold the values.
     pub fn new(target: Option<Vec<u8>>, xattrs: Xattrs, link: Option<HardLinkTag>) -> Self {
@@ -439,7 +439,7 @@ impl ExtraObjectAttrs {
             (None, false, None) => Self::Xattrs(xattrs),
             (Some(target), true, None) => Self::Target(target),
             (symlink_target, _, hard_link_tag) => {
-                Self::CombinedExtraAttrs(Box::new(CombinedExtraAttrs {
+                Self::AllOptionalObjectAttrs(Box::new(AllOptionalObjectAttrs {
                     symlink_target,
                     xattrs,
                     hard_link_tag,
@@ -452,7 +452,7 @@ impl ExtraObjectAttrs {
     pub fn symlink_target(&self) -> Option<&[u8]> {
         match self {
             Self::Target(target) => Some(target),
-            Self::CombinedExtraAttrs(several) => several.symlink_target.as_deref(),
+            Self::AllOptionalObjectAttrs(several) => several.symlink_target.as_deref(),
             Self::None | Self::Xattrs(_) => None,
         }
     }
@@ -461,7 +461,7 @@ impl ExtraObjectAttrs {
     pub fn xattrs(&self) -> &[(Vec<u8>, Vec<u8>)] {
         match self {
             Self::Xattrs(xattrs) => xattrs,
-            Self::CombinedExtraAttrs(several) => &several.xattrs,
+            Self::AllOptionalObjectAttrs(several) => &several.xattrs,
             Self::None | Self::Target(_) => &[],
         }
     }
@@ -470,7 +470,7 @@ impl ExtraObjectAttrs {
     /// isn't marked as a hard link.
     pub fn hard_link_tag(&self) -> Option<HardLinkTag> {
         match self {
-            Self::CombinedExtraAttrs(several) => several.hard_link_tag,
+            Self::AllOptionalObjectAttrs(several) => several.hard_link_tag,
             Self::None | Self::Target(_) | Self::Xattrs(_) => None,
         }
     }
@@ -487,7 +487,7 @@ pub struct DirEntryFromS3 {
     /// placeholder with an empty etag. The placeholder's key says under which prefix the
     /// directory's objects are in S3. That prefix may differ from the path, if a parent directory
     /// has been renamed since.
-    pub object: Option<ListedS3Object>,
+    pub s3_object: Option<ListedS3Object>,
     /// The inode's attributes.
     pub attrs: AttrsFromS3Object,
 }
@@ -644,15 +644,15 @@ pub enum PendingS3KeyOpKind {
         /// How the unanswered request was to write the object. `None`: the request was a delete.
         method: Option<UploadMethod>,
         /// How long S3 could still execute the unanswered request, in ms from when a leader last
-        /// logged this value ([`LostS3ReplyRecord::remaining_signature_ttl_ms`]). `None`: no leader
-        /// has logged a value yet.
+        /// logged this value ([`UnansweredS3RequestTtl::remaining_signature_ttl_ms`]). `None`: no
+        /// leader has logged a value yet.
         remaining_signature_ttl_ms: Option<u64>,
     },
 }
 
 /// An S3 mutation whose reply was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct LostS3ReplyRecord {
+pub struct UnansweredS3RequestTtl {
     /// The nonce that identifies the request.
     pub request_nonce: u128,
     /// For how many more ms S3 may apply the request: the remaining validity of its signature.
@@ -662,7 +662,7 @@ pub struct LostS3ReplyRecord {
 /// A change that another program made to a file's object in S3. The namespace must be updated to
 /// match.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct OutsideS3Change {
+pub struct OutsideChangeToS3Object {
     /// The file whose S3 object another writer has replaced or deleted.
     pub inode: InodeId,
     /// The file's object lineage when the leader checked the bucket. This counter rises with each
@@ -672,5 +672,5 @@ pub struct OutsideS3Change {
     /// The etag that the file's S3 object had before another writer replaced or deleted the object.
     pub old_etag: Option<String>,
     /// The object at the key now; `None`: the object is gone.
-    pub new_object: Option<ForeignObject>,
+    pub new_object: Option<ForeignS3Object>,
 }

@@ -11,9 +11,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const SAMPLE_INTERVAL_MS: u64 = 2_000;
 /// Maximum age of the load samples and autoscaling decisions that are kept, in ms.
 pub const HISTORY_RETENTION_MS: u64 = 3_600_000;
-/// Age in ms from which samples are merged, to one per [`MERGED_SAMPLE_INTERVAL_MS`].
-const MERGE_SAMPLES_AFTER_MS: u64 = 300_000;
-const MERGED_SAMPLE_INTERVAL_MS: u64 = 10_000;
+/// Age in ms from which samples are merged, to one per [`DOWNSAMPLED_INTERVAL_MS`].
+const DOWNSAMPLE_AFTER_MS: u64 = 300_000;
+const DOWNSAMPLED_INTERVAL_MS: u64 = 10_000;
 /// Maximum number of load samples that are kept. One hour produces fewer samples, so the limit
 /// matters only if the clock is wrong.
 const LOAD_SAMPLES_MAX: usize = 600;
@@ -27,11 +27,11 @@ const AUTOSCALE_REASON_CHARS_MAX: usize = 200;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ClusterLoadSample {
     /// The time of the sample, in ms since 1970.
-    pub sampled_at_ms: u64,
+    pub sampled_at_unix_ms: u64,
     /// Number of data nodes that are active, or still draining.
     pub data_node_count: u32,
     /// The peak of dirty bytes since the previous sample.
-    pub dirty_bytes: u64,
+    pub peak_dirty_bytes: u64,
     /// Whether an S3 request failed since the previous sample.
     pub has_s3_failure: bool,
     /// Cumulative request counters. They restart at 0 with each new leader.
@@ -58,7 +58,7 @@ pub struct AutoscaleDecision {
 pub struct ClusterLoadHistory {
     /// The leader's time when it sent this history, in ms since 1970. The samples' timestamps come
     /// from the same clock.
-    pub now_ms: u64,
+    pub now_unix_ms: u64,
     /// The samples of the cluster's load, oldest first.
     pub samples: Vec<ClusterLoadSample>,
     /// The changes of the wanted number of data nodes, oldest first.
@@ -69,20 +69,20 @@ impl ClusterLoadHistory {
     /// Adds a sample. Drops samples and decisions older than an hour, and merges samples older than
     /// five minutes.
     pub fn record_sample(&mut self, sample: ClusterLoadSample) {
-        let age = |at_ms: u64| sample.sampled_at_ms.saturating_sub(at_ms);
+        let age = |at_ms: u64| sample.sampled_at_unix_ms.saturating_sub(at_ms);
         self.autoscale_decisions.retain(|decision| age(decision.at_ms) <= HISTORY_RETENTION_MS);
         self.samples.retain(|old| {
-            old.sampled_at_ms < sample.sampled_at_ms
-                && age(old.sampled_at_ms) <= HISTORY_RETENTION_MS
+            old.sampled_at_unix_ms < sample.sampled_at_unix_ms
+                && age(old.sampled_at_unix_ms) <= HISTORY_RETENTION_MS
         });
         self.samples.dedup_by(|later, earlier| {
-            let is_merged = age(later.sampled_at_ms) > MERGE_SAMPLES_AFTER_MS
-                && later.sampled_at_ms / MERGED_SAMPLE_INTERVAL_MS
-                    == earlier.sampled_at_ms / MERGED_SAMPLE_INTERVAL_MS;
+            let is_merged = age(later.sampled_at_unix_ms) > DOWNSAMPLE_AFTER_MS
+                && later.sampled_at_unix_ms / DOWNSAMPLED_INTERVAL_MS
+                    == earlier.sampled_at_unix_ms / DOWNSAMPLED_INTERVAL_MS;
             if is_merged {
-                let dirty_bytes = later.dirty_bytes.max(earlier.dirty_bytes);
+                let peak_dirty_bytes = later.peak_dirty_bytes.max(earlier.peak_dirty_bytes);
                 let has_s3_failure = later.has_s3_failure || earlier.has_s3_failure;
-                *earlier = ClusterLoadSample { dirty_bytes, has_s3_failure, ..*later };
+                *earlier = ClusterLoadSample { peak_dirty_bytes, has_s3_failure, ..*later };
             }
             is_merged
         });
@@ -106,7 +106,7 @@ impl ClusterLoadHistory {
 
     /// Returns how much the counter that `total` selects has grown from the first sample to the
     /// last.
-    pub fn total_counter_increase(&self, total: impl Fn(&RequestTotals) -> u64) -> u64 {
+    pub fn counter_increase_over_history(&self, total: impl Fn(&RequestTotals) -> u64) -> u64 {
         let pairs = self.samples.iter().zip(self.samples.iter().skip(1));
         pairs.map(|(a, b)| total(&b.request_totals).saturating_sub(total(&a.request_totals))).sum()
     }
@@ -127,24 +127,24 @@ mod tests {
         for step in 0..2 * HISTORY_RETENTION_MS / SAMPLE_INTERVAL_MS {
             let request_totals =
                 RequestTotals { read_bytes: step * SAMPLE_INTERVAL_MS, ..RequestTotals::default() };
-            let dirty_bytes = u64::from(step == 2_002);
+            let peak_dirty_bytes = u64::from(step == 2_002);
             history.record_sample(ClusterLoadSample {
-                sampled_at_ms: step * SAMPLE_INTERVAL_MS,
-                dirty_bytes,
+                sampled_at_unix_ms: step * SAMPLE_INTERVAL_MS,
+                peak_dirty_bytes,
                 request_totals,
                 ..ClusterLoadSample::default()
             });
         }
         let samples = &history.samples;
         assert!(samples.len() < LOAD_SAMPLES_MAX, "{}", samples.len());
-        let span_ms = samples[samples.len() - 1].sampled_at_ms - samples[0].sampled_at_ms;
+        let span_ms = samples[samples.len() - 1].sampled_at_unix_ms - samples[0].sampled_at_unix_ms;
         assert!(
-            (HISTORY_RETENTION_MS - MERGED_SAMPLE_INTERVAL_MS..=HISTORY_RETENTION_MS)
+            (HISTORY_RETENTION_MS - DOWNSAMPLED_INTERVAL_MS..=HISTORY_RETENTION_MS)
                 .contains(&span_ms),
             "{span_ms}"
         );
-        assert_eq!(history.total_counter_increase(|totals| totals.read_bytes), span_ms);
-        assert_eq!(samples.iter().map(|sample| sample.dirty_bytes).sum::<u64>(), 1);
+        assert_eq!(history.counter_increase_over_history(|totals| totals.read_bytes), span_ms);
+        assert_eq!(samples.iter().map(|sample| sample.peak_dirty_bytes).sum::<u64>(), 1);
         assert_eq!(history.autoscale_decisions, []);
     }
 

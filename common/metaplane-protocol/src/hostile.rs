@@ -3,7 +3,7 @@
 
 use crate::check::Repair;
 use crate::dump::{DumpLoadStep, DumpRecord, DumpedS3Object};
-use crate::lease::{CacheLease, CacheUpdate, WatchReply, WatchRequest};
+use crate::lease::{CacheLease, CacheUpdate, RecallWatchReply, RecallWatchRequest};
 use crate::lock::{LockMode, RangeLockRequest};
 use crate::*;
 use ebb_dataplane_protocol::hostile::{Decoder, archive};
@@ -36,8 +36,8 @@ fn create() -> Op {
 }
 
 fn publish() -> Op {
-    Op::Publish(op::PublishFileRequest {
-        replace_condition: op::ReplaceCondition::Version(InodeId(4), UnixNanos(5)),
+    Op::Publish(op::AtomicFilePublishRequest {
+        replace_condition: op::FileReplaceCondition::Version(InodeId(4), UnixNanos(5)),
         parent_dir: InodeId(1),
         name: b"name".to_vec(),
         mode: 0o644,
@@ -68,8 +68,10 @@ fn batch() -> Op {
         inline_data: Some(inline_data),
     };
     let made = batch::DelegatedChange { dir: InodeId(2), inode: InodeId(7), kind: act };
-    let changes =
-        vec![made, batch::DelegatedChange::early_delegation_return(InodeId(2), vec![InodeId(3)])];
+    let changes = vec![
+        made,
+        batch::DelegatedChange::new_return_with_kernel_cache(InodeId(2), vec![InodeId(3)]),
+    ];
     let delegation_request = batch::DelegationRequest {
         dirs: vec![InodeId(3)],
         includes_subdirs: true,
@@ -94,7 +96,7 @@ fn commit() -> Op {
 
 fn set_xattr() -> Op {
     let (name, value) = (b"user.a".to_vec(), Some(b"value".to_vec()));
-    Op::SetXattr { inode: InodeId(2), name, value, how: xattr::XattrMode::Create }
+    Op::SetXattr { inode: InodeId(2), name, value, how: xattr::SetXattrCondition::Create }
 }
 
 fn record() -> DumpRecord {
@@ -138,7 +140,7 @@ fn requests() -> Vec<Vec<u8>> {
         mutate(publish()),
         mutate(batch()),
         mutate(Op::CreateTmpfile {
-            purpose: crate::job::TmpfileDestination::Job,
+            purpose: crate::job::TmpfileTargetDirKind::Job,
             shard: 1,
             dir: InodeId(2),
         }),
@@ -161,13 +163,13 @@ fn requests() -> Vec<Vec<u8>> {
         Request::Session(open),
         Request::Session(SessionCall::Watch(
             SessionId(1),
-            WatchRequest {
+            RecallWatchRequest {
                 cache_epoch: 1,
                 watch_call_number: 2,
                 completed_recall_number: 3,
                 kernel_cache_grace_ms: 7,
                 returned_open_leases: vec![(InodeId(4), 5)],
-                cache_epoch_of_open_leases: 6,
+                open_leases_granted_in_epoch: 6,
             },
         )),
         Request::Admin(AdminCall::Repair(vec![
@@ -193,7 +195,7 @@ fn responses() -> Vec<Vec<u8>> {
     let recalled_inodes = vec![InodeId(4), InodeId(5)];
     let recalled_open_leases = vec![(InodeId(8), 9)];
     let recalled_delegations = vec![InodeId(6)];
-    let watch_reply = WatchReply {
+    let watch_reply = RecallWatchReply {
         cache_epoch: 1,
         cache_lease_ms: 1_000,
         recalled_inodes,

@@ -13,7 +13,7 @@ pub const JOBS_DIR_NAME: &[u8] = b"jobs";
 /// The S3 key prefix for the temporary files of jobs, which are uploaded only when data nodes can't
 /// keep them. The prefix is followed by a number and a slash. That number, the cluster incarnation,
 /// differs for each cluster that has run on this bucket.
-pub const SPILL_S3_KEY_PREFIX: &str = ".ebb/jobs/";
+pub const JOB_FILE_SPILL_S3_KEY_PREFIX: &str = ".ebb/jobs/";
 /// Maximum number of jobs (temporary directories), including ended jobs whose files are being
 /// removed.
 pub const JOBS_MAX: usize = 1_024;
@@ -22,7 +22,7 @@ pub const JOBS_MAX: usize = 1_024;
 ///
 /// The lease ends 3.5 s after the node's last heartbeat, so the files are given up after 10 s of
 /// silence.
-pub const JOB_FILE_ABANDON_DELAY_MS: u64 = 6_500;
+pub const LOST_NODE_JOB_FILE_GRACE_MS: u64 = 6_500;
 /// Maximum length of a job's label in bytes. A label has letters, digits, `.`, `_` and `-`.
 pub const JOB_LABEL_BYTES_MAX: usize = 64;
 /// Marks a job (a temporary directory) that serves as the inline volume of a Kubernetes pod: the
@@ -30,13 +30,13 @@ pub const JOB_LABEL_BYTES_MAX: usize = 64;
 pub const POD_LABEL_PREFIX: &str = "pod.";
 /// Maximum time in ms for which a client can ask to keep a job's temporary directory even without a
 /// session: 30 days.
-pub const JOB_HOLD_MS_MAX: u64 = 30 * 24 * 3_600 * 1_000;
+pub const JOB_HOLD_DURATION_MS_MAX: u64 = 30 * 24 * 3_600 * 1_000;
 
 /// The kind of directory in which a tmpfile will get its name. The leader needs to know this from
 /// the start: a file meant for a job (a temporary directory) has the job's limits and placement
 /// even while it has no name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum TmpfileDestination {
+pub enum TmpfileTargetDirKind {
     /// The tmpfile is meant for an ordinary directory, whose files are flushed to the S3 bucket.
     Bucket,
     /// The tmpfile is meant for the temporary directory of a job. That directory's files are
@@ -47,13 +47,13 @@ pub enum TmpfileDestination {
     JobInMemory,
 }
 
-impl TmpfileDestination {
+impl TmpfileTargetDirKind {
     /// Returns what kind of directory `dir` is: ordinary, or a job's temporary directory on devices
     /// or in RAM. A nameless file (O_TMPFILE) that will be linked into `dir` is stored accordingly.
     pub fn from_dir_attr(dir: &Attr) -> Self {
         match (dir.is_in_job_dir, dir.inode.pg_pool_index()) {
             (false, _) => Self::Bucket,
-            (true, PgCount::MEMORY_POOL_INDEX) => Self::JobInMemory,
+            (true, PgCount::MEMORY_NODE_PG_POOL_INDEX) => Self::JobInMemory,
             (true, _) => Self::Job,
         }
     }
@@ -91,7 +91,7 @@ pub struct JobInfo {
     /// volume. The id also encodes the job's owner.
     pub volume: VolumeId,
     /// The label of the client session that keeps this job alive. `None`: that session has ended.
-    pub holding_session_label: Option<String>,
+    pub job_holder_session_label: Option<String>,
     /// The time until which the job and its temporary files stay, even if the client's session has
     /// ended.
     pub hold_expires_at: UnixNanos,
@@ -101,7 +101,7 @@ pub struct JobInfo {
     pub hints: JobHints,
     /// The storage that the job's files have used so far, in byte-milliseconds, for the user's
     /// bill.
-    pub billed_usage: crate::bill::ByteMillisUsage,
+    pub billed_usage: crate::bill::StorageByteMillis,
     /// The highest total size that the files in the job's temporary directory have reached, in
     /// bytes.
     pub peak_total_file_bytes: u64,
@@ -111,13 +111,13 @@ pub struct JobInfo {
 
 impl JobInfo {
     /// Returns the name of this job's temporary directory: `LABEL-NUMBER`.
-    pub fn name(&self) -> String {
+    pub fn dir_name(&self) -> String {
         format!("{}-{}", self.label, self.id)
     }
 
     /// Returns the absolute path of this job's temporary directory within the file system.
-    pub fn path(&self) -> String {
-        format!("/.ebb/jobs/{}", self.name())
+    pub fn dir_path(&self) -> String {
+        format!("/.ebb/jobs/{}", self.dir_name())
     }
 }
 

@@ -7,7 +7,7 @@
 //!
 //! No reply shows the change until each of these clients has dropped the inode, or the client's
 //! whole cache has expired. A cache expires [`CACHE_LEASE_DURATION`] after the client's last
-//! answered [`WatchRequest`].
+//! answered [`RecallWatchRequest`].
 //!
 //! The design follows Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism for
 //! distributed file cache consistency" (1989), with the callbacks of AFS: leases are per client,
@@ -19,26 +19,27 @@ use rkyv::{Archive, Deserialize, Serialize};
 use std::time::Duration;
 
 /// How long a client's cache stays valid after the client last renewed its lease with a
-/// [`WatchRequest`]. If a client disappears, other clients' changes are delayed once, for at most
-/// this long. A new leader also waits this long before it serves.
+/// [`RecallWatchRequest`]. If a client disappears, other clients' changes are delayed once, for at
+/// most this long. A new leader also waits this long before it serves.
 pub const CACHE_LEASE_DURATION: Duration = Duration::from_millis(1_000);
 /// How far a client's clock may fall behind the leader's clock during one [`CACHE_LEASE_DURATION`].
 pub const CLOCK_DRIFT_MAX: Duration = Duration::from_millis(50);
-/// How long a leader delays its reply to a [`WatchRequest`] call while it has nothing to report.
+/// How long a leader delays its reply to a [`RecallWatchRequest`] call while it has nothing to
+/// report.
 pub const WATCH_REPLY_DELAY_MAX: Duration = Duration::from_millis(300);
 /// The longest time for which a client's kernel may still have names and attributes cached after
 /// the client has confirmed their recall (R171). Reads and changes by other clients wait until this
 /// grace period is over.
 pub const KERNEL_CACHE_GRACE_PERIOD_MAX: Duration = Duration::from_millis(60);
-/// Maximum number of recalled inodes in one reply to a [`WatchRequest`] call.
+/// Maximum number of recalled inodes in one reply to a [`RecallWatchRequest`] call.
 pub const RECALLS_PER_REPLY_MAX: usize = 1_000;
 
 /// Maximum number of files on which one session can have an open lease: an open for reading that
 /// only the leader's memory records.
 pub const OPEN_LEASES_PER_SESSION_MAX: usize = 65_536;
 /// Maximum number of open leases (opens for reading that aren't in the Raft log) that a client
-/// gives back in one [`WatchRequest`].
-pub const RETURNED_LEASES_PER_WATCH_MAX: usize = 8_192;
+/// gives back in one [`RecallWatchRequest`].
+pub const OPEN_LEASE_RETURNS_PER_WATCH_MAX: usize = 8_192;
 
 /// The bit position of the issuing metadata shard's index, within a lease number or a
 /// [`CacheLease::cache_epoch`]. A client caches data from several shards, and so must know which
@@ -51,14 +52,14 @@ pub const LEASE_NUMBER_RAFT_TERM_SHIFT: u32 = 32;
 
 /// Returns the metadata shard that issued `number`, which is a [`CacheLease::lease_number`] or a
 /// [`CacheLease::cache_epoch`].
-pub fn issuing_shard_of(number: u64) -> u8 {
+pub fn shard_of_lease_or_cache_epoch(number: u64) -> u8 {
     number.to_be_bytes()[0]
 }
 
 /// Maximum length of each of the two inode lists in a [`crate::Request::Mutate`]. One lists the
 /// inodes that the client has dropped from its cache. The other lists the inodes that the leader
 /// needn't recall from this client because of the mutation.
-pub const DROPPED_INODES_PER_MUTATION_MAX: usize = crate::batch::CHANGES_PER_BATCH_MAX;
+pub const CACHE_DROPS_PER_MUTATION_MAX: usize = crate::batch::CHANGES_PER_BATCH_MAX;
 
 /// Permission to keep the contents of a reply in a cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -86,12 +87,12 @@ pub struct CacheUpdate {
 /// A long poll that each client repeats continuously. It reports the recalls that the client has
 /// carried out, waits for new recalls, and renews the lease of the client's cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct WatchRequest {
+pub struct RecallWatchRequest {
     /// The epoch of the client's cache, from the leader's previous reply. A new epoch voids all of
     /// the client's leases. 0: the cache is empty.
     pub cache_epoch: u64,
-    /// The position of this request among the session's `WatchRequest`s, from 1. It lets the leader
-    /// recognise a delayed older request. A client without a cache always sends 0.
+    /// The position of this request among the session's `RecallWatchRequest`s, from 1. It lets the
+    /// leader recognise a delayed older request. A client without a cache always sends 0.
     pub watch_call_number: u64,
     /// Number of the last recall that the client has carried out.
     pub completed_recall_number: u64,
@@ -101,30 +102,30 @@ pub struct WatchRequest {
     pub kernel_cache_grace_ms: u32,
     /// The open leases (opens for reading that aren't in the Raft log) that the client gives back.
     /// Each pair is a file and a lease number, and covers the file's leases up to and including
-    /// that number. At most [`RETURNED_LEASES_PER_WATCH_MAX`] pairs.
+    /// that number. At most [`OPEN_LEASE_RETURNS_PER_WATCH_MAX`] pairs.
     pub returned_open_leases: Vec<(InodeId, u64)>,
     /// The `cache_epoch` in which the client got all open leases that it still uses, or 0 if it
     /// knows of no single such epoch. An open lease is an open for reading that isn't in the Raft
     /// log.
-    pub cache_epoch_of_open_leases: u64,
+    pub open_leases_granted_in_epoch: u64,
 }
 
-/// The leader's reply to a client's long poll ([`WatchRequest`]). Renews the lease of the client's
-/// cache, and lists what the client must drop or give back.
+/// The leader's reply to a client's long poll ([`RecallWatchRequest`]). Renews the lease of the
+/// client's cache, and lists what the client must drop or give back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct WatchReply {
+pub struct RecallWatchReply {
     /// The current epoch of the client's cache. If the client had another epoch, it must drop its
     /// whole cache.
     pub cache_epoch: u64,
     /// How long the client's metadata cache stays valid, in ms from the moment when the client sent
-    /// its [`WatchRequest`].
+    /// its [`RecallWatchRequest`].
     pub cache_lease_ms: u32,
     /// The inodes that the client must remove from its cache. If an inode is a directory, the
     /// client must remove its cached entries too.
     pub recalled_inodes: Vec<InodeId>,
     /// The leader numbers its recalls of cached inodes; this is the highest number in this reply.
     /// The client confirms the recalls by sending the number back in
-    /// [`WatchRequest::completed_recall_number`].
+    /// [`RecallWatchRequest::completed_recall_number`].
     pub last_recall_number: u64,
     /// The open leases (opens for reading that aren't in the Raft log) that the client must give
     /// back. Each pair is a file and the number of its lease.

@@ -84,14 +84,14 @@ pub enum Request {
         op: Op,
         /// Inodes that the client removed from its cache before this operation. Each inode comes
         /// with the id of the lease under which it was cached ([`lease`]). At most
-        /// [`lease::DROPPED_INODES_PER_MUTATION_MAX`] inodes.
+        /// [`lease::CACHE_DROPS_PER_MUTATION_MAX`] inodes.
         dropped_from_cache: Vec<(InodeId, u64)>,
         /// Inodes that the leader needn't recall from this client because of this operation, so
         /// they stay in the client's cache. Each inode comes with the client's current
         /// [`lease::CacheLease::cache_epoch`].
         ///
         /// This list has the same length limit as `dropped_from_cache`:
-        /// [`lease::DROPPED_INODES_PER_MUTATION_MAX`].
+        /// [`lease::CACHE_DROPS_PER_MUTATION_MAX`].
         recall_exempt: Vec<(InodeId, u64)>,
     },
     /// A linearizable read.
@@ -164,14 +164,14 @@ pub enum SessionCall {
     /// which to remove next ([`lease`]). The reply may take up to [`lease::WATCH_REPLY_DELAY_MAX`].
     /// Each call also renews the session, so the client must call again well before the session
     /// expires.
-    Watch(SessionId, lease::WatchRequest),
+    Watch(SessionId, lease::RecallWatchRequest),
 }
 
 impl SessionCall {
     /// Builds a call that only keeps `session` alive, for a tool that caches no metadata. The
     /// leader answers this call at once, and gives no cache lease.
     pub fn renewal(session: SessionId) -> Self {
-        Self::Watch(session, lease::WatchRequest::default())
+        Self::Watch(session, lease::RecallWatchRequest::default())
     }
 }
 
@@ -194,5 +194,5 @@ pub enum SessionReply {
     Done,
     /// The reply to the client's long poll ([`SessionCall::Watch`]), with the cache's renewed lease
     /// and any recalls.
-    Watch(lease::WatchReply),
+    Watch(lease::RecallWatchReply),
 }

@@ -40,7 +40,7 @@ pub const APPEND_LOCK_OWNER: u64 = u64::MAX;
 /// The value that append locks have in place of the id of an open file description. An append lock
 /// gives one session the sole right to append to a file. It belongs to the whole session, not to
 /// one open file.
-pub const APPEND_LOCK_DUMMY_FILE_ID: u64 = 0;
+pub const APPEND_LOCK_OPEN_FILE_ID: u64 = 0;
 
 /// Builds the request that takes or releases a file's append lock, depending on `mode`. The append
 /// lock gives one session the sole right to append to the file.

@@ -2,9 +2,9 @@
 //! leader's replies.
 
 use crate::attr::UnixNanos;
-use ebb_dataplane_protocol::auth::LiveSessions;
+use ebb_dataplane_protocol::auth::LiveTokenSessions;
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_dataplane_protocol::replica::PgMembershipRequests;
+use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_dataplane_protocol::stats::S3Requests;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, NodeId, PgId};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -52,7 +52,7 @@ pub enum NodeCall {
         dirty_groups: Vec<PgId>,
         /// The membership changes that this node requests, for the placement groups in which it is
         /// the primary.
-        membership_requests: PgMembershipRequests,
+        membership_requests: PgMembershipRequestLists,
         /// The node's last S3 request that failed or got no reply, as (description, age in ms).
         s3_error: Option<(String, u64)>,
         /// Counters of the S3 requests that this process has sent.
@@ -63,7 +63,8 @@ pub enum NodeCall {
         upload_progress_count: u64,
         /// The node's wall-clock time.
         wall_clock: UnixNanos,
-        /// The version of the list of live sessions ([`LiveSessions`]) that the node has, if any.
+        /// The version of the list of live sessions ([`LiveTokenSessions`]) that the node has, if
+        /// any.
         sessions: Option<u64>,
     },
 }
@@ -93,6 +94,6 @@ pub enum NodeReply {
         must_stop: bool,
         /// The live sessions of clients with tokens. `None` if the node already has the current
         /// list.
-        sessions: Option<LiveSessions>,
+        sessions: Option<LiveTokenSessions>,
     },
 }

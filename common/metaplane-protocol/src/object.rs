@@ -15,17 +15,17 @@ use std::collections::BTreeMap;
 pub const HEADERS_XATTR: &[u8] = b"trusted.ebb.s3";
 /// The name of an internal entry among a file's S3 headers, which are kept in [`HEADERS_XATTR`].
 /// The entry has the file's etag at the time when that attribute was written. If the etag has
-/// changed since, the headers in [`HEADERS_CLEARED_ON_WRITE`] are outdated.
-const CONTENT_ETAG_HEADER: &str = "ebb-of";
+/// changed since, the headers in [`CONTENT_DEPENDENT_HEADERS`] are outdated.
+const ETAG_WHEN_SAVED_HEADER: &str = "ebb-of";
 /// The name of the stored header with the checksum that an S3 client sent with its upload.
 pub const CHECKSUM_HEADER: &str = "ebb-sum";
 /// Header with the sizes and checksums of an upload's parts.
-pub const PARTS_HEADER: &str = "ebb-parts";
+pub const PART_SIZES_AND_CHECKSUMS_HEADER: &str = "ebb-parts";
 /// The stored S3 headers that are dropped when a file's content changes, because they hold
 /// checksums or modification times. Ebbtide writes the first two, and other S3 tools write the
 /// rest.
-pub const HEADERS_CLEARED_ON_WRITE: [&str; 5] =
-    [CHECKSUM_HEADER, PARTS_HEADER, "md5chksum", "mtime", "s3cmd-attrs"];
+pub const CONTENT_DEPENDENT_HEADERS: [&str; 5] =
+    [CHECKSUM_HEADER, PART_SIZES_AND_CHECKSUMS_HEADER, "md5chksum", "mtime", "s3cmd-attrs"];
 /// The standard HTTP headers that are stored with an object. In [`S3ObjectHeaders`] their names
 /// have a leading colon.
 pub const STORED_HTTP_HEADERS: [&str; 6] = [
@@ -97,7 +97,7 @@ pub struct S3ObjectHeaders(pub BTreeMap<String, String>);
 impl S3ObjectHeaders {
     /// Reads the S3 headers from a file's extended attributes. `etag` is the file's current etag.
     /// If the file was written since the headers were saved, omits the outdated headers
-    /// ([`HEADERS_CLEARED_ON_WRITE`]).
+    /// ([`CONTENT_DEPENDENT_HEADERS`]).
     pub fn from_xattrs(xattrs: &Xattrs, etag: Etag) -> Self {
         let record = xattrs.iter().find(|(name, _)| name == HEADERS_XATTR);
         let text = record.and_then(|(_, value)| str::from_utf8(value).ok()).unwrap_or_default();
@@ -106,8 +106,8 @@ impl S3ObjectHeaders {
         while let (Some(name), Some(value)) = (fields.next(), fields.next()) {
             headers.insert(name, value);
         }
-        if headers.remove(CONTENT_ETAG_HEADER).is_none_or(|of| of != etag.to_string()) {
-            headers.retain(|name, _| !HEADERS_CLEARED_ON_WRITE.contains(&name.as_str()));
+        if headers.remove(ETAG_WHEN_SAVED_HEADER).is_none_or(|of| of != etag.to_string()) {
+            headers.retain(|name, _| !CONTENT_DEPENDENT_HEADERS.contains(&name.as_str()));
         }
         Self(headers)
     }
@@ -116,12 +116,12 @@ impl S3ObjectHeaders {
     /// depend on the content are saved together with `etag`, so that a later write can be detected.
     /// Returns `None` if there are no headers.
     pub fn to_xattr_value(&self, etag: Etag) -> Option<Vec<u8>> {
-        let of = HEADERS_CLEARED_ON_WRITE
+        let of = CONTENT_DEPENDENT_HEADERS
             .iter()
             .any(|name| self.0.contains_key(*name))
             .then(|| etag.to_string());
         let fields = self.0.iter().flat_map(|(name, value)| [name.as_str(), value]);
-        let fields = fields.chain(of.iter().flat_map(|of| [CONTENT_ETAG_HEADER, of]));
+        let fields = fields.chain(of.iter().flat_map(|of| [ETAG_WHEN_SAVED_HEADER, of]));
         let fields: Vec<_> = fields.map(|f| f.replace('~', "~0").replace('|', "~1")).collect();
         (!fields.is_empty()).then(|| fields.join("|").into_bytes())
     }

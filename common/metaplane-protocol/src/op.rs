@@ -2,10 +2,10 @@
 
 use crate::attr::{Attr, FileKind, SetAttr, UnixNanos};
 use crate::batch::{BatchReply, ChangeBatch};
-use crate::job::{JobHints, JobInfo, TmpfileDestination};
+use crate::job::{JobHints, JobInfo, TmpfileTargetDirKind};
 use crate::lock::RangeLockRequest;
 use crate::object::{DeleteTarget, GatewayPutMetadata};
-use crate::xattr::XattrMode;
+use crate::xattr::SetXattrCondition;
 use ebb_dataplane_protocol::{Generation, HandleId, InlineData, InodeId, Lineage, SignedGrant};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -146,7 +146,7 @@ pub enum Op {
     CreateTmpfile {
         /// The kind of directory in which the file will get its name: an ordinary directory, or the
         /// temporary directory of a job.
-        purpose: TmpfileDestination,
+        purpose: TmpfileTargetDirKind,
         /// The metadata shard to which the client sends this operation first. The file can later be
         /// linked only into a directory of the shard that created it.
         shard: u8,
@@ -158,7 +158,7 @@ pub enum Op {
     /// Creates a file under a name, so that it appears atomically with all its bytes. The bytes are
     /// either in the request, or already written to a nameless file from [`Op::CreateTmpfile`].
     /// Reply [`OpReply::Attr`].
-    Publish(PublishFileRequest),
+    Publish(AtomicFilePublishRequest),
     /// Locks or unlocks a byte range of a file that the session has open. If another owner's lock
     /// conflicts, the operation fails with [`FsError::Locked`](crate::FsError::Locked). With `wait`
     /// set, the error is `Again` instead, so that the request is retried. Reply [`OpReply::Done`].
@@ -174,8 +174,8 @@ pub enum Op {
         wait: bool,
     },
     /// Creates a hard link to a file or a symbolic link. An inode can have at most
-    /// [`LINKS_MAX`](crate::attr::LINKS_MAX) names. Also gives a tmpfile ([`Op::CreateTmpfile`])
-    /// its first name. Reply [`OpReply::Attr`].
+    /// [`HARD_LINKS_PER_INODE_MAX`](crate::attr::LINKS_MAX) names. Also gives a tmpfile
+    /// ([`Op::CreateTmpfile`]) its first name. Reply [`OpReply::Attr`].
     Link {
         /// The file that gets another name.
         inode: InodeId,
@@ -196,7 +196,7 @@ pub enum Op {
         value: Option<Vec<u8>>,
         /// Whether setting the attribute requires that it exists already, or that it doesn't (the
         /// flags of `setxattr`). A removal always fails if the attribute doesn't exist.
-        how: XattrMode,
+        how: SetXattrCondition,
     },
     /// Makes a symbolic link, a named pipe, a socket or a device
     /// ([`FileKind::has_content_in_inode`]). Reply [`OpReply::Attr`].
@@ -313,7 +313,7 @@ pub enum Op {
 
 /// Which existing file a new file may replace. Any other existing file gives `Exists`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum ReplaceCondition {
+pub enum FileReplaceCondition {
     /// The name must not exist yet: the new file never replaces an existing file.
     Nothing,
     /// The new file may replace any file, as in a rename.
@@ -326,9 +326,9 @@ pub enum ReplaceCondition {
 /// The arguments of [`Op::Publish`], which makes a file appear atomically with all its bytes
 /// (docs/change/PROTOCOL.md, R50).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct PublishFileRequest {
+pub struct AtomicFilePublishRequest {
     /// Says which existing file of the same name, if any, the new file may replace.
-    pub replace_condition: ReplaceCondition,
+    pub replace_condition: FileReplaceCondition,
     /// The directory in which the new file appears.
     pub parent_dir: InodeId,
     /// The name in the directory.
@@ -370,7 +370,7 @@ impl Op {
     /// them in the request.
     pub fn inline_data(&self) -> Option<&InlineData> {
         match self {
-            Self::Publish(PublishFileRequest {
+            Self::Publish(AtomicFilePublishRequest {
                 content_source: NewFileContentSource::InlineData(inline_data),
                 ..
             }) => Some(inline_data),

@@ -34,26 +34,32 @@ pub fn assign_unreplicated_pgs(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMa
         nodes.iter().partition(|node| node.storage_medium() == StorageMedium::Memory);
     let mut placed = BTreeMap::new();
     for pool in groups.chunks(per_pool) {
-        let is_in_memory = !memory.is_empty() && map.is_memory_pool_pg(pool[0].0);
-        let shares = pg_counts_per_core(per_pool, if is_in_memory { &memory } else { &devices });
+        let is_in_memory = !memory.is_empty() && map.is_pg_for_memory_nodes(pool[0].0);
+        let shares =
+            target_pg_counts_per_core(per_pool, if is_in_memory { &memory } else { &devices });
         let (mut vacancies, mut surplus) = (shares.clone(), Vec::new());
-        for &(pg, now) in pool {
-            match now.and_then(|core| Some((core, vacancies.get_mut(&core)?))) {
+        for &(pg, current_primary) in pool {
+            match current_primary.and_then(|core| Some((core, vacancies.get_mut(&core)?))) {
                 Some((core, vacancies)) if *vacancies > 0 => {
                     *vacancies -= 1;
                     placed.insert(pg, core);
                 }
-                _ => surplus.push((pg, now.filter(|core| shares.contains_key(core)))),
+                _ => surplus.push((pg, current_primary.filter(|core| shares.contains_key(core)))),
             }
         }
         let free = vacancies
             .into_iter()
             .flat_map(|(core, vacancies)| std::iter::repeat_n(core, vacancies));
-        for ((pg, now), to) in surplus.into_iter().zip(free) {
+        for ((pg, current_primary), to) in surplus.into_iter().zip(free) {
             // Never move a placement group between two cores of the same node. A node can't have
             // two members of one group, so the dirty data couldn't be copied to the new core. It
             // would have to be flushed to S3 before the move.
-            placed.insert(pg, now.filter(|now| now.node == to.node).unwrap_or(to));
+            placed.insert(
+                pg,
+                current_primary
+                    .filter(|current_primary| current_primary.node == to.node)
+                    .unwrap_or(to),
+            );
         }
     }
     placed
@@ -62,23 +68,24 @@ pub fn assign_unreplicated_pgs(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMa
 /// Divides `groups` placement groups among the nodes in proportion to their capacity, and returns
 /// the count for each core. With the Sainte-Laguë method (1910), no node's count grows when another
 /// node joins, or shrinks when another node leaves.
-fn pg_counts_per_core(groups: usize, nodes: &[&NodeInfo]) -> BTreeMap<CoreRef, usize> {
+fn target_pg_counts_per_core(groups: usize, nodes: &[&NodeInfo]) -> BTreeMap<CoreRef, usize> {
     let mut counts: Vec<_> = nodes.iter().map(|node| (*node, 0_usize)).collect();
-    let claim =
-        |(node, has): &(&NodeInfo, usize)| node.capacity_bytes.max(1) as f64 / (2 * has + 1) as f64;
+    let claim = |(node, pg_count): &(&NodeInfo, usize)| {
+        node.capacity_bytes.max(1) as f64 / (2 * pg_count + 1) as f64
+    };
     for _ in 0..groups {
         let all = counts.iter_mut();
         let next = all.max_by(|a, b| claim(a).total_cmp(&claim(b)).then(b.0.id.cmp(&a.0.id)));
-        if let Some((_, has)) = next {
-            *has += 1;
+        if let Some((_, pg_count)) = next {
+            *pg_count += 1;
         }
     }
     let mut shares = BTreeMap::new();
-    for (node, has) in counts {
+    for (node, pg_count) in counts {
         let cores = node.ports.len();
         for i in 0..cores {
             let core = CoreRef { node: node.id, core: CoreId(i as u16) };
-            shares.insert(core, has / cores + usize::from(i < has % cores));
+            shares.insert(core, pg_count / cores + usize::from(i < pg_count % cores));
         }
     }
     shares
@@ -218,7 +225,7 @@ mod tests {
 
     #[test]
     fn a_larger_node_has_a_larger_share() {
-        let shares = pg_counts_per_core(64, &[&node(1, 1, 100), &node(2, 2, 300)]);
+        let shares = target_pg_counts_per_core(64, &[&node(1, 1, 100), &node(2, 2, 300)]);
         assert_eq!(shares.into_values().collect::<Vec<_>>(), [16, 24, 24]);
     }
 

@@ -86,7 +86,7 @@ pub enum Query {
     /// *open lease*, which only the leader's memory records (docs/change/PROTOCOL.md, R59). The
     /// reply may also have open leases on files that the client is likely to open next. Only for
     /// sessions with a cache. Reply [`QueryReply::Fetched`].
-    Fetch(InodeId, PrefetchRequest),
+    Fetch(InodeId, OpenPrefetchRequest),
     /// Looks up a name and opens its file for reading, in one request. As with [`Query::Fetch`],
     /// only the leader's memory records the open, so the client gets a lease instead of a handle.
     /// The client may also cache the directory entry under that lease.
@@ -138,7 +138,7 @@ pub enum Query {
 /// The further files and directories that a client asks for when it opens a file with
 /// [`Query::Fetch`], to save later requests. The leader may send fewer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct PrefetchRequest {
+pub struct OpenPrefetchRequest {
     /// The inodes to prefetch. For a file, the client expects to open it next. For a directory, the
     /// leader should list it and descend into it, depth first.
     ///
@@ -151,7 +151,7 @@ pub struct PrefetchRequest {
 
 /// A file that a session has open, as listed in the reply to [`Query::Handles`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct OpenHandle {
+pub struct OpenHandleInfo {
     /// The inode of the open file.
     pub inode: InodeId,
     /// The id of the handle that the session got when it opened the file.
@@ -218,7 +218,8 @@ pub enum QueryReply {
     StatFs(StatFs),
     /// The existing lock that conflicts with the lock in the query. `None`: there is no conflict.
     Locked(Option<ConflictingLock>),
-    /// Extended attributes, at most [`XATTRS_TEXT_BYTES_MAX`](crate::xattr::XATTRS_TEXT_BYTES_MAX).
+    /// Extended attributes, at most
+    /// [`ENCODED_XATTRS_BYTES_MAX`](crate::xattr::XATTRS_TEXT_BYTES_MAX).
     Xattrs(Xattrs),
     /// Whether the inode is write-through: fsync and close wait until S3 has the data.
     IsWriteThrough(bool),
@@ -234,7 +235,7 @@ pub enum QueryReply {
     BytesOnNodes(Attr, Option<u64>),
     /// A page of the session's handles. A page with fewer than [`DIR_PAGE_ENTRIES_MAX`] is the last
     /// page.
-    Handles(Vec<OpenHandle>),
+    Handles(Vec<OpenHandleInfo>),
 }
 
 /// A page of a directory that a client may cache.
@@ -248,7 +249,7 @@ pub struct LeasedDirPage {
     pub cache_lease: CacheLease,
     /// Whether the directory's files were compared with S3 so recently that an open needs no
     /// further check.
-    pub is_revalidated: bool,
+    pub is_revalidated_against_s3: bool,
 }
 
 /// A file with an open lease: the client may open it for reading without a handle.

@@ -105,7 +105,7 @@ impl UserTable {
     /// Whether any access right of the session's user was revoked or reduced since the session was
     /// opened. The session must then end, because its open files and caches may still rely on that
     /// right (R118).
-    pub fn has_user_lost_rights_since(&self, session_token: &SessionTokenInfo) -> bool {
+    pub fn has_session_user_lost_rights(&self, session_token: &SessionTokenInfo) -> bool {
         self.user_by_id(session_token.user)
             .is_none_or(|user| session_token.user_table_version < user.lost_at)
     }
@@ -159,7 +159,7 @@ impl TokenRights {
 
     /// Finds the volume that contains `path`, among those that the token may use. Paths have no
     /// slash at either end.
-    pub fn volume_at(&self, path: &str) -> Option<&AllowedVolume> {
+    pub fn volume_containing_path(&self, path: &str) -> Option<&AllowedVolume> {
         self.volumes.iter().find(|volume| is_path_within(path, &volume.path))
     }
 

@@ -74,55 +74,67 @@ impl ShardIdentity {
 /// shard gets a score from a hash of name and shard, and the highest score wins (rendezvous
 /// hashing: Thaler and Ravishankar, 1998). So a change of the number of shards moves as few names
 /// as possible. The name's hash is FNV-1a.
-pub fn shard_of_root_name(name: &[u8], count: u8) -> u8 {
+pub fn shard_of_root_dir_entry(name: &[u8], shard_count: u8) -> u8 {
     let hash = |h: u64, byte: &u8| (h ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     let name = name.iter().fold(0xcbf2_9ce4_8422_2325, hash);
-    (0..count).max_by_key(|shard| splitmix64(name ^ splitmix64(u64::from(*shard)))).unwrap_or(0)
+    (0..shard_count)
+        .max_by_key(|shard| splitmix64(name ^ splitmix64(u64::from(*shard))))
+        .unwrap_or(0)
 }
 
 /// The metadata shard in which an inode was made.
-pub const fn shard_of_inode(inode: InodeId, count: u8) -> u8 {
-    let shard = (inode.pool_and_shard() & 0xff) as u8;
+pub const fn shard_of_inode(inode: InodeId, shard_count: u8) -> u8 {
+    let shard = (inode.pg_pool_and_shard_bits() & 0xff) as u8;
     // In a cluster with one metadata shard, the shard bits of an inode id may hold any value. So a
     // shard number that is out of range means shard 0.
-    if inode.0 == InodeId::ROOT.0 || shard >= count { 0 } else { shard }
+    if inode.0 == InodeId::ROOT.0 || shard >= shard_count { 0 } else { shard }
 }
 
 /// The metadata shard in which a handle was made.
-pub const fn shard_of_handle(handle: HandleId, count: u8) -> u8 {
+pub const fn shard_of_handle(handle: HandleId, shard_count: u8) -> u8 {
     let shard = (handle.0 >> HANDLE_SHARD_SHIFT) as u8;
-    if shard >= count { 0 } else { shard }
+    if shard >= shard_count { 0 } else { shard }
 }
 
 /// Returns the metadata shard that is responsible for an S3 key. Only that shard may write or
 /// delete the key's object.
-pub fn shard_of_s3_key(key: &str, count: u8) -> u8 {
+pub fn shard_of_s3_key(key: &str, shard_count: u8) -> u8 {
     match key.strip_prefix(".ebb/") {
         Some(own) => {
             own.rsplit_once('.').and_then(|(_, shard)| shard.parse().ok()).unwrap_or_default()
         }
-        None => shard_of_root_name(key.split('/').next().unwrap_or_default().as_bytes(), count),
+        None => shard_of_root_dir_entry(
+            key.split('/').next().unwrap_or_default().as_bytes(),
+            shard_count,
+        ),
     }
 }
 
 /// Returns the metadata shard that is responsible for a name in a directory. The result is outdated
 /// if the directory was renamed into another shard.
-pub fn shard_of_dir_entry(dir: InodeId, name: &[u8], count: u8) -> u8 {
-    if dir == InodeId::ROOT { shard_of_root_name(name, count) } else { shard_of_inode(dir, count) }
+pub fn shard_of_dir_entry(dir: InodeId, name: &[u8], shard_count: u8) -> u8 {
+    if dir == InodeId::ROOT {
+        shard_of_root_dir_entry(name, shard_count)
+    } else {
+        shard_of_inode(dir, shard_count)
+    }
 }
 
 /// The metadata shard that an operation is sent to first.
-pub fn shard_of_op(op: &Op, count: u8) -> u8 {
-    let t = op.effects();
+pub fn shard_of_op(op: &Op, shard_count: u8) -> u8 {
+    let effects = op.effects();
     // A rename both adds and removes a name. It is routed by the added name, because the
     // destination's metadata shard carries out a rename.
-    match (t.added_name.or(t.removed_name), t.target_handle, t.target_inode) {
-        (Some(place), ..) => shard_of_dir_entry(place.dir, place.name, count),
-        (None, Some(handle), _) => shard_of_handle(handle, count),
-        (None, None, Some(inode)) => shard_of_inode(inode, count),
+    match (effects.added_name.or(effects.removed_name), effects.target_handle, effects.target_inode)
+    {
+        (Some(place), ..) => shard_of_dir_entry(place.dir, place.name, shard_count),
+        (None, Some(handle), _) => shard_of_handle(handle, shard_count),
+        (None, None, Some(inode)) => shard_of_inode(inode, shard_count),
         (None, None, None) => match op {
-            Op::CreateTmpfile { shard, .. } | Op::Cancel { shard } if *shard < count => *shard,
-            Op::Batch(batch) if batch.shard < count => batch.shard,
+            Op::CreateTmpfile { shard, .. } | Op::Cancel { shard } if *shard < shard_count => {
+                *shard
+            }
+            Op::Batch(batch) if batch.shard < shard_count => batch.shard,
             _ => 0,
         },
     }
@@ -130,7 +142,7 @@ pub fn shard_of_op(op: &Op, count: u8) -> u8 {
 
 /// Splits an operation on a list of handles into one operation per metadata shard. `None`: the
 /// operation has no list.
-pub fn split_op_by_shard(op: &Op, count: u8) -> Option<Vec<Op>> {
+pub fn split_op_by_shard(op: &Op, shard_count: u8) -> Option<Vec<Op>> {
     fn group_into_ops_by_shard<T: Copy>(
         all: &[T],
         shard: impl Fn(T) -> u8,
@@ -143,7 +155,7 @@ pub fn split_op_by_shard(op: &Op, count: u8) -> Option<Vec<Op>> {
     match op {
         Op::Release { handles } => Some(group_into_ops_by_shard(
             handles,
-            |h| shard_of_handle(h, count),
+            |h| shard_of_handle(h, shard_count),
             |handles| Op::Release { handles },
         )),
         // This `match` has no `_` arm, so that the author of a new operation must decide whether to
@@ -165,16 +177,16 @@ pub fn split_op_by_shard(op: &Op, count: u8) -> Option<Vec<Op>> {
 
 /// Returns the metadata shard to send a request to first. The caller must already have split an
 /// operation on several handles, with [`split_op_by_shard`].
-pub fn shard_of_request(request: &Request, count: u8) -> u8 {
+pub fn shard_of_request(request: &Request, shard_count: u8) -> u8 {
     match request {
-        _ if count <= 1 => 0,
-        Request::Mutate { op, .. } => shard_of_op(op, count),
+        _ if shard_count <= 1 => 0,
+        Request::Mutate { op, .. } => shard_of_op(op, shard_count),
         Request::Query { query, .. } => match query {
             Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } => {
-                shard_of_dir_entry(*parent, name, count)
+                shard_of_dir_entry(*parent, name, shard_count)
             }
             Query::Resolve { path } => {
-                path.first().map_or(0, |name| shard_of_root_name(name, count))
+                path.first().map_or(0, |name| shard_of_root_dir_entry(name, shard_count))
             }
             Query::GetAttr(inode)
             | Query::Version(inode)
@@ -188,9 +200,9 @@ pub fn shard_of_request(request: &Request, count: u8) -> u8 {
             | Query::Xattrs(inode)
             | Query::IsWriteThrough(inode)
             | Query::BytesOnNodes(inode)
-            | Query::Fetch(inode, _) => shard_of_inode(*inode, count),
-            Query::Jobs => shard_of_root_name(RESERVED_DIR_NAME, count),
-            Query::Handles { shard, .. } => *shard % count,
+            | Query::Fetch(inode, _) => shard_of_inode(*inode, shard_count),
+            Query::Jobs => shard_of_root_dir_entry(RESERVED_DIR_NAME, shard_count),
+            Query::Handles { shard, .. } => *shard % shard_count,
             Query::Map { .. } | Query::StatFs | Query::Rights(_) => 0,
         },
         Request::Session(_) | Request::Node(_) | Request::Admin(_) | Request::Shard(_) => 0,
@@ -199,7 +211,7 @@ pub fn shard_of_request(request: &Request, count: u8) -> u8 {
 
 /// If the response redirects to another metadata shard, returns that shard and the number of
 /// shards.
-pub const fn redirect_shard_and_count(response: &Response) -> Option<(u8, u8)> {
+pub const fn shard_redirect_in_response(response: &Response) -> Option<(u8, u8)> {
     match response {
         Response::Op(Err(FsError::Elsewhere { shard, count }))
         | Response::Query(Err(FsError::Elsewhere { shard, count }))
@@ -210,13 +222,13 @@ pub const fn redirect_shard_and_count(response: &Response) -> Option<(u8, u8)> {
 
 /// The client whose request moves a name to another shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct RenamingClient {
+pub struct CrossShardRenameRequester {
     /// The session of the client that requests the rename.
     pub session: SessionId,
     /// The client's [`CacheLease::cache_epoch`] at the rename's source shard, when the client sent
     /// the rename. That number identifies the client's current set of cache leases. 0: the client
     /// had no cache there.
-    pub cache_epoch: u64,
+    pub source_shard_cache_epoch: u64,
 }
 
 /// Requests from one metadata shard to another. They are accepted only on connections whose peer
@@ -322,11 +334,11 @@ pub enum ShardCall {
     /// Asks the source shard to prepare a rename to another metadata shard: the first phase of a
     /// two-phase commit. The arguments are the rename and the client that requested it. The reply,
     /// [`ShardReply::Payload`], has the records of the inodes that move.
-    Prepare(PrepareCrossShardRename, RenamingClient),
+    Prepare(PrepareCrossShardRename, CrossShardRenameRequester),
     /// Tells the source shard how a prepared rename between metadata shards has ended. The
     /// arguments are the transaction's id, whether it was committed, and the renaming client. The
     /// client is given only if its request has just committed the transaction. Reply `Done`.
-    Finish(u128, bool, Option<RenamingClient>),
+    Finish(u128, bool, Option<CrossShardRenameRequester>),
     /// Settles the outcome of a rename transaction between metadata shards. If the receiving shard
     /// hasn't committed the transaction yet, this call aborts it for good. Reply `Decided`: whether
     /// the transaction was committed.
@@ -364,12 +376,12 @@ pub struct ShardMessage {
     /// The metadata shard to which this message is addressed.
     pub destination_shard: u8,
     /// The event that the message reports.
-    pub event: ShardMessageEvent,
+    pub body: ShardMessageBody,
 }
 
 /// The event that a [`ShardMessage`] reports to another metadata shard.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum ShardMessageEvent {
+pub enum ShardMessageBody {
     /// The inode was deleted.
     Ended(InodeId),
     /// The S3 object at `key` is no longer needed, so the receiving shard may delete it.
@@ -392,10 +404,10 @@ pub enum ShardMessageEvent {
     Closed(SessionId, HandleId),
 }
 
-impl ShardMessageEvent {
+impl ShardMessageBody {
     /// Returns the S3 key that a [`Self::Released`] event reports as no longer needed. Returns
     /// `None` for other events.
-    pub fn unneeded_s3_key(&self) -> Option<&str> {
+    pub fn released_s3_key(&self) -> Option<&str> {
         match self {
             Self::Released { key, .. } => Some(key),
             Self::Ended(_) | Self::Closed(..) => None,
@@ -421,7 +433,7 @@ pub struct ClusterWideState {
     /// latency then go to nodes with storage devices.
     pub is_memory_node_space_low: bool,
     /// The wanted number of data nodes, and the last wanted number that was above zero.
-    pub desired_and_last_nonzero_nodes: (u32, u32),
+    pub desired_and_last_nonzero_node_counts: (u32, u32),
 }
 
 /// Statistics of a metadata shard: its data and its pending work.
@@ -537,8 +549,8 @@ mod tests {
             let mut moved = 0;
             for name in &names {
                 let (now, then) = (
-                    shard_of_root_name(name.as_bytes(), count),
-                    shard_of_root_name(name.as_bytes(), count + 1),
+                    shard_of_root_dir_entry(name.as_bytes(), count),
+                    shard_of_root_dir_entry(name.as_bytes(), count + 1),
                 );
                 has[usize::from(now)] += 1;
                 moved += usize::from(now != then);
@@ -549,15 +561,15 @@ mod tests {
             assert!(moved < names.len() * 13 / 10 / (usize::from(count) + 1), "{moved} moved");
         }
         // These values are part of the format.
-        let three =
-            ["a", "b", "c", "data", "ckpt", "home"].map(|n| shard_of_root_name(n.as_bytes(), 3));
+        let three = ["a", "b", "c", "data", "ckpt", "home"]
+            .map(|n| shard_of_root_dir_entry(n.as_bytes(), 3));
         assert_eq!(three, [2, 1, 1, 1, 0, 0]);
     }
 
     #[test]
     fn a_key_is_changed_by_the_shard_that_has_its_path() {
         for name in ["a", "b", "data", "x y"] {
-            let shard = shard_of_root_name(name.as_bytes(), 5);
+            let shard = shard_of_root_dir_entry(name.as_bytes(), 5);
             for key in [name.to_owned(), format!("{name}/"), format!("{name}/deep/er")] {
                 assert_eq!(shard_of_s3_key(&key, 5), shard);
             }

@@ -3,7 +3,7 @@
 //! description. So a new operation that is described here is covered in all of them.
 
 use crate::job::RESERVED_DIR_NAME;
-use crate::op::{NewFileContentSource, Op, RENAME_EXCHANGE, ReplaceCondition};
+use crate::op::{FileReplaceCondition, NewFileContentSource, Op, RENAME_EXCHANGE};
 use ebb_dataplane_protocol::{HandleId, InodeId};
 
 /// A name in a directory.
@@ -39,16 +39,16 @@ pub struct OpEffects<'a> {
     pub may_change_attrs: bool,
     /// Whether the leader must revalidate the operation's file against S3 first. That file is
     /// `target_inode` if set, and otherwise the existing file at `added_name`.
-    pub needs_s3_revalidation: bool,
+    pub needs_file_revalidation: bool,
     /// Whether the operation may make a file shorter.
     pub may_truncate: bool,
     /// Whether the operation makes the metadata grow. The leader refuses such an operation while
     /// the Raft log is nearly full. It still allows the operation if `added_name` exists already,
     /// because no new entry is then needed.
-    pub grows_metadata: bool,
+    pub needs_metadata_space: bool,
     /// Whether the operation changes nothing that other sessions see. If the session ends before
     /// the reply arrives, the client may safely repeat the operation in a new session.
-    pub is_invisible_to_other_sessions: bool,
+    pub is_repeatable_in_new_session: bool,
 }
 
 impl<'a> OpEffects<'a> {
@@ -91,22 +91,24 @@ impl Op {
         match self {
             Self::Create { parent, name, exclusive, open, .. } => OpEffects {
                 added_name: name_in_dir(*parent, name),
-                needs_s3_revalidation: !exclusive,
+                needs_file_revalidation: !exclusive,
                 may_truncate: open.truncate,
-                grows_metadata: true,
+                needs_metadata_space: true,
                 ..none
             },
             Self::Mkdir { parent, name, .. }
             | Self::MkdirWithoutMarker { parent, name, .. }
-            | Self::Mknod { parent, name, .. } => {
-                OpEffects { added_name: name_in_dir(*parent, name), grows_metadata: true, ..none }
-            }
+            | Self::Mknod { parent, name, .. } => OpEffects {
+                added_name: name_in_dir(*parent, name),
+                needs_metadata_space: true,
+                ..none
+            },
             Self::Link { inode, parent, name } => OpEffects {
                 added_name: name_in_dir(*parent, name),
                 target_inode: Some(*inode),
                 may_change_attrs: true,
-                needs_s3_revalidation: true,
-                grows_metadata: true,
+                needs_file_revalidation: true,
+                needs_metadata_space: true,
                 ..none
             },
             Self::Unlink { parent, name }
@@ -122,13 +124,13 @@ impl Op {
             },
             Self::Publish(p) => OpEffects {
                 added_name: name_in_dir(p.parent_dir, &p.name),
-                replaces_file: p.replace_condition != ReplaceCondition::Nothing,
+                replaces_file: p.replace_condition != FileReplaceCondition::Nothing,
                 target_inode: match &p.content_source {
                     NewFileContentSource::InlineData(_) => None,
                     NewFileContentSource::Reserved { commit, .. } => Some(commit.inode),
                 },
                 may_change_attrs: self.inline_data().is_none(),
-                grows_metadata: true,
+                needs_metadata_space: true,
                 ..none
             },
             // A batch of changes in delegated directories lists no names or inodes here. The leader
@@ -138,17 +140,17 @@ impl Op {
             Self::Open { inode, open } => OpEffects {
                 target_inode: Some(*inode),
                 may_change_attrs: open.write || open.truncate,
-                needs_s3_revalidation: true,
+                needs_file_revalidation: true,
                 may_truncate: open.truncate,
-                is_invisible_to_other_sessions: !open.truncate,
+                is_repeatable_in_new_session: !open.truncate,
                 ..none
             },
             Self::Append { inode, handle } => OpEffects {
                 target_inode: Some(*inode),
                 target_handle: *handle,
                 may_change_attrs: handle.is_none(),
-                needs_s3_revalidation: handle.is_none(),
-                is_invisible_to_other_sessions: true,
+                needs_file_revalidation: handle.is_none(),
+                is_repeatable_in_new_session: true,
                 ..none
             },
             Self::SetAttr { inode, set } => OpEffects {
@@ -163,7 +165,7 @@ impl Op {
             Self::SetXattr { inode, value, .. } => OpEffects {
                 target_inode: Some(*inode),
                 may_change_attrs: true,
-                grows_metadata: value.is_some(),
+                needs_metadata_space: value.is_some(),
                 ..none
             },
             Self::Commit(commit) => {
@@ -171,34 +173,32 @@ impl Op {
             }
             Self::Regrant { handle, .. } => OpEffects {
                 target_handle: Some(*handle),
-                is_invisible_to_other_sessions: true,
+                is_repeatable_in_new_session: true,
                 ..none
             },
             Self::Release { handles } => OpEffects {
                 target_handle: handles.first().copied(),
-                is_invisible_to_other_sessions: true,
+                is_repeatable_in_new_session: true,
                 ..none
             },
-            Self::Lock { inode, .. } | Self::ReleaseLocks { inode, .. } => OpEffects {
-                target_inode: Some(*inode),
-                is_invisible_to_other_sessions: true,
-                ..none
-            },
-            Self::CreateTmpfile { .. } => {
-                OpEffects { grows_metadata: true, is_invisible_to_other_sessions: true, ..none }
+            Self::Lock { inode, .. } | Self::ReleaseLocks { inode, .. } => {
+                OpEffects { target_inode: Some(*inode), is_repeatable_in_new_session: true, ..none }
             }
-            Self::Cancel { .. } => OpEffects { is_invisible_to_other_sessions: true, ..none },
+            Self::CreateTmpfile { .. } => {
+                OpEffects { needs_metadata_space: true, is_repeatable_in_new_session: true, ..none }
+            }
+            Self::Cancel { .. } => OpEffects { is_repeatable_in_new_session: true, ..none },
             // With `hold_ms` 0, the job's temporary directory ends with the session that created
             // it. So a first attempt in an expired session has left nothing behind, and the
             // operation is safe to repeat.
             Self::BeginJob { hold_ms, .. } => OpEffects {
                 added_name: name_in_dir(InodeId::ROOT, RESERVED_DIR_NAME),
-                grows_metadata: true,
-                is_invisible_to_other_sessions: *hold_ms == 0,
+                needs_metadata_space: true,
+                is_repeatable_in_new_session: *hold_ms == 0,
                 ..none
             },
             Self::HoldJob { .. } | Self::EndJob { .. } => {
-                OpEffects { is_invisible_to_other_sessions: true, ..none }
+                OpEffects { is_repeatable_in_new_session: true, ..none }
             }
         }
     }

@@ -18,13 +18,13 @@ pub type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
 /// Maximum length of an extended attribute's name in bytes, as in Linux.
 pub const XATTR_NAME_BYTES_MAX: usize = 255;
 /// Linux's limit on the length of an extended attribute's value, in bytes. A longer value fails
-/// with E2BIG. In practice the much lower [`XATTRS_TEXT_BYTES_MAX`] applies first, because all
+/// with E2BIG. In practice the much lower [`ENCODED_XATTRS_BYTES_MAX`] applies first, because all
 /// attributes of a file must fit into S3 metadata.
 pub const XATTR_VALUE_BYTES_MAX: usize = 64 << 10;
 /// Maximum length in bytes of all extended attributes of a file, encoded as text for the S3
 /// object's metadata. The limit ensures that an object's whole metadata, including the header
 /// names, stays below S3's limit of 2,048 bytes.
-pub const XATTRS_TEXT_BYTES_MAX: usize = 1_500;
+pub const ENCODED_XATTRS_BYTES_MAX: usize = 1_500;
 
 /// The directory attribute that sets the number of copies for the data of files created in the
 /// directory, in place of the cluster's default. Example values: `3`, or `3/2` if writes need two
@@ -42,7 +42,7 @@ pub fn parse_replicas_xattr(value: &[u8]) -> Option<ReplicationPolicy> {
     };
     let digit = |d: &u8| char::from(*d).to_digit(10).map(|d| d as u8);
     let copies = ReplicationPolicy { replica_count: digit(replicas)?, min_in_sync: digit(least)? };
-    copies.pg_pool_index().map(|_| copies)
+    copies.to_pg_pool_index().map(|_| copies)
 }
 
 /// Formats a number of copies as a value of [`REPLICAS_XATTR`].
@@ -105,16 +105,17 @@ pub fn revalidation_interval_setting_ms(xattrs: &Xattrs) -> Option<u64> {
 /// The directory attribute that saves HEAD requests to S3. If it is `true`, `stat` and opens for
 /// reading use the size and time from S3's listing, and send no HEAD. It applies to all files below
 /// the directory.
-pub const LISTING_IS_ENOUGH_XATTR: &[u8] = b"user.ebb.listing_is_enough";
+pub const LISTING_IS_ENOUGH_FOR_STAT_XATTR: &[u8] = b"user.ebb.listing_is_enough";
 
 fn parse_bool_xattr(value: &[u8]) -> Option<bool> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
 /// Returns whether a directory's extended attributes allow using S3's listing in place of HEAD
-/// requests ([`LISTING_IS_ENOUGH_XATTR`]). `None`: the directory doesn't set that attribute.
-pub fn listing_is_enough_setting(xattrs: &Xattrs) -> Option<bool> {
-    let (_, value) = xattrs.iter().find(|(name, _)| name == LISTING_IS_ENOUGH_XATTR)?;
+/// requests ([`LISTING_IS_ENOUGH_FOR_STAT_XATTR`]). `None`: the directory doesn't set that
+/// attribute.
+pub fn listing_is_enough_for_stat_setting(xattrs: &Xattrs) -> Option<bool> {
+    let (_, value) = xattrs.iter().find(|(name, _)| name == LISTING_IS_ENOUGH_FOR_STAT_XATTR)?;
     parse_bool_xattr(value)
 }
 
@@ -140,7 +141,7 @@ pub fn write_through_setting(xattrs: &Xattrs) -> Option<bool> {
 
 /// Condition for setting an attribute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum XattrMode {
+pub enum SetXattrCondition {
     /// No condition: the attribute is created, or its value is replaced.
     Any,
     /// XATTR_CREATE: the attribute must not exist.
@@ -175,7 +176,7 @@ pub fn set_or_remove_xattr(
     xattrs: &mut Xattrs,
     name: &[u8],
     value: Option<&[u8]>,
-    how: XattrMode,
+    how: SetXattrCondition,
 ) -> FsResult<()> {
     check_name(name)?;
     let at = xattrs.binary_search_by(|(n, _)| n.as_slice().cmp(name));
@@ -195,7 +196,9 @@ pub fn set_or_remove_xattr(
             "user.ebb.outside is how old outside changes may be: 30s, or open, or never".into(),
         ));
     }
-    if name == LISTING_IS_ENOUGH_XATTR && value.is_some_and(|v| parse_bool_xattr(v).is_none()) {
+    if name == LISTING_IS_ENOUGH_FOR_STAT_XATTR
+        && value.is_some_and(|v| parse_bool_xattr(v).is_none())
+    {
         return Err(FsError::Invalid("user.ebb.listing_is_enough is true or false".into()));
     }
     if name == DURABILITY_XATTR && value.is_some_and(|v| parse_write_through_xattr(v).is_none()) {
@@ -210,12 +213,12 @@ pub fn set_or_remove_xattr(
     }
     let mut next = xattrs.clone();
     match (at, how) {
-        (Ok(_), XattrMode::Create) => return Err(FsError::Exists),
-        (Err(_), XattrMode::Replace) => return Err(FsError::NoAttribute),
+        (Ok(_), SetXattrCondition::Create) => return Err(FsError::Exists),
+        (Err(_), SetXattrCondition::Replace) => return Err(FsError::NoAttribute),
         (Ok(at), _) => value.clone_into(&mut next[at].1),
         (Err(at), _) => next.insert(at, (name.to_vec(), value.to_vec())),
     }
-    if encoded_xattrs_len(&next) > XATTRS_TEXT_BYTES_MAX {
+    if encoded_xattrs_len(&next) > ENCODED_XATTRS_BYTES_MAX {
         return Err(FsError::NoSpace);
     }
     *xattrs = next;
@@ -248,9 +251,9 @@ pub fn encode_xattrs(xattrs: &Xattrs) -> String {
 }
 
 /// Parses the text form of extended attributes. `None`: the text is invalid, or longer than
-/// [`XATTRS_TEXT_BYTES_MAX`].
+/// [`ENCODED_XATTRS_BYTES_MAX`].
 pub fn decode_xattrs(text: &str) -> Option<Xattrs> {
-    if text.len() > XATTRS_TEXT_BYTES_MAX {
+    if text.len() > ENCODED_XATTRS_BYTES_MAX {
         return None;
     }
     let mut xattrs = Xattrs::new();
@@ -345,7 +348,7 @@ mod tests {
     }
 
     fn set(xattrs: &mut Xattrs, name: &[u8], value: &[u8]) -> FsResult<()> {
-        set_or_remove_xattr(xattrs, name, Some(value), XattrMode::Any)
+        set_or_remove_xattr(xattrs, name, Some(value), SetXattrCondition::Any)
     }
 
     #[test]
@@ -358,7 +361,8 @@ mod tests {
                 let known = random.below(model.len() as u64 + 1) as usize;
                 let name = model.keys().nth(known).cloned().unwrap_or_else(|| random.name());
                 if random.below(4) == 0 {
-                    let gone = set_or_remove_xattr(&mut xattrs, &name, None, XattrMode::Any);
+                    let gone =
+                        set_or_remove_xattr(&mut xattrs, &name, None, SetXattrCondition::Any);
                     let was = model.remove(&name).ok_or(FsError::NoAttribute);
                     assert_eq!(gone, was.map(drop), "seed {seed}");
                 } else {
@@ -368,7 +372,7 @@ mod tests {
                     let mut next = model.clone();
                     next.insert(name.clone(), value.clone());
                     let fits = encode_xattrs(&next.clone().into_iter().collect()).len();
-                    if fits <= XATTRS_TEXT_BYTES_MAX {
+                    if fits <= ENCODED_XATTRS_BYTES_MAX {
                         set(&mut xattrs, &name, &value).expect("fits");
                         model = next;
                     } else {
@@ -450,14 +454,14 @@ mod tests {
             assert_eq!(decode_xattrs(bad), None, "{bad}");
         }
         assert_eq!(decode_xattrs(""), Some(Xattrs::new()));
-        let long = format!("user.a={}", "x".repeat(XATTRS_TEXT_BYTES_MAX));
+        let long = format!("user.a={}", "x".repeat(ENCODED_XATTRS_BYTES_MAX));
         assert_eq!(decode_xattrs(&long), None, "longer than any of ours");
     }
 
     #[test]
     fn copies_are_asked_for_in_a_few_characters() {
         for pool in 1..15 {
-            let copies = ReplicationPolicy::of_pool(pool).expect("a pool");
+            let copies = ReplicationPolicy::from_pg_pool_index(pool).expect("a pool");
             assert_eq!(
                 parse_replicas_xattr(format_replicas_xattr(copies).as_bytes()),
                 Some(copies)
@@ -488,7 +492,7 @@ mod tests {
         assert_eq!(errno(set(&mut xattrs, b"user.big", &vec![0; 65_537])), Err(7));
         assert_eq!(errno(set(&mut xattrs, b"user.big", &vec![0; 65_536])), Err(28));
         assert_eq!(
-            errno(set_or_remove_xattr(&mut xattrs, b"user.b", None, XattrMode::Any)),
+            errno(set_or_remove_xattr(&mut xattrs, b"user.b", None, SetXattrCondition::Any)),
             Err(61)
         );
         assert_eq!(xattrs.len(), 1);

@@ -36,49 +36,50 @@ const CLOCK_ADVANCE_PER_TICK_MAX: Duration = Duration::from_secs(1);
 ///
 /// The probe imitates a data node's heartbeat. To connect and send a heartbeat, a task must be
 /// scheduled equally often, and must finish within twice this delay.
-const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(500);
+const OVERLOAD_SCHEDULING_DELAY: Duration = Duration::from_millis(500);
 const TASK_YIELDS_PER_OVERLOAD_CHECK: usize = 5;
 /// The server logs that it is overloaded after its periodic clock task has run late this many times
 /// in a row. A single stall of the process makes the task late only once.
-const LATE_TICKS_BEFORE_WARNING: u64 = 3;
+const OVERLOADED_TICKS_BEFORE_WARNING: u64 = 3;
 /// The factor by which timeouts slow down while the tokio runtime is overloaded. The periodic task
 /// that keeps their clock running then does so only once in this many runs. That leaves enough time
 /// to hear from a live peer.
 ///
 /// Timeouts must not stop for good, because a dead peer must be noticed eventually. The retries of
 /// that peer's clients may be the cause of the overload.
-const LATE_TICKS_PER_CLOCK_ADVANCE: u64 = 8;
+const OVERLOAD_CLOCK_SLOWDOWN_FACTOR: u64 = 8;
 /// Minimum pause between two checks whether a deadline has passed. Time in which the process is
 /// overloaded doesn't count towards deadlines. So a nearly expired deadline may not get closer, and
 /// without this pause the check would spin.
-const DEADLINE_RECHECK_PAUSE_MIN: Duration = Duration::from_millis(50);
+const TIMEOUT_POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// A clock that excludes the time in which the process was stalled. Callers pass in the system's
 /// monotonic time, in ns.
-struct StallExcludingClock {
+struct ProcessStallExcludingClock {
     /// Total time in ns for which the process was stalled. This clock shows the system's monotonic
     /// time minus this value. Updated by each call of `tick`.
     total_stalled_ns: AtomicU64,
     /// The highest time in ns that this clock can show. Each call of `tick` moves this limit
     /// forward, so the clock stops when the process stalls and the ticks cease.
-    stops_at_ns: AtomicU64,
+    running_time_limit_ns: AtomicU64,
 }
 
-impl StallExcludingClock {
+impl ProcessStallExcludingClock {
     fn new() -> Self {
         Self {
             total_stalled_ns: AtomicU64::new(0),
-            stops_at_ns: AtomicU64::new(CLOCK_ADVANCE_PER_TICK_MAX.as_nanos() as u64),
+            running_time_limit_ns: AtomicU64::new(CLOCK_ADVANCE_PER_TICK_MAX.as_nanos() as u64),
         }
     }
 
     /// Returns how long the process has been running, and how long it has been stalled, both in ns.
     ///
-    /// The order of the reads matters: first `stops_at_ns`, then `total_stalled_ns`, then the
-    /// system time. With this order the running time never goes back, even if the calling thread is
-    /// suspended between two reads.
+    /// The order of the reads matters: first `running_time_limit_ns`, then `total_stalled_ns`, then
+    /// the system time. With this order the running time never goes back, even if the calling
+    /// thread is suspended between two reads.
     fn running_and_stalled_ns(&self, monotonic_ns: impl FnOnce() -> u64) -> (u64, u64) {
-        let (limit, stalled) = (self.stops_at_ns.load(SeqCst), self.total_stalled_ns.load(SeqCst));
+        let (limit, stalled) =
+            (self.running_time_limit_ns.load(SeqCst), self.total_stalled_ns.load(SeqCst));
         let machine = monotonic_ns();
         let awake = machine.saturating_sub(stalled).min(limit);
         (awake, machine - awake)
@@ -90,15 +91,16 @@ impl StallExcludingClock {
     fn tick(&self, monotonic_ns: impl FnOnce() -> u64) {
         let (awake, stalled) = self.running_and_stalled_ns(monotonic_ns);
         self.total_stalled_ns.store(stalled, SeqCst);
-        self.stops_at_ns.store(awake + CLOCK_ADVANCE_PER_TICK_MAX.as_nanos() as u64, SeqCst);
+        self.running_time_limit_ns
+            .store(awake + CLOCK_ADVANCE_PER_TICK_MAX.as_nanos() as u64, SeqCst);
     }
 }
 
 /// The process-wide clock for timeouts, which excludes stalls of the process. Also has the state of
 /// the thread or task that regularly *ticks* the clock to show that the process is running.
-struct ProcessClock {
+struct GlobalTimeoutClock {
     started_at: std::time::Instant,
-    clock: StallExcludingClock,
+    clock: ProcessStallExcludingClock,
     /// Whether a tokio task keeps the timeout clock running by calling `tick`. If false, a
     /// dedicated thread does that.
     is_driven_by_tokio_task: AtomicBool,
@@ -109,25 +111,27 @@ struct ProcessClock {
     /// A lock that lets only one thread at a time run `tick`: the process id while locked, and
     /// otherwise 0. A child that is forked while the lock is held finds its parent's id here, and
     /// so treats the lock as free.
-    tick_in_progress_pid: AtomicU32,
+    tick_lock_holder_pid: AtomicU32,
 }
 
-static PROCESS_CLOCK: LazyLock<ProcessClock> = LazyLock::new(|| ProcessClock {
+static GLOBAL_TIMEOUT_CLOCK: LazyLock<GlobalTimeoutClock> = LazyLock::new(|| GlobalTimeoutClock {
     started_at: std::time::Instant::now(),
-    clock: StallExcludingClock::new(),
+    clock: ProcessStallExcludingClock::new(),
     is_driven_by_tokio_task: AtomicBool::new(false),
     tick_thread_pid: AtomicU32::new(0),
-    tick_in_progress_pid: AtomicU32::new(0),
+    tick_lock_holder_pid: AtomicU32::new(0),
 });
 
-impl ProcessClock {
+impl GlobalTimeoutClock {
     fn monotonic_elapsed_ns(&self) -> u64 {
         self.started_at.elapsed().as_nanos() as u64
     }
 
     fn running_and_stalled_ns(&'static self) -> (u64, u64) {
         let (awake, stalled) = self.clock.running_and_stalled_ns(|| self.monotonic_elapsed_ns());
-        if awake >= self.clock.stops_at_ns.load(SeqCst) || self.tick_thread_pid.load(SeqCst) == 0 {
+        if awake >= self.clock.running_time_limit_ns.load(SeqCst)
+            || self.tick_thread_pid.load(SeqCst) == 0
+        {
             self.start_tick_thread();
         }
         (awake, stalled)
@@ -147,7 +151,7 @@ impl ProcessClock {
         });
         if let Err(error) = ticks {
             tracing::warn!(%error, "no thread for the clock: stalls count against deadlines");
-            self.clock.stops_at_ns.store(u64::MAX, SeqCst);
+            self.clock.running_time_limit_ns.store(u64::MAX, SeqCst);
         }
     }
 
@@ -155,9 +159,9 @@ impl ProcessClock {
     /// not as a stall. Does nothing if another thread of this process is doing the same right now.
     fn tick(&self) {
         let pid = std::process::id();
-        if self.tick_in_progress_pid.swap(pid, SeqCst) != pid {
+        if self.tick_lock_holder_pid.swap(pid, SeqCst) != pid {
             self.clock.tick(|| self.monotonic_elapsed_ns());
-            self.tick_in_progress_pid.store(0, SeqCst);
+            self.tick_lock_holder_pid.store(0, SeqCst);
         }
     }
 }
@@ -169,13 +173,13 @@ impl ProcessClock {
 /// spawns a tokio task that replaces that thread. The runtime must live as long as the process.
 pub fn spawn_clock_tick_task() {
     tokio::spawn(async {
-        PROCESS_CLOCK.is_driven_by_tokio_task.store(true, SeqCst);
-        let mut late_ticks = 0;
+        GLOBAL_TIMEOUT_CLOCK.is_driven_by_tokio_task.store(true, SeqCst);
+        let mut overloaded_ticks = 0;
         loop {
-            if late_ticks % LATE_TICKS_PER_CLOCK_ADVANCE == 0 {
-                PROCESS_CLOCK.tick();
+            if overloaded_ticks % OVERLOAD_CLOCK_SLOWDOWN_FACTOR == 0 {
+                GLOBAL_TIMEOUT_CLOCK.tick();
             }
-            if late_ticks == LATE_TICKS_BEFORE_WARNING {
+            if overloaded_ticks == OVERLOADED_TICKS_BEFORE_WARNING {
                 tracing::warn!("this server can't keep up; until it does, its timeouts are longer");
             }
             let due = std::time::Instant::now() + TICK_INTERVAL;
@@ -183,7 +187,8 @@ pub fn spawn_clock_tick_task() {
             for _ in 1..TASK_YIELDS_PER_OVERLOAD_CHECK {
                 tokio::task::yield_now().await;
             }
-            late_ticks = if due.elapsed() > SCHEDULING_DELAY_MAX { late_ticks + 1 } else { 0 };
+            overloaded_ticks =
+                if due.elapsed() > OVERLOAD_SCHEDULING_DELAY { overloaded_ticks + 1 } else { 0 };
         }
     });
 }
@@ -191,7 +196,7 @@ pub fn spawn_clock_tick_task() {
 /// Returns the total time so far that didn't count against timeouts, because this process was
 /// stopped, swapped out or overloaded.
 pub fn total_stall_time() -> Duration {
-    Duration::from_nanos(PROCESS_CLOCK.running_and_stalled_ns().1)
+    Duration::from_nanos(GLOBAL_TIMEOUT_CLOCK.running_and_stalled_ns().1)
 }
 
 /// A point in time on a clock that stands still while this process is stalled.
@@ -202,7 +207,7 @@ impl Instant {
     /// Returns the current time on a clock that stands still while this process is stopped, swapped
     /// out or overloaded.
     pub fn now() -> Self {
-        Self(Duration::from_nanos(PROCESS_CLOCK.running_and_stalled_ns().0))
+        Self(Duration::from_nanos(GLOBAL_TIMEOUT_CLOCK.running_and_stalled_ns().0))
     }
 
     /// Returns the time since this instant. Time in which this process was stopped, swapped out or
@@ -248,7 +253,7 @@ pub async fn timeout_at_excluding_stalls<F: Future>(
         match tokio::time::timeout(pause, &mut work).await {
             Ok(output) => return Ok(output),
             Err(_) if deadline.time_remaining().is_zero() => return Err(TimeoutExpiredError),
-            Err(_) => pause = deadline.time_remaining().max(DEADLINE_RECHECK_PAUSE_MIN),
+            Err(_) => pause = deadline.time_remaining().max(TIMEOUT_POLL_INTERVAL_MIN),
         }
     }
 }
@@ -261,7 +266,7 @@ mod tests {
 
     #[test]
     fn a_stall_counts_as_one_second_before_and_after_the_next_tick() {
-        let clock = StallExcludingClock::new();
+        let clock = ProcessStallExcludingClock::new();
         for ms in (0..=10_000).step_by(250) {
             clock.tick(|| ms * MS);
         }

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 
 /// A blocking connection that has completed the handshake, and encrypts if the handshake said so.
 #[derive(Debug)]
-pub struct Stream {
+pub struct BlockingConnection {
     socket: BufReader<TcpStream>,
     tls: Option<Arc<Mutex<Tls>>>,
 }
@@ -26,7 +26,7 @@ fn send_then_receive(socket: &mut TcpStream, output: &[u8]) -> Vec<u8> {
     input
 }
 
-impl Stream {
+impl BlockingConnection {
     fn new(socket: TcpStream, tls: Option<Tls>) -> Self {
         Self { socket: BufReader::new(socket), tls: tls.map(|tls| Arc::new(Mutex::new(tls))) }
     }
@@ -42,8 +42,8 @@ impl Stream {
         let mut handshake = ClientHandshake::new(identity, local, server)?;
         loop {
             let input = send_then_receive(&mut socket, &handshake.take_outgoing_bytes());
-            if let Some(welcome) = handshake.receive(&input)? {
-                return Ok(Self::new(socket, handshake.finish(&welcome)));
+            if let Some(hello_reply) = handshake.receive(&input)? {
+                return Ok(Self::new(socket, handshake.finish(&hello_reply)));
             }
         }
     }
@@ -52,15 +52,15 @@ impl Stream {
     /// TLS after the handshake, the connection continues unencrypted.
     pub fn accept(
         mut socket: TcpStream,
-        port: &ListenerAuth,
+        listener_auth: &ListenerAuth,
         skips_tls: bool,
     ) -> Result<(Self, HelloRequest), HandshakeError> {
-        let mut handshake = port.begin_handshake()?;
+        let mut handshake = listener_auth.begin_handshake()?;
         loop {
             let input = send_then_receive(&mut socket, &handshake.take_outgoing_bytes());
             if let Some(hello) = handshake.receive(&input)? {
                 let (reply, tls) = handshake
-                    .accept_hello(skips_tls && hello.addresses_for_skipping_tls.is_some())?;
+                    .accept_hello(skips_tls && hello.plaintext_proposal_addresses.is_some())?;
                 socket.write_all(&reply).map_err(|_| HandshakeError::Closed)?;
                 return Ok((Self::new(socket, tls), hello));
             }
@@ -83,7 +83,7 @@ impl Stream {
     }
 }
 
-impl Read for Stream {
+impl Read for BlockingConnection {
     fn read(&mut self, mut plain: &mut [u8]) -> io::Result<usize> {
         let Some(tls) = &self.tls else { return self.socket.read(plain) };
         let capacity = plain.len();
@@ -98,7 +98,7 @@ impl Read for Stream {
     }
 }
 
-impl Write for Stream {
+impl Write for BlockingConnection {
     fn write(&mut self, plain: &[u8]) -> io::Result<usize> {
         let Some(tls) = &self.tls else { return self.socket.get_mut().write(plain) };
         let mut records = Vec::new();

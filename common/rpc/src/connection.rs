@@ -33,11 +33,11 @@ const CALLS_RESERVED_FOR_LEASE_RENEWAL: usize = 16;
 
 /// If at least this many calls are already in flight, a new request is queued and not written at
 /// once. Requests of several callers can then share one system call.
-const CALLS_IN_FLIGHT_TO_BATCH_MIN: usize = 2;
+const WRITE_BATCHING_CALL_THRESHOLD: usize = 2;
 
 /// Number of times within a ping's timeout that the connection checks whether any bytes have
 /// arrived.
-const SILENCE_CHECKS_PER_PING_TIMEOUT: u32 = 4;
+const RECEIVE_CHECKS_PER_PING_TIMEOUT: u32 = 4;
 
 /// A client's connection to one server port. It carries many calls at once.
 #[derive(Clone)]
@@ -238,9 +238,9 @@ impl Connection {
         let inner = &*self.inner;
         let permits = inner.call_permits.acquire_many(N as u32).await;
         let _permits = permits.map_err(|_| inner.closed_error())?;
-        let (calls, crowded) = {
+        let (calls, should_batch) = {
             let mut pending_calls = inner.pending_calls();
-            let crowded = pending_calls.len() >= CALLS_IN_FLIGHT_TO_BATCH_MIN;
+            let should_batch = pending_calls.len() >= WRITE_BATCHING_CALL_THRESHOLD;
             let calls = frames.each_mut().map(|frame| {
                 let id = inner.next_request_id.fetch_add(1, Ordering::Relaxed);
                 let (tx, rx) = oneshot::channel();
@@ -248,14 +248,14 @@ impl Connection {
                 pending_calls.insert(id, tx);
                 (rx, PendingCallGuard(inner, id))
             });
-            (calls, crowded)
+            (calls, should_batch)
         };
         // This check must follow the insert into `pending_calls`. Otherwise a close between the two
         // steps would leave a call that waits for ever.
         if self.is_closed() {
             return Err(inner.closed_error());
         }
-        if inner.writer.send(frames, crowded).await.is_err() {
+        if inner.writer.send(frames, should_batch).await.is_err() {
             self.close();
             return Err(inner.closed_error());
         }
@@ -294,10 +294,10 @@ impl Connection {
         let header = Header::request(Opcode::Ping, 0);
         let mut call = pin!(self.call_pipelined([Frame::new(header, Bytes::new(), Bytes::new())]));
         let mut silent_checks = 0;
-        while silent_checks < SILENCE_CHECKS_PER_PING_TIMEOUT {
+        while silent_checks < RECEIVE_CHECKS_PER_PING_TIMEOUT {
             let before = self.inner.received_bytes.load(Ordering::Relaxed);
             if let Ok(replies) = crate::awake::timeout_excluding_stalls(
-                timeout / SILENCE_CHECKS_PER_PING_TIMEOUT,
+                timeout / RECEIVE_CHECKS_PER_PING_TIMEOUT,
                 &mut call,
             )
             .await
@@ -359,7 +359,7 @@ impl Connection {
             Err(RpcError::Timeout { .. }) => return Err(self.timeout_error(timeout)),
             reply => reply?,
         };
-        Ok((codec::decode(&reply.body)?, reply.header.membership_log_index()))
+        Ok((codec::decode(&reply.body)?, reply.header.raft_membership_index()))
     }
 }
 

@@ -76,7 +76,7 @@ impl Credential {
     /// Returns this credential with the token read again from its file. The result is unchanged if
     /// the token has no file, or if the file can't be read.
     #[must_use]
-    pub fn with_reread_token(&self) -> Self {
+    pub fn with_token_reloaded_from_file(&self) -> Self {
         match self {
             Self::Token { file: Some(file), .. } if let Ok(token) = read_token_file(file) => {
                 Self::Token { token, file: Some(file.clone()) }
@@ -107,7 +107,7 @@ impl Credential {
         }
     }
 
-    pub(crate) fn proof(&self, binding: &[u8; 32]) -> AuthProof {
+    pub(crate) fn auth_proof_for_tls_channel(&self, binding: &[u8; 32]) -> AuthProof {
         match self {
             Self::Key(key) => AuthProof::Key(AuthProof::mac_of_tls_channel_binding(key, binding)),
             Self::Token { token, .. } => {

@@ -1,7 +1,7 @@
 //! Errors of calls.
 
 use ebb_dataplane_protocol::ReplyStatus;
-use ebb_dataplane_protocol::codec::Malformed;
+use ebb_dataplane_protocol::codec::DecodeError;
 use ebb_dataplane_protocol::header::WIRE_VERSION;
 
 /// A failed call.
@@ -68,7 +68,7 @@ pub enum RpcError {
     },
     /// The reply can't be parsed.
     #[error(transparent)]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] DecodeError),
     /// The reply has a status other than `Ok`.
     #[error("refused with {status:?}: {message}")]
     Status {

@@ -17,11 +17,11 @@ pub(crate) const SERVER_READ_BUFFER_BYTES: usize = 16 << 10;
 /// Maximum length in bytes of a request's body from a client that authenticates with a user's
 /// token. The limit has room for the largest valid request: a lease renewal that also gives back
 /// the leases of 8,192 open files.
-const TOKEN_USER_BODY_BYTES_MAX: u32 = 192 << 10;
+const TOKEN_USER_FRAME_BODY_BYTES_MAX: u32 = 192 << 10;
 /// Maximum time for transferring one request or reply, on the connection of a client that
 /// authenticates with a user's token. After this time the server closes the connection, so that a
 /// slow client can't tie up the server's memory (R122).
-pub(crate) const TOKEN_USER_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const TOKEN_USER_FRAME_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of payload bytes that are read at a time when checksums are needed. This many
 /// bytes are still in the CPU's cache when they are checksummed.
@@ -84,19 +84,19 @@ impl Frame {
     /// not be able to tie up the server's memory, so the limits are stricter than in
     /// [`Self::read`]. The frame must have a small body and no payload, and must be complete soon
     /// after its header.
-    pub(crate) async fn read_from_token_user(
+    pub(crate) async fn read_with_token_user_limits(
         from: &mut (impl AsyncRead + Unpin),
     ) -> Result<Option<Self>, ReadError> {
         let mut head = [0u8; HEADER_BYTES];
         if from.read_exact(&mut head).await.is_err() {
             return Ok(None);
         }
-        let header = Header::decode(&head, TOKEN_USER_BODY_BYTES_MAX)?;
+        let header = Header::decode(&head, TOKEN_USER_FRAME_BODY_BYTES_MAX)?;
         if header.payload_bytes > 0 {
             return Err(std::io::Error::other("a payload").into());
         }
         let rest = crate::awake::timeout_excluding_stalls(
-            TOKEN_USER_FRAME_TIMEOUT,
+            TOKEN_USER_FRAME_TRANSFER_TIMEOUT,
             Self::read_body_and_payload(from, header),
         )
         .await;

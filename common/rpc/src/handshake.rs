@@ -16,7 +16,8 @@
 use crate::credential::Credential;
 use crate::tls::{self, Tls, TlsError};
 use ebb_dataplane_protocol::auth::{
-    AuthProof, CallerRole, ClusterKey, ConnectionAddresses, HelloReply, HelloRequest, PeerHello,
+    AuthProof, CallerRole, ClusterKey, ConnectionAddresses, CoreToCoreHello, HelloReply,
+    HelloRequest,
 };
 use ebb_dataplane_protocol::header::{BadHeader, HEADER_BYTES, MAGIC, WIRE_VERSION};
 use ebb_dataplane_protocol::{
@@ -55,9 +56,9 @@ pub struct CallerIdentity {
     pub connection_index: u32,
     /// Identifies the calling and the called core. Set only when a core calls a core of another
     /// node.
-    pub peer_core_ids: Option<PeerHello>,
+    pub peer_core_hello: Option<CoreToCoreHello>,
     /// The connection is for file data, and continues without TLS if the node agrees (R112).
-    pub offers_to_skip_tls: bool,
+    pub should_offer_to_skip_tls: bool,
 }
 
 impl CallerIdentity {
@@ -75,8 +76,8 @@ impl CallerIdentity {
             session: SessionId(0),
             node: NodeId(0),
             connection_index: 0,
-            peer_core_ids: None,
-            offers_to_skip_tls: false,
+            peer_core_hello: None,
+            should_offer_to_skip_tls: false,
         }
     }
 }
@@ -205,7 +206,7 @@ impl ClientHandshake {
             HandshakeTransport::new(Tls::new_client(identity.credential.server_public_key())?);
         transport.tls.take_outgoing_records(&mut transport.outgoing_bytes);
         let ends =
-            identity.offers_to_skip_tls.then(|| describe_connection_addresses(local, server));
+            identity.should_offer_to_skip_tls.then(|| describe_connection_addresses(local, server));
         Ok(Self {
             transport,
             identity: identity.clone(),
@@ -247,10 +248,11 @@ impl ClientHandshake {
         }
         let is_due = self.has_sent_hello && header.is_reply();
         match codec::decode::<HelloReply>(body) {
-            Ok(welcome)
-                if is_due && (self.addresses_for_skipping_tls.is_some() || !welcome.skips_tls) =>
+            Ok(hello_reply)
+                if is_due
+                    && (self.addresses_for_skipping_tls.is_some() || !hello_reply.skips_tls) =>
             {
-                Ok(Some(welcome))
+                Ok(Some(hello_reply))
             }
             _ => Err(HandshakeError::Invalid("a reply that doesn't fit the hello")),
         }
@@ -264,11 +266,12 @@ impl ClientHandshake {
             session,
             node,
             connection_index,
-            peer_core_ids,
+            peer_core_hello,
             ..
         } = self.identity;
-        let auth_proof = credential.proof(&self.transport.tls.channel_binding()?);
-        let addresses_for_skipping_tls = self.addresses_for_skipping_tls.clone();
+        let auth_proof =
+            credential.auth_proof_for_tls_channel(&self.transport.tls.channel_binding()?);
+        let plaintext_proposal_addresses = self.addresses_for_skipping_tls.clone();
         let body = codec::encode(&HelloRequest {
             auth_proof,
             cluster,
@@ -276,16 +279,16 @@ impl ClientHandshake {
             session,
             node,
             connection_index,
-            peer: peer_core_ids,
-            addresses_for_skipping_tls,
+            core_to_core_hello: peer_core_hello,
+            plaintext_proposal_addresses,
         });
         self.has_sent_hello = true;
         self.transport.send(&Header::request(Opcode::Hello, 0).with_body(&body).encode(), &body)
     }
 
     /// Returns the TLS state for the rest of the connection, or `None` if it continues without TLS.
-    pub fn finish(self, welcome: &HelloReply) -> Option<Tls> {
-        (!welcome.skips_tls).then_some(self.transport.tls)
+    pub fn finish(self, hello_reply: &HelloReply) -> Option<Tls> {
+        (!hello_reply.skips_tls).then_some(self.transport.tls)
     }
 }
 
@@ -386,12 +389,12 @@ impl ServerHandshake {
             return Err(HandshakeError::Invalid("an unreadable hello"));
         };
         self.caller_hello_header = header;
-        let (is_taken, why) = match hello.auth_proof {
+        let (is_proof_kind_accepted, why) = match hello.auth_proof {
             AuthProof::Key(_) => (true, "wrong cluster key"),
             AuthProof::Token(..) => (self.listener_auth.accepts_user_tokens, INVALID_TOKEN_MESSAGE),
             AuthProof::Pass(..) => (self.listener_auth.accepts_data_node_credentials, "wrong pass"),
         };
-        if !is_taken
+        if !is_proof_kind_accepted
             || !hello.is_authenticated(
                 &self.listener_auth.cluster_key,
                 &self.transport.tls.channel_binding()?,
@@ -508,8 +511,8 @@ mod tests {
             session: SessionId(0),
             node: NodeId(0),
             connection_index: 0,
-            peer: None,
-            addresses_for_skipping_tls: None,
+            core_to_core_hello: None,
+            plaintext_proposal_addresses: None,
         };
         (caller, server, codec::encode(&hello))
     }

@@ -36,7 +36,10 @@ impl<'w> KeepaliveSender<'w> {
 
     /// Awaits `read`, which receives one request frame. While the frame's bytes keep trickling in,
     /// sends keepalives to the client, so that the client doesn't consider the server dead.
-    pub(crate) async fn send_during_read<T>(&mut self, read: impl Future<Output = T>) -> T {
+    pub(crate) async fn await_read_sending_keepalives<T>(
+        &mut self,
+        read: impl Future<Output = T>,
+    ) -> T {
         let mut read = pin!(read);
         poll_fn(|cx| {
             let before = self.received_bytes.load(Ordering::Relaxed);

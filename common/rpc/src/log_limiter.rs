@@ -19,7 +19,7 @@ struct LimiterState {
 impl LogLimiter {
     /// Decides whether a line may be logged now. If so, returns the number of lines that were
     /// omitted since the last logged line.
-    pub fn try_acquire(&self) -> Option<u64> {
+    pub fn try_log_and_take_omitted_count(&self) -> Option<u64> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if state
             .last_logged_at
@@ -40,10 +40,10 @@ mod tests {
     #[test]
     fn of_a_flood_of_lines_one_is_written_and_the_others_are_counted() {
         let lines = LogLimiter::default();
-        assert_eq!(lines.try_acquire(), Some(0));
-        assert!((0..1000).all(|_| lines.try_acquire().is_none()));
+        assert_eq!(lines.try_log_and_take_omitted_count(), Some(0));
+        assert!((0..1000).all(|_| lines.try_log_and_take_omitted_count().is_none()));
         lines.0.lock().expect("not poisoned").last_logged_at =
             Instant::now().checked_sub(LOG_INTERVAL_MIN);
-        assert_eq!(lines.try_acquire(), Some(1000));
+        assert_eq!(lines.try_log_and_take_omitted_count(), Some(1000));
     }
 }

@@ -35,7 +35,7 @@ const FAILOVER_PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// An idle connection sends a ping only once in this many ping intervals. The reply to a ping lists
 /// the Raft voters' addresses. This rate is enough to learn of new voters before the old voters are
 /// gone.
-const PING_INTERVALS_PER_IDLE_PING: u32 = 10;
+const IDLE_PING_INTERVAL_MULTIPLIER: u32 = 10;
 /// Maximum number of metadata server addresses that a client remembers (I9).
 const KNOWN_ADDRESSES_MAX: usize = 64;
 /// Maximum number of redirects to another leader that a call follows without a pause.
@@ -53,7 +53,7 @@ pub struct LeaderClient {
 }
 
 struct LeaderClientState {
-    addresses: Vec<String>,
+    configured_addresses: Vec<String>,
     identity: CallerIdentity,
     current_connection: Mutex<CurrentConnection>,
     known_servers: std::sync::Mutex<KnownServers>,
@@ -78,7 +78,7 @@ struct CurrentConnection {
 struct UnusableServers {
     addresses: BTreeSet<String>,
     /// The address and wire version of a failed server that speaks another wire version, if any.
-    wire_version_mismatch: Option<(String, u8)>,
+    mismatched_server_and_wire_version: Option<(String, u8)>,
 }
 
 impl UnusableServers {
@@ -92,14 +92,14 @@ impl UnusableServers {
         match error {
             RpcError::WireVersion { address, theirs } => {
                 self.addresses.insert(address.clone());
-                self.wire_version_mismatch = Some((address.clone(), *theirs));
+                self.mismatched_server_and_wire_version = Some((address.clone(), *theirs));
             }
             RpcError::Connect { address, .. }
             | RpcError::Handshake { address, .. }
             | RpcError::Timeout { address, .. } => drop(self.addresses.insert(address.clone())),
             _ => *self = Self::default(),
         }
-        let (address, theirs) = self.wire_version_mismatch.clone()?;
+        let (address, theirs) = self.mismatched_server_and_wire_version.clone()?;
         let have_all_failed = known.iter().all(|address| self.addresses.contains(address));
         have_all_failed.then_some(RpcError::WireVersion { address, theirs })
     }
@@ -110,7 +110,7 @@ struct KnownServers {
     addresses: Vec<String>,
     /// The addresses of the current Raft voters, as a metadata server listed them in its last reply
     /// to a ping.
-    voters: Vec<String>,
+    voter_addresses: Vec<String>,
     /// The Raft log index of the newest membership change that `voters` reflects.
     membership_log_index: u64,
     /// Index of the address to try next.
@@ -138,17 +138,19 @@ impl LeaderClientState {
         let voters: Vec<String> =
             text.split(',').filter(|a| !a.is_empty()).map(str::to_owned).collect();
         let mut known = self.lock_known_servers();
-        if ping_reply.header.membership_log_index() < known.membership_log_index {
+        if ping_reply.header.raft_membership_index() < known.membership_log_index {
             return;
         }
-        if ping_reply.header.membership_log_index() > known.membership_log_index {
-            known.membership_log_index = ping_reply.header.membership_log_index();
+        if ping_reply.header.raft_membership_index() > known.membership_log_index {
+            known.membership_log_index = ping_reply.header.raft_membership_index();
             known.next_address_index = 0;
         }
         let before = std::mem::take(&mut known.addresses);
-        known.voters.clone_from(&voters);
-        known.voters.truncate(KNOWN_ADDRESSES_MAX);
-        for address in voters.into_iter().chain(before).chain(self.addresses.iter().cloned()) {
+        known.voter_addresses.clone_from(&voters);
+        known.voter_addresses.truncate(KNOWN_ADDRESSES_MAX);
+        for address in
+            voters.into_iter().chain(before).chain(self.configured_addresses.iter().cloned())
+        {
             if !known.addresses.contains(&address) && known.addresses.len() < KNOWN_ADDRESSES_MAX {
                 known.addresses.push(address);
             }
@@ -159,10 +161,10 @@ impl LeaderClientState {
 impl LeaderClient {
     /// A client of the servers at `addresses` (host:port each; at least one). Connects when used.
     pub fn new(addresses: Vec<String>, identity: CallerIdentity) -> Self {
-        let voters = Vec::new();
+        let voter_addresses = Vec::new();
         let known = KnownServers {
             addresses: addresses.clone(),
-            voters,
+            voter_addresses,
             membership_log_index: 0,
             next_address_index: 0,
         };
@@ -170,7 +172,7 @@ impl LeaderClient {
         let membership_changed = Arc::default();
         Self {
             inner: Arc::new(LeaderClientState {
-                addresses,
+                configured_addresses: addresses,
                 identity,
                 current_connection,
                 known_servers: known,
@@ -181,8 +183,8 @@ impl LeaderClient {
 
     /// Returns the metadata servers' addresses that the client was created with, without any that
     /// it has learned since.
-    pub fn addresses(&self) -> &[String] {
-        &self.inner.addresses
+    pub fn configured_addresses(&self) -> &[String] {
+        &self.inner.configured_addresses
     }
 
     /// Returns the metadata servers' addresses that the client would try now. The current Raft
@@ -282,7 +284,7 @@ impl LeaderClient {
         if current
             .credential
             .as_ref()
-            .is_none_or(|last| last.token() != last.with_reread_token().token())
+            .is_none_or(|last| last.token() != last.with_token_reloaded_from_file().token())
         {
             current.leader_hint = current.connection.take().map(|c| c.address().to_owned());
         }
@@ -358,7 +360,7 @@ impl LeaderClient {
         let limit = if alone { CONNECT_TIMEOUT } else { FAILOVER_CONNECT_TIMEOUT };
         let left = deadline.time_remaining().max(BACKOFF_MIN);
         let last = current.credential.as_ref().unwrap_or(&self.inner.identity.credential);
-        let credential = last.with_reread_token();
+        let credential = last.with_token_reloaded_from_file();
         let identity = CallerIdentity { credential, ..self.inner.identity.clone() };
         let c = Connection::connect(&address, &identity, left.min(limit)).await?;
         current.credential = Some(identity.credential);
@@ -425,7 +427,7 @@ async fn ping_and_track_voters(
         };
         if !changed_now
             && !connection.has_calls_in_flight()
-            && turn % PING_INTERVALS_PER_IDLE_PING != 0
+            && turn % IDLE_PING_INTERVAL_MULTIPLIER != 0
         {
             continue;
         }

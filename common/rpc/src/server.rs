@@ -10,7 +10,7 @@
 //! Requests of one connection run concurrently up to a limit. Above that limit the server stops
 //! reading from the connection, which slows the sender.
 
-use crate::frame::{Frame, SERVER_READ_BUFFER_BYTES, TOKEN_USER_FRAME_TIMEOUT};
+use crate::frame::{Frame, SERVER_READ_BUFFER_BYTES, TOKEN_USER_FRAME_TRANSFER_TIMEOUT};
 use crate::handshake::ListenerAuth;
 use crate::keepalive::KeepaliveSender;
 use crate::log_limiter::LogLimiter;
@@ -101,7 +101,7 @@ pub async fn serve<H: RpcRequestHandler>(
     counters: Arc<RpcServerCounters>,
     shutdown: CancellationToken,
 ) {
-    let port = ListenerAuth::new(key, cluster).with_user_tokens();
+    let listener_auth = ListenerAuth::new(key, cluster).with_user_tokens();
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let client_permits = Arc::new(Semaphore::new(CLIENT_CONNECTIONS_MAX));
     let unauthenticated = Arc::new(UnauthenticatedTasksByConnection::default());
@@ -132,7 +132,8 @@ pub async fn serve<H: RpcRequestHandler>(
         // connection was just aborted, and its slot is about to be released.
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
         connection += 1;
-        let (port, handler, counters) = (port.clone(), Arc::clone(&handler), Arc::clone(&counters));
+        let (listener_auth, handler, counters) =
+            (listener_auth.clone(), Arc::clone(&handler), Arc::clone(&counters));
         let stop = shutdown.child_token();
         let (others, users, client_permits) =
             (Arc::clone(&unauthenticated), Arc::clone(&users), Arc::clone(&client_permits));
@@ -142,13 +143,13 @@ pub async fn serve<H: RpcRequestHandler>(
                 body_bytes_max,
                 handler,
                 server_counters: counters,
-                unauthenticated_tasks: others,
+                unauthenticated_connection_tasks: others,
                 user_limiters: users,
                 client_connection_permits: client_permits,
             };
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = serving.serve_connection(stream, address, connection, &port) => {}
+                () = serving.serve_connection(stream, address, connection, &listener_auth) => {}
             }
         };
         // The task is spawned under the lock, so that it is in the table of unauthenticated
@@ -162,7 +163,7 @@ struct ConnectionContext<H> {
     body_bytes_max: u32,
     handler: Arc<H>,
     server_counters: Arc<RpcServerCounters>,
-    unauthenticated_tasks: Arc<UnauthenticatedTasksByConnection>,
+    unauthenticated_connection_tasks: Arc<UnauthenticatedTasksByConnection>,
     user_limiters: Arc<UserLimiters>,
     client_connection_permits: Arc<Semaphore>,
 }
@@ -170,7 +171,9 @@ struct ConnectionContext<H> {
 impl<H: RpcRequestHandler> ConnectionContext<H> {
     fn record_refused_handshake(&self, address: SocketAddr, reason: &str) {
         self.server_counters.refused_handshakes.fetch_add(1, Ordering::Relaxed);
-        if let Some(others) = self.server_counters.refusal_log_limiter.try_acquire() {
+        if let Some(others) =
+            self.server_counters.refusal_log_limiter.try_log_and_take_omitted_count()
+        {
             tracing::warn!(%address, reason, others, "handshake refused");
         }
     }
@@ -180,13 +183,13 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
         stream: TcpStream,
         address: SocketAddr,
         connection: u64,
-        port: &ListenerAuth,
+        listener_auth: &ListenerAuth,
     ) {
         let _ = stream.set_nodelay(true);
-        let proving = Socket::accept(stream, port);
+        let proving = Socket::accept(stream, listener_auth);
         let proved = crate::awake::timeout_excluding_stalls(HANDSHAKE_TIMEOUT, proving).await;
         let unauthenticated =
-            || self.unauthenticated_tasks.lock().unwrap_or_else(PoisonError::into_inner);
+            || self.unauthenticated_connection_tasks.lock().unwrap_or_else(PoisonError::into_inner);
         let own_task = unauthenticated().remove(&connection);
         let (socket, hello) = match proved {
             Ok(Ok(proved)) => proved,
@@ -196,8 +199,8 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
         let token_claims_and_hash = match &hello.auth_proof {
             AuthProof::Key(_) => None,
             AuthProof::Token(text, _) if let Ok(claims) = Claims::parse(text) => {
-                let principal = claims.token_identity_hash();
-                Some(Arc::new((claims, principal)))
+                let token_identity_hash = claims.token_identity_hash();
+                Some(Arc::new((claims, token_identity_hash)))
             }
             // Unreachable, because the handshake has refused both cases: a token with malformed
             // claims, and a `Pass`, which is a credential that only data nodes accept.
@@ -249,9 +252,9 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
                 return std::future::pending().await;
             };
             while self.handler.is_token_valid(claims) {
-                tokio::time::sleep(TOKEN_USER_FRAME_TIMEOUT).await;
+                tokio::time::sleep(TOKEN_USER_FRAME_TRANSFER_TIMEOUT).await;
             }
-            tokio::time::sleep(TOKEN_USER_FRAME_TIMEOUT).await;
+            tokio::time::sleep(TOKEN_USER_FRAME_TRANSFER_TIMEOUT).await;
         };
         tokio::select! {
             biased;
@@ -265,7 +268,7 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
         &self,
         socket: Socket,
         peer: &Peer,
-        user: Option<crate::users::PerConnectionUserLimiter>,
+        user: Option<crate::users::ConnectionRefToUserLimiter>,
     ) {
         let address = peer.address;
         let (mut read, write) = socket.split(SERVER_READ_BUFFER_BYTES);
@@ -279,11 +282,14 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
         loop {
             let next = async {
                 match user {
-                    Some(_) => Frame::read_from_token_user(&mut read).await,
+                    Some(_) => Frame::read_with_token_user_limits(&mut read).await,
                     None => Frame::read(&mut read, self.body_bytes_max).await,
                 }
             };
-            let frame = match ended.run_until_cancelled(keepalives.send_during_read(next)).await {
+            let frame = match ended
+                .run_until_cancelled(keepalives.await_read_sending_keepalives(next))
+                .await
+            {
                 Some(Ok(Some(frame))) if !frame.header.is_reply() => frame,
                 None | Some(Ok(None)) => break,
                 Some(Ok(Some(_))) => {
@@ -304,7 +310,7 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
             };
             let (handler, writer, peer) =
                 (Arc::clone(&self.handler), Arc::downgrade(&writer), peer.clone());
-            let part = user.as_deref().cloned();
+            let user_limiter = user.as_deref().cloned();
             let mut work = Box::pin(async move {
                 let _permit = permit;
                 let reply = handler.handle(peer, frame).await;
@@ -315,17 +321,22 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
                 match user_permits {
                     None => drop(sent.await),
                     Some((_permits, ended)) => {
-                        if crate::awake::timeout_excluding_stalls(TOKEN_USER_FRAME_TIMEOUT, sent)
-                            .await
-                            .is_err()
+                        if crate::awake::timeout_excluding_stalls(
+                            TOKEN_USER_FRAME_TRANSFER_TIMEOUT,
+                            sent,
+                        )
+                        .await
+                        .is_err()
                         {
                             ended.cancel();
                         }
                     }
                 }
             });
-            let mut handling = std::future::poll_fn(move |cx| match &part {
-                Some(part) => part.run_and_charge_cpu_time(|| work.as_mut().poll(cx)),
+            let mut handling = std::future::poll_fn(move |cx| match &user_limiter {
+                Some(user_limiter) => {
+                    user_limiter.run_and_charge_cpu_time(|| work.as_mut().poll(cx))
+                }
                 None => work.as_mut().poll(cx),
             });
             // Poll the handler once, so that a request that needn't wait is answered without

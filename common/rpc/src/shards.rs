@@ -11,7 +11,7 @@ use crate::handshake::CallerIdentity;
 use crate::meta::LeaderClient;
 use async_recursion::async_recursion as boxed;
 use ebb_metaplane_protocol::shards::{
-    redirect_shard_and_count, shard_of_request, split_op_by_shard,
+    shard_of_request, shard_redirect_in_response, split_op_by_shard,
 };
 use ebb_metaplane_protocol::{Op, OpReply, Request, Response};
 use std::collections::HashMap;
@@ -27,10 +27,10 @@ const SHARD_REDIRECTS_MAX: usize = 64;
 #[derive(Clone)]
 pub struct MetaClient {
     first_shard: LeaderClient,
-    other_shards: Arc<NonFirstShardClients>,
+    other_shards: Arc<OtherShardClients>,
 }
 
-struct NonFirstShardClients {
+struct OtherShardClients {
     identity: CallerIdentity,
     /// The number of shards, as far as known.
     total_shard_count: AtomicU8,
@@ -41,7 +41,7 @@ impl MetaClient {
     /// A client of the servers at `addresses` (host:port each; at least one). Connects when used.
     pub fn new(addresses: Vec<String>, identity: CallerIdentity) -> Self {
         let first_shard = LeaderClient::new(addresses, identity.clone());
-        let other_shards = NonFirstShardClients {
+        let other_shards = OtherShardClients {
             identity,
             total_shard_count: AtomicU8::new(1),
             clients_by_shard: Mutex::default(),
@@ -51,8 +51,8 @@ impl MetaClient {
 
     /// Returns the metadata servers' addresses that the client was created with, without any that
     /// it has learned since.
-    pub fn addresses(&self) -> &[String] {
-        self.first_shard.addresses()
+    pub fn configured_addresses(&self) -> &[String] {
+        self.first_shard.configured_addresses()
     }
 
     /// Returns the metadata servers' addresses that the client would try now. The current Raft
@@ -130,7 +130,7 @@ impl MetaClient {
             0 => self.first_shard.call_and_detect_lost_reply(request, timeout).await?,
             _ => self.client_for_shard(asked).call_and_detect_lost_reply(request, timeout).await?,
         };
-        match redirect_shard_and_count(&answer.0) {
+        match shard_redirect_in_response(&answer.0) {
             None => Ok(answer),
             Some((shard, count)) => {
                 self.set_shard_count(count);
@@ -152,10 +152,10 @@ impl MetaClient {
         let is_mutation = matches!(request, Request::Mutate { .. });
         while let Some(shard) = path.last().filter(|_| path.len() <= SHARD_REDIRECTS_MAX) {
             let left = deadline.time_remaining();
-            let (response, doubted) =
+            let (response, attempt_lost_reply) =
                 self.client_for_shard(*shard).call_and_detect_lost_reply(request, left).await?;
-            has_lost_reply |= doubted;
-            match redirect_shard_and_count(&response) {
+            has_lost_reply |= attempt_lost_reply;
+            match shard_redirect_in_response(&response) {
                 // The redirects lead in a circle: shard `next` has already redirected this mutation
                 // once. A shard remembers its reply to each request sequence number, so `next`
                 // would only repeat its redirect. Return the redirect error to the caller instead.

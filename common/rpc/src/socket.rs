@@ -55,8 +55,11 @@ impl Socket {
             let input = send_then_receive(&mut stream, &handshake.take_outgoing_bytes()).await;
             match handshake.receive(&input) {
                 Ok(None) => {}
-                Ok(Some(welcome)) => {
-                    return Ok((Self { stream, tls: handshake.finish(&welcome) }, welcome.cluster));
+                Ok(Some(hello_reply)) => {
+                    return Ok((
+                        Self { stream, tls: handshake.finish(&hello_reply) },
+                        hello_reply.cluster,
+                    ));
                 }
                 Err(e) => {
                     let _ = stream.write_all(&handshake.take_outgoing_bytes()).await;
@@ -70,9 +73,9 @@ impl Socket {
     /// connection stays encrypted.
     pub(crate) async fn accept(
         mut stream: TcpStream,
-        port: &ListenerAuth,
+        listener_auth: &ListenerAuth,
     ) -> Result<(Self, HelloRequest), HandshakeError> {
-        let mut handshake = port.begin_handshake()?;
+        let mut handshake = listener_auth.begin_handshake()?;
         loop {
             let input = send_then_receive(&mut stream, &handshake.take_outgoing_bytes()).await;
             match handshake.receive(&input) {

@@ -1,7 +1,7 @@
 //! Per-user limits in the metadata server's RPC listener, so that one user can't starve the others:
 //! connections, memory for requests, and CPU time (R122).
 
-use ebb_dataplane_protocol::share::fair_share_allows_entry;
+use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const REQUESTS_PER_USER_MAX: usize = 16_384;
 /// A user's time slice, in microseconds. After this much work for one user, that user's next
 /// request first yields to all other tasks.
-const USER_TIME_SLICE_US: u64 = 2_000;
+const USER_CPU_TIME_SLICE_US: u64 = 2_000;
 
 /// Limits one user's requests in progress and CPU time in the RPC server. The user's connections
 /// share this limiter. Requests hold a reference too, because they can outlast their connections.
@@ -22,22 +22,22 @@ pub(crate) struct UserLimiter {
     cpu_time_since_yield_us: AtomicU64,
     /// Held while a request yields to the tokio scheduler because its user has used up a CPU time
     /// slice. The user's other new requests wait for this lock meanwhile.
-    throttle_lock: tokio::sync::Mutex<()>,
+    cpu_yield_lock: tokio::sync::Mutex<()>,
 }
 
 /// A connection's reference to the [`UserLimiter`] of its user. Only connections clone the outer
 /// `Arc`, so its strong count is the number of the user's connections. Requests clone the inner
 /// `Arc`.
-pub(crate) type PerConnectionUserLimiter = Arc<Arc<UserLimiter>>;
+pub(crate) type ConnectionRefToUserLimiter = Arc<Arc<UserLimiter>>;
 
 /// Two weak references to one user's [`UserLimiter`]. The first points to the outer `Arc`, which
 /// only connections hold, so its `strong_count()` is the number of the user's connections. The
 /// second stays valid as long as the user has connections or running requests.
-type WeakUserLimiterRefs = (Weak<Arc<UserLimiter>>, Weak<UserLimiter>);
+type WeakConnectionAndRequestRefs = (Weak<Arc<UserLimiter>>, Weak<UserLimiter>);
 
 /// The users that have connections or requests, by name.
 #[derive(Default)]
-pub(crate) struct UserLimiters(Mutex<HashMap<String, WeakUserLimiterRefs>>);
+pub(crate) struct UserLimiters(Mutex<HashMap<String, WeakConnectionAndRequestRefs>>);
 
 impl UserLimiters {
     /// Admits a new connection of the user `name`, and returns the user's limiter. Returns `None`
@@ -48,11 +48,14 @@ impl UserLimiters {
         name: &str,
         connections_max: usize,
         connections_in_use: usize,
-    ) -> Option<PerConnectionUserLimiter> {
+    ) -> Option<ConnectionRefToUserLimiter> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (connections, limiter) = all.get(name).cloned().unwrap_or_default();
-        if !fair_share_allows_entry(connections_max, connections_in_use, connections.strong_count())
-        {
+        if !is_user_within_table_fair_share(
+            connections_max,
+            connections_in_use,
+            connections.strong_count(),
+        ) {
             return None;
         }
         connections.upgrade().or_else(|| {
@@ -70,7 +73,7 @@ impl UserLimiter {
         Arc::new(Self {
             request_permits,
             cpu_time_since_yield_us: AtomicU64::new(0),
-            throttle_lock: tokio::sync::Mutex::default(),
+            cpu_yield_lock: tokio::sync::Mutex::default(),
         })
     }
 
@@ -81,9 +84,9 @@ impl UserLimiter {
     /// for each of perhaps thousands of connections. Limiting the requests in progress wouldn't
     /// slow that user, because most requests complete without waiting.
     pub(crate) async fn acquire_permits(&self, body_bytes: usize) -> Option<OwnedSemaphorePermit> {
-        if self.cpu_time_since_yield_us.load(Relaxed) >= USER_TIME_SLICE_US {
-            let _alone = self.throttle_lock.lock().await;
-            if self.cpu_time_since_yield_us.load(Relaxed) >= USER_TIME_SLICE_US {
+        if self.cpu_time_since_yield_us.load(Relaxed) >= USER_CPU_TIME_SLICE_US {
+            let _alone = self.cpu_yield_lock.lock().await;
+            if self.cpu_time_since_yield_us.load(Relaxed) >= USER_CPU_TIME_SLICE_US {
                 tokio::task::yield_now().await;
                 self.cpu_time_since_yield_us.store(0, Relaxed);
             }
@@ -95,8 +98,8 @@ impl UserLimiter {
     }
 
     /// Runs `step`, one poll of a request's handler, and adds the elapsed time to the user's CPU
-    /// time. Once that time reaches [`USER_TIME_SLICE_US`], the user's next request must yield to
-    /// other tasks.
+    /// time. Once that time reaches [`USER_CPU_TIME_SLICE_US`], the user's next request must yield
+    /// to other tasks.
     pub(crate) fn run_and_charge_cpu_time<T>(&self, step: impl FnOnce() -> T) -> T {
         let (begun, done) = (Instant::now(), step());
         self.cpu_time_since_yield_us.fetch_add(begun.elapsed().as_micros() as u64, Relaxed);

@@ -60,7 +60,11 @@ impl WriterState {
 
     /// Queues a frame. Returns whether another caller is already writing the queue, or `None` if
     /// the queue is full.
-    fn try_enqueue_frame(&self, bytes: usize, pieces: &mut VecDeque<Bytes>) -> Option<bool> {
+    fn try_enqueue_and_check_has_writer(
+        &self,
+        bytes: usize,
+        pieces: &mut VecDeque<Bytes>,
+    ) -> Option<bool> {
         let mut queue = self.lock_queue();
         if queue.queued_bytes + bytes > SEND_QUEUE_BYTES_MAX {
             return None;
@@ -137,9 +141,9 @@ impl WriterState {
 
 /// A guard for the caller that must write the send queue to the socket. If that caller is
 /// cancelled, dropping the guard spawns a task that takes over.
-struct QueueWriter(Option<Arc<WriterState>>);
+struct QueueWriterGuard(Option<Arc<WriterState>>);
 
-impl QueueWriter {
+impl QueueWriterGuard {
     fn write_queued_frames(mut self) -> Result<()> {
         let Some(shared) = self.0.take() else { return Ok(()) };
         let Ok(mut half) = Arc::clone(&shared.write_half).try_lock_owned() else {
@@ -156,7 +160,7 @@ impl QueueWriter {
     }
 }
 
-impl Drop for QueueWriter {
+impl Drop for QueueWriterGuard {
     fn drop(&mut self) {
         // The caller that had to write the send queue was cancelled. Other callers have frames in
         // the queue, so spawn a task to write them. If there is no tokio runtime any more, those
@@ -183,26 +187,26 @@ impl FrameWriter {
 
     /// Sends frames together, in order. After an error the connection has ended.
     ///
-    /// Set `crowded` if other callers probably send at the same time. Small frames are then queued,
-    /// to share one system call.
+    /// Set `should_batch` if other callers probably send at the same time. Small frames are then
+    /// queued, to share one system call.
     pub(crate) async fn send<const N: usize>(
         &self,
         frames: [Frame; N],
-        crowded: bool,
+        should_batch: bool,
     ) -> Result<()> {
         let shared = &self.shared;
         let mut pieces: VecDeque<Bytes> =
             frames.into_iter().flat_map(|f| <[_; 2]>::from(f.into_head_and_payload())).collect();
         let bytes: usize = pieces.iter().map(Bytes::len).sum();
         pieces.retain(|piece| !piece.is_empty());
-        if crowded && bytes <= QUEUED_FRAME_BYTES_MAX {
+        if should_batch && bytes <= QUEUED_FRAME_BYTES_MAX {
             if shared.connection_ended.is_cancelled() {
                 return Err(connection_reset_error());
             }
-            match shared.try_enqueue_frame(bytes, &mut pieces) {
+            match shared.try_enqueue_and_check_has_writer(bytes, &mut pieces) {
                 Some(true) => return Ok(()),
                 Some(false) => {
-                    let queue_writer = QueueWriter(Some(Arc::clone(shared)));
+                    let queue_writer = QueueWriterGuard(Some(Arc::clone(shared)));
                     tokio::task::yield_now().await;
                     return queue_writer.write_queued_frames();
                 }

@@ -43,7 +43,7 @@ impl RpcRequestHandler for Server {
             }
             _ => codec::encode(&Response::Session(Ok(SessionReply::Done))).into(),
         };
-        let header = frame.header.reply(ReplyStatus::Ok).with_membership_log_index(membership);
+        let header = frame.header.reply(ReplyStatus::Ok).with_raft_membership_index(membership);
         Frame::new(header, body, Bytes::new())
     }
 }

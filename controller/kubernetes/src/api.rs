@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 /// Name of the StatefulSet's annotation that holds the number of replicas that a controller has
 /// last set.
-const LAST_SET_POD_COUNT_ANNOTATION: &str = "ebbtide.dev/replicas";
+const CONTROLLER_SET_REPLICAS_ANNOTATION: &str = "ebbtide.dev/replicas";
 /// Name of the StatefulSet's annotation that holds the Helm chart's `nodes` setting, as last
 /// applied by a controller.
 pub(crate) const APPLIED_NODE_COUNT_ANNOTATION: &str = "ebbtide.dev/nodes";
@@ -26,7 +26,7 @@ pub(crate) const UNINSTALLING_ANNOTATION: &str = "ebbtide.dev/uninstalling";
 const PVC_TEMPLATE_NAME: &str = "state";
 /// A PersistentVolumeClaim that is at most this many seconds older than its pod counts as created
 /// for that pod.
-const PVC_CREATED_WITH_POD_WINDOW_S: i64 = 3;
+const NEW_PVC_AGE_AT_POD_CREATION_MAX_S: i64 = 3;
 /// Timeout of one request to the Kubernetes API server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Another controller takes the Lease over when it has not been renewed for this long.
@@ -40,7 +40,7 @@ pub(crate) struct KubernetesApi {
     own_pod_name: String,
     /// The last seen resource version of the leader-election Lease, and when this process first saw
     /// that version.
-    lease_version_and_seen_at: Option<(Option<String>, Instant)>,
+    last_observed_lease_version: Option<(Option<String>, Instant)>,
 }
 
 /// A snapshot of the data nodes' StatefulSet, with its pods and PersistentVolumeClaims by ordinal.
@@ -93,7 +93,7 @@ impl KubernetesApi {
             client: kube::Client::try_default().await?,
             stateful_set_name,
             own_pod_name,
-            lease_version_and_seen_at: None,
+            last_observed_lease_version: None,
         })
     }
 
@@ -124,11 +124,15 @@ impl KubernetesApi {
             pods_by_ordinal: BTreeMap::new(),
             pvcs_by_ordinal: BTreeMap::new(),
         };
-        snapshot.state.replicas_last_written =
-            snapshot.annotation(LAST_SET_POD_COUNT_ANNOTATION).and_then(|text| text.parse().ok());
+        snapshot.state.replicas_last_set_by_controller = snapshot
+            .annotation(CONTROLLER_SET_REPLICAS_ANNOTATION)
+            .and_then(|text| text.parse().ok());
         for object in with_timeout(self.namespaced_api::<Pod>().list(&selected)).await? {
-            if let Some(ordinal) =
-                object.metadata.name.as_ref().and_then(|name| snapshot.state.ordinal(name))
+            if let Some(ordinal) = object
+                .metadata
+                .name
+                .as_ref()
+                .and_then(|name| snapshot.state.parse_pod_ordinal(name))
             {
                 snapshot.state.pods_by_ordinal.insert(ordinal, to_planner_pod(&object));
                 snapshot.pods_by_ordinal.insert(ordinal, object.metadata);
@@ -142,9 +146,11 @@ impl KubernetesApi {
                 .name
                 .as_ref()
                 .and_then(|n| n.strip_prefix(PVC_TEMPLATE_NAME)?.get(1..));
-            let Some(ordinal) = pod.and_then(|pod| snapshot.state.ordinal(pod)) else { continue };
+            let Some(ordinal) = pod.and_then(|pod| snapshot.state.parse_pod_ordinal(pod)) else {
+                continue;
+            };
             let made = |m: &ObjectMeta| Some(m.creation_timestamp.as_ref()?.0.as_second());
-            let is_older = made(&object.metadata).map(|s| s + PVC_CREATED_WITH_POD_WINDOW_S)
+            let is_older = made(&object.metadata).map(|s| s + NEW_PVC_AGE_AT_POD_CREATION_MAX_S)
                 < snapshot.pods_by_ordinal.get(&ordinal).and_then(made);
             let claim = match object.status.and_then(|status| status.phase).as_deref() {
                 _ if object.metadata.deletion_timestamp.is_some() => PvcState::Deleted,
@@ -167,7 +173,7 @@ impl KubernetesApi {
     pub(crate) async fn scale(&self, snapshot: &StatefulSetSnapshot, replicas: u32) -> Result<()> {
         let (version, written) =
             (&snapshot.stateful_set_metadata.resource_version, replicas.to_string());
-        let metadata = json!({ "resourceVersion": version, "annotations": { LAST_SET_POD_COUNT_ANNOTATION: written } });
+        let metadata = json!({ "resourceVersion": version, "annotations": { CONTROLLER_SET_REPLICAS_ANNOTATION: written } });
         self.patch_stateful_set(json!({ "metadata": metadata, "spec": { "replicas": replicas } }))
             .await
     }
@@ -249,9 +255,9 @@ impl KubernetesApi {
         let leases = self.namespaced_api::<Lease>();
         let Lease { metadata, spec } = with_timeout(leases.get(&self.stateful_set_name)).await?;
         let version = metadata.resource_version;
-        self.lease_version_and_seen_at.take_if(|(seen, _)| *seen != version);
+        self.last_observed_lease_version.take_if(|(seen, _)| *seen != version);
         let age = self
-            .lease_version_and_seen_at
+            .last_observed_lease_version
             .get_or_insert((version.clone(), Instant::now()))
             .1
             .elapsed();

@@ -22,10 +22,10 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Pause after an iteration of the controller's loop that had nothing to change.
-const RECONCILE_INTERVAL_IDLE: Duration = Duration::from_millis(200);
+const IDLE_RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause after an iteration of the controller's loop that had changes to make to nodes or pods. It
-/// is shorter than [`RECONCILE_INTERVAL_IDLE`], because more changes often follow.
-const RECONCILE_INTERVAL_ACTIVE: Duration = Duration::from_millis(50);
+/// is shorter than [`IDLE_RECONCILE_INTERVAL`], because more changes often follow.
+const BUSY_RECONCILE_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which the controller reads the StatefulSet from the Kubernetes API server. The
 /// controller reads it earlier when a planned change needs the StatefulSet's current state.
 const API_SERVER_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -97,7 +97,7 @@ pub(crate) async fn run(api: KubernetesApi, meta: MetaClient, settings: Settings
             Ok(pause) => pause,
             Err(error) => {
                 tracing::warn!(%error, "this turn failed; trying again");
-                RECONCILE_INTERVAL_IDLE * 2
+                IDLE_RECONCILE_INTERVAL * 2
             }
         };
         if tokio::time::timeout(pause, stop.recv()).await.is_ok() {
@@ -114,7 +114,7 @@ impl Controller {
     ///
     /// Returns an error if the API server is unreachable. A controller that held the Lease then
     /// keeps acting as its holder, with the state that it read last.
-    async fn renew_lease_and_read_snapshot(&mut self) -> Result<()> {
+    async fn renew_lease_and_read_stateful_set(&mut self) -> Result<()> {
         let holds_lease = self.api.try_update_leader_lease(true).await?;
         if holds_lease != std::mem::replace(&mut self.holds_lease, holds_lease) {
             tracing::info!(holds_lease, "the Lease has changed hands");
@@ -130,12 +130,12 @@ impl Controller {
         let mut is_fresh = false;
         if Instant::now() >= self.next_poll_at {
             let warn = |error: &_| tracing::warn!(%error, "cannot read the StatefulSet");
-            is_fresh = self.renew_lease_and_read_snapshot().await.inspect_err(warn).is_ok();
+            is_fresh = self.renew_lease_and_read_stateful_set().await.inspect_err(warn).is_ok();
             self.next_poll_at = Instant::now() + API_SERVER_POLL_INTERVAL;
             self.is_api_unreachable = !is_fresh;
         }
         if self.stateful_set_snapshot.is_none() {
-            return Ok(RECONCILE_INTERVAL_IDLE);
+            return Ok(IDLE_RECONCILE_INTERVAL);
         }
         let status = match fetch_cluster_status(&self.meta).await {
             Ok(status) => status,
@@ -155,7 +155,7 @@ impl Controller {
         }
         self.has_checked_for_down_cluster = true;
         if status.shutting_down || is_fresh && self.apply_settings(&status).await? {
-            return Ok(RECONCILE_INTERVAL_IDLE);
+            return Ok(IDLE_RECONCILE_INTERVAL);
         }
         self.run_autoscaler(&status).await?;
         if is_fresh {
@@ -217,8 +217,8 @@ impl Controller {
     async fn run_autoscaler(&mut self, status: &ClusterStatus) -> Result<()> {
         let supply = NodeProvisioningLimits {
             node_capacity_bytes: self.settings.node_bytes,
-            default_node_limit: (self.settings.max, NodeLimitCause::Max),
-            hard_node_limit: (u32::MAX, NodeLimitCause::Max),
+            default_max_nodes_and_cause: (self.settings.max, NodeLimitCause::Max),
+            hard_max_nodes_and_cause: (u32::MAX, NodeLimitCause::Max),
             node_startup_duration_ms: None,
             has_machine_per_node: true,
         };
@@ -244,14 +244,14 @@ impl Controller {
         is_fresh: bool,
     ) -> Result<Duration> {
         let Some(snapshot) = &self.stateful_set_snapshot else {
-            return Ok(RECONCILE_INTERVAL_IDLE);
+            return Ok(IDLE_RECONCILE_INTERVAL);
         };
         let (steps, warnings) = (snapshot.state.plan(status), snapshot.state.warnings());
         if warnings != status.controller_warnings {
             send_admin_call(&self.meta, AdminCall::SetWarnings(warnings)).await?;
         }
         let pause =
-            if steps.is_empty() { RECONCILE_INTERVAL_IDLE } else { RECONCILE_INTERVAL_ACTIVE };
+            if steps.is_empty() { IDLE_RECONCILE_INTERVAL } else { BUSY_RECONCILE_INTERVAL };
         for step in steps {
             let needs_snapshot =
                 !matches!(step, ReconcileStep::Admin(AdminCall::SetNodeState { .. }));

@@ -36,7 +36,7 @@ pub(crate) async fn uninstall(
     api.annotate_stateful_set(UNINSTALLING_ANNOTATION, Some("true")).await?;
     let deadline = Duration::from_secs(settings.deadline);
     let late = "the flush takes longer than uninstall.deadlineSeconds: run `helm uninstall` again";
-    let ended = tokio::time::timeout(deadline, shut_down(meta, settings.timeout)).await;
+    let ended = tokio::time::timeout(deadline, shut_down_cluster(meta, settings.timeout)).await;
     if let Err(e) = ended.unwrap_or_else(|_| Err(late.into())) {
         api.annotate_stateful_set(UNINSTALLING_ANNOTATION, None).await?;
         return Err(format!("nothing is removed: {e}").into());
@@ -50,7 +50,7 @@ fn ebb_command() -> Result<tokio::process::Command> {
     Ok(command)
 }
 
-async fn shut_down(meta: &MetaClient, timeout_s: u64) -> Result<()> {
+async fn shut_down_cluster(meta: &MetaClient, timeout_s: u64) -> Result<()> {
     let started_at = Instant::now();
     loop {
         let status = fetch_cluster_status_with_timeout(meta, Duration::from_secs(timeout_s)).await;

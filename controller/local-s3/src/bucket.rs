@@ -26,7 +26,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::OwnedMutexGuard;
 
 use super::{
-    durable::{SharedDirSync, run_blocking, sync_dir},
+    durable::{DirFsyncBatcher, run_blocking, sync_dir},
     format::{self, ObjectFileHeader, ObjectFileHeaderError},
     listing::{ListingPage, ListingQuery, list_page},
     logged_internal_error,
@@ -75,7 +75,7 @@ pub(super) struct BucketStore {
     /// and not "no such key".
     damaged_object_files: Mutex<HashSet<String>>,
     locks_by_key_hash: Vec<Arc<tokio::sync::Mutex<()>>>,
-    subdir_syncers: Vec<SharedDirSync>,
+    subdir_syncers: Vec<DirFsyncBatcher>,
     pub(super) staging: StagingDir,
     pub(super) uploads: MultipartUploads,
 }
@@ -95,8 +95,8 @@ fn location_of_key(key: &str) -> KeyLocation {
     }
 }
 
-fn subdir_name_for_index(folder: usize) -> String {
-    format!("{folder:x}")
+fn object_subdir_name(subdir_index: usize) -> String {
+    format!("{subdir_index:x}")
 }
 
 /// Creates a bucket with its folders under a temporary name, and renames it when it is complete.
@@ -107,7 +107,7 @@ pub(super) fn create(root: &Path, name: &str) -> io::Result<()> {
     }
     let objects = new.join("objects");
     for folder in 0..OBJECT_SUBDIR_COUNT {
-        fs::create_dir_all(objects.join(subdir_name_for_index(folder)))?;
+        fs::create_dir_all(objects.join(object_subdir_name(folder)))?;
     }
     fs::create_dir(new.join("tmp"))?;
     fs::create_dir(new.join("uploads"))?;
@@ -122,12 +122,12 @@ struct SubdirScan {
     index: ObjectsByKey,
     damaged_object_files: HashSet<String>,
     /// The key and upload id of each object that was created by a multipart upload.
-    completed_keys_and_upload_ids: HashSet<(String, String)>,
+    multipart_object_keys_and_upload_ids: HashSet<(String, String)>,
 }
 
 fn scan_object_subdir(objects: &Path, folder: usize) -> io::Result<SubdirScan> {
     let mut found = SubdirScan::default();
-    for entry in fs::read_dir(objects.join(subdir_name_for_index(folder)))? {
+    for entry in fs::read_dir(objects.join(object_subdir_name(folder)))? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let read = File::open(&path)
@@ -136,7 +136,9 @@ fn scan_object_subdir(objects: &Path, folder: usize) -> io::Result<SubdirScan> {
         match read {
             Ok((head, _)) if location_of_key(&head.key).file_name == name => {
                 if let Some(upload) = &head.upload {
-                    found.completed_keys_and_upload_ids.insert((head.key.clone(), upload.clone()));
+                    found
+                        .multipart_object_keys_and_upload_ids
+                        .insert((head.key.clone(), upload.clone()));
                 }
                 found.index.insert(head.key.clone().into_bytes(), ObjectIndexEntry::from(&head));
             }
@@ -180,7 +182,8 @@ impl BucketStore {
             for mut scan in scans? {
                 all.index.append(&mut scan.index);
                 all.damaged_object_files.extend(scan.damaged_object_files);
-                all.completed_keys_and_upload_ids.extend(scan.completed_keys_and_upload_ids);
+                all.multipart_object_keys_and_upload_ids
+                    .extend(scan.multipart_object_keys_and_upload_ids);
             }
         }
         let created = fs::metadata(dir)?.modified()?;
@@ -191,23 +194,25 @@ impl BucketStore {
             damaged_object_files: Mutex::new(all.damaged_object_files),
             locks_by_key_hash: (0..KEY_LOCK_COUNT).map(|_| Arc::default()).collect(),
             subdir_syncers: (0..OBJECT_SUBDIR_COUNT)
-                .map(|folder| SharedDirSync::new(objects.join(subdir_name_for_index(folder))))
+                .map(|folder| DirFsyncBatcher::new(objects.join(object_subdir_name(folder))))
                 .collect(),
             objects_dir: objects,
             staging: StagingDir::open(dir.join("tmp"))?,
             uploads: MultipartUploads::recover_open_uploads(
                 dir.join("uploads"),
-                &all.completed_keys_and_upload_ids,
+                &all.multipart_object_keys_and_upload_ids,
             )?,
         })
     }
 
-    fn path(&self, place: &KeyLocation) -> PathBuf {
-        self.objects_dir.join(subdir_name_for_index(place.subdir_index)).join(&place.file_name)
+    fn object_file_path(&self, key_location: &KeyLocation) -> PathBuf {
+        self.objects_dir
+            .join(object_subdir_name(key_location.subdir_index))
+            .join(&key_location.file_name)
     }
 
-    async fn lock(&self, place: &KeyLocation) -> OwnedMutexGuard<()> {
-        Arc::clone(&self.locks_by_key_hash[place.lock_index]).lock_owned().await
+    async fn lock_key(&self, key_location: &KeyLocation) -> OwnedMutexGuard<()> {
+        Arc::clone(&self.locks_by_key_hash[key_location.lock_index]).lock_owned().await
     }
 
     fn lock_damaged_object_files(&self) -> MutexGuard<'_, HashSet<String>> {
@@ -222,12 +227,12 @@ impl BucketStore {
     fn find_index_entry(
         &self,
         key: &str,
-        place: &KeyLocation,
+        key_location: &KeyLocation,
     ) -> S3Result<Option<ObjectIndexEntry>> {
         let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
         match index.get(key.as_bytes()) {
             Some(entry) => Ok(Some(entry.clone())),
-            None if self.lock_damaged_object_files().contains(&place.file_name) => {
+            None if self.lock_damaged_object_files().contains(&key_location.file_name) => {
                 Err(damaged_object_error(key))
             }
             None => Ok(None),
@@ -237,7 +242,7 @@ impl BucketStore {
     fn check_preconditions(
         &self,
         key: &str,
-        place: &KeyLocation,
+        key_location: &KeyLocation,
         if_match: Option<&ETagCondition>,
         if_none_match: Option<&ETagCondition>,
     ) -> S3Result<()> {
@@ -246,7 +251,7 @@ impl BucketStore {
             // deleted.
             return Ok(());
         }
-        let current = self.find_index_entry(key, place)?;
+        let current = self.find_index_entry(key, key_location)?;
         check_write_preconditions(current.as_ref().map(|e| &*e.etag), if_match, if_none_match)
     }
 
@@ -258,9 +263,9 @@ impl BucketStore {
         if_match: Option<&ETagCondition>,
         if_none_match: Option<&ETagCondition>,
     ) -> S3Result<()> {
-        let place = location_of_key(key);
-        let _guard = self.lock(&place).await;
-        self.check_preconditions(key, &place, if_match, if_none_match)
+        let key_location = location_of_key(key);
+        let _guard = self.lock_key(&key_location).await;
+        self.check_preconditions(key, &key_location, if_match, if_none_match)
     }
 
     /// Stores an object by renaming its fully written temporary file into place, if the request's
@@ -274,21 +279,26 @@ impl BucketStore {
         let this = Arc::clone(self);
         run_to_completion(async move {
             let key = staged.header.key.clone();
-            let place = location_of_key(&key);
-            let _guard = this.lock(&place).await;
-            this.check_preconditions(&key, &place, if_match.as_ref(), if_none_match.as_ref())?;
-            let path = this.path(&place);
+            let key_location = location_of_key(&key);
+            let _guard = this.lock_key(&key_location).await;
+            this.check_preconditions(
+                &key,
+                &key_location,
+                if_match.as_ref(),
+                if_none_match.as_ref(),
+            )?;
+            let path = this.object_file_path(&key_location);
             let head = run_blocking(move || staged.rename_into_place(&path))
                 .await
                 .map_err(|e| logged_internal_error("name an object", e))?;
-            this.subdir_syncers[place.subdir_index]
+            this.subdir_syncers[key_location.subdir_index]
                 .sync()
                 .await
                 .map_err(|e| logged_internal_error("sync a folder", e))?;
             let entry = ObjectIndexEntry::from(&head);
             let mut index = this.index.write().unwrap_or_else(PoisonError::into_inner);
             index.insert(key.into_bytes(), entry.clone());
-            this.lock_damaged_object_files().remove(&place.file_name);
+            this.lock_damaged_object_files().remove(&key_location.file_name);
             Ok(entry)
         })
         .await
@@ -296,17 +306,17 @@ impl BucketStore {
 
     /// Durably deletes the object at a key, if `if_match` holds. Returns `false` if there was no
     /// object.
-    pub(super) async fn remove(
+    pub(super) async fn delete_object(
         self: &Arc<Self>,
         key: String,
         if_match: Option<ETagCondition>,
     ) -> S3Result<bool> {
         let this = Arc::clone(self);
         run_to_completion(async move {
-            let place = location_of_key(&key);
-            let _guard = this.lock(&place).await;
-            this.check_preconditions(&key, &place, if_match.as_ref(), None)?;
-            let path = this.path(&place);
+            let key_location = location_of_key(&key);
+            let _guard = this.lock_key(&key_location).await;
+            this.check_preconditions(&key, &key_location, if_match.as_ref(), None)?;
+            let path = this.object_file_path(&key_location);
             let existed = run_blocking(move || match fs::remove_file(&path) {
                 Ok(()) => Ok(true),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -316,13 +326,13 @@ impl BucketStore {
             .map_err(|e| logged_internal_error("delete an object", e))?;
             // Sync the directory even if the object's file didn't exist. An earlier delete may have
             // unlinked the file and then failed to sync.
-            this.subdir_syncers[place.subdir_index]
+            this.subdir_syncers[key_location.subdir_index]
                 .sync()
                 .await
                 .map_err(|e| logged_internal_error("sync a folder", e))?;
             let mut index = this.index.write().unwrap_or_else(PoisonError::into_inner);
             index.remove(key.as_bytes());
-            this.lock_damaged_object_files().remove(&place.file_name);
+            this.lock_damaged_object_files().remove(&key_location.file_name);
             Ok(existed)
         })
         .await
@@ -330,12 +340,12 @@ impl BucketStore {
 
     /// Opens a key's object, and compares its header with the index.
     pub(super) async fn open_object(&self, key: &str) -> S3Result<OpenObject> {
-        let place = location_of_key(key);
-        let guard = self.lock(&place).await;
-        let Some(entry) = self.find_index_entry(key, &place)? else {
+        let key_location = location_of_key(key);
+        let guard = self.lock_key(&key_location).await;
+        let Some(entry) = self.find_index_entry(key, &key_location)? else {
             return Err(s3_error!(NoSuchKey, "The specified key does not exist."));
         };
-        let path = self.path(&place);
+        let path = self.object_file_path(&key_location);
         let wanted = key.to_owned();
         let opened = run_blocking(move || {
             let _guard = guard;

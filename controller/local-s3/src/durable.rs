@@ -29,7 +29,7 @@ pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
 }
 
 /// Batches the fsyncs of one directory: all callers that arrive during an fsync share the next one.
-pub(super) struct SharedDirSync {
+pub(super) struct DirFsyncBatcher {
     path: PathBuf,
     syncs_requested: AtomicU64,
     /// Each caller of `sync` draws a rising request number. This is the highest request number that
@@ -38,7 +38,7 @@ pub(super) struct SharedDirSync {
     has_failed: Arc<AtomicBool>,
 }
 
-impl SharedDirSync {
+impl DirFsyncBatcher {
     pub(super) fn new(path: PathBuf) -> Self {
         Self {
             path,

@@ -128,7 +128,7 @@ impl FaultInjector {
     }
 
     /// Returns the faults that are still set, with their remaining counts.
-    pub fn pending(&self) -> Vec<FaultRule> {
+    pub fn remaining_rules(&self) -> Vec<FaultRule> {
         self.state().rules.clone()
     }
 
@@ -183,6 +183,6 @@ mod tests {
         assert_eq!(faults.take_fault_for_request(Operation::Put, "ax"), Some(FaultKind::SlowDown));
         assert_eq!(faults.take_fault_for_request(Operation::Put, "xb"), Some(FaultKind::SlowDown));
         assert_eq!(faults.take_fault_for_request(Operation::Put, "x"), None, "used up");
-        assert_eq!((faults.injected_count(), faults.pending().len()), (2, 0));
+        assert_eq!((faults.injected_count(), faults.remaining_rules().len()), (2, 0));
     }
 }

@@ -55,7 +55,7 @@ pub(super) struct ListingPage<T> {
     pub(super) entries: Vec<(String, T)>,
     pub(super) common_prefixes: Vec<String>,
     /// The start of the next page, if there is one.
-    pub(super) next: Option<ListingStart>,
+    pub(super) next_page_start: Option<ListingStart>,
 }
 
 /// The smallest byte string above all that begin with `prefix`. UTF-8 has no byte 0xFF, so the last
@@ -97,7 +97,8 @@ pub(super) fn list_page<T: Clone>(
     index: &BTreeMap<Vec<u8>, T>,
     query: &ListingQuery<'_>,
 ) -> ListingPage<T> {
-    let mut found = ListingPage { entries: Vec::new(), common_prefixes: Vec::new(), next: None };
+    let mut found =
+        ListingPage { entries: Vec::new(), common_prefixes: Vec::new(), next_page_start: None };
     let mut last = ListingStart::Start;
     let mut from = match &query.start_after {
         ListingStart::Start => Unbounded,
@@ -128,7 +129,7 @@ pub(super) fn list_page<T: Clone>(
         if found.entries.len() + found.common_prefixes.len() >= query.entries_max {
             // The page is full, and more keys follow. A request for zero entries still isn't
             // reported as truncated.
-            found.next = (query.entries_max > 0).then_some(last);
+            found.next_page_start = (query.entries_max > 0).then_some(last);
             return found;
         }
         match common_prefix_of(key, query) {
@@ -215,7 +216,7 @@ mod tests {
                 got.extend(both);
                 pages += 1;
                 assert!(pages <= keys.len() + 1, "seed {seed}: does not end");
-                let Some(after) = page.next else { break };
+                let Some(after) = page.next_page_start else { break };
                 let token = after.to_token().expect("a token");
                 query.start_after = ListingStart::from_token(&token).expect("our own token");
             }

@@ -18,8 +18,11 @@ use super::{
     bucket::OpenObject,
     format::ObjectFileHeader,
     now_ns,
-    objects::{body_length, size_as_i64, stored_headers, strong_etag, timestamp, user_metadata},
-    service::{PAGE_ENTRIES_MAX, S3RequestHandler, page_size},
+    objects::{
+        body_length, request_headers_to_store, size_as_i64, strong_etag, timestamp_from_unix_ns,
+        validate_user_metadata,
+    },
+    service::{PAGE_ENTRIES_MAX, S3RequestHandler, listing_page_size},
     stage::{BODY_BYTES_MAX, CopyBodySource, DeclaredBodyInfo},
 };
 use ebb_bucket::PART_NUMBER_MAX;
@@ -50,11 +53,11 @@ impl S3RequestHandler {
         &self,
         req: S3Request<CreateMultipartUploadInput>,
     ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
-        let headers = stored_headers(&req.headers);
+        let headers = request_headers_to_store(&req.headers);
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
         let head = ObjectFileHeader {
-            metadata: user_metadata(input.metadata)?,
+            metadata: validate_user_metadata(input.metadata)?,
             headers,
             ..new_part_file_header(&input.key)
         };
@@ -138,7 +141,7 @@ impl S3RequestHandler {
         let entry = upload.put_part(number, staged).await?;
         let result = CopyPartResult {
             e_tag: Some(strong_etag(&entry.etag)),
-            last_modified: Some(timestamp(entry.modified_ns)),
+            last_modified: Some(timestamp_from_unix_ns(entry.modified_ns)),
             ..CopyPartResult::default()
         };
         let output = UploadPartCopyOutput {
@@ -194,7 +197,7 @@ impl S3RequestHandler {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
         let upload = bucket.uploads.find(&input.key, &input.upload_id)?;
-        let max = page_size(input.max_parts)?;
+        let max = listing_page_size(input.max_parts)?;
         let marker = input.part_number_marker.unwrap_or(0);
         let mut listed = upload.parts().await?;
         listed.retain(|(number, _)| i64::from(*number) > i64::from(marker));
@@ -210,7 +213,7 @@ impl S3RequestHandler {
                         part_number: Some(number(n)),
                         e_tag: Some(strong_etag(&part.etag)),
                         size: Some(size_as_i64(part.size)),
-                        last_modified: Some(timestamp(part.modified_ns)),
+                        last_modified: Some(timestamp_from_unix_ns(part.modified_ns)),
                         ..Part::default()
                     })
                     .collect(),
@@ -232,7 +235,7 @@ impl S3RequestHandler {
     ) -> S3Result<S3Response<ListMultipartUploadsOutput>> {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
-        let max = page_size(input.max_uploads)?;
+        let max = listing_page_size(input.max_uploads)?;
         let prefix = input.prefix.clone().unwrap_or_default();
         let after = input
             .key_marker
@@ -252,7 +255,7 @@ impl S3RequestHandler {
                     .map(|u| MultipartUpload {
                         key: Some(text(&u.object_header.key)),
                         upload_id: Some(u.id.clone()),
-                        initiated: Some(timestamp(u.object_header.modified_ns)),
+                        initiated: Some(timestamp_from_unix_ns(u.object_header.modified_ns)),
                         ..MultipartUpload::default()
                     })
                     .collect(),

@@ -31,7 +31,7 @@ use super::{
 const METADATA_BYTES_MAX: usize = 8 * 1024;
 const CONTENT_TYPE_DEFAULT: &str = "binary/octet-stream";
 
-pub(super) fn timestamp(ns: i64) -> Timestamp {
+pub(super) fn timestamp_from_unix_ns(ns: i64) -> Timestamp {
     let time = time::OffsetDateTime::from_unix_timestamp_nanos(i128::from(ns));
     Timestamp::from(time.unwrap_or(time::OffsetDateTime::UNIX_EPOCH))
 }
@@ -45,7 +45,7 @@ pub(super) fn size_as_i64(size: u64) -> i64 {
     i64::try_from(size).unwrap_or(i64::MAX)
 }
 
-pub(super) fn user_metadata(given: Option<s3s::dto::Metadata>) -> S3Result<Metadata> {
+pub(super) fn validate_user_metadata(given: Option<s3s::dto::Metadata>) -> S3Result<Metadata> {
     let metadata: Metadata =
         given.into_iter().flatten().map(|(k, v)| (k.to_ascii_lowercase(), v)).collect();
     let bytes: usize = metadata.iter().map(|(k, v)| k.len() + v.len()).sum();
@@ -71,7 +71,7 @@ const UNCOPIED_HEADERS: [&str; 2] = ["x-amz-website-redirect-location", "x-amz-s
 const TAGGING_HEADER: &str = "x-amz-tagging";
 
 /// Returns the headers of a request that are stored with the object.
-pub(super) fn stored_headers(given: &HeaderMap) -> BTreeMap<String, String> {
+pub(super) fn request_headers_to_store(given: &HeaderMap) -> BTreeMap<String, String> {
     let names = CONTENT_HEADERS.into_iter().chain(UNCOPIED_HEADERS).chain([TAGGING_HEADER]);
     let kept = names.filter_map(|name| {
         let values = given.get_all(name).iter().filter_map(|value| value.to_str().ok());
@@ -90,7 +90,7 @@ fn copied_headers(
     request: &HeaderMap,
     replaces_metadata: bool,
 ) -> BTreeMap<String, String> {
-    let mut given = stored_headers(request);
+    let mut given = request_headers_to_store(request);
     let replaces_tags =
         request.get("x-amz-tagging-directive").is_some_and(|value| value == "REPLACE");
     let kept = CONTENT_HEADERS.into_iter().filter(|_| !replaces_metadata);
@@ -166,7 +166,7 @@ impl S3RequestHandler {
     ) -> S3Result<S3Response<PutObjectOutput>> {
         let length = body_length(&req, req.input.content_length);
         let trailers = req.trailing_headers.take();
-        let headers = stored_headers(&req.headers);
+        let headers = request_headers_to_store(&req.headers);
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
         let (if_match, if_none_match) = (input.if_match, input.if_none_match);
@@ -175,7 +175,7 @@ impl S3RequestHandler {
             etag: String::new(),
             size: 0,
             modified_ns: now_ns(),
-            metadata: user_metadata(input.metadata)?,
+            metadata: validate_user_metadata(input.metadata)?,
             headers,
             upload: None,
         };
@@ -231,7 +231,7 @@ impl S3RequestHandler {
             content_length: Some(size_as_i64(range.end - range.start)),
             content_range: partial.then(|| content_range(&range, head.size)),
             e_tag: Some(strong_etag(&head.etag)),
-            last_modified: Some(timestamp(head.modified_ns)),
+            last_modified: Some(timestamp_from_unix_ns(head.modified_ns)),
             metadata: Some(head.metadata.into_iter().collect()),
             body: Some(StreamingBlob::new(FileBody::new(
                 file,
@@ -263,7 +263,7 @@ impl S3RequestHandler {
             content_length: Some(size_as_i64(range.end - range.start)),
             content_range: partial.then(|| content_range(&range, head.size)),
             e_tag: Some(strong_etag(&head.etag)),
-            last_modified: Some(timestamp(head.modified_ns)),
+            last_modified: Some(timestamp_from_unix_ns(head.modified_ns)),
             metadata: Some(head.metadata.into_iter().collect()),
             ..HeadObjectOutput::default()
         };
@@ -323,7 +323,8 @@ impl S3RequestHandler {
             .metadata_directive
             .as_ref()
             .is_some_and(|d| d.as_str() == MetadataDirective::REPLACE);
-        let metadata = if replace { user_metadata(input.metadata)? } else { source.metadata };
+        let metadata =
+            if replace { validate_user_metadata(input.metadata)? } else { source.metadata };
         let headers = copied_headers(source.headers, &req.headers, replace);
         // The etag of a single-PUT object is its MD5, which the copy can keep. The etag of a
         // multipart object isn't, so the copy's MD5 must be computed.
@@ -342,7 +343,7 @@ impl S3RequestHandler {
         let entry = bucket.commit_staged_object(staged, if_match, if_none_match).await?;
         let result = CopyObjectResult {
             e_tag: Some(strong_etag(&entry.etag)),
-            last_modified: Some(timestamp(entry.modified_ns)),
+            last_modified: Some(timestamp_from_unix_ns(entry.modified_ns)),
             ..CopyObjectResult::default()
         };
         let output =

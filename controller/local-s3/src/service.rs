@@ -11,7 +11,7 @@ use s3s::{S3, S3Error, S3Request, S3Response, S3Result, dto::*, s3_error};
 use super::{
     bucket::{BucketStore, ObjectIndexEntry},
     listing::{ListingPage, ListingQuery, ListingStart, listing_start_from_marker},
-    objects::{size_as_i64, strong_etag, tags_of, timestamp},
+    objects::{size_as_i64, strong_etag, tags_of, timestamp_from_unix_ns},
     store::Store,
 };
 
@@ -24,7 +24,7 @@ pub(super) struct S3RequestHandler {
     pub(super) store: Arc<Store>,
 }
 
-pub(super) fn page_size(asked: Option<i32>) -> S3Result<usize> {
+pub(super) fn listing_page_size(asked: Option<i32>) -> S3Result<usize> {
     usize::try_from(asked.unwrap_or(PAGE_ENTRIES_MAX).min(PAGE_ENTRIES_MAX))
         .map_err(|_| s3_error!(InvalidArgument, "the page size is negative"))
 }
@@ -48,7 +48,7 @@ impl ListingEncoder {
             key: Some(self.encode(key)),
             e_tag: Some(strong_etag(&entry.etag)),
             size: Some(size_as_i64(entry.size)),
-            last_modified: Some(timestamp(entry.modified_ns)),
+            last_modified: Some(timestamp_from_unix_ns(entry.modified_ns)),
             storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
             ..Object::default()
         };
@@ -61,9 +61,12 @@ impl ListingEncoder {
 }
 
 impl S3RequestHandler {
-    async fn delete_one(bucket: &Arc<BucketStore>, given: ObjectIdentifier) -> Result<(), Error> {
+    async fn delete_one_object_of_batch(
+        bucket: &Arc<BucketStore>,
+        given: ObjectIdentifier,
+    ) -> Result<(), Error> {
         let if_match = given.e_tag.map(ETagCondition::ETag);
-        match bucket.remove(given.key.clone(), if_match).await {
+        match bucket.delete_object(given.key.clone(), if_match).await {
             Ok(_) => Ok(()),
             Err(e) => Err(Error {
                 code: Some(e.code().as_str().to_owned()),
@@ -83,7 +86,7 @@ impl S3 for S3RequestHandler {
     ) -> S3Result<S3Response<ListBucketsOutput>> {
         let buckets = self.store.buckets().into_iter().map(|bucket| Bucket {
             name: Some(bucket.name.clone()),
-            creation_date: Some(timestamp(bucket.created_ns)),
+            creation_date: Some(timestamp_from_unix_ns(bucket.created_ns)),
             ..Bucket::default()
         });
         let output =
@@ -123,7 +126,7 @@ impl S3 for S3RequestHandler {
     ) -> S3Result<S3Response<ListObjectsV2Output>> {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
-        let max = page_size(input.max_keys)?;
+        let max = listing_page_size(input.max_keys)?;
         let after = match (&input.continuation_token, &input.start_after) {
             (Some(token), _) => ListingStart::from_token(token)
                 .ok_or_else(|| s3_error!(InvalidArgument, "not a token of this server"))?,
@@ -144,8 +147,8 @@ impl S3 for S3RequestHandler {
             ),
             contents: Some(texts.encode_objects(&page)),
             common_prefixes: Some(texts.encode_common_prefixes(&page)),
-            is_truncated: Some(page.next.is_some()),
-            next_continuation_token: page.next.as_ref().and_then(ListingStart::to_token),
+            is_truncated: Some(page.next_page_start.is_some()),
+            next_continuation_token: page.next_page_start.as_ref().and_then(ListingStart::to_token),
             max_keys: Some(i32::try_from(max).unwrap_or(PAGE_ENTRIES_MAX)),
             prefix: input.prefix.as_deref().map(|t| texts.encode(t)),
             delimiter: input.delimiter.as_deref().map(|t| texts.encode(t)),
@@ -164,14 +167,14 @@ impl S3 for S3RequestHandler {
     ) -> S3Result<S3Response<ListObjectsOutput>> {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
-        let entries_max = page_size(input.max_keys)?;
+        let entries_max = listing_page_size(input.max_keys)?;
         let prefix = input.prefix.as_deref().unwrap_or_default();
         let delimiter = input.delimiter.as_deref().unwrap_or_default();
         let marker = input.marker.as_deref().unwrap_or_default();
         let start_after = listing_start_from_marker(marker, prefix, delimiter);
         let page = bucket.list(&ListingQuery { prefix, delimiter, start_after, entries_max });
         let texts = ListingEncoder::new(input.encoding_type.as_ref());
-        let next = match &page.next {
+        let next = match &page.next_page_start {
             Some(ListingStart::Key(last) | ListingStart::CommonPrefix(last)) => {
                 Some(texts.encode(last))
             }
@@ -180,7 +183,7 @@ impl S3 for S3RequestHandler {
         let output = ListObjectsOutput {
             contents: Some(texts.encode_objects(&page)),
             common_prefixes: Some(texts.encode_common_prefixes(&page)),
-            is_truncated: Some(page.next.is_some()),
+            is_truncated: Some(page.next_page_start.is_some()),
             next_marker: next,
             max_keys: Some(i32::try_from(entries_max).unwrap_or(PAGE_ENTRIES_MAX)),
             prefix: input.prefix.as_deref().map(|t| texts.encode(t)),
@@ -236,7 +239,7 @@ impl S3 for S3RequestHandler {
     ) -> S3Result<S3Response<DeleteObjectOutput>> {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
-        bucket.remove(input.key, input.if_match).await?;
+        bucket.delete_object(input.key, input.if_match).await?;
         Ok(S3Response::new(DeleteObjectOutput::default()))
     }
 
@@ -251,7 +254,8 @@ impl S3 for S3RequestHandler {
         }
         let quiet = input.delete.quiet.unwrap_or(false);
         let keys: Vec<_> = input.delete.objects.iter().map(|o| o.key.clone()).collect();
-        let each = input.delete.objects.into_iter().map(|o| Self::delete_one(&bucket, o));
+        let each =
+            input.delete.objects.into_iter().map(|o| Self::delete_one_object_of_batch(&bucket, o));
         let results = futures::future::join_all(each).await;
         let mut output = DeleteObjectsOutput::default();
         let (mut deleted, mut errors) = (Vec::new(), Vec::new());

@@ -48,7 +48,7 @@ const STREAMED_BODIES_MAX: usize = 64;
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Objects up to this size in bytes are written even if the disk is nearly full. So a cluster can
 /// still renew its owner object, the small S3 object that says which cluster owns the bucket.
-const DISK_RESERVE_EXEMPT_BYTES_MAX: u64 = 4096;
+const FREE_SPACE_CHECK_THRESHOLD_BYTES: u64 = 4096;
 const COPY_BUFFER_BYTES: usize = 256 * 1024;
 /// Maximum size in bytes of the body of one PUT or one multipart part: 5 GiB, as in AWS S3.
 pub(super) const BODY_BYTES_MAX: u64 = 5 * 1024 * 1024 * 1024;
@@ -99,7 +99,7 @@ pub(super) enum CopyBodySource {
 }
 
 impl CopyBodySource {
-    fn open_file_range(self) -> io::Result<(File, std::ops::Range<u64>)> {
+    fn open_file_and_body_range(self) -> io::Result<(File, std::ops::Range<u64>)> {
         match self {
             CopyBodySource::Range(file, range) => Ok((file, range)),
             CopyBodySource::Part { path, etag, size } => {
@@ -179,7 +179,7 @@ impl StagedFileWriter {
     /// (`disk_bytes_to_keep_free`). This server fails only below half of that reserve, so flushes
     /// of existing files can still finish.
     fn check_free_space(&self, bytes: u64) -> io::Result<()> {
-        if self.written_body_bytes + bytes <= DISK_RESERVE_EXEMPT_BYTES_MAX {
+        if self.written_body_bytes + bytes <= FREE_SPACE_CHECK_THRESHOLD_BYTES {
             return Ok(());
         }
         let disk = nix::sys::statvfs::fstatvfs(&self.file)?;
@@ -373,7 +373,7 @@ impl StagingDir {
             let mut writer = StagedFileWriter::create(path, &head, ChecksumHasher::default())?;
             for source in sources {
                 // Opens one source at a time: there may be ten thousand parts.
-                let (mut source, range) = source.open_file_range()?;
+                let (mut source, range) = source.open_file_and_body_range()?;
                 let length = range.end.saturating_sub(range.start);
                 source.seek(SeekFrom::Start(range.start))?;
                 let mut part = source.take(length);

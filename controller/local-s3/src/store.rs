@@ -38,7 +38,7 @@ pub(super) struct Store {
     buckets: RwLock<BTreeMap<String, Arc<BucketStore>>>,
     /// Held while a bucket is created.
     bucket_creation_lock: Arc<tokio::sync::Mutex<()>>,
-    _lock: File,
+    _dir_lock_file: File,
 }
 
 fn lock_server_dir(dir: &Path) -> Result<File, ServerError> {
@@ -109,7 +109,7 @@ impl Store {
             dir: dir.to_owned(),
             buckets: RwLock::new(buckets),
             bucket_creation_lock: Arc::default(),
-            _lock: lock,
+            _dir_lock_file: lock,
         })
     }
 

@@ -31,14 +31,14 @@ use s3s::{
 
 use super::{
     bucket::{BucketStore, ObjectIndexEntry, run_to_completion},
-    durable::{SharedDirSync, run_blocking, sync_dir},
+    durable::{DirFsyncBatcher, run_blocking, sync_dir},
     format::{self, ObjectFileHeader},
     logged_internal_error,
     stage::{CopyBodySource, StagedFile},
 };
 use ebb_bucket::{PART_BYTES_MIN, PART_NUMBER_MAX};
 
-const UPLOAD_FILE: &str = "upload";
+const UPLOAD_HEADER_FILE_NAME: &str = "upload";
 
 /// The open multipart uploads, sorted by key and then upload id, as ListMultipartUploads returns
 /// them.
@@ -46,7 +46,7 @@ type UploadsByKeyAndId = BTreeMap<(String, String), Arc<OpenMultipartUpload>>;
 
 pub(super) struct MultipartUploads {
     dir: PathBuf,
-    dir_syncer: SharedDirSync,
+    dir_syncer: DirFsyncBatcher,
     open_uploads: Mutex<UploadsByKeyAndId>,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct OpenMultipartUpload {
     /// completed. Its `modified_ns` is the time when the upload began.
     pub(super) object_header: ObjectFileHeader,
     dir: PathBuf,
-    dir_syncer: SharedDirSync,
+    dir_syncer: DirFsyncBatcher,
     state: tokio::sync::Mutex<UploadState>,
 }
 
@@ -88,7 +88,9 @@ impl MultipartUploads {
                     open.insert((upload.object_header.key.clone(), id), Arc::new(upload));
                 }
                 Ok(_) => fs::remove_dir_all(&path)?,
-                Err(_) if !path.join(UPLOAD_FILE).exists() => fs::remove_dir_all(&path)?,
+                Err(_) if !path.join(UPLOAD_HEADER_FILE_NAME).exists() => {
+                    fs::remove_dir_all(&path)?
+                }
                 // Keep the damaged folder for an operator to inspect, because the upload was
                 // acknowledged to a client.
                 Err(error) => tracing::error!(path = %path.display(), %error, "damaged upload"),
@@ -96,7 +98,7 @@ impl MultipartUploads {
         }
         sync_dir(&dir)?;
         Ok(Self {
-            dir_syncer: SharedDirSync::new(dir.clone()),
+            dir_syncer: DirFsyncBatcher::new(dir.clone()),
             dir,
             open_uploads: Mutex::new(open),
         })
@@ -139,7 +141,8 @@ impl MultipartUploads {
 
 impl OpenMultipartUpload {
     fn load(dir: &Path, id: &str) -> Result<Self, format::ObjectFileHeaderError> {
-        let (head, _) = format::read_header_and_body_offset(&File::open(dir.join(UPLOAD_FILE))?)?;
+        let (head, _) =
+            format::read_header_and_body_offset(&File::open(dir.join(UPLOAD_HEADER_FILE_NAME))?)?;
         let mut parts = BTreeMap::new();
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();
@@ -165,7 +168,7 @@ impl OpenMultipartUpload {
         object_header: ObjectFileHeader,
         parts: BTreeMap<u32, ObjectIndexEntry>,
     ) -> Self {
-        let dir_syncer = SharedDirSync::new(dir.clone());
+        let dir_syncer = DirFsyncBatcher::new(dir.clone());
         Self {
             id,
             object_header,
@@ -267,7 +270,7 @@ impl BucketStore {
             let new = dir.clone();
             let head = run_blocking(move || {
                 fs::create_dir(&new)?;
-                let head = staged.rename_into_place(&new.join(UPLOAD_FILE))?;
+                let head = staged.rename_into_place(&new.join(UPLOAD_HEADER_FILE_NAME))?;
                 sync_dir(&new)?;
                 Ok(head)
             })
@@ -343,7 +346,7 @@ impl BucketStore {
             // upload folder that lacks it.
             let dir = upload.dir.clone();
             run_blocking(move || {
-                fs::remove_file(dir.join(UPLOAD_FILE))?;
+                fs::remove_file(dir.join(UPLOAD_HEADER_FILE_NAME))?;
                 sync_dir(&dir)
             })
             .await

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use common::{ALWAYS, World, client_with, none, world};
 use ebb_bucket::{
-    Bucket, ErrorKind, Metadata, ObjectOriginTag, Operation, S3Error, WritePrecondition,
+    Bucket, ErrorKind, Metadata, ObjectWriterTag, Operation, S3Error, WritePrecondition,
 };
 use ebb_local_s3::fault::{FaultKind, FaultRule};
 
-fn tag(nonce: u128) -> (ObjectOriginTag, Metadata) {
-    let tag = ObjectOriginTag { cluster: 1, inode: 2, generation: 3, nonce };
+fn tag(nonce: u128) -> (ObjectWriterTag, Metadata) {
+    let tag = ObjectWriterTag { cluster: 1, inode: 2, generation: 3, nonce };
     let mut metadata = Metadata::new();
     tag.write_to_metadata(&mut metadata);
     (tag, metadata)
@@ -30,7 +30,7 @@ fn strike(w: &World, op: Operation, kind: FaultKind) {
 
 async fn nonce_there(b: &Bucket, key: &str) -> Option<u128> {
     match b.head(key).await {
-        Ok(info) => ObjectOriginTag::from_metadata(&info.metadata).map(|t| t.nonce),
+        Ok(info) => ObjectWriterTag::from_metadata(&info.metadata).map(|t| t.nonce),
         Err(e) if e.is_not_found() => None,
         Err(e) => panic!("{e}"),
     }
@@ -165,7 +165,7 @@ async fn reads_are_tried_again_and_not_for_ever() {
         w.bucket.head("k").await.expect("third try");
         w.bucket.get_bytes("k", None, 0..4).await.expect("third try");
         w.bucket.list(&Default::default()).await.expect("third try");
-        assert!(w.server.faults().pending().is_empty());
+        assert!(w.server.faults().remaining_rules().is_empty());
     }
     assert!(
         w.server
@@ -218,7 +218,7 @@ async fn a_flipped_bit_is_read_again_and_never_handed_out() {
         assert!(w.server.faults().try_add(flip(Some(2), 0)));
         let got = w.bucket.get_bytes("ours", Some(&etag), start..end).await.expect("third try");
         assert!(got[..] == data[start as usize..end as usize], "{start}..{end}");
-        assert!(w.server.faults().pending().is_empty());
+        assert!(w.server.faults().remaining_rules().is_empty());
     }
     // A foreign object has a checksum only of its whole content.
     assert!(w.server.faults().try_add(flip(Some(1), 9)));

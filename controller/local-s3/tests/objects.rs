@@ -89,7 +89,7 @@ async fn headers_and_tags_go_with_uploads_and_copies() {
     .into();
     let carried = async |key: &str| {
         let mut all = b.head(key).await.expect(key).metadata;
-        all.extend(b.tags_and_grants(key).await.expect("returned"));
+        all.extend(b.tags_and_acl_as_headers(key).await.expect("returned"));
         // Our own checksums.
         all.remove("ebb-crc");
         all

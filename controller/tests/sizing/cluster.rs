@@ -2,7 +2,7 @@
 //! an oracle would pay for the same trace.
 
 use crate::traces::{Kind, Rng, Trace};
-use ebb_controller::size::{JobLoad, LoadHistory, LoadSample, SCALE_FROM_ZERO_UTILIZATION};
+use ebb_controller::size::{JobLoad, LoadHistory, LoadSample, PLACEHOLDER_LOAD_TO_START_A_NODE};
 
 /// The random parts of a run.
 pub(crate) struct Luck {
@@ -100,7 +100,7 @@ pub(crate) fn serve(
         history.push(LoadSample {
             sampled_at_ms: t as u64 * 1000,
             summed_node_utilization: if active == 0 && load > 0.0 {
-                SCALE_FROM_ZERO_UTILIZATION
+                PLACEHOLDER_LOAD_TO_START_A_NODE
             } else {
                 mean(&speeds)
             },

@@ -159,7 +159,7 @@ impl Server {
 
 fn receive(reactor: &mut Reactor, conn: ConnId, buf: Buf, have: usize) {
     let len = buf.len();
-    let _ = reactor.recv_some(conn, CompletionToken(have as u64), buf, have..len);
+    let _ = reactor.recv_available_bytes(conn, CompletionToken(have as u64), buf, have..len);
 }
 
 /// Keeps `depth` requests in flight; returns the latencies in microseconds.

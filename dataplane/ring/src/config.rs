@@ -18,7 +18,7 @@ pub struct ReactorConfig {
     pub arena_percent_by_size_class: [u8; 4],
     /// How the buffers of each size are divided among the buffer pools ([`crate::BufferPool`]), in
     /// percent: clients, replication, background work. The sum must not exceed 100.
-    pub buffer_percent_by_pool: [u8; 3],
+    pub percent_of_buffers_by_pool: [u8; 3],
     /// Register the arena with the ring, for ReadFixed and WriteFixed. Without it, or when the
     /// memlock limit forbids it, plain reads and writes are used.
     pub should_register_arena: bool,
@@ -41,7 +41,7 @@ impl Default for ReactorConfig {
             submission_queue_entries: 1024,
             arena_bytes: 256 << 20,
             arena_percent_by_size_class: [2, 14, 24, 60],
-            buffer_percent_by_pool: [50, 25, 25],
+            percent_of_buffers_by_pool: [50, 25, 25],
             should_register_arena: true,
             device_files_max: 16,
             listeners_max: 4,
@@ -76,12 +76,15 @@ impl ReactorConfig {
         if !(8..=4096).contains(&self.submission_queue_entries) {
             return Err("submission_queue_entries must be between 8 and 4096");
         }
-        if sum(&self.arena_percent_by_size_class) > 100 || sum(&self.buffer_percent_by_pool) > 100 {
+        if sum(&self.arena_percent_by_size_class) > 100
+            || sum(&self.percent_of_buffers_by_pool) > 100
+        {
             return Err(
                 "the percentages of size classes and of pools must each sum to at most 100",
             );
         }
-        if sum(&self.arena_percent_by_size_class) == 0 || sum(&self.buffer_percent_by_pool) == 0 {
+        if sum(&self.arena_percent_by_size_class) == 0 || sum(&self.percent_of_buffers_by_pool) == 0
+        {
             return Err("the percentages of size classes and of pools must not be all zero");
         }
         if self.conns_max > 60_000 || self.device_files_max > 1024 || self.listeners_max > 64 {

@@ -125,7 +125,7 @@ impl Reactor {
 
     /// Receives the available bytes, at least one and at most `range.len()`, into `buf[range]`.
     /// [`Event::Received`] follows; the end of the stream is [`NetError::Eof`].
-    pub fn recv_some(
+    pub fn recv_available_bytes(
         &mut self,
         conn: ConnId,
         token: CompletionToken,
@@ -152,7 +152,7 @@ impl Reactor {
         conn: ConnId,
         token: CompletionToken,
         buf: Buf,
-        range: Range<usize>,
+        buf_range: Range<usize>,
         exact: bool,
     ) -> Result<(), RejectedOp<Buf>> {
         let why = match self.conns.get(conn.0) {
@@ -161,7 +161,7 @@ impl Reactor {
             Some(c) if c.close_reason.is_some() => Some(OpRejectReason::ConnClosed),
             Some(c) if c.is_connecting => Some(OpRejectReason::NotConnected),
             Some(c) if c.is_receiving => Some(OpRejectReason::RecvBusy),
-            Some(_) if buf.get(range.clone()).is_none_or(<[u8]>::is_empty) => {
+            Some(_) if buf.get(buf_range.clone()).is_none_or(<[u8]>::is_empty) => {
                 Some(OpRejectReason::BadRange)
             }
             Some(_) => None,
@@ -173,9 +173,9 @@ impl Reactor {
             conn: conn.0,
             token,
             buf,
-            range,
+            buf_range,
             transferred_bytes: 0,
-            is_exact_length: exact,
+            must_fill_buf_range: exact,
         };
         match self.start_op(Op::Recv(op)) {
             Ok(_) => {}
@@ -200,15 +200,15 @@ impl Reactor {
         mut op: RecvOp,
         res: i32,
     ) -> Option<Op> {
-        let want = op.range.len();
+        let want = op.buf_range.len();
         let result = if res < 0 {
-            Err(self.net_error(op.conn, res))
+            Err(self.net_error_from_result(op.conn, res))
         } else {
             op.transferred_bytes += res as usize;
             assert!(op.transferred_bytes <= want, "the kernel received past the buffer");
             if res == 0 {
                 Err(NetError::Eof { got: op.transferred_bytes })
-            } else if op.is_exact_length && op.transferred_bytes < want {
+            } else if op.must_fill_buf_range && op.transferred_bytes < want {
                 self.stats.short_io_resubmit_count += 1;
                 self.ops_to_submit.push_back(key);
                 return Some(Op::Recv(op));
@@ -221,11 +221,17 @@ impl Reactor {
             Err(NetError::Eof { .. }) if self.is_conn_closing(op.conn) => Err(NetError::Closed),
             other => other,
         };
-        let RecvOp { conn, token, buf, range, .. } = op;
+        let RecvOp { conn, token, buf, buf_range, .. } = op;
         if let Some(c) = self.conns.get_mut(conn) {
             c.is_receiving = false;
         }
-        self.ready_events.push(Event::Received { conn: ConnId(conn), token, buf, range, result });
+        self.ready_events.push(Event::Received {
+            conn: ConnId(conn),
+            token,
+            buf,
+            range: buf_range,
+            result,
+        });
         self.on_conn_op_finished(conn);
         None
     }
@@ -290,7 +296,7 @@ impl Reactor {
     /// Converts `res`, the negative errno of a failed io_uring operation on connection `key`, into
     /// a [`NetError`]. Returns `Closed` if the operation was cancelled or this side is closing the
     /// connection.
-    pub(crate) fn net_error(&self, key: SlabKey, res: i32) -> NetError {
+    pub(crate) fn net_error_from_result(&self, key: SlabKey, res: i32) -> NetError {
         match Errno::from_raw(-res) {
             Errno::ECANCELED => NetError::Closed,
             _ if self.is_conn_closing(key) => NetError::Closed,

@@ -119,7 +119,7 @@ impl Reactor {
             res if -res == libc::ECANCELED && !self.is_conn_closing(key) => {
                 Err(NetError::Os(Errno::ETIMEDOUT))
             }
-            res => Err(self.net_error(key, res)),
+            res => Err(self.net_error_from_result(key, res)),
         };
         // If the caller has closed the connection meanwhile, report `Closed` even if the connect
         // succeeded.

@@ -17,7 +17,7 @@ use std::time::Instant;
 use nix::errno::Errno;
 
 use crate::arena::Buf;
-use crate::error::{DiskError, DiskOp, OpRejectReason, RejectedOp};
+use crate::error::{DiskError, DiskOpKind, OpRejectReason, RejectedOp};
 use crate::event::{CompletionToken, Event};
 use crate::file::DeviceFile;
 use crate::op::{DiskReadOp, DiskWriteOp, Op, OpId, WRITE_IOV_MAX};
@@ -51,7 +51,7 @@ pub enum Durability {
     Dsync,
 }
 
-pub(crate) struct FileSlot {
+pub(crate) struct DeviceFileSlot {
     pub(crate) file: DeviceFile,
     pub(crate) ops_in_flight: u32,
 }
@@ -64,7 +64,7 @@ impl Reactor {
             return Err(RejectedOp { reason: OpRejectReason::ShuttingDown, returned_input: file });
         }
         let fd = file.as_file().as_raw_fd();
-        let slot = FileSlot { file, ops_in_flight: 0 };
+        let slot = DeviceFileSlot { file, ops_in_flight: 0 };
         let key = match self.files.insert(slot) {
             Ok(key) => key,
             Err(slot) => {
@@ -107,18 +107,18 @@ impl Reactor {
         file: FileId,
         token: CompletionToken,
         buf: Buf,
-        range: Range<usize>,
+        buf_range: Range<usize>,
         offset: u64,
     ) -> Result<OpId, RejectedOp<Buf>> {
         let check = || {
-            let part = buf.get(range.clone()).ok_or(OpRejectReason::BadRange)?;
+            let part = buf.get(buf_range.clone()).ok_or(OpRejectReason::BadRange)?;
             self.check_disk_op(file, offset, std::iter::once(part))
         };
         if let Err(reason) = check() {
             return Err(RejectedOp { reason, returned_input: buf });
         }
-        let urgent = range.len() >= EARLY_SUBMIT_READ_BYTES_MIN;
-        let op = DiskReadOp { file: file.0, token, buf, range, offset, transferred_bytes: 0 };
+        let urgent = buf_range.len() >= EARLY_SUBMIT_READ_BYTES_MIN;
+        let op = DiskReadOp { file: file.0, token, buf, buf_range, offset, transferred_bytes: 0 };
         match self.start_disk_op(file, Op::Read(op)) {
             Ok(key) => {
                 self.has_urgent_disk_op |= urgent;
@@ -229,7 +229,7 @@ impl Reactor {
             return Err(op);
         }
         let in_memory = self.files.get(file.0).filter(|slot| slot.file.is_on_tmpfs);
-        let copied = in_memory.map(|slot| run_on_tmpfs(&slot.file, &mut op));
+        let copied = in_memory.map(|slot| run_disk_op_inline_on_tmpfs(&slot.file, &mut op));
         let key = self.start_op(op)?;
         self.disk_ops_in_flight += 1;
         if self.disk_ops_in_flight == DISK_SATURATION_QUEUE_DEPTH {
@@ -241,7 +241,7 @@ impl Reactor {
         if let Some(result) = copied {
             self.ops_to_submit.pop_back();
             self.complete_op(key, result, 0);
-            self.has_completed_tmpfs_op = true;
+            self.has_unreported_tmpfs_completion = true;
         }
         Ok(key)
     }
@@ -273,9 +273,9 @@ impl Reactor {
         mut op: DiskReadOp,
         res: i32,
     ) -> Option<Op> {
-        let want = op.range.len();
+        let want = op.buf_range.len();
         let result = if res < 0 {
-            Err(disk_error(DiskOp::Read, op.offset, want, res))
+            Err(disk_error(DiskOpKind::Read, op.offset, want, res))
         } else {
             op.transferred_bytes += res as usize;
             assert!(op.transferred_bytes <= want, "the kernel read past the buffer");
@@ -290,9 +290,9 @@ impl Reactor {
             Ok(op.transferred_bytes)
         };
         self.on_disk_op_finished(op.file);
-        let DiskReadOp { file, token, buf, range, .. } = op;
+        let DiskReadOp { file, token, buf, buf_range, .. } = op;
         let (op, file) = (OpId(key), FileId(file));
-        self.ready_events.push(Event::Read { op, file, token, buf, range, result });
+        self.ready_events.push(Event::Read { op, file, token, buf, range: buf_range, result });
         None
     }
 
@@ -303,7 +303,7 @@ impl Reactor {
         res: i32,
     ) -> Option<Op> {
         let result = if res < 0 {
-            Err(disk_error(DiskOp::Write, op.offset, op.total_bytes, res))
+            Err(disk_error(DiskOpKind::Write, op.offset, op.total_bytes, res))
         } else {
             op.transferred_bytes += res as usize;
             assert!(op.transferred_bytes <= op.total_bytes, "the kernel wrote past the buffer");
@@ -336,17 +336,17 @@ impl Reactor {
         res: i32,
     ) {
         self.on_disk_op_finished(file);
-        let result = if res < 0 { Err(disk_error(DiskOp::Sync, 0, 0, res)) } else { Ok(()) };
+        let result = if res < 0 { Err(disk_error(DiskOpKind::Sync, 0, 0, res)) } else { Ok(()) };
         self.ready_events.push(Event::Synced { op: OpId(key), file: FileId(file), token, result });
     }
 }
 
 /// Carries out a read, write or sync on a tmpfs file with plain system calls. Returns the result in
 /// io_uring's form: the number of bytes, or a negative errno.
-fn run_on_tmpfs(file: &DeviceFile, op: &mut Op) -> i32 {
+fn run_disk_op_inline_on_tmpfs(file: &DeviceFile, op: &mut Op) -> i32 {
     let file = file.as_file();
     let done = match op {
-        Op::Read(read) => file.read_at(&mut read.buf[read.range.clone()], read.offset),
+        Op::Read(read) => file.read_at(&mut read.buf[read.buf_range.clone()], read.offset),
         Op::Write(write) => write.segments.as_slice().iter().try_fold(0, |done, segment| {
             file.write_all_at(segment.bytes(), write.offset + done as u64)?;
             Ok(done + segment.bytes().len())
@@ -357,7 +357,7 @@ fn run_on_tmpfs(file: &DeviceFile, op: &mut Op) -> i32 {
     done.map_or_else(|e| -e.raw_os_error().unwrap_or(libc::EIO), |bytes| bytes as i32)
 }
 
-fn disk_error(op: DiskOp, offset: u64, len: usize, res: i32) -> DiskError {
+fn disk_error(op: DiskOpKind, offset: u64, len: usize, res: i32) -> DiskError {
     match Errno::from_raw(-res) {
         Errno::ECANCELED => DiskError::Cancelled(op),
         errno => DiskError::Os { op, offset, len, errno },

@@ -240,7 +240,7 @@ pub struct RejectedOp<T> {
 
 /// The kind of device operation that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DiskOp {
+pub enum DiskOpKind {
     /// A read.
     Read,
     /// A write, durable or not.
@@ -249,12 +249,12 @@ pub enum DiskOp {
     Sync,
 }
 
-impl std::fmt::Display for DiskOp {
+impl std::fmt::Display for DiskOpKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            DiskOp::Read => "read",
-            DiskOp::Write => "write",
-            DiskOp::Sync => "fdatasync",
+            DiskOpKind::Read => "read",
+            DiskOpKind::Write => "write",
+            DiskOpKind::Sync => "fdatasync",
         })
     }
 }
@@ -267,7 +267,7 @@ pub enum DiskError {
     #[error("device {op} of {len} bytes at {offset}: {errno}")]
     Os {
         /// The kind of operation that failed.
-        op: DiskOp,
+        op: DiskOpKind,
         /// The byte offset on the device at which the operation started.
         offset: u64,
         /// The length of the operation in bytes.
@@ -288,7 +288,7 @@ pub enum DiskError {
     },
     /// Cancelled by the shutdown; it is unknown whether the operation was done.
     #[error("device {0} cancelled by shutdown")]
-    Cancelled(DiskOp),
+    Cancelled(DiskOpKind),
 }
 
 /// Why a send or receive did not complete.

@@ -225,7 +225,7 @@ impl DeviceFile {
 
     /// The first byte at or after `from` that was never written. `None` for a block device, or if
     /// the file system doesn't report it.
-    pub fn first_hole(&self, from: u64) -> Option<u64> {
+    pub fn first_hole_offset(&self, from: u64) -> Option<u64> {
         if self.is_block_device {
             return None;
         }

@@ -125,7 +125,7 @@ pub(crate) struct ArenaLayout {
 /// percentage of the class or the pool is 0.
 fn slot_count(cfg: &ReactorConfig, class: BufferSizeClass, pool: BufferPool) -> usize {
     let class_pct = usize::from(cfg.arena_percent_by_size_class[class.index()]);
-    let pool_pct = usize::from(cfg.buffer_percent_by_pool[pool.index()]);
+    let pool_pct = usize::from(cfg.percent_of_buffers_by_pool[pool.index()]);
     if class_pct == 0 || pool_pct == 0 {
         return 0;
     }

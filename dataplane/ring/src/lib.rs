@@ -92,7 +92,7 @@ pub use config::ReactorConfig;
 pub use conn::ConnId;
 pub use disk::{Durability, FileId};
 pub use error::{
-    DiskError, DiskOp, EventLoopError, FileError, MemlockLimit, NetError, OpRejectReason,
+    DiskError, DiskOpKind, EventLoopError, FileError, MemlockLimit, NetError, OpRejectReason,
     RejectedOp, SetupError, SetupWarning,
 };
 pub use event::{CloseReason, CompletionToken, Event};

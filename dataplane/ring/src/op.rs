@@ -35,7 +35,7 @@ pub(crate) struct DiskReadOp {
     pub(crate) file: SlabKey,
     pub(crate) token: CompletionToken,
     pub(crate) buf: Buf,
-    pub(crate) range: Range<usize>,
+    pub(crate) buf_range: Range<usize>,
     pub(crate) offset: u64,
     pub(crate) transferred_bytes: usize,
 }
@@ -57,9 +57,9 @@ pub(crate) struct RecvOp {
     pub(crate) conn: SlabKey,
     pub(crate) token: CompletionToken,
     pub(crate) buf: Buf,
-    pub(crate) range: Range<usize>,
+    pub(crate) buf_range: Range<usize>,
     pub(crate) transferred_bytes: usize,
-    pub(crate) is_exact_length: bool,
+    pub(crate) must_fill_buf_range: bool,
 }
 
 pub(crate) enum Op {
@@ -134,7 +134,7 @@ pub(crate) fn build_read_sqe(
     let fd = Fixed(t.device_file_index(op.file));
     let entry = op.buf.registered_buffer_index(arena).filter(|_| ring.has_registered_arena);
     let offset = op.offset + op.transferred_bytes as u64;
-    let part = &mut op.buf[op.range.start + op.transferred_bytes..op.range.end];
+    let part = &mut op.buf[op.buf_range.start + op.transferred_bytes..op.buf_range.end];
     let (ptr, len) = (part.as_mut_ptr(), part.len() as u32);
     match entry {
         Some(index) => opcode::ReadFixed::new(fd, ptr, len, index).offset(offset).build(),
@@ -190,8 +190,8 @@ pub(crate) fn build_sync_sqe(file: SlabKey, t: FixedFileTable) -> squeue::Entry 
 }
 
 pub(crate) fn build_recv_sqe(op: &mut RecvOp, t: FixedFileTable) -> squeue::Entry {
-    let flags = if op.is_exact_length { libc::MSG_WAITALL } else { 0 };
-    let part = &mut op.buf[op.range.start + op.transferred_bytes..op.range.end];
+    let flags = if op.must_fill_buf_range { libc::MSG_WAITALL } else { 0 };
+    let part = &mut op.buf[op.buf_range.start + op.transferred_bytes..op.buf_range.end];
     opcode::Recv::new(Fixed(t.conn_index(op.conn)), part.as_mut_ptr(), part.len() as u32)
         .flags(flags)
         .build()

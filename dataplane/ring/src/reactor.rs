@@ -19,7 +19,7 @@ use crate::arena::Arena;
 use crate::config::ReactorConfig;
 use crate::conn::Conn;
 use crate::connect::{build_connect_sqe, build_connect_timeout_sqe};
-use crate::disk::FileSlot;
+use crate::disk::DeviceFileSlot;
 use crate::error::{EventLoopError, SetupError, SetupWarning};
 use crate::event::{CloseReason, Event};
 use crate::op::{self, CancelTarget, FixedFileTable, Op, PendingOp};
@@ -50,7 +50,7 @@ pub struct ReactorStats {
     /// Number of times that an operation was retried after EAGAIN or EINTR.
     pub op_retry_count: u64,
     /// Number of times that the kernel refused further submissions until completions were taken.
-    pub submit_busy_count: u64,
+    pub submit_ebusy_count: u64,
     /// Number of connections that were closed right after the accept, for example because the
     /// connection table was full.
     pub refused_conn_count: u64,
@@ -73,7 +73,7 @@ pub struct Reactor {
     ops: Slab<PendingOp>,
     /// The operations that are not in io_uring's submission queue yet, oldest first.
     pub(crate) ops_to_submit: VecDeque<SlabKey>,
-    pub(crate) files: Slab<FileSlot>,
+    pub(crate) files: Slab<DeviceFileSlot>,
     pub(crate) conns: Slab<Conn>,
     pub(crate) listeners: Slab<Listener>,
     pub(crate) has_paused_listeners: bool,
@@ -90,9 +90,9 @@ pub struct Reactor {
     pub(crate) has_urgent_disk_op: bool,
     /// Whether an operation on a tmpfs file has completed since the last turn of the event loop.
     /// Operations on tmpfs run as plain system calls, not through io_uring.
-    pub(crate) has_completed_tmpfs_op: bool,
+    pub(crate) has_unreported_tmpfs_completion: bool,
     /// Whether the last turn of the event loop returned without calling `io_uring_enter`.
-    has_skipped_last_uring_enter: bool,
+    was_uring_enter_skipped: bool,
     pub(crate) is_stopping: bool,
     arena: Arena,
     waker: Waker,
@@ -106,10 +106,10 @@ pub struct Reactor {
 impl Reactor {
     /// Creates a reactor on the calling thread, which must also be the one that uses it.
     pub fn new(cfg: ReactorConfig) -> Result<Reactor, SetupError> {
-        Reactor::with_setup_flags_from(cfg, 0)
+        Reactor::with_first_flag_candidate(cfg, 0)
     }
 
-    fn with_setup_flags_from(
+    fn with_first_flag_candidate(
         cfg: ReactorConfig,
         first_candidate_index: usize,
     ) -> Result<Reactor, SetupError> {
@@ -137,8 +137,8 @@ impl Reactor {
             disk_ops_in_flight: 0,
             disk_saturated_since: None,
             has_urgent_disk_op: false,
-            has_completed_tmpfs_op: false,
-            has_skipped_last_uring_enter: false,
+            has_unreported_tmpfs_completion: false,
+            was_uring_enter_skipped: false,
             is_stopping: false,
             arena: built.arena,
             waker,
@@ -234,9 +234,9 @@ impl Reactor {
         // `io_uring_enter`. The caller can then queue its reply to the client, and one send carries
         // that reply together with the replies already queued. Never skip the system call twice in
         // a row, so that tmpfs operations can't starve the connections.
-        self.has_skipped_last_uring_enter =
-            std::mem::take(&mut self.has_completed_tmpfs_op) && !self.has_skipped_last_uring_enter;
-        if self.has_skipped_last_uring_enter {
+        self.was_uring_enter_skipped = std::mem::take(&mut self.has_unreported_tmpfs_completion)
+            && !self.was_uring_enter_skipped;
+        if self.was_uring_enter_skipped {
             self.has_urgent_disk_op = false;
             events.append(&mut self.ready_events);
             return Ok(());
@@ -254,10 +254,10 @@ impl Reactor {
             self.fill_submission_queue();
             if matches!(self.ring.enter(0, None).map_err(EventLoopError::Enter)?, EnterResult::Busy)
             {
-                self.stats.submit_busy_count += 1;
+                self.stats.submit_ebusy_count += 1;
             }
         }
-        self.flush_sends();
+        self.start_queued_sends();
         self.submit_all()?;
         if self.waker.take_pending_wake() {
             self.ready_events.push(Event::Woken);
@@ -276,7 +276,7 @@ impl Reactor {
         }
         match entered.map_err(EventLoopError::Enter)? {
             EnterResult::Done => {}
-            EnterResult::Busy => self.stats.submit_busy_count += 1,
+            EnterResult::Busy => self.stats.submit_ebusy_count += 1,
         }
         self.handle_completions();
         if self.waker.take_pending_wake() {
@@ -293,7 +293,7 @@ impl Reactor {
         self.has_urgent_disk_op = false;
         self.fill_submission_queue();
         if !matches!(self.ring.enter(0, None), Ok(EnterResult::Done)) {
-            self.stats.submit_busy_count += 1;
+            self.stats.submit_ebusy_count += 1;
         }
     }
 
@@ -309,7 +309,7 @@ impl Reactor {
                 EnterResult::Busy => {
                     // The kernel accepts no more submissions until completions are taken. Leave the
                     // remaining operations queued: the caller takes the completions next.
-                    self.stats.submit_busy_count += 1;
+                    self.stats.submit_ebusy_count += 1;
                     return Ok(());
                 }
             }
@@ -320,7 +320,7 @@ impl Reactor {
     fn fill_submission_queue(&mut self) {
         while let Some(&key) = self.ops_to_submit.front() {
             let limit = self.linked_timeout_of(key);
-            if self.must_cancel(key) {
+            if self.must_cancel_unsubmitted_op(key) {
                 self.ops_to_submit.pop_front();
                 self.complete_op(key, -libc::ECANCELED, 0);
                 if let Some(limit) = limit {
@@ -365,7 +365,7 @@ impl Reactor {
     }
 
     /// Whether an operation that isn't in the kernel yet must be cancelled instead of submitted.
-    fn must_cancel(&self, key: SlabKey) -> bool {
+    fn must_cancel_unsubmitted_op(&self, key: SlabKey) -> bool {
         let Some(op) = self.ops.get(key).and_then(|live| live.op.as_ref()) else { return true };
         match op {
             Op::Cancel(_) => false,
@@ -389,8 +389,8 @@ impl Reactor {
             Some(Op::Recv(r)) => op::build_recv_sqe(r, table),
             Some(Op::Send { conn: key }) => match self.conns.get_mut(*key) {
                 Some(conn) => build_send_sqe(*key, conn, table),
-                // This can't happen: `must_cancel` keeps a send on a missing connection from being
-                // submitted.
+                // This can't happen: `must_cancel_unsubmitted_op` keeps a send on a missing
+                // connection from being submitted.
                 None => opcode::Nop::new().build(),
             },
             Some(Op::Accept { listener }) => op::build_accept_sqe(*listener, table),
@@ -558,7 +558,7 @@ mod tests {
         for flag_set in 0..3 {
             let cfg =
                 ReactorConfig { arena_bytes: 40 << 20, conns_max: 8, ..ReactorConfig::default() };
-            let mut reactor = Reactor::with_setup_flags_from(cfg, flag_set).unwrap();
+            let mut reactor = Reactor::with_first_flag_candidate(cfg, flag_set).unwrap();
             let lost = |w: &SetupWarning| matches!(w, SetupWarning::FewerFlags { .. });
             assert_eq!(reactor.setup_warnings().iter().any(lost), flag_set > 0);
             let (_, addr) = reactor.listen("127.0.0.1:0".parse().unwrap()).unwrap();

@@ -34,7 +34,7 @@ pub(crate) struct Ring {
     pub(crate) registered_fd: Option<i32>,
     /// Whether the kernel supports the flag `NO_IOWAIT` (Linux 6.15). With this flag, time spent
     /// waiting for completions doesn't count as iowait.
-    pub(crate) supports_no_iowait: bool,
+    pub(crate) supports_no_iowait_flag: bool,
     /// WRITEV_FIXED is supported (Linux 6.15).
     pub(crate) has_writev_fixed: bool,
     /// Whether the buffer arena is registered with io_uring as fixed buffers.
@@ -79,7 +79,7 @@ impl Ring {
         if want == 0 && queued == 0 && !self.kernel_has_work() {
             return Ok(EnterResult::Done);
         }
-        if self.supports_no_iowait {
+        if self.supports_no_iowait_flag {
             flags |= EnterFlags::NO_IOWAIT;
         }
         let fd = match self.registered_fd {

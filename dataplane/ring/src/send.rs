@@ -123,7 +123,7 @@ impl Reactor {
     }
 
     /// Starts one sendmsg on each connection that has queued messages and no sendmsg in flight.
-    pub(crate) fn flush_sends(&mut self) {
+    pub(crate) fn start_queued_sends(&mut self) {
         let list = std::mem::take(&mut self.conns_with_queued_sends);
         for &key in &list {
             let Some(c) = self.conns.get_mut(key) else { continue };

@@ -15,26 +15,26 @@ use crate::layout;
 use crate::ring::Ring;
 use crate::sys;
 
-/// One combination of io_uring setup flags to try. `missing_flags` names what it lacks compared
-/// with the best combination.
+/// One combination of io_uring setup flags to try. `missing_flag_names` names what it lacks
+/// compared with the best combination.
 struct RingSetupFlags {
-    missing_flags: &'static str,
+    missing_flag_names: &'static str,
     no_sqarray: bool,
     defer_taskrun: bool,
 }
 
 const RING_SETUP_FLAG_CANDIDATES: [RingSetupFlags; 3] = [
-    RingSetupFlags { missing_flags: "", no_sqarray: true, defer_taskrun: true },
+    RingSetupFlags { missing_flag_names: "", no_sqarray: true, defer_taskrun: true },
     // NO_SQARRAY came with Linux 6.6.
     RingSetupFlags {
-        missing_flags: "NO_SQARRAY (Linux 6.6)",
+        missing_flag_names: "NO_SQARRAY (Linux 6.6)",
         no_sqarray: false,
         defer_taskrun: true,
     },
     // The fallback for kernels before Linux 6.1. It omits the flags `SINGLE_ISSUER` (Linux 6.0) and
     // `DEFER_TASKRUN` (Linux 6.1).
     RingSetupFlags {
-        missing_flags: "DEFER_TASKRUN (Linux 6.1)",
+        missing_flag_names: "DEFER_TASKRUN (Linux 6.1)",
         no_sqarray: false,
         defer_taskrun: false,
     },
@@ -96,7 +96,7 @@ pub(crate) fn create_ring_and_arena(
     }
     let ring = Ring {
         registered_fd,
-        supports_no_iowait: uring.params().is_feature_no_iowait(),
+        supports_no_iowait_flag: uring.params().is_feature_no_iowait(),
         has_writev_fixed: supports(opcode::WritevFixed::CODE),
         has_registered_arena: fixed_buffers,
         uring,
@@ -130,7 +130,7 @@ fn open_ring(
             builder.setup_no_sqarray();
         }
         match build_ring(&builder, cfg) {
-            Ok(ring) => return Ok((ring, flag_set.missing_flags)),
+            Ok(ring) => return Ok((ring, flag_set.missing_flag_names)),
             Err(Errno::EINVAL) => last = Errno::EINVAL,
             Err(errno) => return Err(explain_setup_error("setting up the ring", errno, cfg)),
         }

@@ -9,7 +9,7 @@ use nix::errno::Errno;
 
 use crate::slab::SlabKey;
 use crate::{
-    Buf, CompletionToken, ConnId, DeviceFile, DiskError, DiskOp, Durability, Event, FileId,
+    Buf, CompletionToken, ConnId, DeviceFile, DiskError, DiskOpKind, Durability, Event, FileId,
     IoSegment, OpenMode, Reactor, ReactorConfig,
 };
 
@@ -119,7 +119,10 @@ fn a_write_that_cannot_go_on_is_an_error() {
     for (res, want) in [
         (0, DiskError::Stuck { offset: 0, len: 8192, got: 0 }),
         (100, DiskError::Stuck { offset: 0, len: 8192, got: 100 }),
-        (-libc::EIO, DiskError::Os { op: DiskOp::Write, offset: 0, len: 8192, errno: Errno::EIO }),
+        (
+            -libc::EIO,
+            DiskError::Os { op: DiskOpKind::Write, offset: 0, len: 8192, errno: Errno::EIO },
+        ),
     ] {
         let mut reactor = reactor();
         let (_dir, file, _) = device(&mut reactor);
@@ -176,7 +179,7 @@ fn a_short_receive_is_continued_until_exact() {
     assert!(buf[..15].iter().chain(&buf[30..]).all(|&b| b == 0));
     assert!(buf[15..30].iter().all(|&b| b == 9));
     // The additional byte is still in the socket.
-    reactor.recv_some(conn, CompletionToken(2), buf, 0..100).unwrap();
+    reactor.recv_available_bytes(conn, CompletionToken(2), buf, 0..100).unwrap();
     assert!(matches!(next(&mut reactor), Event::Received { result: Ok(1), .. }));
 }
 
@@ -194,7 +197,7 @@ fn a_partial_send_is_continued_at_every_byte() {
             reactor.send(conn, CompletionToken(n as u64), segments).unwrap();
         }
         // Build the real entry, which sets the covered length, then complete it here.
-        reactor.flush_sends();
+        reactor.start_queued_sends();
         let key = *reactor.ops_to_submit.front().unwrap();
         let _ = reactor.build_sqe(key);
         forge(&mut reactor, if cut == 0 { -libc::EAGAIN } else { cut as i32 });

@@ -15,7 +15,7 @@ const IORING_REGISTER_RING_FDS: libc::c_uint = 20;
 
 /// Mirrors `struct io_uring_rsrc_update` of the kernel's ABI.
 #[repr(C)]
-struct RsrcUpdate {
+struct IoUringRsrcUpdate {
     offset: u32,
     resv: u32,
     data: u64,
@@ -26,7 +26,7 @@ struct RsrcUpdate {
 /// this thread.
 pub(crate) fn register_ring_fd(ring: BorrowedFd<'_>) -> Result<i32, Errno> {
     let fd = ring.as_raw_fd();
-    let mut update = RsrcUpdate { offset: u32::MAX, resv: 0, data: fd as u64 };
+    let mut update = IoUringRsrcUpdate { offset: u32::MAX, resv: 0, data: fd as u64 };
     // SAFETY: `update` is a live io_uring_rsrc_update for the duration of the call, and 1 is the
     // number of them; the kernel writes only its `offset`.
     let rc = unsafe {

@@ -48,8 +48,9 @@ fn a_connection_made_here_carries_bytes_both_ways() {
         // Sends and receives are refused before it is connected.
         let early = reactor.send(conn, CompletionToken(0), b"early".to_vec()).unwrap_err();
         assert_eq!(early.reason, OpRejectReason::NotConnected);
-        let early =
-            reactor.recv_some(conn, CompletionToken(0), Buf::unpooled(8), 0..8).unwrap_err();
+        let early = reactor
+            .recv_available_bytes(conn, CompletionToken(0), Buf::unpooled(8), 0..8)
+            .unwrap_err();
         assert_eq!(early.reason, OpRejectReason::NotConnected);
         connected(&mut reactor, conn);
         assert_eq!(reactor.peer_addr(conn), Some(addr));

@@ -234,7 +234,7 @@ fn a_device_file_is_locked_sized_and_zeroed() {
     let filler = file.zero_filler();
     filler.fill(0..5 << 20).unwrap();
     // If the file system reports it: the space that was reserved and never written.
-    assert_eq!(file.first_hole(4096), reserved.then_some(5 << 20));
+    assert_eq!(file.first_hole_offset(4096), reserved.then_some(5 << 20));
     assert!(
         file.alignment().memory_align_bytes <= 4096
             && file.alignment().offset_align_bytes.is_power_of_two()

@@ -70,7 +70,7 @@ fn an_idle_core_uses_no_cpu() {
     let (_conn, _client) = pair(&mut reactor);
     let (_listener, _) = reactor.listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let (conn, _client) = pair(&mut reactor);
-    reactor.recv_some(conn, CompletionToken(0), Buf::unpooled(4096), 0..4096).unwrap();
+    reactor.recv_available_bytes(conn, CompletionToken(0), Buf::unpooled(4096), 0..4096).unwrap();
     let cpu = || {
         let usage = getrusage(UsageWho::RUSAGE_THREAD).unwrap();
         let us =
@@ -365,7 +365,7 @@ fn a_configuration_that_cannot_work_is_refused_in_words() {
     assert!(refuse(ReactorConfig { submission_queue_entries: 1, ..small() }).contains("entries"));
     assert!(refuse(ReactorConfig { arena_bytes: 1 << 20, ..small() }).contains("too small"));
     assert!(
-        refuse(ReactorConfig { buffer_percent_by_pool: [90, 20, 20], ..small() })
+        refuse(ReactorConfig { percent_of_buffers_by_pool: [90, 20, 20], ..small() })
             .contains("percent")
     );
 }

@@ -20,7 +20,9 @@ fn header_stream_then_the_rest_of_a_payload_into_its_slot() {
     fill(&mut message, 5);
     let copy = message.clone();
     let writer = std::thread::spawn(move || client.write_all(&copy).map(|()| client));
-    reactor.recv_some(conn, CompletionToken(1), Buf::unpooled(16 << 10), 0..16 << 10).unwrap();
+    reactor
+        .recv_available_bytes(conn, CompletionToken(1), Buf::unpooled(16 << 10), 0..16 << 10)
+        .unwrap();
     let Event::Received { buf, result, .. } = next(&mut reactor) else { panic!() };
     let got = result.unwrap();
     assert!((1..=16 << 10).contains(&got));
@@ -136,8 +138,9 @@ fn the_end_of_the_stream_says_how_much_came() {
     let mut reactor = reactor();
     let (conn, mut client) = pair(&mut reactor);
     reactor.recv_exact(conn, CompletionToken(1), Buf::unpooled(4096), 0..1000).unwrap();
-    let second =
-        reactor.recv_some(conn, CompletionToken(2), Buf::unpooled(4096), 0..10).unwrap_err();
+    let second = reactor
+        .recv_available_bytes(conn, CompletionToken(2), Buf::unpooled(4096), 0..10)
+        .unwrap_err();
     assert_eq!(second.reason, OpRejectReason::RecvBusy);
     client.write_all(&[5; 300]).unwrap();
     client.shutdown(Shutdown::Write).unwrap();
@@ -304,7 +307,7 @@ fn close_with_operations_in_flight_frees_nothing_early() {
         reactor.close(conn);
         reactor.close(conn);
         assert!(
-            reactor.recv_some(conn, CompletionToken(0), Buf::unpooled(1), 0..1).is_err(),
+            reactor.recv_available_bytes(conn, CompletionToken(0), Buf::unpooled(1), 0..1).is_err(),
             "a closed connection refuses operations"
         );
         until(&mut reactor, |_, e| count(e, &mut owed_recv, &mut owed_sent));

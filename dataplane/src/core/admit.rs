@@ -15,7 +15,7 @@ use super::placement::{RequestRefusal, RequestRouting};
 use super::{Buffer, Core, PeerInfo};
 use ebb_dataplane_protocol::data::DataRequestContext;
 use ebb_dataplane_protocol::{
-    CHUNK_BYTES, FILE_BYTES_MAX, FileLayout, GrantMode, GrantVersion, Header, ReplyStatus,
+    AccessGrantMode, CHUNK_BYTES, FILE_BYTES_MAX, FileLayout, GrantVersion, Header, ReplyStatus,
 };
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use std::sync::Arc;
 /// - The client has a valid signed access grant.
 /// - The client knows the file's current layout: its backing S3 object and pending truncates.
 pub(crate) struct ValidatedClientRequest {
-    pub(crate) context: DataRequestContext,
+    pub(crate) request_context: DataRequestContext,
     pub(crate) routing: RequestRouting,
     pub(crate) file_layout: Arc<FileLayout>,
 }
@@ -62,7 +62,7 @@ impl<B: Buffer> Core<B> {
             pg_epoch: context.pg_epoch,
             map_version: context.cluster_map_version,
         };
-        let since = self.map_view.check_routing_and_lease(&routing, write, self.now_ms)?;
+        let since = self.map_view.check_routing_and_node_lease(&routing, write, self.now_ms)?;
         if self.recently_dropped_inodes.peek(&header.inode).is_some() {
             return Err(RequestRefusal::from_status(ReplyStatus::StaleLayout));
         }
@@ -92,7 +92,7 @@ impl<B: Buffer> Core<B> {
         } else if context.content_id != layout.content_id {
             return Err(RequestRefusal::from_status(ReplyStatus::StaleLayout));
         }
-        Ok(ValidatedClientRequest { context, routing, file_layout: layout })
+        Ok(ValidatedClientRequest { request_context: context, routing, file_layout: layout })
     }
 
     fn validate_write_grant(
@@ -113,7 +113,7 @@ impl<B: Buffer> Core<B> {
             self.stats.refused_grants += 1;
             return Err(RequestRefusal::from_status(ReplyStatus::StaleGeneration));
         }
-        if held.mode != GrantMode::Write
+        if held.mode != AccessGrantMode::Write
             || context.write_generation > held.write_generation
             || end > held.write_offset_limit
         {

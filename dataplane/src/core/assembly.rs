@@ -45,14 +45,14 @@ const READ_ATTEMPTS_MAX: u8 = 3;
 pub(crate) struct BlockRangeRequest {
     pub(crate) inode: InodeId,
     pub(crate) chunk: ChunkIndex,
-    pub(crate) blocks: Range<u32>,
+    pub(crate) blocks_in_chunk: Range<u32>,
     pub(crate) file_layout: Arc<FileLayout>,
     /// `None` reads the file's current data. A flush to S3 sets this to its write generation, the
     /// number that tags the writes belonging to that flush. The read then ignores all later writes.
-    pub(crate) sealed_generation: Option<Generation>,
+    pub(crate) as_of_sealed_generation: Option<Generation>,
     /// Whether to read the clean data that this core still keeps of a placement group that has
     /// migrated to other nodes.
-    pub(crate) is_for_migrated_pg: bool,
+    pub(crate) is_from_migrated_pg_cache: bool,
     pub(crate) buffer_purpose: BufferPurpose,
     /// Whether the caller reads sequentially. If so, a cache miss also starts read-ahead from S3.
     pub(crate) is_sequential: bool,
@@ -61,7 +61,7 @@ pub(crate) struct BlockRangeRequest {
 /// The task that gets the blocks of a range once all are read: a client's read, an upload, or
 /// another node's read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum BlockRangeConsumer {
+pub(crate) enum BlockRangeRequester {
     Read(u64),
     Upload(UploadId, usize),
     Peer(u64),
@@ -97,12 +97,12 @@ impl<B> BlockRangeData<B> {
 #[derive(Debug)]
 pub(crate) struct BlockRangeRead<B> {
     request: BlockRangeRequest,
-    result_consumer: BlockRangeConsumer,
+    requester: BlockRangeRequester,
     store_read_guard: Option<BlockReadGuard>,
     is_result_buf_allocated: bool,
     /// Whether fetched blocks were dropped because no result buffer was free when they arrived. The
     /// whole range must then be read again.
-    has_dropped_fetched_blocks: bool,
+    needs_restart_for_lack_of_buf: bool,
     /// The buffer for the result. `None` before it is allocated, and while the kernel reads into
     /// it.
     result_buf: Option<B>,
@@ -113,7 +113,7 @@ pub(crate) struct BlockRangeRead<B> {
     unread_segments: VecDeque<DeviceReadSegment>,
     /// Data to copy into the result buffer once the kernel has finished reading into that buffer:
     /// (source buffer, source range, offset in the result buffer).
-    deferred_result_buf_copies: Vec<(DeferredCopySource<B>, Range<usize>, usize)>,
+    pending_copies_to_result_buf: Vec<(PendingCopySourceBuf<B>, Range<usize>, usize)>,
     device_reads_in_flight: usize,
     scratch_buffer_count: usize,
     pending_cache_fill_count: usize,
@@ -121,44 +121,44 @@ pub(crate) struct BlockRangeRead<B> {
     failure: Option<RequestRefusal>,
     /// `Some` if a block did not match its checksum. The value says whether any such block was
     /// dirty.
-    is_bad_crc_block_dirty: Option<bool>,
+    crc_mismatch_is_in_dirty_data: Option<bool>,
     read_attempt_count: u8,
 }
 
 #[derive(Debug)]
-enum DeferredCopySource<B> {
+enum PendingCopySourceBuf<B> {
     Own(B),
     Shared(Arc<B>),
 }
 
 impl<B: Buffer> Core<B> {
     /// Starts reading a range of blocks from memory, the device or S3. The result goes to
-    /// `range_consumer`.
+    /// `requester`.
     pub(crate) fn start_block_range_read(
         &mut self,
         range_request: BlockRangeRequest,
-        range_consumer: BlockRangeConsumer,
+        requester: BlockRangeRequester,
     ) {
-        assert!(range_request.blocks.start < range_request.blocks.end);
-        let id = BlockRangeReadId(self.io.next_unique_id());
-        let blocks = range_request.blocks.len();
+        assert!(range_request.blocks_in_chunk.start < range_request.blocks_in_chunk.end);
+        let id = BlockRangeReadId(self.io.next_task_or_io_id());
+        let blocks = range_request.blocks_in_chunk.len();
         let assembly = BlockRangeRead {
             request: range_request,
-            result_consumer: range_consumer,
+            requester: requester,
             store_read_guard: None,
             is_result_buf_allocated: false,
-            has_dropped_fetched_blocks: false,
+            needs_restart_for_lack_of_buf: false,
             result_buf: None,
             dram_cache_blocks: Vec::new(),
             block_crcs: vec![zero_block_crc(); blocks],
             unread_segments: VecDeque::new(),
-            deferred_result_buf_copies: Vec::new(),
+            pending_copies_to_result_buf: Vec::new(),
             device_reads_in_flight: 0,
             scratch_buffer_count: 0,
             pending_cache_fill_count: 0,
             had_cache_miss: false,
             failure: None,
-            is_bad_crc_block_dirty: None,
+            crc_mismatch_is_in_dirty_data: None,
             read_attempt_count: 1,
         };
         self.block_range_reads.insert(id, assembly);
@@ -169,20 +169,20 @@ impl<B: Buffer> Core<B> {
 
     fn plan_block_range_read(&mut self, range_request: &BlockRangeRequest) -> Option<ReadPlan> {
         let base = to_backing_object_layout(&range_request.file_layout);
-        let blocks = range_request.blocks.clone();
-        if range_request.is_for_migrated_pg {
-            return self.store.plan_migrated_pg_read(
+        let blocks = range_request.blocks_in_chunk.clone();
+        if range_request.is_from_migrated_pg_cache {
+            return self.store.plan_read_for_new_primary(
                 range_request.inode,
                 range_request.chunk,
                 blocks,
                 base,
             );
         }
-        match range_request.sealed_generation {
+        match range_request.as_of_sealed_generation {
             None => {
                 Some(self.store.plan_read(range_request.inode, range_request.chunk, blocks, base))
             }
-            Some(g) => self.store.plan_read_of_sealed_generation(
+            Some(g) => self.store.plan_read_for_flush(
                 range_request.inode,
                 g,
                 range_request.chunk,
@@ -197,9 +197,9 @@ impl<B: Buffer> Core<B> {
     /// free; the caller must then try again later.
     pub(crate) fn try_dispatch_block_range_read(&mut self, id: BlockRangeReadId) -> bool {
         let Some(a) = self.block_range_reads.get(&id) else { return true };
-        let (range_request, range_consumer) = (a.request.clone(), a.result_consumer);
-        let current =
-            range_request.sealed_generation.is_none() && !range_request.is_for_migrated_pg;
+        let (range_request, requester) = (a.request.clone(), a.requester);
+        let current = range_request.as_of_sealed_generation.is_none()
+            && !range_request.is_from_migrated_pg_cache;
         if current && !self.is_layout_current(range_request.inode, &range_request.file_layout) {
             self.fail_block_range_read(id, RequestRefusal::from_status(ReplyStatus::StaleLayout));
             return true;
@@ -216,7 +216,7 @@ impl<B: Buffer> Core<B> {
             && range_request.buffer_purpose == BufferPurpose::Reply
             && self.try_read_from_dram_cache(id, &plan)
         {
-            if let Some(guard) = plan.block_reuse_guard {
+            if let Some(guard) = plan.block_read_guard {
                 self.store.release_read_guard(guard);
             }
             self.finish_block_range_read(id);
@@ -224,17 +224,17 @@ impl<B: Buffer> Core<B> {
         }
         let Some(a) = self.block_range_reads.get_mut(&id) else { return true };
         let is_cold = plan.segments.iter().all(|p| p.data_source == BlockDataSource::Miss);
-        let takes_later =
+        let defers_buf_alloc =
             is_cold && range_request.buffer_purpose == BufferPurpose::Reply && !a.had_cache_miss;
-        if !all_zero && !a.is_result_buf_allocated && !takes_later {
-            let Some(buf) = self
-                .buffers
-                .try_alloc(range_request.blocks.len() * BLOCK_SIZE, range_request.buffer_purpose)
-            else {
+        if !all_zero && !a.is_result_buf_allocated && !defers_buf_alloc {
+            let Some(buf) = self.buffers.try_alloc(
+                range_request.blocks_in_chunk.len() * BLOCK_SIZE,
+                range_request.buffer_purpose,
+            ) else {
                 // No buffer is free, so this read must wait. Release the guard that stops the store
                 // from reusing the device blocks in `plan`, because writes may need that space
                 // meanwhile. The next attempt makes a new plan.
-                if let Some(guard) = plan.block_reuse_guard {
+                if let Some(guard) = plan.block_read_guard {
                     self.store.release_read_guard(guard);
                 }
                 return false;
@@ -242,21 +242,23 @@ impl<B: Buffer> Core<B> {
             a.result_buf = Some(buf);
             a.is_result_buf_allocated = true;
         }
-        a.store_read_guard = plan.block_reuse_guard;
-        a.is_bad_crc_block_dirty = None;
+        a.store_read_guard = plan.block_read_guard;
+        a.crc_mismatch_is_in_dirty_data = None;
         let mut misses = Vec::new();
-        let mut at = range_request.blocks.start;
+        let mut at = range_request.blocks_in_chunk.start;
         for piece in plan.segments {
-            assert_eq!(piece.blocks.start, at, "the plan's pieces leave a gap");
-            at = piece.blocks.end;
-            let relative = piece.blocks.start - range_request.blocks.start;
+            assert_eq!(piece.blocks_in_chunk.start, at, "the plan's pieces leave a gap");
+            at = piece.blocks_in_chunk.end;
+            let relative = piece.blocks_in_chunk.start - range_request.blocks_in_chunk.start;
             match piece.data_source {
                 BlockDataSource::Zero => {
                     let bytes = relative as usize * BLOCK_SIZE;
                     if let Some(buf) = a.result_buf.as_mut() {
-                        buf.bytes_mut()[bytes..bytes + piece.blocks.len() * BLOCK_SIZE].fill(0);
+                        buf.bytes_mut()[bytes..bytes + piece.blocks_in_chunk.len() * BLOCK_SIZE]
+                            .fill(0);
                     }
-                    let crcs = &mut a.block_crcs[relative as usize..][..piece.blocks.len()];
+                    let crcs =
+                        &mut a.block_crcs[relative as usize..][..piece.blocks_in_chunk.len()];
                     crcs.fill(zero_block_crc());
                 }
                 BlockDataSource::Device {
@@ -265,10 +267,14 @@ impl<B: Buffer> Core<B> {
                     last_block_valid_bytes: tail_valid,
                     dirty,
                 } => {
-                    assert_eq!(block_crcs.len(), piece.blocks.len(), "not one checksum per block");
+                    assert_eq!(
+                        block_crcs.len(),
+                        piece.blocks_in_chunk.len(),
+                        "not one checksum per block"
+                    );
                     let piece = DeviceReadSegment {
                         device_offset,
-                        first_block_in_result: relative,
+                        first_block_index_in_result: relative,
                         block_crcs,
                         last_block_valid_bytes: tail_valid,
                         is_dirty: dirty,
@@ -290,19 +296,17 @@ impl<B: Buffer> Core<B> {
                 }
                 BlockDataSource::Miss => {
                     a.had_cache_miss = true;
-                    misses.push(piece.blocks);
+                    misses.push(piece.blocks_in_chunk);
                 }
             }
         }
-        assert_eq!(at, range_request.blocks.end, "the plan's pieces end too early");
+        assert_eq!(at, range_request.blocks_in_chunk.end, "the plan's pieces end too early");
         // Count one extra awaited fetch during the loop. Otherwise a fetch that completes at once
         // could finish the read before the remaining fetches are requested.
         a.pending_cache_fill_count += 1;
         for blocks in misses {
-            let to = CacheFillWaiter::Assembly(
-                id,
-                matches!(range_consumer, BlockRangeConsumer::Read(_)),
-            );
+            let to =
+                CacheFillWaiter::Assembly(id, matches!(requester, BlockRangeRequester::Read(_)));
             let seq = range_request.is_sequential;
             self.with_cache_filler(|filler| {
                 filler.request_missing_blocks(
@@ -345,7 +349,7 @@ impl<B: Buffer> Core<B> {
         };
         let mut to = 0;
         for piece in &plan.segments {
-            let blocks = piece.blocks.len();
+            let blocks = piece.blocks_in_chunk.len();
             match &piece.data_source {
                 BlockDataSource::Device { offset, crcs, .. } => {
                     for (n, crc) in crcs.iter().enumerate() {
@@ -372,7 +376,7 @@ impl<B: Buffer> Core<B> {
 
     /// Increments the number of cache fills (fetches of missing blocks) that must end before the
     /// block range read `id` can finish.
-    pub(crate) fn count_awaited_cache_fill(&mut self, id: BlockRangeReadId) {
+    pub(crate) fn increment_pending_cache_fills(&mut self, id: BlockRangeReadId) {
         if let Some(a) = self.block_range_reads.get_mut(&id) {
             a.pending_cache_fill_count += 1;
         }
@@ -390,24 +394,24 @@ impl<B: Buffer> Core<B> {
     ) {
         let Some(a) = self.block_range_reads.get_mut(&id) else { return };
         a.pending_cache_fill_count -= 1;
-        if !a.is_result_buf_allocated && !a.has_dropped_fetched_blocks {
+        if !a.is_result_buf_allocated && !a.needs_restart_for_lack_of_buf {
             a.result_buf = self
                 .buffers
-                .try_alloc(a.request.blocks.len() * BLOCK_SIZE, a.request.buffer_purpose);
-            (a.is_result_buf_allocated, a.has_dropped_fetched_blocks) =
+                .try_alloc(a.request.blocks_in_chunk.len() * BLOCK_SIZE, a.request.buffer_purpose);
+            (a.is_result_buf_allocated, a.needs_restart_for_lack_of_buf) =
                 (a.result_buf.is_some(), a.result_buf.is_none());
         }
-        if a.has_dropped_fetched_blocks {
+        if a.needs_restart_for_lack_of_buf {
             return self.advance_block_range_read(id);
         }
-        let at = (blocks.start - a.request.blocks.start) as usize;
+        let at = (blocks.start - a.request.blocks_in_chunk.start) as usize;
         a.block_crcs[at..at + blocks.len()].copy_from_slice(crcs);
         let source = from..from + blocks.len() * BLOCK_SIZE;
         match a.result_buf.as_mut() {
             Some(target) => target.bytes_mut()[at * BLOCK_SIZE..][..source.len()]
                 .copy_from_slice(&buf.bytes()[source]),
-            None => a.deferred_result_buf_copies.push((
-                DeferredCopySource::Shared(Arc::clone(buf)),
+            None => a.pending_copies_to_result_buf.push((
+                PendingCopySourceBuf::Shared(Arc::clone(buf)),
                 source,
                 at * BLOCK_SIZE,
             )),
@@ -415,7 +419,7 @@ impl<B: Buffer> Core<B> {
         self.advance_block_range_read(id);
     }
 
-    pub(crate) fn on_missing_blocks_fetch_failed(
+    pub(crate) fn on_awaited_cache_fill_failed(
         &mut self,
         id: BlockRangeReadId,
         refusal: RequestRefusal,
@@ -432,13 +436,13 @@ impl<B: Buffer> Core<B> {
     fn advance_block_range_read(&mut self, id: BlockRangeReadId) {
         let Some(a) = self.block_range_reads.get_mut(&id) else { return };
         if let Some(target) = a.result_buf.as_mut() {
-            for (source, range, to) in a.deferred_result_buf_copies.drain(..) {
+            for (source, range, to) in a.pending_copies_to_result_buf.drain(..) {
                 let bytes = match &source {
-                    DeferredCopySource::Own(b) => &b.bytes()[range],
-                    DeferredCopySource::Shared(b) => &b.bytes()[range],
+                    PendingCopySourceBuf::Own(b) => &b.bytes()[range],
+                    PendingCopySourceBuf::Shared(b) => &b.bytes()[range],
                 };
                 target.bytes_mut()[to..to + bytes.len()].copy_from_slice(bytes);
-                if matches!(source, DeferredCopySource::Own(_)) {
+                if matches!(source, PendingCopySourceBuf::Own(_)) {
                     a.scratch_buffer_count -= 1;
                 }
             }
@@ -484,7 +488,7 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    pub(crate) fn on_read_into_result_buf_done(
+    pub(crate) fn on_result_buf_read_done(
         &mut self,
         id: BlockRangeReadId,
         piece: DeviceReadSegment,
@@ -494,21 +498,21 @@ impl<B: Buffer> Core<B> {
         let Some(a) = self.block_range_reads.get_mut(&id) else { return };
         a.device_reads_in_flight -= 1;
         let range = piece.byte_range_in_result();
-        let crcs =
-            &mut a.block_crcs[piece.first_block_in_result as usize..][..piece.block_crcs.len()];
+        let crcs = &mut a.block_crcs[piece.first_block_index_in_result as usize..]
+            [..piece.block_crcs.len()];
         let bytes = &mut buf.bytes_mut()[range];
         let dram =
             (a.request.buffer_purpose == BufferPurpose::Reply).then_some(&mut self.dram_cache);
         if !ok || !verify_and_cache_read_blocks(&piece, bytes, crcs, dram, &mut *self.buffers) {
-            a.is_bad_crc_block_dirty =
-                Some(a.is_bad_crc_block_dirty.unwrap_or(false) | piece.is_dirty);
+            a.crc_mismatch_is_in_dirty_data =
+                Some(a.crc_mismatch_is_in_dirty_data.unwrap_or(false) | piece.is_dirty);
             self.stats.checksum_errors += 1;
         }
         a.result_buf = Some(buf);
         self.advance_block_range_read(id);
     }
 
-    pub(crate) fn on_read_into_scratch_buf_done(
+    pub(crate) fn on_scratch_buf_read_done(
         &mut self,
         id: BlockRangeReadId,
         piece: DeviceReadSegment,
@@ -518,19 +522,19 @@ impl<B: Buffer> Core<B> {
         let Some(a) = self.block_range_reads.get_mut(&id) else { return };
         a.device_reads_in_flight -= 1;
         let len = piece.size_bytes();
-        let crcs =
-            &mut a.block_crcs[piece.first_block_in_result as usize..][..piece.block_crcs.len()];
+        let crcs = &mut a.block_crcs[piece.first_block_index_in_result as usize..]
+            [..piece.block_crcs.len()];
         let bytes = &mut buf.bytes_mut()[..len];
         let dram =
             (a.request.buffer_purpose == BufferPurpose::Reply).then_some(&mut self.dram_cache);
         if !ok || !verify_and_cache_read_blocks(&piece, bytes, crcs, dram, &mut *self.buffers) {
-            a.is_bad_crc_block_dirty =
-                Some(a.is_bad_crc_block_dirty.unwrap_or(false) | piece.is_dirty);
+            a.crc_mismatch_is_in_dirty_data =
+                Some(a.crc_mismatch_is_in_dirty_data.unwrap_or(false) | piece.is_dirty);
             self.stats.checksum_errors += 1;
             a.scratch_buffer_count -= 1;
         } else {
-            a.deferred_result_buf_copies.push((
-                DeferredCopySource::Own(buf),
+            a.pending_copies_to_result_buf.push((
+                PendingCopySourceBuf::Own(buf),
                 0..len,
                 piece.byte_range_in_result().start,
             ));
@@ -540,16 +544,16 @@ impl<B: Buffer> Core<B> {
 
     fn finish_block_range_read(&mut self, id: BlockRangeReadId) {
         let Some(a) = self.block_range_reads.get_mut(&id) else { return };
-        debug_assert!(a.deferred_result_buf_copies.is_empty() && a.scratch_buffer_count == 0);
-        if std::mem::take(&mut a.has_dropped_fetched_blocks) && a.failure.is_none() {
+        debug_assert!(a.pending_copies_to_result_buf.is_empty() && a.scratch_buffer_count == 0);
+        if std::mem::take(&mut a.needs_restart_for_lack_of_buf) && a.failure.is_none() {
             return self.restart_block_range_read(id);
         }
         if a.failure.is_none()
-            && let Some(dirty) = a.is_bad_crc_block_dirty
+            && let Some(dirty) = a.crc_mismatch_is_in_dirty_data
         {
             a.read_attempt_count += 1;
             let (attempts, inode, chunk) = (a.read_attempt_count, a.request.inode, a.request.chunk);
-            let from_handover_cache = a.request.is_for_migrated_pg;
+            let from_migrated_pg_cache = a.request.is_from_migrated_pg_cache;
             // A checksum mismatch in the first attempt may be a transfer error, so make a second
             // attempt (`attempts` is the number of the next attempt). The store doesn't reuse
             // blocks while they are being read, so a second mismatch means that the data on the
@@ -557,7 +561,7 @@ impl<B: Buffer> Core<B> {
             if attempts == 2 {
                 return self.restart_block_range_read(id);
             }
-            if from_handover_cache {
+            if from_migrated_pg_cache {
                 self.store.drop_migrated_pg_chunk(inode, chunk);
             } else if !dirty && attempts <= READ_ATTEMPTS_MAX {
                 match self.store.evict_clean_data_of_inodes(&[inode]) {
@@ -592,12 +596,12 @@ impl<B: Buffer> Core<B> {
                 })
             }
         };
-        match a.result_consumer {
-            BlockRangeConsumer::Read(read) => self.reply_to_client_read(read, outcome),
-            BlockRangeConsumer::Upload(upload, part) => {
-                self.on_upload_segment_read(upload, part, outcome)
+        match a.requester {
+            BlockRangeRequester::Read(read) => self.reply_to_client_read(read, outcome),
+            BlockRangeRequester::Upload(upload, part) => {
+                self.on_upload_body_segment_read(upload, part, outcome)
             }
-            BlockRangeConsumer::Peer(id) => self.reply_to_peer_read(id, outcome),
+            BlockRangeRequester::Peer(id) => self.reply_to_peer_read(id, outcome),
         }
     }
 
@@ -623,9 +627,9 @@ impl<B: Buffer> Core<B> {
     /// The metadata leader requested that upload, and its own timeout is longer than the timeout
     /// for buffers.
     pub(crate) fn try_time_out_block_range_read(&mut self, id: BlockRangeReadId) -> bool {
-        match self.block_range_reads.get(&id).map(|a| a.result_consumer) {
-            Some(BlockRangeConsumer::Upload(..)) => false,
-            Some(BlockRangeConsumer::Read(_) | BlockRangeConsumer::Peer(_)) => {
+        match self.block_range_reads.get(&id).map(|a| a.requester) {
+            Some(BlockRangeRequester::Upload(..)) => false,
+            Some(BlockRangeRequester::Read(_) | BlockRangeRequester::Peer(_)) => {
                 self.fail_block_range_read(
                     id,
                     RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS),
@@ -676,7 +680,7 @@ fn verify_and_cache_read_blocks<B: Buffer>(
     if let Some(dram) = dram {
         let offsets = (piece.device_offset..).step_by(BLOCK_SIZE);
         for ((block, crc), offset) in bytes.chunks(BLOCK_SIZE).zip(&piece.block_crcs).zip(offsets) {
-            dram.record_device_read(offset, *crc, block, buffers);
+            dram.admit_block_on_repeated_read(offset, *crc, block, buffers);
         }
     }
     zero_past_eof_and_set_crcs(piece, bytes, crcs);

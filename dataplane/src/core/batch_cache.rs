@@ -18,7 +18,7 @@ const JOURNAL_BATCH_CACHE_BYTES_MAX: usize = 32 << 20;
 /// When the journal batches kept in memory reach this many bytes, the core starts moving the data
 /// of small writes from the journal to data blocks. After the move, these batches can be dropped
 /// from memory.
-const CACHED_BYTES_TO_START_RELOCATION: usize = JOURNAL_BATCH_CACHE_BYTES_MAX / 2;
+const DATA_RELOCATION_THRESHOLD_BYTES: usize = JOURNAL_BATCH_CACHE_BYTES_MAX / 2;
 
 /// Recently written journal batches, kept in memory and indexed by their device offset.
 #[derive(Debug, Default)]
@@ -60,7 +60,7 @@ impl JournalBatchCache {
     /// full, and no move is running.
     pub(crate) fn needs_journal_data_relocation(&self) -> bool {
         self.relocating_batches_by_offset.is_empty()
-            && self.cached_bytes >= CACHED_BYTES_TO_START_RELOCATION
+            && self.cached_bytes >= DATA_RELOCATION_THRESHOLD_BYTES
     }
 
     /// Records that file data starts moving from the journal to data blocks. The move covers all
@@ -131,7 +131,7 @@ mod tests {
             assert!(cache.cached_bytes <= JOURNAL_BATCH_CACHE_BYTES_MAX);
             assert_eq!(
                 cache.needs_journal_data_relocation(),
-                cache.cached_bytes >= CACHED_BYTES_TO_START_RELOCATION
+                cache.cached_bytes >= DATA_RELOCATION_THRESHOLD_BYTES
             );
         }
         assert!(cache.bytes_at(0, 4096).is_some() && cache.bytes_at(63 * size, 4096).is_none());

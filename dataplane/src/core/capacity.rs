@@ -7,12 +7,12 @@
 //!   refuse outdated writes (R96).
 
 use super::{Buffer, Core};
-use ebb_dataplane_protocol::control::JOB_WRITE_SPACE_PRESSURE_MAX;
+use ebb_dataplane_protocol::control::JOB_SPACE_PRESSURE_PERMILLE_MAX;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion};
 use ebb_store::StoreStats;
 
 /// Clean data is evicted in advance to keep 1/32 of the device's capacity free.
-const FREE_SPACE_TARGET_DIVISOR: u64 = 32;
+const CAPACITY_TO_FREE_TARGET_RATIO: u64 = 32;
 /// Upper limit, in bytes, of the space that the core keeps free by evicting clean data in advance.
 const FREE_SPACE_TARGET_BYTES_MAX: u64 = 256 << 20;
 /// The time between two checks of the free space, in ms.
@@ -25,15 +25,15 @@ impl<B: Buffer> Core<B> {
     /// Returns `false` for a short time after any write was refused for lack of space. Otherwise a
     /// fast writer of other files could keep the space above 90 % full, and starve the jobs.
     pub(crate) fn should_throttle_job_writes(&self) -> bool {
-        self.now_ms >= self.space_reclaim.max_space_pressure_until_ms
-            && self.store.unevictable_permille() > JOB_WRITE_SPACE_PRESSURE_MAX
+        self.now_ms >= self.space_reclaim.report_as_full_until_ms
+            && self.store.unevictable_permille() > JOB_SPACE_PRESSURE_PERMILLE_MAX
     }
 
     /// Returns how full of dirty data this core is, in thousandths, for
     /// `CoreStats::pressure_permille`. For a short time after a write was refused for lack of
     /// space, the result is always 1000.
     pub(crate) fn space_pressure_permille(&self, s: &StoreStats) -> u16 {
-        if self.now_ms < self.space_reclaim.max_space_pressure_until_ms {
+        if self.now_ms < self.space_reclaim.report_as_full_until_ms {
             1000
         } else {
             s.dirty_permille()
@@ -47,15 +47,15 @@ impl<B: Buffer> Core<B> {
     /// Each file that was written here keeps an index entry, even after its data is evicted. The
     /// entry only serves to refuse writes under outdated signed access grants. A reappointed
     /// primary refuses all earlier grants anyway, so the core can then remove these entries.
-    pub(crate) fn build_new_primary_terms_request(&self) -> Option<(CoreRef, MapVersion)> {
+    pub(crate) fn primary_term_renewal_request(&self) -> Option<(CoreRef, MapVersion)> {
         let settled = self
             .space_reclaim
-            .dataless_inode_cleanup_ticket
+            .last_inode_cleanup_ticket
             .is_none_or(|ticket| self.store.is_durable(ticket));
         let me = self
             .map_view
             .local_core()
-            .filter(|_| settled && self.store.has_too_many_dataless_inodes())?;
+            .filter(|_| settled && self.store.has_too_many_inodes_without_data())?;
         Some((me, self.map_view.map_version()))
     }
 
@@ -66,7 +66,7 @@ impl<B: Buffer> Core<B> {
     /// These entries only serve to refuse outdated signed access grants. Those grants date from
     /// `previous_map` or earlier. A primary refuses all grants from before its appointment anyway
     /// (R26), so removing the entries is safe.
-    pub(crate) fn forget_dataless_inodes(&mut self, previous_map: Option<&ClusterMap>) {
+    pub(crate) fn forget_inodes_without_data(&mut self, previous_map: Option<&ClusterMap>) {
         let Some(previous_map) =
             previous_map.filter(|map| map.version < self.map_view.map_version())
         else {
@@ -75,10 +75,10 @@ impl<B: Buffer> Core<B> {
         // The removal needs a journal record. If the journal is too busy to take that record,
         // nothing is removed. The core then asks the metadata leader once more to reappoint it as
         // primary, and retries with a later cluster map.
-        if self.map_view.are_all_primary_terms_newer_than(previous_map.version)
-            && let Ok(Some(ticket)) = self.store.forget_dataless_inodes()
+        if self.map_view.did_all_local_terms_begin_after(previous_map.version)
+            && let Ok(Some(ticket)) = self.store.forget_inodes_without_data()
         {
-            self.space_reclaim.dataless_inode_cleanup_ticket = Some(ticket);
+            self.space_reclaim.last_inode_cleanup_ticket = Some(ticket);
         }
     }
 
@@ -99,7 +99,7 @@ impl<B: Buffer> Core<B> {
         self.space_reclaim.next_free_space_check_at_ms = self.now_ms + SPACE_CHECK_INTERVAL_MS;
         let s = self.store.stats();
         let wanted =
-            (s.capacity_bytes / FREE_SPACE_TARGET_DIVISOR).min(FREE_SPACE_TARGET_BYTES_MAX);
+            (s.capacity_bytes / CAPACITY_TO_FREE_TARGET_RATIO).min(FREE_SPACE_TARGET_BYTES_MAX);
         // Count `deferred_free_bytes` as free. These blocks are already freed, and become reusable
         // once running reads have ended and the journal has recorded the change.
         if s.clean_bytes > 0 && s.free_bytes + s.deferred_free_bytes < wanted {

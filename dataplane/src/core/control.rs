@@ -11,27 +11,27 @@ use super::pending::{BLOCKED_REQUEST_TIMEOUT_MS, ControlRequestId, DurabilityWai
 use super::placement::RequestRefusal;
 use super::replica::lead::ReplicationBarrier;
 use super::upload::PutObjectsTask;
-use super::write::is_retried_after_journal_batch;
+use super::write::can_retry_after_journal_batch;
 use super::{BUSY_RETRY_AFTER_MS, Buffer, Core, IoCommand, PeerInfo};
 use ebb_dataplane_protocol::control::{
     ControlReply, ControlRequest, DedupEntry, FlushCommitNotification, INODES_PER_REQUEST_MAX,
-    InodeSealReply, InodeSealRequest,
+    WriteGenerationSealReply, WriteGenerationSealRequest,
 };
 use ebb_dataplane_protocol::replica::ReplicationOp;
 use ebb_dataplane_protocol::{
     FileAccessGrant, FileLayout, Generation, InodeId, MapVersion, PgEpoch, PgId, ReplyStatus,
     SignedGrant, codec,
 };
-use ebb_store::{ControlError, FileLayoutUpdate, FileScope, JournalTicket};
+use ebb_store::{ControlOperationError, FileLayoutUpdate, FileScopeInPg, JournalTicket};
 use std::sync::Arc;
 
 /// One step in carrying out a control request (a command of the metadata plane). Most steps append
 /// a record to the store's journal. `Install` and `Forget` only change this core's in-memory state.
 #[derive(Clone, Debug)]
 pub(crate) enum ControlRequestStep {
-    Seal(FileScope, Generation),
+    Seal(FileScopeInPg, Generation),
     FlushDone(PgId, FlushCommitNotification),
-    FlushAborted(FileScope, Generation),
+    FlushAborted(FileScopeInPg, Generation),
     Layout(FileLayoutUpdate),
     /// Starts serving the inode's reads and writes under a new file layout: its backing S3 object
     /// and pending truncates. This step waits until the journal records of all earlier steps are
@@ -40,7 +40,7 @@ pub(crate) enum ControlRequestStep {
     /// Forgets a deleted inode's cached access grants and S3 object details (its file layout), so
     /// that no further read or write of the inode is served.
     Forget(InodeId),
-    Drop(FileScope),
+    Drop(FileScopeInPg),
     EvictClean(Vec<InodeId>),
     TakeWindows(PgId, PgEpoch, Vec<DedupEntry>),
     Freeze(PgId, PgEpoch),
@@ -51,13 +51,13 @@ pub(crate) enum ControlRequestStep {
 impl ControlRequestStep {
     /// Returns the inode and placement group that this step of a control request changes. `None` if
     /// the step doesn't apply to one inode in one placement group.
-    fn file_scope(&self) -> Option<FileScope> {
+    fn file_scope(&self) -> Option<FileScopeInPg> {
         match self {
             ControlRequestStep::Seal(scope, _)
             | ControlRequestStep::FlushAborted(scope, _)
             | ControlRequestStep::Drop(scope) => Some(*scope),
             ControlRequestStep::FlushDone(pg, done) => {
-                Some(FileScope { inode: done.inode, pg: *pg })
+                Some(FileScopeInPg { inode: done.inode, pg: *pg })
             }
             ControlRequestStep::Layout(update) => Some(update.file_scope),
             _ => None,
@@ -66,7 +66,7 @@ impl ControlRequestStep {
 
     /// Returns the message that replicates this change to the backups, and the placement group that
     /// the change belongs to. `None` if the change is not replicated.
-    fn replication_message(&self) -> Option<(PgId, ReplicationOp)> {
+    fn replication_op(&self) -> Option<(PgId, ReplicationOp)> {
         Some(match self {
             ControlRequestStep::Seal(scope, g) => (scope.pg, ReplicationOp::Seal(scope.inode, *g)),
             ControlRequestStep::FlushDone(pg, done) => (*pg, ReplicationOp::FlushDone(*done)),
@@ -100,7 +100,7 @@ impl ControlRequestStep {
 #[derive(Debug)]
 pub(crate) enum ControlReplyKind {
     Done,
-    Sealed(Vec<InodeSealRequest>),
+    Sealed(Vec<WriteGenerationSealRequest>),
     Present(Box<FileAccessGrant>),
     Warm(Box<FileAccessGrant>, ebb_dataplane_protocol::ByteRange),
 }
@@ -110,9 +110,9 @@ pub(crate) struct PendingControlRequest {
     reply_to: ReplyTo,
     steps: Vec<ControlRequestStep>,
     next_step_index: usize,
-    /// The value of `Core::primary_term_count` when the request began. A different value later
+    /// The value of `Core::primary_terms_begun` when the request began. A different value later
     /// means that this core has since become primary of a placement group.
-    primary_term_count_at_start: u64,
+    primary_terms_begun_at_start: u64,
     /// The version of the cluster map that the metadata plane used to route the request to this
     /// core.
     routing_map_version: Option<MapVersion>,
@@ -125,13 +125,13 @@ pub(crate) struct PendingControlRequest {
     /// The replicated changes that the reply waits for, by placement group. The reply is sent only
     /// when each group's backups have these changes, so that a failover can't undo what was
     /// acknowledged (R42).
-    awaited_pg_mutations: Vec<AwaitedPgMutations>,
+    replication_waits: Vec<PgReplicationWait>,
 }
 
 /// Changes in one placement group that the backups must have before a control request is answered.
 /// Valid only while this core stays the group's primary; `primary_term` identifies that period.
 #[derive(Clone, Copy, Debug)]
-struct AwaitedPgMutations {
+struct PgReplicationWait {
     pg: PgId,
     primary_term: u64,
     replication_barrier: ReplicationBarrier,
@@ -139,7 +139,7 @@ struct AwaitedPgMutations {
 
 /// A request that waits for a newer cluster map.
 #[derive(Debug)]
-pub(crate) struct RequestAwaitingMap {
+pub(crate) struct ClusterMapWaiter {
     needed_map_version: MapVersion,
     reply_to: ReplyTo,
     /// `Some(client)` if the waiting request is from a client that presents its signed access
@@ -190,7 +190,7 @@ impl<B: Buffer> Core<B> {
             &control
         {
             let followed = self.map_view.local_backup_membership(*pg).map(|(known, ..)| known);
-            let known = followed.or_else(|| self.replication.primary_epoch(*pg));
+            let known = followed.or_else(|| self.replication.epoch_if_primary_with_backups(*pg));
             if self.map_view.map().is_none() {
                 return self.await_cluster_map(MapVersion(1), reply_to, None, body);
             }
@@ -220,8 +220,8 @@ impl<B: Buffer> Core<B> {
                 return self.send_control_reply(reply_to, &ControlReply::Refused(text));
             }
         }
-        if routing_version.is_some_and(|v| self.map_view.is_any_primary_term_newer_than(v)) {
-            return self.refuse_stale_map_request(reply_to);
+        if routing_version.is_some_and(|v| self.map_view.did_any_primary_term_begin_after(v)) {
+            return self.refuse_for_stale_cluster_map(reply_to);
         }
         match control {
             ControlRequest::Seal(_, items) => {
@@ -247,7 +247,7 @@ impl<B: Buffer> Core<B> {
             ControlRequest::UploadPart(part) => self.upload_part(reply_to, part),
             ControlRequest::FlushDone(_, items) => {
                 let steps = items.into_iter().flat_map(|done| {
-                    let scopes = self.file_scopes_where_primary(done.inode);
+                    let scopes = self.primary_file_scopes_of_inode(done.inode);
                     scopes.into_iter().map(move |s| ControlRequestStep::FlushDone(s.pg, done))
                 });
                 let steps = steps.collect();
@@ -260,7 +260,7 @@ impl<B: Buffer> Core<B> {
             }
             ControlRequest::FlushAborted(_, items) => {
                 let steps = items.into_iter().flat_map(|(inode, g)| {
-                    let scopes = self.file_scopes_where_primary(inode);
+                    let scopes = self.primary_file_scopes_of_inode(inode);
                     scopes.into_iter().map(move |s| ControlRequestStep::FlushAborted(s, g))
                 });
                 let steps = steps.collect();
@@ -299,9 +299,9 @@ impl<B: Buffer> Core<B> {
                 // It always waits for changes from earlier terms (earlier periods as primary). If
                 // the inode was dropped recently (`again`), it also waits for those of the current
                 // term.
-                self.await_backups_for_earlier_terms(id);
+                self.await_prior_terms_replication(id);
                 if again {
-                    self.await_backups_for_current_terms(id);
+                    self.await_current_term_replication(id);
                 }
                 self.run_control_request_steps(id);
             }
@@ -353,7 +353,7 @@ impl<B: Buffer> Core<B> {
             }
             ControlRequest::AwaitMap(_) => self.send_control_reply(reply_to, &ControlReply::Done),
             ControlRequest::PgStatus(pg) => {
-                let held = self.store.pg_status(pg);
+                let held = self.store.pg_dirty_state(pg);
                 self.send_control_reply(reply_to, &ControlReply::Pg(held));
             }
             ControlRequest::Warm(grant, range) => {
@@ -365,7 +365,7 @@ impl<B: Buffer> Core<B> {
                 if self.map_view.map_version() < grant.min_map_version {
                     return self.await_cluster_map(grant.min_map_version, reply_to, None, body);
                 }
-                match self.plan_file_layout_install(&grant) {
+                match self.steps_to_apply_file_layout(&grant) {
                     Err(refusal) => self.io.refuse(reply_to, refusal),
                     Ok(steps) => {
                         self.run_control_request(
@@ -377,7 +377,7 @@ impl<B: Buffer> Core<B> {
                 }
             }
             ControlRequest::UsageScan(at) => {
-                let page = self.store.usage_scan(at);
+                let page = self.store.scan_file_space_usage(at);
                 self.send_control_reply(reply_to, &ControlReply::UsageScan(page));
             }
             ControlRequest::FileUsage(inode, content, from) => {
@@ -410,9 +410,9 @@ impl<B: Buffer> Core<B> {
             // (S3 object and pending truncates) or a newer one, or if the inode is gone. But the
             // reply must still wait. A client may have just delivered the same layout, and the
             // resulting journal records may not be durable or replicated yet.
-            match self.plan_file_layout_install(&grant) {
+            match self.steps_to_apply_file_layout(&grant) {
                 Ok(more) if !more.is_empty() => steps.extend(more),
-                Ok(_) | Err(_) => steps.extend(self.plan_file_layout_durability_wait(&grant)),
+                Ok(_) | Err(_) => steps.extend(self.steps_to_await_durable_layout(&grant)),
             }
         }
         self.run_control_request(reply_to, steps, ControlReplyKind::Done);
@@ -425,7 +425,7 @@ impl<B: Buffer> Core<B> {
     /// Refuses a request that was routed by an old cluster map. Since that map, a placement group
     /// that the request concerns may have got another primary. The metadata plane then routes the
     /// request again, by a newer map.
-    fn refuse_stale_map_request(&mut self, reply_to: ReplyTo) {
+    fn refuse_for_stale_cluster_map(&mut self, reply_to: ReplyTo) {
         let text = "a group has changed its primary since that map".to_owned();
         self.send_control_reply(reply_to, &ControlReply::Refused(text));
     }
@@ -457,17 +457,17 @@ impl<B: Buffer> Core<B> {
         steps: Vec<ControlRequestStep>,
         finish: ControlReplyKind,
     ) -> ControlRequestId {
-        let id = ControlRequestId(self.io.next_unique_id());
+        let id = ControlRequestId(self.io.next_task_or_io_id());
         let task = PendingControlRequest {
             reply_to,
             steps,
             next_step_index: 0,
-            primary_term_count_at_start: self.primary_term_count,
+            primary_terms_begun_at_start: self.primary_terms_begun,
             routing_map_version: routing_version,
             last_journal_ticket: None,
             reply_kind: finish,
             are_journal_records_durable: true,
-            awaited_pg_mutations: Vec::new(),
+            replication_waits: Vec::new(),
         };
         self.pending_control_requests.insert(id, task);
         id
@@ -479,34 +479,34 @@ impl<B: Buffer> Core<B> {
     /// The request may be a retry of one that this core carried out earlier, for example before a
     /// restart. The retry then changes nothing here, but the backups may still lack the original
     /// change.
-    fn await_backups_for_earlier_terms(&mut self, id: ControlRequestId) {
+    fn await_prior_terms_replication(&mut self, id: ControlRequestId) {
         let all = self.replication.primary_pgs_with_backups().into_iter().filter_map(|pg| {
             let replication_barrier = ReplicationBarrier::All(0);
-            self.replication.find_unreplicated_sequence(pg, replication_barrier)?;
+            self.replication.last_mutation_blocking_barrier(pg, replication_barrier)?;
             let (primary_term, _) = self.replication.term_id_and_last_sequence(pg)?;
-            Some(AwaitedPgMutations { pg, primary_term, replication_barrier })
+            Some(PgReplicationWait { pg, primary_term, replication_barrier })
         });
-        let all: Vec<AwaitedPgMutations> = all.collect();
+        let all: Vec<PgReplicationWait> = all.collect();
         if let Some(task) = self.pending_control_requests.get_mut(&id) {
-            task.awaited_pg_mutations.extend(all);
+            task.replication_waits.extend(all);
         }
     }
 
     /// Delays the reply to control request `id` until the backups have every change that this core
     /// has made so far in its current term as primary. This applies to each placement group whose
     /// primary is this core.
-    fn await_backups_for_current_terms(&mut self, id: ControlRequestId) {
+    fn await_current_term_replication(&mut self, id: ControlRequestId) {
         let all = self.replication.primary_pgs_with_backups().into_iter().filter_map(|pg| {
             let (primary_term, newest) = self.replication.term_id_and_last_sequence(pg)?;
-            Some(AwaitedPgMutations {
+            Some(PgReplicationWait {
                 pg,
                 primary_term,
                 replication_barrier: ReplicationBarrier::Since(newest),
             })
         });
-        let all: Vec<AwaitedPgMutations> = all.collect();
+        let all: Vec<PgReplicationWait> = all.collect();
         if let Some(task) = self.pending_control_requests.get_mut(&id) {
-            task.awaited_pg_mutations.extend(all);
+            task.replication_waits.extend(all);
         }
     }
 
@@ -515,9 +515,9 @@ impl<B: Buffer> Core<B> {
         // changed while the request was waiting.
         let routing_version =
             self.pending_control_requests.get(&id).and_then(|task| task.routing_map_version);
-        if routing_version.is_some_and(|v| self.map_view.is_any_primary_term_newer_than(v)) {
+        if routing_version.is_some_and(|v| self.map_view.did_any_primary_term_begin_after(v)) {
             let Some(task) = self.pending_control_requests.remove(&id) else { return };
-            return self.refuse_stale_map_request(task.reply_to);
+            return self.refuse_for_stale_cluster_map(task.reply_to);
         }
         loop {
             let Some(task) = self.pending_control_requests.get(&id) else { return };
@@ -528,9 +528,9 @@ impl<B: Buffer> Core<B> {
                     // (its file layout) yet. This request's earlier journal records, such as those
                     // truncates, must be durable first. `on_control_request_durable` then resumes
                     // the request here.
-                    return self.wait_for_control_request_records(id);
+                    return self.await_control_request_durable(id);
                 }
-                if task.primary_term_count_at_start != self.primary_term_count {
+                if task.primary_terms_begun_at_start != self.primary_terms_begun {
                     // While this request was waiting, this core became the primary of one more
                     // placement group. The file's truncates were not journaled for that new group.
                     // Reply `Busy`, so that the caller retries.
@@ -554,25 +554,25 @@ impl<B: Buffer> Core<B> {
             if let ControlRequestStep::FlushDone(pg, done) = &step
                 && self
                     .replication
-                    .must_await_file_backfill(FileScope { inode: done.inode, pg: *pg })
+                    .must_await_file_backfill(FileScopeInPg { inode: done.inode, pg: *pg })
             {
                 self.blocked_control_requests.push_back(id);
                 return;
             }
             match self.execute_control_step(&step) {
                 Ok(ticket) => {
-                    self.replicate_control_request_step(id, &step, ticket);
+                    self.replicate_step_to_backups(id, &step, ticket);
                     self.mark_control_request_step_done(id, ticket);
                 }
-                Err(ControlError::Wait(wait)) => {
-                    debug_assert!(is_retried_after_journal_batch(wait));
+                Err(ControlOperationError::Wait(wait)) => {
+                    debug_assert!(can_retry_after_journal_batch(wait));
                     self.blocked_control_requests.push_back(id);
                     return;
                 }
                 Err(e) => {
                     let Some(task) = self.pending_control_requests.remove(&id) else { return };
                     return match e {
-                        ControlError::Failed => {
+                        ControlOperationError::Failed => {
                             self.io.refuse(
                                 task.reply_to,
                                 RequestRefusal::from_status(ReplyStatus::Io),
@@ -598,7 +598,7 @@ impl<B: Buffer> Core<B> {
                 }
             }
         }
-        self.wait_for_control_request_records(id);
+        self.await_control_request_durable(id);
     }
 
     fn mark_control_request_step_done(
@@ -616,7 +616,7 @@ impl<B: Buffer> Core<B> {
 
     /// Makes the control request `id` wait until its newest journal record is durable. If all of
     /// its records are known to be durable already, finishes the request.
-    fn wait_for_control_request_records(&mut self, id: ControlRequestId) {
+    fn await_control_request_durable(&mut self, id: ControlRequestId) {
         let Some(task) = self.pending_control_requests.get_mut(&id) else { return };
         match task.last_journal_ticket {
             // The last journal record that this request appended is durable already. That can
@@ -645,7 +645,7 @@ impl<B: Buffer> Core<B> {
     fn execute_control_step(
         &mut self,
         step: &ControlRequestStep,
-    ) -> Result<Option<JournalTicket>, ControlError> {
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
         match step {
             ControlRequestStep::Seal(scope, g) => self.store.seal_write_generation(*scope, *g),
             ControlRequestStep::FlushDone(pg, done) => self.store.record_flush_done(*pg, done),
@@ -667,7 +667,7 @@ impl<B: Buffer> Core<B> {
             // Check the epoch again: the cluster map may have changed while the request was
             // waiting.
             ControlRequestStep::Freeze(pg, epoch) if self.map_view.epoch(*pg) != Some(*epoch) => {
-                Err(ControlError::Malformed("the group is in another epoch"))
+                Err(ControlOperationError::Malformed("the group is in another epoch"))
             }
             ControlRequestStep::Freeze(pg, epoch) => self.store.freeze_pg_writes(*pg, *epoch),
             ControlRequestStep::ReleasePg(pg, epoch) => {
@@ -681,7 +681,7 @@ impl<B: Buffer> Core<B> {
             ControlRequestStep::DiscardPg(pg, epoch, _)
                 if self.map_view.is_local_core_member_since(*pg, *epoch) =>
             {
-                Err(ControlError::Malformed("the group came back"))
+                Err(ControlOperationError::Malformed("the group came back"))
             }
             ControlRequestStep::DiscardPg(pg, epoch, was_in_sync) => {
                 let ticket = self.store.discard_pg(*pg, *epoch, *was_in_sync)?;
@@ -694,13 +694,13 @@ impl<B: Buffer> Core<B> {
 
     /// Replicates a change that control request `id` has just journaled (`step`) to the placement
     /// group's backups. The request's reply then waits until the backups have the change.
-    fn replicate_control_request_step(
+    fn replicate_step_to_backups(
         &mut self,
         id: ControlRequestId,
         step: &ControlRequestStep,
         ticket: Option<JournalTicket>,
     ) {
-        let Some((pg, op)) = step.replication_message() else { return };
+        let Some((pg, op)) = step.replication_op() else { return };
         if let Some(ticket) = ticket.filter(|_| self.replication.is_primary_with_backups(pg)) {
             self.run_as_pg_primary(|primary| {
                 primary.replicate_mutation(pg, ticket, op, Vec::new())
@@ -726,10 +726,10 @@ impl<B: Buffer> Core<B> {
             _ => ReplicationBarrier::All(newest),
         };
         if let Some(task) = self.pending_control_requests.get_mut(&id) {
-            task.awaited_pg_mutations.retain(|b| {
+            task.replication_waits.retain(|b| {
                 b.pg != pg || !b.replication_barrier.is_implied_by(replication_barrier)
             });
-            task.awaited_pg_mutations.push(AwaitedPgMutations {
+            task.replication_waits.push(PgReplicationWait {
                 pg,
                 primary_term,
                 replication_barrier,
@@ -746,8 +746,8 @@ impl<B: Buffer> Core<B> {
 
     fn finish_control_request(&mut self, id: ControlRequestId) {
         if let Some(task) = self.pending_control_requests.get(&id) {
-            let mut barriers = task.awaited_pg_mutations.clone();
-            while let Some(AwaitedPgMutations { pg, primary_term, replication_barrier }) =
+            let mut barriers = task.replication_waits.clone();
+            while let Some(PgReplicationWait { pg, primary_term, replication_barrier }) =
                 barriers.last().copied()
             {
                 if self
@@ -765,10 +765,10 @@ impl<B: Buffer> Core<B> {
                     return self.refuse_control_request(id, stale);
                 }
                 if let Some(sequence) =
-                    self.replication.find_unreplicated_sequence(pg, replication_barrier)
+                    self.replication.last_mutation_blocking_barrier(pg, replication_barrier)
                 {
                     if let Some(task) = self.pending_control_requests.get_mut(&id) {
-                        task.awaited_pg_mutations = barriers;
+                        task.replication_waits = barriers;
                     }
                     return self.wait_for_replication(
                         pg,
@@ -786,8 +786,7 @@ impl<B: Buffer> Core<B> {
         match task.reply_kind {
             ControlReplyKind::Done => self.send_control_reply(task.reply_to, &ControlReply::Done),
             ControlReplyKind::Sealed(items) => {
-                let sealed =
-                    items.iter().map(|item| self.build_generation_seal_result(item)).collect();
+                let sealed = items.iter().map(|item| self.build_inode_seal_reply(item)).collect();
                 self.send_control_reply(task.reply_to, &ControlReply::Sealed(sealed));
             }
             ControlReplyKind::Present(grant) => {
@@ -807,7 +806,7 @@ impl<B: Buffer> Core<B> {
     ///   order (R41).
     /// - Groups that this core has left. The data still stored here may be outdated, so a finished
     ///   flush to S3 must not mark it as clean.
-    pub(crate) fn file_scopes_where_primary(&self, inode: InodeId) -> Vec<FileScope> {
+    pub(crate) fn primary_file_scopes_of_inode(&self, inode: InodeId) -> Vec<FileScopeInPg> {
         let mut scopes = self.store.file_scopes_of_inode(inode);
         scopes.retain(|s| self.map_view.epoch_if_primary(s.pg).is_some());
         scopes
@@ -818,10 +817,14 @@ impl<B: Buffer> Core<B> {
     ///
     /// Only groups whose primary is this core count. A group is included if it already has state of
     /// `inode`, or may get any of the file's bytes below `end_offset`.
-    pub(crate) fn file_scopes_to_fence(&self, inode: InodeId, end_offset: u64) -> Vec<FileScope> {
-        let mut scopes = self.file_scopes_where_primary(inode);
+    pub(crate) fn file_scopes_to_fence(
+        &self,
+        inode: InodeId,
+        end_offset: u64,
+    ) -> Vec<FileScopeInPg> {
+        let mut scopes = self.primary_file_scopes_of_inode(inode);
         let held = self.map_view.primary_pgs_of_file(inode, end_offset);
-        scopes.extend(held.into_iter().map(|pg| FileScope { inode, pg }));
+        scopes.extend(held.into_iter().map(|pg| FileScopeInPg { inode, pg }));
         scopes.sort_unstable();
         scopes.dedup();
         scopes
@@ -838,7 +841,7 @@ impl<B: Buffer> Core<B> {
     ) {
         self.io.queued_commands.push(IoCommand::RefreshMap);
         let (since_ms, body) = (self.now_ms, body.to_vec());
-        self.requests_awaiting_map.push_back(RequestAwaitingMap {
+        self.cluster_map_waiters.push_back(ClusterMapWaiter {
             needed_map_version: version,
             reply_to,
             peer,
@@ -848,10 +851,10 @@ impl<B: Buffer> Core<B> {
     }
 
     /// Resumes the parked requests whose required cluster map has now arrived.
-    pub(crate) fn resume_requests_awaiting_map(&mut self) {
-        for waiting in std::mem::take(&mut self.requests_awaiting_map) {
+    pub(crate) fn resume_cluster_map_waiters(&mut self) {
+        for waiting in std::mem::take(&mut self.cluster_map_waiters) {
             if self.map_view.map_version() < waiting.needed_map_version {
-                self.requests_awaiting_map.push_back(waiting);
+                self.cluster_map_waiters.push_back(waiting);
                 continue;
             }
             match waiting.peer {
@@ -861,12 +864,12 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    pub(crate) fn expire_requests_awaiting_map(&mut self) {
-        while let Some(first) = self.requests_awaiting_map.front()
+    pub(crate) fn expire_cluster_map_waiters(&mut self) {
+        while let Some(first) = self.cluster_map_waiters.front()
             && self.now_ms >= first.parked_at_ms.saturating_add(BLOCKED_REQUEST_TIMEOUT_MS)
         {
             let reply_to = first.reply_to;
-            self.requests_awaiting_map.pop_front();
+            self.cluster_map_waiters.pop_front();
             self.io.refuse(
                 reply_to,
                 RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS),
@@ -874,11 +877,14 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    fn build_generation_seal_result(&self, item: &InodeSealRequest) -> InodeSealReply {
+    fn build_inode_seal_reply(
+        &self,
+        item: &WriteGenerationSealRequest,
+    ) -> WriteGenerationSealReply {
         // A flush to S3 begins with a seal request, whose reply lists the dirty ranges to upload.
         // The metadata leader may repeat that request after the flush has finished. The store has
         // then forgotten the flush, and the reply lists no ranges.
-        let scopes = self.file_scopes_where_primary(item.inode).into_iter();
+        let scopes = self.primary_file_scopes_of_inode(item.inode).into_iter();
         let (mut dirty_ranges, mut written_end_offset) = (Vec::new(), 0);
         for sealed in scopes
             .filter_map(|scope| self.store.sealed_dirty_ranges(scope, item.generation_to_seal))
@@ -887,7 +893,7 @@ impl<B: Buffer> Core<B> {
             written_end_offset = written_end_offset.max(sealed.written_end_offset);
         }
         dirty_ranges.sort_unstable_by_key(|e| e.start);
-        InodeSealReply {
+        WriteGenerationSealReply {
             inode: item.inode,
             sealed_generation: item.generation_to_seal,
             dirty_ranges,

@@ -23,8 +23,8 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Number of entries in each bucket of `recent_reads_hash_table`, which remembers the recently read
-/// blocks. The table has about one bucket for each block that fits into the RAM cache.
+/// Number of entries in each bucket of `recently_read_block_numbers`, which remembers the recently
+/// read blocks. The table has about one bucket for each block that fits into the RAM cache.
 const RECENT_READS_PER_HASH_BUCKET: usize = 4;
 /// Maximum value of a cached block's use counter: the number of times that the block can escape
 /// eviction without a new use.
@@ -32,9 +32,9 @@ const CLOCK_REFERENCE_COUNT_MAX: u8 = 3;
 
 /// Hashes block numbers.
 #[derive(Default)]
-struct BlockHasher(u64);
+struct BlockNumberHasher(u64);
 
-impl Hasher for BlockHasher {
+impl Hasher for BlockNumberHasher {
     fn write(&mut self, bytes: &[u8]) {
         for b in bytes {
             self.write_u32(u32::from(*b));
@@ -62,14 +62,15 @@ struct CachedBlock<B> {
 pub(crate) struct DramBlockCache<B> {
     entries: Vec<CachedBlock<B>>,
     #[expect(clippy::disallowed_types, reason = "`BlockHasher` has no seed")]
-    entry_index_by_block: std::collections::HashMap<u32, u32, BuildHasherDefault<BlockHasher>>,
+    entry_index_by_block:
+        std::collections::HashMap<u32, u32, BuildHasherDefault<BlockNumberHasher>>,
     free_entry_indexes: Vec<u32>,
     clock_hand: usize,
     entries_max: usize,
     /// A hash table of the recently read blocks. The low bits of a block's number select the
     /// bucket. Within a bucket, the most recently added entry comes first. An entry is the block
     /// number + 1, or 0 if unused.
-    recent_reads_hash_table: Vec<[u32; RECENT_READS_PER_HASH_BUCKET]>,
+    recently_read_block_numbers: Vec<[u32; RECENT_READS_PER_HASH_BUCKET]>,
 }
 
 /// Returns the number of the block at a device offset.
@@ -88,7 +89,7 @@ impl<B: Buffer> DramBlockCache<B> {
             free_entry_indexes: Vec::new(),
             clock_hand: 0,
             entries_max: max,
-            recent_reads_hash_table: vec![[0; RECENT_READS_PER_HASH_BUCKET]; seen],
+            recently_read_block_numbers: vec![[0; RECENT_READS_PER_HASH_BUCKET]; seen],
         }
     }
 
@@ -125,7 +126,7 @@ impl<B: Buffer> DramBlockCache<B> {
 
     /// Records that a block was read from the device and verified. A first read only notes the
     /// block's number. A second read soon afterwards copies the block into the cache.
-    pub(crate) fn record_device_read(
+    pub(crate) fn admit_block_on_repeated_read(
         &mut self,
         offset: u64,
         crc: u32,
@@ -136,8 +137,8 @@ impl<B: Buffer> DramBlockCache<B> {
             return;
         }
         let block = block_number_at(offset);
-        let mask = self.recent_reads_hash_table.len() - 1;
-        let seen = &mut self.recent_reads_hash_table[block as usize & mask];
+        let mask = self.recently_read_block_numbers.len() - 1;
+        let seen = &mut self.recently_read_block_numbers[block as usize & mask];
         let name = block.wrapping_add(1);
         if !seen.contains(&name) {
             seen.rotate_right(1);
@@ -167,7 +168,7 @@ impl<B: Buffer> DramBlockCache<B> {
                 });
                 (self.entries.len() - 1) as u32
             }
-            None => self.evict_one_and_get_index(),
+            None => self.evict_one_entry(),
         };
         // The allocation can fail even right after an eviction: a reply that is still being sent
         // may hold a reference to the evicted block's buffer. In that case, don't cache the new
@@ -184,7 +185,7 @@ impl<B: Buffer> DramBlockCache<B> {
 
     /// Evicts one rarely used block by the clock algorithm, and returns the index of its entry.
     /// Call this only when no entry is free.
-    fn evict_one_and_get_index(&mut self) -> u32 {
+    fn evict_one_entry(&mut self) -> u32 {
         loop {
             let at = self.clock_hand;
             self.clock_hand = (self.clock_hand + 1) % self.entries.len();
@@ -242,7 +243,7 @@ mod tests {
             assert_eq!(copy.bytes()[..4], n.to_le_bytes());
             return true;
         }
-        dram.record_device_read(offset, n, &block_of(n), &mut Heap);
+        dram.admit_block_on_repeated_read(offset, n, &block_of(n), &mut Heap);
         false
     }
 

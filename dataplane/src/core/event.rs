@@ -5,7 +5,7 @@
 //! I/O, clock or randomness here or in the core.
 
 use super::call::{PeerRpcCall, PeerRpcResult};
-use ebb_dataplane_protocol::auth::{CallerRole, PeerHello};
+use ebb_dataplane_protocol::auth::{CallerRole, CoreToCoreHello};
 use ebb_dataplane_protocol::control::{PutPrecondition, S3UploadOutcome};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, Header, SessionId};
 use ebb_store::AlignedBuf;
@@ -30,7 +30,7 @@ pub struct PeerInfo {
     /// The peer's client session; 0 if the peer has none.
     pub session: SessionId,
     /// The identity of the calling core, if the peer's role is [`CallerRole::Node`].
-    pub node: Option<PeerHello>,
+    pub node_hello: Option<CoreToCoreHello>,
 }
 
 /// A request frame.

@@ -91,7 +91,7 @@ pub(crate) struct CacheFillTask<B> {
     bytes_to_fetch: u32,
     waiters_with_block_ranges: Vec<(CacheFillWaiter, Range<u32>)>,
     state: CacheFillState<B>,
-    store_fill_id: Option<CacheFillId>,
+    id_in_store: Option<CacheFillId>,
     device_writes_in_flight: usize,
     is_readahead: bool,
     /// Whether the blocks were already requested from the placement group's former primary, which
@@ -101,7 +101,7 @@ pub(crate) struct CacheFillTask<B> {
 
 /// A notification to a [`CacheFillWaiter`] about the missing blocks that it requested: a fetch is
 /// under way, the blocks have arrived, or the fetch has failed.
-pub(super) enum CacheFillUpdate<B> {
+pub(super) enum CacheFillWaiterUpdate<B> {
     /// A fetch of the missing blocks is under way. The task that requested the blocks must count
     /// this fetch as outstanding until `Served` or `Failed` follows.
     Waits,
@@ -122,11 +122,11 @@ impl<B> CacheFillTask<B> {
     /// - The data, if it is in memory.
     /// - `Busy` if the data is only on the device. The store's index doesn't list it yet, so the
     ///   task must retry.
-    fn result_for_blocks(&self, blocks: Range<u32>) -> Option<CacheFillUpdate<B>> {
+    fn result_for_blocks(&self, blocks: Range<u32>) -> Option<CacheFillWaiterUpdate<B>> {
         let (buf, crcs) = match &self.state {
             CacheFillState::Fetching => return None,
             CacheFillState::OnDeviceOnly => {
-                return Some(CacheFillUpdate::Failed(RequestRefusal::with_retry_after(
+                return Some(CacheFillWaiterUpdate::Failed(RequestRefusal::with_retry_after(
                     ReplyStatus::Busy,
                     super::BUSY_RETRY_AFTER_MS,
                 )));
@@ -135,7 +135,12 @@ impl<B> CacheFillTask<B> {
         };
         let at = (blocks.start - self.blocks_in_chunk.start) as usize;
         let crcs = crcs[at..at + blocks.len()].to_vec();
-        Some(CacheFillUpdate::Served { blocks, buf: Arc::clone(buf), at: at * BLOCK_SIZE, crcs })
+        Some(CacheFillWaiterUpdate::Served {
+            blocks,
+            buf: Arc::clone(buf),
+            at: at * BLOCK_SIZE,
+            crcs,
+        })
     }
 }
 
@@ -149,8 +154,8 @@ pub(super) struct CacheFillTable<B> {
 
 impl<B> CacheFillTable<B> {
     pub(super) fn new() -> Self {
-        let (tasks, granules, readahead) = Default::default();
-        Self { tasks, task_ids_by_s3_fetch_unit: granules, readahead }
+        let (tasks, task_ids_by_s3_fetch_unit, readahead) = Default::default();
+        Self { tasks, task_ids_by_s3_fetch_unit: task_ids_by_s3_fetch_unit, readahead }
     }
 }
 
@@ -158,7 +163,7 @@ impl<B> CacheFillTable<B> {
 #[derive(Default)]
 pub(crate) struct ReadaheadState {
     next_offset_by_reader: HashMap<(InodeId, SessionId), u64>,
-    fetches_without_waiter_count: usize,
+    unawaited_readahead_count: usize,
     /// The ids of the cache fills whose fetched blocks are on the device, but whose journal record
     /// is not durable yet. The oldest is first.
     cache_fills_awaiting_journal: VecDeque<CacheFillTaskId>,
@@ -284,7 +289,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
             * CHUNKS_PER_STRIPE;
         let mut at = from;
         while at < from + READAHEAD_BYTES
-            && self.cache_fills.readahead.fetches_without_waiter_count < READAHEADS_IN_FLIGHT_MAX
+            && self.cache_fills.readahead.unawaited_readahead_count < READAHEADS_IN_FLIGHT_MAX
         {
             let chunk = ChunkIndex::of_offset(at);
             let block = ((at - chunk.start_offset()) / BLOCK_SIZE as u64) as u32;
@@ -313,7 +318,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
             let plan = self.store.plan_read(inode, chunk, first..first + 1, base);
             let missing =
                 plan.segments.iter().any(|p| p.data_source == ebb_store::BlockDataSource::Miss);
-            if let Some(guard) = plan.block_reuse_guard {
+            if let Some(guard) = plan.block_read_guard {
                 self.store.release_read_guard(guard);
             }
             if !missing {
@@ -341,7 +346,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         }
         let valid = s3_object_bytes_in_chunk(layout, key.1);
         let first = fetch_unit * BLOCKS_PER_S3_FETCH_UNIT;
-        let fill_id = CacheFillTaskId(self.io.next_unique_id());
+        let fill_id = CacheFillTaskId(self.io.next_task_or_io_id());
         let table = self
             .cache_fills
             .task_ids_by_s3_fetch_unit
@@ -359,7 +364,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         if start_byte >= valid {
             // This is a bug: the store reported a miss past the end of the S3 object, where the
             // file can have only holes or dirty data.
-            self.release_s3_fetch_units(key, fill_id);
+            self.unregister_s3_fetch_units(key, fill_id);
             debug_assert!(false, "a miss past the valid bytes");
             return Err(RequestRefusal::from_status(ReplyStatus::Internal));
         }
@@ -370,17 +375,17 @@ impl<B: Buffer> CacheFiller<'_, B> {
             bytes_to_fetch: (end * BLOCK_SIZE as u32).min(valid) - start_byte,
             waiters_with_block_ranges: Vec::new(),
             state: CacheFillState::Fetching,
-            store_fill_id: None,
+            id_in_store: None,
             device_writes_in_flight: 0,
             is_readahead: ahead,
             has_tried_former_primary: false,
         };
         if ahead {
-            self.cache_fills.readahead.fetches_without_waiter_count += 1;
+            self.cache_fills.readahead.unawaited_readahead_count += 1;
         }
         self.cache_fills.tasks.insert(fill_id, fill);
         if !self.try_start_cache_fill(fill_id) {
-            self.buffer_wait_queue.push_back((BufferWaiter::Fill(fill_id), self.now_ms));
+            self.buffer_waiters_with_start_ms.push_back((BufferWaiter::Fill(fill_id), self.now_ms));
         }
         Ok(fill_id)
     }
@@ -425,8 +430,8 @@ impl<B: Buffer> CacheFiller<'_, B> {
             // so it fits into this one buffer.
             buf.bytes_mut()[..layout.inline_data.0.len()].copy_from_slice(&layout.inline_data.0);
             self.on_block_fetch_done(fill_id, buf, Ok(()));
-            self.fills_served_from_inline_data.push(fill_id);
-        } else if let Some(buf) = self.try_fetch_from_former_primary(fill_id, buf) {
+            self.finished_inline_data_fills.push(fill_id);
+        } else if let Some(buf) = self.try_fill_from_former_primary(fill_id, buf) {
             self.fetch_from_s3(fill_id, buf);
         }
         true
@@ -458,10 +463,10 @@ impl<B: Buffer> CacheFiller<'_, B> {
         waiter: CacheFillWaiter,
         blocks: Range<u32>,
     ) {
-        self.waiter_updates.push((waiter, CacheFillUpdate::Waits));
+        self.waiter_updates.push((waiter, CacheFillWaiterUpdate::Waits));
         let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) else { return };
         if std::mem::take(&mut fill.is_readahead) {
-            self.cache_fills.readahead.fetches_without_waiter_count -= 1;
+            self.cache_fills.readahead.unawaited_readahead_count -= 1;
         }
         match fill.result_for_blocks(blocks.clone()) {
             Some(served) => self.waiter_updates.push((waiter, served)),
@@ -470,8 +475,10 @@ impl<B: Buffer> CacheFiller<'_, B> {
     }
 
     fn fail_cache_fill_waiter(&mut self, waiter: CacheFillWaiter, refusal: RequestRefusal) {
-        self.waiter_updates
-            .extend([(waiter, CacheFillUpdate::Waits), (waiter, CacheFillUpdate::Failed(refusal))]);
+        self.waiter_updates.extend([
+            (waiter, CacheFillWaiterUpdate::Waits),
+            (waiter, CacheFillWaiterUpdate::Failed(refusal)),
+        ]);
     }
 
     pub(crate) fn on_block_fetch_done(
@@ -513,7 +520,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         // id) by now, or if the file was deleted. The waiting requests are still served.
         let current =
             self.grant_cache.file_layout(inode).is_none_or(|v| v.content_id == content_id)
-                && self.store.newest_content_id(inode) <= content_id;
+                && self.store.newest_content_id_of_inode(inode) <= content_id;
         if !current || self.recently_dropped_inodes.peek(&inode).is_some() {
             return self.end_cache_fill(fill_id);
         }
@@ -521,7 +528,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         let op = CacheFillOp {
             inode,
             chunk,
-            first_block: fill.blocks_in_chunk.start,
+            first_block_in_chunk: fill.blocks_in_chunk.start,
             block_count: fill.blocks_in_chunk.len() as u32,
             content_id,
             last_block_valid_bytes: fill.bytes_to_fetch
@@ -529,7 +536,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         };
         match self.store.begin_cache_fill(&op) {
             Ok(plan) => {
-                fill.store_fill_id = Some(plan.id);
+                fill.id_in_store = Some(plan.id);
                 fill.device_writes_in_flight = plan.device_writes.len();
                 for w in plan.device_writes {
                     let token = self.io.register_pending_io(PendingIo::FillData(fill_id));
@@ -573,12 +580,12 @@ impl<B: Buffer> CacheFiller<'_, B> {
 
     fn commit_cache_fill(&mut self, fill_id: CacheFillTaskId) {
         let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) else { return };
-        let (Some(plan), CacheFillState::InMemory { crcs, .. }) =
-            (fill.store_fill_id.take(), &fill.state)
+        let (Some(id_in_store), CacheFillState::InMemory { crcs, .. }) =
+            (fill.id_in_store.take(), &fill.state)
         else {
             return;
         };
-        match self.store.commit_cache_fill(plan, crcs) {
+        match self.store.commit_cache_fill(id_in_store, crcs) {
             Ok(ticket) => {
                 self.cache_fills.readahead.cache_fills_awaiting_journal.push_back(fill_id);
                 self.io.wait_until_durable(ticket, DurabilityWaiter::Fill(fill_id));
@@ -608,7 +615,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         // instead of joining this one.
         self.end_cache_fill(fill_id);
         for (to, _) in waiters.unwrap_or_default() {
-            self.waiter_updates.push((to, CacheFillUpdate::Failed(refusal)));
+            self.waiter_updates.push((to, CacheFillWaiterUpdate::Failed(refusal)));
         }
     }
 
@@ -616,15 +623,15 @@ impl<B: Buffer> CacheFiller<'_, B> {
         let Some(fill) = self.cache_fills.tasks.remove(&fill_id) else { return };
         debug_assert!(fill.waiters_with_block_ranges.is_empty());
         if fill.is_readahead {
-            self.cache_fills.readahead.fetches_without_waiter_count -= 1;
+            self.cache_fills.readahead.unawaited_readahead_count -= 1;
         }
-        if let Some(plan) = fill.store_fill_id {
-            self.store.abort_cache_fill(plan);
+        if let Some(id_in_store) = fill.id_in_store {
+            self.store.abort_cache_fill(id_in_store);
         }
-        self.release_s3_fetch_units(fill.key, fill_id);
+        self.unregister_s3_fetch_units(fill.key, fill_id);
     }
 
-    fn release_s3_fetch_units(&mut self, key: CacheFillKey, fill_id: CacheFillTaskId) {
+    fn unregister_s3_fetch_units(&mut self, key: CacheFillKey, fill_id: CacheFillTaskId) {
         let Some(table) = self.cache_fills.task_ids_by_s3_fetch_unit.get_mut(&key) else { return };
         for slot in table.iter_mut().filter(|slot| **slot == Some(fill_id)) {
             *slot = None;

@@ -71,9 +71,10 @@ struct CachedFileLayout {
 }
 
 pub(crate) struct GrantCache {
-    verified_grants: Lru<(InodeId, SessionId), GrantVersion>,
+    grant_versions_by_inode_session: Lru<(InodeId, SessionId), GrantVersion>,
     /// The (inode, session) keys of all cached access grants, in sorted order. This lets
-    /// `forget_inode` find an inode's entries in `verified_grants` without scanning that table.
+    /// `forget_inode` find an inode's entries in `grant_versions_by_inode_session` without scanning
+    /// that table.
     grant_keys_by_inode: BTreeSet<(InodeId, SessionId)>,
     file_layouts: Lru<InodeId, CachedFileLayout>,
     /// The inodes whose entry in `file_layouts` contains the file's whole content (inline data).
@@ -82,7 +83,7 @@ pub(crate) struct GrantCache {
     /// Cached file layouts (a file's S3 object and pending truncates) are valid only if they were
     /// cached under this cluster map version or a later one. An older entry of `file_layouts`
     /// counts as missing, so a client must send it again.
-    layouts_valid_from_map_version: MapVersion,
+    layout_map_version_min: MapVersion,
 }
 
 impl GrantCache {
@@ -90,23 +91,23 @@ impl GrantCache {
         let (held, file_layouts) = (Lru::new(grants_max), Lru::new(layouts_max));
         let with_inline_data = Lru::new(CACHED_INLINE_DATA_FILES_MAX);
         Self {
-            verified_grants: held,
+            grant_versions_by_inode_session: held,
             grant_keys_by_inode: BTreeSet::new(),
             file_layouts,
             inodes_with_inline_data: with_inline_data,
-            layouts_valid_from_map_version: MapVersion(0),
+            layout_map_version_min: MapVersion(0),
         }
     }
 
     pub(crate) fn file_layout(&mut self, inode: InodeId) -> Option<Arc<FileLayout>> {
-        let served_from = self.layouts_valid_from_map_version;
+        let map_version_min = self.layout_map_version_min;
         self.file_layouts
             .get(&inode)
-            .filter(|v| v.map_version_when_cached >= served_from)
+            .filter(|v| v.map_version_when_cached >= map_version_min)
             .map(|v| Arc::clone(&v.layout))
     }
 
-    pub(crate) fn compare_file_layout_version(
+    pub(crate) fn compare_with_cached_layout(
         &self,
         inode: InodeId,
         version: LayoutVersion,
@@ -115,7 +116,7 @@ impl GrantCache {
             Some(known) if known.layout.version > version => FileLayoutVersionComparison::Stale,
             Some(known)
                 if known.layout.version == version
-                    && known.map_version_when_cached >= self.layouts_valid_from_map_version =>
+                    && known.map_version_when_cached >= self.layout_map_version_min =>
             {
                 FileLayoutVersionComparison::Same
             }
@@ -152,13 +153,13 @@ impl GrantCache {
     pub(crate) fn insert_grant(&mut self, grant: &FileAccessGrant) {
         let new = grant.version();
         let key = (grant.inode, grant.session);
-        if let Some(old) = self.verified_grants.peek(&key)
+        if let Some(old) = self.grant_versions_by_inode_session.peek(&key)
             && *old > new
         {
             return;
         }
         self.grant_keys_by_inode.insert(key);
-        if let Some(gone) = self.verified_grants.insert(key, new) {
+        if let Some(gone) = self.grant_versions_by_inode_session.insert(key, new) {
             self.grant_keys_by_inode.remove(&gone);
         }
     }
@@ -168,7 +169,7 @@ impl GrantCache {
         inode: InodeId,
         session: SessionId,
     ) -> Option<GrantVersion> {
-        self.verified_grants.get(&(inode, session)).copied()
+        self.grant_versions_by_inode_session.get(&(inode, session)).copied()
     }
 
     /// Removes all that is cached for a deleted inode: each session's access grant, and the file
@@ -179,7 +180,7 @@ impl GrantCache {
         let keys: Vec<_> = self.grant_keys_by_inode.range(all).copied().collect();
         for key in keys {
             self.grant_keys_by_inode.remove(&key);
-            self.verified_grants.remove(&key);
+            self.grant_versions_by_inode_session.remove(&key);
         }
         self.file_layouts.remove(&inode);
     }
@@ -192,20 +193,20 @@ impl GrantCache {
     /// The invalid layouts stay in `file_layouts`. Comparing an old layout with its successor shows
     /// whether another writer has replaced the S3 object.
     pub(crate) fn invalidate_layouts_before(&mut self, at: MapVersion) {
-        self.layouts_valid_from_map_version = at;
+        self.layout_map_version_min = at;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ebb_dataplane_protocol::{ClusterId, ContentId, Generation, GrantMode};
+    use ebb_dataplane_protocol::{AccessGrantMode, ClusterId, ContentId, Generation};
 
     fn grant(inode: u64, session: u64, layout: u64, generation: u64) -> FileAccessGrant {
         FileAccessGrant {
             cluster: ClusterId(1),
             inode: InodeId(inode),
-            mode: GrantMode::Write,
+            mode: AccessGrantMode::Write,
             write_generation: Generation(generation),
             session: SessionId(session),
             layout: FileLayout { version: LayoutVersion(layout), ..FileLayout::default() },
@@ -230,7 +231,7 @@ mod tests {
     #[test]
     fn of_two_grants_the_later_one_stays_and_then_the_one_for_writing() {
         let write = grant(1, 1, 5, 7);
-        let read = FileAccessGrant { mode: GrantMode::Read, ..write.clone() };
+        let read = FileAccessGrant { mode: AccessGrantMode::Read, ..write.clone() };
         let moved = FileAccessGrant { min_map_version: MapVersion(2), ..read.clone() };
         for (first, second, stays) in
             [(&write, &read, &write), (&read, &write, &write), (&write, &moved, &moved)]
@@ -247,14 +248,22 @@ mod tests {
         let mut g = GrantCache::new(16, 8);
         for step in 0..500u64 {
             g.insert_grant(&grant(step * 7 % 11, step * 5 % 3, 1, 1));
-            assert!(g.grant_keys_by_inode.iter().all(|key| g.verified_grants.peek(key).is_some()));
-            assert_eq!(g.grant_keys_by_inode.len(), g.verified_grants.len(), "step {step}");
+            assert!(
+                g.grant_keys_by_inode
+                    .iter()
+                    .all(|key| g.grant_versions_by_inode_session.peek(key).is_some())
+            );
+            assert_eq!(
+                g.grant_keys_by_inode.len(),
+                g.grant_versions_by_inode_session.len(),
+                "step {step}"
+            );
             if step % 13 == 0 {
                 let (before, gone) = (g.grant_keys_by_inode.clone(), InodeId(step % 11));
                 g.forget_inode(gone);
                 assert!(g.grant_keys_by_inode.iter().all(|(inode, _)| *inode != gone));
                 assert_eq!(
-                    g.verified_grants.len(),
+                    g.grant_versions_by_inode_session.len(),
                     before.iter().filter(|(i, _)| *i != gone).count()
                 );
             }
@@ -290,22 +299,22 @@ mod tests {
             })
         };
         assert_eq!(
-            g.compare_file_layout_version(InodeId(1), LayoutVersion(3)),
+            g.compare_with_cached_layout(InodeId(1), LayoutVersion(3)),
             FileLayoutVersionComparison::Newer { lineage: None }
         );
         g.insert_file_layout(InodeId(1), layout(3, 30), MapVersion(1));
         g.insert_file_layout(InodeId(1), layout(2, 20), MapVersion(1));
         assert_eq!(g.file_layout(InodeId(1)).map(|v| v.content_id), Some(ContentId(30)));
         assert_eq!(
-            g.compare_file_layout_version(InodeId(1), LayoutVersion(2)),
+            g.compare_with_cached_layout(InodeId(1), LayoutVersion(2)),
             FileLayoutVersionComparison::Stale
         );
         assert_eq!(
-            g.compare_file_layout_version(InodeId(1), LayoutVersion(3)),
+            g.compare_with_cached_layout(InodeId(1), LayoutVersion(3)),
             FileLayoutVersionComparison::Same
         );
         assert!(matches!(
-            g.compare_file_layout_version(InodeId(1), LayoutVersion(4)),
+            g.compare_with_cached_layout(InodeId(1), LayoutVersion(4)),
             FileLayoutVersionComparison::Newer { .. }
         ));
     }
@@ -326,19 +335,19 @@ mod tests {
         let newer =
             FileLayoutVersionComparison::Newer { lineage: Some((Lineage(9), MapVersion(4))) };
         assert_eq!(
-            g.compare_file_layout_version(InodeId(1), LayoutVersion(3)),
+            g.compare_with_cached_layout(InodeId(1), LayoutVersion(3)),
             newer,
             "also the same version"
         );
-        assert_eq!(g.compare_file_layout_version(InodeId(1), LayoutVersion(4)), newer);
+        assert_eq!(g.compare_with_cached_layout(InodeId(1), LayoutVersion(4)), newer);
         assert_eq!(
-            g.compare_file_layout_version(InodeId(1), LayoutVersion(2)),
+            g.compare_with_cached_layout(InodeId(1), LayoutVersion(2)),
             FileLayoutVersionComparison::Stale
         );
         g.insert_file_layout(InodeId(1), layout(3, 9), MapVersion(5));
         assert!(g.file_layout(InodeId(1)).is_some());
         assert_eq!(
-            g.compare_file_layout_version(InodeId(1), LayoutVersion(3)),
+            g.compare_with_cached_layout(InodeId(1), LayoutVersion(3)),
             FileLayoutVersionComparison::Same
         );
     }

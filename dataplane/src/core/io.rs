@@ -19,7 +19,7 @@ pub(crate) struct IoTracker<B> {
     pub(super) unanswered_request_count: usize,
     /// Number of requests that were refused as malformed.
     pub(super) malformed_request_count: u64,
-    last_unique_id: u64,
+    last_task_or_io_id: u64,
 }
 
 impl<B: Buffer> IoTracker<B> {
@@ -31,17 +31,17 @@ impl<B: Buffer> IoTracker<B> {
             waiters_by_journal_ticket: tickets,
             unanswered_request_count: 0,
             malformed_request_count: 0,
-            last_unique_id: 0,
+            last_task_or_io_id: 0,
         }
     }
 
-    pub(super) fn next_unique_id(&mut self) -> u64 {
-        self.last_unique_id += 1;
-        self.last_unique_id
+    pub(super) fn next_task_or_io_id(&mut self) -> u64 {
+        self.last_task_or_io_id += 1;
+        self.last_task_or_io_id
     }
 
     pub(super) fn register_pending_io(&mut self, what: PendingIo) -> IoCommandToken {
-        let token = IoCommandToken(self.next_unique_id());
+        let token = IoCommandToken(self.next_task_or_io_id());
         let before = self.pending_io_by_token.insert(token, what);
         assert!(before.is_none(), "a token was used twice");
         token

@@ -11,7 +11,7 @@
 
 use super::batch_cache::JournalBatchCache;
 use super::io::IoTracker;
-use super::pending::{JournalIoKind, JournalRelocationRead, PendingIo};
+use super::pending::{DataRelocationRead, JournalIoKind, PendingIo};
 use super::{Buffer, BufferAllocator, BufferPurpose, IoCommand, IoCommandToken};
 use ebb_store::{
     AlignedBuf, CheckpointIoId, CheckpointStep, JournalBatch, JournalBatchId, JournalTicket,
@@ -22,17 +22,17 @@ use std::sync::Arc;
 /// Maximum number of device reads in flight for moving file data from the journal to data blocks.
 /// Starting all reads at once would occupy the device for milliseconds, and delay the next journal
 /// batch, for which writers wait.
-const JOURNAL_RELOCATION_READS_MAX: usize = 16;
+const RELOCATION_READS_IN_FLIGHT_MAX: usize = 16;
 
 /// One device write that copies file data from the journal to adjacent data blocks. The data is
 /// read from the journal range by range, collected in `bytes`, and then written at once.
 #[derive(Debug)]
-struct JournalRelocationWrite {
+struct DataRelocationWrite {
     device_offset: u64,
     bytes: AlignedBuf,
     /// Number of reads from the journal that must still complete before this write has all its
     /// data. At 0, the write to the data blocks starts.
-    unread_journal_range_count: usize,
+    pending_journal_read_count: usize,
 }
 
 #[derive(Debug, Default)]
@@ -46,26 +46,26 @@ pub(crate) struct JournalIoState {
     /// contains file data. Once the batch is durable, it is kept in `batch_cache`, so that its file
     /// data needn't be read back from the device.
     in_flight_batch_offset_and_bytes: Option<(u64, Arc<AlignedBuf>)>,
-    batch_cache: JournalBatchCache,
+    journal_batch_cache: JournalBatchCache,
     /// Whether file data is being moved from the journal to data blocks.
     is_relocating_journal_data: bool,
-    checkpoint_step_token: Option<CheckpointIoId>,
+    checkpoint_io_in_flight: Option<CheckpointIoId>,
     /// The device writes with which the current checkpoint step copies file data from the journal
     /// to data blocks. An element is replaced by `None` when its write starts.
-    relocation_writes: Vec<Option<JournalRelocationWrite>>,
-    pending_relocation_write_count: usize,
+    data_relocation_writes: Vec<Option<DataRelocationWrite>>,
+    data_relocation_writes_left: usize,
     /// The ranges of file data that must still be read from the journal, in order to be copied to
     /// data blocks. Reads that are in flight are not in this list.
-    queued_relocation_reads: Vec<JournalRelocationRead>,
-    relocation_reads_in_flight: usize,
+    queued_data_relocation_reads: Vec<DataRelocationRead>,
+    data_relocation_reads_in_flight: usize,
 }
 
 /// Plans the device I/O that copies file data from the journal to data blocks. Copies in `moves`
 /// whose target blocks are adjacent share one write. Returns these writes, and one journal read for
 /// each copy.
-fn plan_journal_relocation_io(
+fn plan_journal_data_relocation_io(
     mut moves: Vec<JournalToDataAreaCopy>,
-) -> (Vec<Option<JournalRelocationWrite>>, Vec<JournalRelocationRead>) {
+) -> (Vec<Option<DataRelocationWrite>>, Vec<DataRelocationRead>) {
     moves.sort_unstable_by_key(|m| m.target_byte_offset);
     let mut lengths: Vec<(u64, usize, usize)> = Vec::new();
     let mut parts = Vec::with_capacity(moves.len());
@@ -77,20 +77,20 @@ fn plan_journal_relocation_io(
         }
         let merged = lengths.len() - 1;
         let (_, len, count) = &mut lengths[merged];
-        parts.push(JournalRelocationRead {
+        parts.push(DataRelocationRead {
             source_device_offset: m.source_byte_offset,
             size_bytes: m.bytes,
-            relocation_write_index: merged,
+            target_write_index: merged,
             offset_in_write_buffer: *len,
         });
         *len += m.bytes as usize;
         *count += 1;
     }
     let merged = |(to, len, unread)| {
-        Some(JournalRelocationWrite {
+        Some(DataRelocationWrite {
             device_offset: to,
             bytes: AlignedBuf::zeroed(len),
-            unread_journal_range_count: unread,
+            pending_journal_read_count: unread,
         })
     };
     (lengths.into_iter().map(merged).collect(), parts)
@@ -98,17 +98,17 @@ fn plan_journal_relocation_io(
 
 /// Copies file data that was read from the journal into the buffer of the device write that moves
 /// it to data blocks. Returns that write once its buffer is complete.
-fn copy_into_relocation_write(
-    merged_writes: &mut [Option<JournalRelocationWrite>],
-    m: JournalRelocationRead,
+fn add_data_to_relocation_write(
+    merged_writes: &mut [Option<DataRelocationWrite>],
+    m: DataRelocationRead,
     bytes: &[u8],
-) -> Option<JournalRelocationWrite> {
-    let slot = merged_writes.get_mut(m.relocation_write_index)?;
+) -> Option<DataRelocationWrite> {
+    let slot = merged_writes.get_mut(m.target_write_index)?;
     let merged = slot.as_mut()?;
     merged.bytes[m.offset_in_write_buffer..m.offset_in_write_buffer + bytes.len()]
         .copy_from_slice(bytes);
-    merged.unread_journal_range_count -= 1;
-    if merged.unread_journal_range_count == 0 { slot.take() } else { None }
+    merged.pending_journal_read_count -= 1;
+    if merged.pending_journal_read_count == 0 { slot.take() } else { None }
 }
 
 /// The result of a journal operation. An error is fatal for the store, and gives the reason.
@@ -141,7 +141,10 @@ impl<B: Buffer> JournalWriter<'_, B> {
 
     /// If the completed write was a journal batch, starts the next batch. Returns whether a batch
     /// was started.
-    pub(super) fn try_start_next_batch_early(&mut self, token: IoCommandToken) -> Result<bool> {
+    pub(super) fn try_start_next_batch_after_write(
+        &mut self,
+        token: IoCommandToken,
+    ) -> Result<bool> {
         match self.io.pending_io_by_token.get(&token) {
             Some(&PendingIo::Journal(JournalIoKind::Batch(id)))
                 if !self.store.has_device_failed() =>
@@ -158,7 +161,7 @@ impl<B: Buffer> JournalWriter<'_, B> {
         self.state.has_batch_in_flight = false;
         self.state.durable_batch_awaiting_apply = Some(id);
         if let Some((offset, bytes)) = self.state.in_flight_batch_offset_and_bytes.take() {
-            self.state.batch_cache.insert_batch(offset, bytes);
+            self.state.journal_batch_cache.insert_batch(offset, bytes);
         }
         self.begin_batch();
         Ok(())
@@ -174,11 +177,11 @@ impl<B: Buffer> JournalWriter<'_, B> {
 
     fn begin_batch(&mut self) {
         if !self.state.has_batch_in_flight
-            && let Some(batch) = self.store.take_batch()
+            && let Some(batch) = self.store.take_journal_batch()
         {
             self.state.has_batch_in_flight = true;
-            // `take_batch` has moved records out of the store's bounded queue of unwritten journal
-            // records. Writes that were waiting for room in that queue may now continue.
+            // `take_journal_batch` has moved records out of the store's bounded queue of unwritten
+            // journal records. Writes that were waiting for room in that queue may now continue.
             *self.should_retry_waiting_writes = true;
             if batch.needs_data_sync_first {
                 self.state.batch_awaiting_sync = Some(batch);
@@ -207,37 +210,37 @@ impl<B: Buffer> JournalWriter<'_, B> {
     fn advance_checkpoint(&mut self) -> Result<()> {
         if self.store.is_checkpoint_due() {
             self.store.begin_checkpoint();
-        } else if self.state.batch_cache.needs_journal_data_relocation() {
+        } else if self.state.journal_batch_cache.needs_journal_data_relocation() {
             self.store.begin_journal_data_relocation();
         }
         if self.store.is_relocating_journal_data() && !self.state.is_relocating_journal_data {
             self.state.is_relocating_journal_data = true;
-            self.state.batch_cache.begin_journal_data_relocation();
+            self.state.journal_batch_cache.begin_journal_data_relocation();
         }
-        self.start_journal_relocation_reads();
-        if self.state.checkpoint_step_token.is_some() {
+        self.start_data_relocation_reads();
+        if self.state.checkpoint_io_in_flight.is_some() {
             return Ok(());
         }
-        let step = self.store.checkpoint_step();
+        let step = self.store.next_checkpoint_step();
         if self.state.is_relocating_journal_data && !self.store.is_relocating_journal_data() {
             self.state.is_relocating_journal_data = false;
-            self.state.batch_cache.end_journal_data_relocation();
+            self.state.journal_batch_cache.end_journal_data_relocation();
         }
         match step {
             CheckpointStep::Idle | CheckpointStep::Wait => {}
             CheckpointStep::Relocate { token, moves } => {
-                self.state.checkpoint_step_token = Some(token);
-                (self.state.relocation_writes, self.state.queued_relocation_reads) =
-                    plan_journal_relocation_io(moves);
-                self.state.pending_relocation_write_count = self.state.relocation_writes.len();
-                if self.state.pending_relocation_write_count == 0 {
+                self.state.checkpoint_io_in_flight = Some(token);
+                (self.state.data_relocation_writes, self.state.queued_data_relocation_reads) =
+                    plan_journal_data_relocation_io(moves);
+                self.state.data_relocation_writes_left = self.state.data_relocation_writes.len();
+                if self.state.data_relocation_writes_left == 0 {
                     self.on_checkpoint_step_done(token)?;
                 } else {
-                    self.start_journal_relocation_reads();
+                    self.start_data_relocation_reads();
                 }
             }
             CheckpointStep::Write { token, offset, bytes } => {
-                self.state.checkpoint_step_token = Some(token);
+                self.state.checkpoint_io_in_flight = Some(token);
                 let token = self.register_journal_io(JournalIoKind::Checkpoint(token));
                 let bytes = Arc::new(bytes);
                 self.io.queued_commands.push(IoCommand::WriteMeta {
@@ -248,12 +251,12 @@ impl<B: Buffer> JournalWriter<'_, B> {
                 });
             }
             CheckpointStep::Sync { token } => {
-                self.state.checkpoint_step_token = Some(token);
+                self.state.checkpoint_io_in_flight = Some(token);
                 let token = self.register_journal_io(JournalIoKind::Checkpoint(token));
                 self.io.queued_commands.push(IoCommand::Sync { token });
             }
             CheckpointStep::WriteDurable { token, offset, bytes } => {
-                self.state.checkpoint_step_token = Some(token);
+                self.state.checkpoint_io_in_flight = Some(token);
                 let token = self.register_journal_io(JournalIoKind::Checkpoint(token));
                 let bytes = Arc::new(bytes);
                 self.io.queued_commands.push(IoCommand::WriteMeta {
@@ -267,24 +270,27 @@ impl<B: Buffer> JournalWriter<'_, B> {
         Ok(())
     }
 
-    fn start_journal_relocation_reads(&mut self) {
-        while self.state.relocation_reads_in_flight < JOURNAL_RELOCATION_READS_MAX
-            && let Some(m) = self.state.queued_relocation_reads.pop()
+    fn start_data_relocation_reads(&mut self) {
+        while self.state.data_relocation_reads_in_flight < RELOCATION_READS_IN_FLIGHT_MAX
+            && let Some(m) = self.state.queued_data_relocation_reads.pop()
         {
-            let JournalIoState { batch_cache, relocation_writes, .. } = &mut *self.state;
-            if let Some(bytes) = batch_cache.bytes_at(m.source_device_offset, m.size_bytes as usize)
+            let JournalIoState { journal_batch_cache, data_relocation_writes, .. } =
+                &mut *self.state;
+            if let Some(bytes) =
+                journal_batch_cache.bytes_at(m.source_device_offset, m.size_bytes as usize)
             {
-                if let Some(merged) = copy_into_relocation_write(relocation_writes, m, bytes) {
-                    self.start_journal_relocation_write(merged);
+                if let Some(merged) = add_data_to_relocation_write(data_relocation_writes, m, bytes)
+                {
+                    self.start_data_relocation_write(merged);
                 }
                 continue;
             }
             let Some(buf) = self.buffers.try_alloc(m.size_bytes as usize, BufferPurpose::Flush)
             else {
-                self.state.queued_relocation_reads.push(m);
+                self.state.queued_data_relocation_reads.push(m);
                 return;
             };
-            self.state.relocation_reads_in_flight += 1;
+            self.state.data_relocation_reads_in_flight += 1;
             let token = self.register_journal_io(JournalIoKind::RelocationReadDone(m));
             let range = 0..m.size_bytes as usize;
             self.io.queued_commands.push(IoCommand::Read {
@@ -296,7 +302,7 @@ impl<B: Buffer> JournalWriter<'_, B> {
         }
     }
 
-    fn start_journal_relocation_write(&mut self, merged: JournalRelocationWrite) {
+    fn start_data_relocation_write(&mut self, merged: DataRelocationWrite) {
         let token = self.register_journal_io(JournalIoKind::RelocationWriteDone);
         let bytes = Arc::new(merged.bytes);
         self.io.queued_commands.push(IoCommand::WriteMeta {
@@ -310,7 +316,7 @@ impl<B: Buffer> JournalWriter<'_, B> {
     /// Handles a completed read of file data that is being moved out of the journal. The data is
     /// not verified here: it keeps its checksum, so later readers will detect damage. A failed read
     /// stops the core.
-    pub(super) fn on_journal_relocation_read_done(
+    pub(super) fn on_data_relocation_read_done(
         &mut self,
         step: JournalIoKind,
         buf: B,
@@ -320,19 +326,19 @@ impl<B: Buffer> JournalWriter<'_, B> {
             debug_assert!(false, "only moves are read");
             return Ok(());
         };
-        self.state.relocation_reads_in_flight -= 1;
+        self.state.data_relocation_reads_in_flight -= 1;
         if !ok {
             return Err("a device read failed during a checkpoint");
         }
-        if let Some(merged) = copy_into_relocation_write(
-            &mut self.state.relocation_writes,
+        if let Some(merged) = add_data_to_relocation_write(
+            &mut self.state.data_relocation_writes,
             m,
             &buf.bytes()[..m.size_bytes as usize],
         ) {
-            self.start_journal_relocation_write(merged);
+            self.start_data_relocation_write(merged);
         }
         drop(buf);
-        self.start_journal_relocation_reads();
+        self.start_data_relocation_reads();
         Ok(())
     }
 
@@ -362,9 +368,9 @@ impl<B: Buffer> JournalWriter<'_, B> {
             }
             JournalIoKind::Checkpoint(token) => self.on_checkpoint_step_done(token)?,
             JournalIoKind::RelocationWriteDone => {
-                self.state.pending_relocation_write_count -= 1;
-                if self.state.pending_relocation_write_count == 0
-                    && let Some(step) = self.state.checkpoint_step_token
+                self.state.data_relocation_writes_left -= 1;
+                if self.state.data_relocation_writes_left == 0
+                    && let Some(step) = self.state.checkpoint_io_in_flight
                 {
                     // All file data of this checkpoint step is now copied from the journal to data
                     // blocks. Sync it right away. If the sync were left to the journal batch that
@@ -380,8 +386,8 @@ impl<B: Buffer> JournalWriter<'_, B> {
     }
 
     fn on_checkpoint_step_done(&mut self, token: CheckpointIoId) -> Result<()> {
-        self.state.checkpoint_step_token = None;
+        self.state.checkpoint_io_in_flight = None;
         *self.should_retry_waiting_writes = true;
-        self.store.checkpoint_done(token).map_err(log_out_of_order_journal_io)
+        self.store.complete_checkpoint_io(token).map_err(log_out_of_order_journal_io)
     }
 }

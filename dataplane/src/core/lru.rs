@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 use std::hash::Hash;
 
 pub(crate) struct Lru<K, V> {
-    values_with_use_sequence: HashMap<K, (V, u64)>,
-    keys_with_use_sequence: VecDeque<(K, u64)>,
+    value_and_last_use_by_key: HashMap<K, (V, u64)>,
+    use_order_queue: VecDeque<(K, u64)>,
     last_use_sequence: u64,
     entries_max: usize,
 }
@@ -19,8 +19,8 @@ impl<K: Copy + Eq + Hash, V> Lru<K, V> {
     /// Creates an empty table with a capacity of `max` entries. A `max` of 0 is treated as 1.
     pub(crate) fn new(max: usize) -> Self {
         Self {
-            values_with_use_sequence: HashMap::default(),
-            keys_with_use_sequence: VecDeque::new(),
+            value_and_last_use_by_key: HashMap::default(),
+            use_order_queue: VecDeque::new(),
             last_use_sequence: 0,
             entries_max: max.max(1),
         }
@@ -28,34 +28,34 @@ impl<K: Copy + Eq + Hash, V> Lru<K, V> {
 
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
-        self.values_with_use_sequence.len()
+        self.value_and_last_use_by_key.len()
     }
 
     /// Returns the value and marks it as just used.
     pub(crate) fn get(&mut self, key: &K) -> Option<&V> {
-        let entry = self.values_with_use_sequence.get_mut(key)?;
+        let entry = self.value_and_last_use_by_key.get_mut(key)?;
         self.last_use_sequence += 1;
         entry.1 = self.last_use_sequence;
-        self.keys_with_use_sequence.push_back((*key, self.last_use_sequence));
+        self.use_order_queue.push_back((*key, self.last_use_sequence));
         self.compact_use_queue();
-        self.values_with_use_sequence.get(key).map(|(v, _)| v)
+        self.value_and_last_use_by_key.get(key).map(|(v, _)| v)
     }
 
     /// Returns the value without marking it as used.
     pub(crate) fn peek(&self, key: &K) -> Option<&V> {
-        self.values_with_use_sequence.get(key).map(|(v, _)| v)
+        self.value_and_last_use_by_key.get(key).map(|(v, _)| v)
     }
 
     /// Inserts a value. If the map is full, removes the oldest entry and returns its key.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<K> {
         let mut gone = None;
         self.last_use_sequence += 1;
-        self.values_with_use_sequence.insert(key, (value, self.last_use_sequence));
-        self.keys_with_use_sequence.push_back((key, self.last_use_sequence));
-        while self.values_with_use_sequence.len() > self.entries_max {
-            let Some((old, stamp)) = self.keys_with_use_sequence.pop_front() else { break };
-            if self.values_with_use_sequence.get(&old).is_some_and(|(_, s)| *s == stamp) {
-                self.values_with_use_sequence.remove(&old);
+        self.value_and_last_use_by_key.insert(key, (value, self.last_use_sequence));
+        self.use_order_queue.push_back((key, self.last_use_sequence));
+        while self.value_and_last_use_by_key.len() > self.entries_max {
+            let Some((old, stamp)) = self.use_order_queue.pop_front() else { break };
+            if self.value_and_last_use_by_key.get(&old).is_some_and(|(_, s)| *s == stamp) {
+                self.value_and_last_use_by_key.remove(&old);
                 gone = Some(old);
             }
         }
@@ -64,17 +64,16 @@ impl<K: Copy + Eq + Hash, V> Lru<K, V> {
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
-        self.values_with_use_sequence.remove(key).map(|(v, _)| v)
+        self.value_and_last_use_by_key.remove(key).map(|(v, _)| v)
     }
 
     /// Removes outdated entries from the use-order queue once they outnumber the live ones.
     fn compact_use_queue(&mut self) {
-        if self.keys_with_use_sequence.len() > 2 * self.values_with_use_sequence.len() + 16 {
-            let map = &self.values_with_use_sequence;
-            self.keys_with_use_sequence
-                .retain(|(k, s)| map.get(k).is_some_and(|(_, now)| now == s));
+        if self.use_order_queue.len() > 2 * self.value_and_last_use_by_key.len() + 16 {
+            let map = &self.value_and_last_use_by_key;
+            self.use_order_queue.retain(|(k, s)| map.get(k).is_some_and(|(_, now)| now == s));
         }
-        debug_assert!(self.values_with_use_sequence.len() <= self.entries_max);
+        debug_assert!(self.value_and_last_use_by_key.len() <= self.entries_max);
     }
 }
 
@@ -95,7 +94,7 @@ mod tests {
         for k in 0..10_000 {
             lru.insert(k % 7, k);
             lru.get(&(k % 5));
-            assert!(lru.len() <= 3 && lru.keys_with_use_sequence.len() <= 2 * lru.len() + 17);
+            assert!(lru.len() <= 3 && lru.use_order_queue.len() <= 2 * lru.len() + 17);
         }
         assert_eq!(lru.remove(&99_999), None);
         let gone = lru.insert(8, 8).expect("it was full");

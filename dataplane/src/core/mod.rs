@@ -71,7 +71,7 @@ use control::PendingControlRequest;
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::hash::HashMap;
-use ebb_dataplane_protocol::replica::PgMembershipRequests;
+use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_dataplane_protocol::{
     ChunkIndex, ClusterId, InodeId, MapVersion, Opcode, PgId, ReplyStatus,
 };
@@ -83,7 +83,7 @@ use pending::{
     DurabilityWaiter, PendingIo, ReplyTo, UploadId, WriteTaskId,
 };
 use placement::{ClusterMapView, RequestRefusal};
-pub use scrub::{SCRUB_BYTES_PER_S, SCRUB_REST_BETWEEN_PASSES_S};
+pub use scrub::{SCRUB_BYTES_PER_S, SCRUB_PAUSE_BETWEEN_PASSES_S};
 use std::collections::{BTreeMap, VecDeque};
 pub(crate) use upload::SMALL_PUT_RESERVED_MEMORY_BYTES;
 use upload::{PutObjectsTask, Upload, UploadQueue};
@@ -124,7 +124,7 @@ pub struct CoreLimits {
     /// How many bytes per second the background scrub compares with their checksums; 0: no scrub.
     pub scrub_bytes_per_s: u64,
     /// The pause between two scrubs of the device, in ms.
-    pub scrub_rest_between_passes_ms: u64,
+    pub scrub_pause_between_passes_ms: u64,
 }
 
 impl Default for CoreLimits {
@@ -136,7 +136,7 @@ impl Default for CoreLimits {
             cached_file_layouts_max: grants::CACHED_FILE_LAYOUTS_MAX,
             dram_cache_bytes: 0,
             scrub_bytes_per_s: SCRUB_BYTES_PER_S,
-            scrub_rest_between_passes_ms: SCRUB_REST_BETWEEN_PASSES_S * 1000,
+            scrub_pause_between_passes_ms: SCRUB_PAUSE_BETWEEN_PASSES_S * 1000,
         }
     }
 }
@@ -154,7 +154,7 @@ pub struct CoreHeartbeatReport {
     pub dirty_pgs: Vec<PgId>,
     /// The changes to the members of placement groups that the core requests from the metadata
     /// plane.
-    pub membership_requests: PgMembershipRequests,
+    pub pg_membership_requests: PgMembershipRequestLists,
 }
 
 /// A task that waits for a buffer.
@@ -179,28 +179,28 @@ pub struct Core<B> {
     map_view: ClusterMapView,
     /// Counts the cluster maps that appointed or reappointed this core as primary of any placement
     /// group.
-    primary_term_count: u64,
+    primary_terms_begun: u64,
     /// The statistics counters of this data node thread. The I/O layer (`reactor_glue`) updates the
     /// counters of connections and frames.
     pub stats: CoreStats,
     now_ms: u64,
     io: io::IoTracker<B>,
-    buffer_wait_queue: VecDeque<(BufferWaiter, u64)>,
+    buffer_waiters_with_start_ms: VecDeque<(BufferWaiter, u64)>,
     block_range_reads: HashMap<BlockRangeReadId, BlockRangeRead<B>>,
     client_reads_by_id: HashMap<u64, read::ReadTask>,
     /// Client reads that have their data, but whose reply is held back. The data comes from writes
     /// that the placement group's backups have not acknowledged yet, so a failover could still undo
     /// it.
-    reads_awaiting_replication: HashMap<u64, (read::ReadTask, assembly::BlockRangeData<B>)>,
+    reads_awaiting_replication_by_id: HashMap<u64, (read::ReadTask, assembly::BlockRangeData<B>)>,
     writes: HashMap<WriteTaskId, WriteTask<B>>,
     /// Writes that cannot start yet, in one queue per chunk, oldest first.
-    waiting_writes: BTreeMap<(InodeId, ChunkIndex), VecDeque<WriteTaskId>>,
+    waiting_writes_by_chunk: BTreeMap<(InodeId, ChunkIndex), VecDeque<WriteTaskId>>,
     should_retry_waiting_writes: bool,
     space_reclaim: space::SpaceReclaimState,
     cache_fills: fill::CacheFillTable<B>,
     pending_control_requests: HashMap<ControlRequestId, PendingControlRequest>,
     blocked_control_requests: VecDeque<ControlRequestId>,
-    requests_awaiting_map: VecDeque<control::RequestAwaitingMap>,
+    cluster_map_waiters: VecDeque<control::ClusterMapWaiter>,
     put_tasks_by_id: HashMap<u64, PutObjectsTask>,
     uploads: HashMap<UploadId, Upload<B>>,
     upload_queue: UploadQueue,
@@ -234,22 +234,22 @@ impl<B: Buffer> Core<B> {
             limits,
             recently_dropped_inodes: Lru::new(REMEMBERED_DROPPED_INODES_MAX),
             map_view: ClusterMapView::default(),
-            primary_term_count: 0,
+            primary_terms_begun: 0,
             stats,
             now_ms: 0,
             io: io::IoTracker::new(),
-            buffer_wait_queue: VecDeque::new(),
+            buffer_waiters_with_start_ms: VecDeque::new(),
             block_range_reads: HashMap::default(),
             client_reads_by_id: HashMap::default(),
-            reads_awaiting_replication: HashMap::default(),
+            reads_awaiting_replication_by_id: HashMap::default(),
             writes: HashMap::default(),
-            waiting_writes: BTreeMap::new(),
+            waiting_writes_by_chunk: BTreeMap::new(),
             should_retry_waiting_writes: false,
             space_reclaim: space::SpaceReclaimState::default(),
             cache_fills: fill::CacheFillTable::new(),
             pending_control_requests: HashMap::default(),
             blocked_control_requests: VecDeque::new(),
-            requests_awaiting_map: VecDeque::new(),
+            cluster_map_waiters: VecDeque::new(),
             put_tasks_by_id: HashMap::default(),
             uploads: HashMap::default(),
             upload_queue: UploadQueue::default(),
@@ -275,22 +275,22 @@ impl<B: Buffer> Core<B> {
             CoreEvent::Placement { me, map, lease_until_ms } => {
                 let before = self.map_view.map();
                 self.map_view.update(me, map, lease_until_ms);
-                if self.map_view.has_begun_primary_term_since(before.as_deref()) {
+                if self.map_view.has_become_primary_since(before.as_deref()) {
                     // We have become primary of a further placement group. The pending truncates of
                     // our cached files were never journaled in that group. So make clients send
                     // each file's layout (its S3 object and truncates) again. A layout that is
                     // being journaled right now must be sent again too: raising
-                    // `primary_term_count` fails the request that brought it.
+                    // `primary_terms_begun` fails the request that brought it.
                     self.grant_cache.invalidate_layouts_before(self.map_view.map_version());
-                    self.primary_term_count += 1;
+                    self.primary_terms_begun += 1;
                 }
-                self.forget_dataless_inodes(before.as_deref());
+                self.forget_inodes_without_data(before.as_deref());
                 self.record_former_primaries(before);
                 self.thaw_pgs_frozen_in_older_epoch();
                 self.as_pg_backup().sync_streams_with_cluster_map();
-                self.run_as_pg_primary(|primary| primary.sync_terms_with_cluster_map());
-                self.as_pg_backup().resume_requests_awaiting_map();
-                self.resume_requests_awaiting_map();
+                self.run_as_pg_primary(|primary| primary.sync_primary_terms_with_map());
+                self.as_pg_backup().resume_cluster_map_waiters();
+                self.resume_cluster_map_waiters();
             }
         }
     }
@@ -303,7 +303,7 @@ impl<B: Buffer> Core<B> {
     /// next heartbeat tries again.
     fn thaw_pgs_frozen_in_older_epoch(&mut self) {
         for pg in self.map_view.pg_ids() {
-            let Some(frozen) = self.store.pg_frozen_epoch(pg) else { continue };
+            let Some(frozen) = self.store.pg_epoch_if_frozen(pg) else { continue };
             if self.map_view.epoch_if_primary(pg).is_some_and(|own| own > frozen) {
                 // Ignore a failure: the next heartbeat tries again. Until then the placement group
                 // only refuses clients' writes, and clients retry them.
@@ -317,7 +317,7 @@ impl<B: Buffer> Core<B> {
     pub fn end_event_loop_turn(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
         self.retry_buffer_waiters();
-        self.retry_writes();
+        self.retry_waiting_writes();
         self.retry_blocked_control_requests();
         self.as_pg_backup().advance_all_incoming_streams();
         self.run_as_pg_primary(|primary| primary.advance_all_backfills());
@@ -325,7 +325,7 @@ impl<B: Buffer> Core<B> {
         self.evict_if_free_space_low();
         self.start_next_scrub_read();
         self.expire_migrated_pg_cache();
-        self.with_journal(|journal| journal.advance_journal_and_checkpoint());
+        self.with_journal_writer(|journal| journal.advance_journal_and_checkpoint());
         self.expire_waiting_requests();
     }
 
@@ -337,7 +337,7 @@ impl<B: Buffer> Core<B> {
     /// queued. The caller should then submit the queued [`IoCommand`]s at once, so that the device
     /// works while the completion is handled.
     pub fn try_start_next_journal_batch(&mut self, token: IoCommandToken) -> bool {
-        self.with_journal(|journal| journal.try_start_next_batch_early(token))
+        self.with_journal_writer(|journal| journal.try_start_next_batch_after_write(token))
     }
 
     /// Removes and returns the queued [`IoCommand`]s (device I/O, replies, S3 requests, calls to
@@ -362,17 +362,17 @@ impl<B: Buffer> Core<B> {
     /// loop for it. The caller should then sleep only briefly before it calls
     /// [`Core::end_event_loop_turn`] again.
     pub fn has_tasks_to_retry(&self) -> bool {
-        !self.buffer_wait_queue.is_empty()
-            || !self.waiting_writes.is_empty()
+        !self.buffer_waiters_with_start_ms.is_empty()
+            || !self.waiting_writes_by_chunk.is_empty()
             || !self.blocked_control_requests.is_empty()
-            || !self.requests_awaiting_map.is_empty()
+            || !self.cluster_map_waiters.is_empty()
             || self.replication.needs_polling()
     }
 
     /// Whether a waiting write can continue now. The caller should then call
     /// [`Core::end_event_loop_turn`] without sleeping.
     pub fn has_runnable_write(&self) -> bool {
-        self.should_retry_waiting_writes && !self.waiting_writes.is_empty()
+        self.should_retry_waiting_writes && !self.waiting_writes_by_chunk.is_empty()
     }
 
     /// Whether nothing is in progress: all requests are answered, no I/O or fetch is in flight, and
@@ -392,10 +392,10 @@ impl<B: Buffer> Core<B> {
             self.io.unanswered_request_count,
             self.io.pending_io_by_token.len(),
             self.io.waiters_by_journal_ticket.len(),
-            self.buffer_wait_queue.len(),
+            self.buffer_waiters_with_start_ms.len(),
             self.block_range_reads.len(),
             self.writes.len(),
-            self.waiting_writes.len(),
+            self.waiting_writes_by_chunk.len(),
             self.cache_fills.tasks.len(),
             self.pending_control_requests.len(),
             self.blocked_control_requests.len(),
@@ -407,8 +407,8 @@ impl<B: Buffer> Core<B> {
     }
 
     /// Whether the node's lease to serve requests is still valid at `now_ms`.
-    pub fn is_lease_valid(&self, now_ms: u64) -> bool {
-        self.map_view.is_lease_valid(now_ms)
+    pub fn is_node_lease_valid(&self, now_ms: u64) -> bool {
+        self.map_view.is_node_lease_valid(now_ms)
     }
 
     /// Moves the expiry of the node's lease `ms` milliseconds earlier. The caller does this after
@@ -431,16 +431,19 @@ impl<B: Buffer> Core<B> {
             .map_view
             .pg_ids()
             .filter(|pg| {
-                let held = self.store.pg_status(*pg);
-                held.dirty_bytes > 0 || held.flush_pinned_inode_count > 0
+                let held = self.store.pg_dirty_state(*pg);
+                held.dirty_bytes > 0 || held.inodes_pinned_for_flush_count > 0
             })
             .collect();
         CoreHeartbeatReport {
             stats: self.current_stats(),
             map_version: self.map_view.map_version(),
             dirty_pgs,
-            membership_requests: PgMembershipRequests {
-                primary_term_requests: self.build_new_primary_terms_request().into_iter().collect(),
+            pg_membership_requests: PgMembershipRequestLists {
+                cores_requesting_new_primary_term: self
+                    .primary_term_renewal_request()
+                    .into_iter()
+                    .collect(),
                 ..self.replication.membership_requests(&self.map_view, self.now_ms)
             },
         }
@@ -469,7 +472,7 @@ impl<B: Buffer> Core<B> {
     /// that were opened with an access token.
     pub(crate) fn forget_sessions(
         &mut self,
-        sessions: &ebb_dataplane_protocol::auth::LiveSessions,
+        sessions: &ebb_dataplane_protocol::auth::LiveTokenSessions,
     ) {
         self.store.forget_sessions(|id| sessions.has_ended(id));
     }
@@ -530,16 +533,16 @@ impl<B: Buffer> Core<B> {
     fn on_device_read_done(&mut self, token: IoCommandToken, buf: B, ok: bool) {
         match self.io.pending_io_by_token.remove(&token) {
             Some(PendingIo::ResultBufferRead(id, piece)) => {
-                self.on_read_into_result_buf_done(id, piece, buf, ok)
+                self.on_result_buf_read_done(id, piece, buf, ok)
             }
             Some(PendingIo::ScratchBufferRead(id, piece)) => {
-                self.on_read_into_scratch_buf_done(id, piece, buf, ok)
+                self.on_scratch_buf_read_done(id, piece, buf, ok)
             }
             Some(PendingIo::EdgeRead(key, edge)) => {
                 self.on_partial_block_read_done(key, edge, buf, ok)
             }
             Some(PendingIo::Journal(step)) => {
-                self.with_journal(|j| j.on_journal_relocation_read_done(step, buf, ok))
+                self.with_journal_writer(|j| j.on_data_relocation_read_done(step, buf, ok))
             }
             Some(PendingIo::Scrub(piece)) => self.on_scrub_read_done(piece, &buf, ok),
             Some(PendingIo::BackfillRead(stream, piece)) => self
@@ -562,7 +565,8 @@ impl<B: Buffer> Core<B> {
                 self.as_pg_backup().on_mutation_written(reply_to)
             }
             Some(PendingIo::Journal(step)) => {
-                let tickets = self.with_journal(|journal| journal.on_write_or_sync_done(step));
+                let tickets =
+                    self.with_journal_writer(|journal| journal.on_write_or_sync_done(step));
                 debug_assert!(tickets.is_sorted());
                 tickets.into_iter().for_each(|ticket| self.on_journal_record_durable(ticket));
             }
@@ -635,14 +639,16 @@ impl<B: Buffer> Core<B> {
     // --- tasks that wait for a buffer, and their timeouts ----------------------------------------
 
     fn wait_for_buffer(&mut self, waiter: BufferWaiter) {
-        self.buffer_wait_queue.push_back((waiter, self.now_ms));
+        self.buffer_waiters_with_start_ms.push_back((waiter, self.now_ms));
     }
 
     fn retry_buffer_waiters(&mut self) {
         // Try each task that waits for a buffer once, oldest first. A task that gets no buffer goes
         // back into the queue.
-        for _ in 0..self.buffer_wait_queue.len() {
-            let Some((waiter, since)) = self.buffer_wait_queue.pop_front() else { break };
+        for _ in 0..self.buffer_waiters_with_start_ms.len() {
+            let Some((waiter, since)) = self.buffer_waiters_with_start_ms.pop_front() else {
+                break;
+            };
             let settled = match waiter {
                 BufferWaiter::Assembly(id) => self.try_dispatch_block_range_read(id),
                 BufferWaiter::Edge(key, edge) => self.try_start_partial_block_read(key, edge),
@@ -651,7 +657,7 @@ impl<B: Buffer> Core<B> {
                 }
             };
             if !settled {
-                self.buffer_wait_queue.push_back((waiter, since));
+                self.buffer_waiters_with_start_ms.push_back((waiter, since));
             }
         }
     }
@@ -663,17 +669,17 @@ impl<B: Buffer> Core<B> {
         let now = self.now_ms;
         let late = |since: u64| now >= since.saturating_add(BLOCKED_REQUEST_TIMEOUT_MS);
         let mut i = 0;
-        while i < self.buffer_wait_queue.len() {
-            let (waiter, since) = self.buffer_wait_queue[i];
+        while i < self.buffer_waiters_with_start_ms.len() {
+            let (waiter, since) = self.buffer_waiters_with_start_ms[i];
             if late(since) && self.try_time_out_buffer_waiter(waiter) {
-                self.buffer_wait_queue.remove(i);
+                self.buffer_waiters_with_start_ms.remove(i);
             } else {
                 i += 1;
             }
         }
-        self.expire_writes();
-        self.expire_requests_awaiting_map();
-        self.as_pg_backup().expire_requests_awaiting_map();
+        self.time_out_waiting_writes();
+        self.expire_cluster_map_waiters();
+        self.as_pg_backup().expire_cluster_map_waiters();
     }
 
     fn try_time_out_buffer_waiter(&mut self, waiter: BufferWaiter) -> bool {

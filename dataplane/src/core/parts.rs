@@ -1,13 +1,13 @@
 //! Gives four subsystems access to a data node's [`Core`]: the journal ([`JournalWriter`], in
 //! `journal.rs`), the fetching of missing blocks ([`CacheFiller`]), and the two sides of
-//! replication ([`PgPrimary`] and [`PgBackup`], in `replica/`). None of them handles clients'
-//! requests directly.
+//! replication ([`PgPrimaryRole`] and [`PgBackupRole`], in `replica/`). None of them handles
+//! clients' requests directly.
 //!
 //! Each subsystem is a struct that borrows only the fields of the core that it may touch, as
 //! openraft's handlers do. A subsystem never calls back into the core. It lists the tasks that can
 //! continue, and the core resumes these tasks afterwards.
 
-use super::fill::{CacheFillTable, CacheFillUpdate, CacheFillWaiter};
+use super::fill::{CacheFillTable, CacheFillWaiter, CacheFillWaiterUpdate};
 use super::grants::GrantCache;
 use super::io::IoTracker;
 use super::journal::{self, JournalWriter};
@@ -15,7 +15,7 @@ use super::lru::Lru;
 use super::peer_read::PeerReadState;
 use super::pending::{CacheFillTaskId, DurabilityWaiter};
 use super::placement::{ClusterMapView, RequestRefusal};
-use super::replica::{PgBackup, PgPrimary, ReplicationOutcome};
+use super::replica::{PgBackupRole, PgPrimaryRole, ReplicationOutcome};
 use super::space::SpaceReclaimState;
 use super::write::NO_SPACE_RETRY_AFTER_MS;
 use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferAllocator, BufferWaiter, Core};
@@ -29,7 +29,7 @@ use std::collections::VecDeque;
 pub(super) struct CacheFiller<'a, B> {
     pub(super) cache_fills: &'a mut CacheFillTable<B>,
     pub(super) peer_read_state: &'a mut PeerReadState,
-    pub(super) buffer_wait_queue: &'a mut VecDeque<(BufferWaiter, u64)>,
+    pub(super) buffer_waiters_with_start_ms: &'a mut VecDeque<(BufferWaiter, u64)>,
     pub(super) store: &'a mut Store,
     pub(super) space_reclaim: &'a mut SpaceReclaimState,
     pub(super) buffers: &'a mut dyn BufferAllocator<B>,
@@ -39,17 +39,17 @@ pub(super) struct CacheFiller<'a, B> {
     pub(super) recently_dropped_inodes: &'a Lru<InodeId, ()>,
     pub(super) map_view: &'a ClusterMapView,
     pub(super) now_ms: u64,
-    pub(super) waiter_updates: Vec<(CacheFillWaiter, CacheFillUpdate<B>)>,
+    pub(super) waiter_updates: Vec<(CacheFillWaiter, CacheFillWaiterUpdate<B>)>,
     /// Fetches of missing blocks that completed at once, without S3. They are for small files whose
     /// whole content came with the client's signed access grant (inline data). The bytes go to the
     /// waiting tasks first, and are then written to the device.
-    pub(super) fills_served_from_inline_data: Vec<CacheFillTaskId>,
+    pub(super) finished_inline_data_fills: Vec<CacheFillTaskId>,
 }
 
 impl<B: Buffer> Core<B> {
     /// Runs `work` with a [`JournalWriter`], which borrows this core's journal state, store,
     /// buffers and I/O queue. If `work` returns an error, the store is marked as failed.
-    pub(super) fn with_journal<T: Default>(
+    pub(super) fn with_journal_writer<T: Default>(
         &mut self,
         work: impl FnOnce(&mut JournalWriter<'_, B>) -> journal::Result<T>,
     ) -> T {
@@ -70,7 +70,7 @@ impl<B: Buffer> Core<B> {
         let mut filler = CacheFiller {
             cache_fills: &mut self.cache_fills,
             peer_read_state: &mut self.peer_read_state,
-            buffer_wait_queue: &mut self.buffer_wait_queue,
+            buffer_waiters_with_start_ms: &mut self.buffer_waiters_with_start_ms,
             store: &mut self.store,
             space_reclaim: &mut self.space_reclaim,
             buffers: &mut *self.buffers,
@@ -81,12 +81,11 @@ impl<B: Buffer> Core<B> {
             map_view: &self.map_view,
             now_ms: self.now_ms,
             waiter_updates: Vec::new(),
-            fills_served_from_inline_data: Vec::new(),
+            finished_inline_data_fills: Vec::new(),
         };
         let result = work(&mut filler);
-        let CacheFiller {
-            waiter_updates: progress, fills_served_from_inline_data: arrived, ..
-        } = filler;
+        let CacheFiller { waiter_updates: progress, finished_inline_data_fills: arrived, .. } =
+            filler;
         for (target, progress) in progress {
             self.notify_cache_fill_waiter(target, progress);
         }
@@ -95,15 +94,16 @@ impl<B: Buffer> Core<B> {
     }
 
     /// Handles the end of a fetch of missing blocks, in three steps:
-    /// 1. Runs `take`, which must pass the result of fetch `fill_id` to the [`CacheFiller`].
+    /// 1. Runs `deliver_result`, which must pass the result of fetch `fill_id` to the
+    ///    [`CacheFiller`].
     /// 2. Gives the bytes to the waiting tasks.
     /// 3. Writes the bytes to the device.
     pub(super) fn handle_cache_fill_result(
         &mut self,
         fill_id: CacheFillTaskId,
-        take: impl FnOnce(&mut CacheFiller<'_, B>),
+        deliver_result: impl FnOnce(&mut CacheFiller<'_, B>),
     ) {
-        self.with_cache_filler(take);
+        self.with_cache_filler(deliver_result);
         self.write_cache_fill_to_device(fill_id);
     }
 
@@ -111,37 +111,41 @@ impl<B: Buffer> Core<B> {
         self.with_cache_filler(|filler| filler.write_cache_fill_to_device(fill_id));
     }
 
-    fn notify_cache_fill_waiter(&mut self, target: CacheFillWaiter, progress: CacheFillUpdate<B>) {
-        match (target, progress) {
-            (CacheFillWaiter::Assembly(id, _), CacheFillUpdate::Waits) => {
-                self.count_awaited_cache_fill(id)
+    fn notify_cache_fill_waiter(
+        &mut self,
+        target: CacheFillWaiter,
+        update: CacheFillWaiterUpdate<B>,
+    ) {
+        match (target, update) {
+            (CacheFillWaiter::Assembly(id, _), CacheFillWaiterUpdate::Waits) => {
+                self.increment_pending_cache_fills(id)
             }
             (
                 CacheFillWaiter::Assembly(id, _),
-                CacheFillUpdate::Served { blocks, buf, at, crcs },
+                CacheFillWaiterUpdate::Served { blocks, buf, at, crcs },
             ) => {
                 self.copy_fetched_blocks_to_result(id, blocks, &buf, at, &crcs);
             }
-            (CacheFillWaiter::Assembly(id, _), CacheFillUpdate::Failed(why)) => {
-                self.on_missing_blocks_fetch_failed(id, why)
+            (CacheFillWaiter::Assembly(id, _), CacheFillWaiterUpdate::Failed(why)) => {
+                self.on_awaited_cache_fill_failed(id, why)
             }
-            (CacheFillWaiter::Edge(..), CacheFillUpdate::Waits) => {}
-            (CacheFillWaiter::Edge(key, edge), CacheFillUpdate::Served { buf, at, .. }) => {
+            (CacheFillWaiter::Edge(..), CacheFillWaiterUpdate::Waits) => {}
+            (CacheFillWaiter::Edge(key, edge), CacheFillWaiterUpdate::Served { buf, at, .. }) => {
                 self.merge_into_partial_block(key, edge, &buf.bytes()[at..at + BLOCK_SIZE]);
                 self.finish_partial_block_read(key);
             }
-            (CacheFillWaiter::Edge(key, _), CacheFillUpdate::Failed(why)) => {
+            (CacheFillWaiter::Edge(key, _), CacheFillWaiterUpdate::Failed(why)) => {
                 self.fail_partial_block_read(key, why)
             }
-            (CacheFillWaiter::Warm(id), CacheFillUpdate::Waits) => {
-                self.count_awaited_cache_warm_fill(id)
+            (CacheFillWaiter::Warm(id), CacheFillWaiterUpdate::Waits) => {
+                self.increment_warm_task_cache_fills(id)
             }
-            (CacheFillWaiter::Warm(id), _) => self.on_cache_warm_fill_done(id),
+            (CacheFillWaiter::Warm(id), _) => self.on_warm_task_cache_fill_done(id),
         }
     }
 
-    pub(super) fn as_pg_backup(&mut self) -> PgBackup<'_, B> {
-        PgBackup {
+    pub(super) fn as_pg_backup(&mut self) -> PgBackupRole<'_, B> {
+        PgBackupRole {
             replication: &mut self.replication,
             store: &mut self.store,
             space_reclaim: &mut self.space_reclaim,
@@ -152,8 +156,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    pub(super) fn run_as_pg_primary(&mut self, work: impl FnOnce(&mut PgPrimary<'_, B>)) {
-        let mut primary = PgPrimary {
+    pub(super) fn run_as_pg_primary(&mut self, work: impl FnOnce(&mut PgPrimaryRole<'_, B>)) {
+        let mut primary = PgPrimaryRole {
             replication: &mut self.replication,
             store: &mut self.store,
             space_reclaim: &mut self.space_reclaim,
@@ -211,7 +215,7 @@ impl<B: Buffer> Core<B> {
     /// placement group's backups too.
     pub(super) fn on_journal_record_durable(&mut self, ticket: JournalTicket) {
         let waiters = self.io.waiters_by_journal_ticket.remove(&ticket).unwrap_or_default();
-        match self.replication.mutation_ids_by_journal_ticket.remove(&ticket) {
+        match self.replication.pg_term_and_sequence_by_ticket.remove(&ticket) {
             Some((pg, term, mutation_sequence)) => self.run_as_pg_primary(|primary| {
                 primary.on_mutation_locally_durable(pg, term, mutation_sequence, waiters)
             }),
@@ -227,7 +231,8 @@ impl<B: Buffer> Core<B> {
         mutation_sequence: u64,
         waiters: Vec<DurabilityWaiter>,
     ) {
-        for waiter in self.replication.add_replication_waiters(pg, mutation_sequence, waiters) {
+        for waiter in self.replication.register_replication_waiters(pg, mutation_sequence, waiters)
+        {
             self.resume_durability_waiter(waiter);
         }
     }

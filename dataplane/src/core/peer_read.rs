@@ -15,7 +15,7 @@
 //! Checksums travel with the blocks: they come from the former primary's index, and the new primary
 //! verifies them (I10).
 
-use super::assembly::{BlockRangeConsumer, BlockRangeData, BlockRangeRequest};
+use super::assembly::{BlockRangeData, BlockRangeRequest, BlockRangeRequester};
 use super::parts::CacheFiller;
 use super::pending::{CacheFillTaskId, PendingIo, ReplyTo};
 use super::placement::RequestRefusal;
@@ -44,12 +44,12 @@ const PEER_READS_IN_FLIGHT_MAX: usize = 64;
 const PEER_READ_TIMEOUT_MS: u32 = 5000;
 /// A placement group's former primary is no longer asked for blocks after this many answers in a
 /// row without data.
-const FORMER_PRIMARY_MISSES_IN_ROW_MAX: u32 = 32;
+const CONSECUTIVE_PEER_READ_MISSES_MAX: u32 = 32;
 
 #[derive(Debug)]
 struct FormerPrimary {
     core: CoreRef,
-    expires_at_ms: u64,
+    peer_reads_end_at_ms: u64,
     /// Number of consecutive answers in which the former primary did not have the requested blocks.
     consecutive_miss_count: u32,
 }
@@ -64,7 +64,7 @@ pub(crate) struct PeerReadState {
     /// A queue of (expiry time, placement group), earliest first, for the groups that have migrated
     /// away from this core. At the expiry time, the group's clean data is dropped here. The time is
     /// in ms on the core's clock (`now_ms`).
-    migrated_pg_cache_expiry_queue: VecDeque<(u64, PgId)>,
+    migrated_pgs_with_expiry_ms: VecDeque<(u64, PgId)>,
 }
 
 /// A request that this core is working on, in which another node asks for cached blocks of a
@@ -72,13 +72,13 @@ pub(crate) struct PeerReadState {
 #[derive(Debug)]
 pub(crate) struct IncomingPeerRead {
     reply_to: ReplyTo,
-    blocks: Range<u32>,
+    blocks_in_chunk: Range<u32>,
 }
 
 impl<B: Buffer> CacheFiller<'_, B> {
     /// Requests missing blocks from the former primary of their placement group. Returns `buf` if
     /// no former primary can be asked; the caller then fetches from S3.
-    pub(crate) fn try_fetch_from_former_primary(
+    pub(crate) fn try_fill_from_former_primary(
         &mut self,
         fill_id: CacheFillTaskId,
         buf: B,
@@ -92,7 +92,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         }
         let Some(pg) = self.map_view.pg_of(inode, chunk) else { return Some(buf) };
         let Some(former) = self.peer_read_state.former_primaries.get(&pg) else { return Some(buf) };
-        if self.now_ms >= former.expires_at_ms {
+        if self.now_ms >= former.peer_reads_end_at_ms {
             self.peer_read_state.former_primaries.remove(&pg);
             return Some(buf);
         }
@@ -153,7 +153,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
             }
             _ => false,
         };
-        let gone = match &answer.reply {
+        let is_unreachable = match &answer.reply {
             Err(PeerRpcError::Full) => false,
             Err(_) => true,
             Ok(_) => false,
@@ -161,7 +161,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         if let Some(former) = self.peer_read_state.former_primaries.get_mut(&pg) {
             former.consecutive_miss_count =
                 if good { 0 } else { former.consecutive_miss_count + 1 };
-            if gone || former.consecutive_miss_count >= FORMER_PRIMARY_MISSES_IN_ROW_MAX {
+            if is_unreachable || former.consecutive_miss_count >= CONSECUTIVE_PEER_READ_MISSES_MAX {
                 self.peer_read_state.former_primaries.remove(&pg);
             }
         }
@@ -191,7 +191,11 @@ impl<B: Buffer> Core<B> {
                 let until_ms = self.now_ms + MIGRATED_PG_CACHE_RETENTION_MS;
                 self.peer_read_state.former_primaries.insert(
                     pg,
-                    FormerPrimary { core, expires_at_ms: until_ms, consecutive_miss_count: 0 },
+                    FormerPrimary {
+                        core,
+                        peer_reads_end_at_ms: until_ms,
+                        consecutive_miss_count: 0,
+                    },
                 );
             }
         }
@@ -201,22 +205,20 @@ impl<B: Buffer> Core<B> {
     /// Until the timer expires, the new primary can read the group's cached data from here instead
     /// of from S3.
     pub(crate) fn record_pg_migrated_away(&mut self, pg: PgId) {
-        self.peer_read_state.migrated_pg_cache_expiry_queue.retain(|(_, other)| *other != pg);
+        self.peer_read_state.migrated_pgs_with_expiry_ms.retain(|(_, other)| *other != pg);
         self.peer_read_state
-            .migrated_pg_cache_expiry_queue
+            .migrated_pgs_with_expiry_ms
             .push_back((self.now_ms + MIGRATED_PG_CACHE_RETENTION_MS, pg));
     }
 
     /// Drops the cached data of placement groups that moved away from this core longer ago than the
     /// retention time.
     pub(crate) fn expire_migrated_pg_cache(&mut self) {
-        while let Some(&(until_ms, pg)) =
-            self.peer_read_state.migrated_pg_cache_expiry_queue.front()
-        {
+        while let Some(&(until_ms, pg)) = self.peer_read_state.migrated_pgs_with_expiry_ms.front() {
             if self.now_ms < until_ms {
                 return;
             }
-            self.peer_read_state.migrated_pg_cache_expiry_queue.pop_front();
+            self.peer_read_state.migrated_pgs_with_expiry_ms.pop_front();
             self.store.drop_migrated_pg_data(pg);
         }
     }
@@ -246,20 +248,20 @@ impl<B: Buffer> Core<B> {
             backing_object: Some(backing),
             ..FileLayout::default()
         };
-        let id = self.io.next_unique_id();
+        let id = self.io.next_task_or_io_id();
         self.incoming_peer_reads_by_id
-            .insert(id, IncomingPeerRead { reply_to, blocks: blocks.clone() });
+            .insert(id, IncomingPeerRead { reply_to, blocks_in_chunk: blocks.clone() });
         let wanted = BlockRangeRequest {
             inode: h.inode,
             chunk: h.chunk,
-            blocks,
+            blocks_in_chunk: blocks,
             file_layout: Arc::new(layout),
-            sealed_generation: None,
-            is_for_migrated_pg: true,
+            as_of_sealed_generation: None,
+            is_from_migrated_pg_cache: true,
             buffer_purpose: BufferPurpose::Fill,
             is_sequential: false,
         };
-        self.start_block_range_read(wanted, BlockRangeConsumer::Peer(id));
+        self.start_block_range_read(wanted, BlockRangeRequester::Peer(id));
     }
 
     pub(crate) fn reply_to_peer_read(
@@ -267,7 +269,7 @@ impl<B: Buffer> Core<B> {
         id: u64,
         outcome: Result<BlockRangeData<B>, RequestRefusal>,
     ) {
-        let Some(IncomingPeerRead { reply_to, blocks }) =
+        let Some(IncomingPeerRead { reply_to, blocks_in_chunk }) =
             self.incoming_peer_reads_by_id.remove(&id)
         else {
             return;
@@ -281,7 +283,7 @@ impl<B: Buffer> Core<B> {
                 return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::NotHere));
             }
         };
-        let bytes = blocks.len() * BLOCK_SIZE;
+        let bytes = blocks_in_chunk.len() * BLOCK_SIZE;
         let body = encode_checksums(&done.block_crcs);
         let payload = done.into_payload_segments(bytes);
         let header =

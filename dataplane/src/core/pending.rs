@@ -102,7 +102,7 @@ pub(crate) enum DurabilityWaiter {
     /// the mutation's journal record is durable.
     ReplicationAck(ReplyTo),
     /// A client's read whose reply is held back until the backups have the writes that it returns.
-    /// The `u64` is the read's key in `reads_awaiting_replication`.
+    /// The `u64` is the read's key in `reads_awaiting_replication_by_id`.
     Read(u64),
 }
 
@@ -113,7 +113,7 @@ pub(crate) struct DeviceReadSegment {
     pub(crate) device_offset: u64,
     /// The index of this segment's first block, counted from the start of the requested block
     /// range.
-    pub(crate) first_block_in_result: u32,
+    pub(crate) first_block_index_in_result: u32,
     pub(crate) block_crcs: Vec<u32>,
     pub(crate) last_block_valid_bytes: u32,
     pub(crate) is_dirty: bool,
@@ -124,7 +124,7 @@ impl DeviceReadSegment {
         self.block_crcs.len() * BLOCK_SIZE
     }
     pub(crate) fn byte_range_in_result(&self) -> Range<usize> {
-        let start = self.first_block_in_result as usize * BLOCK_SIZE;
+        let start = self.first_block_index_in_result as usize * BLOCK_SIZE;
         start..start + self.size_bytes()
     }
 }
@@ -143,7 +143,7 @@ pub(crate) enum JournalIoKind {
     /// has completed.
     Checkpoint(CheckpointIoId),
     /// A range of file data was read from the journal, in order to be copied to data blocks.
-    RelocationReadDone(JournalRelocationRead),
+    RelocationReadDone(DataRelocationRead),
     /// File data from the journal was written to a contiguous run of data blocks.
     RelocationWriteDone,
     /// An fdatasync has made durable all file data that the checkpoint step with this id copied
@@ -152,13 +152,13 @@ pub(crate) enum JournalIoKind {
 }
 
 /// A range of file data to read from the journal, in order to copy it to data blocks. Several
-/// ranges share one device write: `relocation_write_index` names that write, and
+/// ranges share one device write: `target_write_index` names that write, and
 /// `offset_in_write_buffer` is this range's position in it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct JournalRelocationRead {
+pub(crate) struct DataRelocationRead {
     pub(crate) source_device_offset: u64,
     pub(crate) size_bytes: u32,
-    pub(crate) relocation_write_index: usize,
+    pub(crate) target_write_index: usize,
     pub(crate) offset_in_write_buffer: usize,
 }
 

@@ -57,13 +57,13 @@ pub(crate) struct RequestRouting {
 
 #[derive(Default)]
 pub(crate) struct ClusterMapView {
-    local_core: OptionalCoreRef,
+    local_core: LocalCoreIfKnown,
     map: Option<Arc<ClusterMap>>,
     node_lease_expires_at_ms: u64,
-    migration_epoch_by_pg: HashMap<PgId, PgEpoch>,
+    migrated_away_epoch_by_pg: HashMap<PgId, PgEpoch>,
 }
 
-type OptionalCoreRef = Option<CoreRef>;
+type LocalCoreIfKnown = Option<CoreRef>;
 
 impl ClusterMapView {
     /// Updates the cluster map and the expiry of the node's lease. An older map or an earlier
@@ -72,10 +72,10 @@ impl ClusterMapView {
         self.local_core = Some(me);
         self.node_lease_expires_at_ms = self.node_lease_expires_at_ms.max(lease_until_ms);
         if self.map.as_ref().is_none_or(|known| known.version < map.version) {
-            // `migration_epoch_by_pg` lists the placement groups that this core has handed over.
-            // Remove an entry if the new cluster map has a later epoch of its group, because the
-            // map itself then shows who serves the group.
-            self.migration_epoch_by_pg.retain(|pg, epoch| {
+            // `migrated_away_epoch_by_pg` lists the placement groups that this core has handed
+            // over. Remove an entry if the new cluster map has a later epoch of its group, because
+            // the map itself then shows who serves the group.
+            self.migrated_away_epoch_by_pg.retain(|pg, epoch| {
                 map.pgs.get(usize::from(pg.0)).is_none_or(|entry| entry.epoch <= *epoch)
             });
             self.map = Some(map);
@@ -125,7 +125,7 @@ impl ClusterMapView {
     /// Whether placement group `pg` would still have `min_in_sync` in-sync members after one member
     /// is removed. With fewer, the group refuses writes (R56, R48). `in_sync` says whether the
     /// removed member is in sync. Returns `false` unless this core is the group's primary.
-    pub(crate) fn keeps_min_in_sync_after_removal(&self, pg: PgId, in_sync: bool) -> bool {
+    pub(crate) fn can_spare_pg_member(&self, pg: PgId, in_sync: bool) -> bool {
         let enough = |e: &PgEntry| {
             let left = e.members.len() - usize::from(in_sync);
             left >= usize::from(e.min_in_sync.max(1))
@@ -136,7 +136,7 @@ impl ClusterMapView {
     /// Whether this data node core has begun a new term as primary of any placement group since
     /// `previous_map`. A term begins when the core replaces another primary, or when the metadata
     /// leader reappoints the core.
-    pub(crate) fn has_begun_primary_term_since(&self, previous_map: Option<&ClusterMap>) -> bool {
+    pub(crate) fn has_become_primary_since(&self, previous_map: Option<&ClusterMap>) -> bool {
         let Some(map) = &self.map else { return false };
         map.pgs.iter().enumerate().any(|(n, entry)| {
             let known = previous_map.and_then(|b| b.pgs.get(n));
@@ -149,7 +149,7 @@ impl ClusterMapView {
 
     /// Whether this core was appointed primary of each of its placement groups by a cluster map
     /// newer than `version`. Also true if the core is primary of no group.
-    pub(crate) fn are_all_primary_terms_newer_than(&self, version: MapVersion) -> bool {
+    pub(crate) fn did_all_local_terms_begin_after(&self, version: MapVersion) -> bool {
         self.pg_ids()
             .filter_map(|pg| self.entry_if_primary(pg))
             .all(|e| e.since_map_version > version)
@@ -157,7 +157,7 @@ impl ClusterMapView {
 
     /// Whether any placement group in the cluster got a new primary, or had its primary appointed
     /// anew, in a cluster map newer than `version`.
-    pub(crate) fn is_any_primary_term_newer_than(&self, version: MapVersion) -> bool {
+    pub(crate) fn did_any_primary_term_begin_after(&self, version: MapVersion) -> bool {
         let groups = self.map.iter().flat_map(|m| &m.pgs);
         groups.into_iter().any(|pg| pg.since_map_version > version)
     }
@@ -199,7 +199,7 @@ impl ClusterMapView {
         held
     }
 
-    pub(crate) fn is_lease_valid(&self, now_ms: u64) -> bool {
+    pub(crate) fn is_node_lease_valid(&self, now_ms: u64) -> bool {
         now_ms < self.node_lease_expires_at_ms
     }
 
@@ -210,7 +210,7 @@ impl ClusterMapView {
     /// Records that a placement group belongs to other cores from `epoch` on, so that this core
     /// stops serving it even under an older cluster map.
     pub(crate) fn record_pg_migrated_away(&mut self, pg: PgId, epoch: PgEpoch) {
-        let e = self.migration_epoch_by_pg.entry(pg).or_insert(epoch);
+        let e = self.migrated_away_epoch_by_pg.entry(pg).or_insert(epoch);
         *e = (*e).max(epoch);
     }
 
@@ -231,7 +231,7 @@ impl ClusterMapView {
     /// Checks that this data node thread may serve a request now. The thread must be the placement
     /// group's primary in the epoch that the request names, and the node's lease must be valid.
     /// Returns the version of the cluster map that made the thread primary.
-    pub(crate) fn check_routing_and_lease(
+    pub(crate) fn check_routing_and_node_lease(
         &self,
         routing: &RequestRouting,
         write: bool,
@@ -245,7 +245,7 @@ impl ClusterMapView {
             return Err(RequestRefusal::from_status(ReplyStatus::StaleEpoch));
         };
         let released =
-            self.migration_epoch_by_pg.get(&pg).is_some_and(|epoch| entry.epoch < *epoch);
+            self.migrated_away_epoch_by_pg.get(&pg).is_some_and(|epoch| entry.epoch < *epoch);
         let own = entry.primary().is_some() && entry.primary() == self.local_core;
         if pg != routing.pg || entry.epoch != routing.pg_epoch || !own || released {
             return Err(RequestRefusal {
@@ -253,7 +253,7 @@ impl ClusterMapView {
                 ..RequestRefusal::from_status(ReplyStatus::StaleEpoch)
             });
         }
-        if !self.is_lease_valid(now_ms) {
+        if !self.is_node_lease_valid(now_ms) {
             return Err(RequestRefusal::with_retry_after(
                 ReplyStatus::NoLease,
                 NODE_LEASE_EXPIRED_RETRY_AFTER_MS,
@@ -277,12 +277,12 @@ impl ClusterMapView {
     /// Checks again, just before a reply is sent, that this core still is the primary and has a
     /// valid lease. Otherwise another core may have taken over meanwhile, and the reply could be
     /// stale (I5).
-    pub(crate) fn recheck_routing_and_lease(
+    pub(crate) fn recheck_routing_and_node_lease(
         &self,
         routing: &RequestRouting,
         now_ms: u64,
     ) -> Result<(), RequestRefusal> {
-        self.check_routing_and_lease(routing, false, now_ms).map(|_| ())
+        self.check_routing_and_node_lease(routing, false, now_ms).map(|_| ())
     }
 }
 
@@ -319,7 +319,8 @@ mod tests {
         }
     }
     fn status(p: &ClusterMapView, c: RequestRouting, write: bool, now: u64) -> ReplyStatus {
-        p.check_routing_and_lease(&c, write, now).map_or_else(|r| r.status, |_| ReplyStatus::Ok)
+        p.check_routing_and_node_lease(&c, write, now)
+            .map_or_else(|r| r.status, |_| ReplyStatus::Ok)
     }
 
     #[test]
@@ -348,7 +349,7 @@ mod tests {
         p.update(ME, map(5, 2, OTHER, false), 5000);
         p.update(ME, map(4, 1, ME, false), 100);
         assert_eq!(p.map_version(), MapVersion(5));
-        assert!(p.is_lease_valid(4999));
+        assert!(p.is_node_lease_valid(4999));
         assert_eq!(status(&p, claim(1, 4), false, 0), ReplyStatus::StaleEpoch);
     }
 
@@ -379,11 +380,11 @@ mod tests {
         };
         p.update(ME, degraded(1, &[]), 100);
         assert_eq!(
-            p.check_routing_and_lease(&claim(1, 1), true, 50).expect_err("refused").status,
+            p.check_routing_and_node_lease(&claim(1, 1), true, 50).expect_err("refused").status,
             ReplyStatus::Busy
         );
-        assert!(p.check_routing_and_lease(&claim(1, 1), false, 50).is_ok(), "reads go on");
+        assert!(p.check_routing_and_node_lease(&claim(1, 1), false, 50).is_ok(), "reads go on");
         p.update(ME, degraded(2, &[OTHER]), 100);
-        assert!(p.check_routing_and_lease(&claim(2, 2), true, 50).is_ok());
+        assert!(p.check_routing_and_node_lease(&claim(2, 2), true, 50).is_ok());
     }
 }

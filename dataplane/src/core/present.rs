@@ -16,10 +16,10 @@ use super::{Buffer, Core, PeerInfo};
 use ebb_dataplane_protocol::control::FlushCommitNotification;
 use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
 use ebb_dataplane_protocol::{
-    ContentId, FileAccessGrant, FileLayout, GrantMode, InlineData, InodeId, Lineage, MapVersion,
-    ReplyStatus, SignedGrant, codec,
+    AccessGrantMode, ContentId, FileAccessGrant, FileLayout, InlineData, InodeId, Lineage,
+    MapVersion, ReplyStatus, SignedGrant, codec,
 };
-use ebb_store::{FileLayoutUpdate, FileScope};
+use ebb_store::{FileLayoutUpdate, FileScopeInPg};
 use std::sync::Arc;
 
 impl<B: Buffer> Core<B> {
@@ -44,7 +44,7 @@ impl<B: Buffer> Core<B> {
         if self.map_view.map_version() < grant.min_map_version {
             return self.await_cluster_map(grant.min_map_version, reply_to, Some(peer), body);
         }
-        match self.plan_file_layout_install(&grant) {
+        match self.steps_to_apply_file_layout(&grant) {
             Err(refusal) => self.io.refuse(reply_to, refusal),
             Ok(steps) => self.run_control_request(
                 reply_to,
@@ -71,9 +71,9 @@ impl<B: Buffer> Core<B> {
         signed: &SignedGrant,
         inode: Option<InodeId>,
     ) -> Option<FileAccessGrant> {
-        let grant = self
-            .verify_signed_grant(signed)
-            .filter(|g| g.mode == GrantMode::Read && inode.is_none_or(|wanted| wanted == g.inode));
+        let grant = self.verify_signed_grant(signed).filter(|g| {
+            g.mode == AccessGrantMode::Read && inode.is_none_or(|wanted| wanted == g.inode)
+        });
         if grant.is_none() {
             self.stats.refused_grants += 1;
         }
@@ -86,7 +86,7 @@ impl<B: Buffer> Core<B> {
     /// Call this before each use of a cached layout. An outdated layout names an object that lacks
     /// the most recently flushed data. That data would look like a hole, and be read as zeros (I4).
     pub(crate) fn is_layout_current(&self, inode: InodeId, layout: &FileLayout) -> bool {
-        self.store.newest_content_id(inode) <= layout.content_id
+        self.store.newest_content_id_of_inode(inode) <= layout.content_id
     }
 
     /// Returns the steps that put the file layout in `grant` (backing S3 object and pending
@@ -96,7 +96,7 @@ impl<B: Buffer> Core<B> {
     /// 2. Cache the layout.
     ///
     /// Returns no steps if the layout is already cached.
-    pub(crate) fn plan_file_layout_install(
+    pub(crate) fn steps_to_apply_file_layout(
         &self,
         grant: &FileAccessGrant,
     ) -> Result<Vec<ControlRequestStep>, RequestRefusal> {
@@ -104,13 +104,13 @@ impl<B: Buffer> Core<B> {
         if self.recently_dropped_inodes.peek(&inode).is_some() || layout.is_inline_data_omitted() {
             return Err(RequestRefusal::from_status(ReplyStatus::StaleLayout));
         }
-        let known = self.file_scopes_where_primary(inode);
+        let known = self.primary_file_scopes_of_inode(inode);
         let stored = known
             .iter()
-            .map(|s| self.store.layout_version_and_durability(*s).0)
+            .map(|s| self.store.layout_version_and_is_durable(*s).0)
             .max()
             .unwrap_or_default();
-        let lineage = match self.grant_cache.compare_file_layout_version(inode, layout.version) {
+        let lineage = match self.grant_cache.compare_with_cached_layout(inode, layout.version) {
             FileLayoutVersionComparison::Stale => {
                 return Err(RequestRefusal::from_status(ReplyStatus::StaleLayout));
             }
@@ -122,7 +122,7 @@ impl<B: Buffer> Core<B> {
         }
         let mut steps = Vec::new();
         steps.extend(
-            known.iter().filter_map(|s| self.plan_stale_dirty_data_drop(*s, layout, lineage)),
+            known.iter().filter_map(|s| self.step_to_drop_stale_dirty_data(*s, layout, lineage)),
         );
         // Journal a truncate also in placement groups in which the store has no state of this inode
         // yet. A write from before the truncate may still be on its way to such a group, and must
@@ -133,7 +133,7 @@ impl<B: Buffer> Core<B> {
             self.file_scopes_to_fence(inode, grant.write_offset_limit)
         };
         for file_scope in all {
-            let (stored, durable) = self.store.layout_version_and_durability(file_scope);
+            let (stored, durable) = self.store.layout_version_and_is_durable(file_scope);
             if !layout.truncates.is_empty() || stored.0 > 0 || !durable {
                 steps.push(ControlRequestStep::Layout(FileLayoutUpdate {
                     file_scope,
@@ -153,13 +153,13 @@ impl<B: Buffer> Core<B> {
     ///
     /// The reply must wait until the layout is durable here and, where needed, on the backups.
     /// Otherwise a failover could lose a truncate that was confirmed (R14, R42).
-    pub(crate) fn plan_file_layout_durability_wait(
+    pub(crate) fn steps_to_await_durable_layout(
         &self,
         grant: &FileAccessGrant,
     ) -> Vec<ControlRequestStep> {
         let (inode, layout) = (grant.inode, &grant.layout);
         let mut scopes = self.file_scopes_to_fence(inode, grant.write_offset_limit);
-        scopes.retain(|scope| self.store.layout_version_and_durability(*scope).0 >= layout.version);
+        scopes.retain(|scope| self.store.layout_version_and_is_durable(*scope).0 >= layout.version);
         let again = |file_scope| {
             let (version, backing_object, truncates) =
                 (layout.version, to_backing_object_layout(layout), layout.truncates.clone());
@@ -183,9 +183,9 @@ impl<B: Buffer> Core<B> {
     ///   changed `object_lineage` shows that.
     /// - If this core can't tell whether the object was replaced, it drops the data too. That
     ///   happens after a restart, or after the core became primary.
-    fn plan_stale_dirty_data_drop(
+    fn step_to_drop_stale_dirty_data(
         &self,
-        scope: FileScope,
+        scope: FileScopeInPg,
         layout: &FileLayout,
         known: Option<(Lineage, MapVersion)>,
     ) -> Option<ControlRequestStep> {
@@ -198,7 +198,7 @@ impl<B: Buffer> Core<B> {
         }
         let done = FlushCommitNotification {
             inode: scope.inode,
-            flushed_generation: g,
+            flushed_write_generation: g,
             new_content_id: layout.content_id,
             // These values make the store drop all of the file's old data. No cached data has the
             // content version `u64::MAX`, so no clean data is kept. And with 0 valid bytes, the

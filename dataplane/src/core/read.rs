@@ -2,7 +2,7 @@
 //! again that the node's lease is valid and that the placement group's epoch is unchanged. The
 //! reply carries whole 4 KiB blocks.
 
-use super::assembly::{BlockRangeConsumer, BlockRangeData, BlockRangeRequest};
+use super::assembly::{BlockRangeData, BlockRangeRequest, BlockRangeRequester};
 use super::pending::{DurabilityWaiter, ReplyTo};
 use super::placement::{RequestRefusal, RequestRouting};
 use super::{Buffer, BufferPurpose, Core, PeerInfo, Reply};
@@ -20,7 +20,7 @@ pub(crate) struct ReadTask {
     reply_to: ReplyTo,
     request_id: RequestId,
     routing: RequestRouting,
-    blocks: Range<u32>,
+    blocks_in_chunk: Range<u32>,
 }
 
 impl<B: Buffer> Core<B> {
@@ -34,7 +34,7 @@ impl<B: Buffer> Core<B> {
                     .refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
             }
         };
-        let request_id = RequestId::of_read(context.session);
+        let request_id = RequestId::without_sequence(context.session);
         let admitted = match self.validate_client_request(&header, peer, context, false) {
             Ok(admitted) => admitted,
             Err(refusal) => return self.io.refuse_client_request(reply_to, request_id, refusal),
@@ -45,38 +45,48 @@ impl<B: Buffer> Core<B> {
         let to = at + u64::from(header.length_in_chunk);
         if header.has_flag(FLAG_PREFETCH) {
             let range = ByteRange { start: at, end: to };
-            return self.prefetch(reply_to, header.inode, admitted.file_layout, range);
+            return self.handle_client_prefetch(
+                reply_to,
+                header.inode,
+                admitted.file_layout,
+                range,
+            );
         }
         let sequential = if header.has_flag(FLAG_SEQUENTIAL_READ | FLAG_RANDOM_READ) {
             header.has_flag(FLAG_SEQUENTIAL_READ)
         } else {
             self.cache_fills.readahead.detect_sequential_read(
                 header.inode,
-                admitted.context.session,
+                admitted.request_context.session,
                 at,
                 to,
             )
         };
-        let id = self.io.next_unique_id();
-        let task = ReadTask { reply_to, request_id, routing: admitted.routing, blocks: start..end };
+        let id = self.io.next_task_or_io_id();
+        let task = ReadTask {
+            reply_to,
+            request_id,
+            routing: admitted.routing,
+            blocks_in_chunk: start..end,
+        };
         self.client_reads_by_id.insert(id, task);
         let wanted = BlockRangeRequest {
             inode: header.inode,
             chunk: header.chunk,
-            blocks: start..end,
+            blocks_in_chunk: start..end,
             file_layout: admitted.file_layout,
-            sealed_generation: None,
-            is_for_migrated_pg: false,
+            as_of_sealed_generation: None,
+            is_from_migrated_pg_cache: false,
             buffer_purpose: BufferPurpose::Reply,
             is_sequential: sequential,
         };
-        self.start_block_range_read(wanted, BlockRangeConsumer::Read(id));
+        self.start_block_range_read(wanted, BlockRangeRequester::Read(id));
     }
 
     /// Resumes a read whose reply was held back until the other members of the placement group had
     /// the writes that the read returns.
     pub(crate) fn resume_read_after_replication(&mut self, id: u64) {
-        let Some((task, done)) = self.reads_awaiting_replication.remove(&id) else { return };
+        let Some((task, done)) = self.reads_awaiting_replication_by_id.remove(&id) else { return };
         self.client_reads_by_id.insert(id, task);
         self.reply_to_client_read(id, Ok(done));
     }
@@ -84,7 +94,7 @@ impl<B: Buffer> Core<B> {
     /// Fails a client's read whose reply was held back because the placement group's backups had
     /// not yet acknowledged the writes that the read would return.
     pub(crate) fn refuse_read_awaiting_replication(&mut self, id: u64, refusal: RequestRefusal) {
-        if let Some((task, _)) = self.reads_awaiting_replication.remove(&id) {
+        if let Some((task, _)) = self.reads_awaiting_replication_by_id.remove(&id) {
             self.io.refuse_client_request(task.reply_to, task.request_id, refusal);
         }
     }
@@ -98,7 +108,7 @@ impl<B: Buffer> Core<B> {
         // Check again that the node's lease is valid and the placement group's epoch is unchanged.
         // Otherwise another core may have become primary during the read, and the data could be
         // stale (I5).
-        let held = self.map_view.recheck_routing_and_lease(&task.routing, self.now_ms);
+        let held = self.map_view.recheck_routing_and_node_lease(&task.routing, self.now_ms);
         let done = match held.and(outcome) {
             Ok(done) => done,
             Err(refusal) => {
@@ -109,11 +119,11 @@ impl<B: Buffer> Core<B> {
         // Otherwise a client could see data that is lost when a backup takes over (R42).
         let (pg, key) = (task.routing.pg, (task.routing.inode, task.routing.chunk));
         if let Some(sequence) = self.replication.last_unreplicated_write_sequence(pg, key) {
-            self.reads_awaiting_replication.insert(id, (task, done));
+            self.reads_awaiting_replication_by_id.insert(id, (task, done));
             return self.wait_for_replication(pg, sequence, vec![DurabilityWaiter::Read(id)]);
         }
-        let bytes = task.blocks.len() * BLOCK_SIZE;
-        debug_assert_eq!(done.block_crcs.len(), task.blocks.len());
+        let bytes = task.blocks_in_chunk.len() * BLOCK_SIZE;
+        debug_assert_eq!(done.block_crcs.len(), task.blocks_in_chunk.len());
         tracing::debug!(target: RequestId::LOG_TARGET, request = %task.request_id, inode = %key.0, "read");
         self.stats.reads += 1;
         self.stats.read_bytes += bytes as u64;
@@ -125,7 +135,7 @@ impl<B: Buffer> Core<B> {
             let more = self.stats.capacity_bytes / self.map_view.active_node_count().max(1);
             let (inode, chunk) = key;
             self.stats.ghost_bytes +=
-                self.store.estimate_larger_cache_hit_bytes(inode, chunk, bytes as u64, more);
+                self.store.estimate_avoidable_miss_bytes(inode, chunk, bytes as u64, more);
         } else {
             self.stats.hits += 1;
         }
@@ -139,7 +149,7 @@ impl<B: Buffer> Core<B> {
             .with_body(&body)
             .with_payload_len(bytes as u32);
         header.flags |= missed;
-        header.offset_in_chunk = task.blocks.start * BLOCK_SIZE as u32;
+        header.offset_in_chunk = task.blocks_in_chunk.start * BLOCK_SIZE as u32;
         header.length_in_chunk = bytes as u32;
         self.io.send_reply(Reply { conn: task.reply_to.conn, header, body, payload });
     }

@@ -18,7 +18,7 @@ use ebb_store::{BLOCK_SIZE, ScrubPosition, ScrubReadPlan};
 /// How many bytes a core scrubs per second by default: 1 TiB in three days.
 pub const SCRUB_BYTES_PER_S: u64 = 4 << 20;
 /// The default pause between two scrubs: a day.
-pub const SCRUB_REST_BETWEEN_PASSES_S: u64 = 24 * 3600;
+pub const SCRUB_PAUSE_BETWEEN_PASSES_S: u64 = 24 * 3600;
 /// Maximum number of blocks in one device read of the scrub: as many as a 64 KiB buffer holds.
 const BLOCKS_PER_READ: u32 = 16;
 /// Maximum number of bytes that the scrub's rate limiter saves up while the scrub doesn't read.
@@ -66,7 +66,7 @@ impl<B: Buffer> Core<B> {
         let Some(buf) = self.buffers.try_alloc(bytes, BufferPurpose::Edge) else {
             // No buffer is free. Skip the scrub for now instead of queuing for a buffer that other
             // work needs more.
-            return self.store.release_read_guard(piece.block_reuse_guard);
+            return self.store.release_read_guard(piece.block_read_guard);
         };
         self.scrub_state.has_read_in_flight = true;
         let offset = piece.device_byte_offset;
@@ -79,11 +79,11 @@ impl<B: Buffer> Core<B> {
         self.stats.scrub_passes += 1;
         self.stats.damaged_blocks = std::mem::take(&mut s.damaged_dirty_blocks);
         s.position = ScrubPosition::default();
-        s.next_pass_at_ms = self.now_ms.saturating_add(self.limits.scrub_rest_between_passes_ms);
+        s.next_pass_at_ms = self.now_ms.saturating_add(self.limits.scrub_pause_between_passes_ms);
     }
 
     pub(crate) fn on_scrub_read_done(&mut self, piece: ScrubReadPlan, buf: &B, ok: bool) {
-        self.store.release_read_guard(piece.block_reuse_guard);
+        self.store.release_read_guard(piece.block_read_guard);
         // Releasing the read guard lets the store reuse any blocks that were freed while the scrub
         // was reading them. Writes that wait for space may fit now, so retry them.
         self.should_retry_waiting_writes = true;

@@ -12,7 +12,7 @@ const BYTES_PER_EVICTION_MIN: u64 = 8 << 20;
 /// For this many ms after a write was refused for lack of space, the core reports itself as
 /// completely full of dirty data. The time spans a few heartbeats, so that the metadata plane hears
 /// of it.
-const SPACE_PRESSURE_AFTER_REFUSAL_MS: u64 = 2_000;
+const REPORT_AS_FULL_DURATION_MS: u64 = 2_000;
 
 #[derive(Default)]
 pub(crate) struct SpaceReclaimState {
@@ -24,11 +24,11 @@ pub(crate) struct SpaceReclaimState {
     pub(super) next_free_space_check_at_ms: u64,
     /// Until this time, in ms, the core reports itself as completely full of dirty data, because it
     /// recently refused a write for lack of space.
-    pub(super) max_space_pressure_until_ms: u64,
+    pub(super) report_as_full_until_ms: u64,
     /// A cleanup removes files that have no data from the store's index. This is the number of the
     /// latest cleanup's journal record. No further cleanup is prepared until that record is
     /// durable.
-    pub(super) dataless_inode_cleanup_ticket: Option<JournalTicket>,
+    pub(super) last_inode_cleanup_ticket: Option<JournalTicket>,
     pub(super) evicted_bytes: u64,
 }
 
@@ -54,7 +54,7 @@ impl SpaceReclaimState {
             Ok(None) => false,
             // The journal has no room for the eviction's records right now. Report that space is
             // coming, so that the write waits and retries.
-            Err(ebb_store::ControlError::Wait(_)) => true,
+            Err(ebb_store::ControlOperationError::Wait(_)) => true,
             Err(_) => false,
         }
     }
@@ -63,6 +63,6 @@ impl SpaceReclaimState {
     /// report this core as completely full of dirty data (maximum space pressure). That makes the
     /// metadata plane flush to S3, which is now the only way to free space.
     pub(crate) fn record_refused_write(&mut self, now_ms: u64) {
-        self.max_space_pressure_until_ms = now_ms + SPACE_PRESSURE_AFTER_REFUSAL_MS;
+        self.report_as_full_until_ms = now_ms + REPORT_AS_FULL_DURATION_MS;
     }
 }

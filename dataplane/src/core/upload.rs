@@ -13,7 +13,7 @@
 //! Small PUTs have their own concurrency limit and memory, so they never wait for a large upload
 //! (R146).
 
-use super::assembly::{BlockRangeConsumer, BlockRangeData, BlockRangeRequest};
+use super::assembly::{BlockRangeData, BlockRangeRequest, BlockRangeRequester};
 use super::pending::{PendingIo, ReplyTo, UploadId};
 use super::placement::RequestRefusal;
 use super::{
@@ -86,7 +86,7 @@ pub(crate) struct Upload<B> {
     file_offset: u64,
     body_bytes: u64,
     body_segments: Vec<Option<PayloadSegment<B>>>,
-    unread_segment_count: usize,
+    unread_body_segment_count: usize,
     failure: Option<S3UploadOutcome>,
     has_started: bool,
 }
@@ -117,20 +117,20 @@ pub(crate) struct UploadQueue {
     small_puts: VecDeque<QueuedUpload>,
     /// The queue of large PUTs, and the queue of multipart parts. The two take turns, because a PUT
     /// completes a whole file, and would otherwise wait behind the parts of many files.
-    large_upload_queues_by_kind: [VecDeque<QueuedUpload>; 2],
-    /// The index in `large_upload_queues_by_kind` of the queue from which the next large upload
+    large_put_and_part_queues: [VecDeque<QueuedUpload>; 2],
+    /// The index in `large_put_and_part_queues` of the queue from which the next large upload
     /// starts.
-    round_robin_queue_index: usize,
+    next_large_upload_queue_index: usize,
     active_small_puts: ActiveUploads,
-    active_large_uploads: ActiveUploads,
+    active_large_puts_and_parts: ActiveUploads,
 }
 
 impl UploadQueue {
     fn push<B>(&mut self, id: UploadId, upload: &Upload<B>) {
         let queue = match upload.kind {
             _ if upload.is_small_put() => &mut self.small_puts,
-            UploadKind::Put { .. } => &mut self.large_upload_queues_by_kind[0],
-            UploadKind::Part { .. } => &mut self.large_upload_queues_by_kind[1],
+            UploadKind::Put { .. } => &mut self.large_put_and_part_queues[0],
+            UploadKind::Part { .. } => &mut self.large_put_and_part_queues[1],
         };
         queue.push_back(QueuedUpload { id, body_bytes: upload.body_bytes });
     }
@@ -139,7 +139,7 @@ impl UploadQueue {
         if upload.is_small_put() {
             &mut self.active_small_puts
         } else {
-            &mut self.active_large_uploads
+            &mut self.active_large_puts_and_parts
         }
     }
 
@@ -147,50 +147,51 @@ impl UploadQueue {
     /// `upload_buffer_bytes_max`. The bodies of large uploads count in full. The bodies of small
     /// PUTs count only as far as their total exceeds `SMALL_PUT_RESERVED_MEMORY_BYTES`.
     fn upload_buffer_bytes_in_use(&self) -> u64 {
-        self.active_large_uploads.total_body_bytes
+        self.active_large_puts_and_parts.total_body_bytes
             + self
                 .active_small_puts
                 .total_body_bytes
                 .saturating_sub(SMALL_PUT_RESERVED_MEMORY_BYTES)
     }
 
-    fn pop_startable_small_put(&mut self, limits: &CoreLimits) -> Option<UploadId> {
+    fn pop_small_put_within_limits(&mut self, limits: &CoreLimits) -> Option<UploadId> {
         let bytes = self.small_puts.front()?.body_bytes;
         // A small PUT first uses the memory that is reserved for small PUTs. If that is used up,
         // the PUT may take the shared upload memory, but only while no large upload is queued.
         let fits = self.active_small_puts.total_body_bytes + bytes
             <= SMALL_PUT_RESERVED_MEMORY_BYTES
-            || self.large_upload_queues_by_kind.iter().all(VecDeque::is_empty)
+            || self.large_put_and_part_queues.iter().all(VecDeque::is_empty)
                 && self.upload_buffer_bytes_in_use() + bytes <= limits.upload_buffer_bytes_max;
         let may_start = fits && self.active_small_puts.count < limits.uploads_in_flight_max.max(1);
         self.small_puts.pop_front_if(|_| may_start).map(|waiting| waiting.id)
     }
 
-    fn pop_startable_large_upload(&mut self, limits: &CoreLimits) -> Option<UploadId> {
-        let turn = if self.large_upload_queues_by_kind[self.round_robin_queue_index].is_empty() {
-            1 - self.round_robin_queue_index
+    fn pop_large_upload_within_limits(&mut self, limits: &CoreLimits) -> Option<UploadId> {
+        let turn = if self.large_put_and_part_queues[self.next_large_upload_queue_index].is_empty()
+        {
+            1 - self.next_large_upload_queue_index
         } else {
-            self.round_robin_queue_index
+            self.next_large_upload_queue_index
         };
-        let QueuedUpload { id, body_bytes } = *self.large_upload_queues_by_kind[turn].front()?;
+        let QueuedUpload { id, body_bytes } = *self.large_put_and_part_queues[turn].front()?;
         let fits = self.upload_buffer_bytes_in_use() == 0
             || self.upload_buffer_bytes_in_use() + body_bytes <= limits.upload_buffer_bytes_max;
-        if !fits || self.active_large_uploads.count >= limits.uploads_in_flight_max.max(1) {
+        if !fits || self.active_large_puts_and_parts.count >= limits.uploads_in_flight_max.max(1) {
             return None;
         }
-        self.large_upload_queues_by_kind[turn].pop_front();
-        self.round_robin_queue_index = 1 - turn;
+        self.large_put_and_part_queues[turn].pop_front();
+        self.next_large_upload_queue_index = 1 - turn;
         Some(id)
     }
 }
 
 impl<B: Buffer> Core<B> {
     pub(crate) fn put_objects(&mut self, task: PutObjectsTask) {
-        let id = self.io.next_unique_id();
+        let id = self.io.next_task_or_io_id();
         let items = task.objects_to_put.clone();
         self.put_tasks_by_id.insert(id, task);
         if items.is_empty() {
-            return self.reply_if_puts_done(id);
+            return self.reply_if_put_task_complete(id);
         }
         for (i, item) in items.into_iter().enumerate() {
             if item.size > STRIPE_BYTES {
@@ -200,9 +201,10 @@ impl<B: Buffer> Core<B> {
                 );
                 continue;
             }
-            let PutObject { key, metadata, precondition, signature_expires_at_unix_s, .. } = item;
+            let PutObject { s3_key, metadata, precondition, signature_expires_at_unix_s, .. } =
+                item;
             let kind = UploadKind::Put {
-                key,
+                key: s3_key,
                 metadata,
                 condition: precondition,
                 expires_s: signature_expires_at_unix_s,
@@ -212,11 +214,11 @@ impl<B: Buffer> Core<B> {
                 kind,
                 inode: item.inode,
                 sealed_generation: item.sealed_generation,
-                grant: item.grant,
+                grant: item.read_access_grant,
                 file_offset: 0,
                 body_bytes: item.size,
                 body_segments: Vec::new(),
-                unread_segment_count: 0,
+                unread_body_segment_count: 0,
                 failure: None,
                 has_started: false,
             });
@@ -224,11 +226,11 @@ impl<B: Buffer> Core<B> {
     }
 
     pub(crate) fn upload_part(&mut self, reply_to: ReplyTo, part: UploadPart) {
-        if u64::from(part.length) > STRIPE_BYTES || part.length == 0 {
+        if u64::from(part.part_bytes) > STRIPE_BYTES || part.part_bytes == 0 {
             return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
         }
         let kind = UploadKind::Part {
-            key: part.key,
+            key: part.s3_key,
             upload_id: part.upload_id,
             part_number: part.part_number,
         };
@@ -237,18 +239,18 @@ impl<B: Buffer> Core<B> {
             kind,
             inode: part.inode,
             sealed_generation: part.sealed_generation,
-            grant: part.grant,
+            grant: part.read_access_grant,
             file_offset: StripeIndex(part.stripe.0).start_offset(),
-            body_bytes: u64::from(part.length),
+            body_bytes: u64::from(part.part_bytes),
             body_segments: Vec::new(),
-            unread_segment_count: 0,
+            unread_body_segment_count: 0,
             failure: None,
             has_started: false,
         });
     }
 
     fn queue_upload(&mut self, upload: Upload<B>) {
-        let id = UploadId(self.io.next_unique_id());
+        let id = UploadId(self.io.next_task_or_io_id());
         self.upload_queue.push(id, &upload);
         self.uploads.insert(id, upload);
         self.start_uploads();
@@ -256,10 +258,10 @@ impl<B: Buffer> Core<B> {
 
     /// Starts queued uploads to S3, as far as the limits on their number and memory allow.
     pub(crate) fn start_uploads(&mut self) {
-        while let Some(id) = self.upload_queue.pop_startable_small_put(&self.limits) {
+        while let Some(id) = self.upload_queue.pop_small_put_within_limits(&self.limits) {
             self.start_upload(id);
         }
-        while let Some(id) = self.upload_queue.pop_startable_large_upload(&self.limits) {
+        while let Some(id) = self.upload_queue.pop_large_upload_within_limits(&self.limits) {
             self.start_upload(id);
         }
     }
@@ -294,24 +296,24 @@ impl<B: Buffer> Core<B> {
         // The S3 request starts when this count of outstanding chunk reads reaches zero. Add one
         // until the loop below has requested all chunks, so that reads that complete at once cannot
         // start the S3 request too early.
-        upload.unread_segment_count = chunks.len() + 1;
+        upload.unread_body_segment_count = chunks.len() + 1;
         for (part, (chunk, len)) in chunks.into_iter().enumerate() {
             let wanted = BlockRangeRequest {
                 inode,
                 chunk,
-                blocks: 0..len.div_ceil(BLOCK_SIZE as u32),
+                blocks_in_chunk: 0..len.div_ceil(BLOCK_SIZE as u32),
                 file_layout: std::sync::Arc::clone(&layout),
-                sealed_generation: Some(generation),
-                is_for_migrated_pg: false,
+                as_of_sealed_generation: Some(generation),
+                is_from_migrated_pg_cache: false,
                 buffer_purpose: BufferPurpose::Flush,
                 is_sequential: true,
             };
-            self.start_block_range_read(wanted, BlockRangeConsumer::Upload(id, part));
+            self.start_block_range_read(wanted, BlockRangeRequester::Upload(id, part));
         }
-        self.finish_upload_segment(id);
+        self.send_upload_if_body_complete(id);
     }
 
-    pub(crate) fn on_upload_segment_read(
+    pub(crate) fn on_upload_body_segment_read(
         &mut self,
         id: UploadId,
         part: usize,
@@ -343,13 +345,13 @@ impl<B: Buffer> Core<B> {
                 });
             }
         }
-        self.finish_upload_segment(id);
+        self.send_upload_if_body_complete(id);
     }
 
-    fn finish_upload_segment(&mut self, id: UploadId) {
+    fn send_upload_if_body_complete(&mut self, id: UploadId) {
         let Some(upload) = self.uploads.get_mut(&id) else { return };
-        upload.unread_segment_count -= 1;
-        if upload.unread_segment_count > 0 {
+        upload.unread_body_segment_count -= 1;
+        if upload.unread_body_segment_count > 0 {
             return;
         }
         match upload.failure.take() {
@@ -400,12 +402,12 @@ impl<B: Buffer> Core<B> {
                 if let Some(task) = self.put_tasks_by_id.get_mut(&id) {
                     task.results[item] = Some(outcome);
                 }
-                self.reply_if_puts_done(id);
+                self.reply_if_put_task_complete(id);
             }
         }
     }
 
-    fn reply_if_puts_done(&mut self, id: u64) {
+    fn reply_if_put_task_complete(&mut self, id: u64) {
         if !self.put_tasks_by_id.get(&id).is_some_and(|t| t.results.iter().all(Option::is_some)) {
             return;
         }

@@ -54,7 +54,7 @@ impl<B: Buffer> Core<B> {
 
     /// Starts fetching a byte range of a file into the cache, for a client that expects to read the
     /// range soon. The caller has already checked that the client may read the file.
-    pub(crate) fn prefetch(
+    pub(crate) fn handle_client_prefetch(
         &mut self,
         reply_to: ReplyTo,
         inode: InodeId,
@@ -79,7 +79,7 @@ impl<B: Buffer> Core<B> {
     ) {
         let end = range.end.min(to_backing_object_layout(&file_layout).object_valid_bytes);
         let at = range.start / BLOCK_SIZE as u64 * BLOCK_SIZE as u64;
-        let id = CacheWarmTaskId(self.io.next_unique_id());
+        let id = CacheWarmTaskId(self.io.next_task_or_io_id());
         let task = CacheWarmTask {
             reply_to,
             inode,
@@ -93,7 +93,7 @@ impl<B: Buffer> Core<B> {
         self.advance_cache_warm_task(id);
     }
 
-    pub(crate) fn count_awaited_cache_warm_fill(&mut self, id: CacheWarmTaskId) {
+    pub(crate) fn increment_warm_task_cache_fills(&mut self, id: CacheWarmTaskId) {
         if let Some(task) = self.cache_warm_tasks.get_mut(&id) {
             task.cache_fills_in_flight += 1;
         }
@@ -101,7 +101,7 @@ impl<B: Buffer> Core<B> {
 
     /// Records that one fetch of a cache-warming task ended, successfully or not, and continues the
     /// task.
-    pub(crate) fn on_cache_warm_fill_done(&mut self, id: CacheWarmTaskId) {
+    pub(crate) fn on_warm_task_cache_fill_done(&mut self, id: CacheWarmTaskId) {
         if let Some(task) = self.cache_warm_tasks.get_mut(&id) {
             task.cache_fills_in_flight -= 1;
         }
@@ -156,7 +156,7 @@ impl<B: Buffer> Core<B> {
         let last = (end - chunk.start_offset()).div_ceil(BLOCK_SIZE as u64) as u32;
         let plan =
             self.store.plan_read(inode, chunk, first..last, to_backing_object_layout(layout));
-        if let Some(guard) = plan.block_reuse_guard {
+        if let Some(guard) = plan.block_read_guard {
             self.store.release_read_guard(guard);
         }
         for piece in plan.segments {
@@ -166,7 +166,7 @@ impl<B: Buffer> Core<B> {
                         inode,
                         chunk,
                         layout,
-                        piece.blocks,
+                        piece.blocks_in_chunk,
                         false,
                         CacheFillWaiter::Warm(id),
                     )

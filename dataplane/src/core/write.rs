@@ -25,11 +25,11 @@ use super::placement::{RequestRefusal, RequestRouting};
 use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferPurpose, BufferWaiter, Core, IoCommand, PeerInfo};
 use ebb_dataplane_protocol::checksum::{crc32c, split_at_block_boundaries};
 use ebb_dataplane_protocol::data::{DataRequestContext, WriteReply, decode_checksums};
-use ebb_dataplane_protocol::header::FLAG_WRITE_TO_JOB_FILE;
+use ebb_dataplane_protocol::header::FLAG_JOB_TEMP_FILE_WRITE;
 use ebb_dataplane_protocol::replica::{ReplicatedWrite, ReplicationOp};
 use ebb_dataplane_protocol::{FileLayout, Generation, PgId, ReplyStatus, RequestId};
 use ebb_store::{
-    BLOCK_SIZE, BlockDataSource, MutationWaitReason, OldBlockDataSource, WriteError, WriteOp,
+    BLOCK_SIZE, BlockDataSource, MutationWaitReason, ReadModifyWriteSource, WriteError, WriteOp,
     WritePlan,
 };
 use std::sync::Arc;
@@ -62,7 +62,7 @@ pub(crate) struct WriteTask<B> {
     pg: PgId,
     pub(crate) file_layout: Arc<FileLayout>,
     /// One checksum per block, as the client sent them.
-    crcs: Vec<u32>,
+    block_crcs: Vec<u32>,
     buf: Option<B>,
     plan: Option<WritePlan>,
     state: WriteState,
@@ -95,14 +95,14 @@ impl<B: Buffer> Core<B> {
         let header = reply_to.header;
         let parsed = DataRequestContext::decode(body)
             .and_then(|(c, rest)| Some((c, decode_checksums(rest)?)));
-        let (Some((context, crcs)), Some(buf)) = (parsed, payload) else {
+        let (Some((context, block_crcs)), Some(buf)) = (parsed, payload) else {
             return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
         };
         let head = header.offset_in_chunk as usize % BLOCK_SIZE;
         let len = header.length_in_chunk as usize;
         if header.payload_bytes != header.length_in_chunk
             || buf.bytes().len() < (head + len).next_multiple_of(BLOCK_SIZE)
-            || crcs.len()
+            || block_crcs.len()
                 != split_at_block_boundaries(u64::from(header.offset_in_chunk), len).count()
         {
             return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
@@ -114,7 +114,7 @@ impl<B: Buffer> Core<B> {
         };
         let payload = &buf.bytes()[head..head + len];
         let sound = split_at_block_boundaries(u64::from(header.offset_in_chunk), len)
-            .zip(&crcs)
+            .zip(&block_crcs)
             .all(|(piece, crc)| crc32c(&payload[piece]) == *crc);
         if !sound {
             self.stats.checksum_errors += 1;
@@ -135,14 +135,14 @@ impl<B: Buffer> Core<B> {
             lowest_unanswered_sequence: context.lowest_unanswered_sequence,
             backing_object: super::grants::to_backing_object_layout(&admitted.file_layout),
         };
-        let key = WriteTaskId(self.io.next_unique_id());
+        let key = WriteTaskId(self.io.next_task_or_io_id());
         let task = WriteTask {
             reply_to,
             op,
             routing: admitted.routing,
             pg: header.pg,
             file_layout: admitted.file_layout,
-            crcs,
+            block_crcs,
             buf: Some(buf),
             plan: None,
             state: WriteState::Waiting,
@@ -157,7 +157,9 @@ impl<B: Buffer> Core<B> {
         self.writes.insert(key, task);
         // If earlier writes wait on the same chunk, queue behind them, so that writes take effect
         // in order of arrival.
-        if self.waiting_writes.contains_key(&(op.inode, op.chunk)) || !self.try_start_write(key) {
+        if self.waiting_writes_by_chunk.contains_key(&(op.inode, op.chunk))
+            || !self.try_start_write(key)
+        {
             self.enqueue_waiting_write(key, false);
         }
     }
@@ -165,7 +167,7 @@ impl<B: Buffer> Core<B> {
     fn enqueue_waiting_write(&mut self, key: WriteTaskId, front: bool) {
         let Some(task) = self.writes.get_mut(&key) else { return };
         task.state = WriteState::Waiting;
-        let queue = self.waiting_writes.entry((task.op.inode, task.op.chunk)).or_default();
+        let queue = self.waiting_writes_by_chunk.entry((task.op.inode, task.op.chunk)).or_default();
         if front {
             queue.push_front(key);
         } else {
@@ -179,11 +181,11 @@ impl<B: Buffer> Core<B> {
         let Some(task) = self.writes.get_mut(&key) else { return true };
         debug_assert!(task.plan.is_none());
         let (inode, layout) = (task.op.inode, Arc::clone(&task.file_layout));
-        let is_job = task.reply_to.header.flags & FLAG_WRITE_TO_JOB_FILE != 0;
+        let is_job = task.reply_to.header.flags & FLAG_JOB_TEMP_FILE_WRITE != 0;
         // While the write waited, a flush may have given the file a newer S3 object. The object
         // named in the request would then supply outdated bytes for partly written blocks. Refuse
         // the write, so that the client retries with the current object.
-        if self.store.newest_content_id(inode) > layout.content_id {
+        if self.store.newest_content_id_of_inode(inode) > layout.content_id {
             self.finish_write(key, Err(RequestRefusal::from_status(ReplyStatus::StaleLayout)));
             return true;
         }
@@ -216,11 +218,15 @@ impl<B: Buffer> Core<B> {
                 true
             }
             Ok(plan) => {
-                assert_eq!(plan.block_count as usize, task.crcs.len(), "one checksum per block");
+                assert_eq!(
+                    plan.block_count as usize,
+                    task.block_crcs.len(),
+                    "one checksum per block"
+                );
                 task.ios_in_flight = plan.partial_blocks.len();
                 task.state = WriteState::ReadingEdges;
                 let pg = task.pg;
-                let edges = plan.partial_blocks.len();
+                let partial_block_count = plan.partial_blocks.len();
                 task.plan = Some(plan);
                 if self.replication.has_member_out_of_space(pg) {
                     // A backup of this placement group is out of space, and the reply would have to
@@ -236,12 +242,12 @@ impl<B: Buffer> Core<B> {
                     );
                     return true;
                 }
-                for partial_block_index in 0..edges {
+                for partial_block_index in 0..partial_block_count {
                     if !self.try_start_partial_block_read(key, partial_block_index) {
                         self.wait_for_buffer(BufferWaiter::Edge(key, partial_block_index));
                     }
                 }
-                if edges == 0 {
+                if partial_block_count == 0 {
                     self.write_data_blocks(key);
                 }
                 true
@@ -327,7 +333,7 @@ impl<B: Buffer> Core<B> {
             return true;
         };
         match source.old_data_source {
-            OldBlockDataSource::Zero => {
+            ReadModifyWriteSource::Zero => {
                 let (Some(plan), Some(buf)) = (&task.plan, task.buf.as_mut()) else { return true };
                 let e = &plan.partial_blocks[partial_block_index];
                 for r in &e.preserved_byte_ranges {
@@ -337,7 +343,7 @@ impl<B: Buffer> Core<B> {
                 self.finish_partial_block_read(key);
                 true
             }
-            OldBlockDataSource::Device { offset, .. } => {
+            ReadModifyWriteSource::Device { offset, .. } => {
                 let Some(buf) = self.buffers.try_alloc(BLOCK_SIZE, BufferPurpose::Edge) else {
                     return false;
                 };
@@ -351,7 +357,7 @@ impl<B: Buffer> Core<B> {
                 });
                 true
             }
-            OldBlockDataSource::Miss { .. } => {
+            ReadModifyWriteSource::Miss { .. } => {
                 let (op, block) = (task.op, source.block_in_chunk);
                 let layout = Arc::clone(&task.file_layout);
                 let to = super::fill::CacheFillWaiter::Edge(key, partial_block_index);
@@ -383,7 +389,7 @@ impl<B: Buffer> Core<B> {
         else {
             return;
         };
-        let OldBlockDataSource::Device { crc, valid, .. } = e.old_data_source else { return };
+        let ReadModifyWriteSource::Device { crc, valid, .. } = e.old_data_source else { return };
         if ok && crc32c(&old_block.bytes()[..BLOCK_SIZE]) == crc {
             self.merge_into_partial_block(
                 key,
@@ -444,8 +450,8 @@ impl<B: Buffer> Core<B> {
     fn write_data_blocks(&mut self, key: WriteTaskId) {
         let Some(task) = self.writes.get_mut(&key) else { return };
         if let Some(refusal) = task.failure {
-            let is_on_device = std::mem::take(&mut task.has_damaged_partial_block);
-            if is_on_device
+            let has_damaged_block = std::mem::take(&mut task.has_damaged_partial_block);
+            if has_damaged_block
                 && refusal.status == ReplyStatus::Io
                 && self.retry_write_after_bad_crc(key)
             {
@@ -458,12 +464,12 @@ impl<B: Buffer> Core<B> {
         // with their old bytes. Fully written blocks keep the checksum that the client computed, so
         // corruption anywhere between the client and the device is detected (I10).
         for e in &plan.partial_blocks {
-            let i = (e.block_in_chunk - plan.first_block) as usize;
-            task.crcs[i] =
+            let i = (e.block_in_chunk - plan.first_block_in_chunk) as usize;
+            task.block_crcs[i] =
                 crc32c(&buf.bytes()[e.offset_in_buffer..e.offset_in_buffer + BLOCK_SIZE]);
         }
         if plan.device_writes.is_empty() {
-            return self.journal_write(key);
+            return self.append_write_to_journal(key);
         }
         task.state = WriteState::WritingData;
         task.ios_in_flight = plan.device_writes.len();
@@ -499,7 +505,7 @@ impl<B: Buffer> Core<B> {
         }
         let (op, tries) = (task.op, task.partial_block_read_retry_count);
         let damaged = plan.partial_blocks.iter().filter_map(|e| match e.old_data_source {
-            OldBlockDataSource::Device { .. } => Some(e.block_in_chunk),
+            ReadModifyWriteSource::Device { .. } => Some(e.block_in_chunk),
             _ => None,
         });
         let mut dirty = false;
@@ -510,7 +516,7 @@ impl<B: Buffer> Core<B> {
                 .segments
                 .iter()
                 .any(|p| matches!(p.data_source, BlockDataSource::Device { dirty: true, .. }));
-            if let Some(guard) = read.block_reuse_guard {
+            if let Some(guard) = read.block_read_guard {
                 self.store.release_read_guard(guard);
             }
         }
@@ -542,11 +548,11 @@ impl<B: Buffer> Core<B> {
         let Some(task) = self.writes.get_mut(&key) else { return };
         task.ios_in_flight -= 1;
         if task.ios_in_flight == 0 {
-            self.journal_write(key);
+            self.append_write_to_journal(key);
         }
     }
 
-    fn journal_write(&mut self, key: WriteTaskId) {
+    fn append_write_to_journal(&mut self, key: WriteTaskId) {
         let Some(task) = self.writes.get_mut(&key) else { return };
         // Refuse the write if the placement group's epoch has changed since the write was
         // validated. The store's own check for stale writes is not enough here. That check needs
@@ -561,14 +567,14 @@ impl<B: Buffer> Core<B> {
             (Some(buf), true) => &buf.bytes()[..plan.block_count as usize * BLOCK_SIZE],
             _ => &[][..],
         };
-        let committed = self.store.commit_write(plan.id, &task.crcs, in_journal);
+        let committed = self.store.commit_write(plan.id, &task.block_crcs, in_journal);
         let data = task.buf.take().map(Arc::new).or_else(|| task.replication_data.take());
         task.replication_data = None;
         self.should_retry_waiting_writes = true;
         match committed {
             Ok(ticket) => {
                 task.state = WriteState::AwaitingJournal;
-                let (op, crcs) = (task.op, std::mem::take(&mut task.crcs));
+                let (op, crcs) = (task.op, std::mem::take(&mut task.block_crcs));
                 self.io.wait_until_durable(ticket, DurabilityWaiter::Write(key));
                 self.replicate_write(op, ticket, crcs, data);
             }
@@ -593,9 +599,14 @@ impl<B: Buffer> Core<B> {
         let (generation, pg, duplicate) = (task.op.write_generation, task.pg, task.is_duplicate);
         let chunk = (task.op.inode, task.op.chunk);
         if duplicate
-            && let Some(open) = self.replication.last_unreplicated_write_sequence(pg, chunk)
+            && let Some(unreplicated_sequence) =
+                self.replication.last_unreplicated_write_sequence(pg, chunk)
         {
-            return self.wait_for_replication(pg, open, vec![DurabilityWaiter::Write(key)]);
+            return self.wait_for_replication(
+                pg,
+                unreplicated_sequence,
+                vec![DurabilityWaiter::Write(key)],
+            );
         }
         self.finish_write(key, Ok(generation));
     }
@@ -606,24 +617,24 @@ impl<B: Buffer> Core<B> {
         &mut self,
         op: WriteOp,
         ticket: ebb_store::JournalTicket,
-        crcs: Vec<u32>,
+        block_crcs: Vec<u32>,
         data: Option<Arc<B>>,
     ) {
         let pg = self.store.file_scope_of_chunk(op.inode, op.chunk).pg;
         let Some(data) = data.filter(|_| self.replication.is_primary_with_backups(pg)) else {
             return;
         };
-        let bytes = crcs.len() * BLOCK_SIZE;
+        let bytes = block_crcs.len() * BLOCK_SIZE;
         let replication_op = ReplicationOp::Write(ReplicatedWrite {
             inode: op.inode,
             chunk: op.chunk,
             offset_in_chunk: op.byte_offset_in_chunk,
-            len: op.len,
+            written_bytes: op.len,
             write_generation: op.write_generation,
             session: op.session,
             request_sequence: op.request_sequence,
             lowest_unanswered_sequence: op.lowest_unanswered_sequence,
-            crcs,
+            block_crcs,
         });
         self.run_as_pg_primary(|primary| {
             primary.replicate_mutation(pg, ticket, replication_op, vec![(data, 0..bytes)])
@@ -667,7 +678,9 @@ impl<B: Buffer> Core<B> {
         // epoch is unchanged. Otherwise another core may have become primary without this write
         // (I5).
         let outcome = outcome.and_then(|generation| {
-            self.map_view.recheck_routing_and_lease(&task.routing, self.now_ms).map(|()| generation)
+            self.map_view
+                .recheck_routing_and_node_lease(&task.routing, self.now_ms)
+                .map(|()| generation)
         });
         let request = RequestId(task.op.session, task.op.request_sequence);
         match outcome {
@@ -690,38 +703,38 @@ impl<B: Buffer> Core<B> {
 
     /// Retries the queued writes of each chunk in order of arrival, if something has happened that
     /// may let them start.
-    pub(crate) fn retry_writes(&mut self) {
+    pub(crate) fn retry_waiting_writes(&mut self) {
         if !std::mem::take(&mut self.should_retry_waiting_writes) {
             return;
         }
-        let chunks: Vec<_> = self.waiting_writes.keys().copied().collect();
+        let chunks: Vec<_> = self.waiting_writes_by_chunk.keys().copied().collect();
         for chunk in chunks {
             while let Some(key) =
-                self.waiting_writes.get(&chunk).and_then(|queue| queue.front().copied())
+                self.waiting_writes_by_chunk.get(&chunk).and_then(|queue| queue.front().copied())
             {
                 let gone = !self.writes.contains_key(&key);
                 if !gone && !self.try_start_write(key) {
                     break;
                 }
-                if let Some(queue) = self.waiting_writes.get_mut(&chunk)
+                if let Some(queue) = self.waiting_writes_by_chunk.get_mut(&chunk)
                     && queue.front() == Some(&key)
                 {
                     queue.pop_front();
                 }
             }
-            if self.waiting_writes.get(&chunk).is_some_and(|queue| queue.is_empty()) {
-                self.waiting_writes.remove(&chunk);
+            if self.waiting_writes_by_chunk.get(&chunk).is_some_and(|queue| queue.is_empty()) {
+                self.waiting_writes_by_chunk.remove(&chunk);
             }
         }
     }
 
-    pub(crate) fn expire_writes(&mut self) {
-        if self.waiting_writes.is_empty() {
+    pub(crate) fn time_out_waiting_writes(&mut self) {
+        if self.waiting_writes_by_chunk.is_empty() {
             return;
         }
         let busy = RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS);
         let late: Vec<WriteTaskId> = self
-            .waiting_writes
+            .waiting_writes_by_chunk
             .values()
             .flatten()
             .filter(|key| {
@@ -734,7 +747,7 @@ impl<B: Buffer> Core<B> {
         for key in late {
             self.finish_write(key, Err(busy));
         }
-        self.waiting_writes.retain(|_, queue| {
+        self.waiting_writes_by_chunk.retain(|_, queue| {
             queue.retain(|key| self.writes.contains_key(key));
             !queue.is_empty()
         });
@@ -757,14 +770,14 @@ impl<B: Buffer> Core<B> {
                 }
             }
         }
-        self.waiting_writes.clear();
+        self.waiting_writes_by_chunk.clear();
         self.fail_all_control_requests();
     }
 }
 
 /// Returns whether a delayed control request can simply be retried after the next journal batch.
 /// `wait` is the reason why the store delayed the request.
-pub(crate) fn is_retried_after_journal_batch(wait: MutationWaitReason) -> bool {
+pub(crate) fn can_retry_after_journal_batch(wait: MutationWaitReason) -> bool {
     matches!(
         wait,
         MutationWaitReason::Overlap

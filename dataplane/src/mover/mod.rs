@@ -51,7 +51,7 @@ pub(crate) struct LastS3Error {
 
 impl LastS3Error {
     fn record_error(&self, error: String) {
-        if let Some(left_out) = self.log_limiter.try_acquire() {
+        if let Some(left_out) = self.log_limiter.try_log_and_take_omitted_count() {
             tracing::warn!(error, left_out, "an S3 request failed");
         }
         *self.error_and_time_ms.lock().unwrap_or_else(PoisonError::into_inner) =
@@ -74,7 +74,7 @@ pub(crate) struct S3RequestSender {
 
 impl S3RequestSender {
     /// Queues an S3 request, or returns it if the queue is full.
-    pub(crate) fn send_or_return_if_full(&self, job: S3Request<Buf>) -> Option<S3Request<Buf>> {
+    pub(crate) fn try_enqueue_request(&self, job: S3Request<Buf>) -> Option<S3Request<Buf>> {
         self.s3_request_queue.try_send((self.core_index, job)).err().map(|e| e.into_inner().1)
     }
 }

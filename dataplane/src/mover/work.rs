@@ -137,7 +137,7 @@ pub(crate) async fn upload_object_or_part(
     match result {
         Ok((etag, crcs)) => S3UploadOutcome::Stored { etag: etag.as_str().to_owned(), crcs },
         Err(e) => {
-            let outcome = e.outcome();
+            let outcome = e.to_upload_outcome();
             if outcome != S3UploadOutcome::ConditionFailed && e.kind != ErrorKind::Late {
                 s3_error.record_error(e.to_string());
             }

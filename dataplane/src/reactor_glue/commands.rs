@@ -29,9 +29,9 @@ impl CoreEventLoop {
     fn run_core_command(&mut self, command: IoCommand<Buf>) {
         if let IoCommand::Sync { token } | IoCommand::WriteMeta { token, durable: true, .. } =
             command
-            && self.latency_sampled_sync_token.is_none()
+            && self.timed_disk_sync_token.is_none()
         {
-            self.latency_sampled_sync_token = Some(token);
+            self.timed_disk_sync_token = Some(token);
             self.disk_sync_latency.record_sync_start(self.now_ms);
         }
         match command {
@@ -45,7 +45,7 @@ impl CoreEventLoop {
                 );
                 if let Err(r) = done {
                     let buf = r.returned_input;
-                    self.on_device_command_refused(
+                    self.on_reactor_rejected_device_io(
                         r.reason,
                         token,
                         IoCommand::Read { token, offset, buf, range },
@@ -64,7 +64,7 @@ impl CoreEventLoop {
                 if let Err(r) = done {
                     let back = r.returned_input.into_vec().pop();
                     let Some(IoSegment::Shared(buf, range)) = back else { return };
-                    self.on_device_command_refused(
+                    self.on_reactor_rejected_device_io(
                         r.reason,
                         token,
                         IoCommand::Write { token, offset, buf, range },
@@ -76,12 +76,12 @@ impl CoreEventLoop {
             }
             IoCommand::Sync { token } => {
                 if let Err(why) = self.net.reactor.sync(self.device_file, RingToken(token.0)) {
-                    self.on_device_command_refused(why, token, IoCommand::Sync { token });
+                    self.on_reactor_rejected_device_io(why, token, IoCommand::Sync { token });
                 }
             }
             IoCommand::Reply(reply) => self.send_reply(reply),
             IoCommand::Job(job) => {
-                if let Some(job) = self.s3_request_sender.send_or_return_if_full(job) {
+                if let Some(job) = self.s3_request_sender.try_enqueue_request(job) {
                     self.commands_to_resubmit.push_back(IoCommand::Job(job));
                 }
             }
@@ -125,7 +125,7 @@ impl CoreEventLoop {
             durability,
         );
         if let Err(r) = done {
-            self.on_device_command_refused(
+            self.on_reactor_rejected_device_io(
                 r.reason,
                 token,
                 IoCommand::WriteMeta { token, offset, bytes, durable },
@@ -136,7 +136,7 @@ impl CoreEventLoop {
     /// Handles a device read, write or sync that the io_uring reactor refused to start. If too many
     /// operations are in flight, the command is retried later. Any other reason counts as a device
     /// failure, and stops this data node thread.
-    fn on_device_command_refused(
+    fn on_reactor_rejected_device_io(
         &mut self,
         why: OpRejectReason,
         token: IoCommandToken,
@@ -162,7 +162,7 @@ impl CoreEventLoop {
         // After a malformed request, read nothing more from this connection.
         conn.is_closing |= close;
         if conn.queued_reply_count == 0 {
-            conn.send_progress_at_ms = self.now_ms;
+            conn.last_send_progress_at_ms = self.now_ms;
         }
         conn.queued_reply_count += 1;
         let mut head = Vec::with_capacity(HEADER_BYTES + reply.body.len());

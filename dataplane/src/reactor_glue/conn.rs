@@ -71,7 +71,7 @@ pub(super) enum PayloadReceiveState {
 /// of another data node. A new connection with the same caller and index replaces the older
 /// connection, which is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum CallerAndConnIndex {
+pub(super) enum CallerConnKey {
     /// A client's connection: the session, and the connection's number within the session.
     Session(SessionId, u32),
     /// A connection from another node's core: that core, and the connection's index. The index
@@ -93,14 +93,14 @@ pub(super) struct IncomingConn {
     pub(super) requests_in_flight: usize,
     /// Number of replies that are queued for sending on this connection.
     pub(super) queued_reply_count: usize,
-    pub(super) send_progress_at_ms: u64,
+    pub(super) last_send_progress_at_ms: u64,
     pub(super) opened_at_ms: u64,
     /// When the header of the partly received frame arrived, in ms.
     pub(super) frame_started_at_ms: u64,
-    /// This connection's key in `CoreEventLoop::conn_by_caller_and_index`. If the same peer
+    /// This connection's key in `CoreEventLoop::conn_by_caller_key`. If the same peer
     /// connects again with the same key, this connection is closed. Only clients with a session and
     /// other data nodes get a key, at the end of their handshake; otherwise this is `None`.
-    pub(super) caller_and_conn_index: Option<CallerAndConnIndex>,
+    pub(super) caller_conn_key: Option<CallerConnKey>,
     /// The user behind this connection, if the peer is a client with a user's access token. Such a
     /// client authenticates with a secret that the metadata plane issued for its session. `None` if
     /// the peer authenticated with the cluster key.
@@ -120,7 +120,7 @@ impl IncomingConn {
     /// replication pool.
     pub(super) fn payload_buffer_pool(&self) -> BufferPool {
         let is_core =
-            matches!(self.state, IncomingConnState::Ready(PeerInfo { node: Some(_), .. }));
+            matches!(self.state, IncomingConnState::Ready(PeerInfo { node_hello: Some(_), .. }));
         let replicates =
             self.partial_frame.as_ref().is_some_and(|p| p.header.opcode == Opcode::Replicate);
         if is_core && replicates { BufferPool::Replication } else { BufferPool::Clients }
@@ -138,7 +138,7 @@ impl IncomingConn {
         };
         receives
             || self.queued_reply_count > 0
-                && now_ms >= self.send_progress_at_ms + UNREAD_REPLY_TIMEOUT_MS
+                && now_ms >= self.last_send_progress_at_ms + UNREAD_REPLY_TIMEOUT_MS
     }
 }
 
@@ -153,10 +153,10 @@ impl CoreEventLoop {
             partial_frame: None,
             requests_in_flight: 0,
             queued_reply_count: 0,
-            send_progress_at_ms: self.now_ms,
+            last_send_progress_at_ms: self.now_ms,
             opened_at_ms: self.now_ms,
             frame_started_at_ms: self.now_ms,
-            caller_and_conn_index: None,
+            caller_conn_key: None,
             user: None,
             user_request_counts: Default::default(),
             is_closing: false,
@@ -227,7 +227,7 @@ impl CoreEventLoop {
         self.end_user_request(key);
         let Some(conn) = self.conns.get_mut(&key) else { return };
         conn.requests_in_flight = conn.requests_in_flight.saturating_sub(1);
-        (conn.queued_reply_count, conn.send_progress_at_ms) =
+        (conn.queued_reply_count, conn.last_send_progress_at_ms) =
             (conn.queued_reply_count.saturating_sub(1), self.now_ms);
         if conn.requests_in_flight + 1 == REQUESTS_PER_CONN_MAX {
             // The connection was paused at its request limit and may have unparsed bytes, so resume
@@ -240,10 +240,10 @@ impl CoreEventLoop {
         let Some(conn) = self.conns.get_mut(&key) else { return };
         if !std::mem::replace(&mut conn.is_closing, true) {
             let id = conn.id;
-            if let Some(lane) = conn.caller_and_conn_index.take()
-                && self.conn_by_caller_and_index.get(&lane) == Some(&key)
+            if let Some(caller_key) = conn.caller_conn_key.take()
+                && self.conn_by_caller_key.get(&caller_key) == Some(&key)
             {
-                self.conn_by_caller_and_index.remove(&lane);
+                self.conn_by_caller_key.remove(&caller_key);
             }
             self.net.reactor.close(id);
         }
@@ -253,12 +253,12 @@ impl CoreEventLoop {
         let key = Self::to_incoming_conn_id(id);
         if let Some(conn) = self.conns.remove(&key) {
             if let Some(user) = conn.user {
-                self.subtract_user_usage(user, 1, conn.user_request_counts);
+                self.subtract_user_conns_and_requests(user, 1, conn.user_request_counts);
             }
-            if let Some(lane) = conn.caller_and_conn_index
-                && self.conn_by_caller_and_index.get(&lane) == Some(&key)
+            if let Some(caller_key) = conn.caller_conn_key
+                && self.conn_by_caller_key.get(&caller_key) == Some(&key)
             {
-                self.conn_by_caller_and_index.remove(&lane);
+                self.conn_by_caller_key.remove(&caller_key);
             }
             if !matches!(conn.state, IncomingConnState::Ready(_)) && !conn.is_closing {
                 self.core.stats.refused_handshakes += 1;

@@ -114,7 +114,7 @@ impl CoreEventLoop {
         let Some(conn) = self.conns.get(&key) else { return };
         let peer = conn.peer_addr;
         self.core.stats.refused_frames += 1;
-        if let Some(others) = self.refusal_log_limiter.try_acquire() {
+        if let Some(others) = self.refusal_log_limiter.try_log_and_take_omitted_count() {
             let core = self.core_index;
             tracing::warn!(core, %peer, why, others, "connection closed after a bad frame");
         }

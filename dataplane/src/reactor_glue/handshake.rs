@@ -8,10 +8,12 @@
 //! node's core, which has one connection for replication and one for bulk reads.
 
 use super::CoreEventLoop;
-use super::conn::{CallerAndConnIndex, IncomingConn, IncomingConnState, RECEIVE_BUFFER_BYTES};
+use super::conn::{CallerConnKey, IncomingConn, IncomingConnState, RECEIVE_BUFFER_BYTES};
 use super::link::CoreIdentity;
 use crate::core::PeerInfo;
-use ebb_dataplane_protocol::auth::{AuthProof, CallerRole, HelloRequest, LiveSessions, PeerHello};
+use ebb_dataplane_protocol::auth::{
+    AuthProof, CallerRole, CoreToCoreHello, HelloRequest, LiveTokenSessions,
+};
 use ebb_dataplane_protocol::{CoreRef, SessionId};
 use ebb_ring::{Buf, ConnId};
 use ebb_rpc::handshake::HandshakeError;
@@ -21,7 +23,7 @@ impl CoreEventLoop {
     pub(super) fn handle_hello(&mut self, id: ConnId, hello: &HelloRequest) {
         let key = Self::to_incoming_conn_id(id);
         let user = if let AuthProof::Pass(user, _) = hello.auth_proof { Some(user) } else { None };
-        let caller = self.verify_calling_core(hello).and_then(|node| match user {
+        let caller = self.verify_peer_node_hello(hello).and_then(|node| match user {
             Some(_) if self.live_sessions.has_ended(hello.session) => {
                 Err("the session has ended".into())
             }
@@ -46,19 +48,19 @@ impl CoreEventLoop {
         conn.state = IncomingConnState::Ready(PeerInfo {
             role: hello.caller_role,
             session: hello.session,
-            node,
+            node_hello: node,
         });
         conn.receive_buf = Some(Buf::unpooled(RECEIVE_BUFFER_BYTES));
-        let lane = match node {
-            Some(peer) => Some(CallerAndConnIndex::Core(peer.caller_core, hello.connection_index)),
+        let caller_key = match node {
+            Some(peer) => Some(CallerConnKey::Core(peer.caller_core, hello.connection_index)),
             None if hello.session != SessionId(0) => {
-                Some(CallerAndConnIndex::Session(hello.session, hello.connection_index))
+                Some(CallerConnKey::Session(hello.session, hello.connection_index))
             }
             None => None,
         };
-        if let Some(lane) = lane {
-            conn.caller_and_conn_index = Some(lane);
-            if let Some(older) = self.conn_by_caller_and_index.insert(lane, key) {
+        if let Some(caller_key) = caller_key {
+            conn.caller_conn_key = Some(caller_key);
+            if let Some(older) = self.conn_by_caller_key.insert(caller_key, key) {
                 self.close_conn(older);
             }
         }
@@ -68,7 +70,7 @@ impl CoreEventLoop {
     /// Closes the connections of token users whose sessions have ended. A session's permissions to
     /// read and write files (its signed access grants) have no expiry of their own, so this is how
     /// they are revoked (R118).
-    pub(super) fn disconnect_ended_sessions(&mut self, sessions: Arc<LiveSessions>) {
+    pub(super) fn disconnect_ended_sessions(&mut self, sessions: Arc<LiveTokenSessions>) {
         if Arc::ptr_eq(&sessions, &self.live_sessions) {
             return;
         }
@@ -87,8 +89,11 @@ impl CoreEventLoop {
     /// that it meant to reach, and returns the caller's identity. A caller with an old cluster map
     /// can be wrong in two ways. Another node or thread may have this address now, or this node may
     /// have a new store.
-    fn verify_calling_core(&self, hello: &HelloRequest) -> Result<Option<PeerHello>, String> {
-        match (hello.caller_role, hello.peer) {
+    fn verify_peer_node_hello(
+        &self,
+        hello: &HelloRequest,
+    ) -> Result<Option<CoreToCoreHello>, String> {
+        match (hello.caller_role, hello.core_to_core_hello) {
             (CallerRole::Node, Some(peer)) => {
                 let CoreIdentity { local_core, store_id, .. } = self.identity;
                 if (peer.callee_core, peer.callee_store_id) == (local_core, store_id) {
@@ -113,7 +118,7 @@ impl CoreEventLoop {
         self.core.stats.refused_handshakes += 1;
         // Don't log a peer that just closed the connection: health checks do that all the time.
         if !matches!(why, HandshakeError::Closed)
-            && let Some(others) = self.refusal_log_limiter.try_acquire()
+            && let Some(others) = self.refusal_log_limiter.try_log_and_take_omitted_count()
         {
             let core = self.core_index;
             tracing::warn!(core, peer = %conn.peer_addr, %why, others, "handshake refused");

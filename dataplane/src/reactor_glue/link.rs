@@ -5,7 +5,7 @@
 //! needs next ([`ReplyParseResult`]).
 
 use crate::core::{PeerConnId, PeerConnKind, ReplyPayloadBuffer};
-use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey, PeerHello};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey, CoreToCoreHello};
 use ebb_dataplane_protocol::header::{DATA_NODE_BODY_BYTES_MAX, HEADER_BYTES};
 use ebb_dataplane_protocol::{ClusterId, CoreRef, Header, Opcode, crc32c};
 use ebb_ring::{Buf, ConnId};
@@ -63,7 +63,7 @@ pub(super) struct PeerConn {
     partial_reply: Option<PartialReply>,
     /// The request id of the call whose reply payload is being received now, directly into that
     /// call's buffer.
-    request_id_receiving_payload: Option<u64>,
+    incoming_payload_request_id: Option<u64>,
 }
 
 /// The result of one parsing step.
@@ -97,14 +97,14 @@ impl PeerConn {
             receive_buf: Some(Buf::unpooled(RECEIVE_BUFFER_BYTES)),
             unparsed_range: 0..0,
             partial_reply: None,
-            request_id_receiving_payload: None,
+            incoming_payload_request_id: None,
         }
     }
 
     /// Takes back the buffer of a failed receive.
     pub(super) fn restore_receive_buffer(&mut self, buf: Buf) {
         match self
-            .request_id_receiving_payload
+            .incoming_payload_request_id
             .take()
             .and_then(|id| self.unanswered_calls_by_request_id.get_mut(&id)?.reply_buffer.as_mut())
         {
@@ -121,7 +121,7 @@ impl PeerConn {
         range: &Range<usize>,
         n: usize,
     ) -> Option<ReplyParseResult> {
-        let Some(id) = self.request_id_receiving_payload.take() else {
+        let Some(id) = self.incoming_payload_request_id.take() else {
             self.unparsed_range.end = range.start + n;
             self.receive_buf = Some(buf);
             return None;
@@ -137,7 +137,7 @@ impl PeerConn {
 
     /// Parses the next part of the received bytes.
     pub(super) fn parse_next_reply(&mut self) -> ReplyParseResult {
-        if self.request_id_receiving_payload.is_some() {
+        if self.incoming_payload_request_id.is_some() {
             return ReplyParseResult::Wait;
         }
         let Some(buf) = self.receive_buf.as_ref() else { return ReplyParseResult::Wait };
@@ -206,7 +206,7 @@ impl PeerConn {
         else {
             return ReplyParseResult::Bad("an unexpected payload");
         };
-        self.request_id_receiving_payload = Some(id);
+        self.incoming_payload_request_id = Some(id);
         let rest = want.writable_range.start + here..want.writable_range.start + len;
         // The reactor must own the reply buffer until the receive ends. So move the buffer out of
         // the pending call, and leave an empty buffer in its place. `on_bytes_received` puts the
@@ -267,7 +267,7 @@ impl CoreIdentity {
         channel: PeerConnKind,
         callee_store_id: u128,
     ) -> CallerIdentity {
-        let peer = PeerHello {
+        let peer = CoreToCoreHello {
             caller_core: self.local_core,
             caller_store_id: self.store_id,
             caller_boot_id: self.boot_id,
@@ -278,8 +278,8 @@ impl CoreIdentity {
             cluster: self.cluster_id,
             node: self.local_core.node,
             connection_index: channel as u32,
-            peer_core_ids: Some(peer),
-            offers_to_skip_tls: true,
+            peer_core_hello: Some(peer),
+            should_offer_to_skip_tls: true,
             ..CallerIdentity::new(self.cluster_key.clone(), CallerRole::Node)
         }
     }
@@ -287,7 +287,7 @@ impl CoreIdentity {
 
 /// Encodes the header and the body of a frame. The frame's payload (file data), if any, is not
 /// included, and must be sent directly after these bytes.
-pub(super) fn encode_frame(header: Header, body: &[u8]) -> Vec<u8> {
+pub(super) fn encode_header_and_body(header: Header, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
     bytes.extend_from_slice(&header.with_body(body).encode());
     bytes.extend_from_slice(body);

@@ -9,7 +9,7 @@
 //! it in the next iteration.
 
 /// A core counts as saturated if its idle time is at most the elapsed time divided by this number.
-const SATURATION_IDLE_TIME_DIVISOR: u64 = 10;
+const SATURATED_TOTAL_TO_IDLE_RATIO: u64 = 10;
 
 /// A sample of the counters of a core's thread, each counted from the thread's start.
 #[derive(Clone, Copy, Debug, Default)]
@@ -46,13 +46,13 @@ impl CoreLoadSample {
     /// Estimates how long requests waited for the core's thread between the earlier sample `past`
     /// and `self`, summed over all requests, in ms. Returns 0 if the thread was idle for more than
     /// a tenth of that interval.
-    pub(super) fn estimate_queueing_ms_since(self, past: Self) -> u64 {
+    pub(super) fn estimate_request_wait_ms_since(self, past: Self) -> u64 {
         let span = self.sampled_at_ms.saturating_sub(past.sampled_at_ms);
-        let rest =
+        let idle_ms =
             span.saturating_sub(self.total_runnable_ms.saturating_sub(past.total_runnable_ms));
         let turns = self.total_event_loop_turns.saturating_sub(past.total_event_loop_turns).max(1);
         let requests = self.total_requests.saturating_sub(past.total_requests);
-        if rest * SATURATION_IDLE_TIME_DIVISOR > span { 0 } else { span * requests / turns }
+        if idle_ms * SATURATED_TOTAL_TO_IDLE_RATIO > span { 0 } else { span * requests / turns }
     }
 }
 
@@ -74,18 +74,18 @@ mod tests {
             total_event_loop_turns: 60,
             total_requests: 470,
         };
-        assert_eq!(now.estimate_queueing_ms_since(then), 2_000, "400 requests, for 5 ms each");
+        assert_eq!(now.estimate_request_wait_ms_since(then), 2_000, "400 requests, for 5 ms each");
         assert_eq!(
-            CoreLoadSample { total_runnable_ms: 700, ..now }.estimate_queueing_ms_since(then),
+            CoreLoadSample { total_runnable_ms: 700, ..now }.estimate_request_wait_ms_since(then),
             0,
             "it rested for 50 ms"
         );
         assert_eq!(
-            CoreLoadSample { total_requests: 70, ..now }.estimate_queueing_ms_since(then),
+            CoreLoadSample { total_requests: 70, ..now }.estimate_request_wait_ms_since(then),
             0,
             "it works for itself"
         );
-        assert_eq!(then.estimate_queueing_ms_since(then), 0);
+        assert_eq!(then.estimate_request_wait_ms_since(then), 0);
     }
 
     #[test]

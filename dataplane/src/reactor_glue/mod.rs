@@ -34,9 +34,9 @@ use crate::core::{Core, CoreEvent, CoreHeartbeatReport, CoreLimits, IncomingConn
 use crate::mail::CoreMessage;
 use crate::mover::S3RequestSender;
 use crate::resolve::DnsLookupSender;
-use conn::{CallerAndConnIndex, IncomingConn};
+use conn::{CallerConnKey, IncomingConn};
 use ebb_dataplane_protocol::UserId;
-use ebb_dataplane_protocol::auth::LiveSessions;
+use ebb_dataplane_protocol::auth::LiveTokenSessions;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::stats::DiskSyncLatency;
 use ebb_ring::{
@@ -67,7 +67,7 @@ const BLOCKED_TASK_POLL_INTERVAL_MS: u64 = 10;
 /// A data node thread counts as busy for this many ms after it has received a request. While it is
 /// busy, TLS handshakes get only a share of its CPU time, so that unauthenticated peers can't slow
 /// down real requests.
-const CORE_BUSY_AFTER_REQUEST_MS: u64 = 20;
+const RECENT_REQUEST_WINDOW_MS: u64 = 20;
 /// How long a data node thread waits for its requests in progress during a graceful shutdown, in
 /// ms. After that, it exits anyway.
 const DRAIN_TIMEOUT_MS: u64 = 5000;
@@ -143,7 +143,7 @@ pub(crate) struct CoreEventLoop {
     net: TlsReactor,
     listener_auth: ListenerAuth,
     should_encrypt_file_data: bool,
-    live_sessions: Arc<LiveSessions>,
+    live_sessions: Arc<LiveTokenSessions>,
     core: Core<Buf>,
     device_file: FileId,
     listener: Option<ListenerId>,
@@ -151,7 +151,7 @@ pub(crate) struct CoreEventLoop {
     /// The open connections, by caller and connection index. A caller is a client's session or a
     /// thread of another data node; it opens several parallel connections, and gives each an index.
     /// When a caller reconnects, this map finds the old connection, which must be closed.
-    conn_by_caller_and_index: HashMap<CallerAndConnIndex, IncomingConnId>,
+    conn_by_caller_key: HashMap<CallerConnKey, IncomingConnId>,
     usage_by_user: HashMap<UserId, users::UserUsage>,
     /// Users whose connections were paused at the per-user limit on requests, and who have had a
     /// request answered since. The event loop tries to resume these connections.
@@ -182,7 +182,7 @@ pub(crate) struct CoreEventLoop {
     disk_sync_latency: DiskSyncLatency,
     /// The id of the device sync or durable write that is being timed now, if any. Only one is
     /// timed at a time, and its duration goes into `disk_sync_latency`.
-    latency_sampled_sync_token: Option<crate::core::IoCommandToken>,
+    timed_disk_sync_token: Option<crate::core::IoCommandToken>,
     draining_since_ms: Option<u64>,
     is_stop_requested: bool,
     device_failure: Option<&'static str>,
@@ -237,7 +237,7 @@ impl CoreEventLoop {
             device_file: file,
             listener: Some(listener),
             conns: HashMap::default(),
-            conn_by_caller_and_index: HashMap::default(),
+            conn_by_caller_key: HashMap::default(),
             usage_by_user: HashMap::default(),
             users_to_unthrottle: Vec::new(),
             conns_awaiting_buffer: VecDeque::new(),
@@ -255,7 +255,7 @@ impl CoreEventLoop {
             heartbeat_report_updated_at_ms: 0,
             last_load_sample: load::CoreLoadSample::default(),
             disk_sync_latency: DiskSyncLatency::default(),
-            latency_sampled_sync_token: None,
+            timed_disk_sync_token: None,
             draining_since_ms: None,
             is_stop_requested: false,
             device_failure: None,
@@ -276,7 +276,7 @@ impl CoreEventLoop {
             self.handle_ready_events();
             self.net.run_queued_handshakes(
                 self.now_ms,
-                self.now_ms < self.last_request_at_ms + CORE_BUSY_AFTER_REQUEST_MS,
+                self.now_ms < self.last_request_at_ms + RECENT_REQUEST_WINDOW_MS,
             );
             self.handle_ready_events();
             self.retry_conns_awaiting_buffer();
@@ -416,7 +416,7 @@ impl CoreEventLoop {
             tracing::error!(core = self.core_index, error, "device write failed");
         }
         let token = crate::core::IoCommandToken(token);
-        if self.latency_sampled_sync_token.take_if(|timed| *timed == token).is_some() {
+        if self.timed_disk_sync_token.take_if(|timed| *timed == token).is_some() {
             self.disk_sync_latency.record_sync_end(self.now_ms);
         }
         let ok = result.is_ok();
@@ -484,7 +484,7 @@ impl CoreEventLoop {
                 turns,
                 stats.reads + stats.writes,
             );
-            stats.wait_ms += load.estimate_queueing_ms_since(self.last_load_sample);
+            stats.wait_ms += load.estimate_request_wait_ms_since(self.last_load_sample);
             stats.device_ms = self.net.reactor.stats().disk_saturated_time.as_millis() as u64;
             (stats.syncs, stats.sync_ms) =
                 (self.disk_sync_latency.count, self.disk_sync_latency.total_ms);

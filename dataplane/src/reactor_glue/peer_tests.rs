@@ -14,7 +14,7 @@ use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::header::HEADER_BYTES;
 use ebb_dataplane_protocol::*;
 use ebb_ring::{Buf, BufferPool, BufferSizeClass, Event, Reactor};
-use ebb_rpc::blocking::Stream;
+use ebb_rpc::blocking::BlockingConnection;
 use ebb_rpc::handshake::{HandshakeError, ListenerAuth};
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -178,7 +178,7 @@ impl TestCore {
 
 // --- the other side -----------------------------------------------------------------------------
 
-fn read_frame(s: &mut Stream) -> Option<(Header, Vec<u8>, Vec<u8>)> {
+fn read_frame(s: &mut BlockingConnection) -> Option<(Header, Vec<u8>, Vec<u8>)> {
     let mut head = [0; HEADER_BYTES];
     s.read_exact(&mut head).ok()?;
     let h = Header::decode(&head, 1 << 20).expect("a header");
@@ -198,7 +198,7 @@ fn reply_bytes(h: &Header, body: &[u8], payload: &[u8]) -> Vec<u8> {
 /// A server that does the handshake on each connection and passes it, with its number, to `script`.
 fn server(
     connections: usize,
-    script: impl Fn(usize, Stream) + Send + 'static,
+    script: impl Fn(usize, BlockingConnection) + Send + 'static,
 ) -> (u16, std::thread::JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
     let port = listener.local_addr().expect("an address").port();
@@ -207,8 +207,9 @@ fn server(
             let (s, _) = listener.accept().expect("accepted");
             s.set_read_timeout(Some(DEADLINE)).expect("set");
             let (s, hello) =
-                Stream::accept(s, &ListenerAuth::new(key(), CLUSTER), false).expect("greeted");
-            let peer = hello.peer.expect("a core");
+                BlockingConnection::accept(s, &ListenerAuth::new(key(), CLUSTER), false)
+                    .expect("greeted");
+            let peer = hello.core_to_core_hello.expect("a core");
             assert_eq!(
                 (hello.caller_role, peer.caller_core, peer.callee_core),
                 (CallerRole::Node, ME, OTHER)
@@ -449,7 +450,7 @@ fn a_peer_without_the_key_gets_no_request() {
     let thread = std::thread::spawn(move || {
         let (s, _) = listener.accept().expect("accepted");
         let port = ListenerAuth::new(ClusterKey::new([8; 32]), CLUSTER);
-        let heard = Stream::accept(s, &port, false).expect_err("no hello, and no call");
+        let heard = BlockingConnection::accept(s, &port, false).expect_err("no hello, and no call");
         assert!(matches!(heard, HandshakeError::WrongKey | HandshakeError::Closed), "{heard}");
     });
     let mut core = TestCore::new("127.0.0.1", port);
@@ -513,7 +514,7 @@ fn calls_are_bounded_and_a_stale_link_takes_none() {
 
 #[test]
 fn a_name_is_looked_up_elsewhere_and_a_new_address_ends_the_link() {
-    let answer = |_: usize, mut s: Stream| {
+    let answer = |_: usize, mut s: BlockingConnection| {
         while let Some((h, ..)) = read_frame(&mut s) {
             if s.write_all(&reply_bytes(&h, b"", &[])).is_err() {
                 return;

@@ -15,7 +15,8 @@
 //! `resolve.rs` looks up host names, on other threads.
 
 use super::link::{
-    CoreIdentity, InFlightPeerRpc, PeerConn, PeerConnState, ReplyParseResult, encode_frame,
+    CoreIdentity, InFlightPeerRpc, PeerConn, PeerConnState, ReplyParseResult,
+    encode_header_and_body,
 };
 use super::net::TlsReactor;
 use crate::core::{PeerConnId, PeerConnKind, PeerRpcCall, PeerRpcError, PeerRpcResult};
@@ -53,7 +54,7 @@ const RECONNECT_DELAY_MS_MAX: u64 = 2000;
 ///
 /// Sending a large payload delays the later calls on the same connection. So when a call is
 /// answered, the deadlines of later calls are extended by its payload's size divided by this speed.
-const SLOWEST_TOLERATED_BYTES_PER_MS: usize = 2_000;
+const NETWORK_BYTES_PER_MS_MIN: usize = 2_000;
 /// The size in bytes from which a call's payload counts as large. Sending a large payload delays
 /// the later calls on the same connection, so their deadlines are extended. Smaller payloads need
 /// no extension: even at the slowest tolerated speed, all small calls to a peer together take less
@@ -64,7 +65,7 @@ const LARGE_RPC_PAYLOAD_BYTES_MIN: usize = 16 << 10;
 type PeerKey = (CoreRef, PeerConnKind);
 
 #[derive(Debug)]
-struct Peer {
+struct PeerConnPoolEntry {
     /// The id of the connection that new calls will use. That connection may not be open yet.
     conn_id: PeerConnId,
     address: PeerAddress,
@@ -111,7 +112,7 @@ enum PeerState {
 pub(super) struct PeerConnPool {
     local_identity: CoreIdentity,
     map: Option<Arc<ClusterMap>>,
-    peers: HashMap<PeerKey, Peer>,
+    peers: HashMap<PeerKey, PeerConnPoolEntry>,
     peer_by_socket: HashMap<ConnId, PeerKey>,
     resolver: DnsLookupSender,
     rpc_results: Vec<PeerRpcResult<Buf>>,
@@ -224,7 +225,7 @@ impl PeerConnPool {
                 return self.fail_unsent_call(call, PeerConnId(0), unreachable);
             };
             let conn_id = self.next_conn_id();
-            let peer = Peer {
+            let peer = PeerConnPoolEntry {
                 conn_id,
                 address,
                 state: PeerState::Down,
@@ -235,16 +236,16 @@ impl PeerConnPool {
             self.peers.insert(key, peer);
         }
         let Some(peer) = self.peers.get_mut(&key) else { return };
-        let link = peer.conn_id;
-        if call.required_conn.is_some_and(|l| l != link) {
-            return self.fail_unsent_call(call, link, PeerRpcError::Broken);
+        let conn_id = peer.conn_id;
+        if call.required_conn.is_some_and(|l| l != conn_id) {
+            return self.fail_unsent_call(call, conn_id, PeerRpcError::Broken);
         }
         let sent = match &peer.state {
             PeerState::Up(l) => l.unanswered_calls_by_request_id.len(),
             _ => 0,
         };
         if peer.unsent_calls.len() + sent >= CALLS_PER_PEER_MAX {
-            return self.fail_unsent_call(call, link, PeerRpcError::Full);
+            return self.fail_unsent_call(call, conn_id, PeerRpcError::Full);
         }
         let payload: usize = call.payload.iter().map(|(_, r)| r.len()).sum();
         let is_reply_range_valid = call
@@ -259,7 +260,11 @@ impl PeerConnPool {
             && now_ms < peer.retry_at_ms
         {
             let retry_after_ms = (peer.retry_at_ms - now_ms) as u32;
-            return self.fail_unsent_call(call, link, PeerRpcError::Unreachable { retry_after_ms });
+            return self.fail_unsent_call(
+                call,
+                conn_id,
+                PeerRpcError::Unreachable { retry_after_ms },
+            );
         }
         let expires_at_ms = now_ms + u64::from(call.timeout_ms);
         peer.unsent_calls.push_back(UnsentPeerRpc { call, expires_at_ms });
@@ -298,7 +303,7 @@ impl PeerConnPool {
             let id = self.last_request_id;
             let payload: usize = call.payload.iter().map(|(_, r)| r.len()).sum();
             let header = Header { request_id: id, ..call.header }.with_payload_len(payload as u32);
-            let head = IoSegment::Bytes(encode_frame(header, &call.body));
+            let head = IoSegment::Bytes(encode_header_and_body(header, &call.body));
             let segments: IoSegments = if call.payload.is_empty() {
                 head.into()
             } else {
@@ -414,7 +419,8 @@ impl PeerConnPool {
     /// receiving replies.
     pub(super) fn on_handshake_done(&mut self, net: &mut TlsReactor, conn: ConnId, now_ms: u64) {
         let Some(&key) = self.peer_by_socket.get(&conn) else { return };
-        let Some(Peer { state: PeerState::Up(link), .. }) = self.peers.get_mut(&key) else {
+        let Some(PeerConnPoolEntry { state: PeerState::Up(link), .. }) = self.peers.get_mut(&key)
+        else {
             return;
         };
         link.state = PeerConnState::Ready;
@@ -430,7 +436,7 @@ impl PeerConnPool {
         now_ms: u64,
     ) {
         let Some(&key) = self.peer_by_socket.get(&conn) else { return };
-        if matches!(self.peers.get(&key), Some(Peer { state: PeerState::Up(_), .. })) {
+        if matches!(self.peers.get(&key), Some(PeerConnPoolEntry { state: PeerState::Up(_), .. })) {
             tracing::warn!(peer = ?key, %why, "the handshake with another core failed");
             self.close_conn(net, key, "the handshake failed", None, now_ms);
         }
@@ -510,7 +516,7 @@ impl PeerConnPool {
             // Extend the deadlines of later calls, which had to wait while this payload was sent.
             // No deadline moves past one timeout from now, so a core that stops answering is still
             // detected.
-            let waited_ms = (sent.request_payload_bytes / SLOWEST_TOLERATED_BYTES_PER_MS) as u64;
+            let waited_ms = (sent.request_payload_bytes / NETWORK_BYTES_PER_MS_MIN) as u64;
             let extend = |deadline_ms: &mut u64, timeout_ms: u32| {
                 *deadline_ms = (*deadline_ms + waited_ms).min(now_ms + u64::from(timeout_ms));
             };
@@ -637,10 +643,10 @@ impl PeerConnPool {
             .min(RECONNECT_DELAY_MS_MAX);
         peer.consecutive_failures = peer.consecutive_failures.saturating_add(1);
         peer.retry_at_ms = now_ms + pause;
-        let over = std::mem::replace(&mut peer.conn_id, next);
+        let failed_conn_id = std::mem::replace(&mut peer.conn_id, next);
         tracing::debug!(peer = ?key, why, pause, "cannot reach another core");
         let error = PeerRpcError::Unreachable { retry_after_ms: pause as u32 };
-        self.fail_all_unsent_calls(key, Some(over), error);
+        self.fail_all_unsent_calls(key, Some(failed_conn_id), error);
     }
 
     fn fail_all_unsent_calls(
@@ -650,9 +656,9 @@ impl PeerConnPool {
         why: PeerRpcError,
     ) {
         let Some(peer) = self.peers.get_mut(&key) else { return };
-        let link = failed_conn_id.unwrap_or(peer.conn_id);
+        let conn_id = failed_conn_id.unwrap_or(peer.conn_id);
         for waiting in std::mem::take(&mut peer.unsent_calls) {
-            self.fail_unsent_call(waiting.call, link, why);
+            self.fail_unsent_call(waiting.call, conn_id, why);
         }
     }
 
@@ -715,8 +721,12 @@ impl PeerConnPool {
             PeerState::Up(link) => link.id = next,
             PeerState::Down | PeerState::Resolving { .. } | PeerState::Closing { .. } => {}
         }
-        let over = std::mem::replace(&mut peer.conn_id, next);
+        let failed_conn_id = std::mem::replace(&mut peer.conn_id, next);
         let retry_after_ms = RECONNECT_DELAY_INITIAL_MS as u32;
-        self.fail_all_unsent_calls(key, Some(over), PeerRpcError::Unreachable { retry_after_ms });
+        self.fail_all_unsent_calls(
+            key,
+            Some(failed_conn_id),
+            PeerRpcError::Unreachable { retry_after_ms },
+        );
     }
 }

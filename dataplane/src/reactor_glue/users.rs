@@ -4,7 +4,7 @@
 //! stops reading from that user's connections until it has sent a reply to that user.
 
 use super::{CoreEventLoop, IncomingConnId};
-use ebb_dataplane_protocol::share::fair_share_allows_entry;
+use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use ebb_dataplane_protocol::{Header, Opcode, UserId};
 use ebb_ring::{BufferPool, BufferSizeClass};
 use ebb_store::BLOCK_SIZE;
@@ -44,7 +44,7 @@ impl CoreEventLoop {
     ) -> Result<(), String> {
         let (used, own) =
             (self.conns.len(), self.usage_by_user.get(&id).map_or(0, |user| user.open_conn_count));
-        if !fair_share_allows_entry(used + self.net.reactor.free_conn_slots(), used, own) {
+        if !is_user_within_table_fair_share(used + self.net.reactor.free_conn_slots(), used, own) {
             return Err("this user has too many connections to this data node".into());
         }
         if let Some(conn) = self.conns.get_mut(&key) {
@@ -71,10 +71,14 @@ impl CoreEventLoop {
             // This user has `own` requests in progress that need a buffer of the same size as the
             // new request. Some may not have their buffer yet, for example a read that waits for
             // S3. So count at least `own` buffers as in use.
-            fair_share_allows_entry(size, used.max(own), own)
+            is_user_within_table_fair_share(size, used.max(own), own)
         });
         if !has_slot
-            || !fair_share_allows_entry(crate::core::REQUESTS_IN_FLIGHT_PER_CORE_MAX, all, all)
+            || !is_user_within_table_fair_share(
+                crate::core::REQUESTS_IN_FLIGHT_PER_CORE_MAX,
+                all,
+                all,
+            )
         {
             if !user.paused_conns.contains(&key) {
                 user.paused_conns.push(key);
@@ -99,11 +103,11 @@ impl CoreEventLoop {
             conn.user_request_counts.0[kind] -= 1;
             ended.0[kind] = 1;
         }
-        self.subtract_user_usage(id, 0, ended);
+        self.subtract_user_conns_and_requests(id, 0, ended);
     }
 
     /// Subtracts connections and requests from a user's counts.
-    pub(super) fn subtract_user_usage(
+    pub(super) fn subtract_user_conns_and_requests(
         &mut self,
         id: UserId,
         conns: usize,

@@ -13,7 +13,7 @@ use std::sync::Arc;
 const REGION_BLOCKS: u32 = CHUNK_BLOCKS;
 /// An allocation of at least this many blocks (256 KiB) counts as large. The device's data area is
 /// divided into regions of 4 MiB, and large allocations are placed in previously unused regions.
-const LARGE_REQUEST_BLOCKS_MIN: u32 = 64;
+const LARGE_ALLOC_THRESHOLD_BLOCKS: u32 = 64;
 
 #[derive(Debug)]
 pub(crate) struct Allocator {
@@ -89,9 +89,9 @@ impl Allocator {
 
     /// Tells the zero-filling thread that the store wrote a journal batch, so that the thread slows
     /// down.
-    pub(crate) fn throttle_zero_fill(&self) {
+    pub(crate) fn report_batch_to_zero_filler(&self) {
         if let Some((_, shared)) = &self.regions_awaiting_zero_fill {
-            shared.count_journal_batch();
+            shared.record_journal_batch_for_throttle();
         }
     }
 
@@ -111,12 +111,12 @@ impl Allocator {
     /// fills a new device file with zeros. Prefers the regions that the thread has finished;
     /// otherwise takes one unwritten region from the end. Returns `false` if no region is set aside
     /// for the thread, or if the thread is writing the only remaining region right now.
-    fn reclaim_regions_from_zero_fill(&mut self) -> bool {
+    fn unreserve_zero_fill_regions(&mut self) -> bool {
         let Some((regions, shared)) = &mut self.regions_awaiting_zero_fill else { return false };
-        let written = shared.first_unwritten_region().min(regions.end);
+        let written = shared.first_region_not_yet_zeroed().min(regions.end);
         if written > regions.start {
             regions.start = written;
-        } else if let Some(last) = shared.claim_last_region_for_allocator() {
+        } else if let Some(last) = shared.claim_highest_unzeroed_region() {
             regions.end = last;
         } else {
             return false;
@@ -187,7 +187,7 @@ impl Allocator {
         if self.free_block_count < n {
             return None;
         }
-        let class = usize::from(n >= LARGE_REQUEST_BLOCKS_MIN);
+        let class = usize::from(n >= LARGE_ALLOC_THRESHOLD_BLOCKS);
         let regions = self.free_blocks_by_region.len();
         let open = self.current_region_by_size_class[class];
         if let Some(run) = self.alloc_in_region(open, n) {
@@ -209,7 +209,7 @@ impl Allocator {
                 .or_else(|| order().find(fresh))
         };
         let mut picked = pick(self);
-        while picked.is_none() && self.reclaim_regions_from_zero_fill() {
+        while picked.is_none() && self.unreserve_zero_fill_regions() {
             picked = pick(self);
         }
         if let Some(r) = picked
@@ -219,7 +219,7 @@ impl Allocator {
             return Some(vec![run]);
         }
         while self.free_block_count - self.reserved_block_count() < n {
-            if !self.reclaim_regions_from_zero_fill() {
+            if !self.unreserve_zero_fill_regions() {
                 // The allocation fails for now: the missing blocks are in the region that the
                 // zero-filling thread is writing.
                 return None;

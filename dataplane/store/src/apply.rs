@@ -7,7 +7,7 @@ use crate::index::{ChunkIndexEntry, ExtentsPinnedForFlush, InodeIndexEntry, Stor
 use crate::record::{
     BackfillExtentsRecord, BlockMove, CacheFillRecord, JournalRecord, WriteRecord,
 };
-use crate::types::{BLOCK_SIZE, FileScope, SEALED_GENERATIONS_PER_INODE_MAX};
+use crate::types::{BLOCK_SIZE, FileScopeInPg, SEALED_GENERATIONS_PER_INODE_MAX};
 use crate::window::DedupWindowEntry;
 use ebb_dataplane_protocol::control::FlushCommitNotification;
 use ebb_dataplane_protocol::replica::BackfillInodeState;
@@ -25,9 +25,9 @@ impl StoreIndex {
             JournalRecord::Seal { scope, generation } => {
                 self.apply_seal_record(*scope, *generation)
             }
-            JournalRecord::FlushDone { pg, done } => self.apply_flush_done(*pg, done),
+            JournalRecord::FlushDone { pg, done } => self.apply_flush_commit(*pg, done),
             JournalRecord::FlushAborted { scope, generation } => {
-                self.unpin_generations_up_to(*scope, *generation)
+                self.release_file_flush_pins_up_to(*scope, *generation)
             }
             JournalRecord::Layout { scope, version, content, valid_bytes, truncates } => {
                 self.apply_file_layout(*scope, *version, *content, *valid_bytes, truncates);
@@ -65,7 +65,7 @@ impl StoreIndex {
                 self.apply_relocation_from_journal(*inode, *chunk, moves)
             }
             JournalRecord::Node { node } => self.node_id = *node,
-            JournalRecord::ForgetEmptyScopes => self.remove_dataless_inode_entries(),
+            JournalRecord::ForgetEmptyScopes => self.remove_inodes_without_data(),
             JournalRecord::Windows { pg, epoch, entries } => {
                 self.import_pg_dedup_entries(*pg, *epoch, entries, batch_sequence);
             }
@@ -94,24 +94,31 @@ impl StoreIndex {
             origin,
             BLOCK_SIZE as u16,
         );
-        self.change_chunk_entry(key, |chunk, dropped| {
+        self.edit_chunk_entry(key, |chunk, dropped| {
             chunk.extents.remove_range(range, dropped);
             extents.into_iter().for_each(|e| chunk.extents.insert(e));
             chunk.extents.coalesce();
         });
         let end = w.chunk.start_offset() + u64::from(w.byte_offset_in_chunk) + u64::from(w.len);
-        self.change_unflushed_generations(self.file_scope_of_chunk(key), |x| {
-            match x.written_end_offsets.binary_search_by_key(&w.write_generation, |m| m.0) {
-                Ok(i) => x.written_end_offsets[i].1 = x.written_end_offsets[i].1.max(end),
-                Err(i) => x.written_end_offsets.insert(i, (w.write_generation, end)),
+        self.edit_unflushed_write_generations(self.file_scope_of_chunk(key), |x| {
+            match x
+                .written_end_offset_by_generation
+                .binary_search_by_key(&w.write_generation, |m| m.0)
+            {
+                Ok(i) => {
+                    x.written_end_offset_by_generation[i].1 =
+                        x.written_end_offset_by_generation[i].1.max(end)
+                }
+                Err(i) => x.written_end_offset_by_generation.insert(i, (w.write_generation, end)),
             }
-            // `written_end_offsets` has one entry for each future or running flush to S3: the
-            // highest file offset written for that flush. Keep at most 16 entries, by merging the
-            // two oldest. That is safe: the merged entry keeps the higher offset, so it never hides
-            // written bytes.
-            while x.written_end_offsets.len() > 16 {
-                let (_, low) = x.written_end_offsets.remove(0);
-                x.written_end_offsets[0].1 = x.written_end_offsets[0].1.max(low);
+            // `written_end_offset_by_generation` has one entry for each future or running flush to
+            // S3: the highest file offset written for that flush. Keep at most 16 entries, by
+            // merging the two oldest. That is safe: the merged entry keeps the higher offset, so it
+            // never hides written bytes.
+            while x.written_end_offset_by_generation.len() > 16 {
+                let (_, low) = x.written_end_offset_by_generation.remove(0);
+                x.written_end_offset_by_generation[0].1 =
+                    x.written_end_offset_by_generation[0].1.max(low);
             }
         });
         let applied = DedupWindowEntry {
@@ -121,10 +128,10 @@ impl StoreIndex {
             inode: w.inode,
             chunk: w.chunk,
         };
-        self.change_dedup_window(w.session, |window| {
-            window.forget_answered_writes(w.lowest_unanswered_sequence);
+        self.edit_dedup_window(w.session, |window| {
+            window.forget_writes_below_sequence(w.lowest_unanswered_sequence);
             window.add(applied);
-            window.last_used_in_journal_batch = batch_sequence;
+            window.last_used_journal_batch_sequence = batch_sequence;
         });
     }
 
@@ -133,16 +140,19 @@ impl StoreIndex {
     /// blocks of the same or a newer version.
     fn apply_cache_fill(&mut self, f: &CacheFillRecord) {
         let scope = self.file_scope_of_chunk((f.inode, f.chunk));
-        let stale = self.inode_entries.get(&scope).is_some_and(|i| i.content_id() > f.content_id);
+        let stale = self
+            .entries_by_inode_and_pg
+            .get(&scope)
+            .is_some_and(|i| i.clean_data_content_id() > f.content_id);
         let origin = ExtentDirtyState::Clean(f.content_id);
         let extents = Self::extents_from_runs(
-            f.first_block,
+            f.first_block_in_chunk,
             &f.device_runs,
             &f.block_crcs,
             origin,
             f.last_block_valid_bytes,
         );
-        self.change_chunk_entry((f.inode, f.chunk), |chunk, dropped| {
+        self.edit_chunk_entry((f.inode, f.chunk), |chunk, dropped| {
             // `dropped` lists the device blocks to free. Start with all blocks of the fetched data.
             // The last step below removes from `dropped` every block that the chunk ends up using.
             dropped.extend(f.device_runs.iter().copied());
@@ -158,12 +168,14 @@ impl StoreIndex {
                     ExtentDirtyState::Dirty(_) => true,
                     ExtentDirtyState::Clean(c) => c >= f.content_id,
                 })
-                .map(|e| e.first_block()..e.end_block())
+                .map(|e| e.first_block_in_chunk()..e.end_block_in_chunk())
                 .collect();
             let mut shadowed = Vec::new();
             keep.into_iter().for_each(|r| fill.remove_range(r, &mut shadowed));
             for e in fill.0 {
-                chunk.extents.remove_range(e.first_block()..e.end_block(), dropped);
+                chunk
+                    .extents
+                    .remove_range(e.first_block_in_chunk()..e.end_block_in_chunk(), dropped);
                 chunk.extents.insert(e);
             }
             chunk.extents.coalesce();
@@ -174,14 +186,14 @@ impl StoreIndex {
 
     pub(crate) fn raise_min_writable_generation(
         &mut self,
-        scope: FileScope,
+        scope: FileScopeInPg,
         min_generation: Generation,
     ) {
-        let i = self.inode_entry_mut(scope);
+        let i = self.get_or_create_inode_entry(scope);
         i.min_writable_generation = i.min_writable_generation.max(min_generation);
     }
 
-    fn apply_seal_record(&mut self, scope: FileScope, g: Generation) {
+    fn apply_seal_record(&mut self, scope: FileScopeInPg, g: Generation) {
         self.raise_min_writable_generation(scope, g.next());
         // This record seals write generation `g`: it ends the set of writes that one flush uploads
         // to S3. Do nothing more if `g` is already sealed.
@@ -189,10 +201,10 @@ impl StoreIndex {
         // Also stop if the inode has more sealed generations than a checkpoint can hold. That
         // cannot happen unless the journal is forged.
         let done = |i: &InodeIndexEntry| {
-            i.sealed_end_offsets().len() > SEALED_GENERATIONS_PER_INODE_MAX
-                || i.sealed_end_offsets().iter().any(|s| s.0 == g)
+            i.end_offset_by_sealed_generation().len() > SEALED_GENERATIONS_PER_INODE_MAX
+                || i.end_offset_by_sealed_generation().iter().any(|s| s.0 == g)
         };
-        if self.inode_entries.get(&scope).is_some_and(done) {
+        if self.entries_by_inode_and_pg.get(&scope).is_some_and(done) {
             return;
         }
         for key in self.chunk_keys_of_inode_in_pg(scope) {
@@ -204,11 +216,11 @@ impl StoreIndex {
                 .cloned()
                 .collect();
             if !pinned.is_empty() {
-                self.change_chunk_entry(key, |chunk, dropped| {
+                self.edit_chunk_entry(key, |chunk, dropped| {
                     // A flush pins the chunk's dirty extents: they are kept unchanged until they
                     // are uploaded. An interrupted backfill may have left pinned extents for the
                     // same flush, `g`. Drop those first.
-                    unpin_generations_where(chunk, |p| p == g, dropped);
+                    release_chunk_flush_pins_where(chunk, |p| p == g, dropped);
                     chunk.pinned_for_flush.push(ExtentsPinnedForFlush {
                         sealed_generation: g,
                         extents: ExtentList(pinned),
@@ -216,49 +228,56 @@ impl StoreIndex {
                 });
             }
         }
-        self.change_unflushed_generations(scope, |x| {
-            let high =
-                x.written_end_offsets.iter().filter(|m| m.0 <= g).map(|m| m.1).max().unwrap_or(0);
-            let at = x.sealed_end_offsets.partition_point(|s| s.0 < g);
-            x.sealed_end_offsets.insert(at, (g, high));
+        self.edit_unflushed_write_generations(scope, |x| {
+            let high = x
+                .written_end_offset_by_generation
+                .iter()
+                .filter(|m| m.0 <= g)
+                .map(|m| m.1)
+                .max()
+                .unwrap_or(0);
+            let at = x.end_offset_by_sealed_generation.partition_point(|s| s.0 < g);
+            x.end_offset_by_sealed_generation.insert(at, (g, high));
         });
     }
 
     /// Forgets the inode's flushes to S3 whose number (write generation) is `g` or lower. Releases
     /// the extents that were kept unchanged for these flushes, and removes the flushes from
-    /// `sealed_end_offsets`.
-    fn unpin_generations_up_to(&mut self, scope: FileScope, g: Generation) {
+    /// `end_offset_by_sealed_generation`.
+    fn release_file_flush_pins_up_to(&mut self, scope: FileScopeInPg, g: Generation) {
         if self
-            .inode_entries
+            .entries_by_inode_and_pg
             .get(&scope)
-            .is_none_or(|i| !i.sealed_end_offsets().iter().any(|s| s.0 <= g))
+            .is_none_or(|i| !i.end_offset_by_sealed_generation().iter().any(|s| s.0 <= g))
         {
             return;
         }
         for key in self.chunk_keys_of_inode_in_pg(scope) {
             if self.chunks[&key].pinned_for_flush.iter().any(|p| p.sealed_generation <= g) {
-                self.change_chunk_entry(key, |chunk, dropped| {
-                    unpin_chunk_up_to_generation(chunk, g, dropped)
+                self.edit_chunk_entry(key, |chunk, dropped| {
+                    release_chunk_flush_pins_up_to(chunk, g, dropped)
                 });
             }
         }
-        self.change_unflushed_generations(scope, |x| x.sealed_end_offsets.retain(|s| s.0 > g));
+        self.edit_unflushed_write_generations(scope, |x| {
+            x.end_offset_by_sealed_generation.retain(|s| s.0 > g)
+        });
     }
 
-    fn apply_flush_done(&mut self, pg: PgId, d: &FlushCommitNotification) {
-        let scope = FileScope { inode: d.inode, pg };
-        let Some(inode) = self.inode_entries.get(&scope) else { return };
+    fn apply_flush_commit(&mut self, pg: PgId, d: &FlushCommitNotification) {
+        let scope = FileScopeInPg { inode: d.inode, pg };
+        let Some(inode) = self.entries_by_inode_and_pg.get(&scope) else { return };
         // Decide which dirty data the new S3 object contains. Each write has a generation: the
         // number of the flush that it belongs to. If this store still accepts writes of a
         // generation, it took no part in that flush. The data of that generation stays dirty.
         let flushed = |e: Generation, min_generation: Generation| {
-            e <= d.flushed_generation && e < min_generation
+            e <= d.flushed_write_generation && e < min_generation
         };
         let min_generation = inode.min_writable_generation;
         for key in self.chunk_keys_of_inode_in_pg(scope) {
             let start = key.1.start_offset();
-            self.change_chunk_entry(key, |chunk, dropped| {
-                unpin_chunk_up_to_generation(chunk, d.flushed_generation, dropped);
+            self.edit_chunk_entry(key, |chunk, dropped| {
+                release_chunk_flush_pins_up_to(chunk, d.flushed_write_generation, dropped);
                 // Only the first `old_object_valid_bytes` bytes of the old S3 object are part of
                 // the new object. Drop the old object's cached data past that offset, which may be
                 // inside a block.
@@ -294,48 +313,51 @@ impl StoreIndex {
                 chunk.extents.coalesce();
             });
         }
-        self.advance_content_id(scope, d.new_content_id);
-        self.change_unflushed_generations(scope, |x| {
-            x.sealed_end_offsets.retain(|s| s.0 > d.flushed_generation);
-            x.written_end_offsets.retain(|m| !flushed(m.0, min_generation));
+        self.set_content_id_if_newer(scope, d.new_content_id);
+        self.edit_unflushed_write_generations(scope, |x| {
+            x.end_offset_by_sealed_generation.retain(|s| s.0 > d.flushed_write_generation);
+            x.written_end_offset_by_generation.retain(|m| !flushed(m.0, min_generation));
         });
     }
 
     fn apply_file_layout(
         &mut self,
-        scope: FileScope,
+        scope: FileScopeInPg,
         version: LayoutVersion,
         content: ContentId,
         valid_bytes: u64,
         truncates: &[PendingTruncate],
     ) {
-        let inode = self.inode_entry_mut(scope);
+        let inode = self.get_or_create_inode_entry(scope);
         if version <= inode.layout_version {
             return;
         }
         inode.layout_version = version;
         for truncate in truncates {
             inode.min_writable_generation =
-                inode.min_writable_generation.max(truncate.last_affected_generation.next());
+                inode.min_writable_generation.max(truncate.last_truncated_write_generation.next());
         }
-        self.advance_content_id(scope, content);
-        self.change_unflushed_generations(scope, |x| {
-            for m in &mut x.written_end_offsets {
-                for truncate in truncates.iter().filter(|c| m.0 <= c.last_affected_generation) {
+        self.set_content_id_if_newer(scope, content);
+        self.edit_unflushed_write_generations(scope, |x| {
+            for m in &mut x.written_end_offset_by_generation {
+                for truncate in
+                    truncates.iter().filter(|c| m.0 <= c.last_truncated_write_generation)
+                {
                     m.1 = m.1.min(truncate.new_size_bytes);
                 }
             }
         });
         for key in self.chunk_keys_of_inode_in_pg(scope) {
             let start = key.1.start_offset();
-            self.change_chunk_entry(key, |chunk, dropped| {
+            self.edit_chunk_entry(key, |chunk, dropped| {
                 for truncate in truncates {
                     chunk.extents.truncate(
                         truncate.new_size_bytes.saturating_sub(start),
                         dropped,
                         |e| {
-                            e.dirty_state
-                                .is_dirty_in_generation_or_older(truncate.last_affected_generation)
+                            e.dirty_state.is_dirty_in_generation_or_older(
+                                truncate.last_truncated_write_generation,
+                            )
                         },
                     );
                 }
@@ -360,14 +382,14 @@ impl StoreIndex {
         if let Some(entries) = &c.dedup_entries {
             self.replace_chunk_dedup_entries((c.inode, c.chunk), entries, batch_sequence);
         }
-        self.change_chunk_entry((c.inode, c.chunk), |chunk, dropped| {
-            match c.pinned_generation {
+        self.edit_chunk_entry((c.inode, c.chunk), |chunk, dropped| {
+            match c.target_sealed_generation {
                 None => {
                     chunk.extents.retain(dropped, |_| false);
                     chunk.extents.0.clone_from(&c.extents);
                 }
                 Some(g) => {
-                    unpin_generations_where(chunk, |p| p == g, dropped);
+                    release_chunk_flush_pins_where(chunk, |p| p == g, dropped);
                     if !c.extents.is_empty() {
                         let extents = ExtentList(c.extents.clone());
                         chunk
@@ -377,8 +399,8 @@ impl StoreIndex {
                     }
                 }
             }
-            if let Some(left) = &c.generations_to_keep_pinned {
-                unpin_generations_where(chunk, |p| !left.contains(&p), dropped);
+            if let Some(left) = &c.sealed_generations_to_keep {
+                release_chunk_flush_pins_where(chunk, |p| !left.contains(&p), dropped);
             }
             crate::extent::sort_and_merge_runs(dropped);
             *dropped = crate::extent::subtract_runs(dropped, &chunk.device_runs());
@@ -386,21 +408,21 @@ impl StoreIndex {
     }
 
     fn apply_backfill_inode_state(&mut self, pg: PgId, state: &BackfillInodeState) {
-        let scope = FileScope { inode: state.inode, pg };
-        let inode = self.inode_entry_mut(scope);
+        let scope = FileScopeInPg { inode: state.inode, pg };
+        let inode = self.get_or_create_inode_entry(scope);
         (inode.min_writable_generation, inode.layout_version) =
             (state.min_writable_generation, state.layout_version);
         self.set_content_id(scope, state.content_id);
-        self.change_unflushed_generations(scope, |x| {
-            x.sealed_end_offsets.clone_from(&state.end_offset_by_sealed_generation);
-            x.written_end_offsets.clone_from(&state.written_end_offsets);
+        self.edit_unflushed_write_generations(scope, |x| {
+            x.end_offset_by_sealed_generation.clone_from(&state.end_offset_by_sealed_generation);
+            x.written_end_offset_by_generation.clone_from(&state.written_end_offset_by_generation);
         });
         // Drop cached data of other versions of the file. That data is left from this node's
         // earlier membership in the placement group, and lacks the writes that only the other
         // members got. It must not stay: a repeated notification of a finished flush would mark it
         // as a valid copy of the new S3 object.
         for key in self.chunk_keys_of_inode_in_pg(scope) {
-            self.change_chunk_entry(key, |chunk, dropped| {
+            self.edit_chunk_entry(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |e| match e.dirty_state {
                     ExtentDirtyState::Dirty(_) => true,
                     ExtentDirtyState::Clean(c) => c == state.content_id,
@@ -409,11 +431,11 @@ impl StoreIndex {
         }
     }
 
-    fn apply_drop_inode(&mut self, scope: FileScope) {
+    fn apply_drop_inode(&mut self, scope: FileScopeInPg) {
         for key in self.chunk_keys_of_inode_in_pg(scope) {
-            self.change_chunk_entry(key, |chunk, dropped| {
+            self.edit_chunk_entry(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |_| false);
-                unpin_chunk_up_to_generation(chunk, Generation(u64::MAX), dropped);
+                release_chunk_flush_pins_up_to(chunk, Generation(u64::MAX), dropped);
             });
         }
         self.remove_inode_entry(scope);
@@ -425,7 +447,7 @@ impl StoreIndex {
             .get(&key)
             .is_some_and(|c| c.extents.0.iter().any(|e| !e.dirty_state.is_dirty()))
         {
-            self.change_chunk_entry(key, |chunk, dropped| {
+            self.edit_chunk_entry(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |e| e.dirty_state.is_dirty());
             });
             self.remove_inode_entry_if_unused(self.file_scope_of_chunk(key));
@@ -441,31 +463,31 @@ impl StoreIndex {
         let keys: Vec<_> =
             self.chunks.keys().filter(|k| self.pg_of_chunk(**k) == pg).copied().collect();
         for key in keys {
-            self.change_chunk_entry(key, |chunk, dropped| {
+            self.edit_chunk_entry(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |_| false);
-                unpin_chunk_up_to_generation(chunk, Generation(u64::MAX), dropped);
+                release_chunk_flush_pins_up_to(chunk, Generation(u64::MAX), dropped);
             });
         }
-        // Also clear two lists in each of the placement group's inodes. `sealed_end_offsets` has
-        // the inode's running flushes to S3; leftovers would count against
-        // `SEALED_GENERATIONS_PER_INODE_MAX`. `written_end_offsets` has the highest written
-        // offsets; a leftover would make the file grow again.
-        let known = self.inode_entries.iter().filter(|(scope, _)| scope.pg == pg);
+        // Also clear two lists in each of the placement group's inodes.
+        // `end_offset_by_sealed_generation` has the inode's running flushes to S3; leftovers would
+        // count against `SEALED_GENERATIONS_PER_INODE_MAX`. `written_end_offset_by_generation` has
+        // the highest written offsets; a leftover would make the file grow again.
+        let known = self.entries_by_inode_and_pg.iter().filter(|(scope, _)| scope.pg == pg);
         for scope in known.map(|(scope, _)| *scope).collect::<Vec<_>>() {
-            self.change_unflushed_generations(scope, |extra| {
-                extra.sealed_end_offsets.clear();
-                extra.written_end_offsets.clear();
+            self.edit_unflushed_write_generations(scope, |extra| {
+                extra.end_offset_by_sealed_generation.clear();
+                extra.written_end_offset_by_generation.clear();
             });
             self.remove_inode_entry_if_unused(scope);
         }
     }
 
     pub(crate) fn pg_frozen_epoch(&self, pg: PgId) -> Option<PgEpoch> {
-        self.pgs.get(usize::from(pg.0)).and_then(|p| p.frozen_epoch)
+        self.pgs.get(usize::from(pg.0)).and_then(|p| p.writes_frozen_in_epoch)
     }
     fn set_pg_frozen_epoch(&mut self, pg: PgId, epoch: Option<PgEpoch>) {
         if let Some(pg) = self.pgs.get_mut(usize::from(pg.0)) {
-            pg.frozen_epoch = epoch;
+            pg.writes_frozen_in_epoch = epoch;
         }
     }
 
@@ -488,7 +510,7 @@ impl StoreIndex {
             targets.for_each(|r| self.runs_pending_free.push(r));
             return;
         }
-        self.change_chunk_entry(key, |chunk, dropped| {
+        self.edit_chunk_entry(key, |chunk, dropped| {
             dropped.extend(targets);
             relocate_extents(&mut chunk.extents, &moves, dropped);
             for pin in &mut chunk.pinned_for_flush {
@@ -499,14 +521,14 @@ impl StoreIndex {
         });
     }
 
-    fn remove_dataless_inode_entries(&mut self) {
-        let dataless = self.inode_entries.iter().filter(|(_, i)| i.is_dataless());
-        let dataless: Vec<FileScope> = dataless.map(|(scope, _)| *scope).collect();
+    fn remove_inodes_without_data(&mut self) {
+        let dataless = self.entries_by_inode_and_pg.iter().filter(|(_, i)| i.has_no_data());
+        let dataless: Vec<FileScopeInPg> = dataless.map(|(scope, _)| *scope).collect();
         dataless.into_iter().for_each(|scope| self.remove_inode_entry(scope));
     }
 }
 
-fn unpin_generations_where(
+fn release_chunk_flush_pins_where(
     chunk: &mut ChunkIndexEntry,
     should_unpin: impl Fn(Generation) -> bool,
     dropped: &mut Vec<BlockRun>,
@@ -520,7 +542,7 @@ fn unpin_generations_where(
     });
 }
 
-fn unpin_chunk_up_to_generation(
+fn release_chunk_flush_pins_up_to(
     chunk: &mut ChunkIndexEntry,
     g: Generation,
     dropped: &mut Vec<BlockRun>,
@@ -540,25 +562,25 @@ fn relocate_extents(list: &mut ExtentList, moves: &[BlockMove], dropped: &mut Ve
     // whole or stays.
     let mut splits = Vec::new();
     for e in &list.0 {
-        let (start, end) = (e.device_block, e.device_run().end_block());
+        let (start, end) = (e.first_device_block, e.device_run().end_block());
         let first = moves.partition_point(|m| m.source_block + m.block_count <= start);
         for m in moves[first..].iter().take_while(|m| m.source_block < end) {
             for at in [m.source_block, m.source_block + m.block_count] {
                 if at > start && at < end {
-                    splits.push(e.first_block() + (at - start));
+                    splits.push(e.first_block_in_chunk() + (at - start));
                 }
             }
         }
     }
     splits.into_iter().for_each(|c| list.split_at(c));
     for e in &mut list.0 {
-        let i = moves.partition_point(|m| m.source_block + m.block_count <= e.device_block);
+        let i = moves.partition_point(|m| m.source_block + m.block_count <= e.first_device_block);
         let here = |m: &&BlockMove| {
-            (m.source_block..m.source_block + m.block_count).contains(&e.device_block)
+            (m.source_block..m.source_block + m.block_count).contains(&e.first_device_block)
         };
         if let Some(m) = moves.get(i).filter(here) {
             dropped.push(e.device_run());
-            e.device_block = m.target_block + (e.device_block - m.source_block);
+            e.first_device_block = m.target_block + (e.first_device_block - m.source_block);
         }
     }
     list.coalesce();
@@ -572,15 +594,15 @@ mod tests {
     #[test]
     fn a_forged_journal_with_more_seals_than_are_taken_keeps_the_first() {
         let mut index = StoreIndex::new(256..512, NodeId(0), 8.into());
-        let scope = FileScope { inode: InodeId(1), pg: PgId(2) };
+        let scope = FileScopeInPg { inode: InodeId(1), pg: PgId(2) };
         for g in 1..300 {
             index
                 .apply_journal_record(&JournalRecord::Seal { scope, generation: Generation(g) }, g);
         }
         assert_eq!(
-            index.inode_entries[&scope].sealed_end_offsets().len(),
+            index.entries_by_inode_and_pg[&scope].end_offset_by_sealed_generation().len(),
             SEALED_GENERATIONS_PER_INODE_MAX + 1
         );
-        assert_eq!(index.inode_entries[&scope].min_writable_generation, Generation(300));
+        assert_eq!(index.entries_by_inode_and_pg[&scope].min_writable_generation, Generation(300));
     }
 }

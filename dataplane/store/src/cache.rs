@@ -14,7 +14,7 @@
 //!
 //! So returning chunks enter a third queue, `Returning`, unless the reads show a skewed load
 //! ([`AccessPatternClassifier`]). At the end of that queue, a chunk is compared with the chunk that
-//! S3-FIFO would evict ([`EvictionPolicy::should_keep_returning_chunk`]), and the less valuable of
+//! S3-FIFO would evict ([`EvictionPolicy::should_retain_over_victim`]), and the less valuable of
 //! the two is evicted. In training epochs the cache then keeps the same chunks, which gives the
 //! best possible hit rate.
 //!
@@ -24,25 +24,25 @@
 #[cfg(test)]
 mod tests;
 
-use crate::evicted::EvictionSample;
-use crate::ghost::{GhostEntryTable, LastTwoAccessTimes};
+use crate::evicted::LargerCacheSimulator;
+use crate::ghost::{EvictedChunkGhostTable, LastTwoAccessTimes};
 use crate::index::ChunkKey;
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 /// S3-FIFO's small queue, which new chunks enter, may hold 1/10 of all clean blocks. From that size
 /// on, evictions take chunks from the small queue instead of the main queue.
-const SMALL_QUEUE_SHARE_DIVISOR: u64 = 10;
+const CACHE_TO_SMALL_QUEUE_RATIO: u64 = 10;
 /// Limits the `Returning` eviction queue to 1/25 of all clean blocks. That queue holds chunks that
 /// were evicted and then read again. When the queue is full, its oldest chunk is evicted or moves
 /// to the main queue. The queue must be long enough that a reader can finish a chunk before that
 /// happens.
-const RETURNING_QUEUE_SHARE_DIVISOR: u64 = 25;
+const CACHE_TO_RETURNING_QUEUE_RATIO: u64 = 25;
 /// Maximum number of extra passes through S3-FIFO's main queue that a chunk can earn by being read
 /// again.
 const SECOND_CHANCES_PER_CHUNK_MAX: u8 = 3;
 /// Number of repeated reads that promote a chunk from S3-FIFO's small queue to the main queue.
-const READS_TO_PROMOTE: u8 = 1;
+const REREADS_TO_PROMOTE_TO_MAIN_QUEUE: u8 = 1;
 /// Maximum number of chunks that one eviction skips because they were read again. After that many,
 /// the next chunk is evicted regardless. Each chunk can earn three skips, so without this limit one
 /// eviction could walk through all chunks three times.
@@ -50,11 +50,12 @@ const SECOND_CHANCES_PER_EVICTION_MAX: u32 = 4096;
 /// Two reads of a chunk count as a single access if they are at most this many ticks apart. The
 /// cache's clock ticks once for each access to any chunk. The rule applies only to the `Returning`
 /// queue, whose chunks were evicted and then read again.
-const SAME_ACCESS_TICKS_MAX: u32 = 16;
-/// The limit, in both directions, of the counter [`AccessPatternClassifier::recency_score`]. That
-/// counter tells a skewed workload (positive) from a cyclic scan (negative). Each repeated read
-/// changes it by at most 1. So the cache notices a new access pattern after about this many reads.
-const RECENCY_SCORE_MAX: i8 = 16;
+const CORRELATED_READ_GAP_TICKS_MAX: u32 = 16;
+/// The limit, in both directions, of the counter [`AccessPatternClassifier::reread_recency_bias`].
+/// That counter tells a skewed workload (positive) from a cyclic scan (negative). Each repeated
+/// read changes it by at most 1. So the cache notices a new access pattern after about this many
+/// reads.
+const RECENCY_BIAS_MAX: i8 = 16;
 /// The eviction queues are not cleaned up while they have at most this many outdated entries, such
 /// as those of deleted chunks.
 const STALE_QUEUE_ENTRIES_TOLERATED: usize = 4096;
@@ -62,9 +63,9 @@ const STALE_QUEUE_ENTRIES_TOLERATED: usize = 4096;
 /// A time on the cache's logical clock, which advances by one with each use of a chunk. The clock
 /// wraps around, so only differences have a meaning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct AccessClockTick(u32);
+pub(crate) struct LogicalAccessTime(u32);
 
-impl std::ops::Sub for AccessClockTick {
+impl std::ops::Sub for LogicalAccessTime {
     type Output = u32;
 
     fn sub(self, earlier: Self) -> u32 {
@@ -91,13 +92,13 @@ pub(crate) struct ChunkEvictionState {
     /// The block at which the chunk's latest read ended (exclusive). Only a read that starts below
     /// this block counts as a repeated access. So one sequential pass over the chunk counts once,
     /// however many reads it takes.
-    last_read_end_block: u16,
+    previous_read_end_block: u16,
     /// When the chunk was last used, on the cache's logical clock.
-    last_used_at: AccessClockTick,
+    last_used_at: LogicalAccessTime,
 }
 
 /// Lets the eviction policy look up chunks in the index.
-pub(crate) trait EvictionStateLookup {
+pub(crate) trait ChunkEvictionStateLookup {
     /// Returns the eviction policy's state for a chunk, and the chunk's number of clean blocks.
     fn state_and_clean_block_count(
         &mut self,
@@ -114,32 +115,32 @@ pub(crate) trait EvictionStateLookup {
 struct AccessPatternClassifier {
     /// When the chunk that this queue last offered for eviction was last used. Another chunk counts
     /// as long idle (cold) or recently used (warm) by comparison with that chunk's idle time.
-    eviction_candidate_last_used_at: AccessClockTick,
+    next_victim_last_used_at: LogicalAccessTime,
     /// The last time that a read hit a cold chunk of this queue. *Cold* means idle for long: at
     /// least half as long as the chunk that is next to be evicted.
-    last_cold_chunk_read_at: AccessClockTick,
+    long_idle_chunk_read_at: LogicalAccessTime,
     /// The last time that a read hit a warm chunk of this queue. *Warm* means recently used, but
     /// not among the hottest chunks. The hottest don't count, so that a few of them can't hide a
     /// repeated scan of the whole data set.
     ///
     /// Precisely: if the next chunk to be evicted has been idle for a time T, a warm chunk has been
     /// idle for T/16 to T/4.
-    last_warm_chunk_read_at: AccessClockTick,
+    recently_used_chunk_read_at: LogicalAccessTime,
     /// A saturating counter: +1 for each read of a recently used (warm) chunk, -1 for each read of
     /// a long unused (cold) chunk. It is negative while a data set is scanned again and again, as
     /// in training epochs.
-    recency_score: i8,
+    reread_recency_bias: i8,
 }
 
 impl AccessPatternClassifier {
-    fn record_repeated_read(&mut self, last_used_at: AccessClockTick, now: AccessClockTick) {
-        let (unused, longest) = (now - last_used_at, now - self.eviction_candidate_last_used_at);
+    fn record_repeated_read(&mut self, last_used_at: LogicalAccessTime, now: LogicalAccessTime) {
+        let (unused, longest) = (now - last_used_at, now - self.next_victim_last_used_at);
         if unused >= longest / 2 {
-            (self.last_cold_chunk_read_at, self.recency_score) =
-                (now, (self.recency_score - 1).max(-RECENCY_SCORE_MAX));
+            (self.long_idle_chunk_read_at, self.reread_recency_bias) =
+                (now, (self.reread_recency_bias - 1).max(-RECENCY_BIAS_MAX));
         } else if (longest / 16..longest / 4).contains(&unused) {
-            (self.last_warm_chunk_read_at, self.recency_score) =
-                (now, (self.recency_score + 1).min(RECENCY_SCORE_MAX));
+            (self.recently_used_chunk_read_at, self.reread_recency_bias) =
+                (now, (self.reread_recency_bias + 1).min(RECENCY_BIAS_MAX));
         }
     }
 }
@@ -155,30 +156,30 @@ pub(crate) struct EvictionPolicy {
     /// Total number of clean blocks of the chunks in S3-FIFO's small queue.
     small_queue_block_count: u64,
     returning_queue_block_count: u64,
-    now: AccessClockTick,
+    now: LogicalAccessTime,
     /// When a chunk last entered S3-FIFO's small queue, in ticks of the cache's clock. The clock
     /// ticks once for each use of any chunk.
-    last_small_queue_insert_at: AccessClockTick,
-    small_queue_access_pattern: AccessPatternClassifier,
-    main_queue_access_pattern: AccessPatternClassifier,
-    ghost_entries: GhostEntryTable,
-    eviction_sample: EvictionSample,
+    last_small_queue_insert_at: LogicalAccessTime,
+    small_queue_classifier: AccessPatternClassifier,
+    main_queue_classifier: AccessPatternClassifier,
+    ghost_table: EvictedChunkGhostTable,
+    larger_cache_simulator: LargerCacheSimulator,
     chunk_key_hasher: BuildHasherDefault<DefaultHasher>,
 }
 
 impl EvictionPolicy {
-    fn advance_access_clock(&mut self) -> AccessClockTick {
+    fn advance_access_clock(&mut self) -> LogicalAccessTime {
         self.now.0 = self.now.0.wrapping_add(1);
         self.now
     }
 
-    fn access_pattern_mut(
+    fn queue_classifier_mut(
         &mut self,
         queue_kind: EvictionQueueKind,
     ) -> Option<&mut AccessPatternClassifier> {
         match queue_kind {
-            EvictionQueueKind::Small => Some(&mut self.small_queue_access_pattern),
-            EvictionQueueKind::Main => Some(&mut self.main_queue_access_pattern),
+            EvictionQueueKind::Small => Some(&mut self.small_queue_classifier),
+            EvictionQueueKind::Main => Some(&mut self.main_queue_classifier),
             EvictionQueueKind::NotQueued | EvictionQueueKind::Returning => None,
         }
     }
@@ -187,7 +188,7 @@ impl EvictionPolicy {
     /// device. A read that continues where the last read ended is not counted as a repeated access.
     /// Otherwise one sequential pass over a file would make its chunks look popular.
     pub(crate) fn record_chunk_read(&mut self, r: &mut ChunkEvictionState, first: u32, end: u32) {
-        if first < u32::from(r.last_read_end_block) {
+        if first < u32::from(r.previous_read_end_block) {
             let now = self.advance_access_clock();
             // A chunk that is read again earns one more pass through its queue before it is
             // evicted. But the requests of one sequential read may arrive out of order, and then
@@ -195,22 +196,22 @@ impl EvictionPolicy {
             // if some time has gone by since its last read.
             if r.current_queue != EvictionQueueKind::Returning
                 || now - r.last_used_at
-                    > SAME_ACCESS_TICKS_MAX.min(self.returning_queue.len() as u32 + 1)
+                    > CORRELATED_READ_GAP_TICKS_MAX.min(self.returning_queue.len() as u32 + 1)
             {
                 r.second_chances_left =
                     (r.second_chances_left + 1).min(SECOND_CHANCES_PER_CHUNK_MAX);
             }
-            if let Some(end) = self.access_pattern_mut(r.current_queue) {
+            if let Some(end) = self.queue_classifier_mut(r.current_queue) {
                 end.record_repeated_read(r.last_used_at, now);
             }
         }
         r.last_used_at = self.now;
-        r.last_read_end_block = end.min(u32::from(u16::MAX)) as u16;
+        r.previous_read_end_block = end.min(u32::from(u16::MAX)) as u16;
     }
 
     /// Records that a chunk's number of clean blocks changed from `before` to `after`. A chunk that
     /// is in no eviction queue and now has clean data enters one.
-    pub(crate) fn record_size_change(
+    pub(crate) fn on_clean_block_count_changed(
         &mut self,
         key: ChunkKey,
         r: &mut ChunkEvictionState,
@@ -221,9 +222,10 @@ impl EvictionPolicy {
             return self.update_queue_block_count(r.current_queue, before, after);
         }
         let used = self.advance_access_clock();
-        let uses = self.ghost_entries.take_access_times(self.chunk_key_hasher.hash_one(key));
-        let queue_kind = uses
-            .map_or(EvictionQueueKind::Small, |uses| self.choose_queue_for_returning_chunk(uses));
+        let uses = self.ghost_table.take_access_times(self.chunk_key_hasher.hash_one(key));
+        let queue_kind = uses.map_or(EvictionQueueKind::Small, |uses| {
+            self.choose_queue_for_once_evicted_chunk(uses)
+        });
         match queue_kind {
             EvictionQueueKind::Returning => {
                 self.returning_queue.push_back((key, uses.unwrap_or_default()))
@@ -234,11 +236,11 @@ impl EvictionPolicy {
             self.last_small_queue_insert_at = used;
         }
         // The read or write that brought the chunk into the cache was its first access. Set
-        // `last_read_end_block` to at least 1, so that the next read from the chunk's start counts
-        // as a repeated access.
+        // `previous_read_end_block` to at least 1, so that the next read from the chunk's start
+        // counts as a repeated access.
         *r = ChunkEvictionState {
             current_queue: queue_kind,
-            last_read_end_block: r.last_read_end_block.max(1),
+            previous_read_end_block: r.previous_read_end_block.max(1),
             last_used_at: used,
             ..*r
         };
@@ -247,9 +249,9 @@ impl EvictionPolicy {
 
     /// Chooses the eviction queue for a chunk that was evicted earlier and is now cached again.
     /// `uses` has the times of the chunk's last two uses before that eviction.
-    fn choose_queue_for_returning_chunk(&self, uses: LastTwoAccessTimes) -> EvictionQueueKind {
-        let (away, main) = (self.now - uses.last_used_at, &self.main_queue_access_pattern);
-        if main.recency_score <= 0 || self.now - main.last_warm_chunk_read_at > away {
+    fn choose_queue_for_once_evicted_chunk(&self, uses: LastTwoAccessTimes) -> EvictionQueueKind {
+        let (away, main) = (self.now - uses.last_used_at, &self.main_queue_classifier);
+        if main.reread_recency_bias <= 0 || self.now - main.recently_used_chunk_read_at > away {
             return EvictionQueueKind::Returning;
         }
         // The workload favours recently used chunks, so follow plain S3-FIFO: a chunk that is read
@@ -258,7 +260,7 @@ impl EvictionPolicy {
         // To judge "soon", take the idle time of the main queue's next victim. This chunk must have
         // been idle for less than 3/4 of that time. The limit imitates S3-FIFO's ghost queue, which
         // forgets evicted chunks sooner than this cache does.
-        if away < (self.now - main.eviction_candidate_last_used_at) / 4 * 3 {
+        if away < (self.now - main.next_victim_last_used_at) / 4 * 3 {
             EvictionQueueKind::Main
         } else {
             EvictionQueueKind::Small
@@ -314,14 +316,14 @@ impl EvictionPolicy {
     pub(crate) fn pop_victim(
         &mut self,
         clean_blocks: u64,
-        chunks: &mut impl EvictionStateLookup,
+        chunks: &mut impl ChunkEvictionStateLookup,
     ) -> Option<(ChunkKey, u32, EvictionQueueKind)> {
         let mut second_chances_given = 0;
         loop {
             let victim = self.peek_victim(clean_blocks, chunks, &mut second_chances_given);
-            let is_long =
-                self.returning_queue_block_count * RETURNING_QUEUE_SHARE_DIVISOR >= clean_blocks;
-            if (is_long || victim.is_none())
+            let is_returning_queue_full =
+                self.returning_queue_block_count * CACHE_TO_RETURNING_QUEUE_RATIO >= clean_blocks;
+            if (is_returning_queue_full || victim.is_none())
                 && let Some((key, uses)) = self.returning_queue.pop_front()
             {
                 let Some((r, clean)) = chunks.state_and_clean_block_count(&key) else { continue };
@@ -333,7 +335,7 @@ impl EvictionPolicy {
                     continue;
                 }
                 if !victim
-                    .is_some_and(|(_, victim)| self.should_keep_returning_chunk(uses, r, victim))
+                    .is_some_and(|(_, victim)| self.should_retain_over_victim(uses, r, victim))
                 {
                     return Some(self.record_eviction(key, r, clean, uses.last_used_at));
                 }
@@ -364,12 +366,12 @@ impl EvictionPolicy {
     fn peek_victim(
         &mut self,
         clean_blocks: u64,
-        chunks: &mut impl EvictionStateLookup,
+        chunks: &mut impl ChunkEvictionStateLookup,
         second_chances_given: &mut u32,
     ) -> Option<(ChunkKey, ChunkEvictionState)> {
         loop {
             let from_small = !self.small_queue.is_empty()
-                && (self.small_queue_block_count * SMALL_QUEUE_SHARE_DIVISOR >= clean_blocks
+                && (self.small_queue_block_count * CACHE_TO_SMALL_QUEUE_RATIO >= clean_blocks
                     || self.main_queue.is_empty());
             let here = if from_small { EvictionQueueKind::Small } else { EvictionQueueKind::Main };
             let key = *self.small_or_main_queue_mut(here).front()?;
@@ -377,7 +379,9 @@ impl EvictionPolicy {
             {
                 None => {}
                 Some((r, 0)) => r.current_queue = EvictionQueueKind::NotQueued,
-                Some((r, clean)) if from_small && r.second_chances_left >= READS_TO_PROMOTE => {
+                Some((r, clean))
+                    if from_small && r.second_chances_left >= REREADS_TO_PROMOTE_TO_MAIN_QUEUE =>
+                {
                     self.promote_to_main_queue(key, r, clean);
                 }
                 Some((r, _))
@@ -389,7 +393,7 @@ impl EvictionPolicy {
                     self.main_queue.push_back(key);
                 }
                 Some((r, _)) => {
-                    self.access_pattern_mut(here)?.eviction_candidate_last_used_at = r.last_used_at;
+                    self.queue_classifier_mut(here)?.next_victim_last_used_at = r.last_used_at;
                     return Some((key, *r));
                 }
             }
@@ -400,19 +404,19 @@ impl EvictionPolicy {
     /// Decides which of two chunks stays in the cache. Returns `true` to keep the *returning*
     /// chunk, which was evicted earlier and read again; `uses` has its last two uses before that
     /// eviction. Returns `false` to keep `victim`, the chunk that S3-FIFO would evict next.
-    fn should_keep_returning_chunk(
+    fn should_retain_over_victim(
         &self,
         uses: LastTwoAccessTimes,
         r: &ChunkEvictionState,
         victim: ChunkEvictionState,
     ) -> bool {
-        let age = |at: AccessClockTick| self.now - at;
+        let age = |at: LogicalAccessTime| self.now - at;
         // Keep the chunk that was evicted earlier and is now cached again, in two cases. Neither
         // case occurs in a repeated scan of a data set.
         // - The chunk was read once more after it was cached again.
         // - Its last two uses before the eviction are both more recent than the last use of
         //   `victim`, the other candidate for eviction.
-        if r.second_chances_left >= READS_TO_PROMOTE
+        if r.second_chances_left >= REREADS_TO_PROMOTE_TO_MAIN_QUEUE
             || uses.previously_used_at != uses.last_used_at
                 && age(victim.last_used_at) > age(uses.previously_used_at)
         {
@@ -424,7 +428,7 @@ impl EvictionPolicy {
             // now (`true`). Otherwise `victim` may still be read, so keep it.
             EvictionQueueKind::Small => {
                 age(self.last_small_queue_insert_at)
-                    < age(self.small_queue_access_pattern.last_cold_chunk_read_at)
+                    < age(self.small_queue_classifier.long_idle_chunk_read_at)
             }
             // `victim`, the chunk that S3-FIFO would evict next, is in the main queue. Evict it
             // (`true`) if that queue's long idle chunks seem to be out of use. That is so if
@@ -432,7 +436,7 @@ impl EvictionPolicy {
             // returning chunk was last used before its own eviction.
             _ => {
                 age(victim.last_used_at)
-                    .min(age(self.main_queue_access_pattern.last_cold_chunk_read_at))
+                    .min(age(self.main_queue_classifier.long_idle_chunk_read_at))
                     > age(uses.last_used_at)
             }
         }
@@ -461,18 +465,18 @@ impl EvictionPolicy {
         key: ChunkKey,
         r: &mut ChunkEvictionState,
         clean_block_count: u32,
-        previously_used_at: AccessClockTick,
+        previously_used_at: LogicalAccessTime,
     ) -> (ChunkKey, u32, EvictionQueueKind) {
         let (hash, queue_kind) =
             (self.chunk_key_hasher.hash_one(key), std::mem::take(&mut r.current_queue));
         self.update_queue_block_count(queue_kind, clean_block_count, 0);
-        self.ghost_entries.remember_evicted_chunk(
+        self.ghost_table.remember_evicted_chunk(
             hash,
             LastTwoAccessTimes { last_used_at: r.last_used_at, previously_used_at },
             self.now,
             self.queue_entry_count(),
         );
-        self.eviction_sample.record_eviction(hash, clean_block_count);
+        self.larger_cache_simulator.record_chunk_eviction(hash, clean_block_count);
         (key, clean_block_count, queue_kind)
     }
 
@@ -488,7 +492,7 @@ impl EvictionPolicy {
         r.current_queue = queue_kind;
         self.update_queue_block_count(queue_kind, 0, clean_block_count);
         let uses = self
-            .ghost_entries
+            .ghost_table
             .take_access_times(self.chunk_key_hasher.hash_one(key))
             .unwrap_or_default();
         match queue_kind {
@@ -509,23 +513,23 @@ impl EvictionPolicy {
     /// Only a sample of the evicted chunks is tracked. If the missed chunk is in the sample, and
     /// the larger cache would still hold it, the result is the inverse of the sampling rate.
     /// Otherwise the result is 0.
-    pub(crate) fn estimate_larger_cache_hits(
+    pub(crate) fn estimate_avoidable_misses(
         &mut self,
         key: &ChunkKey,
         extra_cache_blocks: u64,
     ) -> u64 {
-        self.eviction_sample
-            .estimate_larger_cache_hits(self.chunk_key_hasher.hash_one(key), extra_cache_blocks)
+        self.larger_cache_simulator
+            .estimate_avoidable_misses(self.chunk_key_hasher.hash_one(key), extra_cache_blocks)
     }
 
     /// Returns the heap memory that the eviction policy uses, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
         let key = size_of::<ChunkKey>();
-        crate::memory::allocation_bytes(
+        crate::memory::heap_bytes_with_malloc_overhead(
             (self.small_queue.capacity() + self.main_queue.capacity()) * key,
-        ) + crate::memory::allocation_bytes(
+        ) + crate::memory::heap_bytes_with_malloc_overhead(
             self.returning_queue.capacity() * size_of::<(ChunkKey, LastTwoAccessTimes)>(),
-        ) + self.ghost_entries.memory_bytes()
-            + self.eviction_sample.memory_bytes()
+        ) + self.ghost_table.memory_bytes()
+            + self.larger_cache_simulator.memory_bytes()
     }
 }

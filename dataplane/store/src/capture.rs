@@ -13,9 +13,9 @@ use crate::extent::{ChunkExtent, ExtentList};
 use crate::geometry::FORMAT_VERSION;
 use crate::index::{
     ChunkIndexEntry, ChunkKey, ExtentsPinnedForFlush, InodeIndexEntry, StoreIndex,
-    UnflushedGenerations,
+    UnflushedWriteGenerations,
 };
-use crate::types::{BLOCK_SIZE, FileScope};
+use crate::types::{BLOCK_SIZE, FileScopeInPg};
 use crate::window::{DedupWindow, DedupWindowEntry};
 use ebb_dataplane_protocol::{
     ChunkIndex, ContentId, Generation, InodeId, LayoutVersion, NodeId, PgEpoch, PgId, Sequence,
@@ -39,35 +39,35 @@ pub(crate) const ENCODED_DEDUP_WINDOW_BYTES: usize = 32;
 /// write, so that the store recognises a retry of that write.
 pub(crate) const ENCODED_DEDUP_ENTRY_BYTES: usize = 30;
 const ENCODED_CHUNK_HEADER_BYTES: usize = 24;
-const ENCODED_FLUSH_PIN_HEADER_BYTES: usize = 16;
+const ENCODED_PINNED_LIST_HEADER_BYTES: usize = 16;
 const ENCODED_INDEX_HEADER_BYTES: usize = 32;
 const ENCODED_PG_STATE_BYTES: usize = 24;
 
 /// Returns the checkpoint bytes of a chunk's entry header, plus those of the extent lists that are
 /// kept for running flushes to S3. The chunk's current extents (`c.extents`) are not included.
-pub(crate) fn chunk_overhead_bytes(c: &ChunkIndexEntry) -> usize {
+pub(crate) fn encoded_chunk_overhead_bytes(c: &ChunkIndexEntry) -> usize {
     let list = |l: &ExtentList| l.0.iter().map(ChunkExtent::encoded_len).sum::<usize>();
     ENCODED_CHUNK_HEADER_BYTES
         + c.pinned_for_flush
             .iter()
-            .map(|p| ENCODED_FLUSH_PIN_HEADER_BYTES + list(&p.extents))
+            .map(|p| ENCODED_PINNED_LIST_HEADER_BYTES + list(&p.extents))
             .sum::<usize>()
 }
 
 /// Returns how many bytes of index entries a checkpoint can hold, if the device region reserved for
-/// it has the size `bytes`. The result leaves room for the state of `pgs` placement groups, and for
-/// one spare page.
-pub(crate) fn checkpoint_capacity_bytes(bytes: u64, pgs: usize) -> u64 {
-    let pages = bytes / CHECKPOINT_PAGE_BYTES as u64;
+/// it has the size `area_bytes`. The result leaves room for the state of `pg_count` placement
+/// groups, and for one spare page.
+pub(crate) fn usable_bytes_of_checkpoint_area(area_bytes: u64, pg_count: usize) -> u64 {
+    let pages = area_bytes / CHECKPOINT_PAGE_BYTES as u64;
     (pages * CHECKPOINT_PAGE_PAYLOAD_BYTES as u64).saturating_sub(
-        (ENCODED_INDEX_HEADER_BYTES + pgs * ENCODED_PG_STATE_BYTES) as u64
+        (ENCODED_INDEX_HEADER_BYTES + pg_count * ENCODED_PG_STATE_BYTES) as u64
             + CHECKPOINT_PAGE_PAYLOAD_BYTES as u64,
     )
 }
 
 #[derive(Clone, Copy, Debug)]
 enum IndexScanCursor {
-    Inodes(Option<FileScope>),
+    Inodes(Option<FileScopeInPg>),
     Chunks(Option<ChunkKey>),
     Sessions(Option<SessionId>),
     End,
@@ -79,7 +79,7 @@ pub(crate) struct CheckpointEncoder {
     pub(crate) checkpoint_number: u64,
     store_id: u128,
     index_cursor: IndexScanCursor,
-    pub(crate) pending_encoded_bytes: Vec<u8>,
+    pub(crate) unwritten_encoded_bytes: Vec<u8>,
     next_page_index: u32,
     pages_per_device_write: usize,
 }
@@ -91,31 +91,33 @@ impl CheckpointEncoder {
             checkpoint_number: checkpoint_number,
             store_id,
             index_cursor,
-            pending_encoded_bytes: out,
+            unwritten_encoded_bytes: out,
             next_page_index: 0,
             pages_per_device_write,
         }
     }
 
-    pub(crate) fn encode_inode_entry(&mut self, scope: FileScope, i: &InodeIndexEntry) {
-        let o = &mut self.pending_encoded_bytes;
+    pub(crate) fn encode_inode_entry(&mut self, scope: FileScopeInPg, i: &InodeIndexEntry) {
+        let o = &mut self.unwritten_encoded_bytes;
         o.put_u8(1);
-        o.put_u8(i.sealed_end_offsets().len() as u8);
-        o.put_u8(i.written_end_offsets().len() as u8);
+        o.put_u8(i.end_offset_by_sealed_generation().len() as u8);
+        o.put_u8(i.written_end_offset_by_generation().len() as u8);
         o.put_u8(0);
         o.put_u32(u32::from(scope.pg.0));
         o.put_u64(scope.inode.0);
         o.put_u64(i.min_writable_generation.0);
         o.put_u64(i.layout_version.0);
-        o.put_u64(i.content_id().0);
-        for (g, v) in i.sealed_end_offsets().iter().chain(i.written_end_offsets()) {
+        o.put_u64(i.clean_data_content_id().0);
+        for (g, v) in
+            i.end_offset_by_sealed_generation().iter().chain(i.written_end_offset_by_generation())
+        {
             o.put_u64(g.0);
             o.put_u64(*v);
         }
     }
 
     pub(crate) fn encode_chunk_entry(&mut self, key: ChunkKey, c: &ChunkIndexEntry) {
-        let o = &mut self.pending_encoded_bytes;
+        let o = &mut self.unwritten_encoded_bytes;
         let start = o.len();
         o.put_u8(2);
         o.put_u8(c.pinned_for_flush.len() as u8);
@@ -130,18 +132,22 @@ impl CheckpointEncoder {
             p.extents.0.iter().for_each(|e| e.encode(o));
         }
         let extents: usize = c.extents.0.iter().map(ChunkExtent::encoded_len).sum();
-        assert_eq!(o.len() - start, chunk_overhead_bytes(c) + extents, "the size counter is right");
+        assert_eq!(
+            o.len() - start,
+            encoded_chunk_overhead_bytes(c) + extents,
+            "the size counter is right"
+        );
     }
 
     pub(crate) fn encode_dedup_window(&mut self, id: SessionId, w: &DedupWindow) {
-        let o = &mut self.pending_encoded_bytes;
+        let o = &mut self.unwritten_encoded_bytes;
         o.put_u8(3);
         o.put_u8(0);
         o.put_u16(0);
         o.put_u32(w.applied_writes.len() as u32);
         o.put_u64(id.0);
         o.put_u64(w.lowest_unanswered_sequence.0);
-        o.put_u64(w.last_used_in_journal_batch);
+        o.put_u64(w.last_used_journal_batch_sequence);
         for a in &w.applied_writes {
             o.put_u64(a.request_sequence);
             o.put_u64(a.write_generation.0);
@@ -152,7 +158,7 @@ impl CheckpointEncoder {
     }
 
     fn encode_index_header(&mut self, index: &StoreIndex) {
-        let o = &mut self.pending_encoded_bytes;
+        let o = &mut self.unwritten_encoded_bytes;
         o.put_u8(4);
         o.put_u8(0);
         o.put_u16(index.pgs.len() as u16);
@@ -161,26 +167,26 @@ impl CheckpointEncoder {
         o.put_u64(0);
         o.put_u64(0);
         for pg in &index.pgs {
-            o.put_u64(u64::from(pg.frozen_epoch.is_some()));
-            o.put_u64(pg.frozen_epoch.map_or(0, |e| e.0));
-            o.put_u64(pg.dedup_import_epoch.0);
+            o.put_u64(u64::from(pg.writes_frozen_in_epoch.is_some()));
+            o.put_u64(pg.writes_frozen_in_epoch.map_or(0, |e| e.0));
+            o.put_u64(pg.dedup_entries_received_in_epoch.0);
         }
     }
 
     /// Packs the serialised index bytes into the pages of the next device write. A partly full page
-    /// is made only if `end` says that the whole index is serialised.
-    fn take_pages_to_write(&mut self, end: bool) -> Option<AlignedBuf> {
-        let full = (self.pending_encoded_bytes.len() / CHECKPOINT_PAGE_PAYLOAD_BYTES)
+    /// is made only if `is_index_encoded` says that the whole index is serialised.
+    fn take_pages_to_write(&mut self, is_index_encoded: bool) -> Option<AlignedBuf> {
+        let full = (self.unwritten_encoded_bytes.len() / CHECKPOINT_PAGE_PAYLOAD_BYTES)
             .min(self.pages_per_device_write);
-        let take = if full < self.pages_per_device_write && end {
-            self.pending_encoded_bytes.len()
+        let take = if full < self.pages_per_device_write && is_index_encoded {
+            self.unwritten_encoded_bytes.len()
         } else {
             full * CHECKPOINT_PAGE_PAYLOAD_BYTES
         };
         if take == 0 {
             return None;
         }
-        let stream: Vec<u8> = self.pending_encoded_bytes.drain(..take).collect();
+        let stream: Vec<u8> = self.unwritten_encoded_bytes.drain(..take).collect();
         let mut bytes = AlignedBuf::zeroed(
             take.div_ceil(CHECKPOINT_PAGE_PAYLOAD_BYTES) * CHECKPOINT_PAGE_BYTES,
         );
@@ -248,36 +254,36 @@ impl StoreIndex {
     /// Starts to serialise the current state of the index as the checkpoint with
     /// `checkpoint_number`.
     pub(crate) fn begin_checkpoint_encoding(&mut self, checkpoint_number: u64, store_id: u128) {
-        let mut capture =
+        let mut encoder =
             CheckpointEncoder::new(checkpoint_number, store_id, self.checkpoint_pages_per_write);
-        capture.encode_index_header(self);
-        self.checkpoint_encoder = Some(capture);
+        encoder.encode_index_header(self);
+        self.checkpoint_encoder = Some(encoder);
     }
 
     /// Returns the next checkpoint pages to write, or `None` if the whole index is written.
     pub(crate) fn encode_next_checkpoint_pages(&mut self) -> Option<AlignedBuf> {
-        let mut capture = self.checkpoint_encoder.take()?;
+        let mut encoder = self.checkpoint_encoder.take()?;
         let mut budget = 65_536;
-        while capture.pending_encoded_bytes.len()
-            < capture.pages_per_device_write * CHECKPOINT_PAGE_PAYLOAD_BYTES
+        while encoder.unwritten_encoded_bytes.len()
+            < encoder.pages_per_device_write * CHECKPOINT_PAGE_PAYLOAD_BYTES
             && budget > 0
         {
             budget -= 1;
-            if !self.encode_next_checkpoint_entry(&mut capture) {
+            if !self.encode_next_checkpoint_entry(&mut encoder) {
                 break;
             }
         }
-        let end = matches!(capture.index_cursor, IndexScanCursor::End);
-        let mut bytes = capture.take_pages_to_write(end);
-        while bytes.is_none() && !matches!(capture.index_cursor, IndexScanCursor::End) {
+        let end = matches!(encoder.index_cursor, IndexScanCursor::End);
+        let mut bytes = encoder.take_pages_to_write(end);
+        while bytes.is_none() && !matches!(encoder.index_cursor, IndexScanCursor::End) {
             // An index entry that changes during a checkpoint is encoded ahead of the scan, and the
             // scan then skips it. So the loop above can use up its budget without filling a page.
             // Keep scanning: returning `None` would end the checkpoint.
-            self.encode_next_checkpoint_entry(&mut capture);
+            self.encode_next_checkpoint_entry(&mut encoder);
             bytes =
-                capture.take_pages_to_write(matches!(capture.index_cursor, IndexScanCursor::End));
+                encoder.take_pages_to_write(matches!(encoder.index_cursor, IndexScanCursor::End));
         }
-        self.checkpoint_encoder = Some(capture);
+        self.checkpoint_encoder = Some(encoder);
         bytes
     }
 
@@ -289,11 +295,11 @@ impl StoreIndex {
         }
         match c.index_cursor {
             IndexScanCursor::Inodes(last) => {
-                match self.inode_entries.range_mut(key_range_after(last)).next() {
+                match self.entries_by_inode_and_pg.range_mut(key_range_after(last)).next() {
                     Some((k, v)) => {
-                        if v.last_checkpoint_number != c.checkpoint_number {
+                        if v.encoded_in_checkpoint_number != c.checkpoint_number {
                             c.encode_inode_entry(*k, v);
-                            v.last_checkpoint_number = c.checkpoint_number;
+                            v.encoded_in_checkpoint_number = c.checkpoint_number;
                         }
                         c.index_cursor = IndexScanCursor::Inodes(Some(*k));
                     }
@@ -303,9 +309,9 @@ impl StoreIndex {
             IndexScanCursor::Chunks(last) => {
                 match self.chunks.range_mut(key_range_after(last)).next() {
                     Some((k, v)) => {
-                        if v.last_checkpoint_number != c.checkpoint_number {
+                        if v.encoded_in_checkpoint_number != c.checkpoint_number {
                             c.encode_chunk_entry(*k, v);
-                            v.last_checkpoint_number = c.checkpoint_number;
+                            v.encoded_in_checkpoint_number = c.checkpoint_number;
                         }
                         c.index_cursor = IndexScanCursor::Chunks(Some(*k));
                     }
@@ -315,9 +321,9 @@ impl StoreIndex {
             IndexScanCursor::Sessions(last) => {
                 match self.dedup_windows.range_mut(key_range_after(last)).next() {
                     Some((k, v)) => {
-                        if v.last_checkpoint_number != c.checkpoint_number {
+                        if v.encoded_in_checkpoint_number != c.checkpoint_number {
                             c.encode_dedup_window(*k, v);
-                            v.last_checkpoint_number = c.checkpoint_number;
+                            v.encoded_in_checkpoint_number = c.checkpoint_number;
                         }
                         c.index_cursor = IndexScanCursor::Sessions(Some(*k));
                     }
@@ -334,11 +340,11 @@ impl StoreIndex {
     pub(crate) fn load_checkpoint_entry(&mut self, r: &mut LittleEndianReader<'_>) -> Option<()> {
         match r.read_u8()? {
             1 => {
-                let (seals, marks) = (r.read_u8()?, r.read_u8()?);
+                let (sealed_end_count, written_end_count) = (r.read_u8()?, r.read_u8()?);
                 (r.read_u8()? == 0).then_some(())?;
                 let pg = PgId(u16::try_from(r.read_u32()?).ok()?);
                 (usize::from(pg.0) < self.pgs.len()).then_some(())?;
-                let id = FileScope { inode: InodeId(r.read_u64()?), pg };
+                let id = FileScopeInPg { inode: InodeId(r.read_u64()?), pg };
                 let (min_generation, layout, content) = (
                     Generation(r.read_u64()?),
                     LayoutVersion(r.read_u64()?),
@@ -347,14 +353,14 @@ impl StoreIndex {
                 let mut list = |n: u8| -> Option<Vec<(Generation, u64)>> {
                     (0..n).map(|_| Some((Generation(r.read_u64()?), r.read_u64()?))).collect()
                 };
-                let extra = UnflushedGenerations {
-                    sealed_end_offsets: list(seals)?,
-                    written_end_offsets: list(marks)?,
+                let extra = UnflushedWriteGenerations {
+                    end_offset_by_sealed_generation: list(sealed_end_count)?,
+                    written_end_offset_by_generation: list(written_end_count)?,
                 };
-                self.change_unflushed_generations(id, |x| *x = extra);
-                let inode = self.inode_entry_mut(id);
+                self.edit_unflushed_write_generations(id, |x| *x = extra);
+                let inode = self.get_or_create_inode_entry(id);
                 (inode.min_writable_generation, inode.layout_version) = (min_generation, layout);
-                self.advance_content_id(id, content);
+                self.set_content_id_if_newer(id, content);
             }
             2 => {
                 let (pins, extents, chunk) =
@@ -402,9 +408,12 @@ impl StoreIndex {
                 let ascending =
                     applied.windows(2).all(|w| w[0].request_sequence < w[1].request_sequence);
                 ascending.then_some(())?;
-                self.change_dedup_window(id, |w| {
-                    (w.lowest_unanswered_sequence, w.last_used_in_journal_batch, w.applied_writes) =
-                        (below, used, applied)
+                self.edit_dedup_window(id, |w| {
+                    (
+                        w.lowest_unanswered_sequence,
+                        w.last_used_journal_batch_sequence,
+                        w.applied_writes,
+                    ) = (below, used, applied)
                 });
             }
             4 => {
@@ -415,8 +424,8 @@ impl StoreIndex {
                 (r.read_u64()? == 0 && r.read_u64()? == 0 && n == self.pgs.len()).then_some(())?;
                 for pg in &mut self.pgs {
                     let (frozen, epoch) = (r.read_u64()?, PgEpoch(r.read_u64()?));
-                    pg.frozen_epoch = (frozen == 1).then_some(epoch);
-                    pg.dedup_import_epoch = PgEpoch(r.read_u64()?);
+                    pg.writes_frozen_in_epoch = (frozen == 1).then_some(epoch);
+                    pg.dedup_entries_received_in_epoch = PgEpoch(r.read_u64()?);
                 }
             }
             _ => return None,

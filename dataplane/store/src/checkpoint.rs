@@ -12,7 +12,7 @@
 use crate::error::UnexpectedCompletionError;
 use crate::extent::{BlockRun, sort_and_merge_runs, subtract_runs};
 use crate::index::ChunkKey;
-use crate::journal::{JournalPosition, JournalSpaceClass};
+use crate::journal::{JournalPosition, JournalRecordPriority};
 use crate::record::{BLOCK_MOVES_PER_RECORD_MAX, BlockMove, JournalRecord};
 use crate::store::{DeferredFreeSpace, Store};
 use crate::superblock::Superblock;
@@ -69,7 +69,7 @@ pub(crate) enum JournalDataRelocationState {
 
 #[derive(Clone, Debug)]
 pub(crate) struct CheckpointWriteProgress {
-    relocated_up_to_journal_page: u64,
+    relocated_journal_data_end_page: u64,
     replay_start_position: JournalPosition,
     checkpoint_number: u64,
     written_bytes: u64,
@@ -87,7 +87,7 @@ impl Store {
     /// Starts a checkpoint, unless one runs.
     pub fn begin_checkpoint(&mut self) {
         if matches!(self.checkpoint, CheckpointState::Idle) && !self.has_device_failed {
-            let until = self.journal.applied_position.page_position;
+            let until = self.journal.applied_position.unwrapped_page_position;
             self.checkpoint = CheckpointState::Relocating {
                 until,
                 step: JournalDataRelocationState::Next,
@@ -98,11 +98,11 @@ impl Store {
 
     /// Starts moving the live file data that small writes stored in the journal to the device's
     /// data area. A checkpoint begins with the same step, but this call doesn't go on to write the
-    /// index. The caller gets the I/O to do from `checkpoint_step`. Does nothing while a checkpoint
-    /// or another such move runs.
+    /// index. The caller gets the I/O to do from `next_checkpoint_step`. Does nothing while a
+    /// checkpoint or another such move runs.
     pub fn begin_journal_data_relocation(&mut self) {
         if matches!(self.checkpoint, CheckpointState::Idle) && !self.has_device_failed {
-            let until = self.journal.applied_position.page_position;
+            let until = self.journal.applied_position.unwrapped_page_position;
             self.checkpoint = CheckpointState::Relocating {
                 until,
                 step: JournalDataRelocationState::Next,
@@ -129,10 +129,10 @@ impl Store {
     }
 
     /// Returns the next device I/O that the caller must do for the running checkpoint. Call this
-    /// again after reporting the I/O's completion with `checkpoint_done`. If the result is `Wait`,
-    /// call this again once a journal batch has become durable (`apply_durable_batch`) or a read
-    /// has ended (`release_read_guard`).
-    pub fn checkpoint_step(&mut self) -> CheckpointStep {
+    /// again after reporting the I/O's completion with `complete_checkpoint_io`. If the result is
+    /// `Wait`, call this again once a journal batch has become durable (`apply_durable_batch`) or a
+    /// read has ended (`release_read_guard`).
+    pub fn next_checkpoint_step(&mut self) -> CheckpointStep {
         if self.has_device_failed {
             return CheckpointStep::Wait;
         }
@@ -173,20 +173,24 @@ impl Store {
             CheckpointStep::Wait
         };
         match step {
-            JournalDataRelocationState::Recorded(t) if t > self.last_durable_ticket => {
+            JournalDataRelocationState::Recorded(t) if t > self.last_durable_record_ticket => {
                 return wait(self, JournalDataRelocationState::Recorded(t));
             }
             JournalDataRelocationState::Copying { .. } => return wait(self, step),
             JournalDataRelocationState::Next | JournalDataRelocationState::Recorded(_) => {}
         }
-        if !self.journal.has_room_for_record(JournalSpaceClass::Internal, 2) {
+        if !self.journal.has_room_for_record(JournalRecordPriority::Internal, 2) {
             return wait(self, JournalDataRelocationState::Next);
         }
-        let Some(moves) = self.plan_moves_out_of_journal(until) else {
+        let Some(moves) = self.plan_journal_data_relocation(until) else {
             // No file data is left to move out of the journal. A checkpoint (`then_save`) now
             // writes the index. A move that `begin_journal_data_relocation` started ends here;
-            // `checkpoint_step` has already reset the state to `Idle`.
-            return if then_save { self.begin_writing_index(until) } else { CheckpointStep::Idle };
+            // `next_checkpoint_step` has already reset the state to `Idle`.
+            return if then_save {
+                self.begin_writing_checkpoint_index(until)
+            } else {
+                CheckpointStep::Idle
+            };
         };
         if moves.is_empty() {
             return wait(self, JournalDataRelocationState::Next);
@@ -209,12 +213,14 @@ impl Store {
     /// Chooses the next blocks of file data to move from the journal to the data area, and
     /// allocates their target blocks. Returns `None` if the journal has no live file data before
     /// `end_page_position`.
-    fn plan_moves_out_of_journal(
+    fn plan_journal_data_relocation(
         &mut self,
         end_page_position: u64,
     ) -> Option<BTreeMap<ChunkKey, Vec<BlockMove>>> {
-        let ranges =
-            self.journal.blocks_between(self.journal.oldest_used_page_position, end_page_position);
+        let ranges = self.journal.device_blocks_of_page_positions(
+            self.journal.oldest_used_page_position,
+            end_page_position,
+        );
         let live = ranges.iter().flat_map(|r| self.index.chunk_by_journal_block.range(r.clone()));
         let keys: BTreeSet<ChunkKey> =
             live.take(BLOCKS_MOVED_PER_STEP_MAX as usize).map(|(_, key)| *key).collect();
@@ -274,21 +280,27 @@ impl Store {
         Some(out)
     }
 
-    fn begin_writing_index(&mut self, relocated_up_to_page: u64) -> CheckpointStep {
+    fn begin_writing_checkpoint_index(
+        &mut self,
+        relocated_journal_end_page: u64,
+    ) -> CheckpointStep {
         if self.index.usage.checkpoint_encoded_bytes > self.index_bytes_max() {
             // The index doesn't fit into the device region reserved for a checkpoint. The reason is
             // that each running flush to S3 adds to the index a copy of the extent lists that it
             // uploads. Wait until flushes finish. Meanwhile writers wait for journal space.
             let step = JournalDataRelocationState::Next;
-            self.checkpoint =
-                CheckpointState::Relocating { until: relocated_up_to_page, step, then_save: true };
+            self.checkpoint = CheckpointState::Relocating {
+                until: relocated_journal_end_page,
+                step,
+                then_save: true,
+            };
             return CheckpointStep::Wait;
         }
         let number = self.checkpoint_number + 1;
         self.index.begin_checkpoint_encoding(number, self.identity.store_id);
         let replay = self.journal.applied_position;
         self.write_next_index_pages(CheckpointWriteProgress {
-            relocated_up_to_journal_page: relocated_up_to_page,
+            relocated_journal_data_end_page: relocated_journal_end_page,
             replay_start_position: replay,
             checkpoint_number: number,
             written_bytes: 0,
@@ -304,7 +316,7 @@ impl Store {
         let Some(bytes) = self.index.encode_next_checkpoint_pages() else {
             self.index.checkpoint_encoder = None;
             self.checkpoint = CheckpointState::Syncing { saving, in_flight: None };
-            return self.checkpoint_step();
+            return self.next_checkpoint_step();
         };
         let token = self.next_checkpoint_io_id();
         let start =
@@ -326,18 +338,18 @@ impl Store {
             store_identity: self.identity(),
             checkpoint_number: saving.checkpoint_number,
             checkpoint_bytes: saving.written_bytes,
-            replay_start_page: (saving.replay_start_position.page_position
+            replay_start_page: (saving.replay_start_position.unwrapped_page_position
                 % u64::from(self.journal.capacity_pages)) as u32,
-            pages_retained_before_replay: (saving.replay_start_position.page_position
-                - saving.relocated_up_to_journal_page)
+            data_pages_before_replay_start: (saving.replay_start_position.unwrapped_page_position
+                - saving.relocated_journal_data_end_page)
                 as u32,
-            replay_start_batch_sequence: saving.replay_start_position.next_batch_sequence,
+            first_batch_sequence_to_replay: saving.replay_start_position.next_batch_sequence,
             previous_batch_header_crc: saving.replay_start_position.previous_header_crc,
         }
     }
 
     /// Reports that the I/O of the checkpoint step with `token` has completed.
-    pub fn checkpoint_done(
+    pub fn complete_checkpoint_io(
         &mut self,
         token: CheckpointIoId,
     ) -> Result<(), UnexpectedCompletionError> {
@@ -348,7 +360,7 @@ impl Store {
                 step: JournalDataRelocationState::Copying { token: t, moves },
                 then_save,
             } if t == token => {
-                let mut last = self.last_durable_ticket;
+                let mut last = self.last_durable_record_ticket;
                 for ((inode, chunk), moves) in moves {
                     for moves in moves.chunks(BLOCK_MOVES_PER_RECORD_MAX) {
                         let record =
@@ -377,9 +389,9 @@ impl Store {
                     self.completed_checkpoint_count += 1;
                     // Free the old part of the journal only after the running reads have ended,
                     // because they may still read file data from it.
-                    self.deferred_frees.push_back((
+                    self.frees_waiting_for_older_reads.push_back((
                         self.next_operation_id,
-                        DeferredFreeSpace::JournalTo(saving.relocated_up_to_journal_page),
+                        DeferredFreeSpace::JournalTo(saving.relocated_journal_data_end_page),
                     ));
                     self.run_deferred_frees();
                 }

@@ -6,7 +6,7 @@
 //! recognised, so the metadata leader may send everything twice: `Ok(None)` means that the change
 //! is durable already.
 
-use crate::error::{ControlError, MutationWaitReason};
+use crate::error::{ControlOperationError, MutationWaitReason};
 use crate::extent::ChunkExtent;
 use crate::index::InodeIndexEntry;
 use crate::record::JournalRecord;
@@ -20,11 +20,14 @@ use ebb_dataplane_protocol::*;
 
 /// Limits the index entries of inodes that have no data in this store. The limit is the index space
 /// that writes may use, divided by this number.
-const DATALESS_INODES_SHARE_DIVISOR: u64 = 4;
+const INDEX_TO_NO_DATA_ENTRIES_RATIO: u64 = 4;
 
 impl Store {
     /// Persists the node id that the metadata plane assigned.
-    pub fn persist_node_id(&mut self, node: NodeId) -> Result<Option<JournalTicket>, ControlError> {
+    pub fn persist_node_id(
+        &mut self,
+        node: NodeId,
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
         if self.index.node_id == node {
             return Ok(None);
         }
@@ -40,17 +43,17 @@ impl Store {
     /// - An accepted write raises the minimum to that write's generation (R7).
     ///
     /// Journal records that are not durable yet count too.
-    pub fn min_writable_generation(&self, scope: FileScope) -> Generation {
+    pub fn min_writable_generation(&self, scope: FileScopeInPg) -> Generation {
         let durable = self
             .index
-            .inode_entries
+            .entries_by_inode_and_pg
             .get(&scope)
             .map_or(Generation(0), InodeIndexEntry::newest_unflushed_generation);
         let appended = self
             .pending_writes_by_file_scope
             .get(&scope)
             .map_or(Generation(0), |t| t.highest_write_generation);
-        self.lowest_unfenced_generation(scope).max(durable).max(appended)
+        self.lowest_unfenced_write_generation(scope).max(durable).max(appended)
     }
     /// Returns the inode's lowest write generation that was not explicitly ended. A generation is
     /// ended by a flush to S3, by a truncate, or by fencing off old writers. Dirty data of lower
@@ -58,10 +61,10 @@ impl Store {
     ///
     /// `min_writable_generation` can be higher than this, because an accepted write also raises
     /// that minimum.
-    fn lowest_unfenced_generation(&self, scope: FileScope) -> Generation {
+    fn lowest_unfenced_write_generation(&self, scope: FileScopeInPg) -> Generation {
         let durable = self
             .index
-            .inode_entries
+            .entries_by_inode_and_pg
             .get(&scope)
             .map_or(Generation(0), |i| i.min_writable_generation);
         self.pending_inode_changes.get(&scope).map_or(durable, |h| h.min_writable_generation)
@@ -71,13 +74,14 @@ impl Store {
     /// - an index entry;
     /// - a change, such as a truncate, whose journal record is not durable yet;
     /// - a write or a fetch of missing blocks in flight.
-    pub fn file_scopes_of_inode(&self, inode: InodeId) -> Vec<FileScope> {
-        let all = FileScope { inode, pg: PgId(0) }..=FileScope { inode, pg: PgId(u16::MAX) };
+    pub fn file_scopes_of_inode(&self, inode: InodeId) -> Vec<FileScopeInPg> {
+        let all =
+            FileScopeInPg { inode, pg: PgId(0) }..=FileScopeInPg { inode, pg: PgId(u16::MAX) };
         let pending_controls = self.pending_inode_changes.range(all).map(|(scope, _)| *scope);
         let plans = self.writes_in_flight.values().map(|w| w.file_scope);
         let fills = self.cache_fills_in_flight.values().map(|f| f.file_scope);
         let in_flight = plans.chain(fills).filter(|scope| scope.inode == inode);
-        let mut known: Vec<FileScope> = self
+        let mut known: Vec<FileScopeInPg> = self
             .index
             .file_scopes_of_inode(inode)
             .chain(pending_controls)
@@ -88,7 +92,7 @@ impl Store {
         known
     }
     /// Returns the inode together with the placement group that the chunk belongs to.
-    pub fn file_scope_of_chunk(&self, inode: InodeId, chunk: ChunkIndex) -> FileScope {
+    pub fn file_scope_of_chunk(&self, inode: InodeId, chunk: ChunkIndex) -> FileScopeInPg {
         self.index.file_scope_of_chunk((inode, chunk))
     }
     /// Returns the newest content id that the store has durably recorded for the inode, in any
@@ -97,15 +101,18 @@ impl Store {
     /// A request that names an older version must not be served. Data that was written on top of
     /// that version may have been flushed since, and no longer be dirty. The request could then
     /// mistake that data for a hole.
-    pub fn newest_content_id(&self, inode: InodeId) -> ContentId {
-        self.index.newest_content_id(inode)
+    pub fn newest_content_id_of_inode(&self, inode: InodeId) -> ContentId {
+        self.index.newest_content_id_of_inode(inode)
     }
     /// Returns the version of the newest file layout (the file's backing S3 object and pending
     /// truncates) that was appended to the journal for this inode. The `bool` says whether that
     /// journal record is durable.
-    pub fn layout_version_and_durability(&self, scope: FileScope) -> (LayoutVersion, bool) {
-        let durable =
-            self.index.inode_entries.get(&scope).map_or(LayoutVersion(0), |i| i.layout_version);
+    pub fn layout_version_and_is_durable(&self, scope: FileScopeInPg) -> (LayoutVersion, bool) {
+        let durable = self
+            .index
+            .entries_by_inode_and_pg
+            .get(&scope)
+            .map_or(LayoutVersion(0), |i| i.layout_version);
         match self.pending_inode_changes.get(&scope) {
             Some(h) => (h.layout_version, h.layout_version <= durable),
             None => (durable, true),
@@ -122,17 +129,20 @@ impl Store {
     /// `record_flush_done` would then wrongly assume that the current data is what was uploaded.
     pub fn seal_write_generation(
         &mut self,
-        scope: FileScope,
+        scope: FileScopeInPg,
         g: Generation,
-    ) -> Result<Option<JournalTicket>, ControlError> {
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
         self.check_pg_exists(scope.pg)?;
-        let seals =
-            self.index.inode_entries.get(&scope).map_or(&[][..], |i| i.sealed_end_offsets());
+        let seals = self
+            .index
+            .entries_by_inode_and_pg
+            .get(&scope)
+            .map_or(&[][..], |i| i.end_offset_by_sealed_generation());
         let known = seals.iter().any(|s| s.0 == g);
         let pending = self
             .pending_inode_changes
             .get(&scope)
-            .map(|h| (h.pending_record_count, h.last_journal_ticket));
+            .map(|h| (h.pending_record_count, h.last_record_ticket));
         match (known, pending) {
             (true, None) => return Ok(None),
             (false, _)
@@ -140,9 +150,9 @@ impl Store {
                     >= SEALED_GENERATIONS_PER_INODE_MAX =>
             {
                 return if pending.is_some() {
-                    Err(ControlError::Wait(MutationWaitReason::Control))
+                    Err(ControlOperationError::Wait(MutationWaitReason::Control))
                 } else {
-                    Err(ControlError::TooManySeals { inode: scope.inode })
+                    Err(ControlOperationError::TooManySeals { inode: scope.inode })
                 };
             }
             _ => {}
@@ -159,14 +169,17 @@ impl Store {
     /// durable.
     pub fn sealed_dirty_ranges(
         &self,
-        scope: FileScope,
+        scope: FileScopeInPg,
         g: Generation,
-    ) -> Option<SealedDirtyRanges> {
-        let known = self.index.inode_entries.get(&scope)?;
-        let written_end_offset = known.sealed_end_offsets().iter().find(|s| s.0 == g)?.1;
+    ) -> Option<DirtyRangesSealedForFlush> {
+        let known = self.index.entries_by_inode_and_pg.get(&scope)?;
+        let written_end_offset =
+            known.end_offset_by_sealed_generation().iter().find(|s| s.0 == g)?.1;
         let mut byte_ranges: Vec<ByteRange> = Vec::new();
         for key in self.index.chunk_keys_of_inode_in_pg(scope) {
-            for e in self.index.chunks[&key].pinned_extents(g).map_or(&[][..], |l| &l.0) {
+            for e in
+                self.index.chunks[&key].extents_pinned_for_generation(g).map_or(&[][..], |l| &l.0)
+            {
                 let r = extent_file_byte_range(key.1, e);
                 match byte_ranges.last_mut() {
                     Some(last) if last.end == r.start => last.end = r.end,
@@ -174,7 +187,7 @@ impl Store {
                 }
             }
         }
-        Some(SealedDirtyRanges { byte_ranges, written_end_offset })
+        Some(DirtyRangesSealedForFlush { byte_ranges, written_end_offset })
     }
 
     /// Records that a flush has uploaded the inode's writes, up to `done.flushed_generation`, as a
@@ -189,24 +202,24 @@ impl Store {
         &mut self,
         pg: PgId,
         done: &FlushCommitNotification,
-    ) -> Result<Option<JournalTicket>, ControlError> {
-        let scope = FileScope { inode: done.inode, pg };
-        if !self.index.inode_entries.contains_key(&scope)
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
+        let scope = FileScopeInPg { inode: done.inode, pg };
+        if !self.index.entries_by_inode_and_pg.contains_key(&scope)
             && !self.pending_inode_changes.contains_key(&scope)
         {
             return Ok(None);
         }
-        if self.lowest_unfenced_generation(scope) <= done.flushed_generation
-            && self.has_dirty_data_up_to_generation(scope, done.flushed_generation)
+        if self.lowest_unfenced_write_generation(scope) <= done.flushed_write_generation
+            && self.has_dirty_data_up_to_generation(scope, done.flushed_write_generation)
         {
-            let (inode, generation) = (done.inode, done.flushed_generation);
-            return Err(ControlError::NotSealed { inode, generation });
+            let (inode, generation) = (done.inode, done.flushed_write_generation);
+            return Err(ControlOperationError::NotSealed { inode, generation });
         }
         self.append_control_record(JournalRecord::FlushDone { pg, done: *done }, true, |_| {})
             .map(Some)
     }
 
-    fn has_dirty_data_up_to_generation(&self, scope: FileScope, g: Generation) -> bool {
+    fn has_dirty_data_up_to_generation(&self, scope: FileScopeInPg, g: Generation) -> bool {
         let dirty = |key| {
             self.index.chunks[key]
                 .extents
@@ -226,14 +239,14 @@ impl Store {
     /// still refuses late writes that belong to these flushes.
     pub fn record_flush_aborted(
         &mut self,
-        scope: FileScope,
+        scope: FileScopeInPg,
         g: Generation,
-    ) -> Result<Option<JournalTicket>, ControlError> {
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
         let sealed = self
             .index
-            .inode_entries
+            .entries_by_inode_and_pg
             .get(&scope)
-            .is_some_and(|i| i.sealed_end_offsets().iter().any(|s| s.0 <= g));
+            .is_some_and(|i| i.end_offset_by_sealed_generation().iter().any(|s| s.0 <= g));
         if !sealed && !self.pending_inode_changes.contains_key(&scope) {
             return Ok(None);
         }
@@ -259,18 +272,18 @@ impl Store {
     pub fn update_file_layout(
         &mut self,
         layout: &FileLayoutUpdate,
-    ) -> Result<Option<JournalTicket>, ControlError> {
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
         if layout.truncates.len() > PENDING_TRUNCATES_MAX {
-            return Err(ControlError::Malformed("more truncates than a layout has"));
+            return Err(ControlOperationError::Malformed("more truncates than a layout has"));
         }
         let scope = layout.file_scope;
         self.check_pg_exists(scope.pg)?;
-        let known = self.index.inode_entries.contains_key(&scope);
+        let known = self.index.entries_by_inode_and_pg.contains_key(&scope);
         if let Some(head) = self.pending_inode_changes.get(&scope) {
             if layout.version <= head.layout_version {
-                return Ok(Some(head.last_journal_ticket));
+                return Ok(Some(head.last_record_ticket));
             }
-        } else if layout.version <= self.layout_version_and_durability(scope).0
+        } else if layout.version <= self.layout_version_and_is_durable(scope).0
             || (!known && layout.truncates.is_empty() && !self.has_writes_in_flight(scope))
         {
             return Ok(None);
@@ -278,7 +291,7 @@ impl Store {
         let min_generation = layout
             .truncates
             .iter()
-            .map(|c| c.last_affected_generation.next())
+            .map(|c| c.last_truncated_write_generation.next())
             .max()
             .unwrap_or_default();
         let record = JournalRecord::Layout {
@@ -295,7 +308,7 @@ impl Store {
         .map(Some)
     }
 
-    fn has_writes_in_flight(&self, scope: FileScope) -> bool {
+    fn has_writes_in_flight(&self, scope: FileScopeInPg) -> bool {
         self.writes_in_flight.values().any(|w| w.file_scope == scope)
     }
 
@@ -303,12 +316,12 @@ impl Store {
     /// group, to fence off older writers.
     pub fn fence_generations_below(
         &mut self,
-        scope: FileScope,
+        scope: FileScopeInPg,
         min_generation: Generation,
-    ) -> Result<Option<JournalTicket>, ControlError> {
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
         self.check_pg_exists(scope.pg)?;
-        if self.lowest_unfenced_generation(scope) >= min_generation {
-            return Ok(self.pending_inode_changes.get(&scope).map(|h| h.last_journal_ticket));
+        if self.lowest_unfenced_write_generation(scope) >= min_generation {
+            return Ok(self.pending_inode_changes.get(&scope).map(|h| h.last_record_ticket));
         }
         self.append_control_record(
             JournalRecord::MinGeneration { scope, min_generation },
@@ -323,12 +336,12 @@ impl Store {
     /// the journal.
     pub fn drop_inode_in_pg(
         &mut self,
-        scope: FileScope,
-    ) -> Result<Option<JournalTicket>, ControlError> {
+        scope: FileScopeInPg,
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
         let busy = self.has_writes_in_flight(scope)
             || self.cache_fills_in_flight.values().any(|f| f.file_scope == scope);
         if !busy
-            && !self.index.inode_entries.contains_key(&scope)
+            && !self.index.entries_by_inode_and_pg.contains_key(&scope)
             && !self.pending_inode_changes.contains_key(&scope)
         {
             return Ok(None);
@@ -342,7 +355,7 @@ impl Store {
         self.cache_fills_in_flight
             .values_mut()
             .filter(|f| f.file_scope == scope)
-            .for_each(|f| f.is_target_dropped = true);
+            .for_each(|f| f.is_inode_or_pg_dropped = true);
         Ok(Some(ticket))
     }
 
@@ -351,8 +364,10 @@ impl Store {
     /// Such an entry has only version numbers, by which the store recognises and refuses requests
     /// with an outdated access grant. After this call the store can't do so for these inodes. So
     /// the caller must itself refuse all outdated grants from now on (R96).
-    pub fn forget_dataless_inodes(&mut self) -> Result<Option<JournalTicket>, ControlError> {
-        if self.index.usage.dataless_inode_count == 0 {
+    pub fn forget_inodes_without_data(
+        &mut self,
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
+        if self.index.usage.inodes_without_data_count == 0 {
             return Ok(None);
         }
         self.append_control_record(JournalRecord::ForgetEmptyScopes, true, |_| {}).map(Some)
@@ -360,28 +375,29 @@ impl Store {
     /// Whether the durable index has no data for this inode in this placement group. That means: no
     /// blocks, no running flush to S3, and no record of how far unflushed writes have extended the
     /// file. An index entry may still exist, with only the counters that identify stale requests.
-    pub fn is_inode_dataless(&self, scope: FileScope) -> bool {
-        self.index.inode_entries.get(&scope).is_none_or(InodeIndexEntry::is_dataless)
+    pub fn has_no_data_of_inode(&self, scope: FileScopeInPg) -> bool {
+        self.index.entries_by_inode_and_pg.get(&scope).is_none_or(InodeIndexEntry::has_no_data)
     }
-    /// Whether it is time to call `forget_dataless_inodes`, because too many index entries belong
-    /// to inodes without data. These entries are checked against two limits: one for their size in
-    /// a checkpoint, and one for their size in RAM.
-    pub fn has_too_many_dataless_inodes(&self) -> bool {
-        let scaled_count = self.index.usage.dataless_inode_count * DATALESS_INODES_SHARE_DIVISOR;
+    /// Whether it is time to call `forget_inodes_without_data`, because too many index entries
+    /// belong to inodes without data. These entries are checked against two limits: one for their
+    /// size in a checkpoint, and one for their size in RAM.
+    pub fn has_too_many_inodes_without_data(&self) -> bool {
+        let scaled_count =
+            self.index.usage.inodes_without_data_count * INDEX_TO_NO_DATA_ENTRIES_RATIO;
         // The index must fit into a checkpoint, so its size is limited to `index_bytes_max`. Writes
         // may use only half of that, hence the division by 2. The other half is reserved for the
         // snapshots that running flushes to S3 add to the index.
         scaled_count * crate::capture::ENCODED_INODE_BYTES as u64 > self.index_bytes_max() / 2
-            || scaled_count * crate::memory::INODE_INDEX_ENTRY_BYTES > self.index_memory_bytes_max
+            || scaled_count * crate::memory::INODE_ENTRY_HEAP_BYTES > self.index_memory_bytes_max
     }
 
     // --- Freezing, thawing and dropping a placement group, for its migration to other nodes ---
 
-    fn check_pg_exists(&self, pg: PgId) -> Result<(), ControlError> {
+    fn check_pg_exists(&self, pg: PgId) -> Result<(), ControlOperationError> {
         if usize::from(pg.0) < self.index.pgs.len() {
             Ok(())
         } else {
-            Err(ControlError::Malformed("no such placement group"))
+            Err(ControlOperationError::Malformed("no such placement group"))
         }
     }
 
@@ -391,9 +407,10 @@ impl Store {
         &mut self,
         pg: PgId,
         epoch: PgEpoch,
-    ) -> Result<Option<JournalTicket>, ControlError> {
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
         self.check_pg_exists(pg)?;
-        if self.index.pg_frozen_epoch(pg) == Some(epoch) && self.pg_frozen_epoch(pg) == Some(epoch)
+        if self.index.pg_frozen_epoch(pg) == Some(epoch)
+            && self.pg_epoch_if_frozen(pg) == Some(epoch)
         {
             return Ok(None);
         }
@@ -409,9 +426,9 @@ impl Store {
         &mut self,
         pg: PgId,
         epoch: PgEpoch,
-    ) -> Result<Option<JournalTicket>, ControlError> {
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
         self.check_pg_exists(pg)?;
-        if self.pg_frozen_epoch(pg) != Some(epoch) {
+        if self.pg_epoch_if_frozen(pg) != Some(epoch) {
             return Ok(None);
         }
         let ticket = self.append_control_record(JournalRecord::Thaw { pg, epoch }, true, |_| {})?;
@@ -429,13 +446,13 @@ impl Store {
         &mut self,
         pg: PgId,
         epoch: PgEpoch,
-    ) -> Result<Option<JournalTicket>, ControlError> {
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
         self.check_pg_exists(pg)?;
         let state = &self.index.pgs[usize::from(pg.0)];
         let pins = state.pinned_chunk_count_by_inode.len() as u64;
         let dirty_bytes = state.dirty_block_count * BLOCK_SIZE as u64;
         if dirty_bytes > 0 || pins > 0 {
-            return Err(ControlError::StillDirty { pg, dirty_bytes, pins });
+            return Err(ControlOperationError::StillDirty { pg, dirty_bytes, pins });
         }
         self.append_pg_removal_record(pg, epoch, JournalRecord::Release { pg, epoch })
     }
@@ -453,12 +470,12 @@ impl Store {
         pg: PgId,
         epoch: PgEpoch,
         was_in_sync: bool,
-    ) -> Result<Option<JournalTicket>, ControlError> {
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
         self.check_pg_exists(pg)?;
         let ticket =
             self.append_pg_removal_record(pg, epoch, JournalRecord::Discard { pg, epoch })?;
         if was_in_sync {
-            self.migrated_pg_cache.mark_pg_to_keep_clean_data(pg);
+            self.migrated_pg_cache.cache_pg_on_discard(pg);
         }
         Ok(ticket)
     }
@@ -467,11 +484,15 @@ impl Store {
         pg: PgId,
         epoch: PgEpoch,
         record: JournalRecord,
-    ) -> Result<Option<JournalTicket>, ControlError> {
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
         let writes_in_flight =
             self.writes_in_flight.values().filter(|w| w.file_scope.pg == pg).count() as u64;
         if writes_in_flight > 0 {
-            return Err(ControlError::StillDirty { pg, dirty_bytes: 0, pins: writes_in_flight });
+            return Err(ControlOperationError::StillDirty {
+                pg,
+                dirty_bytes: 0,
+                pins: writes_in_flight,
+            });
         }
         let ticket = self.append_control_record(record, true, |_| {})?;
         self.frozen_epoch_by_pg[usize::from(pg.0)] = Some(epoch);
@@ -479,31 +500,31 @@ impl Store {
         self.cache_fills_in_flight
             .values_mut()
             .filter(|f| f.file_scope.pg == pg)
-            .for_each(|f| f.is_target_dropped = true);
+            .for_each(|f| f.is_inode_or_pg_dropped = true);
         Ok(Some(ticket))
     }
     /// Returns the epoch in which writes to the placement group were stopped for a migration, even
     /// if that journal record is not durable yet. Returns `None` if the group accepts writes.
-    pub fn pg_frozen_epoch(&self, pg: PgId) -> Option<PgEpoch> {
+    pub fn pg_epoch_if_frozen(&self, pg: PgId) -> Option<PgEpoch> {
         self.frozen_epoch_by_pg.get(usize::from(pg.0)).copied().flatten()
     }
     /// Returns a placement group's dirty bytes and dirty inodes in this store, and the number of
     /// its inodes with data kept for a running flush. Also says whether the group refuses writes
     /// because of a migration.
-    pub fn pg_status(&self, pg: PgId) -> PgDirtyState {
+    pub fn pg_dirty_state(&self, pg: PgId) -> PgDirtyState {
         let Some(state) = self.index.pgs.get(usize::from(pg.0)) else {
             return PgDirtyState::default();
         };
         PgDirtyState {
             dirty_bytes: state.dirty_block_count * BLOCK_SIZE as u64,
-            flush_pinned_inode_count: state.pinned_chunk_count_by_inode.len() as u64,
+            inodes_pinned_for_flush_count: state.pinned_chunk_count_by_inode.len() as u64,
             dirty_inodes: state
                 .dirty_chunk_count_by_inode
                 .keys()
                 .take(INODES_PER_REQUEST_MAX)
                 .copied()
                 .collect(),
-            is_frozen: self.pg_frozen_epoch(pg).is_some(),
+            is_frozen: self.pg_epoch_if_frozen(pg).is_some(),
         }
     }
 
@@ -517,16 +538,17 @@ impl Store {
     pub fn evict_clean_bytes(
         &mut self,
         bytes: u64,
-    ) -> Result<Option<(u64, JournalTicket)>, ControlError> {
-        const CHUNKS_PER_CALL: usize = 256;
+    ) -> Result<Option<(u64, JournalTicket)>, ControlOperationError> {
+        const CHUNKS_EVICTED_PER_CALL_MAX: usize = 256;
         let want = bytes.div_ceil(BLOCK_SIZE as u64);
         let (mut got, mut last) = (0u64, None);
-        for _ in 0..CHUNKS_PER_CALL {
+        for _ in 0..CHUNKS_EVICTED_PER_CALL_MAX {
             if got >= want {
                 break;
             }
             let (clean, chunks) = (self.index.usage.clean_block_count, &mut self.index.chunks);
-            let Some((key, blocks, place)) = self.index.eviction_policy.pop_victim(clean, chunks)
+            let Some((key, blocks, queue_kind)) =
+                self.index.eviction_policy.pop_victim(clean, chunks)
             else {
                 break;
             };
@@ -540,7 +562,7 @@ impl Store {
                     if let Some(c) = self.index.chunks.get_mut(&key) {
                         self.index.eviction_policy.requeue_victim(
                             key,
-                            place,
+                            queue_kind,
                             &mut c.eviction_state,
                             blocks,
                         );
@@ -559,7 +581,7 @@ impl Store {
     /// Estimates how much a larger cache would help. Call this when a read misses `bytes` of a
     /// chunk. Returns the estimated bytes that would have been hits with `extra_cache_bytes` more
     /// capacity. The estimate uses sampling, so only the sum over many misses is accurate.
-    pub fn estimate_larger_cache_hit_bytes(
+    pub fn estimate_avoidable_miss_bytes(
         &mut self,
         inode: InodeId,
         chunk: ChunkIndex,
@@ -570,7 +592,7 @@ impl Store {
             * self
                 .index
                 .eviction_policy
-                .estimate_larger_cache_hits(&(inode, chunk), extra_cache_bytes / BLOCK_SIZE as u64)
+                .estimate_avoidable_misses(&(inode, chunk), extra_cache_bytes / BLOCK_SIZE as u64)
     }
 
     /// Drops the clean data of one chunk.
@@ -578,7 +600,7 @@ impl Store {
         &mut self,
         inode: InodeId,
         chunk: ChunkIndex,
-    ) -> Result<Option<JournalTicket>, ControlError> {
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
         if !self.index.chunks.contains_key(&(inode, chunk)) {
             return Ok(None);
         }
@@ -592,7 +614,7 @@ impl Store {
     pub fn evict_clean_data_of_inodes(
         &mut self,
         inodes: &[InodeId],
-    ) -> Result<Option<JournalTicket>, ControlError> {
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
         if inodes.is_empty() {
             return self.append_control_record(JournalRecord::EvictAll, true, |_| {}).map(Some);
         }
@@ -614,9 +636,9 @@ impl Store {
 }
 
 fn extent_file_byte_range(chunk: ChunkIndex, e: &ChunkExtent) -> ByteRange {
-    let start = chunk.start_offset() + u64::from(e.first_block()) * BLOCK_SIZE as u64;
+    let start = chunk.start_offset() + u64::from(e.first_block_in_chunk()) * BLOCK_SIZE as u64;
     let end = chunk.start_offset()
-        + u64::from(e.end_block() - 1) * BLOCK_SIZE as u64
+        + u64::from(e.end_block_in_chunk() - 1) * BLOCK_SIZE as u64
         + u64::from(e.last_block_valid_bytes);
     ByteRange { start, end }
 }

@@ -150,7 +150,7 @@ pub enum MutationWaitReason {
     /// not durable in the journal yet. Retry after the next `apply_durable_batch`.
     Control,
     /// The journal is full until a checkpoint completes. Do the checkpoint's I/O, which
-    /// `checkpoint_step` returns, and then retry.
+    /// `next_checkpoint_step` returns, and then retry.
     Journal,
     /// Too many records wait to be written to the journal. Retry after `take_batch`.
     Backlog,
@@ -238,7 +238,7 @@ pub enum WriteError {
 /// Why the store refused a control operation, such as a step of a flush, a truncate, an eviction or
 /// the migration of a placement group.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ControlError {
+pub enum ControlOperationError {
     /// The mutation has to wait for the given event.
     #[error("must wait: {0:?}")]
     Wait(MutationWaitReason),

@@ -49,13 +49,13 @@ impl ExtentDirtyState {
 
 /// A range of a chunk's blocks that is contiguous on the device. The range begins at
 /// `first_block_in_chunk`, has one block for each checksum in `crcs`, and is stored from
-/// `device_block` on.
+/// `first_device_block` on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ChunkExtent {
     pub(crate) first_block_in_chunk: u16,
     /// Valid bytes of the last block (1..=4096); the rest reads as zeros.
     pub(crate) last_block_valid_bytes: u16,
-    pub(crate) device_block: u32,
+    pub(crate) first_device_block: u32,
     pub(crate) dirty_state: ExtentDirtyState,
     pub(crate) crcs: Box<[u32]>,
 }
@@ -67,17 +67,17 @@ const _: () = assert!(std::mem::size_of::<ChunkExtent>() <= 48, "the index must 
 const _: () = assert!(BLOCK_SIZE <= u16::MAX as usize && CHUNK_BLOCKS <= u16::MAX as u32);
 
 impl ChunkExtent {
-    pub(crate) fn first_block(&self) -> u32 {
+    pub(crate) fn first_block_in_chunk(&self) -> u32 {
         u32::from(self.first_block_in_chunk)
     }
     pub(crate) fn block_count(&self) -> u32 {
         self.crcs.len() as u32
     }
-    pub(crate) fn end_block(&self) -> u32 {
-        self.first_block() + self.block_count()
+    pub(crate) fn end_block_in_chunk(&self) -> u32 {
+        self.first_block_in_chunk() + self.block_count()
     }
     pub(crate) fn device_run(&self) -> BlockRun {
-        BlockRun { first_block: self.device_block, block_count: self.block_count() }
+        BlockRun { first_block: self.first_device_block, block_count: self.block_count() }
     }
     pub(crate) fn encoded_len(&self) -> usize {
         ENCODED_EXTENT_BYTES + 4 * self.crcs.len()
@@ -94,7 +94,7 @@ impl ChunkExtent {
         out.put_u16(self.crcs.len() as u16);
         out.put_u16(self.last_block_valid_bytes | (kind << 15));
         out.put_u16(0);
-        out.put_u32(self.device_block);
+        out.put_u32(self.first_device_block);
         out.put_u64(id);
         for crc in &self.crcs {
             out.put_u32(*crc);
@@ -119,7 +119,7 @@ impl ChunkExtent {
         sound.then_some(Self {
             first_block_in_chunk,
             last_block_valid_bytes: tail,
-            device_block: location,
+            first_device_block: location,
             dirty_state,
             crcs,
         })
@@ -128,14 +128,14 @@ impl ChunkExtent {
     /// Splits the extent in two at block `at` of the chunk, which must lie strictly inside the
     /// extent.
     fn split(self, at: u32) -> (Self, Self) {
-        let k = (at - self.first_block()) as usize;
+        let k = (at - self.first_block_in_chunk()) as usize;
         assert!(k > 0 && k < self.crcs.len(), "split inside the extent");
         let (a, b) = self.crcs.split_at(k);
         let left = Self { last_block_valid_bytes: FULL_BLOCK_BYTES, crcs: a.into(), ..self };
         let right = Self {
             first_block_in_chunk: at as u16,
             last_block_valid_bytes: self.last_block_valid_bytes,
-            device_block: self.device_block + k as u32,
+            first_device_block: self.first_device_block + k as u32,
             dirty_state: self.dirty_state,
             crcs: b.into(),
         };
@@ -144,8 +144,8 @@ impl ChunkExtent {
 
     fn can_merge_with_next(&self, next: &Self) -> bool {
         self.last_block_valid_bytes == FULL_BLOCK_BYTES
-            && self.end_block() == next.first_block()
-            && self.device_run().end_block() == next.device_block
+            && self.end_block_in_chunk() == next.first_block_in_chunk()
+            && self.device_run().end_block() == next.first_device_block
             && self.dirty_state == next.dirty_state
     }
 }
@@ -159,16 +159,18 @@ pub(crate) struct ExtentList(pub(crate) Vec<ChunkExtent>);
 impl ExtentList {
     /// Index of the first extent that ends after `block`.
     pub(crate) fn first_index_ending_after(&self, block: u32) -> usize {
-        self.0.partition_point(|e| e.end_block() <= block)
+        self.0.partition_point(|e| e.end_block_in_chunk() <= block)
     }
     pub(crate) fn find(&self, block: u32) -> Option<&ChunkExtent> {
-        self.0.get(self.first_index_ending_after(block)).filter(|e| e.first_block() <= block)
+        self.0
+            .get(self.first_index_ending_after(block))
+            .filter(|e| e.first_block_in_chunk() <= block)
     }
     /// Makes sure that no extent (contiguous run of blocks) in the list crosses the start of
     /// `block`. An extent that does is split in two there.
     pub(crate) fn split_at(&mut self, block: u32) {
         let i = self.first_index_ending_after(block);
-        if self.0.get(i).is_some_and(|e| e.first_block() < block) {
+        if self.0.get(i).is_some_and(|e| e.first_block_in_chunk() < block) {
             let (left, right) = self.0[i].clone().split(block);
             self.0[i] = left;
             self.reserve_one_extent();
@@ -184,17 +186,23 @@ impl ExtentList {
             self.first_index_ending_after(range.start),
             self.first_index_ending_after(range.end.max(1) - 1),
         );
-        let b = if self.0.get(b).is_some_and(|e| e.first_block() < range.end) { b + 1 } else { b };
+        let b = if self.0.get(b).is_some_and(|e| e.first_block_in_chunk() < range.end) {
+            b + 1
+        } else {
+            b
+        };
         for e in self.0.drain(a..b.max(a)) {
-            debug_assert!(e.first_block() >= range.start && e.end_block() <= range.end);
+            debug_assert!(
+                e.first_block_in_chunk() >= range.start && e.end_block_in_chunk() <= range.end
+            );
             released.push(e.device_run());
         }
     }
     /// Inserts an extent into a gap.
     pub(crate) fn insert(&mut self, e: ChunkExtent) {
-        let i = self.first_index_ending_after(e.first_block());
+        let i = self.first_index_ending_after(e.first_block_in_chunk());
         assert!(
-            self.0.get(i).is_none_or(|n| n.first_block() >= e.end_block()),
+            self.0.get(i).is_none_or(|n| n.first_block_in_chunk() >= e.end_block_in_chunk()),
             "extents never overlap"
         );
         self.reserve_one_extent();
@@ -229,15 +237,16 @@ impl ExtentList {
         let whole = at.div_ceil(BLOCK_SIZE as u64) as u32;
         let rest = (at % BLOCK_SIZE as u64) as u16;
         if self.0.last().is_none_or(|e| {
-            u64::from(e.end_block() - 1) * BLOCK_SIZE as u64 + u64::from(e.last_block_valid_bytes)
+            u64::from(e.end_block_in_chunk() - 1) * BLOCK_SIZE as u64
+                + u64::from(e.last_block_valid_bytes)
                 <= at
         }) {
             return;
         }
         self.split_at(whole);
-        self.retain(released, |e| !(e.first_block() >= whole && which(e)));
+        self.retain(released, |e| !(e.first_block_in_chunk() >= whole && which(e)));
         if rest > 0
-            && let Some(e) = self.0.iter_mut().find(|e| e.end_block() == whole)
+            && let Some(e) = self.0.iter_mut().find(|e| e.end_block_in_chunk() == whole)
             && which(e)
         {
             e.last_block_valid_bytes = e.last_block_valid_bytes.min(rest);
@@ -289,10 +298,10 @@ impl ExtentList {
     /// and must lie inside the chunk. The last block of each run must have 1 to 4096 valid bytes.
     /// Checked when a store is opened, and after every change in debug builds.
     pub(crate) fn is_well_formed(&self) -> bool {
-        self.0.windows(2).all(|w| w[0].end_block() <= w[1].first_block())
+        self.0.windows(2).all(|w| w[0].end_block_in_chunk() <= w[1].first_block_in_chunk())
             && self.0.iter().all(|e| {
                 !e.crcs.is_empty()
-                    && e.end_block() <= CHUNK_BLOCKS
+                    && e.end_block_in_chunk() <= CHUNK_BLOCKS
                     && (1..=FULL_BLOCK_BYTES).contains(&e.last_block_valid_bytes)
             })
     }
@@ -307,8 +316,8 @@ fn can_extend_merged_extent(
     // the true length is `merged_block_count`. A count of 0 means that nothing was merged so far.
     let blocks = if merged_block_count == 0 { last.crcs.len() } else { merged_block_count } as u32;
     last.last_block_valid_bytes == FULL_BLOCK_BYTES
-        && last.first_block() + blocks == next.first_block()
-        && last.device_block + blocks == next.device_block
+        && last.first_block_in_chunk() + blocks == next.first_block_in_chunk()
+        && last.first_device_block + blocks == next.first_device_block
         && last.dirty_state == next.dirty_state
 }
 
@@ -369,7 +378,7 @@ mod tests {
         ChunkExtent {
             first_block_in_chunk,
             last_block_valid_bytes: FULL_BLOCK_BYTES,
-            device_block: location,
+            first_device_block: location,
             dirty_state: ExtentDirtyState::Dirty(Generation(g)),
             crcs: (0..blocks).map(|i| u32::from(first_block_in_chunk + i)).collect(),
         }
@@ -399,7 +408,7 @@ mod tests {
         );
         assert_eq!(list.0.len(), 2);
         assert_eq!(
-            (list.0[1].first_block_in_chunk, list.0[1].device_block, list.0[1].crcs[0]),
+            (list.0[1].first_block_in_chunk, list.0[1].first_device_block, list.0[1].crcs[0]),
             (25, 205, 25)
         );
         released.clear();

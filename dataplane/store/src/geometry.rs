@@ -8,20 +8,20 @@ use ebb_dataplane_protocol::{CHUNK_BYTES, ClusterId, CoreId, NodeId, PgCount};
 pub const FORMAT_VERSION: u32 = 4;
 /// Bytes at the start of the device, before the journal, that are reserved for superblock copies 0
 /// and 1.
-pub const FRONT_SUPERBLOCK_AREA_BYTES: u64 = 1 << 20;
+pub const LEADING_SUPERBLOCK_AREA_BYTES: u64 = 1 << 20;
 /// Bytes at the end of the device, after the data area, that are reserved for superblock copies 2
 /// and 3.
-pub const BACK_SUPERBLOCK_AREA_BYTES: u64 = 1 << 20;
+pub const TRAILING_SUPERBLOCK_AREA_BYTES: u64 = 1 << 20;
 /// Minimum size of the journal in bytes. One batch of journal records may take at most 1/16 of the
 /// journal, which is 64 KiB at this size.
 pub const JOURNAL_BYTES_MIN: u64 = 1 << 20;
 /// Maximum size in bytes of the journal that [`Geometry::for_device`] chooses.
 const AUTO_SIZED_JOURNAL_BYTES_MAX: u64 = 256 << 20;
 /// Minimum size in bytes of a checkpoint area, the device region to which the index is saved.
-pub const CHECKPOINT_BYTES_MIN: u64 = 256 << 10;
+pub const CHECKPOINT_AREA_BYTES_MIN: u64 = 256 << 10;
 /// Limits how large [`Geometry::for_device`] makes a checkpoint area for the sake of small files,
 /// in bytes. An area of this size holds the index of about two million small files.
-pub const SMALL_FILES_INDEX_BYTES_MAX: u64 = 512 << 20;
+pub const SMALL_FILE_CHECKPOINT_AREA_BYTES_MAX: u64 = 512 << 20;
 /// Maximum size of a device in bytes (16 TiB), since block numbers have 32 bits.
 pub const DEVICE_BYTES_MAX: u64 = (u32::MAX as u64) * BLOCK_SIZE as u64;
 
@@ -49,17 +49,17 @@ impl Geometry {
     ///
     /// - Enough for a device full of one-block files, at about 115 bytes of index per file. This
     ///   includes a reserve of half the area for running flushes to S3. This size is capped at
-    ///   [`SMALL_FILES_INDEX_BYTES_MAX`], because no node has the RAM for a larger index of small
-    ///   files.
+    ///   [`SMALL_FILE_CHECKPOINT_AREA_BYTES_MAX`], because no node has the RAM for a larger index
+    ///   of small files.
     /// - 16 bytes per data block. Large contiguous files need 4.
     pub fn for_device(device_bytes: u64) -> Result<Self, GeometryError> {
         let device_bytes = device_bytes / BLOCK_BYTES_U64 * BLOCK_BYTES_U64;
         let journal_bytes = (device_bytes / 64 / BLOCK_BYTES_U64 * BLOCK_BYTES_U64)
             .clamp(JOURNAL_BYTES_MIN, AUTO_SIZED_JOURNAL_BYTES_MAX);
-        let small_files = (device_bytes / 24).min(SMALL_FILES_INDEX_BYTES_MAX);
+        let small_files = (device_bytes / 24).min(SMALL_FILE_CHECKPOINT_AREA_BYTES_MAX);
         let checkpoint_bytes =
             (device_bytes / 256).max(small_files) / BLOCK_BYTES_U64 * BLOCK_BYTES_U64;
-        let checkpoint_bytes = checkpoint_bytes.clamp(CHECKPOINT_BYTES_MIN, DEVICE_BYTES_MAX);
+        let checkpoint_bytes = checkpoint_bytes.clamp(CHECKPOINT_AREA_BYTES_MIN, DEVICE_BYTES_MAX);
         let g = Self { device_bytes, journal_bytes, checkpoint_area_bytes: checkpoint_bytes };
         g.check()?;
         Ok(g)
@@ -81,7 +81,7 @@ impl Geometry {
         }
         // Check the limit before any computation: the value may come from a forged superblock.
         if !self.checkpoint_area_bytes.is_multiple_of(BLOCK_BYTES_U64)
-            || self.checkpoint_area_bytes < CHECKPOINT_BYTES_MIN
+            || self.checkpoint_area_bytes < CHECKPOINT_AREA_BYTES_MIN
             || self.checkpoint_area_bytes > DEVICE_BYTES_MAX
         {
             return bad(
@@ -90,11 +90,11 @@ impl Geometry {
                 "a multiple of 4096, 256 KiB to 16 TiB",
             );
         }
-        let least = FRONT_SUPERBLOCK_AREA_BYTES
+        let least = LEADING_SUPERBLOCK_AREA_BYTES
             .saturating_add(self.journal_bytes)
             .saturating_add(self.checkpoint_area_bytes.saturating_mul(2))
             .next_multiple_of(ALLOCATION_REGION_BYTES)
-            .saturating_add(ALLOCATION_REGION_BYTES + BACK_SUPERBLOCK_AREA_BYTES);
+            .saturating_add(ALLOCATION_REGION_BYTES + TRAILING_SUPERBLOCK_AREA_BYTES);
         if self.device_bytes < least {
             return Err(GeometryError::TooSmall { least, found: self.device_bytes });
         }
@@ -103,7 +103,7 @@ impl Geometry {
 
     /// First byte of the journal.
     pub const fn journal_byte_offset(&self) -> u64 {
-        FRONT_SUPERBLOCK_AREA_BYTES
+        LEADING_SUPERBLOCK_AREA_BYTES
     }
     /// First byte of checkpoint area 0 or 1.
     pub const fn checkpoint_area_byte_offset(&self, area: usize) -> u64 {
@@ -115,14 +115,14 @@ impl Geometry {
     }
     /// Returns the number of blocks in the data area.
     pub const fn data_block_count(&self) -> u32 {
-        ((self.device_bytes - BACK_SUPERBLOCK_AREA_BYTES - self.data_area_byte_offset())
+        ((self.device_bytes - TRAILING_SUPERBLOCK_AREA_BYTES - self.data_area_byte_offset())
             / BLOCK_BYTES_U64) as u32
     }
     /// Returns the device offsets, in bytes, of the four copies of the superblock. Two copies are
     /// at the start of the device, and two at its end.
     pub const fn superblock_offsets(&self) -> [u64; 4] {
-        let tail = self.device_bytes - BACK_SUPERBLOCK_AREA_BYTES;
-        [0, FRONT_SUPERBLOCK_AREA_BYTES / 2, tail, tail + BACK_SUPERBLOCK_AREA_BYTES / 2]
+        let tail = self.device_bytes - TRAILING_SUPERBLOCK_AREA_BYTES;
+        [0, LEADING_SUPERBLOCK_AREA_BYTES / 2, tail, tail + TRAILING_SUPERBLOCK_AREA_BYTES / 2]
     }
 }
 

@@ -25,7 +25,7 @@ use std::ops::Range;
 /// Maximum number of chunks in the cache that keeps clean data readable for the new primary after a
 /// placement group has migrated away.
 const MIGRATED_PG_CACHE_CHUNKS_MAX: usize = 16_384;
-/// Maximum number of contiguous block runs (extents) in [`MigratedPgCache`]. That cache keeps a
+/// Maximum number of contiguous block runs (extents) in [`MigratedPgDataCache`]. That cache keeps a
 /// migrated placement group's clean data readable for the new primary. That many extents, with
 /// their checksums, take less than 16 MiB of memory.
 const MIGRATED_PG_CACHE_EXTENTS_MAX: usize = 65_536;
@@ -34,45 +34,45 @@ const MIGRATED_PG_CACHE_EXTENTS_MAX: usize = 65_536;
 const MIGRATED_PG_CACHE_BLOCKS_MAX: u64 = 1 << 20;
 /// At most 1/4 of the device's capacity is used to keep clean data of placement groups that have
 /// migrated to other nodes.
-const MIGRATED_PG_CACHE_SHARE_DIVISOR: u64 = 4;
+const DEVICE_TO_MIGRATED_PG_CACHE_RATIO: u64 = 4;
 
 #[derive(Debug, Default)]
-pub(crate) struct MigratedPgCache {
-    numbered_extents_by_chunk: BTreeMap<ChunkKey, (u64, ExtentList)>,
+pub(crate) struct MigratedPgDataCache {
+    cached_extents_by_chunk: BTreeMap<ChunkKey, (u64, ExtentList)>,
     /// The cached chunks, oldest first, as (insertion number, chunk). Removing or replacing a chunk
-    /// leaves its old entry in this queue. An entry is current only if `numbered_extents_by_chunk`
+    /// leaves its old entry in this queue. An entry is current only if `cached_extents_by_chunk`
     /// has the same number for the chunk.
-    chunks_in_insertion_order: VecDeque<(u64, ChunkKey)>,
+    insertion_numbers_and_chunks: VecDeque<(u64, ChunkKey)>,
     /// Placement groups that `discard_pg` is about to drop, but whose clean data should stay
     /// readable for the new primary. This store had a complete replica of each of them. When the
-    /// drop's journal record is applied, the clean data moves into `numbered_extents_by_chunk`
+    /// drop's journal record is applied, the clean data moves into `cached_extents_by_chunk`
     /// instead of being freed.
-    pgs_keeping_clean_data: BTreeSet<PgId>,
-    last_insertion_number: u64,
-    block_count: u64,
-    extent_count: usize,
+    pgs_to_cache_on_discard: BTreeSet<PgId>,
+    inserted_chunk_count: u64,
+    cached_block_count: u64,
+    cached_extent_count: usize,
 }
 
-impl MigratedPgCache {
-    pub(crate) fn block_count(&self) -> u64 {
-        self.block_count
+impl MigratedPgDataCache {
+    pub(crate) fn cached_block_count(&self) -> u64 {
+        self.cached_block_count
     }
 
-    pub(crate) fn mark_pg_to_keep_clean_data(&mut self, pg: PgId) {
-        self.pgs_keeping_clean_data.insert(pg);
+    pub(crate) fn cache_pg_on_discard(&mut self, pg: PgId) {
+        self.pgs_to_cache_on_discard.insert(pg);
     }
 
     fn remove_chunk(&mut self, key: &ChunkKey) -> Vec<BlockRun> {
-        let Some((_, list)) = self.numbered_extents_by_chunk.remove(key) else { return Vec::new() };
+        let Some((_, list)) = self.cached_extents_by_chunk.remove(key) else { return Vec::new() };
         let runs: Vec<BlockRun> = list.0.iter().map(ChunkExtent::device_run).collect();
-        self.extent_count -= runs.len();
-        self.block_count -= runs.iter().map(|r| u64::from(r.block_count)).sum::<u64>();
+        self.cached_extent_count -= runs.len();
+        self.cached_block_count -= runs.iter().map(|r| u64::from(r.block_count)).sum::<u64>();
         runs
     }
 
     fn remove_oldest_chunk(&mut self) -> Option<Vec<BlockRun>> {
-        while let Some((number, key)) = self.chunks_in_insertion_order.pop_front() {
-            if self.numbered_extents_by_chunk.get(&key).is_some_and(|c| c.0 == number) {
+        while let Some((number, key)) = self.insertion_numbers_and_chunks.pop_front() {
+            if self.cached_extents_by_chunk.get(&key).is_some_and(|c| c.0 == number) {
                 return Some(self.remove_chunk(&key));
             }
         }
@@ -80,14 +80,14 @@ impl MigratedPgCache {
     }
 
     fn insert_chunk(&mut self, key: ChunkKey, list: ExtentList) {
-        self.last_insertion_number += 1;
-        self.extent_count += list.0.len();
-        self.block_count += list.0.iter().map(|e| u64::from(e.block_count())).sum::<u64>();
-        self.numbered_extents_by_chunk.insert(key, (self.last_insertion_number, list));
-        self.chunks_in_insertion_order.push_back((self.last_insertion_number, key));
-        if self.chunks_in_insertion_order.len() > 2 * MIGRATED_PG_CACHE_CHUNKS_MAX {
-            let chunks = &self.numbered_extents_by_chunk;
-            self.chunks_in_insertion_order
+        self.inserted_chunk_count += 1;
+        self.cached_extent_count += list.0.len();
+        self.cached_block_count += list.0.iter().map(|e| u64::from(e.block_count())).sum::<u64>();
+        self.cached_extents_by_chunk.insert(key, (self.inserted_chunk_count, list));
+        self.insertion_numbers_and_chunks.push_back((self.inserted_chunk_count, key));
+        if self.insertion_numbers_and_chunks.len() > 2 * MIGRATED_PG_CACHE_CHUNKS_MAX {
+            let chunks = &self.cached_extents_by_chunk;
+            self.insertion_numbers_and_chunks
                 .retain(|(n, key)| chunks.get(key).is_some_and(|c| c.0 == *n));
         }
     }
@@ -100,27 +100,28 @@ impl Store {
     ///
     /// Extents whose data is stored in the journal are left out, because the journal will overwrite
     /// their blocks.
-    pub(crate) fn collect_migrated_pg_extents(
+    pub(crate) fn clean_extents_of_removed_pg(
         &mut self,
         record: &JournalRecord,
     ) -> Vec<(ChunkKey, ExtentList)> {
         let pg = match record {
             JournalRecord::Release { pg, .. } => pg,
             JournalRecord::Discard { pg, .. }
-                if self.migrated_pg_cache.pgs_keeping_clean_data.remove(pg) =>
+                if self.migrated_pg_cache.pgs_to_cache_on_discard.remove(pg) =>
             {
                 pg
             }
             _ => return Vec::new(),
         };
-        let ring = &self.index.journal_device_blocks;
+        let journal_blocks = &self.index.journal_device_blocks;
         self.index
             .chunks
             .iter()
             .filter(|(key, _)| self.index.pg_of_chunk(**key) == *pg)
             .filter_map(|(key, c)| {
-                let clean =
-                    |e: &&ChunkExtent| !e.dirty_state.is_dirty() && !ring.contains(&e.device_block);
+                let clean = |e: &&ChunkExtent| {
+                    !e.dirty_state.is_dirty() && !journal_blocks.contains(&e.first_device_block)
+                };
                 let list: Vec<ChunkExtent> = c.extents.0.iter().filter(clean).cloned().collect();
                 (!list.is_empty()).then_some((*key, ExtentList(list)))
             })
@@ -131,9 +132,9 @@ impl Store {
     /// other nodes. Call this after `record` was applied to the index.
     ///
     /// - If `record` drops or evicts inodes, their data is removed from the cache.
-    /// - `migrated_extents`, the result of [`Self::collect_migrated_pg_extents`], are added to the
+    /// - `migrated_extents`, the result of [`Self::clean_extents_of_removed_pg`], are added to the
     ///   cache.
-    pub(crate) fn update_migrated_pg_cache(
+    pub(crate) fn apply_record_to_migrated_pg_cache(
         &mut self,
         migrated_extents: Vec<(ChunkKey, ExtentList)>,
         record: &JournalRecord,
@@ -152,7 +153,7 @@ impl Store {
             return;
         }
         let blocks_max = MIGRATED_PG_CACHE_BLOCKS_MAX
-            .min(u64::from(self.alloc.capacity_blocks()) / MIGRATED_PG_CACHE_SHARE_DIVISOR);
+            .min(u64::from(self.alloc.capacity_blocks()) / DEVICE_TO_MIGRATED_PG_CACHE_RATIO);
         let mut kept = Vec::new();
         for (key, list) in migrated_extents {
             let old = self.migrated_pg_cache.remove_chunk(&key);
@@ -169,10 +170,10 @@ impl Store {
         sort_and_merge_runs(&mut kept);
         sort_and_merge_runs(&mut self.index.runs_pending_free);
         self.index.runs_pending_free = subtract_runs(&self.index.runs_pending_free, &kept);
-        let over = |r: &MigratedPgCache| {
-            r.block_count > blocks_max
-                || r.numbered_extents_by_chunk.len() > MIGRATED_PG_CACHE_CHUNKS_MAX
-                || r.extent_count > MIGRATED_PG_CACHE_EXTENTS_MAX
+        let over = |r: &MigratedPgDataCache| {
+            r.cached_block_count > blocks_max
+                || r.cached_extents_by_chunk.len() > MIGRATED_PG_CACHE_CHUNKS_MAX
+                || r.cached_extent_count > MIGRATED_PG_CACHE_EXTENTS_MAX
         };
         while over(&self.migrated_pg_cache) {
             let Some(oldest) = self.migrated_pg_cache.remove_oldest_chunk() else { break };
@@ -181,21 +182,21 @@ impl Store {
     }
 
     /// Drops cached data of placement groups that moved to other nodes, oldest first, until
-    /// `blocks` blocks are free or about to be, or no such data is left.
-    pub(crate) fn evict_from_migrated_pg_cache(&mut self, blocks: u32) {
+    /// `wanted_free_blocks` blocks are free or about to be, or no such data is left.
+    pub(crate) fn evict_from_migrated_pg_cache(&mut self, wanted_free_blocks: u32) {
         while u64::from(self.available_blocks()) + self.deferred_free_block_count
-            < u64::from(blocks)
+            < u64::from(wanted_free_blocks)
         {
             let Some(oldest) = self.migrated_pg_cache.remove_oldest_chunk() else { return };
             self.index.runs_pending_free.extend(oldest);
-            self.free_released_blocks();
+            self.free_unreferenced_blocks();
         }
     }
 
     fn drop_migrated_pg_chunks_where(&mut self, which: impl Fn(&ChunkKey) -> bool) {
         let keys: Vec<ChunkKey> = self
             .migrated_pg_cache
-            .numbered_extents_by_chunk
+            .cached_extents_by_chunk
             .keys()
             .filter(|k| which(k))
             .copied()
@@ -211,7 +212,7 @@ impl Store {
     pub fn drop_migrated_pg_data(&mut self, pg: PgId) {
         let count = self.index.pg_count;
         self.drop_migrated_pg_chunks_where(|key| PgId::of_chunk(key.0, key.1, count) == pg);
-        self.free_released_blocks();
+        self.free_unreferenced_blocks();
     }
 
     /// Drops a chunk from the clean data that is kept of migrated placement groups. Call this if
@@ -219,29 +220,37 @@ impl Store {
     pub fn drop_migrated_pg_chunk(&mut self, inode: InodeId, chunk: ChunkIndex) {
         let runs = self.migrated_pg_cache.remove_chunk(&(inode, chunk));
         self.index.runs_pending_free.extend(runs);
-        self.free_released_blocks();
+        self.free_unreferenced_blocks();
     }
 
     /// Plans a read for the new primary of a placement group that has migrated away from this
-    /// store. The read returns only clean data of one S3 object, which the parameter `base` names.
-    /// Returns `None` if any part of the range is missing.
+    /// store. The read returns only clean data of one S3 object, which the parameter
+    /// `backing_object` names. Returns `None` if any part of the range is missing.
     ///
     /// The data comes from `migrated_pg_cache`. If the store has not removed the placement group
     /// yet, the data comes from the store's normal index of chunks.
-    pub fn plan_migrated_pg_read(
+    pub fn plan_read_for_new_primary(
         &mut self,
         inode: InodeId,
         chunk: ChunkIndex,
         blocks: Range<u32>,
-        base: BackingObjectLayout,
+        backing_object: BackingObjectLayout,
     ) -> Option<ReadPlan> {
         let key = (inode, chunk);
-        let pieces = match self.migrated_pg_cache.numbered_extents_by_chunk.get(&key) {
-            Some((_, list)) => crate::read::split_blocks_by_source(list, None, chunk, blocks, base),
+        let pieces = match self.migrated_pg_cache.cached_extents_by_chunk.get(&key) {
+            Some((_, list)) => {
+                crate::read::split_blocks_by_source(list, None, chunk, blocks, backing_object)
+            }
             None => {
                 let extents = &self.index.chunks.get(&key)?.extents.0;
                 let clean = extents.iter().filter(|e| !e.dirty_state.is_dirty()).cloned().collect();
-                crate::read::split_blocks_by_source(&ExtentList(clean), None, chunk, blocks, base)
+                crate::read::split_blocks_by_source(
+                    &ExtentList(clean),
+                    None,
+                    chunk,
+                    blocks,
+                    backing_object,
+                )
             }
         };
         let whole = pieces.iter().all(|p| match &p.data_source {
@@ -251,11 +260,13 @@ impl Store {
             // requested S3 object's data ends in that block. Otherwise the block is from a time
             // when the file had another length, and must not be served.
             BlockDataSource::Device { last_block_valid_bytes, .. } => {
-                let last = chunk.start_offset() + u64::from(p.blocks.end - 1) * BLOCK_SIZE as u64;
-                let counts = base.object_valid_bytes.saturating_sub(last).min(BLOCK_SIZE as u64);
-                u64::from(*last_block_valid_bytes) == counts
+                let last =
+                    chunk.start_offset() + u64::from(p.blocks_in_chunk.end - 1) * BLOCK_SIZE as u64;
+                let valid_bytes =
+                    backing_object.object_valid_bytes.saturating_sub(last).min(BLOCK_SIZE as u64);
+                u64::from(*last_block_valid_bytes) == valid_bytes
             }
         });
-        whole.then(|| self.read_plan_with_reuse_guard(pieces))
+        whole.then(|| self.make_guarded_read_plan(pieces))
     }
 }

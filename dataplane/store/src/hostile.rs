@@ -141,7 +141,7 @@ pub fn batch(bytes: &[u8]) {
     let mut pages = bytes.to_vec();
     pages.resize(bytes.len().max(1).next_multiple_of(BLOCK_SIZE), 0);
     for _ in 0..2 {
-        if let Some((h, _)) = BatchHeader::decode(&pages, STORE) {
+        if let Some((h, _)) = BatchHeader::decode_with_crc(&pages, STORE) {
             assert_eq!(&h.encode(STORE)[..], &pages[..BATCH_HEADER_BYTES]);
             if let Some(records) = decode_batch(&h, &pages, 256) {
                 let mut index = StoreIndex::new(256..512, NodeId(0), 8.into());
@@ -195,7 +195,7 @@ pub fn open(bytes: &[u8]) {
         let inode = ebb_dataplane_protocol::InodeId(inode);
         let base = BackingObjectLayout { content_id: ContentId(5), object_valid_bytes: 1 << 20 };
         let plan = store.plan_read(inode, ChunkIndex(chunk), 0..1024, base);
-        if let Some(guard) = plan.block_reuse_guard {
+        if let Some(guard) = plan.block_read_guard {
             store.release_read_guard(guard);
         }
         let _ = store.min_writable_generation(store.file_scope_of_chunk(inode, ChunkIndex(chunk)));

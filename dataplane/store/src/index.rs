@@ -2,19 +2,21 @@
 //! chunks, inodes and placement groups. It also has each session's recently applied writes, by
 //! which retries are recognised.
 //!
-//! Every change goes through [`StoreIndex::change_chunk_entry`], [`StoreIndex::inode_entry_mut`] or
-//! [`StoreIndex::change_dedup_window`]. These methods keep the usage counters up to date, and queue
-//! unreferenced device blocks for freeing. If a running checkpoint hasn't written the entry yet,
-//! they first encode its old state. So a checkpoint has the exact state at one point of the
-//! journal.
+//! Every change goes through [`StoreIndex::edit_chunk_entry`],
+//! [`StoreIndex::get_or_create_inode_entry`] or [`StoreIndex::edit_dedup_window`]. These methods
+//! keep the usage counters up to date, and queue unreferenced device blocks for freeing. If a
+//! running checkpoint hasn't written the entry yet, they first encode its old state. So a
+//! checkpoint has the exact state at one point of the journal.
 
-use crate::cache::{ChunkEvictionState, EvictionPolicy, EvictionQueueKind, EvictionStateLookup};
+use crate::cache::{
+    ChunkEvictionState, ChunkEvictionStateLookup, EvictionPolicy, EvictionQueueKind,
+};
 use crate::capture::CheckpointEncoder;
 use crate::extent::{
     BlockRun, ChunkExtent, ExtentDirtyState, ExtentList, sort_and_merge_runs, subtract_runs,
     total_blocks,
 };
-use crate::types::{BLOCK_SIZE, FileScope};
+use crate::types::{BLOCK_SIZE, FileScopeInPg};
 use crate::window::DedupWindow;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
@@ -48,7 +50,7 @@ pub(crate) struct ChunkIndexEntry {
     pub(crate) extents: ExtentList,
     pub(crate) pinned_for_flush: Vec<ExtentsPinnedForFlush>,
     /// Number of the last checkpoint that includes the chunk.
-    pub(crate) last_checkpoint_number: u64,
+    pub(crate) encoded_in_checkpoint_number: u64,
     /// The eviction policy's state for this chunk.
     pub(crate) eviction_state: ChunkEvictionState,
 }
@@ -65,11 +67,11 @@ impl ChunkIndexEntry {
         sort_and_merge_runs(&mut runs);
         runs
     }
-    pub(crate) fn pinned_extents(&self, g: Generation) -> Option<&ExtentList> {
+    pub(crate) fn extents_pinned_for_generation(&self, g: Generation) -> Option<&ExtentList> {
         self.pinned_for_flush.iter().find(|p| p.sealed_generation == g).map(|p| &p.extents)
     }
-    fn summary(&self) -> ChunkSummary {
-        let mut s = ChunkSummary::default();
+    fn usage_summary(&self) -> ChunkUsageSummary {
+        let mut s = ChunkUsageSummary::default();
         if self.is_empty() {
             return s;
         }
@@ -77,14 +79,14 @@ impl ChunkIndexEntry {
         // a thousand extents.
         for e in &self.extents.0 {
             if e.dirty_state.is_dirty() {
-                s.dirty_block_count += e.block_count();
+                s.dirty_or_pinned_block_count += e.block_count();
             } else {
                 s.clean_block_count += e.block_count();
             }
             s.encoded_bytes += e.encoded_len();
             s.heap_bytes += crate::memory::extent_heap_bytes(e);
         }
-        s.has_dirty_blocks = s.dirty_block_count > 0;
+        s.has_dirty_blocks = s.dirty_or_pinned_block_count > 0;
         s.has_extents_pinned_for_flush = !self.pinned_for_flush.is_empty();
         if s.has_extents_pinned_for_flush {
             let mut runs: Vec<BlockRun> = self
@@ -96,16 +98,16 @@ impl ChunkIndexEntry {
                 .map(ChunkExtent::device_run)
                 .collect();
             sort_and_merge_runs(&mut runs);
-            s.dirty_block_count = total_blocks(&runs);
+            s.dirty_or_pinned_block_count = total_blocks(&runs);
         }
         s.extent_count = self.all_extents().count() as u32;
-        s.encoded_bytes += crate::capture::chunk_overhead_bytes(self);
+        s.encoded_bytes += crate::capture::encoded_chunk_overhead_bytes(self);
         s.heap_bytes += crate::memory::chunk_heap_bytes(self);
         s
     }
 }
 
-impl EvictionStateLookup for BTreeMap<ChunkKey, ChunkIndexEntry> {
+impl ChunkEvictionStateLookup for BTreeMap<ChunkKey, ChunkIndexEntry> {
     fn state_and_clean_block_count(
         &mut self,
         key: &ChunkKey,
@@ -124,9 +126,9 @@ impl EvictionStateLookup for BTreeMap<ChunkKey, ChunkIndexEntry> {
 
 /// What one chunk contributes to the index's counters of blocks, extents and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ChunkSummary {
+pub(crate) struct ChunkUsageSummary {
     /// Number of the chunk's blocks that are not in S3 yet, including blocks pinned for a flush.
-    dirty_block_count: u32,
+    dirty_or_pinned_block_count: u32,
     clean_block_count: u32,
     has_dirty_blocks: bool,
     has_extents_pinned_for_flush: bool,
@@ -138,30 +140,39 @@ pub(crate) struct ChunkSummary {
 /// Caches the block and memory counts of chunks with many extents. Small writes change such a chunk
 /// again and again, and the cache saves a pass over a thousand extents before each change.
 #[derive(Debug, Default)]
-pub(crate) struct ChunkSummaryCache(HashMap<ChunkKey, ChunkSummary>);
+pub(crate) struct ChunkUsageSummaryCache(HashMap<ChunkKey, ChunkUsageSummary>);
 
 /// Minimum number of extents for which a chunk's summary is cached. For fewer, computing it each
 /// time is fast enough.
-const CACHED_SUMMARY_EXTENTS_MIN: usize = 32;
-/// Maximum number of chunks whose counts of blocks and memory are cached in [`ChunkSummaryCache`].
-/// That many take 128 KiB.
+const EXTENTS_TO_CACHE_SUMMARY_MIN: usize = 32;
+/// Maximum number of chunks whose counts of blocks and memory are cached in
+/// [`ChunkUsageSummaryCache`]. That many take 128 KiB.
 const CACHED_CHUNK_SUMMARIES_MAX: usize = 2048;
 
-impl ChunkSummaryCache {
+impl ChunkUsageSummaryCache {
     /// Returns the chunk's counts of dirty and clean blocks, extents and memory. Uses the cached
     /// counts if there are any, and else computes them.
-    fn get_or_compute(&self, key: ChunkKey, chunk: &ChunkIndexEntry) -> ChunkSummary {
+    fn get_or_compute(&self, key: ChunkKey, chunk: &ChunkIndexEntry) -> ChunkUsageSummary {
         let known =
-            self.0.get(&key).filter(|_| chunk.extents.0.len() >= CACHED_SUMMARY_EXTENTS_MIN);
-        let Some(known) = known else { return chunk.summary() };
-        debug_assert_eq!(*known, chunk.summary(), "every change of a chunk updates its summary");
+            self.0.get(&key).filter(|_| chunk.extents.0.len() >= EXTENTS_TO_CACHE_SUMMARY_MIN);
+        let Some(known) = known else { return chunk.usage_summary() };
+        debug_assert_eq!(
+            *known,
+            chunk.usage_summary(),
+            "every change of a chunk updates its summary"
+        );
         *known
     }
 
     /// Caches the new block and memory counts of a chunk that has changed. The counts of a chunk
     /// with few extents are not cached.
-    fn update_summary(&mut self, key: ChunkKey, chunk: &ChunkIndexEntry, summary: ChunkSummary) {
-        if chunk.extents.0.len() < CACHED_SUMMARY_EXTENTS_MIN {
+    fn update_summary(
+        &mut self,
+        key: ChunkKey,
+        chunk: &ChunkIndexEntry,
+        summary: ChunkUsageSummary,
+    ) {
+        if chunk.extents.0.len() < EXTENTS_TO_CACHE_SUMMARY_MIN {
             self.0.remove(&key);
             return;
         }
@@ -176,27 +187,27 @@ impl ChunkSummaryCache {
 /// bytes in S3. Each read needs the newest id. Computing it is slow, because the index has a
 /// separate entry, with its own content id, for each placement group of the inode.
 #[derive(Debug)]
-struct NewestContentIdCache {
+struct InodeContentIdCache {
     /// A counter that invalidates all of `direct_mapped_slots` at once. It rises whenever the store
     /// records another S3 version (content id) for any inode. A slot is valid only if it was filled
     /// at the counter's current value.
-    invalidation_count: u64,
+    valid_slot_version: u64,
     /// The cache's slots, indexed by the low bits of the inode number. A slot holds:
     /// - the inode;
-    /// - the value of `invalidation_count` when the slot was filled; the slot is stale once that
+    /// - the value of `valid_slot_version` when the slot was filled; the slot is stale once that
     ///   counter has risen;
     /// - the id of the newest version of the inode's S3 object.
     direct_mapped_slots: [Cell<(InodeId, u64, ContentId)>; CONTENT_ID_CACHE_ENTRIES],
 }
 
-/// Number of slots in `NewestContentIdCache`, which caches the newest S3 version of recently read
+/// Number of slots in `InodeContentIdCache`, which caches the newest S3 version of recently read
 /// inodes. The slots take about 2 KiB.
 const CONTENT_ID_CACHE_ENTRIES: usize = 64;
 
-impl Default for NewestContentIdCache {
+impl Default for InodeContentIdCache {
     fn default() -> Self {
         Self {
-            invalidation_count: 1,
+            valid_slot_version: 1,
             direct_mapped_slots: std::array::from_fn(|_| Cell::default()),
         }
     }
@@ -205,13 +216,13 @@ impl Default for NewestContentIdCache {
 /// The part of an inode's index entry that is needed only while the inode has unflushed writes or a
 /// running flush to S3. It is allocated separately to keep the entries of other inodes small.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct UnflushedGenerations {
+pub(crate) struct UnflushedWriteGenerations {
     /// One entry for each running flush of the inode to S3, in ascending order. An entry is (the
     /// flush's number, the highest file offset that was written before the flush began).
-    pub(crate) sealed_end_offsets: Vec<(Generation, u64)>,
+    pub(crate) end_offset_by_sealed_generation: Vec<(Generation, u64)>,
     /// One entry for each write generation (flush number) with writes that are not in S3 yet, in
     /// ascending order: (the generation, the highest end offset of its writes in the file).
-    pub(crate) written_end_offsets: Vec<(Generation, u64)>,
+    pub(crate) written_end_offset_by_generation: Vec<(Generation, u64)>,
 }
 
 /// The index entry of an inode in one placement group. It outlives the inode's chunks.
@@ -219,24 +230,28 @@ pub(crate) struct UnflushedGenerations {
 pub(crate) struct InodeIndexEntry {
     pub(crate) min_writable_generation: Generation,
     pub(crate) layout_version: LayoutVersion,
-    content_id: ContentId,
+    clean_data_content_id: ContentId,
     pub(crate) chunk_count: u32,
-    pub(crate) last_checkpoint_number: u64,
-    pub(crate) unflushed_generations: Option<Box<UnflushedGenerations>>,
+    pub(crate) encoded_in_checkpoint_number: u64,
+    pub(crate) unflushed_write_generations: Option<Box<UnflushedWriteGenerations>>,
 }
 
 impl InodeIndexEntry {
-    pub(crate) fn sealed_end_offsets(&self) -> &[(Generation, u64)] {
-        self.unflushed_generations.as_ref().map_or(&[], |e| &e.sealed_end_offsets)
+    pub(crate) fn end_offset_by_sealed_generation(&self) -> &[(Generation, u64)] {
+        self.unflushed_write_generations
+            .as_ref()
+            .map_or(&[], |e| &e.end_offset_by_sealed_generation)
     }
-    pub(crate) fn written_end_offsets(&self) -> &[(Generation, u64)] {
-        self.unflushed_generations.as_ref().map_or(&[], |e| &e.written_end_offsets)
+    pub(crate) fn written_end_offset_by_generation(&self) -> &[(Generation, u64)] {
+        self.unflushed_write_generations
+            .as_ref()
+            .map_or(&[], |e| &e.written_end_offset_by_generation)
     }
     /// Returns the content id, which says to which version of the file's S3 object the inode's
     /// clean data belongs. The field is private because only [`StoreIndex`] may change it: the
     /// index caches each inode's newest content id.
-    pub(crate) fn content_id(&self) -> ContentId {
-        self.content_id
+    pub(crate) fn clean_data_content_id(&self) -> ContentId {
+        self.clean_data_content_id
     }
     /// Returns the highest write generation among the inode's unflushed writes. A write's
     /// generation is the number of the flush to S3 that will upload it.
@@ -245,24 +260,23 @@ impl InodeIndexEntry {
     /// Flushed writes needn't count here, because their flush has already raised
     /// `min_writable_generation` past them.
     pub(crate) fn newest_unflushed_generation(&self) -> Generation {
-        self.written_end_offsets().last().map_or(Generation(0), |m| m.0)
+        self.written_end_offset_by_generation().last().map_or(Generation(0), |m| m.0)
     }
     /// Whether the inode has no chunks, unflushed writes or running flush in this placement group.
     /// The entry then only serves to refuse outdated requests, by `min_writable_generation`,
-    /// `layout_version` and `content_id`.
-    pub(crate) fn is_dataless(&self) -> bool {
-        self.chunk_count == 0 && self.unflushed_generations.is_none()
+    /// `layout_version` and `clean_data_content_id`.
+    pub(crate) fn has_no_data(&self) -> bool {
+        self.chunk_count == 0 && self.unflushed_write_generations.is_none()
     }
-    pub(crate) fn unflushed_generations_mut(&mut self) -> &mut UnflushedGenerations {
-        self.unflushed_generations.get_or_insert_default()
+    pub(crate) fn unflushed_write_generations_mut(&mut self) -> &mut UnflushedWriteGenerations {
+        self.unflushed_write_generations.get_or_insert_default()
     }
-    pub(crate) fn free_empty_generation_lists(&mut self) {
-        if self
-            .unflushed_generations
-            .as_ref()
-            .is_some_and(|e| e.sealed_end_offsets.is_empty() && e.written_end_offsets.is_empty())
-        {
-            self.unflushed_generations = None;
+    pub(crate) fn free_write_generations_if_empty(&mut self) {
+        if self.unflushed_write_generations.as_ref().is_some_and(|e| {
+            e.end_offset_by_sealed_generation.is_empty()
+                && e.written_end_offset_by_generation.is_empty()
+        }) {
+            self.unflushed_write_generations = None;
         }
     }
 }
@@ -271,12 +285,12 @@ impl InodeIndexEntry {
 /// migration, and which inodes have dirty data or data kept for a running flush.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PgIndexEntry {
-    pub(crate) frozen_epoch: Option<PgEpoch>,
+    pub(crate) writes_frozen_in_epoch: Option<PgEpoch>,
     /// The latest epoch in which this store received the placement group's deduplication entries,
     /// during a migration to this store. These entries identify retried writes. A delayed request
     /// to drop the group may still arrive. If that request names this epoch or an older one, the
     /// entries must stay.
-    pub(crate) dedup_import_epoch: PgEpoch,
+    pub(crate) dedup_entries_received_in_epoch: PgEpoch,
     pub(crate) dirty_block_count: u64,
     /// For each inode, the number of its chunks in this placement group that have dirty data.
     pub(crate) dirty_chunk_count_by_inode: BTreeMap<InodeId, u32>,
@@ -298,10 +312,10 @@ pub(crate) struct IndexUsageCounters {
     pub(crate) heap_bytes: u64,
     /// Total number of entries in `dirty_chunk_count_by_inode` and `pinned_chunk_count_by_inode`,
     /// over all placement groups. Used to estimate the index's memory.
-    pub(crate) pg_inode_entry_count: u64,
+    pub(crate) dirty_and_pinned_map_entry_count: u64,
     /// Number of inode entries in the index that have no chunks, no unflushed writes and no running
     /// flush. An inode has one entry per placement group.
-    pub(crate) dataless_inode_count: u64,
+    pub(crate) inodes_without_data_count: u64,
 }
 
 #[derive(Debug)]
@@ -310,7 +324,7 @@ pub(crate) struct StoreIndex {
     pub(crate) journal_device_blocks: Range<u32>,
     pub(crate) node_id: NodeId,
     pub(crate) chunks: BTreeMap<ChunkKey, ChunkIndexEntry>,
-    pub(crate) inode_entries: BTreeMap<FileScope, InodeIndexEntry>,
+    pub(crate) entries_by_inode_and_pg: BTreeMap<FileScopeInPg, InodeIndexEntry>,
     pub(crate) dedup_windows: BTreeMap<SessionId, DedupWindow>,
     pub(crate) pg_count: PgCount,
     pub(crate) pgs: Vec<PgIndexEntry>,
@@ -319,8 +333,8 @@ pub(crate) struct StoreIndex {
     /// Decides which clean data is evicted first.
     pub(crate) eviction_policy: EvictionPolicy,
     pub(crate) usage: IndexUsageCounters,
-    chunk_summary_cache: ChunkSummaryCache,
-    content_id_cache: NewestContentIdCache,
+    chunk_summary_cache: ChunkUsageSummaryCache,
+    newest_content_id_by_inode: InodeContentIdCache,
     /// Data blocks that no extent refers to any more. The store frees them once no running read can
     /// use them.
     pub(crate) runs_pending_free: Vec<BlockRun>,
@@ -329,20 +343,24 @@ pub(crate) struct StoreIndex {
 }
 
 impl StoreIndex {
-    pub(crate) fn new(ring: Range<u32>, node_id: NodeId, pg_count: PgCount) -> Self {
+    pub(crate) fn new(
+        journal_device_blocks: Range<u32>,
+        node_id: NodeId,
+        pg_count: PgCount,
+    ) -> Self {
         Self {
-            journal_device_blocks: ring,
+            journal_device_blocks: journal_device_blocks,
             node_id,
             chunks: BTreeMap::new(),
-            inode_entries: BTreeMap::new(),
+            entries_by_inode_and_pg: BTreeMap::new(),
             dedup_windows: BTreeMap::new(),
             pg_count,
             pgs: vec![PgIndexEntry::default(); usize::from(pg_count.total())],
             chunk_by_journal_block: BTreeMap::new(),
             eviction_policy: EvictionPolicy::default(),
             usage: IndexUsageCounters::default(),
-            chunk_summary_cache: ChunkSummaryCache::default(),
-            content_id_cache: NewestContentIdCache::default(),
+            chunk_summary_cache: ChunkUsageSummaryCache::default(),
+            newest_content_id_by_inode: InodeContentIdCache::default(),
             runs_pending_free: Vec::new(),
             checkpoint_encoder: None,
             checkpoint_pages_per_write: crate::capture::CHECKPOINT_PAGES_PER_WRITE,
@@ -352,8 +370,8 @@ impl StoreIndex {
     pub(crate) fn pg_of_chunk(&self, key: ChunkKey) -> PgId {
         PgId::of_chunk(key.0, key.1, self.pg_count)
     }
-    pub(crate) fn file_scope_of_chunk(&self, key: ChunkKey) -> FileScope {
-        FileScope { inode: key.0, pg: self.pg_of_chunk(key) }
+    pub(crate) fn file_scope_of_chunk(&self, key: ChunkKey) -> FileScopeInPg {
+        FileScopeInPg { inode: key.0, pg: self.pg_of_chunk(key) }
     }
     fn running_checkpoint_number(&self) -> u64 {
         self.checkpoint_encoder.as_ref().map_or(0, |c| c.checkpoint_number)
@@ -367,7 +385,7 @@ impl StoreIndex {
     /// Returns the keys of an inode's chunks that belong to one placement group. The four chunks of
     /// a 16 MiB stripe of the file are all in the same group, so the group is computed only once
     /// per stripe.
-    pub(crate) fn chunk_keys_of_inode_in_pg(&self, scope: FileScope) -> Vec<ChunkKey> {
+    pub(crate) fn chunk_keys_of_inode_in_pg(&self, scope: FileScopeInPg) -> Vec<ChunkKey> {
         let all = (scope.inode, ChunkIndex(0))..=(scope.inode, ChunkIndex(u32::MAX));
         let mut last = None;
         let mut inside = |key: &ChunkKey| match last {
@@ -382,124 +400,138 @@ impl StoreIndex {
     }
     /// Iterates over the placement groups in which this inode has an index entry, as (inode,
     /// placement group) pairs.
-    pub(crate) fn file_scopes_of_inode(&self, inode: InodeId) -> impl Iterator<Item = FileScope> {
-        let all = FileScope { inode, pg: PgId(0) }..=FileScope { inode, pg: PgId(u16::MAX) };
-        self.inode_entries.range(all).map(|(scope, _)| *scope)
+    pub(crate) fn file_scopes_of_inode(
+        &self,
+        inode: InodeId,
+    ) -> impl Iterator<Item = FileScopeInPg> {
+        let all =
+            FileScopeInPg { inode, pg: PgId(0) }..=FileScopeInPg { inode, pg: PgId(u16::MAX) };
+        self.entries_by_inode_and_pg.range(all).map(|(scope, _)| *scope)
     }
 
     /// Returns the inode's newest content id. A content id is a rising number that names one
     /// version of the file's S3 object. The index has one for each placement group of the inode,
     /// and this returns the highest.
-    pub(crate) fn newest_content_id(&self, inode: InodeId) -> ContentId {
+    pub(crate) fn newest_content_id_of_inode(&self, inode: InodeId) -> ContentId {
         let newest = || {
-            let all =
-                self.file_scopes_of_inode(inode).filter_map(|scope| self.inode_entries.get(&scope));
-            all.map(|i| i.content_id).max().unwrap_or_default()
+            let all = self
+                .file_scopes_of_inode(inode)
+                .filter_map(|scope| self.entries_by_inode_and_pg.get(&scope));
+            all.map(|i| i.clean_data_content_id).max().unwrap_or_default()
         };
-        let known =
-            &self.content_id_cache.direct_mapped_slots[inode.0 as usize % CONTENT_ID_CACHE_ENTRIES];
-        let (whose, change, content) = known.get();
-        if (whose, change) == (inode, self.content_id_cache.invalidation_count) {
+        let known = &self.newest_content_id_by_inode.direct_mapped_slots
+            [inode.0 as usize % CONTENT_ID_CACHE_ENTRIES];
+        let (whose, slot_version, content) = known.get();
+        if (whose, slot_version) == (inode, self.newest_content_id_by_inode.valid_slot_version) {
             debug_assert_eq!(content, newest(), "each change of a content raises `changes`");
             return content;
         }
         let content = newest();
-        known.set((inode, self.content_id_cache.invalidation_count, content));
+        known.set((inode, self.newest_content_id_by_inode.valid_slot_version, content));
         content
     }
 
     /// Records in the index that the file's S3 object has the version `content`, for one inode in
     /// one placement group. If the index already has a newer version there, that version stays.
-    pub(crate) fn advance_content_id(&mut self, scope: FileScope, content: ContentId) {
-        let newest = self.inode_entry_mut(scope).content_id.max(content);
+    pub(crate) fn set_content_id_if_newer(&mut self, scope: FileScopeInPg, content: ContentId) {
+        let newest = self.get_or_create_inode_entry(scope).clean_data_content_id.max(content);
         self.set_content_id(scope, newest);
     }
 
     /// Sets the content id (the version of the file's S3 object) of an inode's entry, even to an
     /// older one.
-    pub(crate) fn set_content_id(&mut self, scope: FileScope, content: ContentId) {
-        let before = std::mem::replace(&mut self.inode_entry_mut(scope).content_id, content);
-        self.content_id_cache.invalidation_count += u64::from(before != content);
+    pub(crate) fn set_content_id(&mut self, scope: FileScopeInPg, content: ContentId) {
+        let before = std::mem::replace(
+            &mut self.get_or_create_inode_entry(scope).clean_data_content_id,
+            content,
+        );
+        self.newest_content_id_by_inode.valid_slot_version += u64::from(before != content);
     }
 
     /// Returns the index entry of an inode in a placement group for changing, and creates the entry
     /// if it is missing. If a running checkpoint has not saved the entry yet, encodes the unchanged
     /// entry into that checkpoint first.
-    pub(crate) fn inode_entry_mut(&mut self, scope: FileScope) -> &mut InodeIndexEntry {
+    pub(crate) fn get_or_create_inode_entry(
+        &mut self,
+        scope: FileScopeInPg,
+    ) -> &mut InodeIndexEntry {
         let number = self.running_checkpoint_number();
-        if let Some(inode) = self.inode_entries.get_mut(&scope) {
-            if let Some(capture) = &mut self.checkpoint_encoder
-                && inode.last_checkpoint_number != number
+        if let Some(inode) = self.entries_by_inode_and_pg.get_mut(&scope) {
+            if let Some(encoder) = &mut self.checkpoint_encoder
+                && inode.encoded_in_checkpoint_number != number
             {
-                capture.encode_inode_entry(scope, inode);
-                inode.last_checkpoint_number = number;
+                encoder.encode_inode_entry(scope, inode);
+                inode.encoded_in_checkpoint_number = number;
             }
         } else {
             self.usage.checkpoint_encoded_bytes += crate::capture::ENCODED_INODE_BYTES as u64;
-            self.usage.dataless_inode_count += 1;
+            self.usage.inodes_without_data_count += 1;
         }
-        self.inode_entries.entry(scope).or_insert_with(|| InodeIndexEntry {
-            last_checkpoint_number: number,
+        self.entries_by_inode_and_pg.entry(scope).or_insert_with(|| InodeIndexEntry {
+            encoded_in_checkpoint_number: number,
             ..InodeIndexEntry::default()
         })
     }
-    /// Calls `f` to change an inode's [`UnflushedGenerations`]: its list of running flushes to S3,
-    /// and its list of how far unflushed writes reach in the file. Frees the memory of the two
+    /// Calls `f` to change an inode's [`UnflushedWriteGenerations`]: its list of running flushes to
+    /// S3, and its list of how far unflushed writes reach in the file. Frees the memory of the two
     /// lists if both end up empty.
-    pub(crate) fn change_unflushed_generations(
+    pub(crate) fn edit_unflushed_write_generations(
         &mut self,
-        scope: FileScope,
-        f: impl FnOnce(&mut UnflushedGenerations),
+        scope: FileScopeInPg,
+        f: impl FnOnce(&mut UnflushedWriteGenerations),
     ) {
-        self.change_inode_entry(scope, |inode| {
-            f(inode.unflushed_generations_mut());
-            inode.free_empty_generation_lists();
+        self.edit_inode_entry(scope, |inode| {
+            f(inode.unflushed_write_generations_mut());
+            inode.free_write_generations_if_empty();
         });
     }
     /// Changes the entry of an inode in a placement group with `f`, and updates the index's
     /// counters.
-    fn change_inode_entry(&mut self, scope: FileScope, f: impl FnOnce(&mut InodeIndexEntry)) {
+    fn edit_inode_entry(&mut self, scope: FileScopeInPg, f: impl FnOnce(&mut InodeIndexEntry)) {
         let measure = |i: &InodeIndexEntry| {
-            let encoded =
-                16 * (i.sealed_end_offsets().len() + i.written_end_offsets().len()) as u64;
-            (encoded, crate::memory::inode_heap_bytes(i), u64::from(i.is_dataless()))
+            let encoded = 16
+                * (i.end_offset_by_sealed_generation().len()
+                    + i.written_end_offset_by_generation().len()) as u64;
+            (encoded, crate::memory::inode_heap_bytes(i), u64::from(i.has_no_data()))
         };
-        let inode = self.inode_entry_mut(scope);
+        let inode = self.get_or_create_inode_entry(scope);
         let before = measure(inode);
         f(inode);
         let (after, c) = (measure(inode), &mut self.usage);
         c.checkpoint_encoded_bytes = c.checkpoint_encoded_bytes + after.0 - before.0;
         c.heap_bytes = c.heap_bytes + after.1 - before.1;
-        c.dataless_inode_count = c.dataless_inode_count + after.2 - before.2;
+        c.inodes_without_data_count = c.inodes_without_data_count + after.2 - before.2;
     }
-    pub(crate) fn remove_inode_entry(&mut self, scope: FileScope) {
-        if self.inode_entries.contains_key(&scope) {
-            self.change_unflushed_generations(scope, |e| *e = UnflushedGenerations::default());
-            let inode = self.inode_entries.remove(&scope);
+    pub(crate) fn remove_inode_entry(&mut self, scope: FileScopeInPg) {
+        if self.entries_by_inode_and_pg.contains_key(&scope) {
+            self.edit_unflushed_write_generations(scope, |e| {
+                *e = UnflushedWriteGenerations::default()
+            });
+            let inode = self.entries_by_inode_and_pg.remove(&scope);
             assert!(inode.is_some_and(|i| i.chunk_count == 0), "chunks go before their inode");
-            self.content_id_cache.invalidation_count += 1;
+            self.newest_content_id_by_inode.valid_slot_version += 1;
             self.usage.checkpoint_encoded_bytes -= crate::capture::ENCODED_INODE_BYTES as u64;
-            self.usage.dataless_inode_count -= 1;
+            self.usage.inodes_without_data_count -= 1;
         }
     }
 
     /// Calls `f` to change a session's deduplication window, the list of applied writes by which
     /// retries are recognised. Creates the window if it is missing.
-    pub(crate) fn change_dedup_window(&mut self, id: SessionId, f: impl FnOnce(&mut DedupWindow)) {
+    pub(crate) fn edit_dedup_window(&mut self, id: SessionId, f: impl FnOnce(&mut DedupWindow)) {
         let number = self.running_checkpoint_number();
         if let Some(w) = self.dedup_windows.get_mut(&id) {
-            if let Some(capture) = &mut self.checkpoint_encoder
-                && w.last_checkpoint_number != number
+            if let Some(encoder) = &mut self.checkpoint_encoder
+                && w.encoded_in_checkpoint_number != number
             {
-                capture.encode_dedup_window(id, w);
-                w.last_checkpoint_number = number;
+                encoder.encode_dedup_window(id, w);
+                w.encoded_in_checkpoint_number = number;
             }
         } else {
             if self.dedup_windows.len() >= SESSION_DEDUP_WINDOWS_MAX
                 && let Some(idle) = self
                     .dedup_windows
                     .iter()
-                    .min_by_key(|(_, w)| w.last_used_in_journal_batch)
+                    .min_by_key(|(_, w)| w.last_used_journal_batch_sequence)
                     .map(|(k, _)| *k)
             {
                 self.remove_dedup_window(idle);
@@ -508,7 +540,7 @@ impl StoreIndex {
                 crate::capture::ENCODED_DEDUP_WINDOW_BYTES as u64;
         }
         let w = self.dedup_windows.entry(id).or_insert_with(|| DedupWindow {
-            last_checkpoint_number: number,
+            encoded_in_checkpoint_number: number,
             ..DedupWindow::default()
         });
         let (before, heap_before) =
@@ -531,7 +563,7 @@ impl StoreIndex {
     }
     pub(crate) fn remove_dedup_window(&mut self, id: SessionId) {
         if self.dedup_windows.contains_key(&id) {
-            self.change_dedup_window(id, |w| w.applied_writes = Vec::new());
+            self.edit_dedup_window(id, |w| w.applied_writes = Vec::new());
             self.dedup_windows.remove(&id);
             self.usage.checkpoint_encoded_bytes -=
                 crate::capture::ENCODED_DEDUP_WINDOW_BYTES as u64;
@@ -544,7 +576,7 @@ impl StoreIndex {
     /// `f` must add the device blocks of all extents that it removes to its second argument. These
     /// blocks are then freed, unless the chunk still uses them, for example in the snapshot of a
     /// running flush.
-    pub(crate) fn change_chunk_entry(
+    pub(crate) fn edit_chunk_entry(
         &mut self,
         key: ChunkKey,
         f: impl FnOnce(&mut ChunkIndexEntry, &mut Vec<BlockRun>),
@@ -553,12 +585,12 @@ impl StoreIndex {
         let fresh = !self.chunks.contains_key(&key);
         let chunk = self.chunks.entry(key).or_default();
         if fresh {
-            chunk.last_checkpoint_number = number;
-        } else if let Some(capture) = &mut self.checkpoint_encoder
-            && chunk.last_checkpoint_number != number
+            chunk.encoded_in_checkpoint_number = number;
+        } else if let Some(encoder) = &mut self.checkpoint_encoder
+            && chunk.encoded_in_checkpoint_number != number
         {
-            capture.encode_chunk_entry(key, chunk);
-            chunk.last_checkpoint_number = number;
+            encoder.encode_chunk_entry(key, chunk);
+            chunk.encoded_in_checkpoint_number = number;
         }
         let before = self.chunk_summary_cache.get_or_compute(key, chunk);
         let mut dropped = Vec::new();
@@ -574,9 +606,9 @@ impl StoreIndex {
             sort_and_merge_runs(&mut dropped);
             dropped = subtract_runs(&dropped, &chunk.device_runs());
         }
-        let after = chunk.summary();
+        let after = chunk.usage_summary();
         self.chunk_summary_cache.update_summary(key, chunk, after);
-        self.eviction_policy.record_size_change(
+        self.eviction_policy.on_clean_block_count_changed(
             key,
             &mut chunk.eviction_state,
             before.clean_block_count,
@@ -599,7 +631,7 @@ impl StoreIndex {
         }
         self.update_counters(key, before, after);
         if fresh != gone {
-            self.change_inode_entry(self.file_scope_of_chunk(key), |inode| {
+            self.edit_inode_entry(self.file_scope_of_chunk(key), |inode| {
                 inode.chunk_count =
                     if fresh { inode.chunk_count + 1 } else { inode.chunk_count - 1 };
             });
@@ -623,12 +655,13 @@ impl StoreIndex {
         key: ChunkKey,
         mut chunk: ChunkIndexEntry,
     ) -> bool {
-        let torn = chunk.all_extents().any(|e| self.is_run_partly_in_journal(e.device_run()));
-        if torn || chunk.is_empty() || self.chunks.contains_key(&key) {
+        let is_partly_in_journal =
+            chunk.all_extents().any(|e| self.is_run_partly_in_journal(e.device_run()));
+        if is_partly_in_journal || chunk.is_empty() || self.chunks.contains_key(&key) {
             return false;
         }
         chunk.extents.shrink_capacity();
-        let after = chunk.summary();
+        let after = chunk.usage_summary();
         if after.clean_block_count > 0 {
             self.eviction_policy.enqueue_recovered_chunk(key, &mut chunk.eviction_state);
         }
@@ -640,26 +673,31 @@ impl StoreIndex {
             }
         }
         self.chunks.insert(key, chunk);
-        self.update_counters(key, ChunkSummary::default(), after);
-        self.change_inode_entry(self.file_scope_of_chunk(key), |inode| inode.chunk_count += 1);
+        self.update_counters(key, ChunkUsageSummary::default(), after);
+        self.edit_inode_entry(self.file_scope_of_chunk(key), |inode| inode.chunk_count += 1);
         true
     }
 
     /// Removes an inode's index entry if nothing in it must be remembered. The inode must have no
     /// data and no running flush here. Also, `min_writable_generation` must be 0: a higher value is
     /// needed to refuse delayed writes from before a flush or a truncate.
-    pub(crate) fn remove_inode_entry_if_unused(&mut self, scope: FileScope) {
+    pub(crate) fn remove_inode_entry_if_unused(&mut self, scope: FileScopeInPg) {
         let idle =
-            |i: &InodeIndexEntry| i.is_dataless() && i.min_writable_generation == Generation(0);
-        if self.inode_entries.get(&scope).is_some_and(idle) {
+            |i: &InodeIndexEntry| i.has_no_data() && i.min_writable_generation == Generation(0);
+        if self.entries_by_inode_and_pg.get(&scope).is_some_and(idle) {
             self.remove_inode_entry(scope);
         }
     }
 
-    fn update_counters(&mut self, key: ChunkKey, before: ChunkSummary, after: ChunkSummary) {
+    fn update_counters(
+        &mut self,
+        key: ChunkKey,
+        before: ChunkUsageSummary,
+        after: ChunkUsageSummary,
+    ) {
         let c = &mut self.usage;
-        c.dirty_block_count = c.dirty_block_count + u64::from(after.dirty_block_count)
-            - u64::from(before.dirty_block_count);
+        c.dirty_block_count = c.dirty_block_count + u64::from(after.dirty_or_pinned_block_count)
+            - u64::from(before.dirty_or_pinned_block_count);
         c.clean_block_count = c.clean_block_count + u64::from(after.clean_block_count)
             - u64::from(before.clean_block_count);
         c.extent_count =
@@ -669,9 +707,9 @@ impl StoreIndex {
         c.heap_bytes = c.heap_bytes + after.heap_bytes - before.heap_bytes;
         let pg = self.pg_of_chunk(key);
         let pg = &mut self.pgs[usize::from(pg.0)];
-        pg.dirty_block_count = pg.dirty_block_count + u64::from(after.dirty_block_count)
-            - u64::from(before.dirty_block_count);
-        let tallies =
+        pg.dirty_block_count = pg.dirty_block_count + u64::from(after.dirty_or_pinned_block_count)
+            - u64::from(before.dirty_or_pinned_block_count);
+        let entries_before =
             (pg.dirty_chunk_count_by_inode.len() + pg.pinned_chunk_count_by_inode.len()) as u64;
         adjust_inode_chunk_count(
             &mut pg.dirty_chunk_count_by_inode,
@@ -685,9 +723,10 @@ impl StoreIndex {
             before.has_extents_pinned_for_flush,
             after.has_extents_pinned_for_flush,
         );
-        let now =
+        let entries_after =
             (pg.dirty_chunk_count_by_inode.len() + pg.pinned_chunk_count_by_inode.len()) as u64;
-        self.usage.pg_inode_entry_count = self.usage.pg_inode_entry_count + now - tallies;
+        self.usage.dirty_and_pinned_map_entry_count =
+            self.usage.dirty_and_pinned_map_entry_count + entries_after - entries_before;
     }
 
     /// Frees a range of device blocks that the index no longer refers to. Blocks of the data area
@@ -724,7 +763,7 @@ impl StoreIndex {
             out.push(ChunkExtent {
                 first_block_in_chunk: (first as usize + at) as u16,
                 last_block_valid_bytes: BLOCK_SIZE as u16,
-                device_block: run.first_block,
+                first_device_block: run.first_block,
                 dirty_state,
                 crcs: crcs[at..at + n].into(),
             });
@@ -774,7 +813,7 @@ mod tests {
         let extent = ChunkExtent {
             first_block_in_chunk: 0,
             last_block_valid_bytes: BLOCK_SIZE as u16,
-            device_block: 511,
+            first_device_block: 511,
             dirty_state: ExtentDirtyState::Dirty(Generation(1)),
             crcs: [1, 2].into(),
         };

@@ -43,11 +43,11 @@ impl BatchHeader {
     pub(crate) fn page_count(&self) -> u32 {
         self.record_page_count() + self.data_page_count
     }
-    pub(crate) fn encode(&self, store: u128) -> [u8; BATCH_HEADER_BYTES] {
+    pub(crate) fn encode(&self, store_id: u128) -> [u8; BATCH_HEADER_BYTES] {
         let mut b = Vec::with_capacity(BATCH_HEADER_BYTES);
         b.put_u32(MAGIC);
         b.put_u32(FORMAT_VERSION);
-        b.put_u128(store);
+        b.put_u128(store_id);
         b.put_u64(self.batch_sequence);
         b.put_u32(self.previous_header_crc);
         b.put_u32(self.start_page_in_journal);
@@ -61,10 +61,10 @@ impl BatchHeader {
         b.try_into().expect("64 bytes by the layout")
     }
     /// The header and its checksum, if these bytes are a valid header of this store.
-    pub(crate) fn decode(bytes: &[u8], store: u128) -> Option<(Self, u32)> {
+    pub(crate) fn decode_with_crc(bytes: &[u8], store_id: u128) -> Option<(Self, u32)> {
         let bytes = bytes.get(..BATCH_HEADER_BYTES)?;
         let mut r = LittleEndianReader::new(bytes);
-        if r.read_u32()? != MAGIC || r.read_u32()? != FORMAT_VERSION || r.read_u128()? != store {
+        if r.read_u32()? != MAGIC || r.read_u32()? != FORMAT_VERSION || r.read_u128()? != store_id {
             return None;
         }
         let h = Self {
@@ -111,7 +111,7 @@ pub(crate) struct InFlightBatch {
 /// header must have: its sequence number, and the checksum of the previous batch's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct JournalPosition {
-    pub(crate) page_position: u64,
+    pub(crate) unwrapped_page_position: u64,
     pub(crate) next_batch_sequence: u64,
     pub(crate) previous_header_crc: u32,
 }
@@ -119,7 +119,7 @@ pub(crate) struct JournalPosition {
 /// The priority of a journal record when the journal fills up. Each class may append records only
 /// until the journal is full to that class's limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum JournalSpaceClass {
+pub(crate) enum JournalRecordPriority {
     /// Records of client writes, and of blocks fetched for the cache. They may fill the journal up
     /// to three quarters.
     Data,
@@ -135,7 +135,7 @@ pub(crate) enum JournalSpaceClass {
 pub(crate) struct Journal {
     store_id: u128,
     /// The device block at which the journal begins.
-    first_block: u32,
+    first_device_block: u32,
     /// The size of the circular journal, in pages of 4 KiB.
     pub(crate) capacity_pages: u32,
     batch_pages_max: u32,
@@ -152,7 +152,7 @@ pub(crate) struct Journal {
     queued_record_bytes: usize,
     queued_data_pages: u32,
     pub(crate) in_flight_batch: Option<InFlightBatch>,
-    records_with_waiter_count: usize,
+    awaited_record_count: usize,
     next_journal_ticket: u64,
     pub(crate) written_batch_count: u64,
     /// Number of records in all batches that were completed since the store was opened.
@@ -164,29 +164,30 @@ impl Journal {
     /// `oldest_used_page_position` on, and whose replay ended at `applied`.
     pub(crate) fn new(
         geometry: &Geometry,
-        store: u128,
+        store_id: u128,
         oldest_used_page_position: u64,
         applied: JournalPosition,
     ) -> Self {
         let capacity_pages = (geometry.journal_bytes / BLOCK_SIZE as u64) as u32;
         assert!(
-            applied.page_position >= oldest_used_page_position
-                && applied.page_position - oldest_used_page_position <= u64::from(capacity_pages),
+            applied.unwrapped_page_position >= oldest_used_page_position
+                && applied.unwrapped_page_position - oldest_used_page_position
+                    <= u64::from(capacity_pages),
             "the ring's bounds"
         );
         Self {
-            store_id: store,
-            first_block: (geometry.journal_byte_offset() / BLOCK_SIZE as u64) as u32,
+            store_id: store_id,
+            first_device_block: (geometry.journal_byte_offset() / BLOCK_SIZE as u64) as u32,
             capacity_pages,
             batch_pages_max: (capacity_pages / 16).min(JOURNAL_BATCH_PAGES_MAX),
             oldest_used_page_position,
-            next_free_page_position: applied.page_position,
+            next_free_page_position: applied.unwrapped_page_position,
             applied_position: applied,
             queued_records: VecDeque::new(),
             queued_record_bytes: 0,
             queued_data_pages: 0,
             in_flight_batch: None,
-            records_with_waiter_count: 0,
+            awaited_record_count: 0,
             next_journal_ticket: 1,
             written_batch_count: 0,
             written_record_count: 0,
@@ -200,15 +201,19 @@ impl Journal {
         (position % u64::from(self.capacity_pages)) as u32
     }
     pub(crate) fn device_block_at(&self, position: u64) -> u32 {
-        self.first_block + self.wrapped_page_index(position)
+        self.first_device_block + self.wrapped_page_index(position)
     }
     /// Whether a device block lies inside the journal.
-    pub(crate) fn contains(&self, block: u32) -> bool {
-        (self.first_block..self.first_block + self.capacity_pages).contains(&block)
+    pub(crate) fn contains_device_block(&self, block: u32) -> bool {
+        (self.first_device_block..self.first_device_block + self.capacity_pages).contains(&block)
     }
     /// Returns the device blocks of the journal positions `[from, to)`: one range, or two if the
     /// positions wrap around.
-    pub(crate) fn blocks_between(&self, from: u64, to: u64) -> Vec<std::ops::Range<u32>> {
+    pub(crate) fn device_blocks_of_page_positions(
+        &self,
+        from: u64,
+        to: u64,
+    ) -> Vec<std::ops::Range<u32>> {
         assert!(to - from <= u64::from(self.capacity_pages));
         if from == to {
             return Vec::new();
@@ -216,37 +221,37 @@ impl Journal {
         let (a, n) = (self.wrapped_page_index(from), (to - from) as u32);
         let first = n.min(self.capacity_pages - a);
         let mut out = Vec::with_capacity(2);
-        out.push(self.first_block + a..self.first_block + a + first);
+        out.push(self.first_device_block + a..self.first_device_block + a + first);
         if n > first {
-            out.push(self.first_block..self.first_block + n - first);
+            out.push(self.first_device_block..self.first_device_block + n - first);
         }
         out
     }
     /// Returns the page position at which a journal batch of `pages` pages starts, if the next free
-    /// page position is `at`. A batch never wraps around, so a batch that doesn't fit before the
-    /// journal's end starts at the next lap.
-    pub(crate) fn batch_start_page_position(&self, at: u64, pages: u32) -> u64 {
-        contiguous_batch_start_position(at, pages, self.capacity_pages)
+    /// page position is `next_free_position`. A batch never wraps around, so a batch that doesn't
+    /// fit before the journal's end starts at the next lap.
+    pub(crate) fn start_position_for_batch(&self, next_free_position: u64, pages: u32) -> u64 {
+        contiguous_batch_start_position(next_free_position, pages, self.capacity_pages)
     }
 
     /// Whether a record with `data_pages` pages of file data can be appended without filling the
-    /// journal beyond the limit for `space_class`.
+    /// journal beyond the limit for `priority`.
     pub(crate) fn has_room_for_record(
         &self,
-        space_class: JournalSpaceClass,
+        priority: JournalRecordPriority,
         data_pages: u32,
     ) -> bool {
-        let limit = match space_class {
-            JournalSpaceClass::Data => self.capacity_pages / 4 * 3,
-            JournalSpaceClass::Control => self.capacity_pages / 8 * 7,
-            JournalSpaceClass::Internal => self.capacity_pages,
+        let limit = match priority {
+            JournalRecordPriority::Data => self.capacity_pages / 4 * 3,
+            JournalRecordPriority::Control => self.capacity_pages / 8 * 7,
+            JournalRecordPriority::Internal => self.capacity_pages,
         };
         self.estimated_used_and_queued_pages() + data_pages < limit
     }
     /// Returns two counts: the journal records that are queued but not yet being written, and those
     /// among them for whose durability a caller waits.
-    pub(crate) fn queued_record_counts(&self) -> (usize, usize) {
-        (self.queued_records.len(), self.records_with_waiter_count)
+    pub(crate) fn queued_and_awaited_record_counts(&self) -> (usize, usize) {
+        (self.queued_records.len(), self.awaited_record_count)
     }
     /// Whether too many appended records are still queued in memory, waiting to be written to the
     /// journal on the device.
@@ -274,7 +279,7 @@ impl Journal {
 
     /// Returns the ticket of the journal record that was appended last. A ticket is the number by
     /// which a caller waits until a record is durable.
-    pub(crate) fn last_appended_ticket(&self) -> JournalTicket {
+    pub(crate) fn last_appended_record_ticket(&self) -> JournalTicket {
         JournalTicket(self.next_journal_ticket - 1)
     }
 
@@ -285,7 +290,7 @@ impl Journal {
         &mut self,
         record: JournalRecord,
         file_data: Vec<u8>,
-        urgent: bool,
+        has_durability_waiter: bool,
         needs_data_sync_first: bool,
     ) -> JournalTicket {
         let mut scratch = Vec::with_capacity(128);
@@ -298,14 +303,14 @@ impl Journal {
         let journal_ticket = JournalTicket(self.next_journal_ticket);
         self.next_journal_ticket += 1;
         self.queued_record_bytes += encoded;
-        self.records_with_waiter_count += usize::from(urgent);
+        self.awaited_record_count += usize::from(has_durability_waiter);
         self.queued_data_pages += (file_data.len() / BLOCK_SIZE) as u32;
         self.queued_records.push_back(QueuedJournalRecord {
             journal_ticket,
             record,
             file_data: file_data,
             encoded_bytes: encoded,
-            has_durability_waiter: urgent,
+            has_durability_waiter: has_durability_waiter,
             needs_data_sync_first,
         });
         journal_ticket
@@ -329,7 +334,7 @@ impl Journal {
         }
         let record_pages = (BATCH_HEADER_BYTES + record_bytes).div_ceil(BLOCK_SIZE) as u32;
         let pages = record_pages + data_pages;
-        let start = self.batch_start_page_position(self.next_free_page_position, pages);
+        let start = self.start_position_for_batch(self.next_free_page_position, pages);
         if start + u64::from(pages) - self.oldest_used_page_position
             > u64::from(self.capacity_pages)
         {
@@ -346,7 +351,7 @@ impl Journal {
             {
                 let block_count = (e.file_data.len() / BLOCK_SIZE) as u32;
                 w.device_runs = vec![BlockRun {
-                    first_block: self.first_block
+                    first_block: self.first_device_block
                         + (start % u64::from(self.capacity_pages)) as u32
                         + data_at,
                     block_count,
@@ -356,7 +361,7 @@ impl Journal {
                 data_at += block_count;
             }
             sync |= e.needs_data_sync_first;
-            self.records_with_waiter_count -= usize::from(e.has_durability_waiter);
+            self.awaited_record_count -= usize::from(e.has_durability_waiter);
             e.record.encode(&mut records);
             entries.push((e.journal_ticket, e.record));
         }
@@ -378,7 +383,10 @@ impl Journal {
         bytes[..BATCH_HEADER_BYTES].copy_from_slice(&header);
         bytes[BATCH_HEADER_BYTES..][..record_bytes].copy_from_slice(&records);
         let header_crc = u32::from_le_bytes(header[60..].try_into().expect("four bytes"));
-        assert!(BatchHeader::decode(&bytes, self.store_id).is_some(), "a written header is valid");
+        assert!(
+            BatchHeader::decode_with_crc(&bytes, self.store_id).is_some(),
+            "a written header is valid"
+        );
         let end_page_position = start + u64::from(pages);
         self.next_free_page_position = end_page_position;
         self.in_flight_batch =
@@ -396,7 +404,7 @@ impl Journal {
     pub(crate) fn complete_batch(&mut self) -> Option<InFlightBatch> {
         let done = self.in_flight_batch.take()?;
         self.applied_position = JournalPosition {
-            page_position: done.end_page_position,
+            unwrapped_page_position: done.end_page_position,
             next_batch_sequence: done.batch_sequence + 1,
             previous_header_crc: done.header_crc,
         };
@@ -406,9 +414,10 @@ impl Journal {
     }
 
     /// Frees the journal pages before position `tail` for reuse.
-    pub(crate) fn free_pages_before(&mut self, tail: u64) {
+    pub(crate) fn reclaim_pages_before(&mut self, tail: u64) {
         assert!(
-            tail >= self.oldest_used_page_position && tail <= self.applied_position.page_position,
+            tail >= self.oldest_used_page_position
+                && tail <= self.applied_position.unwrapped_page_position,
             "the tail only moves forward"
         );
         self.oldest_used_page_position = tail;
@@ -430,7 +439,7 @@ pub(crate) fn contiguous_batch_start_position(at: u64, pages: u32, journal_pages
 pub(crate) fn decode_batch(
     header: &BatchHeader,
     bytes: &[u8],
-    block: u32,
+    first_device_block: u32,
 ) -> Option<Vec<JournalRecord>> {
     let records = bytes.get(BATCH_HEADER_BYTES..)?.get(..header.record_bytes as usize)?;
     if crc32c(records) != header.records_crc {
@@ -451,7 +460,7 @@ pub(crate) fn decode_batch(
         // batch. To detect a torn write of the batch, verify that data against the block checksums
         // in the write record.
         let [run] = w.device_runs.as_slice() else { return None };
-        if run.first_block != block + data_at {
+        if run.first_block != first_device_block + data_at {
             return None;
         }
         for crc in &w.block_crcs {
@@ -490,12 +499,12 @@ mod tests {
             records_crc: 7,
         };
         let b = h.encode(9);
-        assert_eq!(BatchHeader::decode(&b, 9).map(|(h, _)| h), Some(h));
-        assert!(BatchHeader::decode(&b, 8).is_none());
+        assert_eq!(BatchHeader::decode_with_crc(&b, 9).map(|(h, _)| h), Some(h));
+        assert!(BatchHeader::decode_with_crc(&b, 8).is_none());
         for i in 0..b.len() {
             let mut bad = b;
             bad[i] ^= 16;
-            assert!(BatchHeader::decode(&bad, 9).is_none());
+            assert!(BatchHeader::decode_with_crc(&bad, 9).is_none());
         }
     }
 }

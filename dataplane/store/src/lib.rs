@@ -63,7 +63,7 @@ pub use device::{AlignedBuf, BlockingDeviceIo, DeviceWrite};
 pub use error::*;
 pub use geometry::{Geometry, StoreIdentity};
 pub use read::{ScrubPosition, ScrubReadPlan};
-pub use recovery::{format, format_device, read_store_identity};
+pub use recovery::{format_device, plan_format_writes, read_store_identity};
 pub use replica::{ChunkBackfillPlan, StagedBackfillBlocks};
 pub use store::{INDEX_MEMORY_BYTES_DEFAULT, Store};
 pub use types::*;

@@ -10,14 +10,14 @@
 
 use crate::extent::{ChunkExtent, ExtentList};
 use crate::index::{ChunkIndexEntry, ChunkKey, ExtentsPinnedForFlush, InodeIndexEntry, StoreIndex};
-use crate::types::FileScope;
+use crate::types::FileScopeInPg;
 use crate::window::{DedupWindow, DedupWindowEntry};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use std::mem::size_of;
 
 /// Returns the heap memory that glibc uses for an allocation of `bytes`: it adds a header of 8
 /// bytes, rounds up to a multiple of 16, and takes at least 32.
-pub(crate) const fn allocation_bytes(bytes: usize) -> u64 {
+pub(crate) const fn heap_bytes_with_malloc_overhead(bytes: usize) -> u64 {
     if bytes == 0 {
         return 0;
     }
@@ -31,39 +31,41 @@ pub(crate) const fn allocation_bytes(bytes: usize) -> u64 {
 /// numbers, give 7 entries per node, counting the one that moves up into the parent. Random keys
 /// give more than 8. The estimate assumes 7.5.
 const fn btree_heap_bytes_per_entry(entry: usize) -> u64 {
-    let leaf = allocation_bytes(11 * entry + 16);
-    let inner = allocation_bytes(11 * entry + 16 + 12 * 8);
+    let leaf = heap_bytes_with_malloc_overhead(11 * entry + 16);
+    let inner = heap_bytes_with_malloc_overhead(11 * entry + 16 + 12 * 8);
     (leaf + inner / 7) * 2 / 15
 }
 
-const CHUNK_INDEX_ENTRY_BYTES: u64 =
+const CHUNK_ENTRY_HEAP_BYTES: u64 =
     btree_heap_bytes_per_entry(size_of::<(ChunkKey, ChunkIndexEntry)>());
-pub(crate) const INODE_INDEX_ENTRY_BYTES: u64 =
-    btree_heap_bytes_per_entry(size_of::<(FileScope, InodeIndexEntry)>());
-const DEDUP_WINDOW_INDEX_ENTRY_BYTES: u64 =
+pub(crate) const INODE_ENTRY_HEAP_BYTES: u64 =
+    btree_heap_bytes_per_entry(size_of::<(FileScopeInPg, InodeIndexEntry)>());
+const DEDUP_WINDOW_HEAP_BYTES: u64 =
     btree_heap_bytes_per_entry(size_of::<(SessionId, DedupWindow)>());
-const PG_INODE_ENTRY_BYTES: u64 =
+const PG_INODE_ENTRY_HEAP_BYTES: u64 =
     btree_heap_bytes_per_entry(size_of::<InodeId>() + size_of::<u32>());
 // Heap bytes per entry of `chunk_by_journal_block`. The estimate is a quarter higher than for other
 // B-trees, because this tree's entries are added and removed in ranges, which leaves its nodes
 // emptier.
-const JOURNAL_BLOCK_ENTRY_BYTES: u64 =
+const JOURNAL_BLOCK_ENTRY_HEAP_BYTES: u64 =
     btree_heap_bytes_per_entry(size_of::<u32>() + size_of::<ChunkKey>()) * 5 / 4;
 
 /// Returns the heap bytes that an extent's checksums take.
 pub(crate) fn extent_heap_bytes(e: &ChunkExtent) -> u64 {
-    allocation_bytes(e.crcs.len() * 4)
+    heap_bytes_with_malloc_overhead(e.crcs.len() * 4)
 }
 
 fn extent_list_heap_bytes(l: &ExtentList) -> u64 {
-    allocation_bytes(l.0.capacity() * size_of::<ChunkExtent>())
+    heap_bytes_with_malloc_overhead(l.0.capacity() * size_of::<ChunkExtent>())
 }
 
 /// Returns the heap bytes that a chunk's index entry owns, except for the checksums of the extents
 /// in `c.extents`. The caller adds those with `extent_heap_bytes`.
 pub(crate) fn chunk_heap_bytes(c: &ChunkIndexEntry) -> u64 {
     extent_list_heap_bytes(&c.extents)
-        + allocation_bytes(c.pinned_for_flush.capacity() * size_of::<ExtentsPinnedForFlush>())
+        + heap_bytes_with_malloc_overhead(
+            c.pinned_for_flush.capacity() * size_of::<ExtentsPinnedForFlush>(),
+        )
         + c.pinned_for_flush
             .iter()
             .map(|p| {
@@ -76,27 +78,27 @@ pub(crate) fn chunk_heap_bytes(c: &ChunkIndexEntry) -> u64 {
 /// Returns the heap bytes that an inode's entry owns.
 pub(crate) fn inode_heap_bytes(i: &InodeIndexEntry) -> u64 {
     let each = size_of::<(ebb_dataplane_protocol::Generation, u64)>();
-    i.unflushed_generations.as_ref().map_or(0, |x| {
-        allocation_bytes(size_of_val(&**x))
-            + allocation_bytes(x.sealed_end_offsets.capacity() * each)
-            + allocation_bytes(x.written_end_offsets.capacity() * each)
+    i.unflushed_write_generations.as_ref().map_or(0, |x| {
+        heap_bytes_with_malloc_overhead(size_of_val(&**x))
+            + heap_bytes_with_malloc_overhead(x.end_offset_by_sealed_generation.capacity() * each)
+            + heap_bytes_with_malloc_overhead(x.written_end_offset_by_generation.capacity() * each)
     })
 }
 
 /// Returns the heap bytes that a session's list of applied writes takes.
 pub(crate) fn dedup_window_heap_bytes(w: &DedupWindow) -> u64 {
-    allocation_bytes(w.applied_writes.capacity() * size_of::<DedupWindowEntry>())
+    heap_bytes_with_malloc_overhead(w.applied_writes.capacity() * size_of::<DedupWindowEntry>())
 }
 
 impl StoreIndex {
     /// Returns an estimate of the RAM that the index uses, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.usage.heap_bytes
-            + self.chunks.len() as u64 * CHUNK_INDEX_ENTRY_BYTES
-            + self.inode_entries.len() as u64 * INODE_INDEX_ENTRY_BYTES
-            + self.dedup_windows.len() as u64 * DEDUP_WINDOW_INDEX_ENTRY_BYTES
-            + self.usage.pg_inode_entry_count * PG_INODE_ENTRY_BYTES
-            + self.chunk_by_journal_block.len() as u64 * JOURNAL_BLOCK_ENTRY_BYTES
+            + self.chunks.len() as u64 * CHUNK_ENTRY_HEAP_BYTES
+            + self.entries_by_inode_and_pg.len() as u64 * INODE_ENTRY_HEAP_BYTES
+            + self.dedup_windows.len() as u64 * DEDUP_WINDOW_HEAP_BYTES
+            + self.usage.dirty_and_pinned_map_entry_count * PG_INODE_ENTRY_HEAP_BYTES
+            + self.chunk_by_journal_block.len() as u64 * JOURNAL_BLOCK_ENTRY_HEAP_BYTES
             + self.eviction_policy.memory_bytes()
     }
 }

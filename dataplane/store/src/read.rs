@@ -37,7 +37,7 @@ pub struct ScrubReadPlan {
     pub resume_position: ScrubPosition,
     /// Keeps the store from reusing the device blocks that the scrub is about to read. Pass it to
     /// [`Store::release_read_guard`] when the read has ended.
-    pub block_reuse_guard: BlockReadGuard,
+    pub block_read_guard: BlockReadGuard,
 }
 
 impl Store {
@@ -48,61 +48,66 @@ impl Store {
         inode: InodeId,
         chunk: ChunkIndex,
         blocks: Range<u32>,
-        base: BackingObjectLayout,
+        backing_object: BackingObjectLayout,
     ) -> ReadPlan {
         let pieces = match self.index.chunks.get_mut(&(inode, chunk)) {
             Some(c) => {
-                let pieces = split_blocks_by_source(&c.extents, None, chunk, blocks, base);
+                let pieces =
+                    split_blocks_by_source(&c.extents, None, chunk, blocks, backing_object);
                 let found =
                     |p: &&ReadPlanSegment| matches!(p.data_source, BlockDataSource::Device { .. });
                 if let (Some(a), Some(b)) = (pieces.iter().find(found), pieces.iter().rfind(found))
                 {
                     self.index.eviction_policy.record_chunk_read(
                         &mut c.eviction_state,
-                        a.blocks.start,
-                        b.blocks.end,
+                        a.blocks_in_chunk.start,
+                        b.blocks_in_chunk.end,
                     );
                 }
                 pieces
             }
-            None => split_blocks_by_source(&ExtentList::default(), None, chunk, blocks, base),
+            None => {
+                split_blocks_by_source(&ExtentList::default(), None, chunk, blocks, backing_object)
+            }
         };
-        self.read_plan_with_reuse_guard(pieces)
+        self.make_guarded_read_plan(pieces)
     }
 
     /// Plans a read for a flush to S3: a read of the chunk as it was when the file's flush number
     /// `generation` began. Dirty blocks come from the snapshot that was taken then, and other
     /// blocks from clean data. Returns `None` if `seal_write_generation` has not begun that flush
     /// in this store; the caller then answers `NotSealed`.
-    pub fn plan_read_of_sealed_generation(
+    pub fn plan_read_for_flush(
         &mut self,
         inode: InodeId,
         generation: Generation,
         chunk: ChunkIndex,
         blocks: Range<u32>,
-        base: BackingObjectLayout,
+        backing_object: BackingObjectLayout,
     ) -> Option<ReadPlan> {
-        let known =
-            self.index.inode_entries.get(&self.index.file_scope_of_chunk((inode, chunk)))?;
-        known.sealed_end_offsets().iter().find(|s| s.0 == generation)?;
+        let known = self
+            .index
+            .entries_by_inode_and_pg
+            .get(&self.index.file_scope_of_chunk((inode, chunk)))?;
+        known.end_offset_by_sealed_generation().iter().find(|s| s.0 == generation)?;
         let empty = ExtentList::default();
         let pieces = match self.index.chunks.get(&(inode, chunk)) {
             // `pin` lists the blocks that were dirty when the flush began. All other blocks come
             // from the chunk's current clean data. If a block was clean then but has been
             // overwritten since, it is reported as a miss, and is fetched from S3.
             Some(c) => {
-                let pin = c.pinned_extents(generation).unwrap_or(&empty);
-                split_blocks_by_source(pin, Some(&c.extents), chunk, blocks, base)
+                let pin = c.extents_pinned_for_generation(generation).unwrap_or(&empty);
+                split_blocks_by_source(pin, Some(&c.extents), chunk, blocks, backing_object)
             }
-            None => split_blocks_by_source(&empty, None, chunk, blocks, base),
+            None => split_blocks_by_source(&empty, None, chunk, blocks, backing_object),
         };
-        Some(self.read_plan_with_reuse_guard(pieces))
+        Some(self.make_guarded_read_plan(pieces))
     }
 
-    /// Returns the next run of at most `blocks` device blocks that the scrub should read and
-    /// compare with their checksums. Returns `None` if the pass over the index is complete. After
-    /// the read, pass the plan's `block_reuse_guard` to `release_read_guard`.
-    pub fn plan_scrub(&mut self, at: ScrubPosition, blocks: u32) -> Option<ScrubReadPlan> {
+    /// Returns the next run of at most `block_count_max` device blocks that the scrub should read
+    /// and compare with their checksums. Returns `None` if the pass over the index is complete.
+    /// After the read, pass the plan's `block_read_guard` to `release_read_guard`.
+    pub fn plan_scrub(&mut self, at: ScrubPosition, block_count_max: u32) -> Option<ScrubReadPlan> {
         let (inode, chunk, extent_index, piece) =
             self.index.chunks.range(at.chunk_key..).find_map(|(key, c)| {
                 let (skip, from) = if *key == at.chunk_key {
@@ -112,10 +117,10 @@ impl Store {
                 };
                 let found = c.all_extents().enumerate().skip(skip).find_map(|(n, e)| {
                     let first = if n == skip { from } else { 0 };
-                    let end = e.block_count().min(first.saturating_add(blocks));
+                    let end = e.block_count().min(first.saturating_add(block_count_max));
                     (first < end).then(|| {
                         let crcs = e.crcs[first as usize..end as usize].to_vec();
-                        let offset = u64::from(e.device_block + first) * BLOCK_SIZE as u64;
+                        let offset = u64::from(e.first_device_block + first) * BLOCK_SIZE as u64;
                         (n, (offset, crcs, e.dirty_state.is_dirty(), end))
                     })
                 })?;
@@ -131,18 +136,15 @@ impl Store {
             expected_block_crcs,
             is_dirty,
             resume_position,
-            block_reuse_guard: self.new_read_guard(),
+            block_read_guard: self.new_read_guard(),
         })
     }
 
-    pub(crate) fn read_plan_with_reuse_guard(
-        &mut self,
-        segments: Vec<ReadPlanSegment>,
-    ) -> ReadPlan {
+    pub(crate) fn make_guarded_read_plan(&mut self, segments: Vec<ReadPlanSegment>) -> ReadPlan {
         let on_device =
             segments.iter().any(|p| matches!(p.data_source, BlockDataSource::Device { .. }));
-        let block_reuse_guard = on_device.then(|| self.new_read_guard());
-        ReadPlan { segments, block_reuse_guard }
+        let block_read_guard = on_device.then(|| self.new_read_guard());
+        ReadPlan { segments, block_read_guard }
     }
 }
 
@@ -161,20 +163,22 @@ pub(crate) fn split_blocks_by_source(
     under: Option<&ExtentList>,
     chunk: ChunkIndex,
     blocks: Range<u32>,
-    base: BackingObjectLayout,
+    backing_object: BackingObjectLayout,
 ) -> Vec<ReadPlanSegment> {
     let end = blocks.end.min(CHUNK_BLOCKS);
     // `valid_blocks` is the number of this chunk's blocks that have data in the file's S3 object.
     // The last of these blocks may be only partly filled; `valid_tail` returns a block's number of
     // filled bytes.
-    let in_chunk = base.object_valid_bytes.saturating_sub(chunk.start_offset());
+    let in_chunk = backing_object.object_valid_bytes.saturating_sub(chunk.start_offset());
     let valid_blocks = in_chunk.div_ceil(BLOCK_SIZE as u64).min(u64::from(CHUNK_BLOCKS)) as u32;
     let valid_tail = |block: u32| -> u32 {
         in_chunk.saturating_sub(u64::from(block) * BLOCK_SIZE as u64).min(BLOCK_SIZE as u64) as u32
     };
     let usable = |e: &ChunkExtent| match e.dirty_state {
         ExtentDirtyState::Dirty(_) => true,
-        ExtentDirtyState::Clean(c) => c == base.content_id && e.first_block() < valid_blocks,
+        ExtentDirtyState::Clean(c) => {
+            c == backing_object.content_id && e.first_block_in_chunk() < valid_blocks
+        }
     };
     let mut pieces: Vec<ReadPlanSegment> = Vec::new();
     let mut at = blocks.start;
@@ -187,11 +191,12 @@ pub(crate) fn split_blocks_by_source(
         // source of the data may change there.
         let mut stop = end;
         for list in std::iter::once(top).chain(under) {
-            let next =
-                list.0[list.first_index_ending_after(at)..].iter().find(|e| e.first_block() > at);
-            stop = next.map_or(stop, |e| stop.min(e.first_block()));
+            let next = list.0[list.first_index_ending_after(at)..]
+                .iter()
+                .find(|e| e.first_block_in_chunk() > at);
+            stop = next.map_or(stop, |e| stop.min(e.first_block_in_chunk()));
             if let Some(e) = list.find(at) {
-                stop = stop.min(e.end_block());
+                stop = stop.min(e.end_block_in_chunk());
             }
         }
         let clean = here.is_none_or(|e| !e.dirty_state.is_dirty());
@@ -200,8 +205,11 @@ pub(crate) fn split_blocks_by_source(
         }
         let data_source = match here {
             Some(e) if !clean || at < valid_blocks => {
-                let (a, b) = ((at - e.first_block()) as usize, (stop - e.first_block()) as usize);
-                let mut tail = if stop == e.end_block() {
+                let (a, b) = (
+                    (at - e.first_block_in_chunk()) as usize,
+                    (stop - e.first_block_in_chunk()) as usize,
+                );
+                let mut tail = if stop == e.end_block_in_chunk() {
                     u32::from(e.last_block_valid_bytes)
                 } else {
                     BLOCK_SIZE as u32
@@ -210,7 +218,7 @@ pub(crate) fn split_blocks_by_source(
                     tail = tail.min(valid_tail(stop - 1));
                 }
                 BlockDataSource::Device {
-                    offset: u64::from(e.device_block + a as u32) * BLOCK_SIZE as u64,
+                    offset: u64::from(e.first_device_block + a as u32) * BLOCK_SIZE as u64,
                     crcs: e.crcs[a..b].to_vec(),
                     last_block_valid_bytes: tail,
                     dirty: !clean,
@@ -224,9 +232,9 @@ pub(crate) fn split_blocks_by_source(
                 if p.data_source == data_source
                     && !matches!(data_source, BlockDataSource::Device { .. }) =>
             {
-                p.blocks.end = stop;
+                p.blocks_in_chunk.end = stop;
             }
-            _ => pieces.push(ReadPlanSegment { blocks: at..stop, data_source }),
+            _ => pieces.push(ReadPlanSegment { blocks_in_chunk: at..stop, data_source }),
         }
         assert!(stop > at, "each piece makes progress");
         at = stop;

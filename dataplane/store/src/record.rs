@@ -8,7 +8,7 @@
 use crate::codec::{LittleEndianReader, PutLittleEndian};
 use crate::extent::{BlockRun, ChunkExtent, ExtentList};
 use crate::types::{
-    CHUNK_BLOCKS, DEDUP_ENTRIES_PER_RECORD_MAX, FileScope, SEALED_GENERATIONS_PER_INODE_MAX,
+    CHUNK_BLOCKS, DEDUP_ENTRIES_PER_RECORD_MAX, FileScopeInPg, SEALED_GENERATIONS_PER_INODE_MAX,
 };
 use ebb_dataplane_protocol::control::{DedupEntry, FlushCommitNotification};
 use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
@@ -52,7 +52,7 @@ pub(crate) struct WriteRecord {
 pub(crate) struct CacheFillRecord {
     pub(crate) inode: InodeId,
     pub(crate) chunk: ChunkIndex,
-    pub(crate) first_block: u32,
+    pub(crate) first_block_in_chunk: u32,
     pub(crate) content_id: ContentId,
     pub(crate) last_block_valid_bytes: u16,
     pub(crate) device_runs: Vec<BlockRun>,
@@ -73,7 +73,7 @@ pub(crate) enum JournalRecord {
     Write(WriteRecord),
     Fill(CacheFillRecord),
     Seal {
-        scope: FileScope,
+        scope: FileScopeInPg,
         generation: Generation,
     },
     FlushDone {
@@ -81,22 +81,22 @@ pub(crate) enum JournalRecord {
         done: FlushCommitNotification,
     },
     FlushAborted {
-        scope: FileScope,
+        scope: FileScopeInPg,
         generation: Generation,
     },
     Layout {
-        scope: FileScope,
+        scope: FileScopeInPg,
         version: LayoutVersion,
         content: ContentId,
         valid_bytes: u64,
         truncates: Vec<PendingTruncate>,
     },
     MinGeneration {
-        scope: FileScope,
+        scope: FileScopeInPg,
         min_generation: Generation,
     },
     DropInode {
-        scope: FileScope,
+        scope: FileScopeInPg,
     },
     EvictChunk {
         inode: InodeId,
@@ -157,20 +157,20 @@ pub(crate) enum JournalRecord {
 /// The journal record that installs data of one chunk, which a backfill has copied from another
 /// data node. `extents` says where the copied blocks are on this device.
 ///
-/// - If `pinned_generation` is `None`, the blocks replace the chunk's current dirty data.
+/// - If `target_sealed_generation` is `None`, the blocks replace the chunk's current dirty data.
 /// - Otherwise they replace the data that the running flush with that number uploads to S3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BackfillExtentsRecord {
     pub(crate) inode: InodeId,
     pub(crate) chunk: ChunkIndex,
-    pub(crate) pinned_generation: Option<Generation>,
+    pub(crate) target_sealed_generation: Option<Generation>,
     pub(crate) extents: Vec<ChunkExtent>,
     /// The numbers of the running flushes to S3 for which the chunk keeps its data. Data that was
     /// kept for any other flush is dropped.
     ///
     /// The backfill of one chunk can take several journal records. This field is `None` in all but
     /// the last.
-    pub(crate) generations_to_keep_pinned: Option<Vec<Generation>>,
+    pub(crate) sealed_generations_to_keep: Option<Vec<Generation>>,
     /// The writes that were applied to the chunk, kept so that retries of them are recognised.
     ///
     /// The backfill of one chunk can take several [`BackfillExtentsRecord`]s. This field is `None`
@@ -190,14 +190,14 @@ fn encode_runs_and_crcs(out: &mut Vec<u8>, runs: &[BlockRun], crcs: &[u32]) {
     }
 }
 
-fn encode_file_scope(out: &mut Vec<u8>, scope: FileScope) {
+fn encode_file_scope(out: &mut Vec<u8>, scope: FileScopeInPg) {
     out.put_u64(scope.inode.0);
     out.put_u64(u64::from(scope.pg.0));
 }
 
-fn decode_file_scope(r: &mut LittleEndianReader<'_>) -> Option<FileScope> {
+fn decode_file_scope(r: &mut LittleEndianReader<'_>) -> Option<FileScopeInPg> {
     let inode = InodeId(r.read_u64()?);
-    Some(FileScope { inode, pg: PgId(u16::try_from(r.read_u64()?).ok()?) })
+    Some(FileScopeInPg { inode, pg: PgId(u16::try_from(r.read_u64()?).ok()?) })
 }
 
 fn encode_dedup_entry(out: &mut Vec<u8>, e: &DedupEntry) {
@@ -321,7 +321,7 @@ impl JournalRecord {
             JournalRecord::Fill(f) => {
                 out.put_u64(f.inode.0);
                 out.put_u32(f.chunk.0);
-                out.put_u16(f.first_block as u16);
+                out.put_u16(f.first_block_in_chunk as u16);
                 out.put_u16(f.last_block_valid_bytes);
                 out.put_u64(f.content_id.0);
                 encode_runs_and_crcs(out, &f.device_runs, &f.block_crcs);
@@ -336,9 +336,9 @@ impl JournalRecord {
                 out.put_u64(min_generation.0);
             }
             JournalRecord::FlushDone { pg, done: d } => {
-                encode_file_scope(out, FileScope { inode: d.inode, pg: *pg });
+                encode_file_scope(out, FileScopeInPg { inode: d.inode, pg: *pg });
                 let fields = [
-                    d.flushed_generation.0,
+                    d.flushed_write_generation.0,
                     d.new_content_id.0,
                     d.old_content_id.0,
                     d.new_object_valid_bytes,
@@ -353,7 +353,7 @@ impl JournalRecord {
                 out.put_u64(*valid_bytes);
                 out.put_u64(truncates.len() as u64);
                 for c in truncates {
-                    out.put_u64(c.last_affected_generation.0);
+                    out.put_u64(c.last_truncated_write_generation.0);
                     out.put_u64(c.new_size_bytes);
                 }
             }
@@ -393,25 +393,27 @@ impl JournalRecord {
                 out.put_u64(c.inode.0);
                 out.put_u32(c.chunk.0);
                 out.put_u16(c.extents.len() as u16);
-                out.put_u8(u8::from(c.pinned_generation.is_some()));
-                // This byte is the length of the list `generations_to_keep_pinned`, or 255 for
+                out.put_u8(u8::from(c.target_sealed_generation.is_some()));
+                // This byte is the length of the list `sealed_generations_to_keep`, or 255 for
                 // `None`. Only the last record of a chunk's backfill has the list.
-                out.put_u8(c.generations_to_keep_pinned.as_ref().map_or(255, |p| p.len() as u8));
-                out.put_u64(c.pinned_generation.map_or(0, |g| g.0));
-                c.generations_to_keep_pinned.iter().flatten().for_each(|g| out.put_u64(g.0));
+                out.put_u8(c.sealed_generations_to_keep.as_ref().map_or(255, |p| p.len() as u8));
+                out.put_u64(c.target_sealed_generation.map_or(0, |g| g.0));
+                c.sealed_generations_to_keep.iter().flatten().for_each(|g| out.put_u64(g.0));
                 out.put_u32(c.dedup_entries.as_ref().map_or(u32::MAX, |w| w.len() as u32));
                 c.dedup_entries.iter().flatten().for_each(|e| encode_dedup_entry(out, e));
                 c.extents.iter().for_each(|e| e.encode(out));
             }
             JournalRecord::CopyScope { pg, state } => {
-                encode_file_scope(out, FileScope { inode: state.inode, pg: *pg });
+                encode_file_scope(out, FileScopeInPg { inode: state.inode, pg: *pg });
                 [state.min_writable_generation.0, state.layout_version.0, state.content_id.0]
                     .iter()
                     .for_each(|v| out.put_u64(*v));
                 out.put_u32(state.end_offset_by_sealed_generation.len() as u32);
-                out.put_u32(state.written_end_offsets.len() as u32);
-                for (g, v) in
-                    state.end_offset_by_sealed_generation.iter().chain(&state.written_end_offsets)
+                out.put_u32(state.written_end_offset_by_generation.len() as u32);
+                for (g, v) in state
+                    .end_offset_by_sealed_generation
+                    .iter()
+                    .chain(&state.written_end_offset_by_generation)
                 {
                     out.put_u64(g.0);
                     out.put_u64(*v);
@@ -472,11 +474,11 @@ impl JournalRecord {
             }
             2 => {
                 let (inode, chunk) = (inode(r)?, ChunkIndex(r.read_u32()?));
-                let (first_block, last_block_valid_bytes) =
+                let (first_block_in_chunk, last_block_valid_bytes) =
                     (u32::from(r.read_u16()?), r.read_u16()?);
                 let content_id = ContentId(r.read_u64()?);
                 let (device_runs, block_crcs) = decode_runs_and_crcs(r)?;
-                if first_block + block_crcs.len() as u32 > CHUNK_BLOCKS
+                if first_block_in_chunk + block_crcs.len() as u32 > CHUNK_BLOCKS
                     || !(1..=4096).contains(&last_block_valid_bytes)
                 {
                     return None;
@@ -484,7 +486,7 @@ impl JournalRecord {
                 JournalRecord::Fill(CacheFillRecord {
                     inode,
                     chunk,
-                    first_block,
+                    first_block_in_chunk,
                     content_id,
                     last_block_valid_bytes,
                     device_runs,
@@ -493,10 +495,10 @@ impl JournalRecord {
             }
             3 => JournalRecord::Seal { scope: decode_file_scope(r)?, generation: generation(r)? },
             4 => {
-                let FileScope { inode, pg } = decode_file_scope(r)?;
+                let FileScopeInPg { inode, pg } = decode_file_scope(r)?;
                 let done = FlushCommitNotification {
                     inode,
-                    flushed_generation: generation(r)?,
+                    flushed_write_generation: generation(r)?,
                     new_content_id: ContentId(r.read_u64()?),
                     old_content_id: ContentId(r.read_u64()?),
                     new_object_valid_bytes: r.read_u64()?,
@@ -518,7 +520,7 @@ impl JournalRecord {
                 let mut truncates = Vec::with_capacity(n as usize);
                 for _ in 0..n {
                     truncates.push(PendingTruncate {
-                        last_affected_generation: generation(r)?,
+                        last_truncated_write_generation: generation(r)?,
                         new_size_bytes: r.read_u64()?,
                     });
                 }
@@ -579,12 +581,12 @@ impl JournalRecord {
                 let (inode, chunk, n) = (inode(r)?, ChunkIndex(r.read_u32()?), r.read_u16()?);
                 let (pinned, left) = (r.read_u8()?, r.read_u8()?);
                 let g = generation(r)?;
-                let pinned_generation = match pinned {
+                let target_sealed_generation = match pinned {
                     0 if g == Generation(0) => None,
                     1 => Some(g),
                     _ => return None,
                 };
-                let generations_to_keep_pinned = match left {
+                let sealed_generations_to_keep = match left {
                     255 => None,
                     n => Some((0..n).map(|_| generation(r)).collect::<Option<Vec<_>>>()?),
                 };
@@ -599,14 +601,14 @@ impl JournalRecord {
                 JournalRecord::CopyList(BackfillExtentsRecord {
                     inode,
                     chunk,
-                    pinned_generation,
+                    target_sealed_generation,
                     extents,
-                    generations_to_keep_pinned,
+                    sealed_generations_to_keep,
                     dedup_entries,
                 })
             }
             23 => {
-                let FileScope { inode, pg } = decode_file_scope(r)?;
+                let FileScopeInPg { inode, pg } = decode_file_scope(r)?;
                 let (min_writable_generation, layout_version, content_id) =
                     (generation(r)?, LayoutVersion(r.read_u64()?), ContentId(r.read_u64()?));
                 let (seals, written_end_offsets) = (r.read_u32()?, r.read_u32()?);
@@ -624,7 +626,7 @@ impl JournalRecord {
                     layout_version,
                     content_id,
                     end_offset_by_sealed_generation: seals,
-                    written_end_offsets,
+                    written_end_offset_by_generation: written_end_offsets,
                 };
                 JournalRecord::CopyScope { pg, state }
             }
@@ -651,7 +653,7 @@ mod tests {
     #[test]
     fn every_record_round_trips_and_no_truncation_decodes() {
         let (inode, chunk, generation) = (InodeId(7), ChunkIndex(3), Generation(5));
-        let (pg, scope) = (PgId(6), FileScope { inode, pg: PgId(6) });
+        let (pg, scope) = (PgId(6), FileScopeInPg { inode, pg: PgId(6) });
         let runs = vec![
             BlockRun { first_block: 9, block_count: 2 },
             BlockRun { first_block: 90, block_count: 1 },
@@ -674,7 +676,7 @@ mod tests {
             JournalRecord::Fill(CacheFillRecord {
                 inode,
                 chunk,
-                first_block: 1021,
+                first_block_in_chunk: 1021,
                 content_id: ContentId(4),
                 last_block_valid_bytes: 77,
                 device_runs: runs,
@@ -685,7 +687,7 @@ mod tests {
                 pg,
                 done: FlushCommitNotification {
                     inode,
-                    flushed_generation: generation,
+                    flushed_write_generation: generation,
                     new_content_id: ContentId(1),
                     old_content_id: ContentId(2),
                     new_object_valid_bytes: 3,
@@ -699,7 +701,7 @@ mod tests {
                 content: ContentId(2),
                 valid_bytes: 3,
                 truncates: vec![PendingTruncate {
-                    last_affected_generation: generation,
+                    last_truncated_write_generation: generation,
                     new_size_bytes: 5,
                 }],
             },
@@ -734,15 +736,15 @@ mod tests {
             JournalRecord::CopyList(BackfillExtentsRecord {
                 inode,
                 chunk,
-                pinned_generation: Some(generation),
+                target_sealed_generation: Some(generation),
                 extents: vec![ChunkExtent {
                     first_block_in_chunk: 3,
                     last_block_valid_bytes: 4096,
-                    device_block: 77,
+                    first_device_block: 77,
                     dirty_state: crate::extent::ExtentDirtyState::Dirty(generation),
                     crcs: [4, 5].into(),
                 }],
-                generations_to_keep_pinned: Some(vec![generation]),
+                sealed_generations_to_keep: Some(vec![generation]),
                 dedup_entries: Some(Vec::new()),
             }),
             JournalRecord::CopyScope {
@@ -753,7 +755,7 @@ mod tests {
                     layout_version: LayoutVersion(1),
                     content_id: ContentId(2),
                     end_offset_by_sealed_generation: vec![(generation, 3)],
-                    written_end_offsets: vec![(generation, 4)],
+                    written_end_offset_by_generation: vec![(generation, 4)],
                 },
             },
         ];

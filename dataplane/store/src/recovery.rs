@@ -8,7 +8,7 @@ use crate::alloc::Allocator;
 use crate::codec::LittleEndianReader;
 use crate::device::{AlignedBuf, BlockingDeviceIo, DeviceWrite};
 use crate::error::{FormatError, GeometryError, OpenError};
-use crate::geometry::{FRONT_SUPERBLOCK_AREA_BYTES, Geometry, StoreIdentity};
+use crate::geometry::{Geometry, LEADING_SUPERBLOCK_AREA_BYTES, StoreIdentity};
 use crate::index::StoreIndex;
 use crate::journal::{
     BATCH_HEADER_BYTES, BatchHeader, JOURNAL_BATCH_PAGES_MAX, Journal, JournalPosition,
@@ -21,7 +21,7 @@ use std::ops::Range;
 
 /// The writes that create an empty store, in order. Sync before the last four (the superblocks) and
 /// after them. The caller should preallocate the device with zeros; old contents do no harm.
-pub fn format(
+pub fn plan_format_writes(
     geometry: Geometry,
     identity: StoreIdentity,
 ) -> Result<Vec<DeviceWrite>, GeometryError> {
@@ -40,8 +40,8 @@ pub fn format(
         checkpoint_number,
         checkpoint_bytes: bytes.len() as u64,
         replay_start_page: 0,
-        pages_retained_before_replay: 0,
-        replay_start_batch_sequence: 1,
+        data_pages_before_replay_start: 0,
+        first_batch_sequence_to_replay: 1,
         previous_batch_header_crc: 0,
     };
     let mut out = vec![DeviceWrite { offset: geometry.checkpoint_area_byte_offset(1), bytes }];
@@ -61,7 +61,7 @@ pub fn format_device(
     geometry: Geometry,
     identity: StoreIdentity,
 ) -> Result<(), FormatError> {
-    let writes = format(geometry, identity)?;
+    let writes = plan_format_writes(geometry, identity)?;
     let superblocks = geometry.superblock_offsets();
     for w in &writes {
         if superblocks.contains(&w.offset) {
@@ -111,7 +111,7 @@ fn read_superblocks(
     };
     let mut copies = vec![
         (0, read(0)?),
-        (FRONT_SUPERBLOCK_AREA_BYTES / 2, read(FRONT_SUPERBLOCK_AREA_BYTES / 2)?),
+        (LEADING_SUPERBLOCK_AREA_BYTES / 2, read(LEADING_SUPERBLOCK_AREA_BYTES / 2)?),
     ];
     // The last two superblock copies are at the end of the device. To find them, take the formatted
     // device size from one of the first two copies. If neither is valid, use the device's actual
@@ -127,7 +127,7 @@ fn read_superblocks(
         })
         .unwrap_or(len / BLOCK_SIZE as u64 * BLOCK_SIZE as u64);
     let probe = Geometry { device_bytes: bytes, journal_bytes: 0, checkpoint_area_bytes: 0 };
-    if bytes > crate::geometry::BACK_SUPERBLOCK_AREA_BYTES {
+    if bytes > crate::geometry::TRAILING_SUPERBLOCK_AREA_BYTES {
         for offset in &probe.superblock_offsets()[2..] {
             copies.push((*offset, read(*offset)?));
         }
@@ -251,7 +251,7 @@ struct JournalReader<'a> {
     buf: AlignedBuf,
     /// The range of byte offsets, counted from the start of the journal, whose contents are in
     /// `buf`.
-    buffered_range: Range<u64>,
+    buffered_journal_byte_range: Range<u64>,
 }
 
 impl<'a> JournalReader<'a> {
@@ -260,7 +260,7 @@ impl<'a> JournalReader<'a> {
             device,
             geometry,
             buf: AlignedBuf::zeroed(JOURNAL_BATCH_PAGES_MAX as usize * BLOCK_SIZE),
-            buffered_range: 0..0,
+            buffered_journal_byte_range: 0..0,
         }
     }
 
@@ -268,16 +268,18 @@ impl<'a> JournalReader<'a> {
     /// maximum size, or wrap around the journal's end.
     fn read_pages(&mut self, first: u32, pages: u32) -> Result<&[u8], OpenError> {
         let (start, len) = (u64::from(first) * BLOCK_SIZE as u64, pages as usize * BLOCK_SIZE);
-        if start < self.buffered_range.start || start + len as u64 > self.buffered_range.end {
-            self.buffered_range =
+        if start < self.buffered_journal_byte_range.start
+            || start + len as u64 > self.buffered_journal_byte_range.end
+        {
+            self.buffered_journal_byte_range =
                 start..self.geometry.journal_bytes.min(start + self.buf.len() as u64);
-            let into = &mut self.buf[..(self.buffered_range.end - start) as usize];
+            let into = &mut self.buf[..(self.buffered_journal_byte_range.end - start) as usize];
             let offset = self.geometry.journal_byte_offset() + start;
             self.device
                 .read_at(offset, into)
                 .map_err(io_error_with_context("reading the journal"))?;
         }
-        Ok(&self.buf[(start - self.buffered_range.start) as usize..][..len])
+        Ok(&self.buf[(start - self.buffered_journal_byte_range.start) as usize..][..len])
     }
 }
 
@@ -290,12 +292,12 @@ fn replay_journal(
     index: &mut StoreIndex,
 ) -> Result<(u64, JournalPosition, u64), OpenError> {
     let geometry = superblock.geometry;
-    let ring = (geometry.journal_bytes / BLOCK_SIZE as u64) as u32;
-    let first = u64::from(ring) + u64::from(superblock.replay_start_page);
-    let tail = first - u64::from(superblock.pages_retained_before_replay);
+    let journal_page_count = (geometry.journal_bytes / BLOCK_SIZE as u64) as u32;
+    let first = u64::from(journal_page_count) + u64::from(superblock.replay_start_page);
+    let tail = first - u64::from(superblock.data_pages_before_replay_start);
     let mut position = JournalPosition {
-        page_position: first,
-        next_batch_sequence: superblock.replay_start_batch_sequence,
+        unwrapped_page_position: first,
+        next_batch_sequence: superblock.first_batch_sequence_to_replay,
         previous_header_crc: superblock.previous_batch_header_crc,
     };
     let mut batches = 0;
@@ -331,21 +333,29 @@ fn read_batch(
     expected: JournalPosition,
 ) -> Result<Option<(Vec<crate::record::JournalRecord>, JournalPosition)>, OpenError> {
     let geometry = superblock.geometry;
-    let ring = (geometry.journal_bytes / BLOCK_SIZE as u64) as u32;
+    let journal_page_count = (geometry.journal_bytes / BLOCK_SIZE as u64) as u32;
     // Look in two places for the next journal batch. It starts at the expected position or, if it
     // didn't fit before the end of the circular journal, at the journal's start.
-    for at in [expected.page_position, expected.page_position.next_multiple_of(u64::from(ring))] {
-        let page = (at % u64::from(ring)) as u32;
-        let Some((h, crc)) =
-            BatchHeader::decode(reader.read_pages(page, 1)?, superblock.store_identity.store_id)
-        else {
+    for at in [
+        expected.unwrapped_page_position,
+        expected.unwrapped_page_position.next_multiple_of(u64::from(journal_page_count)),
+    ] {
+        let page = (at % u64::from(journal_page_count)) as u32;
+        let Some((h, crc)) = BatchHeader::decode_with_crc(
+            reader.read_pages(page, 1)?,
+            superblock.store_identity.store_id,
+        ) else {
             continue;
         };
         let ours = h.batch_sequence == expected.next_batch_sequence
             && h.previous_header_crc == expected.previous_header_crc
             && h.start_page_in_journal == page
-            && contiguous_batch_start_position(expected.page_position, h.page_count(), ring) == at
-            && at + u64::from(h.page_count()) - tail <= u64::from(ring);
+            && contiguous_batch_start_position(
+                expected.unwrapped_page_position,
+                h.page_count(),
+                journal_page_count,
+            ) == at
+            && at + u64::from(h.page_count()) - tail <= u64::from(journal_page_count);
         if !ours {
             continue;
         }
@@ -355,7 +365,7 @@ fn read_batch(
             continue;
         };
         let next = JournalPosition {
-            page_position: at + u64::from(h.page_count()),
+            unwrapped_page_position: at + u64::from(h.page_count()),
             next_batch_sequence: h.batch_sequence + 1,
             previous_header_crc: crc,
         };
@@ -376,10 +386,11 @@ fn check_no_batch_after_journal_end(
     end: JournalPosition,
 ) -> Result<(), OpenError> {
     let geometry = superblock.geometry;
-    let ring = geometry.journal_bytes / BLOCK_SIZE as u64;
-    for page in 0..ring as u32 {
+    let journal_page_count = geometry.journal_bytes / BLOCK_SIZE as u64;
+    for page in 0..journal_page_count as u32 {
         let head = &reader.read_pages(page, 1)?[..BATCH_HEADER_BYTES];
-        let Some((h, _)) = BatchHeader::decode(head, superblock.store_identity.store_id) else {
+        let Some((h, _)) = BatchHeader::decode_with_crc(head, superblock.store_identity.store_id)
+        else {
             continue;
         };
         let misplaced =
@@ -388,7 +399,7 @@ fn check_no_batch_after_journal_end(
             return Err(OpenError::Journal {
                 missing: end.next_batch_sequence,
                 offset: geometry.journal_byte_offset()
-                    + end.page_position % ring * BLOCK_SIZE as u64,
+                    + end.unwrapped_page_position % journal_page_count * BLOCK_SIZE as u64,
                 later: h.batch_sequence,
             });
         }
@@ -406,16 +417,18 @@ fn rebuild_allocator(
 ) -> Result<Allocator, OpenError> {
     let base = (geometry.data_area_byte_offset() / BLOCK_SIZE as u64) as u32;
     let mut alloc = Allocator::new(base, geometry.data_block_count());
-    let live = journal
-        .blocks_between(journal.oldest_used_page_position, journal.applied_position.page_position);
+    let live = journal.device_blocks_of_page_positions(
+        journal.oldest_used_page_position,
+        journal.applied_position.unwrapped_page_position,
+    );
     for ((inode, chunk), c) in &index.chunks {
         for run in c.device_runs() {
-            let inside = if journal.contains(run.first_block) {
+            let is_valid = if journal.contains_device_block(run.first_block) {
                 (run.first_block..run.end_block()).all(|b| live.iter().any(|r| r.contains(&b)))
             } else {
                 alloc.contains(run) && alloc.mark_used(run)
             };
-            if !inside {
+            if !is_valid {
                 return Err(OpenError::Inconsistent(format!(
                     "inode {inode} chunk {chunk}: blocks {}..{} are outside the data area or used twice",
                     run.first_block,

@@ -9,12 +9,12 @@
 //! the chunk's extent lists with one journal record. So if a backfill stops at any point, each list
 //! is either completely old or completely new.
 
-use crate::error::{ControlError, MutationWaitReason, WriteError};
+use crate::error::{ControlOperationError, MutationWaitReason, WriteError};
 use crate::extent::{BlockRun, ChunkExtent, ExtentDirtyState};
 use crate::record::{BACKFILL_DEDUP_ENTRIES_MAX, BackfillExtentsRecord, JournalRecord};
 use crate::store::Store;
 use crate::types::*;
-use crate::write::{RECORD_PAGES_MAX, device_writes_for};
+use crate::write::{JOURNAL_PAGES_PER_RECORD_MAX, device_writes_for};
 use ebb_dataplane_protocol::control::DedupEntry;
 use ebb_dataplane_protocol::replica::{BackfillExtent, BackfillExtentList, BackfillInodeState};
 use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgId, Sequence, SessionId};
@@ -34,7 +34,7 @@ pub struct ChunkBackfillPlan {
     pub extent_lists: Vec<BackfillExtentList>,
     /// Keeps the blocks from being reused. Pass it to [`Store::release_read_guard`] once the blocks
     /// are read.
-    pub block_reuse_guard: BlockReadGuard,
+    pub block_read_guard: BlockReadGuard,
 }
 
 /// Device blocks that are allocated for data received in a backfill from another data node. The
@@ -57,11 +57,14 @@ impl Store {
     pub fn inodes_of_pg(
         &self,
         pg: PgId,
-        after: Option<FileScope>,
+        after: Option<FileScopeInPg>,
         budget: usize,
-    ) -> (Vec<FileScope>, Option<FileScope>) {
+    ) -> (Vec<FileScopeInPg>, Option<FileScopeInPg>) {
         use std::ops::Bound::{Excluded, Unbounded};
-        let range = self.index.inode_entries.range((after.map_or(Unbounded, Excluded), Unbounded));
+        let range = self
+            .index
+            .entries_by_inode_and_pg
+            .range((after.map_or(Unbounded, Excluded), Unbounded));
         let (mut found, mut last, mut seen) = (Vec::new(), None, 0);
         for (scope, _) in range {
             if seen == budget {
@@ -78,7 +81,7 @@ impl Store {
 
     /// Whether nothing is about to change the inode in this placement group: no write is in flight,
     /// and no journal record for the inode is waiting to become durable.
-    pub fn has_no_pending_inode_changes(&self, scope: FileScope) -> bool {
+    pub fn has_no_pending_inode_changes(&self, scope: FileScopeInPg) -> bool {
         !self.pending_inode_changes.contains_key(&scope)
             && !self.pending_writes_by_file_scope.contains_key(&scope)
             && !self.writes_in_flight.values().any(|w| w.file_scope == scope)
@@ -86,23 +89,23 @@ impl Store {
 
     /// Returns the contents of an inode's index entry in one placement group, for a backfill to
     /// another core. The inode's chunks are not included; they are copied separately.
-    pub fn inode_state_for_backfill(&self, scope: FileScope) -> BackfillInodeState {
-        let Some(i) = self.index.inode_entries.get(&scope) else {
+    pub fn inode_state_for_backfill(&self, scope: FileScopeInPg) -> BackfillInodeState {
+        let Some(i) = self.index.entries_by_inode_and_pg.get(&scope) else {
             return BackfillInodeState { inode: scope.inode, ..BackfillInodeState::default() };
         };
         BackfillInodeState {
             inode: scope.inode,
             min_writable_generation: i.min_writable_generation,
             layout_version: i.layout_version,
-            content_id: i.content_id(),
-            end_offset_by_sealed_generation: i.sealed_end_offsets().to_vec(),
-            written_end_offsets: i.written_end_offsets().to_vec(),
+            content_id: i.clean_data_content_id(),
+            end_offset_by_sealed_generation: i.end_offset_by_sealed_generation().to_vec(),
+            written_end_offset_by_generation: i.written_end_offset_by_generation().to_vec(),
         }
     }
 
     /// Returns the indexes of an inode's chunks, in one placement group, that have data not yet in
     /// S3. That is dirty data, or data kept for a running flush.
-    pub fn unflushed_chunks(&self, scope: FileScope) -> Vec<ChunkIndex> {
+    pub fn unflushed_chunk_indexes(&self, scope: FileScopeInPg) -> Vec<ChunkIndex> {
         let holds = |key: &crate::index::ChunkKey| {
             let c = &self.index.chunks[key];
             !c.pinned_for_flush.is_empty() || c.extents.0.iter().any(|e| e.dirty_state.is_dirty())
@@ -113,62 +116,66 @@ impl Store {
     /// Plans the copying of a chunk's unflushed data to another data node. The plan lists the
     /// device blocks to read and send, and says where in the chunk each block belongs.
     pub fn plan_chunk_backfill(&mut self, inode: InodeId, chunk: ChunkIndex) -> ChunkBackfillPlan {
-        let mut number: BTreeMap<u32, u16> = BTreeMap::new();
+        let mut sent_index_by_device_block: BTreeMap<u32, u16> = BTreeMap::new();
         let mut blocks: Vec<(u64, u32)> = Vec::new();
         let mut lists = Vec::new();
         if let Some(c) = self.index.chunks.get(&(inode, chunk)) {
-            let mut copied = |sealed_generation: Option<Generation>, extents: &[ChunkExtent]| {
-                let mut out: Vec<BackfillExtent> = Vec::new();
-                for e in extents {
-                    let ExtentDirtyState::Dirty(write_generation) = e.dirty_state else { continue };
-                    for (k, crc) in e.crcs.iter().enumerate() {
-                        let at = e.device_block + k as u32;
-                        let index_in_transferred_blocks = *number.entry(at).or_insert_with(|| {
-                            blocks.push((u64::from(at) * BLOCK_SIZE as u64, *crc));
-                            (blocks.len() - 1) as u16
-                        });
-                        let last = k + 1 == e.crcs.len();
-                        let last_block_bytes =
-                            if last { e.last_block_valid_bytes } else { BLOCK_SIZE as u16 };
-                        let first_block_index = e.first_block_in_chunk + k as u16;
-                        match out.last_mut().filter(|p| {
-                            p.write_generation == write_generation
-                                && p.first_block_index + p.block_count == first_block_index
-                                && p.index_in_transferred_blocks + p.block_count
-                                    == index_in_transferred_blocks
-                                && usize::from(p.last_block_bytes) == BLOCK_SIZE
-                        }) {
-                            Some(p) => {
-                                p.block_count += 1;
-                                p.last_block_bytes = last_block_bytes;
-                            }
-                            None => {
-                                out.push(BackfillExtent {
-                                    first_block_index,
-                                    block_count: 1,
-                                    last_block_bytes,
-                                    write_generation,
-                                    index_in_transferred_blocks,
+            let mut add_extent_list =
+                |sealed_generation: Option<Generation>, extents: &[ChunkExtent]| {
+                    let mut out: Vec<BackfillExtent> = Vec::new();
+                    for e in extents {
+                        let ExtentDirtyState::Dirty(write_generation) = e.dirty_state else {
+                            continue;
+                        };
+                        for (k, crc) in e.crcs.iter().enumerate() {
+                            let at = e.first_device_block + k as u32;
+                            let first_staged_block_index =
+                                *sent_index_by_device_block.entry(at).or_insert_with(|| {
+                                    blocks.push((u64::from(at) * BLOCK_SIZE as u64, *crc));
+                                    (blocks.len() - 1) as u16
                                 });
+                            let last = k + 1 == e.crcs.len();
+                            let last_block_valid_bytes =
+                                if last { e.last_block_valid_bytes } else { BLOCK_SIZE as u16 };
+                            let first_block_index = e.first_block_in_chunk + k as u16;
+                            match out.last_mut().filter(|p| {
+                                p.write_generation == write_generation
+                                    && p.first_block_index + p.block_count == first_block_index
+                                    && p.first_staged_block_index + p.block_count
+                                        == first_staged_block_index
+                                    && usize::from(p.last_block_valid_bytes) == BLOCK_SIZE
+                            }) {
+                                Some(p) => {
+                                    p.block_count += 1;
+                                    p.last_block_valid_bytes = last_block_valid_bytes;
+                                }
+                                None => {
+                                    out.push(BackfillExtent {
+                                        first_block_index,
+                                        block_count: 1,
+                                        last_block_valid_bytes,
+                                        write_generation,
+                                        first_staged_block_index,
+                                    });
+                                }
                             }
                         }
                     }
-                }
-                lists.push(BackfillExtentList {
-                    inode,
-                    chunk,
-                    sealed_generation,
-                    extents: out,
-                    is_last_list: false,
-                });
-            };
+                    lists.push(BackfillExtentList {
+                        inode,
+                        chunk,
+                        sealed_generation,
+                        extents: out,
+                        is_last_list: false,
+                    });
+                };
             // List the data of running flushes to S3 first, and the chunk's current dirty data
             // last. The receiving node is told that these flushes are running only after it has all
             // of these lists.
             for p in &c.pinned_for_flush {
-                copied(Some(p.sealed_generation), &p.extents.0);
+                add_extent_list(Some(p.sealed_generation), &p.extents.0);
             }
-            copied(None, &c.extents.0);
+            add_extent_list(None, &c.extents.0);
         }
         // If the chunk has no data left here, still send one empty list of extents. That makes the
         // backfill's target core drop its own data of the chunk.
@@ -188,7 +195,7 @@ impl Store {
         ChunkBackfillPlan {
             block_offsets_and_crcs: blocks,
             extent_lists: lists,
-            block_reuse_guard: self.new_read_guard(),
+            block_read_guard: self.new_read_guard(),
         }
     }
 
@@ -222,9 +229,9 @@ impl Store {
         if blocks == 0 || blocks > CHUNK_BLOCKS {
             return Err(WriteError::Malformed("blocks to stage"));
         }
-        self.check_journal_room(RECORD_PAGES_MAX)?;
+        self.check_journal_room(JOURNAL_PAGES_PER_RECORD_MAX)?;
         let reserved_index_bytes = u64::from(blocks) * 24;
-        self.check_index_room(reserved_index_bytes, u64::from(blocks), blocks)?;
+        self.check_index_can_grow(reserved_index_bytes, u64::from(blocks), blocks)?;
         self.ensure_free_blocks(blocks)?;
         let device_runs = self.alloc.alloc(blocks).ok_or_else(|| self.no_space_error(blocks))?;
         self.reserved_index_bytes += reserved_index_bytes;
@@ -268,7 +275,7 @@ impl Store {
     /// things:
     ///
     /// - It drops the data that the chunk keeps for flushes, except for the flushes in
-    ///   `generations_to_keep_pinned`.
+    ///   `sealed_generations_to_keep`.
     /// - It replaces the chunk's deduplication entries with `entries`.
     ///
     /// After the last call, the caller must call [`Store::finish_chunk_backfill`].
@@ -277,10 +284,10 @@ impl Store {
         list: &BackfillExtentList,
         staged: &[StagedBackfillBlocks],
         crcs: &[u32],
-        generations_to_keep_pinned: Option<Vec<Generation>>,
+        sealed_generations_to_keep: Option<Vec<Generation>>,
         entries: Vec<DedupEntry>,
-    ) -> Result<JournalTicket, ControlError> {
-        let at: Vec<u32> = staged
+    ) -> Result<JournalTicket, ControlOperationError> {
+        let device_blocks: Vec<u32> = staged
             .iter()
             .flat_map(|s| s.device_runs.iter())
             .flat_map(|r| r.first_block..r.end_block())
@@ -289,27 +296,27 @@ impl Store {
         let mut next = 0u32;
         for e in &list.extents {
             let (first, n) = (u32::from(e.first_block_index), usize::from(e.block_count));
-            let from = usize::from(e.index_in_transferred_blocks);
+            let from = usize::from(e.first_staged_block_index);
             let sound = n > 0
                 && first >= next
                 && first + n as u32 <= CHUNK_BLOCKS
-                && from + n <= at.len().min(crcs.len())
-                && (1..=BLOCK_SIZE as u16).contains(&e.last_block_bytes);
+                && from + n <= device_blocks.len().min(crcs.len())
+                && (1..=BLOCK_SIZE as u16).contains(&e.last_block_valid_bytes);
             if !sound {
-                return Err(ControlError::Malformed("invalid extent in a copied list"));
+                return Err(ControlOperationError::Malformed("invalid extent in a copied list"));
             }
             next = first + n as u32;
             for k in 0..n {
-                let (location, crc) = (at[from + k], crcs[from + k]);
+                let (location, crc) = (device_blocks[from + k], crcs[from + k]);
                 let last_block_valid_bytes =
-                    if k + 1 == n { e.last_block_bytes } else { BLOCK_SIZE as u16 };
+                    if k + 1 == n { e.last_block_valid_bytes } else { BLOCK_SIZE as u16 };
                 let dirty_state = ExtentDirtyState::Dirty(e.write_generation);
                 let block = (first + k as u32) as u16;
                 let crcs = [crc].into();
                 extents.push(ChunkExtent {
                     first_block_in_chunk: block,
                     last_block_valid_bytes,
-                    device_block: location,
+                    first_device_block: location,
                     dirty_state,
                     crcs,
                 });
@@ -320,28 +327,28 @@ impl Store {
         let record = JournalRecord::CopyList(BackfillExtentsRecord {
             inode: list.inode,
             chunk: list.chunk,
-            pinned_generation: list.sealed_generation,
+            target_sealed_generation: list.sealed_generation,
             extents: merged.0,
-            dedup_entries: generations_to_keep_pinned.is_some().then_some(entries),
-            generations_to_keep_pinned,
+            dedup_entries: sealed_generations_to_keep.is_some().then_some(entries),
+            sealed_generations_to_keep,
         });
         let fits = dedup_entry_count(&record) <= BACKFILL_DEDUP_ENTRIES_MAX;
         let Some(pages) = self.journal.batch_pages_for_record(&record).filter(|_| fits) else {
-            return Err(ControlError::Malformed(
+            return Err(ControlOperationError::Malformed(
                 "more writes of a chunk than a record has room for",
             ));
         };
         if !self.journal.has_room_for_record(
-            crate::journal::JournalSpaceClass::Data,
+            crate::journal::JournalRecordPriority::Data,
             self.reserved_journal_pages + pages,
         ) {
-            return Err(ControlError::Wait(MutationWaitReason::Journal));
+            return Err(ControlOperationError::Wait(MutationWaitReason::Journal));
         }
         if self.has_device_failed {
-            return Err(ControlError::Failed);
+            return Err(ControlOperationError::Failed);
         }
         if self.journal.is_backlogged() {
-            return Err(ControlError::Wait(MutationWaitReason::Backlog));
+            return Err(ControlOperationError::Wait(MutationWaitReason::Backlog));
         }
         // The received data must be durable before the journal record that refers to it. So the
         // last argument asks for a device sync first, unless the list has no extents.
@@ -356,7 +363,7 @@ impl Store {
         inode: InodeId,
         chunk: ChunkIndex,
         entries: Vec<DedupEntry>,
-    ) -> Result<JournalTicket, ControlError> {
+    ) -> Result<JournalTicket, ControlOperationError> {
         let list = BackfillExtentList {
             inode,
             chunk,
@@ -369,14 +376,14 @@ impl Store {
 
     /// Returns the ticket (sequence number) of the journal record that was appended last, in any
     /// placement group. Once that record is durable, all earlier records are durable too.
-    pub fn last_appended_ticket(&self) -> JournalTicket {
-        self.journal.last_appended_ticket()
+    pub fn last_appended_record_ticket(&self) -> JournalTicket {
+        self.journal.last_appended_record_ticket()
     }
 
     /// Whether the journal record with this ticket (sequence number) is durable and applied to the
     /// index.
     pub fn is_durable(&self, ticket: JournalTicket) -> bool {
-        ticket <= self.last_durable_ticket
+        ticket <= self.last_durable_record_ticket
     }
 
     /// Ends the backfill of one chunk: releases the index space that `allocate_blocks_for_backfill`
@@ -392,11 +399,11 @@ impl Store {
         &mut self,
         pg: PgId,
         state: &BackfillInodeState,
-    ) -> Result<JournalTicket, ControlError> {
+    ) -> Result<JournalTicket, ControlOperationError> {
         if state.end_offset_by_sealed_generation.len() > SEALED_GENERATIONS_PER_INODE_MAX
-            || state.written_end_offsets.len() > 16
+            || state.written_end_offset_by_generation.len() > 16
         {
-            return Err(ControlError::Malformed("more seals or marks than a scope has"));
+            return Err(ControlOperationError::Malformed("more seals or marks than a scope has"));
         }
         let (min_generation, layout) = (state.min_writable_generation, state.layout_version);
         self.append_control_record(

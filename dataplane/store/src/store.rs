@@ -6,13 +6,13 @@ use crate::alloc::Allocator;
 use crate::checkpoint::CheckpointState;
 use crate::device::BlockingDeviceIo;
 use crate::error::{
-    ControlError, MutationWaitReason, OpenError, UnexpectedCompletionError, WriteError,
+    ControlOperationError, MutationWaitReason, OpenError, UnexpectedCompletionError, WriteError,
 };
 use crate::extent::BlockRun;
 use crate::geometry::{Geometry, StoreIdentity};
-use crate::handover_cache::MigratedPgCache;
+use crate::handover_cache::MigratedPgDataCache;
 use crate::index::{ChunkKey, StoreIndex};
-use crate::journal::{InFlightBatch, Journal, JournalSpaceClass};
+use crate::journal::{InFlightBatch, Journal, JournalRecordPriority};
 use crate::record::JournalRecord;
 use crate::types::*;
 use crate::unwritten::ZeroFillProgress;
@@ -34,14 +34,14 @@ pub(crate) struct InFlightWrite {
     pub(crate) op: WriteOp,
     /// The write came from the placement group's primary, which has already checked it.
     pub(crate) is_from_primary: bool,
-    pub(crate) file_scope: FileScope,
-    pub(crate) blocks: Range<u32>,
+    pub(crate) file_scope: FileScopeInPg,
+    pub(crate) blocks_in_chunk: Range<u32>,
     pub(crate) device_runs: Vec<BlockRun>,
     pub(crate) is_data_in_journal: bool,
-    pub(crate) block_reuse_guard: Option<BlockReadGuard>,
+    pub(crate) block_read_guard: Option<BlockReadGuard>,
     pub(crate) is_inode_dropped: bool,
     pub(crate) reserved_index_bytes: u64,
-    pub(crate) is_committed: bool,
+    pub(crate) is_record_appended: bool,
     pub(crate) reserved_journal_pages: u32,
 }
 
@@ -50,9 +50,9 @@ pub(crate) struct InFlightWrite {
 #[derive(Debug)]
 pub(crate) struct InFlightCacheFill {
     pub(crate) op: CacheFillOp,
-    pub(crate) file_scope: FileScope,
+    pub(crate) file_scope: FileScopeInPg,
     pub(crate) device_runs: Vec<BlockRun>,
-    pub(crate) is_target_dropped: bool,
+    pub(crate) is_inode_or_pg_dropped: bool,
     pub(crate) reserved_index_bytes: u64,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct PendingInodeChanges {
     pub(crate) min_writable_generation: Generation,
     pub(crate) layout_version: LayoutVersion,
     pub(crate) pending_record_count: u32,
-    pub(crate) last_journal_ticket: JournalTicket,
+    pub(crate) last_record_ticket: JournalTicket,
 }
 
 /// Tracks the writes whose journal records are appended but not durable yet, for one inode in one
@@ -116,8 +116,8 @@ pub struct Store {
     /// The writes whose journal record is appended but not durable yet. The key is the record's
     /// ticket (sequence number).
     pub(crate) writes_awaiting_durability: BTreeMap<JournalTicket, WriteId>,
-    pub(crate) pending_inode_changes: BTreeMap<FileScope, PendingInodeChanges>,
-    pub(crate) pending_writes_by_file_scope: BTreeMap<FileScope, PendingWrites>,
+    pub(crate) pending_inode_changes: BTreeMap<FileScopeInPg, PendingInodeChanges>,
+    pub(crate) pending_writes_by_file_scope: BTreeMap<FileScopeInPg, PendingWrites>,
     /// For each placement group that refuses writes because of a migration, the epoch in which
     /// writes were stopped; `None` for other groups. Unlike the index, this includes journal
     /// records that are not durable yet.
@@ -144,15 +144,15 @@ pub struct Store {
     pub(crate) reserved_journal_pages: u32,
     pub(crate) open_read_guard_ids: BTreeSet<u64>,
     pub(crate) next_operation_id: u64,
-    pub(crate) deferred_frees: VecDeque<(u64, DeferredFreeSpace)>,
+    pub(crate) frees_waiting_for_older_reads: VecDeque<(u64, DeferredFreeSpace)>,
     pub(crate) deferred_free_block_count: u64,
     pub(crate) checkpoint: CheckpointState,
-    pub(crate) last_durable_ticket: JournalTicket,
+    pub(crate) last_durable_record_ticket: JournalTicket,
     pub(crate) completed_checkpoint_count: u64,
     pub(crate) has_device_failed: bool,
     /// Cached file data of placement groups that have migrated to other nodes. It is kept so that a
     /// group's new primary can fetch it from here instead of from S3.
-    pub(crate) migrated_pg_cache: MigratedPgCache,
+    pub(crate) migrated_pg_cache: MigratedPgDataCache,
 }
 
 impl Store {
@@ -163,7 +163,7 @@ impl Store {
         crate::recovery::repair_superblocks(device, &recovered)?;
         let crate::recovery::RecoveredStore { superblock, index, alloc, journal, .. } = recovered;
         let identity = StoreIdentity { node_id: index.node_id, ..superblock.store_identity };
-        let frozen: Vec<_> = index.pgs.iter().map(|p| p.frozen_epoch).collect();
+        let frozen: Vec<_> = index.pgs.iter().map(|p| p.writes_frozen_in_epoch).collect();
         let pg_pending = vec![0; frozen.len()];
         Ok(Self {
             geometry: superblock.geometry,
@@ -189,13 +189,13 @@ impl Store {
             reserved_journal_pages: 0,
             open_read_guard_ids: BTreeSet::new(),
             next_operation_id: 1,
-            deferred_frees: VecDeque::new(),
+            frees_waiting_for_older_reads: VecDeque::new(),
             deferred_free_block_count: 0,
             checkpoint: CheckpointState::Idle,
-            last_durable_ticket: JournalTicket(0),
+            last_durable_record_ticket: JournalTicket(0),
             completed_checkpoint_count: 0,
             has_device_failed: false,
-            migrated_pg_cache: MigratedPgCache::default(),
+            migrated_pg_cache: MigratedPgDataCache::default(),
         })
     }
 
@@ -217,7 +217,7 @@ impl Store {
     ///
     /// Returns the handle from which the thread takes the ranges to fill, or `None` if there is
     /// nothing to fill.
-    pub fn reserve_unwritten_for_zero_fill(
+    pub fn reserve_blocks_for_zero_fill(
         &mut self,
         first_unwritten_offset: u64,
     ) -> Option<Arc<ZeroFillProgress>> {
@@ -252,36 +252,37 @@ impl Store {
             .collect();
         StoreStats {
             inodes_pinned_for_flush: pinned.len() as u64,
-            ..self.stats_except_pinned_inodes()
+            ..self.stats_without_pinned_inode_count()
         }
     }
     /// Returns the share of the store's capacity that eviction can't free, in thousandths. That
     /// share is the dirty data, as in [`StoreStats::dirty_permille`], plus the blocks of writes in
     /// flight. Takes constant time.
     pub fn unevictable_permille(&self) -> u16 {
-        let s = self.stats_except_pinned_inodes();
+        let s = self.stats_without_pinned_inode_count();
         let taken =
             s.capacity_bytes.saturating_sub(s.free_bytes + s.clean_bytes + s.deferred_free_bytes);
         StoreStats { dirty_bytes: taken.max(s.dirty_bytes), ..s }.dirty_permille()
     }
-    fn stats_except_pinned_inodes(&self) -> StoreStats {
+    fn stats_without_pinned_inode_count(&self) -> StoreStats {
         const BLOCK_BYTES_U64: u64 = BLOCK_SIZE as u64;
         StoreStats {
             capacity_bytes: u64::from(self.alloc.capacity_blocks()) * BLOCK_BYTES_U64,
-            free_bytes: (u64::from(self.available_blocks()) + self.migrated_pg_cache.block_count())
+            free_bytes: (u64::from(self.available_blocks())
+                + self.migrated_pg_cache.cached_block_count())
                 * BLOCK_BYTES_U64,
-            migrated_pg_cache_bytes: self.migrated_pg_cache.block_count() * BLOCK_BYTES_U64,
+            migrated_pg_cache_bytes: self.migrated_pg_cache.cached_block_count() * BLOCK_BYTES_U64,
             dirty_bytes: self.index.usage.dirty_block_count * BLOCK_BYTES_U64,
             clean_bytes: self.index.usage.clean_block_count * BLOCK_BYTES_U64,
             inodes_pinned_for_flush: 0,
             file_bytes_in_journal: self.index.chunk_by_journal_block.len() as u64 * BLOCK_BYTES_U64,
-            journal_bytes: self.geometry.journal_bytes,
+            journal_capacity_bytes: self.geometry.journal_bytes,
             journal_used_bytes: u64::from(self.journal.used_pages()) * BLOCK_BYTES_U64,
-            inode_entry_count: self.index.inode_entries.len() as u64,
+            inode_entry_count: self.index.entries_by_inode_and_pg.len() as u64,
             chunk_count: self.index.chunks.len() as u64,
             extent_count: self.index.usage.extent_count,
-            index_bytes: self.index.usage.checkpoint_encoded_bytes,
-            index_bytes_max: self.index_bytes_max(),
+            encoded_index_bytes: self.index.usage.checkpoint_encoded_bytes,
+            encoded_index_bytes_max: self.index_bytes_max(),
             memory_bytes: self.index.memory_bytes() + self.alloc.memory_bytes() as u64,
             memory_bytes_max: self.index_memory_bytes_max,
             journal_batches_written: self.journal.written_batch_count,
@@ -291,7 +292,7 @@ impl Store {
         }
     }
     pub(crate) fn index_bytes_max(&self) -> u64 {
-        crate::capture::checkpoint_capacity_bytes(
+        crate::capture::usable_bytes_of_checkpoint_area(
             self.geometry.checkpoint_area_bytes,
             self.index.pgs.len(),
         )
@@ -315,8 +316,8 @@ impl Store {
     /// example. If there are only such records, the caller may delay the journal write to collect
     /// more.
     pub fn journal_backlog(&self) -> JournalBacklog {
-        let (record_count, urgent) = self.journal.queued_record_counts();
-        JournalBacklog { record_count, has_durability_waiter: urgent > 0 }
+        let (record_count, awaited_record_count) = self.journal.queued_and_awaited_record_counts();
+        JournalBacklog { record_count, has_durability_waiter: awaited_record_count > 0 }
     }
 
     /// Returns the sequence number of the next journal batch. It grows by one per batch, across
@@ -330,14 +331,14 @@ impl Store {
     ///
     /// Also returns `None` if a checkpoint must make progress first: the journal is full, or too
     /// much of the checkpoint waits in memory to be written.
-    pub fn take_batch(&mut self) -> Option<JournalBatch> {
+    pub fn take_journal_batch(&mut self) -> Option<JournalBatch> {
         let backlog =
-            self.index.checkpoint_encoder.as_ref().map_or(0, |c| c.pending_encoded_bytes.len());
+            self.index.checkpoint_encoder.as_ref().map_or(0, |c| c.unwritten_encoded_bytes.len());
         if self.has_device_failed || backlog > CHECKPOINT_BACKLOG_BYTES_MAX {
             return None;
         }
         let batch = self.journal.take_batch()?;
-        self.alloc.throttle_zero_fill();
+        self.alloc.report_batch_to_zero_filler();
         Some(batch)
     }
 
@@ -376,19 +377,19 @@ impl Store {
         };
         let mut tickets = Vec::with_capacity(batch.records.len());
         for (ticket, record) in batch.records {
-            let migrated_extents = self.collect_migrated_pg_extents(&record);
+            let migrated_extents = self.clean_extents_of_removed_pg(&record);
             self.index.apply_journal_record(&record, batch.batch_sequence);
-            self.update_migrated_pg_cache(migrated_extents, &record);
-            self.clear_pending_state_of_record(ticket, &record);
-            assert!(ticket > self.last_durable_ticket, "tickets become durable in order");
-            self.last_durable_ticket = ticket;
+            self.apply_record_to_migrated_pg_cache(migrated_extents, &record);
+            self.release_in_flight_state_of_record(ticket, &record);
+            assert!(ticket > self.last_durable_record_ticket, "tickets become durable in order");
+            self.last_durable_record_ticket = ticket;
             tickets.push(ticket);
         }
-        self.free_released_blocks();
+        self.free_unreferenced_blocks();
         Ok(tickets)
     }
 
-    fn clear_pending_state_of_record(&mut self, ticket: JournalTicket, record: &JournalRecord) {
+    fn release_in_flight_state_of_record(&mut self, ticket: JournalTicket, record: &JournalRecord) {
         match record {
             JournalRecord::Write(w) => {
                 // This write is in the index now, so remove it from `pending_writes_by_file_scope`.
@@ -421,10 +422,10 @@ impl Store {
             _ => {}
         }
         if let Some(scope) = file_scope_of_control_record(record)
-            && let Some(head) = self.pending_inode_changes.get_mut(&scope)
+            && let Some(pending) = self.pending_inode_changes.get_mut(&scope)
         {
-            head.pending_record_count -= 1;
-            if head.pending_record_count == 0 {
+            pending.pending_record_count -= 1;
+            if pending.pending_record_count == 0 {
                 self.pending_inode_changes.remove(&scope);
             }
         }
@@ -445,11 +446,11 @@ impl Store {
             self.request_sequences_in_flight.remove(&(w.op.session, w.op.request_sequence));
         }
         self.reserved_index_bytes -= w.reserved_index_bytes;
-        if !w.is_committed {
+        if !w.is_record_appended {
             self.reserved_journal_pages -= w.reserved_journal_pages;
         }
         if w.is_data_in_journal {
-            self.blocks_reserved_for_relocation -= w.blocks.len() as u32;
+            self.blocks_reserved_for_relocation -= w.blocks_in_chunk.len() as u32;
         }
         Some(w)
     }
@@ -458,22 +459,25 @@ impl Store {
 
     /// Frees the blocks that the index no longer refers to, as soon as no running read can use them
     /// (I11).
-    pub(crate) fn free_released_blocks(&mut self) {
+    pub(crate) fn free_unreferenced_blocks(&mut self) {
         for run in std::mem::take(&mut self.index.runs_pending_free) {
             self.deferred_free_block_count += u64::from(run.block_count);
-            self.deferred_frees.push_back((self.next_operation_id, DeferredFreeSpace::Blocks(run)));
+            self.frees_waiting_for_older_reads
+                .push_back((self.next_operation_id, DeferredFreeSpace::Blocks(run)));
         }
         self.run_deferred_frees();
     }
     pub(crate) fn run_deferred_frees(&mut self) {
         let oldest = self.open_read_guard_ids.first().copied().unwrap_or(u64::MAX);
-        while self.deferred_frees.front().is_some_and(|(tag, _)| *tag <= oldest) {
-            match self.deferred_frees.pop_front() {
+        while self.frees_waiting_for_older_reads.front().is_some_and(|(tag, _)| *tag <= oldest) {
+            match self.frees_waiting_for_older_reads.pop_front() {
                 Some((_, DeferredFreeSpace::Blocks(run))) => {
                     self.deferred_free_block_count -= u64::from(run.block_count);
                     self.alloc.release(run);
                 }
-                Some((_, DeferredFreeSpace::JournalTo(at))) => self.journal.free_pages_before(at),
+                Some((_, DeferredFreeSpace::JournalTo(at))) => {
+                    self.journal.reclaim_pages_before(at)
+                }
                 None => break,
             }
         }
@@ -505,24 +509,24 @@ impl Store {
     pub(crate) fn append_control_record(
         &mut self,
         record: JournalRecord,
-        urgent: bool,
+        has_durability_waiter: bool,
         update_pending: impl FnOnce(&mut PendingInodeChanges),
-    ) -> Result<JournalTicket, ControlError> {
+    ) -> Result<JournalTicket, ControlOperationError> {
         if self.has_device_failed {
-            return Err(ControlError::Failed);
+            return Err(ControlOperationError::Failed);
         }
-        if !self.journal.has_room_for_record(JournalSpaceClass::Control, 0) {
-            return Err(ControlError::Wait(MutationWaitReason::Journal));
+        if !self.journal.has_room_for_record(JournalRecordPriority::Control, 0) {
+            return Err(ControlOperationError::Wait(MutationWaitReason::Journal));
         }
         if self.journal.is_backlogged() {
-            return Err(ControlError::Wait(MutationWaitReason::Backlog));
+            return Err(ControlOperationError::Wait(MutationWaitReason::Backlog));
         }
         let scope = file_scope_of_control_record(&record);
-        let ticket = self.journal.append(record, Vec::new(), urgent, false);
+        let ticket = self.journal.append(record, Vec::new(), has_durability_waiter, false);
         if let Some(scope) = scope {
             let (min_writable_generation, layout_version) = self
                 .index
-                .inode_entries
+                .entries_by_inode_and_pg
                 .get(&scope)
                 .map_or((Generation(0), LayoutVersion(0)), |i| {
                     (i.min_writable_generation, i.layout_version)
@@ -531,10 +535,10 @@ impl Store {
                 min_writable_generation,
                 layout_version,
                 pending_record_count: 0,
-                last_journal_ticket: ticket,
+                last_record_ticket: ticket,
             });
             entry.pending_record_count += 1;
-            entry.last_journal_ticket = ticket;
+            entry.last_record_ticket = ticket;
             update_pending(entry);
         }
         Ok(ticket)
@@ -544,10 +548,10 @@ impl Store {
         if self.has_device_failed {
             return Err(WriteError::Failed);
         }
-        if !self
-            .journal
-            .has_room_for_record(JournalSpaceClass::Data, self.reserved_journal_pages + data_pages)
-        {
+        if !self.journal.has_room_for_record(
+            JournalRecordPriority::Data,
+            self.reserved_journal_pages + data_pages,
+        ) {
             return Err(WriteError::Wait(MutationWaitReason::Journal));
         }
         if self.journal.is_backlogged() {
@@ -560,15 +564,17 @@ impl Store {
 /// Returns the inode and placement group that a journal record changes, if the record is a control
 /// operation on one inode, such as a truncate. Until such a record is durable, it is counted in
 /// that inode's `PendingInodeChanges`.
-fn file_scope_of_control_record(record: &JournalRecord) -> Option<FileScope> {
+fn file_scope_of_control_record(record: &JournalRecord) -> Option<FileScopeInPg> {
     match record {
         JournalRecord::Seal { scope, .. }
         | JournalRecord::FlushAborted { scope, .. }
         | JournalRecord::Layout { scope, .. }
         | JournalRecord::MinGeneration { scope, .. }
         | JournalRecord::DropInode { scope } => Some(*scope),
-        JournalRecord::CopyScope { pg, state } => Some(FileScope { inode: state.inode, pg: *pg }),
-        JournalRecord::FlushDone { pg, done } => Some(FileScope { inode: done.inode, pg: *pg }),
+        JournalRecord::CopyScope { pg, state } => {
+            Some(FileScopeInPg { inode: state.inode, pg: *pg })
+        }
+        JournalRecord::FlushDone { pg, done } => Some(FileScopeInPg { inode: done.inode, pg: *pg }),
         _ => None,
     }
 }

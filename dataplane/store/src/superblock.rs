@@ -33,9 +33,9 @@ pub(crate) struct Superblock {
     /// Number of journal pages directly before `replay_start_page` that must not be overwritten
     /// yet. Small writes store their file data in the journal, and the checkpoint may still refer
     /// to such data in these pages.
-    pub(crate) pages_retained_before_replay: u32,
+    pub(crate) data_pages_before_replay_start: u32,
     /// The sequence number of the first journal batch after the checkpoint.
-    pub(crate) replay_start_batch_sequence: u64,
+    pub(crate) first_batch_sequence_to_replay: u64,
     /// The header checksum of the last journal batch before the checkpoint. Each batch's header
     /// repeats the checksum of the previous header, so the first replayed batch must have this
     /// value.
@@ -52,15 +52,15 @@ impl Superblock {
         b.put_u128(self.store_identity.store_id);
         b.put_u32(self.store_identity.node_id.0);
         b.put_u16(self.store_identity.core_id.0);
-        b.put_u16(self.store_identity.pg_count.raw());
+        b.put_u16(self.store_identity.pg_count.to_encoded());
         b.put_u64(self.geometry.device_bytes);
         b.put_u64(self.geometry.journal_bytes);
         b.put_u64(self.geometry.checkpoint_area_bytes);
         b.put_u64(self.checkpoint_number);
         b.put_u64(self.checkpoint_bytes);
         b.put_u32(self.replay_start_page);
-        b.put_u32(self.pages_retained_before_replay);
-        b.put_u64(self.replay_start_batch_sequence);
+        b.put_u32(self.data_pages_before_replay_start);
+        b.put_u64(self.first_batch_sequence_to_replay);
         b.put_u32(self.previous_batch_header_crc);
         b.put_u32(0);
         b.put_u64(0); // feature bits: none yet; an unknown one must be refused
@@ -96,13 +96,13 @@ impl Superblock {
         if version != FORMAT_VERSION {
             return Some(Err(SuperblockReadResult::OtherVersion(version)));
         }
-        let block = r.read_u32()?;
+        let block_bytes = r.read_u32()?;
         let store_identity = StoreIdentity {
             cluster_id: ClusterId(r.read_u128()?),
             store_id: r.read_u128()?,
             node_id: NodeId(r.read_u32()?),
             core_id: CoreId(r.read_u16()?),
-            pg_count: PgCount::of_raw(r.read_u16()?)?,
+            pg_count: PgCount::from_encoded(r.read_u16()?)?,
         };
         let geometry = Geometry {
             device_bytes: r.read_u64()?,
@@ -115,19 +115,19 @@ impl Superblock {
             checkpoint_number: r.read_u64()?,
             checkpoint_bytes: r.read_u64()?,
             replay_start_page: r.read_u32()?,
-            pages_retained_before_replay: r.read_u32()?,
-            replay_start_batch_sequence: r.read_u64()?,
+            data_pages_before_replay_start: r.read_u32()?,
+            first_batch_sequence_to_replay: r.read_u64()?,
             previous_batch_header_crc: r.read_u32()?,
         };
         let zero = r.read_u32()?;
         let features = r.read_u64()?;
-        let ring = geometry.journal_bytes / BLOCK_SIZE as u64;
-        let sound = block == BLOCK_SIZE as u32
+        let journal_page_count = geometry.journal_bytes / BLOCK_SIZE as u64;
+        let sound = block_bytes == BLOCK_SIZE as u32
             && zero == 0
             && geometry.check().is_ok()
             && store_identity.pg_count.total() > 0
-            && u64::from(sb.replay_start_page) < ring
-            && u64::from(sb.pages_retained_before_replay) <= ring
+            && u64::from(sb.replay_start_page) < journal_page_count
+            && u64::from(sb.data_pages_before_replay_start) <= journal_page_count
             && sb.checkpoint_bytes <= geometry.checkpoint_area_bytes
             && sb.checkpoint_bytes.is_multiple_of(BLOCK_SIZE as u64);
         if sound && features != 0 {
@@ -196,8 +196,8 @@ mod tests {
             checkpoint_number,
             checkpoint_bytes: 4096,
             replay_start_page: 7,
-            pages_retained_before_replay: 3,
-            replay_start_batch_sequence: 9,
+            data_pages_before_replay_start: 3,
+            first_batch_sequence_to_replay: 9,
             previous_batch_header_crc: 10,
         }
     }

@@ -34,7 +34,7 @@ pub const SEALED_GENERATIONS_PER_INODE_MAX: usize = 4;
 /// for each placement group. That is because groups migrate one by one, and the same store may be
 /// the primary of one group and a backup of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct FileScope {
+pub struct FileScopeInPg {
     /// The inode.
     pub inode: InodeId,
     /// The placement group that holds this part of the file. A large file has parts in many groups,
@@ -42,19 +42,15 @@ pub struct FileScope {
     pub pg: PgId,
 }
 
-impl FileScope {
+impl FileScopeInPg {
     /// Returns the (inode, placement group) pair under which the store keeps the state for this
     /// chunk of the file.
-    pub fn containing_chunk(
-        inode: InodeId,
-        chunk: ChunkIndex,
-        pg_count: impl Into<PgCount>,
-    ) -> Self {
+    pub fn for_chunk(inode: InodeId, chunk: ChunkIndex, pg_count: impl Into<PgCount>) -> Self {
         Self { inode, pg: PgId::of_chunk(inode, chunk, pg_count) }
     }
 }
 
-impl std::fmt::Display for FileScope {
+impl std::fmt::Display for FileScopeInPg {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "inode {} in group {}", self.inode, self.pg)
     }
@@ -149,7 +145,7 @@ pub struct WritePlan {
     /// The id to pass to `commit_write` or `abort_write`.
     pub id: WriteId,
     /// The number, within the chunk, of the first block that the write touches.
-    pub first_block: u32,
+    pub first_block_in_chunk: u32,
     /// Number of blocks that the write touches.
     pub block_count: u32,
     /// The byte offset at which the client's data starts in the caller's buffer of whole blocks. It
@@ -161,7 +157,7 @@ pub struct WritePlan {
     /// The device writes that the caller must do, in any order.
     pub device_writes: Vec<PlannedWrite>,
     /// The blocks that the write covers only partly: at most the first and the last.
-    pub partial_blocks: Vec<PartialBlock>,
+    pub partial_blocks: Vec<PartiallyWrittenBlock>,
 }
 
 /// One device write that the store asks its caller to do: a part of the caller's data buffer, and
@@ -178,7 +174,7 @@ pub struct PlannedWrite {
 /// A block that a write covers only partly. The rest of the block must be filled with its old
 /// bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PartialBlock {
+pub struct PartiallyWrittenBlock {
     /// The number of the block within the chunk.
     pub block_in_chunk: u32,
     /// The byte offset at which this block starts in the caller's data buffer for the write.
@@ -187,12 +183,12 @@ pub struct PartialBlock {
     /// block's start. The caller fills them from `old_data_source`.
     pub preserved_byte_ranges: Vec<Range<usize>>,
     /// Where to get the block's old contents, which fill the parts that the write doesn't cover.
-    pub old_data_source: OldBlockDataSource,
+    pub old_data_source: ReadModifyWriteSource,
 }
 
 /// Where to get the old bytes of a block that a write covers only partly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OldBlockDataSource {
+pub enum ReadModifyWriteSource {
     /// The parts of the block that the write doesn't cover are zeros, as in a hole. Nothing has to
     /// be read.
     Zero,
@@ -226,7 +222,7 @@ pub struct CacheFillPlan {
     /// or to `abort_cache_fill`.
     pub id: CacheFillId,
     /// The number, within the chunk, of the first block to cache.
-    pub first_block: u32,
+    pub first_block_in_chunk: u32,
     /// Number of fetched 4 KiB blocks to write to the device.
     pub block_count: u32,
     /// The device writes that store the fetched blocks. The caller must complete them before it
@@ -242,7 +238,7 @@ pub struct CacheFillOp {
     /// The index of the chunk within the file.
     pub chunk: ChunkIndex,
     /// The number, within the chunk, of the first block to cache.
-    pub first_block: u32,
+    pub first_block_in_chunk: u32,
     /// Number of blocks to cache.
     pub block_count: u32,
     /// Names the version of the file's S3 object from which the data was fetched.
@@ -260,7 +256,7 @@ pub struct ReadPlan {
     pub segments: Vec<ReadPlanSegment>,
     /// Keeps the device blocks of this read from being reused. Pass the guard to
     /// `Store::release_read_guard` after reading them. `None` if no segment is on the device.
-    pub block_reuse_guard: Option<BlockReadGuard>,
+    pub block_read_guard: Option<BlockReadGuard>,
 }
 
 /// Consecutive blocks of a read that have one source: a contiguous range of the device, the file's
@@ -268,7 +264,7 @@ pub struct ReadPlan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadPlanSegment {
     /// The blocks that this segment of the read covers, numbered from the start of the chunk.
-    pub blocks: Range<u32>,
+    pub blocks_in_chunk: Range<u32>,
     /// Where this segment's data is: on the device, only in S3, or nowhere because the segment is a
     /// hole.
     pub data_source: BlockDataSource,
@@ -311,7 +307,7 @@ pub struct BlockReadGuard(pub(crate) u64);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileLayoutUpdate {
     /// The file, and the placement group in which the store applies the update.
-    pub file_scope: FileScope,
+    pub file_scope: FileScopeInPg,
     /// The version number of this file layout. The store ignores the update unless this number is
     /// higher than that of the layout that it already has.
     pub version: LayoutVersion,
@@ -326,7 +322,7 @@ pub struct FileLayoutUpdate {
 /// Describes the dirty data of one file that a flush must upload from this store to S3. This is the
 /// state at the moment when the flush began; later writes belong to the next flush.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SealedDirtyRanges {
+pub struct DirtyRangesSealedForFlush {
     /// The file's dirty byte ranges that the flush must upload. Adjacent ranges are merged.
     pub byte_ranges: Vec<ByteRange>,
     /// The highest file offset reached by any write that this flush uploads, or 0 if there is none.
@@ -372,13 +368,13 @@ pub struct JournalToDataAreaCopy {
 }
 
 /// The next step of the checkpoint. One step runs at a time; the caller reports each with
-/// `checkpoint_done(token)`.
+/// `complete_checkpoint_io(token)`.
 #[derive(Debug)]
 pub enum CheckpointStep {
     /// No checkpoint is running.
     Idle,
-    /// There is no I/O to start now. Call `checkpoint_step` again after a journal batch has become
-    /// durable, a read has ended, or the checkpoint's previous I/O has completed.
+    /// There is no I/O to start now. Call `next_checkpoint_step` again after a journal batch has
+    /// become durable, a read has ended, or the checkpoint's previous I/O has completed.
     Wait,
     /// The caller must copy file data from the journal to the data area, unchanged, and make the
     /// copies durable.
@@ -387,15 +383,16 @@ pub enum CheckpointStep {
     /// not stop a checkpoint. The caller should sync the copies separately from any journal batch;
     /// otherwise every write of that batch would wait for the copies.
     Relocate {
-        /// Identifies this I/O. Pass it to `checkpoint_done` once all data in `moves` is durable at
-        /// its new place.
+        /// Identifies this I/O. Pass it to `complete_checkpoint_io` once all data in `moves` is
+        /// durable at its new place.
         token: CheckpointIoId,
         /// The ranges of file data to copy from the journal to the data area, at most 1 MiB in all.
         moves: Vec<JournalToDataAreaCopy>,
     },
     /// Write a part of the serialised index to the device, without a sync.
     Write {
-        /// Identifies this I/O. Pass it to `checkpoint_done` once the device write has completed.
+        /// Identifies this I/O. Pass it to `complete_checkpoint_io` once the device write has
+        /// completed.
         token: CheckpointIoId,
         /// The byte offset on the device.
         offset: u64,
@@ -404,13 +401,14 @@ pub enum CheckpointStep {
     },
     /// fdatasync the device.
     Sync {
-        /// Identifies this I/O. Pass it to `checkpoint_done` once the fdatasync has completed.
+        /// Identifies this I/O. Pass it to `complete_checkpoint_io` once the fdatasync has
+        /// completed.
         token: CheckpointIoId,
     },
     /// Write one copy of the superblock with `RWF_DSYNC`. The superblock has four copies, and each
     /// is written in a step of its own.
     WriteDurable {
-        /// Identifies this I/O. Pass it to `checkpoint_done` once the superblock's write has
+        /// Identifies this I/O. Pass it to `complete_checkpoint_io` once the superblock's write has
         /// completed.
         token: CheckpointIoId,
         /// The byte offset on the device.
@@ -440,7 +438,7 @@ pub struct StoreStats {
     /// Bytes of live file data that are stored inside the journal.
     pub file_bytes_in_journal: u64,
     /// The size of the circular journal in bytes.
-    pub journal_bytes: u64,
+    pub journal_capacity_bytes: u64,
     /// Bytes of the journal that are in use.
     pub journal_used_bytes: u64,
     /// Number of inode entries in the index, one per inode and placement group. Includes entries
@@ -452,10 +450,10 @@ pub struct StoreStats {
     /// is contiguous on the device.
     pub extent_count: u64,
     /// Serialised size of the index: what a checkpoint takes.
-    pub index_bytes: u64,
+    pub encoded_index_bytes: u64,
     /// The maximum size in bytes of the serialised index. The index must fit into the device area
     /// that is reserved for a checkpoint.
-    pub index_bytes_max: u64,
+    pub encoded_index_bytes_max: u64,
     /// Estimated bytes of RAM for the index and the block bitmap, within 15 % of the true value.
     pub memory_bytes: u64,
     /// The most RAM, in bytes, that the index and the block bitmap may use
@@ -479,9 +477,10 @@ impl StoreStats {
     /// is for whichever is fuller. With many small files, that is the index.
     pub fn dirty_permille(&self) -> u16 {
         let of = |part: u64, whole: u64| part.saturating_mul(1000) / whole.max(1);
-        // Writes may use only half of `index_bytes_max`, hence the division by 2. The other half is
-        // reserved for running flushes to S3, which each add a snapshot of a file's index entries.
-        let index = of(self.index_bytes, self.index_bytes_max / 2)
+        // Writes may use only half of `encoded_index_bytes_max`, hence the division by 2. The other
+        // half is reserved for running flushes to S3, which each add a snapshot of a file's index
+        // entries.
+        let index = of(self.encoded_index_bytes, self.encoded_index_bytes_max / 2)
             .max(of(self.memory_bytes, self.memory_bytes_max));
         // Only the part of the index that describes dirty data should count, but that part isn't
         // measured. So assume that it is proportional to the dirty share of the stored file data.

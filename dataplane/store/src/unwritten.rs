@@ -24,13 +24,13 @@ pub struct ZeroFillProgress {
     /// The numbers of the never-written 4 MiB regions that are still unclaimed, as a range: the
     /// start is in the low 32 bits, and the end in the high 32 bits. The zero-filling thread claims
     /// regions at the start, and the block allocator at the end.
-    packed_remaining_region_range: AtomicU64,
+    packed_unclaimed_region_range: AtomicU64,
     /// The number of the first 4 MiB region of the device file that the zero-filling thread has not
     /// finished yet.
-    first_unwritten_region: AtomicU32,
-    /// Number of journal batches that the store wrote since [`Self::take_journal_batch_count`] was
-    /// last called.
-    recent_journal_batch_count: AtomicU32,
+    first_region_not_yet_zeroed: AtomicU32,
+    /// Number of journal batches that the store wrote since
+    /// [`Self::take_journal_batches_since_poll`] was last called.
+    journal_batches_since_last_poll: AtomicU32,
 }
 
 impl ZeroFillProgress {
@@ -38,61 +38,61 @@ impl ZeroFillProgress {
         let (from, to) = (regions.start as u32, regions.end as u32);
         Self {
             device_byte_range: bytes,
-            packed_remaining_region_range: AtomicU64::new(u64::from(to) << 32 | u64::from(from)),
-            first_unwritten_region: AtomicU32::new(from),
-            recent_journal_batch_count: AtomicU32::new(0),
+            packed_unclaimed_region_range: AtomicU64::new(u64::from(to) << 32 | u64::from(from)),
+            first_region_not_yet_zeroed: AtomicU32::new(from),
+            journal_batches_since_last_poll: AtomicU32::new(0),
         }
     }
 
     /// Claims one never-written 4 MiB region of the device file, and returns its number. Takes the
-    /// lowest unclaimed region if `front` is set, and else the highest. Returns `None` if all
+    /// lowest unclaimed region if `is_lowest` is set, and else the highest. Returns `None` if all
     /// regions are claimed.
-    fn claim_front_or_back_region(&self, front: bool) -> Option<u32> {
-        let taken = self.packed_remaining_region_range.fetch_update(
+    fn claim_lowest_or_highest_region(&self, is_lowest: bool) -> Option<u32> {
+        let taken = self.packed_unclaimed_region_range.fetch_update(
             Ordering::AcqRel,
             Ordering::Acquire,
             |both| {
                 let (from, to) = (both as u32, (both >> 32) as u32);
-                (from < to).then_some(if front { both + 1 } else { both - (1 << 32) })
+                (from < to).then_some(if is_lowest { both + 1 } else { both - (1 << 32) })
             },
         );
         let both = taken.ok()?;
-        Some(if front { both as u32 } else { (both >> 32) as u32 - 1 })
+        Some(if is_lowest { both as u32 } else { (both >> 32) as u32 - 1 })
     }
 
     /// The next bytes of the device to fill with zeros. Nothing else writes there until
     /// [`Self::finish_zeroing_range`] is called. `None`: no region is left.
     pub fn claim_next_range_to_zero(&self) -> Option<Range<u64>> {
         let at = self.device_byte_range.start
-            + u64::from(self.claim_front_or_back_region(true)?) * ZERO_FILL_REGION_BYTES;
+            + u64::from(self.claim_lowest_or_highest_region(true)?) * ZERO_FILL_REGION_BYTES;
         Some(at..(at + ZERO_FILL_REGION_BYTES).min(self.device_byte_range.end))
     }
     /// Reports that the zero-filling thread is done with the device range that
     /// [`Self::claim_next_range_to_zero`] returned last. Call this also if writing the zeros
     /// failed, so that the store can use the range.
     pub fn finish_zeroing_range(&self) {
-        self.first_unwritten_region.fetch_add(1, Ordering::Release);
+        self.first_region_not_yet_zeroed.fetch_add(1, Ordering::Release);
     }
     /// Returns the number of journal batches that the store wrote since the last call. The
     /// zero-filling thread slows down if there are many.
-    pub fn take_journal_batch_count(&self) -> u32 {
-        self.recent_journal_batch_count.swap(0, Ordering::Relaxed)
+    pub fn take_journal_batches_since_poll(&self) -> u32 {
+        self.journal_batches_since_last_poll.swap(0, Ordering::Relaxed)
     }
-    pub(crate) fn count_journal_batch(&self) {
-        self.recent_journal_batch_count.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn record_journal_batch_for_throttle(&self) {
+        self.journal_batches_since_last_poll.fetch_add(1, Ordering::Relaxed);
     }
     /// Returns the total size, in bytes, of the never-written regions that are still to be filled
     /// with zeros. Regions that the zero-filling thread or the block allocator has already claimed
     /// don't count.
     pub fn remaining_bytes_to_zero(&self) -> u64 {
-        let both = self.packed_remaining_region_range.load(Ordering::Acquire);
+        let both = self.packed_unclaimed_region_range.load(Ordering::Acquire);
         u64::from((both >> 32) as u32 - both as u32) * ZERO_FILL_REGION_BYTES
     }
 
-    pub(crate) fn first_unwritten_region(&self) -> usize {
-        self.first_unwritten_region.load(Ordering::Acquire) as usize
+    pub(crate) fn first_region_not_yet_zeroed(&self) -> usize {
+        self.first_region_not_yet_zeroed.load(Ordering::Acquire) as usize
     }
-    pub(crate) fn claim_last_region_for_allocator(&self) -> Option<usize> {
-        self.claim_front_or_back_region(false).map(|region| region as usize)
+    pub(crate) fn claim_highest_unzeroed_region(&self) -> Option<usize> {
+        self.claim_lowest_or_highest_region(false).map(|region| region as usize)
     }
 }

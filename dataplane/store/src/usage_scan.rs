@@ -18,8 +18,9 @@ use ebb_dataplane_protocol::control::{
 };
 use ebb_dataplane_protocol::{ChunkIndex, ContentId, InodeId};
 
-/// About how many chunks one call of `usage_scan` or `file_usage` visits, which takes about a
-/// millisecond. `usage_scan` may visit more, because it always finishes the file that it has begun.
+/// About how many chunks one call of `scan_file_space_usage` or `file_usage` visits, which takes
+/// about a millisecond. `scan_file_space_usage` may visit more, because it always finishes the file
+/// that it has begun.
 const CHUNKS_PER_USAGE_SCAN_CALL: usize = 16_384;
 
 /// Decides whether and how the usage scan reports a file. A file of at least
@@ -32,14 +33,14 @@ fn sample_file_usage(
     sampling_interval_bytes: u64,
     carried_bytes: &mut u64,
 ) -> Option<FileUsage> {
-    if file.bytes >= sampling_interval_bytes {
+    if file.stored_bytes >= sampling_interval_bytes {
         return Some(file);
     }
-    *carried_bytes = *carried_bytes % sampling_interval_bytes + file.bytes;
-    let dirty_bytes =
-        u128::from(sampling_interval_bytes) * u128::from(file.dirty_bytes) / u128::from(file.bytes);
+    *carried_bytes = *carried_bytes % sampling_interval_bytes + file.stored_bytes;
+    let dirty_bytes = u128::from(sampling_interval_bytes) * u128::from(file.dirty_bytes)
+        / u128::from(file.stored_bytes);
     (*carried_bytes >= sampling_interval_bytes).then_some(FileUsage {
-        bytes: sampling_interval_bytes,
+        stored_bytes: sampling_interval_bytes,
         dirty_bytes: dirty_bytes as u64,
         ..file
     })
@@ -49,44 +50,51 @@ impl Store {
     /// Returns the next page of the list of files in this store, with the space that each file
     /// takes. If the store has many files, only some of the small files are listed, with their
     /// sizes scaled up to represent the others.
-    pub fn usage_scan(
+    pub fn scan_file_space_usage(
         &self,
-        UsageScanCursor { first_inode, mut sampling_phase_bytes }: UsageScanCursor,
+        UsageScanCursor { first_inode, mut small_file_sample_offset_bytes }: UsageScanCursor,
     ) -> FileUsageScanPage {
         let index = &self.index;
         let bytes =
             (index.usage.dirty_block_count + index.usage.clean_block_count) * BLOCK_SIZE as u64;
-        let unit = if index.inode_entries.len() <= USAGE_SCAN_FILES_MAX {
+        let sampling_interval_bytes = if index.entries_by_inode_and_pg.len() <= USAGE_SCAN_FILES_MAX
+        {
             0
         } else {
             bytes / USAGE_SCAN_FILES_MAX as u64
         };
-        sampling_phase_bytes %= unit.max(1);
+        small_file_sample_offset_bytes %= sampling_interval_bytes.max(1);
         let mut chunks = index.chunks.range((first_inode, ChunkIndex(0))..).peekable();
         let (mut files, mut seen) = (Vec::new(), 0);
-        let next = |key: &(InodeId, ChunkIndex)| key.0;
-        while let Some(inode) = chunks.peek().map(|(key, _)| next(key)) {
+        let inode_of = |key: &(InodeId, ChunkIndex)| key.0;
+        while let Some(inode) = chunks.peek().map(|(key, _)| inode_of(key)) {
             if seen >= CHUNKS_PER_USAGE_SCAN_CALL {
                 return FileUsageScanPage {
                     files,
                     next_page_cursor: Some(UsageScanCursor {
                         first_inode: inode,
-                        sampling_phase_bytes,
+                        small_file_sample_offset_bytes,
                     }),
                 };
             }
-            let mut file = FileUsage { inode, bytes: 0, dirty_bytes: 0 };
-            while let Some((_, chunk)) = chunks.next_if(|(key, _)| next(key) == inode) {
+            let mut file = FileUsage { inode, stored_bytes: 0, dirty_bytes: 0 };
+            while let Some((_, chunk)) = chunks.next_if(|(key, _)| inode_of(key) == inode) {
                 seen += 1;
                 for extent in &chunk.extents.0 {
                     let bytes = u64::from(extent.block_count()) * BLOCK_SIZE as u64;
-                    file.bytes += bytes;
+                    file.stored_bytes += bytes;
                     file.dirty_bytes += if extent.dirty_state.is_dirty() { bytes } else { 0 };
                 }
             }
             files.extend(
-                (file.bytes > 0)
-                    .then(|| sample_file_usage(file, unit, &mut sampling_phase_bytes))
+                (file.stored_bytes > 0)
+                    .then(|| {
+                        sample_file_usage(
+                            file,
+                            sampling_interval_bytes,
+                            &mut small_file_sample_offset_bytes,
+                        )
+                    })
                     .flatten(),
             );
         }
@@ -103,7 +111,7 @@ impl Store {
         from: ChunkIndex,
         includes_chunk: impl Fn(ChunkIndex) -> bool,
     ) -> (FileUsage, Option<ChunkIndex>) {
-        let mut file = FileUsage { inode, bytes: 0, dirty_bytes: 0 };
+        let mut file = FileUsage { inode, stored_bytes: 0, dirty_bytes: 0 };
         let mut chunks = self.index.chunks.range((inode, from)..).take_while(|c| c.0.0 == inode);
         for (_, chunk) in
             chunks.by_ref().take(CHUNKS_PER_USAGE_SCAN_CALL).filter(|c| includes_chunk(c.0.1))
@@ -111,7 +119,7 @@ impl Store {
             for extent in &chunk.extents.0 {
                 let bytes = u64::from(extent.block_count()) * BLOCK_SIZE as u64;
                 let is_dirty = extent.dirty_state.is_dirty();
-                file.bytes += bytes
+                file.stored_bytes += bytes
                     * u64::from(is_dirty || extent.dirty_state == ExtentDirtyState::Clean(content));
                 file.dirty_bytes += bytes * u64::from(is_dirty);
             }
@@ -122,13 +130,14 @@ impl Store {
 
 #[test]
 fn sampled_file_sizes_are_unbiased() {
-    let (unit, sizes) = (100, [7, 250, 31, 99, 1, 100, 64, 12]);
+    let (sampling_interval_bytes, sizes) = (100, [7, 250, 31, 99, 1, 100, 64, 12]);
     let mut sums = [0; 8];
-    for mut phase in 0..unit {
-        for (i, bytes) in sizes.into_iter().enumerate() {
-            let file = FileUsage { inode: InodeId(i as u64), bytes, dirty_bytes: 0 };
-            sums[i] += sample_file_usage(file, unit, &mut phase).map_or(0, |file| file.bytes);
+    for mut phase in 0..sampling_interval_bytes {
+        for (i, stored_bytes) in sizes.into_iter().enumerate() {
+            let file = FileUsage { inode: InodeId(i as u64), stored_bytes, dirty_bytes: 0 };
+            sums[i] += sample_file_usage(file, sampling_interval_bytes, &mut phase)
+                .map_or(0, |file| file.stored_bytes);
         }
     }
-    assert_eq!(sums.map(|sum| sum / unit), sizes);
+    assert_eq!(sums.map(|sum| sum / sampling_interval_bytes), sizes);
 }

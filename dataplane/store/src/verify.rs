@@ -69,7 +69,7 @@ pub fn verify(device: &mut dyn BlockingDeviceIo) -> Result<DeviceCheckReport, Op
             .count(),
         checkpoint_number: r.superblock.checkpoint_number,
         replayed_batch_count: r.replayed_batch_count,
-        inode_entry_count: r.index.inode_entries.len() as u64,
+        inode_entry_count: r.index.entries_by_inode_and_pg.len() as u64,
         chunk_count: r.index.chunks.len() as u64,
         extent_count: r.index.usage.extent_count,
         checked_block_count: 0,
@@ -82,7 +82,7 @@ pub fn verify(device: &mut dyn BlockingDeviceIo) -> Result<DeviceCheckReport, Op
         report.reachable_block_count += c
             .device_runs()
             .iter()
-            .filter(|run| !r.journal.contains(run.first_block))
+            .filter(|run| !r.journal.contains_device_block(run.first_block))
             .map(|run| u64::from(run.block_count))
             .sum::<u64>();
         for e in c.all_extents() {
@@ -96,7 +96,7 @@ pub fn verify(device: &mut dyn BlockingDeviceIo) -> Result<DeviceCheckReport, Op
                     report.bad_blocks.push(BadBlock {
                         inode: *inode,
                         chunk: *chunk,
-                        block_in_chunk: e.first_block() + i as u32,
+                        block_in_chunk: e.first_block_in_chunk() + i as u32,
                         device_byte_offset: e.device_run().device_byte_offset()
                             + (i * BLOCK_SIZE) as u64,
                         is_dirty: e.dirty_state.is_dirty(),

@@ -12,7 +12,7 @@
 //! from that limit. They only move between nodes, so the cluster's total number of entries doesn't
 //! grow.
 
-use crate::error::ControlError;
+use crate::error::ControlOperationError;
 use crate::index::{ChunkKey, StoreIndex};
 use crate::record::JournalRecord;
 use crate::store::Store;
@@ -47,10 +47,10 @@ pub(crate) struct DedupWindow {
     /// The session's applied writes, sorted by request sequence number. Writes whose replies the
     /// client has confirmed, those below `lowest_unanswered_sequence`, are removed.
     pub(crate) applied_writes: Vec<DedupWindowEntry>,
-    pub(crate) last_checkpoint_number: u64,
+    pub(crate) encoded_in_checkpoint_number: u64,
     /// The sequence number of the journal batch that last changed this session's list of applied
     /// writes. If the store knows too many sessions, it forgets the session with the lowest value.
-    pub(crate) last_used_in_journal_batch: u64,
+    pub(crate) last_used_journal_batch_sequence: u64,
 }
 
 impl DedupWindowEntry {
@@ -97,7 +97,7 @@ impl DedupWindow {
             self.applied_writes.insert(i, a);
         }
     }
-    pub(crate) fn forget_answered_writes(&mut self, below: Sequence) {
+    pub(crate) fn forget_writes_below_sequence(&mut self, below: Sequence) {
         self.lowest_unanswered_sequence = self.lowest_unanswered_sequence.max(below);
         let answered = self
             .applied_writes
@@ -118,13 +118,13 @@ impl StoreIndex {
         batch_sequence: u64,
     ) {
         if let Some(pg) = self.pgs.get_mut(usize::from(pg.0)) {
-            pg.dedup_import_epoch = pg.dedup_import_epoch.max(epoch);
+            pg.dedup_entries_received_in_epoch = pg.dedup_entries_received_in_epoch.max(epoch);
         }
         for e in entries {
-            self.change_dedup_window(e.session, |w| {
-                w.forget_answered_writes(e.lowest_unanswered_sequence);
+            self.edit_dedup_window(e.session, |w| {
+                w.forget_writes_below_sequence(e.lowest_unanswered_sequence);
                 w.add(DedupWindowEntry::from_wire_entry(e, pg));
-                w.last_used_in_journal_batch = batch_sequence;
+                w.last_used_journal_batch_sequence = batch_sequence;
             });
         }
     }
@@ -143,13 +143,13 @@ impl StoreIndex {
         let sessions: Vec<SessionId> =
             self.dedup_windows.iter().filter(|(_, w)| with(w)).map(|(id, _)| *id).collect();
         for id in sessions {
-            self.change_dedup_window(id, |w| w.applied_writes.retain(|a| !of_chunk(a)));
+            self.edit_dedup_window(id, |w| w.applied_writes.retain(|a| !of_chunk(a)));
         }
         for e in entries {
-            self.change_dedup_window(e.session, |w| {
-                w.forget_answered_writes(e.lowest_unanswered_sequence);
+            self.edit_dedup_window(e.session, |w| {
+                w.forget_writes_below_sequence(e.lowest_unanswered_sequence);
                 w.add(DedupWindowEntry::from_wire_entry(e, pg));
-                w.last_used_in_journal_batch = batch_sequence;
+                w.last_used_journal_batch_sequence = batch_sequence;
             });
         }
     }
@@ -160,14 +160,18 @@ impl StoreIndex {
     /// Does nothing if the group has migrated back to this core in `epoch` or later. Then the order
     /// to drop the group is outdated, and the entries are needed here.
     pub(crate) fn drop_pg_dedup_entries(&mut self, pg: PgId, epoch: PgEpoch) {
-        if self.pgs.get(usize::from(pg.0)).is_none_or(|pg| pg.dedup_import_epoch >= epoch) {
+        if self
+            .pgs
+            .get(usize::from(pg.0))
+            .is_none_or(|pg| pg.dedup_entries_received_in_epoch >= epoch)
+        {
             return;
         }
         let with = |w: &DedupWindow| w.applied_writes.iter().any(|a| a.pg == pg);
         let sessions: Vec<SessionId> =
             self.dedup_windows.iter().filter(|(_, w)| with(w)).map(|(id, _)| *id).collect();
         for id in sessions {
-            self.change_dedup_window(id, |w| w.applied_writes.retain(|a| a.pg != pg));
+            self.edit_dedup_window(id, |w| w.applied_writes.retain(|a| a.pg != pg));
         }
     }
 }
@@ -207,10 +211,11 @@ impl Store {
         pg: PgId,
         epoch: PgEpoch,
         after: Option<(SessionId, Sequence)>,
-    ) -> Result<Vec<DedupEntry>, ControlError> {
-        if self.index.pg_frozen_epoch(pg) != Some(epoch) || self.pg_frozen_epoch(pg) != Some(epoch)
+    ) -> Result<Vec<DedupEntry>, ControlOperationError> {
+        if self.index.pg_frozen_epoch(pg) != Some(epoch)
+            || self.pg_epoch_if_frozen(pg) != Some(epoch)
         {
-            return Err(ControlError::NotFrozen { pg, epoch });
+            return Err(ControlOperationError::NotFrozen { pg, epoch });
         }
         let from = after.map_or(SessionId(0), |a| a.0);
         let entries = self.index.dedup_windows.range(from..).flat_map(|(id, w)| {
@@ -233,16 +238,18 @@ impl Store {
         pg: PgId,
         epoch: PgEpoch,
         entries: &[DedupEntry],
-    ) -> Result<Option<JournalTicket>, ControlError> {
+    ) -> Result<Option<JournalTicket>, ControlOperationError> {
         let group = self
             .index
             .pgs
             .get(usize::from(pg.0))
             .filter(|_| entries.len() <= DEDUP_ENTRIES_PER_RECORD_MAX);
         let Some(group) = group else {
-            return Err(ControlError::Malformed("no such group, or more entries than a page has"));
+            return Err(ControlOperationError::Malformed(
+                "no such group, or more entries than a page has",
+            ));
         };
-        if group.dedup_import_epoch >= epoch
+        if group.dedup_entries_received_in_epoch >= epoch
             && entries.iter().all(|e| {
                 self.dedup_status_of_write(e.session, e.request_sequence) != WriteDedupStatus::New
             })
@@ -255,7 +262,7 @@ impl Store {
         if self.index.usage.checkpoint_encoded_bytes + self.reserved_index_bytes + bytes
             > self.index_bytes_max() / 4 * 3
         {
-            return Err(ControlError::NoCapacity);
+            return Err(ControlOperationError::NoCapacity);
         }
         let record = JournalRecord::Windows { pg, epoch, entries: entries.to_vec() };
         self.append_control_record(record, true, |_| {}).map(Some)

@@ -22,7 +22,7 @@ use ebb_dataplane_protocol::{Generation, Sequence, crc32c};
 /// Maximum number of 4 KiB journal pages that the record of one write, or of one range of newly
 /// cached blocks, can take, not counting file data. The largest record, for a whole chunk, has 1024
 /// checksums and 1024 block ranges.
-pub(crate) const RECORD_PAGES_MAX: u32 = 4;
+pub(crate) const JOURNAL_PAGES_PER_RECORD_MAX: u32 = 4;
 
 /// The journal space, index space and device blocks that are reserved for one write when it begins.
 struct WriteReservation {
@@ -36,7 +36,7 @@ struct WriteReservation {
 /// is a reduced limit on such unconfirmed writes per session. It applies only while they take more
 /// than 1/16 of the index in total, and only to sessions that authenticated with a user's access
 /// token.
-const THROTTLED_DEDUP_ENTRIES_MAX: usize = 8;
+const THROTTLED_SESSION_DEDUP_ENTRIES_MAX: usize = 8;
 
 impl Store {
     /// Checks a client's write, reserves space for it, and returns the device I/O that the caller
@@ -81,34 +81,34 @@ impl Store {
         let partial_blocks = self.partial_blocks(op, &blocks);
         let on_device = partial_blocks
             .iter()
-            .any(|e| matches!(e.old_data_source, OldBlockDataSource::Device { .. }));
-        let block_reuse_guard = on_device.then(|| self.new_read_guard());
+            .any(|e| matches!(e.old_data_source, ReadModifyWriteSource::Device { .. }));
+        let block_read_guard = on_device.then(|| self.new_read_guard());
         let id = WriteId(self.next_operation_id);
         self.next_operation_id += 1;
         self.locked_blocks.entry(key).or_default().push((blocks.clone(), id));
         self.request_sequences_in_flight.insert((op.session, op.request_sequence));
         let device_writes = device_writes_for(&device_runs);
-        let first_block = blocks.start;
+        let first_block_in_chunk = blocks.start;
         self.writes_in_flight.insert(
             id,
             InFlightWrite {
                 op: *op,
                 is_from_primary: false,
                 file_scope,
-                blocks,
+                blocks_in_chunk: blocks,
                 device_runs,
                 is_data_in_journal,
-                block_reuse_guard,
+                block_read_guard,
                 is_inode_dropped: false,
                 reserved_index_bytes: index_growth_bytes,
-                is_committed: false,
+                is_record_appended: false,
                 reserved_journal_pages,
             },
         );
         let payload_offset_in_buffer = op.byte_offset_in_chunk as usize % BLOCK_SIZE;
         Ok(WritePlan {
             id,
-            first_block,
+            first_block_in_chunk,
             block_count: n,
             payload_offset_in_buffer,
             is_data_in_journal,
@@ -121,9 +121,9 @@ impl Store {
     /// do. The placement group's primary has already checked and ordered the write, and sends whole
     /// blocks. So this skips the checks of `begin_write`.
     pub fn begin_replicated_write(&mut self, op: &WriteOp) -> Result<WritePlan, WriteError> {
-        let blocks = block_range(op.byte_offset_in_chunk, op.len)
+        let blocks_in_chunk = block_range(op.byte_offset_in_chunk, op.len)
             .ok_or(WriteError::Malformed("range is empty or past the end of the chunk"))?;
-        let n = blocks.len() as u32;
+        let n = blocks_in_chunk.len() as u32;
         let file_scope = self.index.file_scope_of_chunk((op.inode, op.chunk));
         let WriteReservation {
             is_data_in_journal,
@@ -133,27 +133,28 @@ impl Store {
         } = self.reserve_space_for_write(op.len, n)?;
         let id = WriteId(self.next_operation_id);
         self.next_operation_id += 1;
-        let (first_block, device_writes) = (blocks.start, device_writes_for(&device_runs));
+        let (first_block_in_chunk, device_writes) =
+            (blocks_in_chunk.start, device_writes_for(&device_runs));
         self.writes_in_flight.insert(
             id,
             InFlightWrite {
                 op: *op,
                 is_from_primary: true,
                 file_scope,
-                blocks,
+                blocks_in_chunk,
                 device_runs,
                 is_data_in_journal,
-                block_reuse_guard: None,
+                block_read_guard: None,
                 is_inode_dropped: false,
                 reserved_index_bytes: index_growth_bytes,
-                is_committed: false,
+                is_record_appended: false,
                 reserved_journal_pages,
             },
         );
         let payload_offset_in_buffer = op.byte_offset_in_chunk as usize % BLOCK_SIZE;
         Ok(WritePlan {
             id,
-            first_block,
+            first_block_in_chunk,
             block_count: n,
             payload_offset_in_buffer,
             is_data_in_journal,
@@ -170,10 +171,11 @@ impl Store {
         block_count: u32,
     ) -> Result<WriteReservation, WriteError> {
         let is_data_in_journal = len <= JOURNALED_WRITE_BYTES_MAX;
-        let journal_pages = if is_data_in_journal { block_count + 1 } else { RECORD_PAGES_MAX };
+        let journal_pages =
+            if is_data_in_journal { block_count + 1 } else { JOURNAL_PAGES_PER_RECORD_MAX };
         self.check_journal_room(journal_pages)?;
         let index_bytes = 160 + u64::from(block_count) * 4 + 20 * 2;
-        self.check_index_room(index_bytes, 2, block_count)?;
+        self.check_index_can_grow(index_bytes, 2, block_count)?;
         self.ensure_free_blocks(block_count)?;
         let device_runs = if is_data_in_journal {
             self.blocks_reserved_for_relocation += block_count;
@@ -199,7 +201,11 @@ impl Store {
         if self.available_blocks() < n { Err(self.no_space_error(n)) } else { Ok(()) }
     }
 
-    fn check_write_not_fenced(&self, scope: FileScope, g: Generation) -> Result<(), WriteError> {
+    fn check_write_not_fenced(
+        &self,
+        scope: FileScopeInPg,
+        g: Generation,
+    ) -> Result<(), WriteError> {
         let pg = scope.pg;
         if let Some(epoch) = self.frozen_epoch_by_pg[usize::from(pg.0)] {
             return Err(WriteError::Frozen { pg, epoch });
@@ -228,8 +234,11 @@ impl Store {
             self.index.usage.dedup_entry_count * crate::capture::ENCODED_DEDUP_ENTRY_BYTES as u64;
         let is_crowded = op.session.is_token_authenticated()
             && bytes > self.index_bytes_max().min(self.index_memory_bytes_max) / 16;
-        let most =
-            if is_crowded { THROTTLED_DEDUP_ENTRIES_MAX } else { DEDUP_ENTRIES_PER_SESSION_MAX };
+        let most = if is_crowded {
+            THROTTLED_SESSION_DEDUP_ENTRIES_MAX
+        } else {
+            DEDUP_ENTRIES_PER_SESSION_MAX
+        };
         // Refuse the write if the session already has too many writes whose replies it has not
         // confirmed. But allow one extra for the session's oldest write without a reply. The client
         // confirms replies in order, so it can confirm nothing until that write is done. Refusing
@@ -246,7 +255,7 @@ impl Store {
     /// Checks that the index may grow by `bytes`, both in a checkpoint and in RAM. Writes may use
     /// only half of the space for a checkpoint. The other half is reserved for running flushes to
     /// S3, which each add a snapshot of a file's index entries.
-    pub(crate) fn check_index_room(
+    pub(crate) fn check_index_can_grow(
         &self,
         bytes: u64,
         extents: u64,
@@ -275,11 +284,15 @@ impl Store {
     }
 
     /// Returns the blocks that a write covers only partly, each with the source of its old bytes.
-    fn partial_blocks(&self, op: &WriteOp, blocks: &std::ops::Range<u32>) -> Vec<PartialBlock> {
+    fn partial_blocks(
+        &self,
+        op: &WriteOp,
+        blocks: &std::ops::Range<u32>,
+    ) -> Vec<PartiallyWrittenBlock> {
         let head = op.byte_offset_in_chunk as usize % BLOCK_SIZE;
         let end = (op.byte_offset_in_chunk + op.len) as usize % BLOCK_SIZE;
         let last = blocks.end - 1;
-        let mut partial_blocks: Vec<PartialBlock> = Vec::with_capacity(2);
+        let mut partial_blocks: Vec<PartiallyWrittenBlock> = Vec::with_capacity(2);
         let mut add = |block_in_chunk: u32, fill: std::ops::Range<usize>| {
             if let Some(e) =
                 partial_blocks.last_mut().filter(|e| e.block_in_chunk == block_in_chunk)
@@ -288,11 +301,11 @@ impl Store {
                 return;
             }
             let offset_in_buffer = (block_in_chunk - blocks.start) as usize * BLOCK_SIZE;
-            partial_blocks.push(PartialBlock {
+            partial_blocks.push(PartiallyWrittenBlock {
                 block_in_chunk,
                 offset_in_buffer,
                 preserved_byte_ranges: vec![fill],
-                old_data_source: OldBlockDataSource::Zero,
+                old_data_source: ReadModifyWriteSource::Zero,
             });
         };
         if head > 0 {
@@ -302,12 +315,11 @@ impl Store {
             add(last, end..BLOCK_SIZE);
         }
         for e in &mut partial_blocks {
-            let source = self.old_block_data_source(op, e.block_in_chunk);
+            let source = self.read_modify_write_source(op, e.block_in_chunk);
             let valid = match source {
-                OldBlockDataSource::Zero => 0,
-                OldBlockDataSource::Device { valid, .. } | OldBlockDataSource::Miss { valid } => {
-                    valid as usize
-                }
+                ReadModifyWriteSource::Zero => 0,
+                ReadModifyWriteSource::Device { valid, .. }
+                | ReadModifyWriteSource::Miss { valid } => valid as usize,
             };
             // The block's old contents have `valid` bytes of file data, followed by zeros. Read
             // them only if the write leaves some of that file data in place. Otherwise all bytes
@@ -319,15 +331,15 @@ impl Store {
         partial_blocks
     }
 
-    fn old_block_data_source(&self, op: &WriteOp, block: u32) -> OldBlockDataSource {
+    fn read_modify_write_source(&self, op: &WriteOp, block: u32) -> ReadModifyWriteSource {
         let start = op.chunk.start_offset() + u64::from(block) * BLOCK_SIZE as u64;
         let object_bytes_in_block =
             op.backing_object.object_valid_bytes.saturating_sub(start).min(BLOCK_SIZE as u64)
                 as u32;
         let held = self.index.chunks.get(&(op.inode, op.chunk)).and_then(|c| c.extents.find(block));
         if let Some(e) = held {
-            let k = (block - e.first_block()) as usize;
-            let tail = if block + 1 == e.end_block() {
+            let k = (block - e.first_block_in_chunk()) as usize;
+            let tail = if block + 1 == e.end_block_in_chunk() {
                 u32::from(e.last_block_valid_bytes)
             } else {
                 BLOCK_SIZE as u32
@@ -340,14 +352,14 @@ impl Store {
                 ExtentDirtyState::Clean(_) => 0,
             };
             if e.dirty_state.is_dirty() || valid > 0 {
-                let offset = u64::from(e.device_block + k as u32) * BLOCK_SIZE as u64;
-                return OldBlockDataSource::Device { offset, crc: e.crcs[k], valid };
+                let offset = u64::from(e.first_device_block + k as u32) * BLOCK_SIZE as u64;
+                return ReadModifyWriteSource::Device { offset, crc: e.crcs[k], valid };
             }
         }
         if object_bytes_in_block == 0 {
-            OldBlockDataSource::Zero
+            ReadModifyWriteSource::Zero
         } else {
-            OldBlockDataSource::Miss { valid: object_bytes_in_block }
+            ReadModifyWriteSource::Miss { valid: object_bytes_in_block }
         }
     }
 
@@ -370,7 +382,7 @@ impl Store {
         let Some(w) = self.writes_in_flight.get_mut(&id) else {
             return Err(WriteError::UnknownWrite(id));
         };
-        w.is_committed = true;
+        w.is_record_appended = true;
         let (scope, generation) = (w.file_scope, w.op.write_generation);
         self.reserved_journal_pages -= w.reserved_journal_pages;
         let record = JournalRecord::Write(WriteRecord {
@@ -386,13 +398,13 @@ impl Store {
             // For data stored in the journal, use a placeholder address: the real one is known only
             // when the batch is built. The record's length is the same either way.
             device_runs: if w.is_data_in_journal {
-                vec![BlockRun { first_block: 0, block_count: w.blocks.len() as u32 }]
+                vec![BlockRun { first_block: 0, block_count: w.blocks_in_chunk.len() as u32 }]
             } else {
                 w.device_runs.clone()
             },
             block_crcs: crcs.into(),
         });
-        let (needs_sync, guard) = (!w.is_data_in_journal, w.block_reuse_guard.take());
+        let (needs_sync, guard) = (!w.is_data_in_journal, w.block_read_guard.take());
         if let Some(guard) = guard {
             self.release_read_guard(guard);
         }
@@ -411,7 +423,7 @@ impl Store {
         let w = self
             .writes_in_flight
             .get(&id)
-            .filter(|w| !w.is_committed)
+            .filter(|w| !w.is_record_appended)
             .ok_or(WriteError::UnknownWrite(id))?;
         if self.has_device_failed {
             return Err(WriteError::Failed);
@@ -419,11 +431,11 @@ impl Store {
         if w.is_inode_dropped {
             return Err(WriteError::Dropped);
         }
-        if crcs.len() != w.blocks.len() {
+        if crcs.len() != w.blocks_in_chunk.len() {
             return Err(WriteError::Malformed("one checksum per block"));
         }
         if journaled_data.len()
-            != if w.is_data_in_journal { w.blocks.len() * BLOCK_SIZE } else { 0 }
+            != if w.is_data_in_journal { w.blocks_in_chunk.len() * BLOCK_SIZE } else { 0 }
         {
             return Err(WriteError::Malformed("in-journal bytes do not match the plan"));
         }
@@ -438,7 +450,7 @@ impl Store {
         }
         for (i, block) in journaled_data.chunks(BLOCK_SIZE).enumerate() {
             if crc32c(block) != crcs[i] {
-                return Err(WriteError::Corrupt { block: w.blocks.start + i as u32 });
+                return Err(WriteError::Corrupt { block: w.blocks_in_chunk.start + i as u32 });
             }
         }
         Ok(())
@@ -448,14 +460,14 @@ impl Store {
     /// device I/O may be in flight. Does nothing if the id is unknown, or if `commit_write` has
     /// already journaled the write.
     pub fn abort_write(&mut self, id: WriteId) {
-        if self.writes_in_flight.get(&id).is_none_or(|w| w.is_committed) {
+        if self.writes_in_flight.get(&id).is_none_or(|w| w.is_record_appended) {
             return;
         }
         if let Some(w) = self.finish_write(id) {
             // Free the blocks at once: no journal record ever referred to them, so no read can be
             // using them.
             w.device_runs.into_iter().for_each(|r| self.alloc.release(r));
-            if let Some(guard) = w.block_reuse_guard {
+            if let Some(guard) = w.block_read_guard {
                 self.release_read_guard(guard);
             }
         }
@@ -468,7 +480,8 @@ impl Store {
     /// Fails with `NoSpace` if less than 1/64 of the device would stay free for client writes. The
     /// caller should then serve the read without caching, and evict.
     pub fn begin_cache_fill(&mut self, op: &CacheFillOp) -> Result<CacheFillPlan, WriteError> {
-        let end = op.first_block.checked_add(op.block_count).filter(|e| *e <= CHUNK_BLOCKS);
+        let end =
+            op.first_block_in_chunk.checked_add(op.block_count).filter(|e| *e <= CHUNK_BLOCKS);
         if op.block_count == 0
             || end.is_none()
             || !(1..=BLOCK_SIZE as u32).contains(&op.last_block_valid_bytes)
@@ -480,10 +493,10 @@ impl Store {
         if let Some(epoch) = self.frozen_epoch_by_pg[usize::from(pg.0)] {
             return Err(WriteError::Frozen { pg, epoch });
         }
-        self.check_journal_room(RECORD_PAGES_MAX)?;
+        self.check_journal_room(JOURNAL_PAGES_PER_RECORD_MAX)?;
         let reserved_index_bytes = 160 + u64::from(op.block_count) * 4;
         let spare = self.alloc.capacity_blocks() / 64;
-        self.check_index_room(reserved_index_bytes, 2, op.block_count)?;
+        self.check_index_can_grow(reserved_index_bytes, 2, op.block_count)?;
         self.evict_from_migrated_pg_cache(op.block_count + spare);
         if self.available_blocks() < op.block_count + spare {
             return Err(self.no_space_error(op.block_count + spare));
@@ -493,7 +506,7 @@ impl Store {
         let id = CacheFillId(self.next_operation_id);
         self.next_operation_id += 1;
         let device_writes = device_writes_for(&device_runs);
-        self.reserved_journal_pages += RECORD_PAGES_MAX;
+        self.reserved_journal_pages += JOURNAL_PAGES_PER_RECORD_MAX;
         self.reserved_index_bytes += reserved_index_bytes;
         self.cache_fills_in_flight.insert(
             id,
@@ -501,13 +514,13 @@ impl Store {
                 op: *op,
                 file_scope,
                 device_runs,
-                is_target_dropped: false,
+                is_inode_or_pg_dropped: false,
                 reserved_index_bytes,
             },
         );
         Ok(CacheFillPlan {
             id,
-            first_block: op.first_block,
+            first_block_in_chunk: op.first_block_in_chunk,
             block_count: op.block_count,
             device_writes,
         })
@@ -525,7 +538,7 @@ impl Store {
         let fill = self.cache_fills_in_flight.get(&id).ok_or(WriteError::UnknownFill(id))?;
         let check = if self.has_device_failed {
             Err(WriteError::Failed)
-        } else if fill.is_target_dropped {
+        } else if fill.is_inode_or_pg_dropped {
             Err(WriteError::Dropped)
         } else if crcs.len() != fill.op.block_count as usize {
             Err(WriteError::Malformed("one checksum per block"))
@@ -543,7 +556,7 @@ impl Store {
         let record = JournalRecord::Fill(CacheFillRecord {
             inode: fill.op.inode,
             chunk: fill.op.chunk,
-            first_block: fill.op.first_block,
+            first_block_in_chunk: fill.op.first_block_in_chunk,
             content_id: fill.op.content_id,
             last_block_valid_bytes: fill.op.last_block_valid_bytes as u16,
             device_runs: fill.device_runs,
@@ -562,7 +575,7 @@ impl Store {
 
     fn finish_cache_fill(&mut self, id: CacheFillId) -> Option<InFlightCacheFill> {
         let fill = self.cache_fills_in_flight.remove(&id)?;
-        self.reserved_journal_pages -= RECORD_PAGES_MAX;
+        self.reserved_journal_pages -= JOURNAL_PAGES_PER_RECORD_MAX;
         self.reserved_index_bytes -= fill.reserved_index_bytes;
         Some(fill)
     }

@@ -187,7 +187,7 @@ impl World {
         self.holders[usize::from(pg.0)] = (to, next);
         // The core may still have a freeze from when it was the donor. Lift it: this test is about
         // windows.
-        if let Some(old) = self.cores[to].store.pg_frozen_epoch(pg) {
+        if let Some(old) = self.cores[to].store.pg_epoch_if_frozen(pg) {
             let t = self.cores[to].store.thaw_pg_writes(pg, old);
             self.cores[to].done(t);
         }
@@ -206,7 +206,7 @@ impl World {
         let i = self.rng.random_range(0..self.owed.len());
         let (donor, pg, epoch) = self.owed.swap_remove(i);
         // Dirty data was flushed before: here it is only dropped.
-        let t = self.cores[donor].store.drop_inode_in_pg(FileScope { inode: INODE, pg });
+        let t = self.cores[donor].store.drop_inode_in_pg(FileScopeInPg { inode: INODE, pg });
         self.cores[donor].done(t);
         let t = self.cores[donor].store.release_migrated_pg(pg, epoch);
         self.cores[donor].done(t);
@@ -315,7 +315,7 @@ fn windows_of_a_group_that_may_still_change_are_not_told() {
     let refused = |r: &Rig| {
         matches!(
             r.store.export_pg_dedup_entries(pg, PgEpoch(4), None),
-            Err(ControlError::NotFrozen { .. })
+            Err(ControlOperationError::NotFrozen { .. })
         )
     };
     assert!(refused(&r));

@@ -26,7 +26,7 @@ fn released() -> Rig {
 }
 
 fn left(r: &mut Rig, blocks: std::ops::Range<u32>, base: BackingObjectLayout) -> Option<Vec<u8>> {
-    let plan = r.store.plan_migrated_pg_read(INODE, CHUNK, blocks, base)?;
+    let plan = r.store.plan_read_for_new_primary(INODE, CHUNK, blocks, base)?;
     Some(r.bytes(plan))
 }
 
@@ -77,7 +77,7 @@ fn a_restart_a_flush_and_a_return_know_nothing_of_it() {
     r.done(t);
     let done = FlushCommitNotification {
         inode: INODE,
-        flushed_generation: Generation(1),
+        flushed_write_generation: Generation(1),
         new_content_id: ContentId(8),
         old_content_id: ContentId(7),
         new_object_valid_bytes: VALID,
@@ -104,7 +104,8 @@ fn a_restart_a_flush_and_a_return_know_nothing_of_it() {
 #[test]
 fn handover_cache_is_freed_before_a_write_is_refused_but_not_under_a_reader() {
     let mut r = released();
-    let reader = r.store.plan_migrated_pg_read(INODE, CHUNK, 0..64, base(7, VALID)).expect("left");
+    let reader =
+        r.store.plan_read_for_new_primary(INODE, CHUNK, 0..64, base(7, VALID)).expect("left");
     // Other chunks take all free space, including the handover cache's.
     let capacity = r.store.stats().capacity_bytes;
     let mut written = 0u64;
@@ -116,7 +117,7 @@ fn handover_cache_is_freed_before_a_write_is_refused_but_not_under_a_reader() {
     };
     // Drive batches only: the reader holds the journal's tail, so a checkpoint would not end.
     let batches = |r: &mut Rig| {
-        while let Some(b) = r.store.take_batch() {
+        while let Some(b) = r.store.take_journal_batch() {
             r.disk.write_at(b.device_byte_offset, &b.bytes).expect("memory");
             r.store.apply_durable_batch(b.id).expect("in flight");
         }

@@ -13,7 +13,7 @@ fn base(content: u64, object_valid_bytes: u64) -> BackingObjectLayout {
 fn flushed(g: u64, content: u64, old: u64, valid: u64, old_valid: u64) -> FlushCommitNotification {
     FlushCommitNotification {
         inode: INODE,
-        flushed_generation: Generation(g),
+        flushed_write_generation: Generation(g),
         new_content_id: ContentId(content),
         old_content_id: ContentId(old),
         new_object_valid_bytes: valid,
@@ -38,9 +38,9 @@ fn a_write_during_a_flush_survives_its_flush_done() {
     want.extend(vec![b'a'; 4096]);
     for _ in 0..2 {
         assert_eq!(r.read(0..2, base(1, 8192)), want);
-        let dirty = r.store.pg_status(PgId::of_chunk(INODE, CHUNK, 8));
+        let dirty = r.store.pg_dirty_state(PgId::of_chunk(INODE, CHUNK, 8));
         assert_eq!(
-            (dirty.dirty_bytes, dirty.flush_pinned_inode_count),
+            (dirty.dirty_bytes, dirty.inodes_pinned_for_flush_count),
             (4096, 0),
             "only the rewrite is dirty"
         );
@@ -59,7 +59,7 @@ fn a_truncate_during_a_flush_leaves_the_pins_whole() {
         version: LayoutVersion(2),
         backing_object: NONE,
         truncates: vec![PendingTruncate {
-            last_affected_generation: Generation(2),
+            last_truncated_write_generation: Generation(2),
             new_size_bytes: 5000,
         }],
     };
@@ -160,7 +160,7 @@ fn flush_done_never_cleans_data_that_was_not_sealed_here() {
     let early = flushed(3, 1, 0, 4096, 0);
     assert!(matches!(
         r.store.record_flush_done(SCOPE.pg, &early),
-        Err(ControlError::NotSealed { .. })
+        Err(ControlOperationError::NotSealed { .. })
     ));
     let t = r.store.record_flush_done(SCOPE.pg, &flushed(2, 1, 0, 4096, 0));
     r.done(t);
@@ -200,19 +200,19 @@ fn a_frozen_group_refuses_begun_writes_and_only_its_epoch_thaws() {
     r.done(t);
     r.reopen();
     assert_eq!(r.store.thaw_pg_writes(pg, PgEpoch(4)), Ok(None));
-    assert_eq!(r.store.pg_frozen_epoch(pg), Some(PgEpoch(5)));
+    assert_eq!(r.store.pg_epoch_if_frozen(pg), Some(PgEpoch(5)));
     let t = r.store.thaw_pg_writes(pg, PgEpoch(5));
     r.done(t);
     r.write(0, 4096, 1, b'a', NONE);
     assert!(matches!(
         r.store.release_migrated_pg(pg, PgEpoch(6)),
-        Err(ControlError::StillDirty { .. })
+        Err(ControlOperationError::StillDirty { .. })
     ));
     let t = r.store.drop_inode_in_pg(SCOPE);
     r.done(t);
     let t = r.store.release_migrated_pg(pg, PgEpoch(6));
     r.done(t);
-    assert_eq!(r.store.pg_frozen_epoch(pg), None);
+    assert_eq!(r.store.pg_epoch_if_frozen(pg), None);
 }
 
 #[test]
@@ -227,20 +227,23 @@ fn a_discarded_group_leaves_nothing_dirty_or_pinned_and_no_other_group_is_touche
     let begun = r.store.begin_write(&op).expect("accepted");
     assert!(matches!(
         r.store.release_migrated_pg(pg, PgEpoch(6)),
-        Err(ControlError::StillDirty { .. })
+        Err(ControlOperationError::StillDirty { .. })
     ));
     let busy = r.store.discard_pg(pg, PgEpoch(6), false);
-    assert!(matches!(busy, Err(ControlError::StillDirty { .. })), "a write is in flight: {busy:?}");
+    assert!(
+        matches!(busy, Err(ControlOperationError::StillDirty { .. })),
+        "a write is in flight: {busy:?}"
+    );
     r.store.abort_write(begun.id);
     let t = r.store.discard_pg(PgId((pg.0 + 1) % 8), PgEpoch(6), false);
     r.done(t);
-    assert!(r.store.pg_status(pg).dirty_bytes > 0, "another group");
+    assert!(r.store.pg_dirty_state(pg).dirty_bytes > 0, "another group");
     let t = r.store.discard_pg(pg, PgEpoch(6), false);
     r.done(t);
     for reopened in [false, true] {
-        let held = r.store.pg_status(pg);
+        let held = r.store.pg_dirty_state(pg);
         assert_eq!(
-            (held.dirty_bytes, held.flush_pinned_inode_count, held.is_frozen),
+            (held.dirty_bytes, held.inodes_pinned_for_flush_count, held.is_frozen),
             (0, 0, false),
             "{reopened}"
         );
@@ -269,7 +272,7 @@ fn a_repeated_write_is_answered_under_its_first_generation_after_other_changes()
         version: LayoutVersion(2),
         backing_object: NONE,
         truncates: vec![PendingTruncate {
-            last_affected_generation: Generation(1),
+            last_truncated_write_generation: Generation(1),
             new_size_bytes: 100,
         }],
     };
@@ -314,7 +317,7 @@ fn a_generation_below_an_accepted_one_is_refused() {
         // Data that was never sealed here belongs to no flush: taken generations don't count as
         // seals.
         let done = r.store.record_flush_done(SCOPE.pg, &flushed(2, 1, 0, 0, 0));
-        assert!(matches!(done, Err(ControlError::NotSealed { .. })), "{done:?}");
+        assert!(matches!(done, Err(ControlOperationError::NotSealed { .. })), "{done:?}");
         r.checkpoint();
         r.reopen();
     }
@@ -330,7 +333,7 @@ fn nothing_is_visible_before_it_is_durable() {
     let op = r.op(0, 4096, 1, NONE);
     r.write_op(&op, b'a').expect("accepted");
     assert_eq!(r.read(0..1, NONE), vec![0; 4096]);
-    let batch = r.store.take_batch().expect("waits");
+    let batch = r.store.take_journal_batch().expect("waits");
     assert_eq!(r.read(0..1, NONE), vec![0; 4096]);
     assert_eq!(
         r.store.dedup_status_of_write(op.session, op.request_sequence),
@@ -353,11 +356,11 @@ fn a_block_known_to_be_a_hole_is_zero_and_one_in_the_object_is_a_miss() {
     // An edge needs S3 only if the object has bytes in the block that the write doesn't cover.
     let op = r.op(4097, 10, 1, base(1, 4097));
     let plan = r.store.begin_write(&op).expect("accepted");
-    assert_eq!(plan.partial_blocks[0].old_data_source, OldBlockDataSource::Miss { valid: 1 });
+    assert_eq!(plan.partial_blocks[0].old_data_source, ReadModifyWriteSource::Miss { valid: 1 });
     r.store.abort_write(plan.id);
     let op = r.op(4096, 10, 1, base(1, 4097));
     let plan = r.store.begin_write(&op).expect("accepted");
-    assert_eq!(plan.partial_blocks[0].old_data_source, OldBlockDataSource::Zero);
+    assert_eq!(plan.partial_blocks[0].old_data_source, ReadModifyWriteSource::Zero);
 }
 
 #[test]
@@ -429,8 +432,11 @@ fn a_failed_device_takes_nothing_more() {
     r.store.mark_device_failed();
     let op = r.op(0, 1, 1, NONE);
     assert_eq!(r.store.begin_write(&op), Err(WriteError::Failed));
-    assert_eq!(r.store.seal_write_generation(SCOPE, Generation(1)), Err(ControlError::Failed));
-    assert!(r.store.take_batch().is_none());
+    assert_eq!(
+        r.store.seal_write_generation(SCOPE, Generation(1)),
+        Err(ControlOperationError::Failed)
+    );
+    assert!(r.store.take_journal_batch().is_none());
 }
 
 /// Groups move one by one, and a core may be primary of one and backup of another. So the state of
@@ -440,9 +446,9 @@ fn a_seal_in_one_group_does_not_affect_another() {
     let mut r = rig();
     let far = (1..)
         .map(|stripe| ChunkIndex(stripe * 4))
-        .find(|chunk| FileScope::containing_chunk(INODE, *chunk, 8) != SCOPE)
+        .find(|chunk| FileScopeInPg::for_chunk(INODE, *chunk, 8) != SCOPE)
         .expect("another group");
-    let other = FileScope::containing_chunk(INODE, far, 8);
+    let other = FileScopeInPg::for_chunk(INODE, far, 8);
     r.write(0, 4096, 1, b'a', NONE);
     let t = r.store.seal_write_generation(SCOPE, Generation(1));
     r.done(t);
@@ -478,6 +484,6 @@ fn a_seal_in_one_group_does_not_affect_another() {
     let t = r.store.drop_inode_in_pg(SCOPE);
     r.done(t);
     assert_eq!(r.store.file_scopes_of_inode(INODE), vec![other]);
-    let held = r.store.pg_status(other.pg);
-    assert_eq!((held.dirty_bytes, held.flush_pinned_inode_count), (4096, 1));
+    let held = r.store.pg_dirty_state(other.pg);
+    assert_eq!((held.dirty_bytes, held.inodes_pinned_for_flush_count), (4096, 1));
 }

@@ -38,20 +38,20 @@ fn resident_bytes() -> u64 {
 fn settle(store: &mut Store) {
     loop {
         let mut moved = false;
-        while let Some(b) = store.take_batch() {
+        while let Some(b) = store.take_journal_batch() {
             store.apply_durable_batch(b.id).expect("in flight");
             moved = true;
         }
         if store.is_checkpoint_due() {
             store.begin_checkpoint();
         }
-        match store.checkpoint_step() {
+        match store.next_checkpoint_step() {
             CheckpointStep::Idle | CheckpointStep::Wait => {}
             CheckpointStep::Write { token, .. }
             | CheckpointStep::Relocate { token, .. }
             | CheckpointStep::Sync { token }
             | CheckpointStep::WriteDurable { token, .. } => {
-                store.checkpoint_done(token).expect("in flight");
+                store.complete_checkpoint_io(token).expect("in flight");
                 moved = true;
             }
         }
@@ -61,11 +61,11 @@ fn settle(store: &mut Store) {
     }
 }
 
-fn fill(store: &mut Store, inode: u64, chunk: u32, first_block: u32, block_count: u32) {
+fn fill(store: &mut Store, inode: u64, chunk: u32, first_block_in_chunk: u32, block_count: u32) {
     let op = CacheFillOp {
         inode: InodeId(inode),
         chunk: ChunkIndex(chunk),
-        first_block,
+        first_block_in_chunk,
         block_count,
         content_id: ContentId(1),
         last_block_valid_bytes: 4096,
@@ -151,7 +151,8 @@ fn a_million_files_of_a_block_fit_six_gib_and_four_hundred_mib_of_ram() {
         }
         settle(&mut r.store);
         assert!(r.store.stats().chunk_count >= FILES);
-        let (index, most) = (r.store.stats().index_bytes, r.store.stats().index_bytes_max);
+        let (index, most) =
+            (r.store.stats().encoded_index_bytes, r.store.stats().encoded_index_bytes_max);
         println!("index on the device: {index} of {most} bytes");
         assert!(index <= most / 2, "the index would have room for them as dirty files, too");
     });

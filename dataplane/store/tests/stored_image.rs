@@ -102,7 +102,7 @@ fn make() -> Rig {
         version: LayoutVersion(4),
         backing_object: BackingObjectLayout { content_id: ContentId(11), object_valid_bytes: 100 },
         truncates: vec![PendingTruncate {
-            last_affected_generation: Generation(9),
+            last_truncated_write_generation: Generation(9),
             new_size_bytes: 50,
         }],
     };
@@ -117,8 +117,8 @@ fn make() -> Rig {
     r
 }
 
-fn scope(inode: InodeId) -> FileScope {
-    FileScope::containing_chunk(inode, CHUNK, 8)
+fn scope(inode: InodeId) -> FileScopeInPg {
+    FileScopeInPg::for_chunk(inode, CHUNK, 8)
 }
 
 fn blocks(of: &[(u8, usize)]) -> Vec<u8> {
@@ -157,8 +157,8 @@ fn check(r: &mut Rig) {
     let stale = r.op(0, 1, 1, BASE);
     let refused = r.store.begin_write(&stale);
     assert!(matches!(refused, Err(WriteError::StaleGeneration { .. })), "{refused:?}");
-    assert_eq!(r.store.layout_version_and_durability(scope(OTHER)).0, LayoutVersion(4));
-    assert_eq!(r.store.newest_content_id(OTHER), ContentId(11));
+    assert_eq!(r.store.layout_version_and_is_durable(scope(OTHER)).0, LayoutVersion(4));
+    assert_eq!(r.store.newest_content_id_of_inode(OTHER), ContentId(11));
     // Windows: applied writes, answered writes, and entries that came with a group.
     let seen = |session, n| r.store.dedup_status_of_write(SessionId(session), Sequence(n));
     assert_eq!(
@@ -182,7 +182,7 @@ fn check(r: &mut Rig) {
     );
     // Groups.
     assert_eq!(
-        (0..8).map(|g| r.store.pg_frozen_epoch(PgId(g)).map(|e| e.0)).collect::<Vec<_>>(),
+        (0..8).map(|g| r.store.pg_epoch_if_frozen(PgId(g)).map(|e| e.0)).collect::<Vec<_>>(),
         {
             let mut frozen = vec![None; 8];
             frozen[5] = Some(4);
@@ -216,7 +216,7 @@ fn an_image_of_this_version_opens_with_every_byte_generation_and_window() {
     let next = ContentId(6);
     let done = control::FlushCommitNotification {
         inode: INODE,
-        flushed_generation: Generation(1),
+        flushed_write_generation: Generation(1),
         new_content_id: next,
         old_content_id: BASE.content_id,
         new_object_valid_bytes: BASE.object_valid_bytes,

@@ -28,7 +28,11 @@ fn sessions_that_confirm_no_answer_leave_the_index_to_others() {
         let refusal = (1..).find_map(|sequence| write(&mut r, session, sequence, 0).err());
         assert!(matches!(refusal, Some(WriteError::WindowFull)), "{refusal:?}");
     }
-    let StoreStats { index_bytes, index_bytes_max, .. } = r.store.stats();
+    let StoreStats {
+        encoded_index_bytes: index_bytes,
+        encoded_index_bytes_max: index_bytes_max,
+        ..
+    } = r.store.stats();
     assert!(index_bytes < index_bytes_max / 8, "{index_bytes} of {index_bytes_max}");
     for sequence in 1..100 {
         write(&mut r, SessionId::new_token_authenticated(99), sequence, sequence)

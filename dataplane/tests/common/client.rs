@@ -13,7 +13,7 @@ pub struct File {
     pub inode: InodeId,
     pub generation: Generation,
     pub layout: FileLayout,
-    pub mode: GrantMode,
+    pub mode: AccessGrantMode,
     pub least_map: MapVersion,
     pub alloc_limit: u64,
 }
@@ -28,7 +28,7 @@ impl File {
                 content_id: ContentId(1),
                 ..FileLayout::default()
             },
-            mode: GrantMode::Write,
+            mode: AccessGrantMode::Write,
             least_map: MapVersion(1),
             alloc_limit: 1 << 40,
         }
@@ -61,7 +61,7 @@ impl File {
     }
     /// The grant for requests of the metadata plane.
     pub fn meta_grant(&self) -> SignedGrant {
-        let grant = FileAccessGrant { mode: GrantMode::Read, ..self.grant(SessionId(0)) };
+        let grant = FileAccessGrant { mode: AccessGrantMode::Read, ..self.grant(SessionId(0)) };
         SignedGrant::sign(&grant, &key())
     }
 }

@@ -47,8 +47,10 @@ pub struct MetaState {
     /// The map version that each node acked last.
     pub acks: std::collections::BTreeMap<NodeId, MapVersion>,
     /// The changes of members that each node asked for.
-    pub membership_requests:
-        std::collections::BTreeMap<NodeId, ebb_dataplane_protocol::replica::PgMembershipRequests>,
+    pub membership_requests: std::collections::BTreeMap<
+        NodeId,
+        ebb_dataplane_protocol::replica::PgMembershipRequestLists,
+    >,
     /// Whether each registered store is a node of its own, with ids from [`NODE`] on. Otherwise
     /// only the last one exists.
     pub many: bool,

@@ -267,7 +267,7 @@ impl World {
     fn grant(
         &self,
         file: usize,
-        mode: GrantMode,
+        mode: AccessGrantMode,
         session: SessionId,
         least: MapVersion,
     ) -> SignedGrant {
@@ -422,7 +422,7 @@ impl World {
     }
 
     fn present(&mut self, n: u32, file: usize, session: SessionId, least: MapVersion) {
-        let grant = self.grant(file, GrantMode::Write, session, least);
+        let grant = self.grant(file, AccessGrantMode::Write, session, least);
         let header = Header::request(Opcode::PresentGrant, 0);
         self.ask(
             n,
@@ -491,7 +491,7 @@ impl World {
         let grant = FileAccessGrant {
             cluster: CLUSTER,
             inode,
-            mode: GrantMode::Write,
+            mode: AccessGrantMode::Write,
             write_generation: Generation(1),
             session,
             layout: first_layout(),
@@ -688,7 +688,7 @@ impl World {
         f.flush = Flush::None;
         let done = FlushCommitNotification {
             inode: f.inode,
-            flushed_generation: g,
+            flushed_write_generation: g,
             new_content_id: f.layout.content_id,
             old_content_id,
             new_object_valid_bytes: FILE_BYTES,

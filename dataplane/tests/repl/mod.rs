@@ -11,7 +11,7 @@ pub use tally::Tally;
 use super::device::Device;
 use clients::{Files, Request as Asked, S3};
 use ebb_dataplane::core::*;
-use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey, PeerHello};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey, CoreToCoreHello};
 use ebb_dataplane_protocol::replica::{PgMembershipRequest, ReplicationMessage};
 use ebb_dataplane_protocol::*;
 use ebb_store::{AlignedBuf, Geometry, Store, StoreIdentity, format_device};
@@ -489,14 +489,15 @@ impl World {
         });
         let mut header = call.header.with_body(&call.body);
         header.request_id = id;
-        let hello = PeerHello {
+        let hello = CoreToCoreHello {
             caller_core: core(pair.0),
             caller_store_id: 0,
             caller_boot_id: 0,
             callee_core: core(pair.1),
             callee_store_id: 0,
         };
-        let peer = PeerInfo { role: CallerRole::Node, session: SessionId(0), node: Some(hello) };
+        let peer =
+            PeerInfo { role: CallerRole::Node, session: SessionId(0), node_hello: Some(hello) };
         let request = Request { conn, peer, header, body: call.body, payload };
         self.handle(pair.1, CoreEvent::Request(request));
     }
@@ -609,7 +610,7 @@ impl World {
         let mut header = frame.0.with_body(&frame.1);
         header.request_id = id;
         self.asked.insert(id, (n, asked));
-        let peer = PeerInfo { role, session, node: None };
+        let peer = PeerInfo { role, session, node_hello: None };
         let request =
             Request { conn: IncomingConnId(0), peer, header, body: frame.1, payload: frame.2 };
         self.handle(n, CoreEvent::Request(request));
@@ -719,7 +720,7 @@ impl World {
                 println!(
                     "node {n}: {} {:?}",
                     core.describe_work_in_progress(),
-                    core.heartbeat_report().membership_requests
+                    core.heartbeat_report().pg_membership_requests
                 );
             }
         }

@@ -263,7 +263,7 @@ impl World {
         let until = self.now + LEASE_MS;
         let node = self.nodes.get_mut(&n).expect("known");
         let Some(running) = node.core.as_ref().filter(|_| !node.cut_off) else { return };
-        let membership_requests = running.heartbeat_report().membership_requests;
+        let membership_requests = running.heartbeat_report().pg_membership_requests;
         (node.refresh, node.lease_until) = (false, until);
         let most = if self.rng.random_bool(0.2) { 1500 } else { 300 };
         let late = if self.calm { 0 } else { self.rng.random_range(0..most) };

@@ -3,7 +3,8 @@
 use super::*;
 use ebb_dataplane_protocol::checksum::{crc32c, per_block_checksums};
 use ebb_dataplane_protocol::control::{
-    FlushCommitNotification, InodeSealReply, InodeSealRequest, PutObject, PutPrecondition,
+    FlushCommitNotification, PutObject, PutPrecondition, WriteGenerationSealReply,
+    WriteGenerationSealRequest,
 };
 use ebb_dataplane_protocol::data::{
     DataRequestContext, WriteReply, decode_checksums, encode_checksums,
@@ -217,7 +218,7 @@ impl File {
         let grant = FileAccessGrant {
             cluster: CLUSTER,
             inode: self.inode,
-            mode: GrantMode::Write,
+            mode: AccessGrantMode::Write,
             write_generation: self.generation,
             session,
             layout: self.layout.clone(),
@@ -230,7 +231,7 @@ impl File {
         let grant = FileAccessGrant {
             cluster: CLUSTER,
             inode: self.inode,
-            mode: GrantMode::Read,
+            mode: AccessGrantMode::Read,
             write_generation: self.generation,
             session: SessionId(0),
             layout: self.layout.clone(),
@@ -241,8 +242,8 @@ impl File {
     }
 }
 
-fn seal_item(inode: InodeId, generation_to_seal: Generation) -> InodeSealRequest {
-    InodeSealRequest { inode, generation_to_seal, write_offset_limit: FILE_MAX }
+fn seal_item(inode: InodeId, generation_to_seal: Generation) -> WriteGenerationSealRequest {
+    WriteGenerationSealRequest { inode, generation_to_seal, write_offset_limit: FILE_MAX }
 }
 
 /// The generation in a write's answer.
@@ -482,8 +483,8 @@ impl Sim {
                     signature_expires_at_unix_s: None,
                     inode: f.inode,
                     sealed_generation: f.sealed,
-                    grant: f.meta_grant(),
-                    key: format!("f{file}-{}", f.sealed),
+                    read_access_grant: f.meta_grant(),
+                    s3_key: format!("f{file}-{}", f.sealed),
                     size: bytes.len() as u64,
                     metadata: Vec::new(),
                     precondition: PutPrecondition::None,
@@ -509,7 +510,7 @@ impl Sim {
                 f.flush = Flush::Ending;
                 let done = FlushCommitNotification {
                     inode: f.inode,
-                    flushed_generation: f.sealed,
+                    flushed_write_generation: f.sealed,
                     new_content_id: f.layout.content_id,
                     old_content_id: old.content_id,
                     new_object_valid_bytes: length,
@@ -536,9 +537,10 @@ impl Sim {
         }
         let at = self.rng.random_range(0..=f.size);
         let f = &mut self.files.all[file];
-        f.layout
-            .truncates
-            .push(PendingTruncate { last_affected_generation: f.generation, new_size_bytes: at });
+        f.layout.truncates.push(PendingTruncate {
+            last_truncated_write_generation: f.generation,
+            new_size_bytes: at,
+        });
         f.layout.version = LayoutVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
         f.unsealed = None;
@@ -579,7 +581,7 @@ impl Sim {
                 let length = f.layout.backing_object.as_ref().map_or(0, |b| b.length);
                 let done = FlushCommitNotification {
                     inode: f.inode,
-                    flushed_generation: f.sealed,
+                    flushed_write_generation: f.sealed,
                     new_content_id: f.layout.content_id,
                     old_content_id: ContentId(u64::MAX),
                     new_object_valid_bytes: length,
@@ -781,7 +783,7 @@ impl Sim {
         }
     }
 
-    fn sealed(&mut self, file: usize, item: &InodeSealReply) {
+    fn sealed(&mut self, file: usize, item: &WriteGenerationSealReply) {
         let unanswered = self.requests.values().filter_map(|o| match &o.what {
             What::Write(w) => Some(w),
             _ => None,

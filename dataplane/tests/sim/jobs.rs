@@ -3,7 +3,7 @@
 use super::*;
 use ebb_dataplane_protocol::checksum::per_block_checksums;
 use ebb_dataplane_protocol::data::DataRequestContext;
-use ebb_dataplane_protocol::header::FLAG_WRITE_TO_JOB_FILE;
+use ebb_dataplane_protocol::header::FLAG_JOB_TEMP_FILE_WRITE;
 
 const SESSION: SessionId = SessionId(1);
 
@@ -30,7 +30,7 @@ impl Sim {
             let grant = FileAccessGrant {
                 cluster: CLUSTER,
                 inode,
-                mode: GrantMode::Write,
+                mode: AccessGrantMode::Write,
                 write_generation,
                 session: SESSION,
                 layout: layout.clone(),
@@ -98,7 +98,7 @@ impl Sim {
 
     /// Returns how many bytes a job could write, and how many other files could write after it.
     pub fn fill_with_a_job_first(&mut self) -> [usize; 2] {
-        let acked = [FLAG_WRITE_TO_JOB_FILE, 0].map(|flags| self.fill(flags));
+        let acked = [FLAG_JOB_TEMP_FILE_WRITE, 0].map(|flags| self.fill(flags));
         self.crash();
         for files in acked.concat().chunks(2) {
             for (reply, body) in self.call(Opcode::Read, 0, files) {

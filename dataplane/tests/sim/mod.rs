@@ -482,7 +482,7 @@ impl Sim {
         };
         self.trace(|| format!("-> {} {header:?}", o.what.line()));
         self.requests.insert(id, o);
-        let peer = PeerInfo { role, session, node: None };
+        let peer = PeerInfo { role, session, node_hello: None };
         let request = Request { conn: IncomingConnId(1), peer, header, body, payload };
         self.core.handle_event(self.now, CoreEvent::Request(request));
         self.collect();
@@ -522,7 +522,7 @@ fn open(device: &mut Device, memory: &Memory) -> Core<Slot> {
         cached_file_layouts_max: 3,
         dram_cache_bytes: 1 << 20,
         scrub_bytes_per_s: 64 << 20,
-        scrub_rest_between_passes_ms: 10,
+        scrub_pause_between_passes_ms: 10,
     };
     Core::new(store, key(), CLUSTER, limits, buffers)
 }

@@ -40,17 +40,13 @@ impl NamespaceStateMachine {
 /// state machine's clock to `now`, unless the clock is already later.
 fn new_command_context(kv: &mut dyn Kv, now: UnixNanos) -> FsResult<CommandContext<'_>> {
     let clock = StateReader(&*kv).latest_log_entry_time()?;
-    let mut ctx = CommandContext {
-        kv,
-        now: now.max(clock),
-        command_sequence: 0,
-        effective_command_sequence: 0,
-    };
+    let mut ctx =
+        CommandContext { kv, now: now.max(clock), command_sequence: 0, change_order_sequence: 0 };
     if ctx.now != clock {
         ctx.kv.set_counter(StateCounter::Clock, ctx.now.0 as u64);
     }
     ctx.command_sequence = ctx.kv.increment_counter(StateCounter::Sequence)?;
-    ctx.effective_command_sequence = ctx.command_sequence;
+    ctx.change_order_sequence = ctx.command_sequence;
     Ok(ctx)
 }
 
@@ -72,7 +68,7 @@ impl CommandContext<'_> {
     fn apply_command(&mut self, command: &Command) -> CommandReply {
         match command {
             Command::Format { cluster, pg_count, incarnation, lists_root_from_s3, access } => {
-                command_reply_from_result(self.format_state_machine(
+                command_reply_from_result(self.initialize_state_machine(
                     *cluster,
                     *pg_count,
                     *incarnation,
@@ -81,7 +77,7 @@ impl CommandContext<'_> {
                 ))
             }
             Command::Client { session, sequence, lowest_unanswered_sequence, op } => {
-                CommandReply::Op(self.apply_client_op_once(
+                CommandReply::Op(self.apply_client_op_exactly_once(
                     *session,
                     *sequence,
                     *lowest_unanswered_sequence,
@@ -136,7 +132,7 @@ impl CommandContext<'_> {
             }
             Command::RemoveNode { node, command_sequence_at_lease_end } => {
                 command_reply_from_result(
-                    self.remove_abandoned_node(*node, *command_sequence_at_lease_end),
+                    self.remove_lost_node_from_map(*node, *command_sequence_at_lease_end),
                 )
             }
             Command::SetReplication { replicas, min_in_sync } => command_reply_from_result(
@@ -163,14 +159,14 @@ impl CommandContext<'_> {
                 self.cluster_map_editor().set_cluster_shutting_down(*down),
             ),
             Command::ConfirmShutdown => {
-                command_reply_from_result(self.cluster_map_editor().confirm_cluster_shutdown())
+                command_reply_from_result(self.cluster_map_editor().finalize_cluster_shutdown())
             }
             Command::FlushBegin { inodes, via_temporary_key } => result_to_command_reply(
                 self.begin_flushes(inodes, *via_temporary_key),
                 CommandReply::Tickets,
             ),
             Command::FlushSealed(seals) => result_to_command_reply(
-                self.plan_uploads_of_sealed_inodes(seals),
+                self.plan_uploads_after_flush_seal(seals),
                 CommandReply::Plans,
             ),
             Command::FlushAbort(inodes) => {
@@ -180,7 +176,7 @@ impl CommandContext<'_> {
                 command_reply_from_result(self.commit_flush_outcomes(outcomes))
             }
             Command::Fenced(seals) => {
-                command_reply_from_result(self.apply_fenced_write_end_offsets(seals))
+                command_reply_from_result(self.grow_files_after_writer_fence(seals))
             }
             Command::NoticesDone(ids) => {
                 command_reply_from_result(self.delete_acknowledged_notifications(ids))
@@ -188,9 +184,10 @@ impl CommandContext<'_> {
             Command::KeyBegin(keys) => {
                 result_to_command_reply(self.begin_s3_delete_requests(keys), CommandReply::Keys)
             }
-            Command::FinalCheckBegin(keys) => {
-                result_to_command_reply(self.begin_late_object_checks(keys), CommandReply::Keys)
-            }
+            Command::FinalCheckBegin(keys) => result_to_command_reply(
+                self.begin_dangling_request_lookups(keys),
+                CommandReply::Keys,
+            ),
             Command::KeyDone(results) => {
                 // Apply all results before returning an error. Otherwise one key's error would
                 // leave the requests of the other keys marked as in flight.
@@ -198,8 +195,8 @@ impl CommandContext<'_> {
                     results.iter().map(|(nonce, r)| self.apply_s3_result(*nonce, r)).collect();
                 command_reply_from_result(all.into_iter().collect())
             }
-            Command::RecordLostReplies(doubts) => {
-                command_reply_from_result(doubts.iter().try_for_each(|d| {
+            Command::RecordLostReplies(lost_replies) => {
+                command_reply_from_result(lost_replies.iter().try_for_each(|d| {
                     self.record_lost_s3_reply(d.request_nonce, d.remaining_signature_ttl_ms)
                 }))
             }
@@ -213,20 +210,20 @@ impl CommandContext<'_> {
             }
             Command::SetIngestAttrs(found) => {
                 command_reply_from_result(found.iter().try_for_each(|(inode, etag, attrs)| {
-                    self.set_attrs_from_head(*inode, etag, attrs)
+                    self.set_attrs_from_s3_head_reply(*inode, etag, attrs)
                 }))
             }
             Command::Adopt(changes) => command_reply_from_result(
-                changes.iter().try_for_each(|a| self.try_apply_outside_change(a).map(|_| ())),
+                changes.iter().try_for_each(|a| self.try_apply_outside_s3_change(a).map(|_| ())),
             ),
             Command::BaseChanged(found) => command_reply_from_result(
                 found.iter().try_for_each(|f| self.apply_backing_object_change(f)),
             ),
             Command::Rescued(rescue) => {
-                command_reply_from_result(self.replace_file_with_rescued_ranges(rescue))
+                command_reply_from_result(self.replace_file_with_rescue_dir(rescue))
             }
             Command::ContinueDirRenames(limit) => {
-                command_reply_from_result(self.advance_dir_rename_walk(*limit))
+                command_reply_from_result(self.advance_walk_to_rekey_renamed_dir(*limit))
             }
             Command::Load(step, records) => {
                 command_reply_from_result(DumpLoader { context: self }.load(*step, records))
@@ -239,14 +236,14 @@ impl CommandContext<'_> {
             }
             Command::EndGrants(files) => command_reply_from_result(self.revoke_write_grants(files)),
             Command::UsageScan(usage_scan) => {
-                command_reply_from_result(self.record_volume_usage_on_nodes(usage_scan))
+                command_reply_from_result(self.apply_volume_usage_scan(usage_scan))
             }
             Command::ForgetBillHour(hour) => {
                 self.delete_bill_lines_of_hour(*hour);
                 CommandReply::Done
             }
             Command::UpdateVolumeIds(limit) => {
-                command_reply_from_result(self.continue_reassigning_inode_volumes(*limit))
+                command_reply_from_result(self.reassign_next_inode_volumes(*limit))
             }
             Command::SetUserTable { user_table, after } => {
                 command_reply_from_result(self.set_user_table(user_table, *after))
@@ -259,20 +256,20 @@ impl CommandContext<'_> {
                 command_reply_from_result(self.cluster_map_editor().cancel_pg_migration(*pg, *from))
             }
             Command::NewPrimaryTerm(core, from) => command_reply_from_result(
-                self.cluster_map_editor().begin_primary_terms_on_core(*core, *from),
+                self.cluster_map_editor().restart_primary_terms_of_core(*core, *from),
             ),
             Command::ExtendHolds(ms) => command_reply_from_result(
-                JobCommandHandler { context: self }.extend_all_job_holds(*ms),
+                JobCommandHandler { context: self }.postpone_expiry_of_all_jobs(*ms),
             ),
             Command::CleanUpJobs(names) => command_reply_from_result(
                 JobCommandHandler { context: self }.clean_up_ended_jobs(*names),
             ),
             Command::UploadBegun(upload) => {
-                self.record_upload_start(upload);
+                self.record_multipart_upload_start(upload);
                 CommandReply::Done
             }
             Command::UploadEnded(upload) => {
-                self.record_upload_end(upload);
+                self.record_multipart_upload_end(upload);
                 CommandReply::Done
             }
             Command::Revert { inodes, deletes } => {
@@ -285,7 +282,7 @@ impl CommandContext<'_> {
         }
     }
 
-    fn format_state_machine(
+    fn initialize_state_machine(
         &mut self,
         cluster: ClusterId,
         pg_count: u16,
@@ -311,7 +308,7 @@ impl CommandContext<'_> {
             u64::from(incarnation.0) << SESSION_NUMBER_BITS,
         );
         let count = PgCount::new(pg_count);
-        self.kv.set_counter(StateCounter::PgCount, u64::from(count.raw()));
+        self.kv.set_counter(StateCounter::PgCount, u64::from(count.to_encoded()));
         // The root directory always has inode id 1, also when a new cluster takes over the bucket.
         // Other inode ids differ from cluster to cluster.
         self.kv.set_counter(StateCounter::NextInode, InodeId::ROOT.0);

@@ -23,7 +23,7 @@ use crate::state::inode_parts::DirInodeState;
 use crate::state::tables::*;
 use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{BackingObject, ContentId, InodeId};
-use ebb_metaplane_protocol::attr::{LINKS_MAX, Permissions};
+use ebb_metaplane_protocol::attr::{HARD_LINKS_PER_INODE_MAX, Permissions};
 use ebb_metaplane_protocol::dump::{DumpLoadStep, DumpRecord, DumpedS3Object};
 use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos, xattr};
@@ -70,12 +70,12 @@ impl StateReader<'_> {
         let mut records = Vec::new();
         let mut prefix: Option<(InodeId, String)> = None;
         for id in self.next_subtree_inodes(walk, limit)? {
-            let n = self.find_inode(id)?.ok_or_else(|| corrupt("inode"))?;
+            let n = self.find_inode(id)?.ok_or_else(|| corrupt_record_error("inode"))?;
             let within = match prefix.take() {
                 Some((dir, prefix)) if dir == n.parent => prefix,
                 _ => self.s3_prefix_of_dir(n.parent)?,
             };
-            let name = str::from_utf8(&n.name).map_err(|_| corrupt("name"))?;
+            let name = str::from_utf8(&n.name).map_err(|_| corrupt_record_error("name"))?;
             let path = format!("{within}{name}");
             records.push(match n.has_hard_links() || n.hard_link_target().is_some() {
                 true => self.dump_record_of_hard_linked_file(&n, path)?,
@@ -89,23 +89,24 @@ impl StateReader<'_> {
     /// Returns the dump record for one name of a hard-linked file. The name that comes first in the
     /// dump gets the file's full record. Each other name gets a link record with that first path.
     fn dump_record_of_hard_linked_file(&self, n: &Inode, path: String) -> FsResult<DumpRecord> {
-        let own = self.inode(n.stat_inode_id())?;
+        let own = self.inode(n.client_visible_inode_id())?;
         let mut first = (self.path_of(own.id)?, own.id);
         for id in self.hard_links_of_file(own.id)? {
             first = first.min((self.path_of(id)?, id));
         }
-        let holder = self.inode(first.1)?;
+        let first_name = self.inode(first.1)?;
         // Choose the S3 object for this name's record. Each name of a hard-linked file has its own
-        // object. `own` is the file itself, and `holder` is the name that comes first in the dump.
+        // object. `own` is the file itself, and `first_name` is the name that comes first in the
+        // dump.
         //
         // - If both have up-to-date objects, each name keeps its own object.
-        // - Otherwise the two records exchange objects. The record of `holder` describes the file
-        //   in the dump, so it needs the object of `own`.
-        let alike = own.is_s3_object_up_to_date() && holder.is_s3_object_up_to_date();
-        if n.id == holder.id {
+        // - Otherwise the two records exchange objects. The record of `first_name` describes the
+        //   file in the dump, so it needs the object of `own`.
+        let alike = own.is_s3_object_up_to_date() && first_name.is_s3_object_up_to_date();
+        if n.id == first_name.id {
             let mut record = self.dump_record_of_inode(&own, path)?;
             if alike {
-                record.object = backing_object_for_dump(&holder);
+                record.object = backing_object_for_dump(&first_name);
             }
             return Ok(record);
         }
@@ -114,7 +115,7 @@ impl StateReader<'_> {
         } else if alike {
             &own
         } else {
-            &holder
+            &first_name
         };
         let mut record = self.dump_record_of_inode(stored, path)?;
         record.kind = FileKind::HardLink;
@@ -149,7 +150,7 @@ impl StateReader<'_> {
             dirty: n.flush_phase != FlushPhase::Clean && n.id != InodeId::ROOT,
             unstored,
             lost: n.is_data_lost,
-            foreign: n.has_foreign_metadata(),
+            foreign: n.has_foreign_s3_metadata(),
             listed: n.dir.as_ref().is_some_and(DirInodeState::is_fully_listed_from_s3),
             xattrs: xattr::encode_xattrs(&self.xattrs(n)?),
         })
@@ -207,7 +208,7 @@ impl DumpLoader<'_, '_> {
             return self.load_root(d);
         }
         let top = d.path.split('/').next().unwrap_or_default();
-        if self.context.reader().other_shard_for_name(InodeId::ROOT, top.as_bytes())?.is_some() {
+        if self.context.reader().redirect_shard_for_name(InodeId::ROOT, top.as_bytes())?.is_some() {
             let object = d.object.as_ref();
             return object
                 .map_or(Ok(()), |o| self.context.load_s3_object_of_remote_inode(&o.key, &o.etag));
@@ -228,7 +229,7 @@ impl DumpLoader<'_, '_> {
             return invalid_dump_record_error(&d.path, "it is not in a directory");
         }
         if d.kind == FileKind::HardLink {
-            return self.load_link(d, parent, name);
+            return self.load_hard_link(d, parent, name);
         }
         let is_dir = d.kind == FileKind::Directory;
         let below = name.len() + usize::from(is_dir);
@@ -249,21 +250,21 @@ impl DumpLoader<'_, '_> {
             self.context.load_s3_object_from_dump(&key, id)?;
         }
         self.context.put_entry(parent, name.as_bytes(), id);
-        self.context.update_longest_key_suffix(parent, below)?;
+        self.context.update_longest_s3_key_suffix(parent, below)?;
         if is_dir {
             self.context.update_inode(parent, |p| p.nlink += 1)?;
             if !listed {
-                self.context.adjust_unlisted_dir_count(parent, 1)?;
+                self.context.adjust_s3_unlisted_dir_count(parent, 1)?;
             }
         }
         Ok(())
     }
 
     /// Loads the dump record of a hard link. The file that it links to must be loaded already.
-    fn load_link(&mut self, d: &DumpRecord, parent: InodeId, name: &str) -> FsResult<()> {
+    fn load_hard_link(&mut self, d: &DumpRecord, parent: InodeId, name: &str) -> FsResult<()> {
         let path = str::from_utf8(&d.target).unwrap_or_default();
         let top = path.split('/').next().unwrap_or_default();
-        if self.context.reader().other_shard_for_name(InodeId::ROOT, top.as_bytes())?.is_some() {
+        if self.context.reader().redirect_shard_for_name(InodeId::ROOT, top.as_bytes())?.is_some() {
             // The linked file is in another metadata shard, because the dump comes from a cluster
             // with fewer shards. Hard links can't cross shards, so load this name as a separate
             // file.
@@ -280,7 +281,7 @@ impl DumpLoader<'_, '_> {
                 );
             }
         };
-        if file.is_dir() || file.nlink >= LINKS_MAX {
+        if file.is_dir() || file.nlink >= HARD_LINKS_PER_INODE_MAX {
             return invalid_dump_record_error(
                 &d.path,
                 "the file that it names can't have another name",
@@ -311,7 +312,7 @@ impl DumpLoader<'_, '_> {
             link.attr_version_in_s3 = link.attr_version;
         }
         link.is_data_lost = file.is_data_lost;
-        if !link.is_up_to_date_at_s3_key(&d.path) {
+        if !link.matches_s3_object_at(&d.path) {
             let now = self.context.now;
             link.mark_dirty(now);
         }
@@ -319,7 +320,7 @@ impl DumpLoader<'_, '_> {
         if let Some(o) = object {
             self.context.load_s3_object_from_dump(&o.key, id)?;
         }
-        self.context.update_longest_key_suffix(parent, name.len())?;
+        self.context.update_longest_s3_key_suffix(parent, name.len())?;
         self.context.update_inode(file.id, |n| n.nlink += 1)
     }
 
@@ -331,11 +332,11 @@ impl DumpLoader<'_, '_> {
         (n.atime, n.mtime, n.ctime) = (d.atime, d.mtime, d.ctime);
         let was_listed = n.dir.as_ref().is_some_and(DirInodeState::is_fully_listed_from_s3);
         if let Some(dir) = n.dir.as_mut().filter(|_| d.listed && !was_listed) {
-            let unlisted_dir_count = dir.unlisted_dir_count.saturating_sub(1);
-            let longest_key_suffix_bytes = dir.longest_key_suffix_bytes;
+            let s3_unlisted_dir_count = dir.s3_unlisted_dir_count.saturating_sub(1);
+            let longest_s3_key_suffix_bytes = dir.longest_s3_key_suffix_bytes;
             *dir = DirInodeState {
-                unlisted_dir_count,
-                longest_key_suffix_bytes,
+                s3_unlisted_dir_count,
+                longest_s3_key_suffix_bytes,
                 ..DirInodeState::new_fully_listed(UnixNanos(0))
             };
         }
@@ -354,7 +355,7 @@ impl DumpLoader<'_, '_> {
     fn fill_inode_from_record(&mut self, n: &mut Inode, d: &DumpRecord) -> FsResult<()> {
         (n.atime, n.mtime, n.ctime) = (d.atime, d.mtime, d.ctime);
         n.has_loaded_s3_attrs = !d.unseen;
-        n.set_foreign_metadata(d.foreign);
+        n.set_has_foreign_s3_metadata(d.foreign);
         n.revalidated_at = UnixNanos(0);
         n.kind_specific_data.clone_from(&d.target);
         self.load_xattrs(n, d)?;
@@ -389,9 +390,10 @@ impl DumpLoader<'_, '_> {
                 n.etag = ebb_metaplane_protocol::object::Etag::from_s3_etag(&o.etag);
             }
         }
-        let file = n.is_file();
+        let is_file = n.is_file();
         let has_object = object.is_some();
-        if file && (d.lost || (d.unstored && !has_object) || (d.object.is_some() && !has_object)) {
+        if is_file && (d.lost || (d.unstored && !has_object) || (d.object.is_some() && !has_object))
+        {
             n.is_data_lost = true;
             return Ok(());
         }
@@ -407,7 +409,7 @@ impl DumpLoader<'_, '_> {
         // and needs no upload.
         let key = format!("{}{}", d.path, if n.is_dir() { "/" } else { "" });
         let seen_only = n.is_dir() && !has_object && n.attr_version == n.attr_version_in_s3;
-        if !seen_only && !n.is_up_to_date_at_s3_key(&key) {
+        if !seen_only && !n.matches_s3_object_at(&key) {
             let now = self.context.now;
             n.mark_dirty(now);
         }

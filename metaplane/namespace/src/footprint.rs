@@ -2,7 +2,7 @@
 //! recall from clients when a command changes a record (docs/change/PROTOCOL.md, R52).
 
 use crate::state::inode::Inode;
-use crate::state::tables::{DIR_ENTRY_TABLE, INODE_TABLE, REPLY_TABLE, u64_at};
+use crate::state::tables::{CACHED_REPLY_TABLE, DIR_ENTRY_TABLE, INODE_TABLE, u64_at};
 use ebb_dataplane_protocol::{ContentId, Generation, InodeId, codec};
 use ebb_metaplane_protocol::Attr;
 use std::hash::{DefaultHasher, Hasher};
@@ -17,7 +17,7 @@ use std::hash::{DefaultHasher, Hasher};
 pub fn inode_of_record_key(key: &[u8]) -> Option<InodeId> {
     match *key.first()? {
         INODE_TABLE | DIR_ENTRY_TABLE => u64_at(key, 1).ok().map(InodeId),
-        REPLY_TABLE => {
+        CACHED_REPLY_TABLE => {
             let mut hasher = DefaultHasher::new();
             hasher.write(key);
             Some(InodeId(hasher.finish() | 1 << 63))

@@ -66,9 +66,9 @@ pub use state::inode_parts::S3ListingState;
 pub use state::kv::{self, Kv, KvRead, MemKv};
 pub use state::reply::retry_later_error;
 pub use state::tables::StateReader;
-pub use tree::directory::LocalLookupResult;
-pub use tree::inline_data::InlineDataFullReport;
-pub use users::quota::{QUOTA_OVERRUN_BYTES_MAX, volume_with_quota_limits};
+pub use tree::directory::LookupWithoutS3Result;
+pub use tree::inline_data::InlineDataSpaceWarning;
+pub use users::quota::{QUOTA_OVERRUN_BYTES_MAX, limiting_quota_account_id};
 
 /// The texts that the retryable error `FsError::Again` can carry as its reason. The leader matches
 /// on the text, removes the obstacle or waits, and then proposes the operation again.
@@ -88,16 +88,16 @@ pub mod why {
     pub const RETRY_REASON_TOO_MANY_TRUNCATES: &str = "pending truncates";
     /// Reason for a retry: the state machine already stores the maximum number of replies for this
     /// session. The client must acknowledge earlier replies first.
-    pub const RETRY_REASON_TOO_MANY_REPLIES: &str = "replies";
+    pub const RETRY_REASON_REPLY_CACHE_FULL: &str = "replies";
     /// Prefix of a reason for a retry: the operation needs a pool of placement groups that doesn't
     /// exist yet, and that only the first metadata shard can create. The pool's number follows the
     /// prefix.
     pub const RETRY_REASON_NEEDS_PG_POOL: &str = "pool ";
     /// Reason for a retry: the inode is in the middle of a move to another metadata shard.
-    pub const RETRY_REASON_MOVING_SHARDS: &str = "moving";
+    pub const RETRY_REASON_INODE_MOVING_SHARDS: &str = "moving";
     /// Reason for a retry of a rename: its inode has just moved to another metadata shard, so the
     /// retry must go to that shard.
-    pub const RETRY_REASON_MOVED_SHARDS: &str = "moved";
+    pub const RETRY_REASON_INODE_MOVED_SHARDS: &str = "moved";
     /// Reason for a retry: the directory is delegated to another session. The leader recalls the
     /// delegation, and retries.
     pub use ebb_metaplane_protocol::batch::RETRY_REASON_DIR_DELEGATED;
@@ -115,11 +115,11 @@ pub mod why {
     pub const RETRY_REASON_EXCESS_INLINE_DATA: &str = "inline data";
     /// Reason for a retry: the quota is used up by unlinked files that are still open. The
     /// operation can succeed once these files are closed.
-    pub const RETRY_REASON_UNLINKED_FILE_QUOTA: &str = "unlinked files";
+    pub const RETRY_REASON_QUOTA_HELD_BY_UNLINKED: &str = "unlinked files";
     /// Reason for a retry: the remaining quota is reserved for clients that create files locally in
     /// delegated directories. The operation can succeed once these clients return their
     /// delegations. The id of the quota account is appended to this text.
-    pub const RETRY_REASON_QUOTA_RESERVED: &str = "reserved ";
+    pub const RETRY_REASON_QUOTA_HELD_BY_DELEGATION: &str = "reserved ";
     /// Reason for a retry: another owner holds a file lock that conflicts with the requested lock.
     /// The request must wait until that owner unlocks.
     pub use ebb_metaplane_protocol::lock::RETRY_REASON_LOCKED;

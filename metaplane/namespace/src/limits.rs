@@ -1,7 +1,7 @@
 //! The limits of the metadata state machine, such as the maximum numbers of sessions, handles and
 //! locks. Every table and queue must have a limit (invariant I9 in ARCHITECTURE.md).
 
-use ebb_metaplane_protocol::batch::DELEGATED_S3_KEY_HEADROOM_BYTES;
+use ebb_metaplane_protocol::batch::DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX;
 
 /// Maximum number of locked byte ranges of one file, over all clients.
 pub const LOCKS_PER_INODE_MAX: usize = 4_096;
@@ -36,16 +36,16 @@ pub const SYMLINK_BYTES_MAX: usize = 4_095;
 /// Maximum length in bytes of the S3 key that a path maps to. This doesn't count the prefix below
 /// which the cluster keeps its objects in the bucket. S3's own limit is also 1,024 bytes, but does
 /// count that prefix.
-pub const KEY_BYTES_MAX: usize = 1_024;
+pub const S3_KEY_BYTES_MAX: usize = 1_024;
 /// Maximum number of deleted S3 keys that are remembered, so that an older listing doesn't bring
 /// their names back.
-pub const TOMBSTONES_MAX: u64 = 100_000;
+pub const S3_KEY_TOMBSTONES_MAX: u64 = 100_000;
 /// How long a deleted S3 key is remembered, in nanoseconds.
-pub const TOMBSTONE_TTL_NS: i64 = 15 * 60 * 1_000_000_000;
+pub const S3_KEY_TOMBSTONE_TTL_NS: i64 = 15 * 60 * 1_000_000_000;
 /// Maximum number of past truncates that an inode remembers. A client's report of how far it has
 /// written can arrive after a later truncate. The remembered truncates cap the reported offset, so
 /// that the file doesn't grow again.
-pub const REMEMBERED_TRUNCATES_MAX: usize = 64;
+pub const PAST_TRUNCATES_PER_INODE_MAX: usize = 64;
 /// Maximum number of dangling requests per S3 key. A dangling request got no reply and was given
 /// up, but S3 may still execute it. At the limit, no new request for the key starts.
 pub const DANGLING_S3_REQUESTS_PER_KEY_MAX: usize = 64;
@@ -58,4 +58,4 @@ pub const PATH_COMPONENTS_MAX: usize = 1_024;
 /// limit leaves room in the key for a file's name, and for the suffix `.conflict-<id>`, which is
 /// added if that name turns out to be taken.
 pub(crate) const DELEGATED_DIR_PREFIX_BYTES_MAX: usize =
-    KEY_BYTES_MAX - DELEGATED_S3_KEY_HEADROOM_BYTES - 64;
+    S3_KEY_BYTES_MAX - DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX - 64;

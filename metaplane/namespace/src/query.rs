@@ -2,7 +2,8 @@
 //! These reads are linearizable.
 //!
 //! This module knows only what is already in the namespace. If a name might exist only in S3
-//! ([`crate::LocalLookupResult`]), the metadata server imports it from S3 before it runs the query.
+//! ([`crate::LookupWithoutS3Result`]), the metadata server imports it from S3 before it runs the
+//! query.
 
 use crate::limits::PATH_COMPONENTS_MAX;
 use crate::state::counters::StateCounter;

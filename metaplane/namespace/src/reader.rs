@@ -12,7 +12,8 @@ use ebb_metaplane_protocol::admin::AutoscaleLimits;
 use ebb_metaplane_protocol::flush::{AttrsFromS3Object, ListedS3Object};
 use ebb_metaplane_protocol::query::{AttrCompleteness, DIR_PAGE_ENTRIES_MAX, DirEntry};
 use ebb_metaplane_protocol::xattr::{
-    Xattrs, listing_is_enough_setting, revalidation_interval_setting_ms, write_through_setting,
+    Xattrs, listing_is_enough_for_stat_setting, revalidation_interval_setting_ms,
+    write_through_setting,
 };
 use ebb_metaplane_protocol::{Attr, FsResult, JobTotals, UnixNanos};
 
@@ -77,8 +78,8 @@ pub struct S3RevalidationInfo {
     /// A counter that rises each time that another S3 writer replaces the file's object.
     ///
     /// A caller that finds the object changed in S3 reports this value in
-    /// [`ebb_metaplane_protocol::flush::OutsideS3Change::object_lineage`]. The report is ignored if
-    /// the counter has risen meanwhile.
+    /// [`ebb_metaplane_protocol::flush::OutsideChangeToS3Object::object_lineage`]. The report is
+    /// ignored if the counter has risen meanwhile.
     pub object_lineage: Lineage,
 }
 
@@ -98,7 +99,7 @@ pub struct NamespaceStatus {
     pub pending_s3_key_op_count: u64,
     /// Number of queued notifications to data nodes, such as about a finished flush, a truncate or
     /// a delete. A notification counts until all of its recipients have acknowledged it.
-    pub queued_primary_notification_count: u64,
+    pub notifications_to_primaries_count: u64,
     /// Number of renamed directories whose subtrees the leader is still walking, to find the S3
     /// objects that must move to new keys.
     pub pending_dir_rename_count: u64,
@@ -113,10 +114,10 @@ pub struct NamespaceStatus {
     /// is off.
     pub autoscale_limits: Option<AutoscaleLimits>,
     /// Whether the cluster is shutting down.
-    pub is_shutting_down: bool,
+    pub is_cluster_shutting_down: bool,
     /// Whether `ebb down` has made the shutdown final. Until then, the leader undoes the shutdown
     /// if `ebb down` stops calling, for example because it was killed.
-    pub is_shutdown_confirmed: bool,
+    pub is_cluster_shutdown_final: bool,
     /// Number of files that can't be opened because the only copy of their data was lost, for
     /// example with a data node that `ebb node abandon` removed.
     pub lost_file_count: u64,
@@ -133,18 +134,18 @@ pub struct PendingWorkCounts {
     pub pending_s3_key_op_count: u64,
     /// Number of notifications that the leader must still deliver to data nodes, such as about a
     /// finished flush, a truncate or a delete.
-    pub queued_primary_notification_count: u64,
+    pub notifications_to_primaries_count: u64,
     /// Non-zero if the leader has a tree walk to do. The value is the sum of three terms:
     ///
     /// - The number of renamed directories whose subtrees must be searched for S3 objects to move.
     /// - 1 if the volume ids stored in inodes must be recomputed.
     /// - 1 if the temporary files of an ended job must be removed.
-    pub pending_tree_walk_count: u64,
+    pub pending_background_walk_count: u64,
     /// A flag: 1 if any unlinked file is kept because a client might still be reading it, and
     /// else 0. The leader must find out whether these files are still open.
-    pub unlinked_leased_files_flag: u64,
+    pub one_if_unlinked_leased_files: u64,
     /// A flag: 1 if any message waits to be delivered to another metadata shard, and else 0.
-    pub shard_messages_queued_flag: u64,
+    pub one_if_shard_messages_queued: u64,
 }
 
 impl StateReader<'_> {
@@ -154,7 +155,7 @@ impl StateReader<'_> {
     /// The leader reads this number before it lists a directory in S3, and passes it in the command
     /// `Ingest` as `command_sequence_at_listing`. The state machine can then tell which changes are
     /// newer than the listing.
-    pub fn command_sequence(&self) -> FsResult<u64> {
+    pub fn last_applied_command_sequence(&self) -> FsResult<u64> {
         self.counter(StateCounter::Sequence)
     }
 
@@ -171,12 +172,12 @@ impl StateReader<'_> {
 
     /// Returns an inode's attributes, and whether they are incomplete until a HEAD request has read
     /// them from S3.
-    pub fn attr_and_needs_s3_head(&self, inode: InodeId) -> FsResult<(Attr, bool)> {
+    pub fn attr_and_is_incomplete(&self, inode: InodeId) -> FsResult<(Attr, bool)> {
         let mut n = self.inode(inode)?;
-        if n.stat_inode_id() != inode {
+        if n.client_visible_inode_id() != inode {
             // The inode may have turned into a hard link just now, when a HEAD request showed that
             // its S3 object is another name of a known file. Return the attributes of that file.
-            n = self.inode(n.stat_inode_id())?;
+            n = self.inode(n.client_visible_inode_id())?;
         }
         Ok((n.attr(), !n.has_loaded_s3_attrs))
     }
@@ -262,7 +263,7 @@ impl StateReader<'_> {
 
     fn dirty_inode(&self, inode: InodeId) -> FsResult<Option<DirtyInode>> {
         let Some(n) = self.find_inode(inode)? else { return Ok(None) };
-        if n.dirty_queue_entry().is_none() {
+        if n.dirty_queue_time_and_phase().is_none() {
             return Ok(None);
         }
         let stage = match &n.flush_phase {
@@ -403,7 +404,7 @@ impl StateReader<'_> {
 
     /// Continues a traversal of a subtree by up to `limit` entries, and returns their inodes, with
     /// hard links resolved. Used by `ebb evict` and `ebb warm`.
-    pub fn next_inodes_resolving_hard_links(
+    pub fn next_subtree_inodes_follow_links(
         &self,
         walk: &mut SubtreeWalkCursor,
         limit: usize,
@@ -453,9 +454,9 @@ impl StateReader<'_> {
 
     /// Returns whether `stat` may use the size and time from S3's listing, without a HEAD request.
     /// `None` if no directory above the inode sets this
-    /// ([`LISTING_IS_ENOUGH_XATTR`](ebb_metaplane_protocol::xattr::LISTING_IS_ENOUGH_XATTR)).
-    pub fn stat_from_s3_listing_setting(&self, inode: InodeId) -> FsResult<Option<bool>> {
-        self.nearest_ancestor_xattr_setting(inode, listing_is_enough_setting)
+    /// ([`LISTING_IS_ENOUGH_FOR_STAT_XATTR`](ebb_metaplane_protocol::xattr::LISTING_IS_ENOUGH_XATTR)).
+    pub fn can_stat_use_s3_listing(&self, inode: InodeId) -> FsResult<Option<bool>> {
+        self.nearest_ancestor_xattr_setting(inode, listing_is_enough_for_stat_setting)
     }
 
     /// Whether the inode is write-through, so that a close or fsync waits for S3. The nearest
@@ -501,7 +502,7 @@ impl StateReader<'_> {
     ) -> FsResult<bool> {
         let n = self.inode(inode)?;
         let owner = (n.mode(), n.uid, n.gid) == (attrs.mode, attrs.uid, attrs.gid);
-        Ok(owner && n.mtime == attrs.mtime && self.xattrs(&n)? == attrs.extra_attrs.xattrs())
+        Ok(owner && n.mtime == attrs.mtime && self.xattrs(&n)? == attrs.optional_attrs.xattrs())
     }
 
     /// Whether an S3 listing suggests that another writer has changed or deleted a clean inode's
@@ -537,7 +538,7 @@ impl StateReader<'_> {
 
     /// Returns up to `limit` S3 keys from `from` up to `end` (exclusive), in order, each with the
     /// inode that owns its object.
-    pub fn s3_keys_and_inodes_in_range(
+    pub fn inodes_in_s3_key_range(
         &self,
         from: &str,
         end: Option<&str>,
@@ -551,7 +552,8 @@ impl StateReader<'_> {
         let found = self.0.scan(&first, &last, limit, false).into_iter();
         found
             .map(|(k, v)| {
-                let s3_key = String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt("key"))?;
+                let s3_key =
+                    String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt_record_error("key"))?;
                 Ok((s3_key, InodeId(u64_at(&v, 0)?)))
             })
             .collect()
@@ -561,17 +563,17 @@ impl StateReader<'_> {
     pub fn pending_work_counts(&self) -> FsResult<PendingWorkCounts> {
         Ok(PendingWorkCounts {
             pending_s3_key_op_count: self.counter(StateCounter::PendingKeys)?,
-            queued_primary_notification_count: self.counter(StateCounter::Notices)?,
+            notifications_to_primaries_count: self.counter(StateCounter::Notices)?,
             // One background loop of the leader does three kinds of tree walks: after a directory
             // rename, to recompute inodes' volume ids, and to remove ended jobs' files. The loop
             // only needs to know whether there is work, so the three are added up.
-            pending_tree_walk_count: self.counter(StateCounter::Moves)?
+            pending_background_walk_count: self.counter(StateCounter::Moves)?
                 + u64::from(self.is_reassigning_inode_volumes()?)
                 + u64::from(self.has_jobs_to_clean_up(self.latest_log_entry_time()?)?),
-            unlinked_leased_files_flag: u64::from(
+            one_if_unlinked_leased_files: u64::from(
                 self.has_key_with_prefix(&[UNLINKED_OPEN_INODE_TABLE]),
             ),
-            shard_messages_queued_flag: u64::from(
+            one_if_shard_messages_queued: u64::from(
                 self.has_key_with_prefix(&[OUTGOING_SHARD_MESSAGE_TABLE]),
             ),
         })
@@ -584,17 +586,20 @@ impl StateReader<'_> {
             inode_count: self.counter(StateCounter::Inodes)?,
             total_file_bytes: self.counter(StateCounter::UsedBytes)?,
             dirty_inode_count: self.counter(StateCounter::DirtyInodes)?,
-            oldest_dirtied_at: oldest.first().map(|(k, _)| time_at(k, 1)).transpose()?,
+            oldest_dirtied_at: oldest
+                .first()
+                .map(|(k, _)| decode_sortable_time(k, 1))
+                .transpose()?,
             pending_s3_key_op_count: self.counter(StateCounter::PendingKeys)?,
-            queued_primary_notification_count: self.counter(StateCounter::Notices)?,
+            notifications_to_primaries_count: self.counter(StateCounter::Notices)?,
             pending_dir_rename_count: self.counter(StateCounter::Moves)?,
             session_count: self.counter(StateCounter::Sessions)?,
             desired_node_count: self.counter(StateCounter::DesiredNodes)? as u32,
             last_nonzero_desired_node_count: self.counter(StateCounter::WakeNodes)? as u32,
             autoscale_limits: AutoscaleLimits::from_bits(self.counter(StateCounter::Sizing)?),
-            is_shutting_down: self.counter(StateCounter::ShuttingDown)? != 0,
-            is_shutdown_confirmed: self.counter(StateCounter::ShuttingDown)?
-                == crate::nodes::map::CLUSTER_SHUTDOWN_CONFIRMED,
+            is_cluster_shutting_down: self.counter(StateCounter::ShuttingDown)? != 0,
+            is_cluster_shutdown_final: self.counter(StateCounter::ShuttingDown)?
+                == crate::nodes::map::SHUTDOWN_STATE_FINAL,
             lost_file_count: self.lost_file_count()?,
             job_totals: self.job_totals()?,
         })

@@ -35,7 +35,7 @@ fn new_entries_of_a_set_group_id_directory_have_its_group() {
     for made in [link, pipe] {
         assert_eq!(attr(w.op(s, made).expect("made")).gid, 11);
     }
-    let (file, _) = w.read().attr_and_needs_s3_head(file).expect("there");
+    let (file, _) = w.read().attr_and_is_incomplete(file).expect("there");
     assert_eq!((file.mode, file.uid, file.gid), (0o644, 1, 11));
 }
 
@@ -46,7 +46,7 @@ fn a_change_has_the_time_at_which_its_client_made_it() {
     let s = w.session();
     let mut f = w.create(s, ROOT, "f").expect("made");
     w.write(&mut f, 0, b"data").expect("written");
-    let made = w.read().attr_and_needs_s3_head(f.inode).expect("there").0.ctime;
+    let made = w.read().attr_and_is_incomplete(f.inode).expect("there").0.ctime;
     let commit = |mtime: i64, attr_changes| WriteCommitRequest {
         inode: f.inode,
         end_offsets_by_generation: f.ends.clone(),

@@ -4,11 +4,11 @@
 use crate::common::{World, check, dump, seeds};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::FileKind;
-use ebb_metaplane_protocol::check::{Finding, Invariant, Repair};
+use ebb_metaplane_protocol::check::{FsckFinding, Invariant, Repair};
 use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry};
 use ebb_metaplane_protocol::dump::{DumpLoadStep, DumpRecord};
 use ebb_metaplane_protocol::lock::{LockMode, RangeLockRequest};
-use ebb_metaplane_protocol::op::{Op, ReplaceCondition};
+use ebb_metaplane_protocol::op::{FileReplaceCondition, Op};
 use ebb_metaplane_protocol::{FsError, Query, QueryReply, UnixNanos};
 use ebb_namespace::{MemKv, NamespaceStateMachine, StateReader};
 use rand::rngs::StdRng;
@@ -63,7 +63,7 @@ fn world() -> World {
     let twice = w.put_file(s, root, "twice", b"written");
     w.link(s, twice, a, "again").expect("linked");
     w.link(s, twice, root, "more").expect("linked");
-    w.put(s, root, "inline", &[1; 3_000], ReplaceCondition::Nothing).expect("put");
+    w.put(s, root, "inline", &[1; 3_000], FileReplaceCondition::Nothing).expect("put");
     // A store in flight.
     let new = w.put_file(s, a, "new", b"being stored");
     w.begin_flush(vec![new], false);
@@ -73,7 +73,7 @@ fn world() -> World {
     w
 }
 
-fn repair(kv: &mut MemKv, findings: &[Finding]) {
+fn repair(kv: &mut MemKv, findings: &[FsckFinding]) {
     let repairs: Vec<Repair> = findings.iter().filter_map(|f| f.repair.clone()).collect();
     let entry =
         LogEntry { leader_time: UnixNanos(1 << 40), commands: vec![Command::Repair(repairs)] };
@@ -105,7 +105,7 @@ fn tree(kv: &MemKv) -> BTreeMap<String, (InodeId, FileKind)> {
 }
 
 /// Repairs until no finding has a repair. Returns the remaining findings.
-fn check_and_repair(kv: &mut MemKv) -> Vec<Finding> {
+fn check_and_repair(kv: &mut MemKv) -> Vec<FsckFinding> {
     for _ in 0..20 {
         let findings = check(kv);
         if findings.iter().all(|f| f.repair.is_none()) {
@@ -207,13 +207,13 @@ fn damage_ends_as_a_sound_state() {
         println!("seed {seed}");
         let left = check_and_repair(&mut kv);
         let unreadable =
-            |f: &Finding| f.invariant == Invariant::Readable || f.invariant == Invariant::Map;
+            |f: &FsckFinding| f.invariant == Invariant::Readable || f.invariant == Invariant::Map;
         assert!(left.iter().all(unreadable), "seed {seed}: {left:#?}");
         let after = inodes(&kv);
         let reached = tree(&kv).len();
         for gone in before.difference(&after) {
             let id = InodeId(u64::from_be_bytes(gone[1..9].try_into().expect("an id")));
-            let had_name = w.read().attr_and_needs_s3_head(id).expect("it was there").0.nlink > 0;
+            let had_name = w.read().attr_and_is_incomplete(id).expect("it was there").0.nlink > 0;
             assert!(!had_name, "seed {seed}: inode {id} was deleted");
         }
         assert!(reached <= after.len(), "seed {seed}: an inode has two names");
@@ -246,9 +246,9 @@ fn repairs_of_sound_records_change_nothing() {
     all.push(Repair::Count { counter: 8, by: 5, repairs: 7 });
     assert!(all.len() > 60, "{}", all.len());
     let mut kv = w.kv.clone();
-    let findings: Vec<Finding> = all
+    let findings: Vec<FsckFinding> = all
         .into_iter()
-        .map(|r| Finding {
+        .map(|r| FsckFinding {
             invariant: Invariant::Readable,
             description: String::new(),
             repair: Some(r),

@@ -389,7 +389,7 @@ fn a_session_ending_fences_only_the_files_that_it_held_for_writing() {
     w.settle_all();
     let _ = w.op(dead, Op::Regrant { handle: h.handle, write: true, write_end: 0 });
     w.done(Command::EndSessions(vec![dead]));
-    let fenced: Vec<_> = w.read().queued_primary_notifications(0, 10).expect("readable");
+    let fenced: Vec<_> = w.read().queued_notifications_to_primaries(0, 10).expect("readable");
     assert!(
         matches!(&fenced[..], [(_, NotificationToPrimary::Fence { inode, .. })] if *inode == h.inode)
     );
@@ -435,8 +435,8 @@ fn a_dead_leaders_attempts_are_settled_by_the_next() {
     let before = w.kv.clone();
     w.report(&Flight::Put { plan: p, object: None }, S3MutationResult::Failed("late".into()));
     assert_eq!(
-        w.read().attr_and_needs_s3_head(f),
-        ebb_namespace::StateReader(&before).attr_and_needs_s3_head(f)
+        w.read().attr_and_is_incomplete(f),
+        ebb_namespace::StateReader(&before).attr_and_is_incomplete(f)
     );
 }
 
@@ -683,7 +683,7 @@ fn only_the_dirty_ranges_of_a_file_without_its_base_are_stored() {
             (2, vec![("user.a".into(), "of f".into())])
         );
         assert!(
-            w.read().attr_and_needs_s3_head(f).is_err() && !w.node.contains_key(&f),
+            w.read().attr_and_is_incomplete(f).is_err() && !w.node.contains_key(&f),
             "it is deleted"
         );
         assert_eq!(w.lookup(ROOT, "f").is_ok(), replaced, "only a new object keeps the name");

@@ -2,13 +2,13 @@
 
 use crate::common::*;
 use ebb_client::delegated::{
-    ChangeBatchQueue, ClockReadings, DelegationTable, NewInodeSpec, QueueChangeOutcome,
+    ChangeBatchQueue, DelegationTable, MonotonicAndWallTime, NewInodeSpec, QueueChangeOutcome,
 };
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::batch::{ALL_DELEGATED_DIRS_WILDCARD, BatchReply, DelegatedChange};
 use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry};
-use ebb_metaplane_protocol::job::TmpfileDestination;
-use ebb_metaplane_protocol::op::{Op, RENAME_EXCHANGE, ReplaceCondition};
+use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
+use ebb_metaplane_protocol::op::{FileReplaceCondition, Op, RENAME_EXCHANGE};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 use ebb_namespace::NamespaceStateMachine;
 use std::time::Instant;
@@ -75,22 +75,22 @@ fn no_other_session_adds_a_name_to_a_delegated_directory() {
         assert_eq!(w.names(d), ["first"]);
         w.kv = before;
     }
-    assert_eq!(w.read().other_holder_of_dir_delegation(d, b), Ok(Some(a)));
-    assert_eq!(w.read().other_holder_of_dir_delegation(d, a), Ok(None));
+    assert_eq!(w.read().delegation_holder_by_id_except(d, b), Ok(Some(a)));
+    assert_eq!(w.read().delegation_holder_by_id_except(d, a), Ok(None));
     // The holder can go on. A return needs the delegation's own session.
     w.create(a, d, "second").expect("create");
     w.give_back(b, d);
     w.give_back(b, ALL_DELEGATED_DIRS_WILDCARD);
     assert!(w.create(b, d, "third").is_err());
     let back =
-        Op::Batch(batch(w.log.len() as u64, vec![DelegatedChange::delegation_return(d)], &[]));
+        Op::Batch(batch(w.log.len() as u64, vec![DelegatedChange::new_delegation_return(d)], &[]));
     w.op(a, back.clone()).expect("given back");
     w.put_file(b, d, "third", b"3");
     assert!(!w.delegate(b, d), "another session has open files there");
     assert!(w.delegate(a, d));
     // A late return of the first delegation doesn't end the second.
     w.op(a, back).expect("nothing is done");
-    assert_eq!(w.read().other_holder_of_dir_delegation(d, b), Ok(Some(a)));
+    assert_eq!(w.read().delegation_holder_by_id_except(d, b), Ok(Some(a)));
 }
 
 #[test]
@@ -158,13 +158,16 @@ fn a_complete_file_gets_a_name_in_any_directory_and_replaces_the_old_file() {
     assert_eq!(w.bucket.objects["other/f"].body, b"old");
     let mut f = w.reserve(a).expect("room");
     w.write(&mut f, 0, b"new content").expect("written");
-    assert_eq!(w.add(&mut f, other, "f", ReplaceCondition::Nothing), Err(FsError::Exists));
-    assert_eq!(w.add(&mut f, ROOT, "d", ReplaceCondition::Any), Err(FsError::IsDirectory));
-    assert!(matches!(w.add(&mut f, other, "a/b", ReplaceCondition::Any), Err(FsError::Invalid(_))));
+    assert_eq!(w.add(&mut f, other, "f", FileReplaceCondition::Nothing), Err(FsError::Exists));
+    assert_eq!(w.add(&mut f, ROOT, "d", FileReplaceCondition::Any), Err(FsError::IsDirectory));
+    assert!(matches!(
+        w.add(&mut f, other, "a/b", FileReplaceCondition::Any),
+        Err(FsError::Invalid(_))
+    ));
     let was = w.lookup(other, "f").expect("there");
-    let later = ReplaceCondition::Version(was.inode, UnixNanos(was.ctime.0 + 1));
+    let later = FileReplaceCondition::Version(was.inode, UnixNanos(was.ctime.0 + 1));
     assert_eq!(w.add(&mut f, other, "f", later), Err(FsError::Exists), "another version");
-    let version = ReplaceCondition::Version(was.inode, was.ctime);
+    let version = FileReplaceCondition::Version(was.inode, was.ctime);
     assert_eq!(w.add(&mut f, other, "g", version), Err(FsError::NotFound));
     let attr = w.add(&mut f, other, "f", version).expect("named");
     assert_eq!((attr.size, attr.nlink, attr.inode), (11, 1, f.inode));
@@ -178,7 +181,7 @@ fn a_complete_file_gets_a_name_in_any_directory_and_replaces_the_old_file() {
     w.check_bucket();
     // Another session has the names of this directory.
     let mut f = w.reserve(b).expect("room");
-    assert!(matches!(w.add(&mut f, d, "g", ReplaceCondition::Any), Err(FsError::Again { .. })));
+    assert!(matches!(w.add(&mut f, d, "g", FileReplaceCondition::Any), Err(FsError::Again { .. })));
 }
 
 /// The create was answered, so the file must exist. So must the file that came from the bucket
@@ -208,8 +211,8 @@ fn an_open_file_gets_a_handle_before_a_request_removes_its_conflict_name() {
     let reply = BatchReply { outcome, listings: Vec::from_iter(listing), ..BatchReply::default() };
     core.handle_batch_reply(&batch(0, vec![], &[d]), Some(reply), monotonic, monotonic);
     let new = NewInodeSpec { kind: FileKind::File, mode: 0, uid: 0, gid: 0, inline_data: None };
-    let QueueChangeOutcome::Made(file) =
-        core.try_queue_create(d, b"f", new, ClockReadings { monotonic, wall_clock })
+    let QueueChangeOutcome::Queued(file) =
+        core.try_queue_create(d, b"f", new, MonotonicAndWallTime { monotonic, wall_clock })
     else {
         panic!("asks")
     };
@@ -255,7 +258,7 @@ fn reserved_files_count_among_the_handles_of_their_session() {
     let (mut w, a, ..) = delegated();
     // Not by `World::apply`, whose checks of this many files take long.
     let mut reserve = |n: u32| {
-        let op = Op::CreateTmpfile { purpose: TmpfileDestination::Bucket, shard: 0, dir: ROOT };
+        let op = Op::CreateTmpfile { purpose: TmpfileTargetDirKind::Bucket, shard: 0, dir: ROOT };
         let sequence = Sequence(100 + u64::from(n));
         let commands = vec![Command::Client {
             session: a,

@@ -7,19 +7,19 @@ use ebb_metaplane_protocol::command::{Command, CommandReply, S3ListingPageRange}
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::{FileKind, FsError, UnixNanos};
-use ebb_namespace::{LocalLookupResult, S3ListingState};
+use ebb_namespace::{LookupWithoutS3Result, S3ListingState};
 
 const ROOT: InodeId = InodeId::ROOT;
 
 fn attrs(kind: FileKind, is_from_head_request: bool) -> AttrsFromS3Object {
-    let (extra_attrs, has_foreign_metadata) = (ExtraObjectAttrs::None, false);
+    let (optional_attrs, has_foreign_metadata) = (OptionalObjectAttrs::None, false);
     AttrsFromS3Object {
         kind,
         mode: 0o644,
         uid: 0,
         gid: 0,
         mtime: UnixNanos(5),
-        extra_attrs,
+        optional_attrs,
         is_from_head_request,
         has_foreign_metadata,
     }
@@ -30,12 +30,12 @@ fn file(w: &World, prefix: &str, name: &str, complete: bool) -> DirEntryFromS3 {
     let object = ListedS3Object { key, etag: o.etag.clone(), size: o.body.len() as u64 };
     DirEntryFromS3 {
         name: name.into(),
-        object: Some(object),
+        s3_object: Some(object),
         attrs: attrs(FileKind::File, complete),
     }
 }
 fn dir(name: &str) -> DirEntryFromS3 {
-    DirEntryFromS3 { name: name.into(), object: None, attrs: attrs(FileKind::Directory, true) }
+    DirEntryFromS3 { name: name.into(), s3_object: None, attrs: attrs(FileKind::Directory, true) }
 }
 fn page(from: &str, next: Option<&str>) -> Option<S3ListingPageRange> {
     Some(S3ListingPageRange { start_cursor: from.into(), next_cursor: next.map(str::to_owned) })
@@ -46,7 +46,7 @@ fn ingest(
     entries: Vec<DirEntryFromS3>,
     page: Option<S3ListingPageRange>,
 ) -> CommandReply {
-    let listed_at = w.read().command_sequence().expect("readable");
+    let listed_at = w.read().last_applied_command_sequence().expect("readable");
     w.apply(Command::Ingest { dir, command_sequence_at_listing: listed_at, entries, page })
 }
 
@@ -57,7 +57,7 @@ fn a_bucket_appears_page_by_page() {
     w.bucket.foreign_put("d/x", b"2");
     assert!(matches!(
         w.read().lookup_without_s3(ROOT, b"a"),
-        Ok(LocalLookupResult::AskS3 { file_key, dir_key }) if file_key == "a" && dir_key == "a/"
+        Ok(LookupWithoutS3Result::AskS3 { file_key, dir_key }) if file_key == "a" && dir_key == "a/"
     ));
     let a = file(&w, "", "a", false);
     assert_eq!(ingest(&mut w, ROOT, vec![a.clone()], page("", Some("a"))), CommandReply::Done);
@@ -65,7 +65,7 @@ fn a_bucket_appears_page_by_page() {
     assert!(matches!(repeated, CommandReply::Refused(_)), "the page was already applied");
     assert_eq!(ingest(&mut w, ROOT, vec![dir("d")], page("a", None)), CommandReply::Done);
     assert_eq!(w.names(ROOT), ["a", "d"]);
-    assert_eq!(w.read().lookup_without_s3(ROOT, b"nope"), Ok(LocalLookupResult::Absent));
+    assert_eq!(w.read().lookup_without_s3(ROOT, b"nope"), Ok(LookupWithoutS3Result::Absent));
     let d = w.lookup(ROOT, "d").expect("there").inode;
     assert_eq!(
         w.read().s3_prefix_and_listing_state(d),
@@ -86,7 +86,7 @@ fn a_listing_of_a_path_is_not_put_into_a_directory_that_left_it() {
     let s = w.session();
     let d = w.mkdir(s, ROOT, "d").expect("made");
     let found = |key: &str| DirEntryFromS3 {
-        object: Some(ListedS3Object::for_dir_without_s3_marker(key.into())),
+        s3_object: Some(ListedS3Object::for_dir_without_s3_marker(key.into())),
         ..dir("sub")
     };
     w.rename(s, (ROOT, "d"), (ROOT, "e")).expect("renamed");
@@ -107,7 +107,7 @@ fn attributes_come_before_anyone_sees_or_changes_them() {
     let id = w.lookup(ROOT, "a").expect("there").inode;
     assert!(matches!(
         w.read().lookup_without_s3(ROOT, b"a"),
-        Ok(LocalLookupResult::Found { needs_attrs: true, .. })
+        Ok(LookupWithoutS3Result::Found { needs_attrs: true, .. })
     ));
     assert_eq!(w.read().key_and_etag_for_s3_head_request(id), Ok(Some(("a".into(), etag.clone()))));
     let chmod = Op::SetAttr { inode: id, set: SetAttr { mode: Some(0o600), ..SetAttr::default() } };
@@ -115,7 +115,7 @@ fn attributes_come_before_anyone_sees_or_changes_them() {
     // The file is a symbolic link. The HEAD of another object is ignored.
     let link = AttrsFromS3Object {
         kind: FileKind::Symlink,
-        extra_attrs: ExtraObjectAttrs::Target(b"target".to_vec()),
+        optional_attrs: OptionalObjectAttrs::Target(b"target".to_vec()),
         ..attrs(FileKind::File, true)
     };
     w.done(Command::SetIngestAttrs(vec![(id, "\"other\"".into(), link.clone())]));
@@ -133,7 +133,7 @@ fn a_late_listing_brings_nothing_back() {
     w.bucket.foreign_put("a", b"1");
     let a = file(&w, "", "a", true);
     // The listing begins. Then the name is looked up, unlinked, and its object deleted.
-    let listed_at = w.read().command_sequence().expect("readable");
+    let listed_at = w.read().last_applied_command_sequence().expect("readable");
     ingest(&mut w, ROOT, vec![a.clone()], None);
     w.unlink(s, ROOT, "a").expect("unlink");
     let late = Command::Ingest {
@@ -223,7 +223,7 @@ fn a_late_listing_brings_no_directory_back_of_which_much_was_deleted_before() {
         w.unlink(s, d, name).expect("unlink");
     }
     deletes(&mut w);
-    let listed_at = w.read().command_sequence().expect("readable");
+    let listed_at = w.read().last_applied_command_sequence().expect("readable");
     w.unlink(s, d, "z").expect("unlink");
     w.op(s, Op::Rmdir { parent: ROOT, name: b"d".to_vec() }).expect("rmdir");
     deletes(&mut w);
@@ -246,7 +246,7 @@ fn reserved_and_unusable_names_stay_hidden() {
     w.bucket.foreign_put(".ebb/owner", b"1");
     ingest(&mut w, ROOT, vec![dir(".ebb"), dir("..")], page("", None));
     assert!(w.names(ROOT).is_empty());
-    assert_eq!(w.read().lookup_without_s3(ROOT, b".ebb"), Ok(LocalLookupResult::Absent));
+    assert_eq!(w.read().lookup_without_s3(ROOT, b".ebb"), Ok(LookupWithoutS3Result::Absent));
 }
 
 #[test]
@@ -282,8 +282,8 @@ fn an_outside_change_is_adopted_only_when_nothing_is_dirty() {
     let h = w.open(s, id, READ).expect("open");
     let r = w.read().s3_revalidation_info(id).expect("readable").expect("clean");
     let etag = w.bucket.foreign_put("a", b"22");
-    let new_object = Some(ForeignObject { etag, size: 2, attrs: attrs(FileKind::File, true) });
-    let adopt = Command::Adopt(vec![OutsideS3Change {
+    let new_object = Some(ForeignS3Object { etag, size: 2, attrs: attrs(FileKind::File, true) });
+    let adopt = Command::Adopt(vec![OutsideChangeToS3Object {
         inode: id,
         object_lineage: r.object_lineage,
         old_etag: Some(r.expected_etag.clone()),
@@ -319,7 +319,7 @@ fn an_object_deleted_outside_is_gone_and_queues_nothing() {
     let id = w.lookup(ROOT, "a").expect("there").inode;
     let r = w.read().s3_revalidation_info(id).expect("readable").expect("clean");
     w.bucket.objects.clear();
-    w.done(Command::Adopt(vec![OutsideS3Change {
+    w.done(Command::Adopt(vec![OutsideChangeToS3Object {
         inode: id,
         object_lineage: r.object_lineage,
         old_etag: Some(r.expected_etag),
@@ -349,7 +349,7 @@ fn an_open_file_whose_object_is_deleted_outside_has_no_claim_to_its_key() {
         }
         w.bucket.objects.clear();
         let (object_lineage, old_etag) = (r.object_lineage, Some(r.expected_etag));
-        w.done(Command::Adopt(vec![OutsideS3Change {
+        w.done(Command::Adopt(vec![OutsideChangeToS3Object {
             inode,
             object_lineage,
             old_etag,
@@ -384,13 +384,13 @@ fn an_object_deleted_under_a_dirty_file_is_written_again() {
 fn forgotten_deletes_refuse_listings_that_are_older() {
     let mut w = World::format(true);
     let s = w.session();
-    let listed_at = w.read().command_sequence().expect("readable");
+    let listed_at = w.read().last_applied_command_sequence().expect("readable");
     for name in ["a", "b", "c"] {
         w.put_file(s, ROOT, name, b"1");
         w.settle_all();
         w.unlink(s, ROOT, name).expect("unlink");
         w.settle_all();
-        w.now += 2 * ebb_namespace::limits::TOMBSTONE_TTL_NS;
+        w.now += 2 * ebb_namespace::limits::S3_KEY_TOMBSTONE_TTL_NS;
     }
     let old = Command::Ingest {
         dir: ROOT,
@@ -417,8 +417,8 @@ fn an_outside_change_under_a_pending_chmod_or_rename_is_no_conflict() {
     let etag = w.bucket.foreign_put("b", b"also theirs");
     w.expected.insert(b, b"also theirs".to_vec());
     let layout = w.read().make_read_grant_for_leader(b).expect("it lives").layout;
-    let new_object = Some(ForeignObject { etag, size: 11, attrs: attrs(FileKind::File, true) });
-    w.done(Command::Adopt(vec![OutsideS3Change {
+    let new_object = Some(ForeignS3Object { etag, size: 11, attrs: attrs(FileKind::File, true) });
+    w.done(Command::Adopt(vec![OutsideChangeToS3Object {
         inode: b,
         object_lineage: layout.object_lineage,
         old_etag: layout.backing_object.map(|b| b.etag),

@@ -6,7 +6,7 @@ use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::batch::{
     CHANGES_PER_BATCH_MAX, DelegatedChange, DelegatedChangeKind, DelegatedInodeAttrs,
 };
-use ebb_metaplane_protocol::op::{Op, ReplaceCondition};
+use ebb_metaplane_protocol::op::{FileReplaceCondition, Op};
 use ebb_metaplane_protocol::{FsError, UnixNanos};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -68,7 +68,7 @@ fn inline_data_is_limited_and_jobs_get_half() {
     let job = crate::jobs::begin(&mut w, s, "job", 0).expect("begun").dir;
     for dir in [job, ROOT] {
         let mut put = |name: &str, bytes: &[u8]| {
-            w.put(s, dir, name, bytes, ReplaceCondition::Nothing).map(drop)
+            w.put(s, dir, name, bytes, FileReplaceCondition::Nothing).map(drop)
         };
         let files = (0..5_000).take_while(|n| put(&n.to_string(), &large).is_ok()).count();
         assert_eq!(
@@ -80,5 +80,6 @@ fn inline_data_is_limited_and_jobs_get_half() {
         assert_eq!(put("small", &large[..2 << 10]), Ok(()));
     }
     w.truncate(s, w.lookup(ROOT, "0").expect("there").inode, 1).expect("truncated");
-    w.put(s, ROOT, "more", &large, ReplaceCondition::Nothing).expect("the truncate has made room");
+    w.put(s, ROOT, "more", &large, FileReplaceCondition::Nothing)
+        .expect("the truncate has made room");
 }

@@ -5,8 +5,8 @@
 use crate::common::{OpenFile, World, seeds};
 use crate::jobs::{begin, step_jobs};
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::job::TmpfileDestination;
-use ebb_metaplane_protocol::op::{Op, ReplaceCondition};
+use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
+use ebb_metaplane_protocol::op::{FileReplaceCondition, Op};
 use ebb_metaplane_protocol::{Command, FsError};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
@@ -91,14 +91,14 @@ impl Model {
         if self.puts.len() < 3 {
             let (dir, size) = (self.dir(), self.rng.random_range(1..50));
             let purpose =
-                if dir.1 == 0 { TmpfileDestination::Bucket } else { TmpfileDestination::Job };
+                if dir.1 == 0 { TmpfileTargetDirKind::Bucket } else { TmpfileTargetDirKind::Job };
             let mut file = self.w.reserve_for(session, purpose).expect("made");
             self.w.write(&mut file, 0, &vec![7; size as usize]).expect("written");
             self.puts.push((file, dir, size));
             return "a put began";
         }
         let (mut file, dir, size) = self.puts.swap_remove(self.rng.random_range(0..3));
-        let named = self.w.add(&mut file, dir.0, &name, ReplaceCondition::Any);
+        let named = self.w.add(&mut file, dir.0, &name, FileReplaceCondition::Any);
         assert_eq!(named.is_ok(), self.takes_names(dir), "{named:?}");
         self.files.insert((dir, name), size);
         // The name alone must bring the size, because the worker may die before its close.

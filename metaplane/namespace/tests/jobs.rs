@@ -7,11 +7,11 @@ use ebb_metaplane_protocol::command::{
     Command, CommandReply, OpOutcome, PrepareCrossShardRename, ShardCommand,
 };
 use ebb_metaplane_protocol::job::{
-    JOB_HOLD_MS_MAX, JOBS_MAX, RESERVED_DIR_NAME, TmpfileDestination,
+    JOB_HOLD_DURATION_MS_MAX, JOBS_MAX, RESERVED_DIR_NAME, TmpfileTargetDirKind,
 };
-use ebb_metaplane_protocol::op::{Op, OpenMode, ReplaceCondition};
-use ebb_metaplane_protocol::shards::shard_of_root_name;
-use ebb_metaplane_protocol::xattr::{REPLICAS_XATTR, XattrMode};
+use ebb_metaplane_protocol::op::{FileReplaceCondition, Op, OpenMode};
+use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
+use ebb_metaplane_protocol::xattr::{REPLICAS_XATTR, SetXattrCondition};
 use ebb_metaplane_protocol::{FsError, FsResult, JobHints, JobInfo, NodeCall, UnixNanos};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -27,7 +27,7 @@ pub(crate) fn begin(w: &mut World, s: SessionId, label: &str, hold_ms: u64) -> F
 /// Begins a latency-sensitive job. Returns its directory.
 pub(crate) fn begin_in_memory(w: &mut World, s: SessionId) -> InodeId {
     let hints = JobHints { latency_sensitive: true, ..JobHints::default() };
-    match w.op(s, Op::BeginJob { label: "fast".into(), hints, hold_ms: JOB_HOLD_MS_MAX }) {
+    match w.op(s, Op::BeginJob { label: "fast".into(), hints, hold_ms: JOB_HOLD_DURATION_MS_MAX }) {
         Ok(OpOutcome::Job(job)) => job.dir,
         other => panic!("{other:?}"),
     }
@@ -72,7 +72,7 @@ fn a_job_lives_until_its_session_and_its_time_are_over() {
     let with_session = begin(&mut w, a, "sort", 0).expect("begun");
     let held = begin(&mut w, a, "sort", 1).expect("begun: a label may recur");
     let taken = begin(&mut w, a, "sort", 0).expect("begun");
-    assert_eq!((with_session.name(), held.name()), ("sort-1".into(), "sort-2".into()));
+    assert_eq!((with_session.dir_name(), held.dir_name()), ("sort-1".into(), "sort-2".into()));
     let holds = w.op(b, Op::HoldJob { job: taken.id, hold_ms: 0 });
     assert!(matches!(holds, Ok(OpOutcome::Job(job)) if job.id == taken.id));
     assert_eq!(step_jobs(&mut w, 9), 0, "all are held");
@@ -80,7 +80,7 @@ fn a_job_lives_until_its_session_and_its_time_are_over() {
     step_jobs(&mut w, 9);
     let live = |w: &World| jobs(w).into_iter().map(|job| job.id).collect::<Vec<_>>();
     assert_eq!(live(&w), [held.id, taken.id]);
-    assert_eq!(jobs(&w)[0].holding_session_label, None);
+    assert_eq!(jobs(&w)[0].job_holder_session_label, None);
     w.now += 1_000_000;
     step_jobs(&mut w, 9);
     assert_eq!(live(&w), [taken.id], "its time is over");
@@ -117,7 +117,7 @@ fn invalid_job_requests_are_refused_and_change_nothing() {
         let refused = begin(&mut w, s, label, 0);
         assert!(matches!(refused, Err(FsError::Invalid(_))), "{label}: {refused:?}");
     }
-    let refused = begin(&mut w, s, "x", JOB_HOLD_MS_MAX + 1);
+    let refused = begin(&mut w, s, "x", JOB_HOLD_DURATION_MS_MAX + 1);
     assert!(matches!(refused, Err(FsError::Invalid(_))), "{refused:?}");
     assert_eq!(w.op(s, Op::EndJob { job: 1 }), Err(FsError::NoJob(1)));
     assert_eq!(w.read().namespace_status().expect("readable").inode_count, 1, "nothing was made");
@@ -158,10 +158,10 @@ fn no_name_crosses_the_border_of_a_job_and_only_look_ups_find_it() {
     w.link(s, f.inode, one, "made first").expect("named");
     w.close(f).expect("closed");
     // But not outside, if it was made for a job.
-    for purpose in [TmpfileDestination::Job, TmpfileDestination::JobInMemory] {
+    for purpose in [TmpfileTargetDirKind::Job, TmpfileTargetDirKind::JobInMemory] {
         let mut f = w.reserve_for(s, purpose).expect("made");
         assert_eq!(w.link(s, f.inode, d, "x"), Err(FsError::CrossDevice));
-        assert_eq!(w.add(&mut f, d, "x", ReplaceCondition::Any), Err(FsError::CrossDevice));
+        assert_eq!(w.add(&mut f, d, "x", FileReplaceCondition::Any), Err(FsError::CrossDevice));
         w.close(f).expect("closed");
     }
 
@@ -250,7 +250,7 @@ fn a_jobs_file_is_lost_with_its_only_node_and_goes_with_the_job() {
     let file = w.put_file(s, job.dir, "f", b"bytes");
     w.settle_all();
     let pg = PgId::of_stripe(file, StripeIndex(0), 64);
-    let cut_off = w.read().command_sequence().expect("readable");
+    let cut_off = w.read().last_applied_command_sequence().expect("readable");
     assert_eq!(w.read().can_replace_member_without_loss(pg, cut_off), Ok(false));
     w.done(Command::AbandonInodes {
         node,
@@ -286,8 +286,11 @@ fn a_memory_node_gets_only_files_of_latency_sensitive_jobs() {
     let (fast, plain) = (begin_in_memory(&mut w, s), begin(&mut w, s, "a", 0).expect("begun").dir);
     let [below, copied] = ["below", "copied"].map(|name| w.mkdir(s, fast, name).expect("made"));
     let (name, value) = (REPLICAS_XATTR.to_vec(), Some(b"2".to_vec()));
-    w.op(s, Op::SetXattr { inode: copied, name, value, how: XattrMode::Any }).expect("set");
-    assert_eq!(TmpfileDestination::from_dir_attr(&w.attr(below)), TmpfileDestination::JobInMemory);
+    w.op(s, Op::SetXattr { inode: copied, name, value, how: SetXattrCondition::Any }).expect("set");
+    assert_eq!(
+        TmpfileTargetDirKind::from_dir_attr(&w.attr(below)),
+        TmpfileTargetDirKind::JobInMemory
+    );
     for (dir, may) in [(fast, true), (below, true), (copied, false), (plain, false), (ROOT, false)]
     {
         let pg =
@@ -307,7 +310,7 @@ fn a_memory_node_gets_only_files_of_latency_sensitive_jobs() {
 #[test]
 fn one_of_several_shards_has_all_jobs() {
     let mut w = shards::World::new(1);
-    let home = shard_of_root_name(RESERVED_DIR_NAME, SHARDS);
+    let home = shard_of_root_dir_entry(RESERVED_DIR_NAME, SHARDS);
     let mut dir = ROOT;
     for asked_first in 0..SHARDS {
         let (label, hints) = ("a".to_owned(), JobHints::default());
@@ -324,9 +327,10 @@ fn one_of_several_shards_has_all_jobs() {
         Op::Mkdir { parent, name, mode, uid, gid }
     };
     w.op(home, mkdir(dir, "inside")).expect("made");
-    let there = TOP.into_iter().find(|name| shard_of_root_name(name.as_bytes(), SHARDS) != home);
+    let there =
+        TOP.into_iter().find(|name| shard_of_root_dir_entry(name.as_bytes(), SHARDS) != home);
     let there = there.expect("the names are spread");
-    let other = shard_of_root_name(there.as_bytes(), SHARDS);
+    let other = shard_of_root_dir_entry(there.as_bytes(), SHARDS);
     w.op(other, mkdir(ROOT, there)).expect("made");
 
     let prepare = |destination_shard, source_dir, name: &str| {
@@ -340,7 +344,7 @@ fn one_of_several_shards_has_all_jobs() {
     };
     let out = w.apply(home, prepare(other, dir, "inside"));
     assert_eq!(out, CommandReply::Op(Err(FsError::CrossDevice)));
-    let begun = w.reader(home).command_sequence().expect("readable");
+    let begun = w.reader(home).last_applied_command_sequence().expect("readable");
     assert_eq!(w.apply(other, prepare(home, ROOT, there)), CommandReply::Op(Ok(OpOutcome::Done)));
     let commit = ShardCommand::Commit {
         tx: (1 << 70, begun),

@@ -10,7 +10,7 @@ use ebb_metaplane_protocol::batch::{
 use ebb_metaplane_protocol::command::{Command, OpOutcome};
 use ebb_metaplane_protocol::lock::{LockMode, RangeLockRequest};
 use ebb_metaplane_protocol::op::WriteCommitRequest;
-use ebb_metaplane_protocol::xattr::XattrMode;
+use ebb_metaplane_protocol::xattr::SetXattrCondition;
 use ebb_metaplane_protocol::{FileKind, FsResult, Op, UnixNanos};
 
 /// A client that has made `open` and `closed` in its directory, and whose session has then ended.
@@ -135,7 +135,7 @@ impl Paused {
             }
             Use::Truncate => w.truncate(other, inode, 1),
             Use::SetXattr => {
-                let (name, value, how) = (b"user.a".into(), Some(vec![1]), XattrMode::Any);
+                let (name, value, how) = (b"user.a".into(), Some(vec![1]), SetXattrCondition::Any);
                 w.op(other, Op::SetXattr { inode, name, value, how }).map(drop)
             }
             Use::Link => w.link(other, inode, InodeId::ROOT, "link").map(drop),

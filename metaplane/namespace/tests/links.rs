@@ -4,9 +4,9 @@
 use crate::common::*;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::FsError;
-use ebb_metaplane_protocol::attr::{LINKS_MAX, SetAttr};
+use ebb_metaplane_protocol::attr::{HARD_LINKS_PER_INODE_MAX, SetAttr};
 use ebb_metaplane_protocol::command::Command;
-use ebb_metaplane_protocol::flush::{FlushPlan, OutsideS3Change};
+use ebb_metaplane_protocol::flush::{FlushPlan, OutsideChangeToS3Object};
 use ebb_metaplane_protocol::op::{Op, OpenMode, RENAME_EXCHANGE};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -110,7 +110,7 @@ fn a_file_has_a_bounded_number_of_names() {
     let mut w = World::new();
     let s = w.session();
     let id = w.put_file(s, ROOT, "a", b"x");
-    for i in 2..=LINKS_MAX {
+    for i in 2..=HARD_LINKS_PER_INODE_MAX {
         assert_eq!(w.link(s, id, ROOT, &format!("n{i}")).expect("linked").nlink, i);
     }
     assert_eq!(w.link(s, id, ROOT, "more").map(|_| ()), Err(FsError::TooManyLinks));
@@ -119,7 +119,7 @@ fn a_file_has_a_bounded_number_of_names() {
     w.link(s, id, ROOT, "more").expect("there is room again");
     w.settle_all();
     w.check_bucket();
-    assert_eq!(w.bucket.objects.len(), LINKS_MAX as usize);
+    assert_eq!(w.bucket.objects.len(), HARD_LINKS_PER_INODE_MAX as usize);
 }
 
 /// The data is uploaded once. S3 copies the object for the further names.
@@ -203,7 +203,7 @@ fn the_last_name_takes_the_data_along_and_no_other() {
                     assert_eq!(w.bucket.puts, puts + marks, "{why}");
                 }
             }
-            assert!(w.read().attr_and_needs_s3_head(id).is_err(), "nothing is left of it");
+            assert!(w.read().attr_and_is_incomplete(id).is_err(), "nothing is left of it");
             let left: Vec<_> = w.bucket.objects.keys().collect();
             assert_eq!(left, ["d/"]);
         }
@@ -220,7 +220,7 @@ fn an_open_file_outlives_its_last_name() {
     assert_eq!(w.link(s, id, ROOT, "c").map(|_| ()), Err(FsError::NotFound));
     w.write(&mut f, 0, b"more").expect("open files live on");
     w.close(f).expect("closed");
-    assert!(w.read().attr_and_needs_s3_head(id).is_err());
+    assert!(w.read().attr_and_is_incomplete(id).is_err());
     w.settle_all();
     w.check_bucket();
 }
@@ -270,7 +270,7 @@ fn an_object_deleted_outside_takes_its_name_along_and_nothing_else() {
     w.bucket.objects.remove(&known.s3_key);
     let open = w.open(s, id, READ).expect("opened");
     let (object_lineage, old_etag) = (known.object_lineage, Some(known.expected_etag));
-    w.done(Command::Adopt(vec![OutsideS3Change {
+    w.done(Command::Adopt(vec![OutsideChangeToS3Object {
         inode: id,
         object_lineage,
         old_etag,
@@ -297,10 +297,10 @@ fn a_foreign_object_at_another_name_takes_that_name_and_nothing_else() {
         let new_object = replaced.then(|| {
             let etag = w.bucket.foreign_put("b", b"theirs");
             let attrs = attrs_of(&w.bucket.objects["b"]);
-            ebb_metaplane_protocol::flush::ForeignObject { etag, size: 6, attrs }
+            ebb_metaplane_protocol::flush::ForeignS3Object { etag, size: 6, attrs }
         });
         let (object_lineage, old_etag) = (known.object_lineage, Some(known.expected_etag));
-        w.done(Command::Adopt(vec![OutsideS3Change {
+        w.done(Command::Adopt(vec![OutsideChangeToS3Object {
             inode: link,
             object_lineage,
             old_etag,
@@ -352,9 +352,9 @@ fn a_change_outside_reaches_all_names() {
     let known = w.read().s3_revalidation_info(id).expect("readable").expect("clean");
     let etag = w.bucket.foreign_put("a", b"changed");
     let attrs = attrs_of(&w.bucket.objects["a"]);
-    let new_object = Some(ebb_metaplane_protocol::flush::ForeignObject { etag, size: 7, attrs });
+    let new_object = Some(ebb_metaplane_protocol::flush::ForeignS3Object { etag, size: 7, attrs });
     let (object_lineage, old_etag) = (known.object_lineage, Some(known.expected_etag));
-    w.done(Command::Adopt(vec![OutsideS3Change {
+    w.done(Command::Adopt(vec![OutsideChangeToS3Object {
         inode: id,
         object_lineage,
         old_etag,

@@ -246,17 +246,17 @@ fn an_abandoned_node_takes_nothing_along_that_others_have() {
     let of = |pg| files.iter().copied().filter(|f| group(*f) == pg).collect::<Vec<_>>();
     let (shared, alone, others) = (of(PG), of(PgId(4)), of(PgId(5)));
     assert!(!shared.is_empty() && !alone.is_empty() && !others.is_empty());
-    let cut_off = w.read().command_sequence().expect("readable");
+    let cut_off = w.read().last_applied_command_sequence().expect("readable");
     let inodes = [shared.clone(), alone.clone(), others.clone()].concat();
     refused(&mut w, Command::RemoveNode { node: a.node, command_sequence_at_lease_end: cut_off });
     w.done(Command::AbandonInodes { node: a.node, command_sequence_at_lease_end: cut_off, inodes });
     for f in shared.iter().chain(&others) {
         assert!(
-            w.read().attr_and_needs_s3_head(*f).is_ok(),
+            w.read().attr_and_is_incomplete(*f).is_ok(),
             "{f} was given up, but another member has it"
         );
     }
-    assert!(alone.iter().all(|f| w.read().attr_and_needs_s3_head(*f).is_err()));
+    assert!(alone.iter().all(|f| w.read().attr_and_is_incomplete(*f).is_err()));
     w.done(Command::RemoveNode { node: a.node, command_sequence_at_lease_end: cut_off });
     let map = w.read().cluster_map().expect("readable");
     let e = &map.pgs[usize::from(PG.0)];
@@ -285,7 +285,7 @@ fn a_leaving_node_is_taken_back_only_after_a_restart() {
 fn a_node_that_was_removed_without_groups_may_erase_its_store() {
     let (mut w, _) = pair();
     let (node, cut_off) =
-        (register(&mut w, 77, 1).node, w.read().command_sequence().expect("readable"));
+        (register(&mut w, 77, 1).node, w.read().last_applied_command_sequence().expect("readable"));
     w.done(Command::RemoveNode { node, command_sequence_at_lease_end: cut_off });
     let (name, host, known_as) = (String::new(), "h".into(), Some(node));
     let call = NodeCall::Register {

@@ -29,16 +29,16 @@ fn an_unlinked_file_stays_with_its_object_until_it_is_reaped() {
     w.unlink(s, ROOT, "a").expect("unlinked");
     assert_eq!(lingering(&w), [id]);
     // Sessions that have it open can use it, but it has no name for others.
-    assert_eq!(w.read().attr_and_needs_s3_head(id).expect("it stays").0.nlink, 0);
+    assert_eq!(w.read().attr_and_is_incomplete(id).expect("it stays").0.nlink, 0);
     assert!(w.read().prepare_leased_open(s, id).expect("readable").is_none());
     assert!(w.lookup(ROOT, "a").is_err());
     assert!(w.bucket.objects.contains_key("a"), "its bytes");
     let file = w.open(s, id, READ).expect("by a handle it can be opened");
     w.reap();
     assert!(lingering(&w).is_empty());
-    assert!(w.read().attr_and_needs_s3_head(id).is_ok(), "it still has a handle");
+    assert!(w.read().attr_and_is_incomplete(id).is_ok(), "it still has a handle");
     w.close(file).expect("closed");
-    assert!(w.read().attr_and_needs_s3_head(id).is_err());
+    assert!(w.read().attr_and_is_incomplete(id).is_err());
     w.settle_all();
     assert!(!w.bucket.objects.contains_key("a"));
 }
@@ -49,9 +49,9 @@ fn a_close_removes_no_file_that_another_session_may_have_open() {
     let file = w.open(s, id, READ).expect("opened");
     w.unlink(s, ROOT, "a").expect("unlinked");
     w.close(file).expect("closed");
-    assert!(w.read().attr_and_needs_s3_head(id).is_ok());
+    assert!(w.read().attr_and_is_incomplete(id).is_ok());
     w.reap();
-    assert!(w.read().attr_and_needs_s3_head(id).is_err());
+    assert!(w.read().attr_and_is_incomplete(id).is_err());
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn without_open_leases_nothing_waits() {
     w.done(Command::EndSessions(vec![s]));
     assert!(w.read().open_lease_sessions().expect("readable").is_empty());
     w.unlink(t, ROOT, "a").expect("unlinked");
-    assert!(w.read().attr_and_needs_s3_head(id).is_err());
+    assert!(w.read().attr_and_is_incomplete(id).is_err());
     // The leader decides about files that already wait.
     w.done(Command::AllowOpenLeases(t));
     let id = w.put_file(t, ROOT, "d", b"bytes");
@@ -83,7 +83,7 @@ fn without_open_leases_nothing_waits() {
     w.done(Command::EndSessions(vec![t]));
     assert_eq!(lingering(&w), [id]);
     w.reap();
-    assert!(w.read().attr_and_needs_s3_head(id).is_err());
+    assert!(w.read().attr_and_is_incomplete(id).is_err());
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn needless_and_invalid_requests_change_nothing() {
     let (mut w, s, id) = world_with_open_leases();
     let before = w.kv.0.clone();
     w.done(Command::DeleteUnlinked(vec![id, InodeId(77), ROOT]));
-    assert!(w.read().attr_and_needs_s3_head(id).is_ok(), "it has a name");
+    assert!(w.read().attr_and_is_incomplete(id).is_ok(), "it has a name");
     assert_eq!(w.read().prepare_leased_open(SessionId(99), id), Ok(None), "an unknown session");
     assert_eq!(
         w.read().prepare_leased_open(s, ROOT).expect_err("a directory"),

@@ -139,11 +139,11 @@ fn a_policy_comes_back_from_the_bucket_and_from_a_dump() {
     // Another cluster finds the directory, and a file in it.
     let marker = w.bucket.objects["d/"].clone();
     let mut w = World::format(true);
-    let entry = |name: &str, object: Option<ListedS3Object>, attrs: AttrsFromS3Object| {
-        DirEntryFromS3 { name: name.into(), object, attrs }
+    let entry = |name: &str, s3_object: Option<ListedS3Object>, attrs: AttrsFromS3Object| {
+        DirEntryFromS3 { name: name.into(), s3_object, attrs }
     };
     let found = |w: &mut World, dir, entry| {
-        let listed_at = w.read().command_sequence().expect("readable");
+        let listed_at = w.read().last_applied_command_sequence().expect("readable");
         w.done(Command::Ingest {
             dir,
             command_sequence_at_listing: listed_at,
@@ -163,7 +163,7 @@ fn a_policy_comes_back_from_the_bucket_and_from_a_dump() {
     // A directory that exists only because of an object below it.
     let bare = AttrsFromS3Object {
         kind: ebb_metaplane_protocol::FileKind::Directory,
-        extra_attrs: ebb_metaplane_protocol::flush::ExtraObjectAttrs::None,
+        optional_attrs: ebb_metaplane_protocol::flush::OptionalObjectAttrs::None,
         is_from_head_request: false,
         ..plain
     };

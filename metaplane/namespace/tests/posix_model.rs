@@ -299,7 +299,7 @@ impl Run {
                 if let Ok(OpOutcome::Opened { attr, handle, created, grant, .. }) = got {
                     let id = attr.inode.0;
                     assert_eq!(created, known == Ok(None));
-                    assert_eq!(grant.mode, GrantMode::Write);
+                    assert_eq!(grant.mode, AccessGrantMode::Write);
                     assert!(attr.is_dirty, "no write grant without dirtiness (I2)");
                     if created {
                         self.model.add(p, n, id, What::File, 0o640);
@@ -392,7 +392,7 @@ impl Run {
                 if is_again(&got) {
                     // Eight truncates wait for acknowledgements, so the operation was refused.
                     for (notice, _) in StateReader(&self.kv)
-                        .queued_primary_notifications(0, 10_000)
+                        .queued_notifications_to_primaries(0, 10_000)
                         .expect("readable")
                     {
                         self.apply(Command::NoticesDone(vec![notice]));

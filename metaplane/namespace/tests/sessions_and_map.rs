@@ -74,7 +74,7 @@ fn sessions_are_found_again_and_leave_nothing() {
     assert_eq!(w.attr(h.inode).nlink, 0, "open files stay");
     w.done(Command::EndSessions(vec![s, s]));
     assert!(
-        w.read().attr_and_needs_s3_head(h.inode).is_err(),
+        w.read().attr_and_is_incomplete(h.inode).is_err(),
         "it is deleted with its last handle"
     );
     w.deliver_all();
@@ -203,11 +203,11 @@ fn many_handles_end_in_one_entry_and_only_the_sessions_own() {
     let theirs = w.open(other, b.inode, OpenMode::default()).expect("open");
     w.unlink(s, InodeId::ROOT, "a").expect("unlink");
     w.unlink(s, InodeId::ROOT, "b").expect("unlink");
-    assert!(w.read().attr_and_needs_s3_head(a.inode).is_ok(), "an open file stays");
+    assert!(w.read().attr_and_is_incomplete(a.inode).is_ok(), "an open file stays");
     let handles = vec![a.handle, b.handle, theirs.handle, HandleId(u64::MAX)];
     w.op(s, Op::Release { handles }).expect("released");
-    assert!(w.read().attr_and_needs_s3_head(a.inode).is_err(), "its last handle ended");
-    assert!(w.read().attr_and_needs_s3_head(b.inode).is_ok(), "another session's handle did not");
+    assert!(w.read().attr_and_is_incomplete(a.inode).is_err(), "its last handle ended");
+    assert!(w.read().attr_and_is_incomplete(b.inode).is_ok(), "another session's handle did not");
     let too_many = vec![HandleId(1); HANDLES_PER_RELEASE_MAX + 1];
     let refused = w.op(s, Op::Release { handles: too_many });
     assert!(matches!(refused, Err(FsError::Invalid(_))));
@@ -272,7 +272,7 @@ fn a_replacement_and_the_check_for_dirty_data_are_one_decision() {
     let dirty = w.put_file(s, InodeId::ROOT, "dirty", b"dirty");
     assert_ne!(group(f), group(dirty));
     // From here on the node accepts no write.
-    let cut_off = w.read().command_sequence().expect("readable");
+    let cut_off = w.read().last_applied_command_sequence().expect("readable");
     // A client opens the clean file for writing before the replacement is decided.
     let late = w.open(s, f, WRITE).expect("open");
     let replace_member = |pg, from, cut_off| Command::ReplaceMember {
@@ -285,7 +285,7 @@ fn a_replacement_and_the_check_for_dirty_data_are_one_decision() {
     let before = w.read().cluster_map().expect("readable");
     refused(&mut w, replace_member(group(dirty), 1, cut_off));
     refused(&mut w, replace_member(group(f), 0, cut_off));
-    let now = w.read().command_sequence().expect("readable");
+    let now = w.read().last_applied_command_sequence().expect("readable");
     refused(&mut w, replace_member(group(f), 1, now));
     assert_eq!(w.read().cluster_map().expect("readable"), before, "a refusal changes nothing");
     w.done(replace_member(group(f), 1, cut_off));

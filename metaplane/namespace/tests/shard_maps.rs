@@ -6,7 +6,7 @@ use ebb_metaplane_protocol::command::{
     Command, CommandReply, OpOutcome, PrepareCrossShardRename, ShardCommand,
 };
 use ebb_metaplane_protocol::op::Op;
-use ebb_metaplane_protocol::shards::shard_of_root_name;
+use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 
 /// R67: a shard needs the map under which the file's writers got their grants.
 #[test]
@@ -14,8 +14,10 @@ fn a_shard_with_an_older_map_takes_no_file_in() {
     let mut w = World::new(1);
     let (from, to) = (0, 1);
     let dir = |w: &mut World, own| {
-        let name =
-            *TOP.iter().find(|n| shard_of_root_name(n.as_bytes(), SHARDS) == own).expect("spread");
+        let name = *TOP
+            .iter()
+            .find(|n| shard_of_root_dir_entry(n.as_bytes(), SHARDS) == own)
+            .expect("spread");
         let name = name.as_bytes().to_vec();
         let made =
             w.op(own, Op::Mkdir { parent: InodeId::ROOT, name, mode: 0o755, uid: 1, gid: 1 });
@@ -37,7 +39,7 @@ fn a_shard_with_an_older_map_takes_no_file_in() {
         };
         w.apply(from, Command::Shard(ShardCommand::Prepare(prepare)));
         let commit = ShardCommand::Commit {
-            tx: (tx, w.reader(to).command_sequence().expect("known")),
+            tx: (tx, w.reader(to).last_applied_command_sequence().expect("known")),
             payload: w.reader(from).encode_cross_shard_rename(tx).expect("at rest"),
             session: SESSION,
             sequence: Sequence(900),

@@ -9,7 +9,7 @@ use ebb_metaplane_protocol::command::{
     Command, CommandReply, OpOutcome, PrepareCrossShardRename, ShardCommand,
 };
 use ebb_metaplane_protocol::op::Op;
-use ebb_metaplane_protocol::shards::shard_of_root_name;
+use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 
 #[test]
 fn no_name_enters_or_leaves_a_delegated_directory() {
@@ -17,7 +17,7 @@ fn no_name_enters_or_leaves_a_delegated_directory() {
     let (mode, uid, gid) = (0o755, 0, 0);
     let [(top, dir), (other, _)] = [1, 2].map(|shard| {
         let name =
-            TOP.into_iter().find(|name| shard_of_root_name(name.as_bytes(), SHARDS) == shard);
+            TOP.into_iter().find(|name| shard_of_root_dir_entry(name.as_bytes(), SHARDS) == shard);
         let name = name.expect("the names are spread");
         match w.op(shard, Op::Mkdir { parent: InodeId::ROOT, name: name.into(), mode, uid, gid }) {
             Ok(OpOutcome::Attr(made)) => (name, made.inode),
@@ -52,7 +52,7 @@ fn no_name_enters_or_leaves_a_delegated_directory() {
     );
     w.apply(2, prepare(1, InodeId::ROOT, other));
     let commit = Command::Shard(ShardCommand::Commit {
-        tx: (7, w.reader(1).command_sequence().expect("readable")),
+        tx: (7, w.reader(1).last_applied_command_sequence().expect("readable")),
         payload: w.reader(2).encode_cross_shard_rename(7).expect("prepared"),
         session,
         sequence: Sequence(1),
@@ -62,7 +62,7 @@ fn no_name_enters_or_leaves_a_delegated_directory() {
     });
     let early = w.apply(1, commit.clone());
     assert!(matches!(early, CommandReply::Committed(reply, false) if is_again(&reply)));
-    w.op(1, on_shard(batch(2, vec![DelegatedChange::delegation_return(dir)], &[])))
+    w.op(1, on_shard(batch(2, vec![DelegatedChange::new_delegation_return(dir)], &[])))
         .expect("returned");
     assert_eq!(w.apply(1, commit), CommandReply::Committed(Ok(OpOutcome::Done), true));
 }
@@ -74,7 +74,7 @@ fn the_leader_gets_the_layout_of_a_moving_file_and_knows_when_a_moved_one_is_gon
     let mut w = World::new(1);
     let [from, to] = [1, 2].map(|shard| {
         let name =
-            TOP.into_iter().find(|name| shard_of_root_name(name.as_bytes(), SHARDS) == shard);
+            TOP.into_iter().find(|name| shard_of_root_dir_entry(name.as_bytes(), SHARDS) == shard);
         name.expect("the names are spread").as_bytes().to_vec()
     });
     let (parent, mode, uid, gid) = (InodeId::ROOT, 0o644, 0, 0);
@@ -91,7 +91,7 @@ fn the_leader_gets_the_layout_of_a_moving_file_and_knows_when_a_moved_one_is_gon
     w.apply(1, Command::Shard(ShardCommand::Prepare(prepare)));
     let moving = w.reader(1).make_read_grant_for_leader(attr.inode).map(|grant| grant.inode);
     let commit = ShardCommand::Commit {
-        tx: (7, w.reader(2).command_sequence().expect("readable")),
+        tx: (7, w.reader(2).last_applied_command_sequence().expect("readable")),
         payload: w.reader(1).encode_cross_shard_rename(7).expect("prepared"),
         session: SESSION,
         sequence: Sequence(1 << 40),

@@ -12,7 +12,7 @@ use ebb_metaplane_protocol::command::{
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::op::{Op, RENAME_NOREPLACE, WriteCommitRequest};
 use ebb_metaplane_protocol::shards::{
-    ShardIdentity, ShardMessage, shard_of_handle, shard_of_inode, shard_of_root_name,
+    ShardIdentity, ShardMessage, shard_of_handle, shard_of_inode, shard_of_root_dir_entry,
 };
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Query, QueryReply, UnixNanos};
 use ebb_namespace::{Kv, KvRead, MemKv, NamespaceStateMachine, StateReader};
@@ -229,7 +229,7 @@ impl World {
             How::Op(op) => self.walk(home, sequence, &op).expect("answered before"),
             How::Between(from, place, flags) => {
                 let tx = u128::from(self.number()) << 70 | 5;
-                let begun = self.reader(home).command_sequence().expect("known");
+                let begun = self.reader(home).last_applied_command_sequence().expect("known");
                 let prepare = PrepareCrossShardRename {
                     transaction_id: tx,
                     destination_shard: home,
@@ -270,7 +270,7 @@ impl World {
     /// Shard and inode of a path.
     fn find(&self, path: &Path) -> FsResult<(u8, InodeId)> {
         let Some(first) = path.first() else { return Ok((0, InodeId::ROOT)) };
-        let (shard, mut at) = (shard_of_root_name(first.as_bytes(), SHARDS), InodeId::ROOT);
+        let (shard, mut at) = (shard_of_root_dir_entry(first.as_bytes(), SHARDS), InodeId::ROOT);
         for name in path {
             let query = Query::Lookup { parent: at, name: name.clone().into_bytes(), prefetch: 0 };
             match NamespaceStateMachine::answer_query(&self.shards[usize::from(shard)], &query)? {
@@ -285,7 +285,7 @@ impl World {
     fn place(&self, path: &Path) -> FsResult<(u8, InodeId, Vec<u8>)> {
         let name = path.last().expect("not the root").clone().into_bytes();
         if path.len() == 1 {
-            return Ok((shard_of_root_name(&name, SHARDS), InodeId::ROOT, name));
+            return Ok((shard_of_root_dir_entry(&name, SHARDS), InodeId::ROOT, name));
         }
         let (shard, dir) = self.find(&parent(path))?;
         Ok((shard, dir, name))
@@ -454,7 +454,7 @@ impl World {
         may: bool,
     ) {
         let sequence = Sequence(self.number());
-        let begun = self.reader(dest.0).command_sequence().expect("known");
+        let begun = self.reader(dest.0).last_applied_command_sequence().expect("known");
         let tx = u128::from(self.number()) << 70 | 3;
         let prepare = PrepareCrossShardRename {
             transaction_id: tx,
@@ -540,7 +540,7 @@ impl World {
                 self.done(own, Command::Shard(ShardCommand::Finish(tx, committed)));
             }
             for (tx, source) in
-                self.reader(own).committed_cross_shard_renames(99).expect("readable")
+                self.reader(own).committed_rename_ids_and_sources(99).expect("readable")
             {
                 self.done(source, Command::Shard(ShardCommand::Finish(tx, true)));
                 self.done(own, Command::Shard(ShardCommand::Forget(vec![tx])));
@@ -609,7 +609,7 @@ impl World {
             .map(|d| d.inode)
             .collect();
         let notices: Vec<u64> = reader
-            .queued_primary_notifications(0, 999)
+            .queued_notifications_to_primaries(0, 999)
             .expect("readable")
             .into_iter()
             .map(|n| n.0)
@@ -619,7 +619,7 @@ impl World {
             if self.rng.random_bool(0.3) {
                 // The shard that has the blocker stores it under a temporary key.
                 let has =
-                    (0..SHARDS).find(|s| self.reader(*s).attr_and_needs_s3_head(blocker).is_ok());
+                    (0..SHARDS).find(|s| self.reader(*s).attr_and_is_incomplete(blocker).is_ok());
                 has.map(|shard| self.flush(shard, vec![blocker], true));
             }
         }
@@ -651,13 +651,13 @@ impl World {
             let (inode, sealed_generation, has_dirty_data) =
                 (t.inode, t.write_generation, t.may_have_dirty_data);
             let written_end_offset = if has_dirty_data { 5 } else { 0 };
-            let seal = InodeSealResult {
+            let seal = WriteGenerationSealResult {
                 inode,
                 sealed_generation,
                 has_dirty_data,
                 written_end_offset,
                 request_nonce,
-                signature_expires_at_unix_s: None,
+                put_signature_expires_at_unix_s: None,
             };
             let CommandReply::Plans(plans) = self.apply(own, Command::FlushSealed(vec![seal]))
             else {
@@ -720,7 +720,7 @@ impl World {
     fn compare(&self) {
         for (path, node) in self.model.iter().filter(|(p, _)| !p.is_empty()) {
             let (shard, inode) = self.find(path).unwrap_or_else(|e| panic!("{path:?}: {e}"));
-            let attr = self.reader(shard).attr_and_needs_s3_head(inode).expect("there").0;
+            let attr = self.reader(shard).attr_and_is_incomplete(inode).expect("there").0;
             assert_eq!(attr.kind == FileKind::Directory, *node == Node::Dir, "{path:?}");
         }
         let known: u64 = (0..SHARDS)

@@ -7,8 +7,8 @@ use ebb_metaplane_protocol::batch::{
     ALL_DELEGATED_DIRS_WILDCARD, CHANGES_PER_BATCH_MAX, ChangeBatch,
 };
 use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome};
-use ebb_metaplane_protocol::job::TmpfileDestination;
-use ebb_metaplane_protocol::op::{Op, ReplaceCondition};
+use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
+use ebb_metaplane_protocol::op::{FileReplaceCondition, Op};
 use ebb_metaplane_protocol::rights::SessionTokenInfo;
 use ebb_metaplane_protocol::user_table::{QuotaLimits, UserTableChange};
 use ebb_metaplane_protocol::{FsError, FsResult};
@@ -70,7 +70,8 @@ impl World {
 
     fn put_large(&mut self, s: SessionId, dir: InodeId) -> FsResult<()> {
         let name = self.nonce().to_string();
-        self.put(s, dir, &name, &LARGE, ReplaceCondition::Nothing).map(|_| self.expected.clear())
+        self.put(s, dir, &name, &LARGE, FileReplaceCondition::Nothing)
+            .map(|_| self.expected.clear())
     }
 
     /// Puts inline files until one is refused. Returns their weight in MiB.
@@ -138,7 +139,7 @@ fn a_late_batch_needs_no_space_in_a_full_table_of_inline_data() {
             ROOT,
             &format!("rest{length}"),
             &LARGE[..length],
-            ReplaceCondition::Nothing,
+            FileReplaceCondition::Nothing,
         );
     }
     for (n, dir) in (0..).zip(dirs) {
@@ -219,10 +220,13 @@ fn requests_and_late_batches_wait_for_names_that_are_reserved() {
 fn a_quota_of_names_limits_the_files_without_a_name() {
     let mut w = team(100);
     let (ada, bob, dir) = (w.session_of(ADA), w.session_of(BOB), w.top("ada"));
-    let inode = w.put(ada, dir, "f", b"", ReplaceCondition::Nothing).expect("made").inode;
+    let inode = w.put(ada, dir, "f", b"", FileReplaceCondition::Nothing).expect("made").inode;
     w.open(ada, inode, READ).expect("opened");
-    let reserve = |dir| Op::CreateTmpfile { purpose: TmpfileDestination::Bucket, shard: 0, dir };
+    let reserve = |dir| Op::CreateTmpfile { purpose: TmpfileTargetDirKind::Bucket, shard: 0, dir };
     assert_eq!((0..20_000).take_while(|_| w.op(ada, reserve(dir)).is_ok()).count(), 16_384);
-    assert!(is_again(&w.put(ada, dir, "f", b"", ReplaceCondition::Any)), "the old file would stay");
+    assert!(
+        is_again(&w.put(ada, dir, "f", b"", FileReplaceCondition::Any)),
+        "the old file would stay"
+    );
     w.op(bob, reserve(w.top("bob"))).expect("another volume has room");
 }

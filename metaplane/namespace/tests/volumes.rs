@@ -4,10 +4,10 @@
 use crate::common::{World, seeds};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::bill::{BillLine, ByteMillisUsage, VolumeCachedBytes};
+use ebb_metaplane_protocol::bill::{BillLine, StorageByteMillis, VolumeCachedBytes};
 use ebb_metaplane_protocol::command::{Command, OpOutcome};
-use ebb_metaplane_protocol::job::TmpfileDestination;
-use ebb_metaplane_protocol::op::{Op, OpenMode, ReplaceCondition};
+use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
+use ebb_metaplane_protocol::op::{FileReplaceCondition, Op, OpenMode};
 use ebb_metaplane_protocol::user_table::{QuotaLimits, UserTableChange};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use rand::rngs::StdRng;
@@ -83,7 +83,7 @@ fn a_call_beyond_a_quota_is_refused_and_changes_nothing() {
     assert_eq!(used(&w), [(4, MIB + 21 + 1000)]);
     full(w.create(s, d, "new").map(drop));
     full(
-        w.op(s, Op::CreateTmpfile { purpose: TmpfileDestination::Bucket, shard: 0, dir: d })
+        w.op(s, Op::CreateTmpfile { purpose: TmpfileTargetDirKind::Bucket, shard: 0, dir: d })
             .map(drop),
     );
     w.mkdir(s, d, "a directory has no bytes").expect("made");
@@ -153,13 +153,13 @@ fn nothing_crosses_a_border_not_even_before_the_pass_has_ended() {
         for (file, to) in [(in_a, b), (in_a, ROOT), (outside, a)] {
             crosses(w.link(s, file, to, "g").map(drop));
         }
-        let reserve = Op::CreateTmpfile { purpose: TmpfileDestination::Bucket, shard: 0, dir: a };
+        let reserve = Op::CreateTmpfile { purpose: TmpfileTargetDirKind::Bucket, shard: 0, dir: a };
         let Ok(OpOutcome::Opened { attr, handle, grant, .. }) = w.op(s, reserve) else {
             panic!("not reserved")
         };
         let inode = attr.inode;
         let mut f = crate::common::OpenFile { session: s, handle, inode, grant, ends: Vec::new() };
-        crosses(w.add(&mut f, b, "g", ReplaceCondition::Any).map(drop));
+        crosses(w.add(&mut f, b, "g", FileReplaceCondition::Any).map(drop));
         crosses(w.link(s, inode, b, "g").map(drop));
         let stays = |r: FsResult<()>| assert_eq!(r, Err(FsError::Busy));
         stays(w.rename(s, (teams, "a"), (teams, "c")));
@@ -310,9 +310,9 @@ fn the_bill_is_the_sum_of_bytes_times_time() {
         let ms =
             |w: &World| (w.read().latest_log_entry_time().expect("readable").0 / 1_000_000) as u128;
         let (mut right, mut in_bucket, mut held) =
-            (ByteMillisUsage::default(), ByteMillisUsage::default(), [0, 0]);
+            (StorageByteMillis::default(), StorageByteMillis::default(), [0, 0]);
         let sum = |lines: &[BillLine]| {
-            lines.iter().fold(ByteMillisUsage::default(), |sum, l| sum.plus(l.used))
+            lines.iter().fold(StorageByteMillis::default(), |sum, l| sum.plus(l.used))
         };
         let mut before = ms(&w);
         for step in 0..=100 {
@@ -335,7 +335,7 @@ fn the_bill_is_the_sum_of_bytes_times_time() {
             }
             let time = ms(&w) - before;
             before += time;
-            right = right.plus(ByteMillisUsage {
+            right = right.plus(StorageByteMillis {
                 stored: stored * time,
                 device: device * time,
                 memory: 0,
@@ -346,7 +346,7 @@ fn the_bill_is_the_sum_of_bytes_times_time() {
                 .expect("readable");
             let shown = hours.iter().fold(in_bucket, |all, (_, lines)| all.plus(sum(lines)));
             assert_eq!(shown, right, "seed {seed}, step {step}");
-            if let Some(hour) = w.read().oldest_finished_bill_hour().expect("readable") {
+            if let Some(hour) = w.read().oldest_completed_billing_hour().expect("readable") {
                 in_bucket = in_bucket.plus(sum(&hours[0].1));
                 w.done(Command::ForgetBillHour(hour));
             }

@@ -6,9 +6,9 @@ use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::check::{Invariant, Repair};
 use ebb_metaplane_protocol::command::{Command, CommandReply};
 use ebb_metaplane_protocol::dump::DumpRecord;
-use ebb_metaplane_protocol::flush::{ForeignObject, OutsideS3Change};
+use ebb_metaplane_protocol::flush::{ForeignS3Object, OutsideChangeToS3Object};
 use ebb_metaplane_protocol::op::Op;
-use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, XattrMode, Xattrs};
+use ebb_metaplane_protocol::xattr::{ENCODED_XATTRS_BYTES_MAX, SetXattrCondition, Xattrs};
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -18,7 +18,7 @@ fn change(
     inode: InodeId,
     name: &str,
     value: Option<&[u8]>,
-    how: XattrMode,
+    how: SetXattrCondition,
 ) -> FsResult<()> {
     let s = w.session();
     let (name, value) = (name.into(), value.map(<[u8]>::to_vec));
@@ -26,7 +26,7 @@ fn change(
 }
 
 fn set(w: &mut World, inode: InodeId, name: &str, value: &[u8]) -> FsResult<()> {
-    change(w, inode, name, Some(value), XattrMode::Any)
+    change(w, inode, name, Some(value), SetXattrCondition::Any)
 }
 
 fn records(w: &World) -> usize {
@@ -49,11 +49,12 @@ fn they_are_made_replaced_and_removed_as_linux_has_it() {
         let (mode, ctime) = (w.attr(inode).mode, w.attr(inode).ctime);
         set(&mut w, inode, "user.b", b"\0\xff").expect("set");
         set(&mut w, inode, "user.a", b"1").expect("set");
-        let create = change(&mut w, inode, "user.a", Some(b"2"), XattrMode::Create);
+        let create = change(&mut w, inode, "user.a", Some(b"2"), SetXattrCondition::Create);
         assert_eq!(create, Err(FsError::Exists));
-        let replace = change(&mut w, inode, "user.c", Some(b"2"), XattrMode::Replace);
+        let replace = change(&mut w, inode, "user.c", Some(b"2"), SetXattrCondition::Replace);
         assert_eq!(replace, Err(FsError::NoAttribute));
-        change(&mut w, inode, "user.a", Some(b"2"), XattrMode::Replace).expect("it is there");
+        change(&mut w, inode, "user.a", Some(b"2"), SetXattrCondition::Replace)
+            .expect("it is there");
         assert_eq!(w.xattrs(inode), pairs(&[("user.a", b"2"), ("user.b", b"\0\xff")]));
         let attr = w.attr(inode);
         assert_eq!((attr.mode, attr.is_dirty), (mode, inode != ROOT));
@@ -66,10 +67,10 @@ fn they_are_made_replaced_and_removed_as_linux_has_it() {
         }
         w.settle_all();
         w.check_bucket();
-        let removed = change(&mut w, inode, "user.c", None, XattrMode::Any);
+        let removed = change(&mut w, inode, "user.c", None, SetXattrCondition::Any);
         assert_eq!(removed, Err(FsError::NoAttribute));
         for name in ["user.a", "user.b"] {
-            change(&mut w, inode, name, None, XattrMode::Any).expect("removed");
+            change(&mut w, inode, name, None, SetXattrCondition::Any).expect("removed");
         }
         assert!(w.xattrs(inode).is_empty());
         w.settle_all();
@@ -86,11 +87,11 @@ fn a_refused_attribute_changes_nothing() {
     set(&mut w, f, "user.kept", b"value").expect("set");
     w.settle_all();
     // Fills the space to the last byte, then adds one more.
-    let free_bytes = XATTRS_TEXT_BYTES_MAX - "user.kept=value,user.full=".len();
+    let free_bytes = ENCODED_XATTRS_BYTES_MAX - "user.kept=value,user.full=".len();
     set(&mut w, f, "user.full", &vec![b'x'; free_bytes]).expect("fits");
     assert_eq!(set(&mut w, f, "user.full", &vec![b'x'; free_bytes + 1]), Err(FsError::NoSpace));
     assert_eq!(set(&mut w, f, "user.x", b""), Err(FsError::NoSpace));
-    change(&mut w, f, "user.full", None, XattrMode::Any).expect("removed");
+    change(&mut w, f, "user.full", None, SetXattrCondition::Any).expect("removed");
     w.settle_all();
     let before = w.attr(f);
     let of = |w: &World, table: u8| -> Vec<_> {
@@ -117,7 +118,7 @@ fn a_refused_attribute_changes_nothing() {
         inode: f,
         name: b"user.a".to_vec(),
         value: Some(b"late".to_vec()),
-        how: XattrMode::Any,
+        how: SetXattrCondition::Any,
     };
     assert_eq!(w.op(s, late).map(drop), Err(FsError::ShuttingDown));
 }
@@ -163,9 +164,9 @@ fn an_outside_change_brings_its_own() {
         let etag = w.bucket.foreign_put("f", body.as_bytes());
         w.bucket.objects.get_mut("f").expect("put").xattrs.clone_from(&xattrs);
         let attrs = attrs_of(&w.bucket.objects["f"]);
-        let new_object = Some(ForeignObject { etag, size: body.len() as u64, attrs });
+        let new_object = Some(ForeignS3Object { etag, size: body.len() as u64, attrs });
         let (object_lineage, old_etag) = (r.object_lineage, Some(r.expected_etag));
-        w.done(Command::Adopt(vec![OutsideS3Change {
+        w.done(Command::Adopt(vec![OutsideChangeToS3Object {
             inode: f,
             object_lineage,
             old_etag,

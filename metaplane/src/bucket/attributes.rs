@@ -5,21 +5,21 @@ use ebb_bucket::attributes::{
     EBBTIDE_METADATA_KEYS, HARD_LINK_METADATA_KEY, USER_AGENT_METADATA_KEY, XATTRS_METADATA_KEY,
 };
 use ebb_bucket::{
-    Bucket, BucketConfig, ListedObject, METADATA_BYTES_MAX, Metadata, ObjectInfo, ObjectOriginTag,
+    Bucket, BucketConfig, ListedObject, METADATA_BYTES_MAX, Metadata, ObjectInfo, ObjectWriterTag,
     PosixAttributes, TimestampNanos, content_type, metadata_bytes,
 };
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, InodeId};
 use ebb_metaplane_protocol::flush::{
-    AttrsFromS3Object, ExtraObjectAttrs, ForeignObject, ObjectUploadPlan,
+    AttrsFromS3Object, ForeignS3Object, ObjectUploadPlan, OptionalObjectAttrs,
 };
-use ebb_metaplane_protocol::object::HEADERS_CLEARED_ON_WRITE;
+use ebb_metaplane_protocol::object::CONTENT_DEPENDENT_HEADERS;
 use ebb_metaplane_protocol::xattr::{self, Xattrs};
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, UnixNanos};
 
 /// Maximum length in bytes of a symbolic link's target.
 const SYMLINK_TARGET_BYTES_MAX: u64 = 4095;
-const CONTENT_TYPE: &str = ":content-type";
+const CONTENT_TYPE_METADATA_KEY: &str = ":content-type";
 
 fn convert_file_kind(kind: ebb_bucket::FileKind) -> FileKind {
     match kind {
@@ -41,7 +41,7 @@ pub(crate) fn attrs_from_listed_object(
     object: &ListedObject,
 ) -> AttrsFromS3Object {
     to_imported_attrs(
-        &config.attributes_for(&object.key, TimestampNanos::from(object.last_modified)),
+        &config.default_attributes_for(&object.key, TimestampNanos::from(object.last_modified)),
         false,
     )
 }
@@ -53,7 +53,7 @@ pub(crate) fn default_attrs_for_prefix_dir(
     is_from_head: bool,
 ) -> AttrsFromS3Object {
     to_imported_attrs(
-        &config.attributes_for("/", TimestampNanos(ebb_voter::raft::clock::now().0)),
+        &config.default_attributes_for("/", TimestampNanos(ebb_voter::raft::clock::now().0)),
         is_from_head,
     )
 }
@@ -65,7 +65,7 @@ fn to_imported_attrs(a: &PosixAttributes, is_from_head_request: bool) -> AttrsFr
         uid: a.uid,
         gid: a.gid,
         mtime: UnixNanos(a.mtime.0),
-        extra_attrs: ExtraObjectAttrs::None,
+        optional_attrs: OptionalObjectAttrs::None,
         is_from_head_request,
         has_foreign_metadata: false,
     }
@@ -78,13 +78,14 @@ pub(crate) async fn attrs_from_head_reply(
     key: &str,
     info: &ObjectInfo,
 ) -> FsResult<AttrsFromS3Object> {
-    let fallback = bucket.config().attributes_for(key, TimestampNanos::from(info.last_modified));
+    let fallback =
+        bucket.config().default_attributes_for(key, TimestampNanos::from(info.last_modified));
     let found = PosixAttributes::from_metadata(key, &info.metadata, &fallback);
     let mut attrs = to_imported_attrs(&found, true);
-    attrs.has_foreign_metadata = has_foreign_metadata(key, &info.metadata);
+    attrs.has_foreign_metadata = has_foreign_s3_metadata(key, &info.metadata);
     let mut xattrs = xattrs_of(&info.metadata);
     if attrs.kind == FileKind::File {
-        let unusual = foreign_metadata_entries(&info.metadata)
+        let unusual = foreign_s3_metadata_entries(&info.metadata)
             .filter(|(name, value)| !is_default_metadata_entry(key, name, value));
         headers::import_headers_into_xattrs(unusual, info.etag.as_str(), &mut xattrs);
     }
@@ -105,7 +106,7 @@ pub(crate) async fn attrs_from_head_reply(
         // write the object. Clients see it as a regular file.
         attrs.kind = FileKind::File;
     }
-    attrs.extra_attrs = ExtraObjectAttrs::new(text, xattrs, link);
+    attrs.optional_attrs = OptionalObjectAttrs::new(text, xattrs, link);
     Ok(attrs)
 }
 
@@ -119,12 +120,12 @@ fn xattrs_of(metadata: &Metadata) -> Xattrs {
 }
 
 /// Returns the etag, size and file attributes of an S3 object that another program wrote.
-pub(crate) async fn describe_foreign_object(
+pub(crate) async fn foreign_object_from_head_reply(
     bucket: &Bucket,
     key: &str,
     info: &ObjectInfo,
-) -> FsResult<ForeignObject> {
-    Ok(ForeignObject {
+) -> FsResult<ForeignS3Object> {
+    Ok(ForeignS3Object {
         etag: info.etag.as_str().to_owned(),
         size: info.size,
         attrs: attrs_from_head_reply(bucket, key, info).await?,
@@ -151,7 +152,7 @@ fn to_bucket_attributes(attr: &Attr) -> PosixAttributes {
 }
 
 /// Returns the entries of an object's metadata that other programs wrote: all except Ebbtide's own.
-fn foreign_metadata_entries(metadata: &Metadata) -> impl Iterator<Item = (&String, &String)> {
+fn foreign_s3_metadata_entries(metadata: &Metadata) -> impl Iterator<Item = (&String, &String)> {
     let is_ours = |name: &str| EBBTIDE_METADATA_KEYS.contains(&name) || name.starts_with("ebb-");
     metadata.iter().filter(move |(name, _)| !is_ours(name))
 }
@@ -159,7 +160,9 @@ fn foreign_metadata_entries(metadata: &Metadata) -> impl Iterator<Item = (&Strin
 /// Whether a metadata entry has the value that an object with this key would get by default.
 fn is_default_metadata_entry(key: &str, name: &str, value: &str) -> bool {
     match name {
-        CONTENT_TYPE => value.ends_with("/octet-stream") || Some(value) == content_type(key),
+        CONTENT_TYPE_METADATA_KEY => {
+            value.ends_with("/octet-stream") || Some(value) == content_type(key)
+        }
         // S3 reports `AES256` encryption for every object by default, so this header needn't be
         // preserved.
         ":x-amz-server-side-encryption" => value == "AES256",
@@ -170,9 +173,9 @@ fn is_default_metadata_entry(key: &str, name: &str, value: &str) -> bool {
 /// Whether an object's metadata differs from what Ebbtide would write. If so, a flush fetches the
 /// metadata before it replaces the object, in order to keep the entries that other programs have
 /// set.
-fn has_foreign_metadata(key: &str, metadata: &Metadata) -> bool {
-    ObjectOriginTag::from_metadata(metadata).is_none()
-        || !foreign_metadata_entries(metadata)
+fn has_foreign_s3_metadata(key: &str, metadata: &Metadata) -> bool {
+    ObjectWriterTag::from_metadata(metadata).is_none()
+        || !foreign_s3_metadata_entries(metadata)
             .all(|(name, value)| is_default_metadata_entry(key, name, value))
 }
 
@@ -182,13 +185,13 @@ fn has_foreign_metadata(key: &str, metadata: &Metadata) -> bool {
 /// If the result exceeds S3's size limit, Ebbtide's own entries are dropped until it fits. The
 /// state machine still has the file's attributes, so only a new cluster that starts from the bucket
 /// would miss them.
-pub(crate) fn merge_with_foreign_metadata(
+pub(crate) fn merge_with_foreign_s3_metadata(
     before: &Metadata,
     ours: Metadata,
     plan: &ObjectUploadPlan,
 ) -> Metadata {
-    let kept = foreign_metadata_entries(before).filter(|(name, _)| {
-        !plan.has_changed_data || !HEADERS_CLEARED_ON_WRITE.contains(&name.as_str())
+    let kept = foreign_s3_metadata_entries(before).filter(|(name, _)| {
+        !plan.has_changed_data || !CONTENT_DEPENDENT_HEADERS.contains(&name.as_str())
     });
     let mut merged: Metadata = kept.map(|(name, value)| (name.clone(), value.clone())).collect();
     for (name, value) in ours {
@@ -216,9 +219,9 @@ pub(crate) fn s3_metadata_for_upload(
 ) -> Metadata {
     let mut metadata = to_bucket_attributes(&plan.attr).to_metadata();
     if let Some(known) = content_type(&plan.key).filter(|_| plan.attr.kind == FileKind::File) {
-        metadata.insert(CONTENT_TYPE.to_owned(), known.to_owned());
+        metadata.insert(CONTENT_TYPE_METADATA_KEY.to_owned(), known.to_owned());
     }
-    let tag = ObjectOriginTag {
+    let tag = ObjectWriterTag {
         cluster: cluster.0,
         inode: plan.inode.0,
         generation: plan.write_generation.0,
@@ -247,7 +250,7 @@ pub(crate) fn round_down_to_whole_seconds(at: TimestampNanos) -> UnixNanos {
 
 /// Whether this cluster wrote the object, and for this inode.
 pub(crate) fn is_object_of_inode(cluster: ClusterId, info: &ObjectInfo, inode: InodeId) -> bool {
-    ObjectOriginTag::from_metadata(&info.metadata)
+    ObjectWriterTag::from_metadata(&info.metadata)
         .is_some_and(|tag| tag.cluster == cluster.0 && tag.inode == inode.0)
 }
 
@@ -257,7 +260,7 @@ pub(crate) fn is_object_with_request_nonce(
     info: &ObjectInfo,
     nonces: &[u128],
 ) -> bool {
-    ObjectOriginTag::from_metadata(&info.metadata)
+    ObjectWriterTag::from_metadata(&info.metadata)
         .is_some_and(|tag| tag.cluster == cluster.0 && nonces.contains(&tag.nonce))
 }
 
@@ -266,20 +269,20 @@ mod tests {
     use super::*;
     use ebb_dataplane_protocol::control::PutPrecondition;
     use ebb_dataplane_protocol::{ContentId, FileLayout, Generation, Lineage};
-    use ebb_metaplane_protocol::flush::HardLinkVersion;
-    use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, XattrMode};
+    use ebb_metaplane_protocol::flush::HardLinkedFileVersion;
+    use ebb_metaplane_protocol::xattr::{ENCODED_XATTRS_BYTES_MAX, SetXattrCondition};
 
     /// All entries at their longest, with some room for later versions. Some servers also count the
     /// names of the headers.
     #[test]
     fn an_objects_metadata_is_never_too_long() {
         let mut xattrs = Xattrs::new();
-        let free_bytes = XATTRS_TEXT_BYTES_MAX - "user.a=".len();
+        let free_bytes = ENCODED_XATTRS_BYTES_MAX - "user.a=".len();
         xattr::set_or_remove_xattr(
             &mut xattrs,
             b"user.a",
             Some(&vec![b'x'; free_bytes]),
-            XattrMode::Any,
+            SetXattrCondition::Any,
         )
         .expect("to the last byte");
         let attr = Attr {
@@ -304,7 +307,7 @@ mod tests {
             volume: Default::default(),
         };
         let plan = ObjectUploadPlan {
-            signature_expires_at_unix_s: None,
+            put_signature_expires_at_unix_s: None,
             inode: InodeId(u64::MAX),
             write_generation: Generation(u64::MAX),
             attr,
@@ -315,7 +318,7 @@ mod tests {
             has_changed_data: true,
             inline_body: None,
             xattrs: xattrs.clone(),
-            hard_link_version: Some(HardLinkVersion {
+            hard_link_version: Some(HardLinkedFileVersion {
                 inode_id: u64::MAX,
                 content_id: u64::MAX,
                 attr_version: u64::MAX,

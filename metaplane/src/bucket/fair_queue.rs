@@ -6,11 +6,12 @@
 //! loops as another.
 //!
 //! A task-local [`S3Requester`] tells the queue for which user and connection a task works. It is
-//! set by [`S3Requester::run_as_requester`], and inherited through [`spawn_for_current_requester`].
+//! set by [`S3Requester::run_as_requester`], and inherited through
+//! [`spawn_inheriting_s3_requester`].
 
 use ebb_bucket::{ErrorKind, Operation, S3Error};
 use ebb_dataplane_protocol::UserId;
-use ebb_dataplane_protocol::share::fair_share_allows_entry;
+use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -57,13 +58,13 @@ impl S3Requester {
 
 /// Spawns a task that inherits the calling task's [`S3Requester`]. So the fair queue charges the
 /// new task's S3 requests to the same user and connection.
-pub(crate) fn spawn_for_current_requester<T: Send + 'static>(
+pub(crate) fn spawn_inheriting_s3_requester<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
     match CURRENT_S3_REQUESTER
-        .try_with(|client| S3Requester::new(client.user, client.connection_id, None))
+        .try_with(|requester| S3Requester::new(requester.user, requester.connection_id, None))
     {
-        Ok(client) => tokio::spawn(client.run_as_requester(work)),
+        Ok(requester) => tokio::spawn(requester.run_as_requester(work)),
         Err(_) => tokio::spawn(work),
     }
 }
@@ -113,19 +114,19 @@ struct QueueState {
     /// user that holds less than its fair share of the permits.
     round_robin_users: VecDeque<AccountedUser>,
     /// The queue of each user. The size of the user table bounds the number of entries.
-    queues: HashMap<AccountedUser, UserQueue>,
+    queues_by_user: HashMap<AccountedUser, UserQueue>,
 }
 
 impl QueueState {
     fn can_enqueue_request(&self, account: AccountedUser, connection: u64) -> bool {
-        let queue = self.queues.get(&account);
+        let queue = self.queues_by_user.get(&account);
         let own = queue
             .and_then(|queue| queue.waiters_by_connection.get(&connection))
             .map_or(0, VecDeque::len);
         account.is_none()
             || own < GUARANTEED_WAITERS_PER_CONNECTION
             || self.waiting_request_count < WAITING_REQUESTS_MAX
-                && fair_share_allows_entry(
+                && is_user_within_table_fair_share(
                     WAITING_REQUESTS_MAX,
                     self.waiting_request_count,
                     queue.map_or(0, |queue| queue.waiting_request_count),
@@ -150,7 +151,7 @@ impl Drop for S3Permit {
     fn drop(&mut self) {
         let mut state = self.fair_queue.state();
         state.running_request_count -= 1;
-        state.queues.entry(self.user).and_modify(|queue| queue.running_request_count -= 1);
+        state.queues_by_user.entry(self.user).and_modify(|queue| queue.running_request_count -= 1);
         self.fair_queue.grant_permits(state);
     }
 }
@@ -173,11 +174,11 @@ impl S3RequestFairQueue {
         op: Operation,
         key: &str,
     ) -> Result<S3Permit, S3Error> {
-        let client = CURRENT_S3_REQUESTER.try_with(|client| {
-            client.release_user_concurrency_permit();
-            (Some(client.user), client.connection_id)
+        let requester = CURRENT_S3_REQUESTER.try_with(|requester| {
+            requester.release_user_concurrency_permit();
+            (Some(requester.user), requester.connection_id)
         });
-        let (account, connection) = client.unwrap_or_default();
+        let (account, connection) = requester.unwrap_or_default();
         let why = "not sent: too many other requests wait for S3";
         let refusal = || S3Error::new(ErrorKind::Throttled, op, key, why);
         let (request, permit) = oneshot::channel();
@@ -187,7 +188,7 @@ impl S3RequestFairQueue {
                 return Err(refusal());
             }
             state.waiting_request_count += 1;
-            let queue = state.queues.entry(account).or_default();
+            let queue = state.queues_by_user.entry(account).or_default();
             queue.push(connection, request);
             if queue.waiting_request_count == 1 {
                 state.round_robin_users.push_back(account);
@@ -203,20 +204,20 @@ impl S3RequestFairQueue {
             running_request_count: running,
             waiting_request_count: waiting,
             round_robin_users: order,
-            queues,
+            queues_by_user,
         } = &mut *state;
         let mut chosen = Vec::new();
         while *running < self.permits_max {
             let may_run = |account: &AccountedUser| {
-                fair_share_allows_entry(
+                is_user_within_table_fair_share(
                     self.permits_max,
                     *running,
-                    queues[account].running_request_count,
+                    queues_by_user[account].running_request_count,
                 )
             };
             let next = order.iter().position(may_run).and_then(|at| order.remove(at));
             let Some(account) = next else { break };
-            let queue = queues.entry(account).or_default();
+            let queue = queues_by_user.entry(account).or_default();
             let Some(request) = queue.pop() else { continue };
             *waiting -= 1;
             if queue.waiting_request_count > 0 {
@@ -246,9 +247,9 @@ mod tests {
 
     type Request = BoxFuture<'static, Result<S3Permit, S3Error>>;
 
-    fn request(fair_queue: &Arc<S3RequestFairQueue>, client: S3Requester) -> Request {
+    fn request(fair_queue: &Arc<S3RequestFairQueue>, requester: S3Requester) -> Request {
         let fair_queue = Arc::clone(fair_queue);
-        let take = client.run_as_requester(async move {
+        let take = requester.run_as_requester(async move {
             fair_queue.acquire_permit(Operation::Head, "key").await
         });
         tokio::task::unconstrained(take).boxed()

@@ -5,7 +5,7 @@ use ebb_bucket::attributes::{EBBTIDE_METADATA_KEYS, XATTRS_METADATA_KEY};
 use ebb_bucket::{METADATA_BYTES_MAX, Metadata, metadata_bytes};
 use ebb_metaplane_protocol::flush::ObjectUploadPlan;
 use ebb_metaplane_protocol::object::{Etag, HEADERS_XATTR, S3ObjectHeaders, STORED_HTTP_HEADERS};
-use ebb_metaplane_protocol::xattr::{self, XattrMode, Xattrs};
+use ebb_metaplane_protocol::xattr::{self, SetXattrCondition, Xattrs};
 
 /// Whether a header that a client has set on a file may be sent to S3 with the upload. Only
 /// well-formed user metadata and a fixed list of HTTP headers are allowed. Clients must not be able
@@ -26,7 +26,8 @@ fn is_allowed_header(name: &str, value: &str) -> bool {
 
 fn try_store_headers_in_xattrs(xattrs: &mut Xattrs, headers: &S3ObjectHeaders, etag: Etag) -> bool {
     let record = headers.to_xattr_value(etag);
-    xattr::set_or_remove_xattr(xattrs, HEADERS_XATTR, record.as_deref(), XattrMode::Any).is_ok()
+    xattr::set_or_remove_xattr(xattrs, HEADERS_XATTR, record.as_deref(), SetXattrCondition::Any)
+        .is_ok()
 }
 
 /// Records an object's headers in the file's extended attributes. Headers that don't fit are

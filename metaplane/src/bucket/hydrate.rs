@@ -7,7 +7,7 @@ use super::attributes;
 use crate::base::fs_error;
 use ebb_bucket::Operation;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::flush::{AttrsFromS3Object, OutsideS3Change};
+use ebb_metaplane_protocol::flush::{AttrsFromS3Object, OutsideChangeToS3Object};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::StateReader;
 use futures::{StreamExt, TryStreamExt};
@@ -20,8 +20,8 @@ const PREFETCH_INODES_MAX: usize = 127;
 
 enum HeadOutcome {
     Attrs(InodeId, String, AttrsFromS3Object),
-    Gone(OutsideS3Change),
-    Known,
+    ChangedOutside(OutsideChangeToS3Object),
+    NotNeeded,
     /// S3 refused the HEAD, and would refuse it again.
     Refused(InodeId, FsError),
 }
@@ -29,21 +29,21 @@ enum HeadOutcome {
 impl BucketManager {
     /// Whether `stat` of this inode may be answered from what an S3 LIST has returned, without a
     /// HEAD for the full attributes. A directory's setting overrides the configured default.
-    pub(crate) fn is_s3_listing_enough_for_stat(&self, r: StateReader<'_>, inode: InodeId) -> bool {
-        r.stat_from_s3_listing_setting(inode)
-            .ok()
-            .flatten()
-            .unwrap_or(self.config.listing_is_enough)
+    pub(crate) fn can_stat_from_s3_listing(&self, r: StateReader<'_>, inode: InodeId) -> bool {
+        r.can_stat_use_s3_listing(inode).ok().flatten().unwrap_or(self.config.listing_is_enough)
     }
 
     /// Fetches the missing attributes of these inodes. Fails if S3 refuses the HEAD of any of them.
     pub(crate) async fn fetch_missing_attrs(&self, inodes: Vec<InodeId>) -> FsResult<()> {
-        self.fetch_attrs_where_s3_permits(inodes).await?.pop().map_or(Ok(()), |(_, why)| Err(why))
+        self.fetch_attrs_collecting_refusals(inodes)
+            .await?
+            .pop()
+            .map_or(Ok(()), |(_, why)| Err(why))
     }
 
     /// Fetches the missing attributes of an inode, and of the next inodes in its directory, which
     /// the client will probably want, too. Returns S3's error if S3 refuses the HEAD of `inode`.
-    pub(crate) async fn fetch_attrs_with_next_siblings(
+    pub(crate) async fn fetch_attrs_and_prefetch_siblings(
         &self,
         inode: InodeId,
     ) -> FsResult<Option<FsError>> {
@@ -52,13 +52,13 @@ impl BucketManager {
             .read_local_state(|_, r| r.entries_to_prefetch_after(inode, PREFETCH_INODES_MAX))
             .map_err(fs_error)?;
         let inodes = [inode].into_iter().chain(ahead.unwrap_or_default()).collect();
-        let refused = self.fetch_attrs_where_s3_permits(inodes).await?;
+        let refused = self.fetch_attrs_collecting_refusals(inodes).await?;
         Ok(refused.into_iter().find(|(id, _)| *id == inode).map(|(_, why)| why))
     }
 
     /// Fetches the missing attributes of these inodes, with one HEAD request each. If S3 refuses
     /// some of the requests, returns those inodes with their errors.
-    pub(crate) async fn fetch_attrs_where_s3_permits(
+    pub(crate) async fn fetch_attrs_collecting_refusals(
         &self,
         inodes: Vec<InodeId>,
     ) -> FsResult<Vec<(InodeId, FsError)>> {
@@ -75,20 +75,20 @@ impl BucketManager {
             .try_collect()
             .await?;
         let mut attrs = Vec::new();
-        let (mut gone, mut refused) = (Vec::new(), Vec::new());
+        let (mut outside_changes, mut refused) = (Vec::new(), Vec::new());
         for f in found {
             match f {
                 HeadOutcome::Attrs(inode, etag, a) => attrs.push((inode, etag, a)),
-                HeadOutcome::Gone(change) => gone.push(change),
-                HeadOutcome::Known => {}
+                HeadOutcome::ChangedOutside(change) => outside_changes.push(change),
+                HeadOutcome::NotNeeded => {}
                 HeadOutcome::Refused(inode, why) => refused.push((inode, why)),
             }
         }
         if !attrs.is_empty() {
             self.submit_server_command(Command::SetIngestAttrs(attrs)).await?;
         }
-        if !gone.is_empty() {
-            self.submit_server_command(Command::Adopt(gone)).await?;
+        if !outside_changes.is_empty() {
+            self.submit_server_command(Command::Adopt(outside_changes)).await?;
         }
         Ok(refused)
     }
@@ -97,7 +97,7 @@ impl BucketManager {
     /// object `dir/` that would carry the attributes). This needs no HEAD.
     pub(super) async fn set_default_dir_attrs(&self, dir: InodeId) -> FsResult<()> {
         let Ok((attr, true)) =
-            self.voter.read_local_state(|_, r| r.attr_and_needs_s3_head(dir)).map_err(fs_error)?
+            self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(dir)).map_err(fs_error)?
         else {
             return Ok(());
         };
@@ -112,14 +112,14 @@ impl BucketManager {
     async fn fetch_attrs_with_s3_head(&self, inode: InodeId) -> FsResult<HeadOutcome> {
         let file =
             self.voter.read_local_state(|_, r| r.resolve_hard_link(inode)).map_err(fs_error)?;
-        let Ok(inode) = file else { return Ok(HeadOutcome::Known) };
+        let Ok(inode) = file else { return Ok(HeadOutcome::NotNeeded) };
         let source = || {
             self.voter
                 .read_local_state(|_, r| r.key_and_etag_for_s3_head_request(inode))
                 .map_err(fs_error)
         };
         // The inode was removed meanwhile, which the caller will notice.
-        let Ok(Some((key, _))) = source()? else { return Ok(HeadOutcome::Known) };
+        let Ok(Some((key, _))) = source()? else { return Ok(HeadOutcome::NotNeeded) };
         let permit = self
             .s3_request_queue
             .acquire_permit(Operation::Head, &key)
@@ -127,10 +127,10 @@ impl BucketManager {
             .map_err(|e| super::fs_error(&e))?;
         // Check again whether the HEAD is needed. While this task waited in the queue for S3
         // requests, another request may have fetched the attributes (R150).
-        let Ok(Some((key, etag))) = source()? else { return Ok(HeadOutcome::Known) };
+        let Ok(Some((key, etag))) = source()? else { return Ok(HeadOutcome::NotNeeded) };
         let info = match etag.is_empty() {
-            true => self.head_object_with_permit(permit, &key).await,
-            false => self.head_confirming_404_with_permit(permit, &key).await,
+            true => self.send_head_request(permit, &key).await,
+            false => self.send_head_confirming_404(permit, &key).await,
         };
         match info.map_err(|e| super::fs_error(&e))? {
             Some(info) if etag.is_empty() || info.etag.as_str() == etag => {
@@ -147,17 +147,18 @@ impl BucketManager {
             changed => {
                 let attr_result = self
                     .voter
-                    .read_local_state(|_, r| r.attr_and_needs_s3_head(inode))
+                    .read_local_state(|_, r| r.attr_and_is_incomplete(inode))
                     .map_err(fs_error)?;
-                let Ok((attr, _)) = attr_result else { return Ok(HeadOutcome::Known) };
+                let Ok((attr, _)) = attr_result else { return Ok(HeadOutcome::NotNeeded) };
                 let new_object = match changed {
-                    Some(info) => {
-                        Some(attributes::describe_foreign_object(&self.bucket, &key, &info).await?)
-                    }
+                    Some(info) => Some(
+                        attributes::foreign_object_from_head_reply(&self.bucket, &key, &info)
+                            .await?,
+                    ),
                     None => None,
                 };
                 let old_etag = Some(etag);
-                Ok(HeadOutcome::Gone(OutsideS3Change {
+                Ok(HeadOutcome::ChangedOutside(OutsideChangeToS3Object {
                     inode,
                     object_lineage: attr.object_lineage,
                     old_etag,

@@ -12,20 +12,20 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
 use ebb_bucket::PosixAttributes;
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_metaplane_protocol::flush::{HardLinkTag, HardLinkVersion};
+use ebb_metaplane_protocol::flush::{HardLinkTag, HardLinkedFileVersion};
 use ring::digest::{SHA256, digest};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
 /// The format version at the start of the signed S3 metadata entry that identifies a hard-linked
 /// file. Entries of version 1 had no signature, and are ignored.
-const HARD_LINK_MARK_VERSION_PREFIX: &str = "2.";
+const HARD_LINK_MARK_FORMAT_PREFIX: &str = "2.";
 
 /// Returns a signed metadata entry which proves that the S3 object at `key` is one of the names of
 /// a hard-linked file. `version` identifies that file and its current version. `key` is relative to
 /// the cluster's prefix in the bucket.
 pub(super) fn sign_hard_link_mark(
     secret: &ClusterKey,
-    version: HardLinkVersion,
+    version: HardLinkedFileVersion,
     key: &str,
 ) -> String {
     let numbers =
@@ -33,7 +33,7 @@ pub(super) fn sign_hard_link_mark(
     let seed = secret.sign(&[b"ebb-link", &numbers.concat()]);
     let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("a MAC is as long as a seed");
     let bytes = [pair.public_key().as_ref(), pair.sign(key.as_bytes()).as_ref()].concat();
-    format!("{HARD_LINK_MARK_VERSION_PREFIX}{}", BASE64.encode(bytes))
+    format!("{HARD_LINK_MARK_FORMAT_PREFIX}{}", BASE64.encode(bytes))
 }
 
 /// Verifies `mark`, the signed metadata entry which says that an S3 object is one name of a
@@ -50,7 +50,7 @@ pub(super) fn verify_hard_link_mark(
     attrs: &PosixAttributes,
 ) -> Option<HardLinkTag> {
     let bytes: [u8; 96] = BASE64
-        .decode(mark.trim().strip_prefix(HARD_LINK_MARK_VERSION_PREFIX)?)
+        .decode(mark.trim().strip_prefix(HARD_LINK_MARK_FORMAT_PREFIX)?)
         .ok()?
         .try_into()
         .ok()?;
@@ -66,7 +66,8 @@ mod tests {
     use super::*;
     use ebb_bucket::TimestampNanos;
 
-    const FILE: HardLinkVersion = HardLinkVersion { inode_id: 7, content_id: 1, attr_version: 2 };
+    const FILE: HardLinkedFileVersion =
+        HardLinkedFileVersion { inode_id: 7, content_id: 1, attr_version: 2 };
 
     fn tag(mark: &str, key: &str) -> Option<HardLinkTag> {
         verify_hard_link_mark(mark, key, 5, &PosixAttributes::default_for(key, TimestampNanos(0)))
@@ -93,7 +94,7 @@ mod tests {
         let file = of(&ours, FILE, "a");
         assert_eq!(of(&ours, FILE, "b"), file);
         assert_ne!(of(&theirs, FILE, "b"), file);
-        assert_ne!(of(&ours, HardLinkVersion { content_id: 2, ..FILE }, "b"), file);
+        assert_ne!(of(&ours, HardLinkedFileVersion { content_id: 2, ..FILE }, "b"), file);
         let (mark, plain) = (
             sign_hard_link_mark(&ours, FILE, "b"),
             PosixAttributes::default_for("b", TimestampNanos(0)),

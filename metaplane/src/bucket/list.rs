@@ -32,23 +32,27 @@ const PREFETCHED_PAGE_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// A LIST request that is in flight, or whose page hasn't been used yet.
 #[derive(Debug)]
-struct PageRequest {
+struct S3ListPageRequest {
     sent_at: Instant,
     /// The number of commands that the state machine had applied before the LIST was sent. The
     /// import of the page skips names that later commands have changed, because the page may be
     /// outdated for them.
-    command_sequence_before_list: u64,
+    command_sequence_at_listing: u64,
     /// The task that fetches the page. The outer error means that the LIST was never sent, because
     /// too many requests already wait for S3. The inner error comes from S3.
-    page: JoinHandle<Result<Result<ListPage, S3Error>, S3Error>>,
+    fetch_task: JoinHandle<Result<Result<ListPage, S3Error>, S3Error>>,
 }
 
 /// The prefetched pages of long listings, by their prefix and the key after which they begin.
 #[derive(Debug, Default)]
-pub(crate) struct S3ListPagePrefetches(Mutex<HashMap<(String, String), PageRequest>>);
+pub(crate) struct PrefetchedPagesByPrefixAndCursor(
+    Mutex<HashMap<(String, String), S3ListPageRequest>>,
+);
 
-impl S3ListPagePrefetches {
-    fn lock_unexpired_requests(&self) -> MutexGuard<'_, HashMap<(String, String), PageRequest>> {
+impl PrefetchedPagesByPrefixAndCursor {
+    fn lock_unexpired_requests(
+        &self,
+    ) -> MutexGuard<'_, HashMap<(String, String), S3ListPageRequest>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, asked| asked.sent_at.elapsed() < PREFETCHED_PAGE_AGE_MAX);
         all
@@ -81,22 +85,22 @@ impl<K: Eq + Hash> ListingLocks<K> {
 
 impl BucketManager {
     /// Lists one more page of a directory. Returns `true` if the listing is complete.
-    pub(crate) async fn try_finish_listing_with_next_page(&self, dir: InodeId) -> FsResult<bool> {
+    pub(crate) async fn advance_dir_listing(&self, dir: InodeId) -> FsResult<bool> {
         tokio::select! {
             is_complete = self.fetch_and_commit_listing_page(dir) => is_complete,
-            error = self.wait_for_s3_outage() => Err(super::fs_error(&error)),
+            error = self.wait_until_s3_ping_fails() => Err(super::fs_error(&error)),
         }
     }
 
     async fn fetch_and_commit_listing_page(&self, dir: InodeId) -> FsResult<bool> {
         let lock = self.dir_listing_locks.mutex_for_key(dir);
-        let before = self.listing_progress(dir)?;
+        let before = self.listing_prefix_state_and_sequence(dir)?;
         let S3ListingState::Listing { continuation: seen } = &before.1 else { return Ok(true) };
         let _listing = lock.lock().await;
         // Reads the progress again: another task may have listed this page while we waited for the
         // lock.
-        let (prefix, origin, sequence) = self.listing_progress(dir)?;
-        let S3ListingState::Listing { continuation } = origin else { return Ok(true) };
+        let (prefix, listing_state, sequence) = self.listing_prefix_state_and_sequence(dir)?;
+        let S3ListingState::Listing { continuation } = listing_state else { return Ok(true) };
         if continuation != *seen {
             return Ok(false);
         }
@@ -105,13 +109,16 @@ impl BucketManager {
             .prefetched_listing_pages
             .lock_unexpired_requests()
             .remove(&(prefix.clone(), continuation.clone()));
-        let PageRequest { command_sequence_before_list: sequence_before_list, page, .. } =
-            early.unwrap_or_else(|| self.spawn_list_request(&prefix, &continuation, sequence));
+        let S3ListPageRequest {
+            command_sequence_at_listing: sequence_before_list,
+            fetch_task: page,
+            ..
+        } = early.unwrap_or_else(|| self.spawn_list_request(&prefix, &continuation, sequence));
         let page = page.await.map_err(|e| FsError::Io(format!("a listing ended early: {e}")))?;
         let page = page
             .and_then(|page| self.s3_health.record_result(page))
             .map_err(|e| super::fs_error(&e))?;
-        let (entries, last) = entries_of_page(&self.config.bucket, &page, &prefix);
+        let (entries, last) = dir_entries_from_listing_page(&self.config.bucket, &page, &prefix);
         let next = page.next_continuation_token.is_some().then_some(last);
         let complete = next.is_none();
         if continuation.is_empty() {
@@ -148,7 +155,7 @@ impl BucketManager {
         prefix: &str,
         after: &str,
         sequence_before_list: u64,
-    ) -> PageRequest {
+    ) -> S3ListPageRequest {
         increment_counter(&self.event_counters.s3_list_requests);
         let request = ListRequest {
             prefix: prefix.to_owned(),
@@ -158,14 +165,14 @@ impl BucketManager {
             max_keys: Some(LIST_PAGE_KEYS_MAX),
         };
         let (bucket, fair_queue) = (self.bucket.clone(), Arc::clone(&self.s3_request_queue));
-        let page = fair_queue::spawn_for_current_requester(async move {
+        let fetch_task = fair_queue::spawn_inheriting_s3_requester(async move {
             let _permit = fair_queue.acquire_permit(Operation::List, &request.prefix).await?;
             Ok(bucket.list(&request).await)
         });
-        PageRequest {
+        S3ListPageRequest {
             sent_at: Instant::now(),
-            command_sequence_before_list: sequence_before_list,
-            page,
+            command_sequence_at_listing: sequence_before_list,
+            fetch_task,
         }
     }
 
@@ -175,12 +182,12 @@ impl BucketManager {
     pub(super) async fn load_directory_attrs(&self, dir: InodeId) -> FsResult<()> {
         match self
             .voter
-            .read_local_state(|_, r| r.attr_and_needs_s3_head(dir))
+            .read_local_state(|_, r| r.attr_and_is_incomplete(dir))
             .map_err(crate::base::fs_error)?
         {
             // If S3 refuses the HEAD of the directory's marker object, that error is ignored, so
             // that the names in the directory stay visible.
-            Ok((_, true)) => self.fetch_attrs_where_s3_permits(vec![dir]).await.map(drop),
+            Ok((_, true)) => self.fetch_attrs_collecting_refusals(vec![dir]).await.map(drop),
             // Either the attributes are already loaded, or the directory's inode couldn't be read.
             // That error can be ignored here: the caller gets it again when it adds the names from
             // S3 to the directory.
@@ -190,22 +197,26 @@ impl BucketManager {
 
     /// Returns a directory's S3 prefix, the progress of its listing, and the number of commands
     /// that the state machine has applied so far.
-    fn listing_progress(&self, dir: InodeId) -> FsResult<(String, S3ListingState, u64)> {
+    fn listing_prefix_state_and_sequence(
+        &self,
+        dir: InodeId,
+    ) -> FsResult<(String, S3ListingState, u64)> {
         let read = self.voter.read_local_state(|_, r| {
-            let (prefix, origin) = r.s3_prefix_and_listing_state(dir)?;
-            Ok((prefix, origin, r.command_sequence()?))
+            let (prefix, listing_state) = r.s3_prefix_and_listing_state(dir)?;
+            Ok((prefix, listing_state, r.last_applied_command_sequence()?))
         });
         read.map_err(crate::base::fs_error)?
     }
 
     /// Whether at least the first page of a directory's S3 listing has been committed.
-    pub(super) fn is_first_page_imported(&self, dir: InodeId) -> FsResult<bool> {
-        Ok(self.listing_progress(dir)?.1 != S3ListingState::Listing { continuation: String::new() })
+    pub(super) fn has_imported_first_listing_page(&self, dir: InodeId) -> FsResult<bool> {
+        Ok(self.listing_prefix_state_and_sequence(dir)?.1
+            != S3ListingState::Listing { continuation: String::new() })
     }
 
     /// Lists all remaining pages of a directory from S3.
     pub(crate) async fn list_whole_directory(&self, dir: InodeId) -> FsResult<()> {
-        while !self.try_finish_listing_with_next_page(dir).await? {}
+        while !self.advance_dir_listing(dir).await? {}
         Ok(())
     }
 
@@ -232,10 +243,10 @@ impl BucketManager {
         if lock.try_lock().is_err() {
             return;
         }
-        let objects = Arc::clone(self);
-        fair_queue::spawn_for_current_requester(async move {
+        let bucket_manager = Arc::clone(self);
+        fair_queue::spawn_inheriting_s3_requester(async move {
             for _ in 0..BACKGROUND_LISTING_PAGES_MAX {
-                match objects.try_finish_listing_with_next_page(dir).await {
+                match bucket_manager.advance_dir_listing(dir).await {
                     Ok(false) => {}
                     Ok(true) => return,
                     Err(e) => {
@@ -249,7 +260,7 @@ impl BucketManager {
 }
 
 /// Converts a page of an S3 listing into directory entries. Also returns the page's last key.
-pub(super) fn entries_of_page(
+pub(super) fn dir_entries_from_listing_page(
     config: &BucketConfig,
     page: &ListPage,
     prefix: &str,
@@ -261,27 +272,27 @@ pub(super) fn entries_of_page(
         let Some(name) = object.key.strip_prefix(prefix).filter(|n| !n.is_empty()) else {
             continue;
         };
-        entries.push(file_entry(config, name, object));
+        entries.push(file_entry_from_listed_object(config, name, object));
     }
     for key in &page.prefixes {
         last = last.max(key.clone());
         let Some(name) = key.strip_prefix(prefix).and_then(|n| n.strip_suffix('/')) else {
             continue;
         };
-        entries.push(directory_entry(config, name, key.clone()));
+        entries.push(subdir_entry_from_prefix(config, name, key.clone()));
     }
     (entries, last)
 }
 
 /// Builds the directory entry for a file that an S3 listing shows.
-pub(super) fn file_entry(
+pub(super) fn file_entry_from_listed_object(
     config: &BucketConfig,
     name: &str,
     object: &ListedObject,
 ) -> DirEntryFromS3 {
     DirEntryFromS3 {
         name: name.as_bytes().to_vec(),
-        object: Some(ListedS3Object {
+        s3_object: Some(ListedS3Object {
             key: object.key.clone(),
             etag: object.etag.as_str().to_owned(),
             size: object.size,
@@ -291,10 +302,14 @@ pub(super) fn file_entry(
 }
 
 /// Builds the directory entry for a subdirectory that is known only as a prefix of S3 keys.
-pub(super) fn directory_entry(config: &BucketConfig, name: &str, prefix: String) -> DirEntryFromS3 {
+pub(super) fn subdir_entry_from_prefix(
+    config: &BucketConfig,
+    name: &str,
+    prefix: String,
+) -> DirEntryFromS3 {
     DirEntryFromS3 {
         name: name.as_bytes().to_vec(),
-        object: Some(ListedS3Object::for_dir_without_s3_marker(prefix)),
+        s3_object: Some(ListedS3Object::for_dir_without_s3_marker(prefix)),
         attrs: attributes::default_attrs_for_prefix_dir(config, false),
     }
 }
@@ -311,8 +326,9 @@ mod tests {
             prefixes: vec!["d/sub/".into()],
             next_continuation_token: None,
         };
-        let (entries, _) = entries_of_page(&BucketConfig::new("b"), &page, "d/");
-        let keys: Vec<_> = entries.iter().map(|e| Some(e.object.as_ref()?.key.as_str())).collect();
+        let (entries, _) = dir_entries_from_listing_page(&BucketConfig::new("b"), &page, "d/");
+        let keys: Vec<_> =
+            entries.iter().map(|e| Some(e.s3_object.as_ref()?.key.as_str())).collect();
         assert_eq!(keys, [Some("d/sub/")]);
     }
 }

@@ -4,13 +4,13 @@
 use super::BucketManager;
 use super::attributes;
 use super::fair_queue::S3Permit;
-use super::list::directory_entry;
+use super::list::subdir_entry_from_prefix;
 use crate::base::increment_counter;
 use ebb_bucket::{ErrorKind, ListPage, ListRequest, ObjectInfo, Operation, S3Error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
-use ebb_namespace::LocalLookupResult;
+use ebb_namespace::LookupWithoutS3Result;
 use ebb_rpc::awake;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -24,7 +24,7 @@ const S3_PING_INTERVAL: Duration = Duration::from_secs(3);
 impl BucketManager {
     /// Sends a HEAD for `key`. Returns `None` if there is no such object.
     pub(crate) async fn head_object(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
-        self.head_object_with_permit(
+        self.send_head_request(
             self.s3_request_queue.acquire_permit(Operation::Head, key).await?,
             key,
         )
@@ -33,7 +33,7 @@ impl BucketManager {
 
     /// Sends a HEAD for `key`, for a caller that has already waited for its turn in the queue of S3
     /// requests. Returns `None` if there is no such object.
-    pub(super) async fn head_object_with_permit(
+    pub(super) async fn send_head_request(
         &self,
         _permit: S3Permit,
         key: &str,
@@ -55,7 +55,7 @@ impl BucketManager {
         &self,
         key: &str,
     ) -> Result<Option<ObjectInfo>, S3Error> {
-        self.head_confirming_404_with_permit(
+        self.send_head_confirming_404(
             self.s3_request_queue.acquire_permit(Operation::Head, key).await?,
             key,
         )
@@ -65,12 +65,12 @@ impl BucketManager {
     /// Sends a HEAD for `key`, and confirms a 404 with a LIST before it reports the object as
     /// missing (see [`Self::head_object_confirming_404`]). The caller has already waited for
     /// `permit`, its turn in the queue of S3 requests.
-    pub(super) async fn head_confirming_404_with_permit(
+    pub(super) async fn send_head_confirming_404(
         &self,
         permit: S3Permit,
         key: &str,
     ) -> Result<Option<ObjectInfo>, S3Error> {
-        if let Some(info) = self.head_object_with_permit(permit, key).await? {
+        if let Some(info) = self.send_head_request(permit, key).await? {
             return Ok(Some(info));
         }
         match self.has_key_with_prefix(key).await {
@@ -86,7 +86,7 @@ impl BucketManager {
     /// Pings S3 periodically, and returns when a ping gets no reply. Callers run this concurrently
     /// with a LIST instead of giving the LIST a short timeout, because a LIST may be slow on a
     /// healthy server.
-    pub(super) async fn wait_for_s3_outage(&self) -> S3Error {
+    pub(super) async fn wait_until_s3_ping_fails(&self) -> S3Error {
         loop {
             tokio::time::sleep(S3_PING_INTERVAL).await;
             if self.s3_health.has_answered_within(S3_PING_INTERVAL) {
@@ -112,24 +112,20 @@ impl BucketManager {
 
     /// Whether any key in the bucket begins with `prefix`. A key that equals `prefix` counts.
     async fn has_key_with_prefix(&self, prefix: &str) -> Result<bool, S3Error> {
-        self.has_key_with_prefix_with_permit(
+        self.send_prefix_probe(
             self.s3_request_queue.acquire_permit(Operation::List, prefix).await?,
             prefix,
         )
         .await
     }
 
-    async fn has_key_with_prefix_with_permit(
-        &self,
-        _permit: S3Permit,
-        prefix: &str,
-    ) -> Result<bool, S3Error> {
+    async fn send_prefix_probe(&self, _permit: S3Permit, prefix: &str) -> Result<bool, S3Error> {
         increment_counter(&self.event_counters.s3_list_requests);
         let request =
             ListRequest { prefix: prefix.to_owned(), max_keys: Some(1), ..ListRequest::default() };
         let page = tokio::select! {
             page = self.bucket.list(&request) => self.s3_health.record_result(page)?,
-            error = self.wait_for_s3_outage() => return Err(error),
+            error = self.wait_until_s3_ping_fails() => return Err(error),
         };
         Ok(!page.objects.is_empty())
     }
@@ -144,19 +140,20 @@ impl BucketManager {
         file_key: &str,
         dir_key: &str,
     ) -> FsResult<bool> {
-        let is_enough =
-            self.voter.read_local_state(|_, r| self.is_s3_listing_enough_for_stat(r, dir));
-        if is_enough.map_err(crate::base::fs_error)? && !self.is_first_page_imported(dir)? {
+        let is_enough = self.voter.read_local_state(|_, r| self.can_stat_from_s3_listing(r, dir));
+        if is_enough.map_err(crate::base::fs_error)?
+            && !self.has_imported_first_listing_page(dir)?
+        {
             // `stat` in this directory needs only what an S3 listing shows. So fetch the first page
             // of the directory's listing, instead of sending a HEAD for this one name. Most
             // directories fit into one page.
-            return self.try_finish_listing_with_next_page(dir).await.map(|_| true);
+            return self.advance_dir_listing(dir).await.map(|_| true);
         }
         self.load_directory_attrs(dir).await?;
         let failed = |e: S3Error| super::fs_error(&e);
         let sequence_before_list = self
             .voter
-            .read_local_state(|_, r| r.command_sequence())
+            .read_local_state(|_, r| r.last_applied_command_sequence())
             .map_err(crate::base::fs_error)??;
         // The S3 requests below may have to wait in a queue, and meanwhile another client's lookup
         // may find the name. So each request checks just before it is sent that it is still needed
@@ -165,16 +162,13 @@ impl BucketManager {
         let is_unknown = || {
             let state = self.voter.read_local_state(|_, r| r.lookup_without_s3(dir, name));
             is_answered
-                .fetch_or(!matches!(state, Ok(Ok(LocalLookupResult::AskS3 { .. }))), Relaxed);
+                .fetch_or(!matches!(state, Ok(Ok(LookupWithoutS3Result::AskS3 { .. }))), Relaxed);
             !is_answered.load(Relaxed)
         };
         let file = async {
             let permit = self.s3_request_queue.acquire_permit(Operation::Head, file_key).await?;
-            let file = if is_unknown() {
-                self.head_object_with_permit(permit, file_key).await?
-            } else {
-                None
-            };
+            let file =
+                if is_unknown() { self.send_head_request(permit, file_key).await? } else { None };
             is_file.store(file.is_some(), Relaxed);
             Ok(file)
         };
@@ -182,7 +176,7 @@ impl BucketManager {
             let permit = self.s3_request_queue.acquire_permit(Operation::List, dir_key).await?;
             Ok(is_unknown()
                 && !is_file.load(Relaxed)
-                && self.has_key_with_prefix_with_permit(permit, dir_key).await?)
+                && self.send_prefix_probe(permit, dir_key).await?)
         };
         let (file, below) = tokio::join!(file, below);
         if !is_file.load(Relaxed) && !is_unknown() {
@@ -199,7 +193,7 @@ impl BucketManager {
         let entry = match (file, below) {
             (Some(info), _) => DirEntryFromS3 {
                 name: name.to_vec(),
-                object: Some(ListedS3Object {
+                s3_object: Some(ListedS3Object {
                     key: file_key.to_owned(),
                     etag: info.etag.as_str().to_owned(),
                     size: info.size,
@@ -215,10 +209,10 @@ impl BucketManager {
     /// Imports the subdirectory `name` of `dir` from S3, if any key in the bucket has its prefix.
     /// Does nothing if the name is already known, or if `dir` is fully listed from S3.
     pub(crate) async fn look_up_directory_in_s3(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
-        let known = self
-            .voter
-            .read_local_state(|_, r| (r.lookup_without_s3(dir, name), r.command_sequence()));
-        let (Ok(LocalLookupResult::AskS3 { dir_key, .. }), Ok(sequence_before_list)) =
+        let known = self.voter.read_local_state(|_, r| {
+            (r.lookup_without_s3(dir, name), r.last_applied_command_sequence())
+        });
+        let (Ok(LookupWithoutS3Result::AskS3 { dir_key, .. }), Ok(sequence_before_list)) =
             known.map_err(crate::base::fs_error)?
         else {
             return Ok(());
@@ -226,7 +220,8 @@ impl BucketManager {
         if !self.has_key_with_prefix(&dir_key).await.map_err(|e| super::fs_error(&e))? {
             return Ok(());
         }
-        let entry = directory_entry(&self.config.bucket, &String::from_utf8_lossy(name), dir_key);
+        let entry =
+            subdir_entry_from_prefix(&self.config.bucket, &String::from_utf8_lossy(name), dir_key);
         self.import_entry_from_s3(dir, sequence_before_list, entry).await
     }
 
@@ -278,7 +273,7 @@ impl BucketManager {
             // S3 refuses the HEAD of the object `dir/`, which carries the directory's attributes.
             // Import the directory with default attributes, so that the names in it stay visible.
             Err(FsError::S3Refused(_)) => {
-                return Ok(directory_entry(
+                return Ok(subdir_entry_from_prefix(
                     &self.config.bucket,
                     &String::from_utf8_lossy(name),
                     dir_key.to_owned(),
@@ -289,7 +284,7 @@ impl BucketManager {
         Ok(match marker {
             Some(info) => DirEntryFromS3 {
                 name: name.to_vec(),
-                object: Some(ListedS3Object {
+                s3_object: Some(ListedS3Object {
                     key: dir_key.to_owned(),
                     etag: info.etag.as_str().to_owned(),
                     size: info.size,
@@ -298,7 +293,7 @@ impl BucketManager {
             },
             None => DirEntryFromS3 {
                 name: name.to_vec(),
-                object: Some(ListedS3Object::for_dir_without_s3_marker(dir_key.to_owned())),
+                s3_object: Some(ListedS3Object::for_dir_without_s3_marker(dir_key.to_owned())),
                 attrs: attributes::default_attrs_for_prefix_dir(&self.config.bucket, true),
             },
         })

@@ -55,18 +55,18 @@ pub(crate) struct BucketManager {
     s3_request_queue: Arc<fair_queue::S3RequestFairQueue>,
     /// One lock for each directory that is being listed from S3.
     dir_listing_locks: list::ListingLocks<InodeId>,
-    prefetched_listing_pages: list::S3ListPagePrefetches,
+    prefetched_listing_pages: list::PrefetchedPagesByPrefixAndCursor,
     /// One lock for each running LIST that looks for changes by other S3 writers, indexed by the S3
     /// key at which the LIST starts. The locks keep identical LISTs from running at once.
     scan_locks_by_start_key: list::ListingLocks<String>,
     revalidation_tracker: outside::S3RevalidationTracker,
     /// The Raft term in which this process took ownership of the bucket, or 0 if it doesn't own the
     /// bucket. The process may change the bucket only while it leads in that term.
-    pub(crate) bucket_owned_in_raft_term: AtomicU64,
+    pub(crate) raft_term_of_bucket_ownership: AtomicU64,
     /// The last Raft term in which this process has finished its recovery as a new leader. In that
     /// recovery it records which S3 requests of the previous leader have an unknown outcome.
     /// Uploads may start only when this is the current term.
-    pub(crate) s3_requests_recovered_in_term: AtomicU64,
+    pub(crate) raft_term_of_s3_request_recovery: AtomicU64,
     pub(crate) ownership: owner::BucketOwnership,
     /// The version of the user table that this process has last seen in the bucket.
     user_table_version_in_s3: tokio::sync::Mutex<u64>,
@@ -96,8 +96,8 @@ impl BucketManager {
             prefetched_listing_pages: Default::default(),
             scan_locks_by_start_key: Default::default(),
             revalidation_tracker: Default::default(),
-            bucket_owned_in_raft_term: Default::default(),
-            s3_requests_recovered_in_term: Default::default(),
+            raft_term_of_bucket_ownership: Default::default(),
+            raft_term_of_s3_request_recovery: Default::default(),
             ownership: Default::default(),
             user_table_version_in_s3: Default::default(),
         }
@@ -138,14 +138,14 @@ impl BucketManager {
     }
 
     pub(crate) fn is_bucket_owner(&self) -> bool {
-        let term = self.bucket_owned_in_raft_term.load(Ordering::Acquire);
+        let term = self.raft_term_of_bucket_ownership.load(Ordering::Acquire);
         term != 0 && self.voter.leading_term() == Some(term)
     }
 
     /// Whether this leader may upload files to S3. It must own the bucket, and must have recorded
     /// in the Raft log which S3 requests of the previous leader have an unknown outcome.
     pub(crate) fn can_upload(&self) -> bool {
-        let settled = self.s3_requests_recovered_in_term.load(Ordering::Acquire);
+        let settled = self.raft_term_of_s3_request_recovery.load(Ordering::Acquire);
         self.is_bucket_owner() && self.voter.leading_term() == Some(settled)
     }
 }

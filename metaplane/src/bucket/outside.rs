@@ -13,7 +13,7 @@
 use super::BucketManager;
 use super::seen::{
     RevalidatedS3KeyRanges, key_range_of_prefix, lexicographic_successor_key,
-    start_after_key_preceding,
+    start_after_to_include_key,
 };
 use super::{attributes, fair_queue, list};
 use crate::base::{StopSignal, fs_error, increment_counter};
@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
 pub(super) const S3_REVALIDATION_WAIT_MAX: Duration = Duration::from_secs(1);
 /// A range of S3 keys counts as in use for this long after a client's access. Ranges in use are
 /// listed periodically, to detect changes by other S3 writers without making clients wait.
-const KEY_RANGE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const SCANNED_KEY_RANGE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of LIST requests in one iteration of the loop that detects changes by other S3
 /// writers. Key ranges beyond this limit are listed later, at the latest when a client uses them
 /// again.
@@ -57,10 +57,10 @@ const CONCURRENT_REVALIDATIONS_MAX: usize = 16;
 const REVALIDATION_CACHE_INODES_MAX: usize = 100_000;
 /// The extended attribute `user.ebb.outside` sets how often a directory is checked for changes by
 /// other S3 writers, in ms. This value stands for its setting `never`.
-const POLICY_NEVER_REVALIDATE: u64 = u64::MAX;
+const REVALIDATION_INTERVAL_MS_NEVER: u64 = u64::MAX;
 /// The minimum pause before a directory is listed from S3 again, as a multiple of how long its last
 /// listing took. This keeps huge directories from being listed all the time.
-const RELIST_PAUSE_PER_LISTING_TIME: u32 = 20;
+const RELIST_PAUSE_TO_DURATION_RATIO: u32 = 20;
 
 /// Records when keys, files and directories were last compared with the bucket.
 #[derive(Debug, Default)]
@@ -79,10 +79,10 @@ struct S3RevalidationState {
     /// For each file, the Last-Modified time that a HEAD has already seen on its S3 object. This is
     /// needed if S3's clock is ahead of the leader's. Without it, an old write would seem newer
     /// than the last check, and be taken for a new change again and again.
-    revalidated_s3_mtime_by_inode: HashMap<InodeId, UnixNanos>,
+    seen_last_modified_by_inode: HashMap<InodeId, UnixNanos>,
     /// The start keys of the background LISTs that are currently looking for changes by other S3
     /// writers.
-    background_scan_start_keys: HashSet<String>,
+    running_bucket_scan_start_keys: HashSet<String>,
 }
 
 impl S3RevalidationTracker {
@@ -103,34 +103,36 @@ impl S3RevalidationTracker {
         inodes.insert(inode, at);
     }
 
-    fn oldest_revalidation_in_range(&self, from: &str, end: Option<&str>) -> Option<Instant> {
-        self.lock_state().revalidated_key_ranges.oldest_revalidation_in_range(
+    fn touch_range_and_get_revalidated_at(&self, from: &str, end: Option<&str>) -> Option<Instant> {
+        self.lock_state().revalidated_key_ranges.touch_range_and_get_revalidated_at(
             from,
             end,
             Instant::now(),
         )
     }
 
-    /// Hides an S3 object's Last-Modified time `at` if a HEAD has already seen this time for the
-    /// inode. Returns `i64::MIN`, the oldest possible time, in that case, so that the same write
-    /// doesn't look like a new change. Otherwise returns `at`.
-    pub(super) fn mask_already_revalidated_mtime(
+    /// Hides an S3 object's Last-Modified time `last_modified` if a HEAD has already seen this time
+    /// for the inode. Returns `i64::MIN`, the oldest possible time, in that case, so that the same
+    /// write doesn't look like a new change. Otherwise returns `last_modified`.
+    pub(super) fn last_modified_unless_seen(
         &self,
         inode: InodeId,
-        at: UnixNanos,
+        last_modified: UnixNanos,
     ) -> UnixNanos {
-        let known = self.lock_state().revalidated_s3_mtime_by_inode.get(&inode) == Some(&at);
-        if known { UnixNanos(i64::MIN) } else { at }
+        let known =
+            self.lock_state().seen_last_modified_by_inode.get(&inode) == Some(&last_modified);
+        if known { UnixNanos(i64::MIN) } else { last_modified }
     }
 
-    /// Records that a HEAD has seen the Last-Modified time `at` on the inode's S3 object. Later
-    /// listings that show the same time then don't count as a change by another writer.
-    pub(super) fn record_s3_mtime_revalidated(&self, inode: InodeId, at: UnixNanos) {
-        let written = &mut self.lock_state().revalidated_s3_mtime_by_inode;
+    /// Records that a HEAD has seen the Last-Modified time `last_modified` on the inode's S3
+    /// object. Later listings that show the same time then don't count as a change by another
+    /// writer.
+    pub(super) fn record_seen_last_modified(&self, inode: InodeId, last_modified: UnixNanos) {
+        let written = &mut self.lock_state().seen_last_modified_by_inode;
         if written.len() >= REVALIDATION_CACHE_INODES_MAX {
             written.clear();
         }
-        written.insert(inode, at);
+        written.insert(inode, last_modified);
     }
 
     /// Records that the known metadata for one S3 key was checked against the bucket, by a request
@@ -157,12 +159,15 @@ impl BucketManager {
     }
 
     /// Returns how long a directory's names and attributes may be served without checking S3 for
-    /// other writers' changes. `policy_ms` is the maximum age that the directory's extended
-    /// attribute `user.ebb.outside` sets; `None` or 0 gives the default. The result is up to a
-    /// second less than `policy_ms`, because a client may cache a reply for one more second.
-    fn revalidation_interval_for_policy(&self, policy_ms: Option<u64>) -> Duration {
+    /// other writers' changes. `configured_interval_ms` is the maximum age that the directory's
+    /// extended attribute `user.ebb.outside` sets; `None` or 0 gives the default. The result is up
+    /// to a second less than `configured_interval_ms`, because a client may cache a reply for one
+    /// more second.
+    fn effective_revalidation_interval(&self, configured_interval_ms: Option<u64>) -> Duration {
         let of_policy = |ms: u64| Duration::from_millis(ms.saturating_sub(1_000).max(ms / 2));
-        policy_ms.filter(|ms| *ms > 0).map_or(self.default_revalidation_interval(), of_policy)
+        configured_interval_ms
+            .filter(|ms| *ms > 0)
+            .map_or(self.default_revalidation_interval(), of_policy)
     }
 
     /// Forgets which inodes were recently checked against S3. Called when a directory's maximum
@@ -179,19 +184,19 @@ impl BucketManager {
     /// - The inode is not due to be checked for changes by other S3 writers.
     /// - The inode isn't configured to be checked more often than the default.
     pub(crate) fn is_metadata_fresh_for_prefetch(&self, inode: InodeId, is_dir: bool) -> bool {
-        self.has_no_short_revalidation_interval(inode)
+        self.is_default_revalidation_enough(inode)
             && match is_dir {
                 true => {
                     !self.is_slow_to_list(inode)
-                        && matches!(self.check_dir_revalidation_due(inode), Ok(None))
+                        && matches!(self.dir_revalidation_target_if_due(inode), Ok(None))
                 }
-                false => matches!(self.check_file_revalidation_due(inode, true), Ok(None)),
+                false => matches!(self.file_revalidation_target_if_due(inode, true), Ok(None)),
             }
     }
 
     /// Whether the default interval, or a longer one, is enough for checking this inode for changes
     /// by other S3 writers. Returns `false` if this metadata shard doesn't have the inode.
-    pub(crate) fn has_no_short_revalidation_interval(&self, inode: InodeId) -> bool {
+    pub(crate) fn is_default_revalidation_enough(&self, inode: InodeId) -> bool {
         self.has_short_revalidation_interval(inode) == Some(false)
     }
 
@@ -214,14 +219,14 @@ impl BucketManager {
             .get(&dir)
             .map(|(_, took)| *took);
         took.is_some_and(|took| {
-            took * RELIST_PAUSE_PER_LISTING_TIME > self.default_revalidation_interval()
+            took * RELIST_PAUSE_TO_DURATION_RATIO > self.default_revalidation_interval()
         })
     }
 
     /// Decides whether a file is due to be checked for changes by other S3 writers. If so, returns
     /// the expected key and etag of the file's object, and the maximum time allowed between two
     /// checks.
-    fn check_file_revalidation_due(
+    fn file_revalidation_target_if_due(
         &self,
         inode: InodeId,
         is_open: bool,
@@ -238,11 +243,11 @@ impl BucketManager {
         // bucket.
         let Some(known) = known else { return Ok(None) };
         let age_max = match policy {
-            Some(POLICY_NEVER_REVALIDATE) => return Ok(None),
+            Some(REVALIDATION_INTERVAL_MS_NEVER) => return Ok(None),
             Some(0) if is_open => Duration::ZERO,
-            policy => self.revalidation_interval_for_policy(policy),
+            policy => self.effective_revalidation_interval(policy),
         };
-        let seen = self.revalidation_tracker.oldest_revalidation_in_range(
+        let seen = self.revalidation_tracker.touch_range_and_get_revalidated_at(
             &known.s3_key,
             Some(&lexicographic_successor_key(&known.s3_key)),
         );
@@ -270,21 +275,21 @@ impl BucketManager {
         inode: InodeId,
         is_open: bool,
     ) -> FsResult<bool> {
-        let Some((known, age_max)) = self.check_file_revalidation_due(inode, is_open)? else {
+        let Some((known, age_max)) = self.file_revalidation_target_if_due(inode, is_open)? else {
             return Ok(false);
         };
         let lacks_attrs = self
             .voter
-            .read_local_state(|_, r| matches!(r.attr_and_needs_s3_head(inode), Ok((_, true))));
+            .read_local_state(|_, r| matches!(r.attr_and_is_incomplete(inode), Ok((_, true))));
         if lacks_attrs.map_err(fs_error)?
             && !age_max.is_zero()
             && self.s3_health.is_breaker_closed()
         {
             // The file is known only from an S3 listing, so another LIST can detect a change of it,
             // and no HEAD is needed (R108). The same LIST also checks the following keys.
-            let objects = Arc::clone(self);
-            let scan = fair_queue::spawn_for_current_requester(async move {
-                objects.scan_bucket_for_client(&known.s3_key).await
+            let bucket_manager = Arc::clone(self);
+            let scan = fair_queue::spawn_inheriting_s3_requester(async move {
+                bucket_manager.scan_bucket_and_mark_range_used(&known.s3_key).await
             });
             if ebb_rpc::awake::timeout_excluding_stalls(S3_REVALIDATION_WAIT_MAX, scan)
                 .await
@@ -297,9 +302,10 @@ impl BucketManager {
         // Scans the neighbouring keys in the background: a client that opens one file mostly opens
         // the other files of the directory next.
         let directory = known.s3_key.rfind('/').map_or("", |at| &known.s3_key[..=at]);
-        let begun = self
-            .revalidation_tracker
-            .oldest_revalidation_in_range(directory, Some(&lexicographic_successor_key(directory)));
+        let begun = self.revalidation_tracker.touch_range_and_get_revalidated_at(
+            directory,
+            Some(&lexicographic_successor_key(directory)),
+        );
         let is_begun =
             begun.is_some_and(|at| at.elapsed() < self.default_revalidation_interval() / 2);
         self.scan_bucket_in_background(if is_begun { &known.s3_key } else { directory });
@@ -316,7 +322,7 @@ impl BucketManager {
     ///
     /// The periodic LISTs cover only recorded ranges of S3 keys. The files may be in no such range
     /// yet, because neither creating a directory nor listing its direct entries records one.
-    pub(crate) fn include_entries_in_bucket_scans(&self, dir: InodeId, page: &[DirEntry]) {
+    pub(crate) fn register_entries_for_periodic_scans(&self, dir: InodeId, page: &[DirEntry]) {
         let is_dir = |entry: &&DirEntry| entry.attr.kind == FileKind::Directory;
         let object = |entry: &&DirEntry| {
             let is_clean =
@@ -333,13 +339,13 @@ impl BucketManager {
         // loop `run_bucket_scans` then keeps listing them from S3.
         let is_seen = |from: &str, to: &str| {
             self.revalidation_tracker
-                .oldest_revalidation_in_range(from, Some(&lexicographic_successor_key(to)))
+                .touch_range_and_get_revalidated_at(from, Some(&lexicographic_successor_key(to)))
                 .is_some()
         };
         let is_never = || {
             matches!(
                 self.voter.read_local_state(|_, r| r.s3_revalidation_interval_ms(dir)),
-                Ok(Ok(Some(POLICY_NEVER_REVALIDATE)))
+                Ok(Ok(Some(REVALIDATION_INTERVAL_MS_NEVER)))
             )
         };
         let mut by_key = Vec::from_iter(page);
@@ -363,7 +369,7 @@ impl BucketManager {
 
     /// Decides whether a directory's names are due to be checked for changes by other S3 writers.
     /// If so, returns the directory's S3 prefix, and the maximum time allowed between two checks.
-    fn check_dir_revalidation_due(&self, dir: InodeId) -> FsResult<Option<(String, Duration)>> {
+    fn dir_revalidation_target_if_due(&self, dir: InodeId) -> FsResult<Option<(String, Duration)>> {
         let limit = self.default_revalidation_interval();
         if self.revalidation_tracker.is_revalidated_within(dir, limit / 2) {
             return Ok(None);
@@ -378,20 +384,20 @@ impl BucketManager {
         let Ok((Some(listed), prefix, policy)) = known.map_err(fs_error)? else {
             return Ok(None);
         };
-        if policy == Some(POLICY_NEVER_REVALIDATE) {
+        if policy == Some(REVALIDATION_INTERVAL_MS_NEVER) {
             return Ok(None);
         }
         let (from, end) = key_range_of_prefix(&prefix);
         let mut since = self
             .revalidation_tracker
-            .oldest_revalidation_in_range(from, end.as_deref())
+            .touch_range_and_get_revalidated_at(from, end.as_deref())
             .max(instant_of(listed));
-        let mut age_max = self.revalidation_interval_for_policy(policy);
+        let mut age_max = self.effective_revalidation_interval(policy);
         if let Some((at, took)) =
             self.revalidation_tracker.lock_state().last_listing_timing_by_dir.get(&dir)
         {
             (since, age_max) =
-                (since.max(Some(*at)), age_max.max(*took * RELIST_PAUSE_PER_LISTING_TIME));
+                (since.max(Some(*at)), age_max.max(*took * RELIST_PAUSE_TO_DURATION_RATIO));
         }
         if since.is_some_and(|at| at.elapsed() < age_max) {
             if let Some(at) = since.filter(|_| policy.is_none()) {
@@ -412,14 +418,14 @@ impl BucketManager {
         dir: InodeId,
         name: Option<&[u8]>,
     ) -> FsResult<bool> {
-        let Some((prefix, age_max)) = self.check_dir_revalidation_due(dir)? else {
+        let Some((prefix, age_max)) = self.dir_revalidation_target_if_due(dir)? else {
             return Ok(false);
         };
         let name = name.and_then(|name| std::str::from_utf8(name).ok());
         let name = name.map(|name| format!("{prefix}{name}"));
         if let Some(key) = &name {
             let end = format!("{key}0");
-            let at = self.revalidation_tracker.oldest_revalidation_in_range(key, Some(&end));
+            let at = self.revalidation_tracker.touch_range_and_get_revalidated_at(key, Some(&end));
             if at.is_some_and(|at| at.elapsed() < age_max) {
                 return Ok(false);
             }
@@ -430,10 +436,12 @@ impl BucketManager {
             self.scan_bucket_in_background(&prefix);
             return Ok(false);
         }
-        let objects = Arc::clone(self);
-        let refresh = fair_queue::spawn_for_current_requester(async move {
-            if name.is_some() || !objects.try_continue_bucket_scan(dir, &prefix, age_max).await {
-                objects.revalidate_dir_now(dir, &prefix, name).await;
+        let bucket_manager = Arc::clone(self);
+        let refresh = fair_queue::spawn_inheriting_s3_requester(async move {
+            if name.is_some()
+                || !bucket_manager.try_continue_bucket_scan(dir, &prefix, age_max).await
+            {
+                bucket_manager.revalidate_dir_now(dir, &prefix, name).await;
             }
         });
         if ebb_rpc::awake::timeout_excluding_stalls(S3_REVALIDATION_WAIT_MAX, refresh)
@@ -448,15 +456,15 @@ impl BucketManager {
     /// Starts a background check of a directory's names against S3, if the last check is too old.
     /// Does nothing while [`BACKGROUND_BUCKET_SCANS_MAX`] such checks are running.
     pub(crate) fn revalidate_dir_in_background(self: &Arc<Self>, dir: InodeId) {
-        let Ok(Some((prefix, _))) = self.check_dir_revalidation_due(dir) else { return };
-        if self.s3_health.is_breaker_closed() && self.try_reserve_background_scan_slot(&prefix) {
-            let objects = Arc::clone(self);
-            fair_queue::spawn_for_current_requester(async move {
-                objects.revalidate_dir_now(dir, &prefix, None).await;
-                objects
+        let Ok(Some((prefix, _))) = self.dir_revalidation_target_if_due(dir) else { return };
+        if self.s3_health.is_breaker_closed() && self.try_register_background_scan(&prefix) {
+            let bucket_manager = Arc::clone(self);
+            fair_queue::spawn_inheriting_s3_requester(async move {
+                bucket_manager.revalidate_dir_now(dir, &prefix, None).await;
+                bucket_manager
                     .revalidation_tracker
                     .lock_state()
-                    .background_scan_start_keys
+                    .running_bucket_scan_start_keys
                     .remove(&prefix);
             });
         }
@@ -465,10 +473,10 @@ impl BucketManager {
     /// Registers a background LIST that checks the keys from `start_key` on for other writers'
     /// changes. Returns `false` if the LIST must not start, because the same LIST or too many
     /// others are running.
-    fn try_reserve_background_scan_slot(&self, start_key: &str) -> bool {
+    fn try_register_background_scan(&self, start_key: &str) -> bool {
         let mut state = self.revalidation_tracker.lock_state();
-        state.background_scan_start_keys.len() < BACKGROUND_BUCKET_SCANS_MAX
-            && state.background_scan_start_keys.insert(start_key.to_owned())
+        state.running_bucket_scan_start_keys.len() < BACKGROUND_BUCKET_SCANS_MAX
+            && state.running_bucket_scan_start_keys.insert(start_key.to_owned())
     }
 
     /// Whether the directory was checked against S3 so recently that opening one of its files needs
@@ -504,7 +512,7 @@ impl BucketManager {
         });
         let Some(next) = next.filter(|next| next != prefix) else { return false };
         self.scan_bucket_in_background(&next);
-        self.relist_and_record_time(dir).await;
+        self.relist_dir_and_record_duration(dir).await;
         true
     }
 
@@ -524,10 +532,10 @@ impl BucketManager {
     ) {
         let (from, end) = key_range_of_prefix(prefix);
         let asked = Instant::now();
-        let scanned = self.scan_bucket_for_client(from).await;
+        let scanned = self.scan_bucket_and_mark_range_used(from).await;
         let is_seen = |from: &str, end: Option<&str>| {
             self.revalidation_tracker
-                .oldest_revalidation_in_range(from, end)
+                .touch_range_and_get_revalidated_at(from, end)
                 .is_some_and(|at| at >= asked)
         };
         if scanned.is_err() || is_seen(from, end.as_deref()) {
@@ -535,20 +543,20 @@ impl BucketManager {
         }
         if let Some(key) = name {
             if !is_seen(&key, Some(&format!("{key}0"))) {
-                let _ = self.scan_bucket_for_client(&key).await;
+                let _ = self.scan_bucket_and_mark_range_used(&key).await;
             }
-            let objects = Arc::clone(self);
-            fair_queue::spawn_for_current_requester(async move {
-                objects.relist_and_record_time(dir).await
+            let bucket_manager = Arc::clone(self);
+            fair_queue::spawn_inheriting_s3_requester(async move {
+                bucket_manager.relist_dir_and_record_duration(dir).await
             });
             return;
         }
-        self.relist_and_record_time(dir).await;
+        self.relist_dir_and_record_duration(dir).await;
     }
 
     /// Lists a directory's direct entries from S3 again, and records how long that took. Only one
     /// listing of a directory runs at a time.
-    async fn relist_and_record_time(&self, dir: InodeId) {
+    async fn relist_dir_and_record_duration(&self, dir: InodeId) {
         let asked = Instant::now();
         let lock = self.dir_listing_locks.mutex_for_key(dir);
         let _listing = lock.lock().await;
@@ -578,27 +586,33 @@ impl BucketManager {
     /// before clients ask for these keys. Does nothing while [`BACKGROUND_BUCKET_SCANS_MAX`] such
     /// LISTs are running.
     fn scan_bucket_in_background(self: &Arc<Self>, from: &str) {
-        if !self.try_reserve_background_scan_slot(from) {
+        if !self.try_register_background_scan(from) {
             return;
         }
-        let (objects, from) = (Arc::clone(self), from.to_owned());
-        fair_queue::spawn_for_current_requester(async move {
-            if objects.s3_health.admit_nonessential_s3_call()
-                && let Err(e) = objects.scan_bucket_for_client(&from).await
+        let (bucket_manager, from) = (Arc::clone(self), from.to_owned());
+        fair_queue::spawn_inheriting_s3_requester(async move {
+            if bucket_manager.s3_health.admit_nonessential_s3_call()
+                && let Err(e) = bucket_manager.scan_bucket_and_mark_range_used(&from).await
             {
                 tracing::debug!(from, error = %e, "scanning the bucket for changes failed");
             }
-            objects.revalidation_tracker.lock_state().background_scan_start_keys.remove(&from);
+            bucket_manager
+                .revalidation_tracker
+                .lock_state()
+                .running_bucket_scan_start_keys
+                .remove(&from);
         });
     }
 
     /// Checks the 1,000 S3 keys from `start_key` on for other writers' changes, on behalf of a
     /// client. Also marks the key range as in use, so that [`Self::run_bucket_scans`] keeps
     /// checking it periodically.
-    async fn scan_bucket_for_client(&self, start_key: &str) -> FsResult<()> {
+    async fn scan_bucket_and_mark_range_used(&self, start_key: &str) -> FsResult<()> {
         self.scan_bucket_from_key(start_key).await?;
-        self.revalidation_tracker
-            .oldest_revalidation_in_range(start_key, Some(&lexicographic_successor_key(start_key)));
+        self.revalidation_tracker.touch_range_and_get_revalidated_at(
+            start_key,
+            Some(&lexicographic_successor_key(start_key)),
+        );
         Ok(())
     }
 
@@ -616,10 +630,12 @@ impl BucketManager {
         if seen.is_some_and(|at| at >= asked) {
             return Ok(());
         }
-        let sequence_before_list =
-            self.voter.read_local_state(|_, r| r.command_sequence()).map_err(fs_error)??;
+        let sequence_before_list = self
+            .voter
+            .read_local_state(|_, r| r.last_applied_command_sequence())
+            .map_err(fs_error)??;
         let (begun, sent) = (now(), Instant::now());
-        let (start_after, is_folder) = (start_after_key_preceding(from), from.ends_with('/'));
+        let (start_after, is_folder) = (start_after_to_include_key(from), from.ends_with('/'));
         let mut page = self.list_keys_after(&start_after).await?;
         let is_passed = page.next_continuation_token.is_none()
             || page.objects.iter().any(|o| o.key.as_str() > from);
@@ -682,12 +698,9 @@ impl BucketManager {
         loop {
             let (last, found) = self
                 .voter
-                .read_local_scan_step(|_, r| -> FsResult<_> {
-                    let page = r.s3_keys_and_inodes_in_range(
-                        &at,
-                        end.as_deref(),
-                        KEYS_REVALIDATED_PER_BATCH,
-                    )?;
+                .read_local_state_then_yield(|_, r| -> FsResult<_> {
+                    let page =
+                        r.inodes_in_s3_key_range(&at, end.as_deref(), KEYS_REVALIDATED_PER_BATCH)?;
                     let last = page.last().map(|(key, _)| key.clone());
                     let mut found = Vec::new();
                     for (key, inode) in page {
@@ -698,8 +711,7 @@ impl BucketManager {
                             let object = ListedS3Object { key: key.clone(), etag, size: o.size };
                             (
                                 object,
-                                self.revalidation_tracker
-                                    .mask_already_revalidated_mtime(inode, written),
+                                self.revalidation_tracker.last_modified_unless_seen(inode, written),
                             )
                         });
                         let object = object.as_ref().map(|(object, written)| (object, *written));
@@ -744,7 +756,7 @@ impl BucketManager {
         let mut new: Vec<(InodeId, Vec<DirEntryFromS3>)> = Vec::new();
         let mut entered = "";
         for step in objects.chunks(KEYS_REVALIDATED_PER_BATCH) {
-            let unknown = self.voter.read_local_scan_step(|_, r| -> FsResult<_> {
+            let unknown = self.voter.read_local_state_then_yield(|_, r| -> FsResult<_> {
                 let mut unknown = Vec::new();
                 for object in step {
                     // Most keys belong to known files, and are skipped here.
@@ -764,8 +776,14 @@ impl BucketManager {
                 entered = path;
                 let name = path.rsplit('/').next().unwrap_or_default();
                 let entry = match object.key.len() {
-                    whole if whole == end => list::file_entry(&self.config.bucket, name, object),
-                    _ => list::directory_entry(&self.config.bucket, name, format!("{path}/")),
+                    whole if whole == end => {
+                        list::file_entry_from_listed_object(&self.config.bucket, name, object)
+                    }
+                    _ => list::subdir_entry_from_prefix(
+                        &self.config.bucket,
+                        name,
+                        format!("{path}/"),
+                    ),
                 };
                 match new.last_mut().filter(|(last, _)| *last == dir) {
                     Some((_, entries)) => entries.push(entry),
@@ -800,12 +818,12 @@ impl BucketManager {
     pub(crate) async fn run_bucket_scans(self: &Arc<Self>, stop: StopSignal) {
         let limit = self.default_revalidation_interval();
         let interval = (limit / 8).max(Duration::from_millis(20));
-        while !stop.sleep_and_check_stop(interval).await {
+        while !stop.is_stopped_after_sleep(interval).await {
             let due = self
                 .revalidation_tracker
                 .lock_state()
                 .revalidated_key_ranges
-                .ranges_due_for_rescan(Instant::now(), KEY_RANGE_IDLE_TIMEOUT, limit / 2);
+                .ranges_due_for_rescan(Instant::now(), SCANNED_KEY_RANGE_IDLE_TIMEOUT, limit / 2);
             for from in due.into_iter().take(BUCKET_SCANS_PER_TICK_MAX) {
                 // Skip this key range if its first key was checked recently. The LIST for the
                 // previous range returns up to 1,000 keys, and may have reached into this range.

@@ -34,10 +34,10 @@ const OWNERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// object version.
 const OWNER_OBJECT_REWRITE_INTERVAL: Duration = Duration::from_secs(600);
 /// The S3 key of the owner object, which records the cluster that owns the bucket.
-const OWNER_OBJECT_KEY: &str = ".ebb/owner";
+const BUCKET_OWNER_OBJECT_KEY: &str = ".ebb/owner";
 /// Maximum number of bytes to read from `.ebb/owner`, the S3 object that names the bucket's owning
 /// cluster.
-const OWNER_OBJECT_BYTES_MAX: u64 = 64 << 10;
+const BUCKET_OWNER_OBJECT_BYTES_MAX: u64 = 64 << 10;
 
 /// The JSON content of `.ebb/owner`, which records the cluster that owns the bucket.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -83,7 +83,7 @@ struct CachedBucketOwnerObject {
     /// The Raft term in which this leader wrote or read `.ebb/owner` in S3. The cached object is
     /// valid only in that term, because each new leader rewrites the object.
     raft_term: u64,
-    owner_object: BucketOwnerObject,
+    content: BucketOwnerObject,
     etag: Etag,
 }
 
@@ -140,24 +140,24 @@ fn now_ms() -> i64 {
 /// With an equal number, a mount left over from the previous cluster could find its session and
 /// inode ids reused. A normal cluster increments a counter in the bucket, which a read-only cluster
 /// can't do.
-fn incarnation_for_read_only_cluster() -> Incarnation {
+fn cluster_incarnation_from_clock() -> Incarnation {
     Incarnation(1_024 + (now_ms() / 1_000).rem_euclid(3_072) as u16)
 }
 
 impl BucketManager {
-    /// Reads up to `most` bytes of an object below `.ebb/`. Returns the bytes and the etag, or
-    /// `None` if the object doesn't exist.
-    pub(crate) async fn read_ebb_dir_object(
+    /// Reads up to `file_bytes_max` bytes of an object below `.ebb/`. Returns the bytes and the
+    /// etag, or `None` if the object doesn't exist.
+    pub(crate) async fn read_internal_s3_object(
         &self,
         key: &str,
-        most: u64,
+        bytes_max: u64,
     ) -> Result<Option<(Bytes, Etag)>, S3Error> {
         let info = match self.bucket.head(key).await {
             Ok(info) => info,
             Err(e) if e.is_not_found() => return Ok(None),
             Err(e) => return Err(e),
         };
-        match self.bucket.get_bytes(key, Some(&info.etag), 0..info.size.clamp(1, most)).await {
+        match self.bucket.get_bytes(key, Some(&info.etag), 0..info.size.clamp(1, bytes_max)).await {
             Err(e) if e.is_not_found() => Ok(None),
             bytes => Ok(Some((bytes?, info.etag))),
         }
@@ -165,7 +165,7 @@ impl BucketManager {
 
     /// Writes an object below `.ebb/` by compare-and-swap: only if the object still has the etag
     /// `from`, or, with `from` = `None`, still doesn't exist.
-    pub(super) async fn compare_and_swap_ebb_dir_object(
+    pub(super) async fn compare_and_swap_internal_object(
         &self,
         key: &str,
         expected_etag: Option<&Etag>,
@@ -195,36 +195,49 @@ impl BucketManager {
 
     /// Replaces an object below `.ebb`. The write is conditional, so a request that S3 executes
     /// late can't overwrite a newer object.
-    pub(crate) async fn replace_ebb_dir_object(&self, key: &str, body: Vec<u8>) -> FsResult<()> {
+    pub(crate) async fn replace_internal_s3_object(
+        &self,
+        key: &str,
+        body: Vec<u8>,
+    ) -> FsResult<()> {
         let found = self.head_object(key).await.map_err(|e| super::fs_error(&e))?;
         let swapped = self
-            .compare_and_swap_ebb_dir_object(key, found.as_ref().map(|info| &info.etag), body)
+            .compare_and_swap_internal_object(key, found.as_ref().map(|info| &info.etag), body)
             .await;
         swapped.map(drop).map_err(|e| super::fs_error(&e))
     }
 
     async fn read_owner_object(&self) -> Result<Option<(BucketOwnerObject, Etag)>, S3Error> {
-        let Some((bytes, etag)) =
-            self.read_ebb_dir_object(OWNER_OBJECT_KEY, OWNER_OBJECT_BYTES_MAX).await?
+        let Some((bytes, etag)) = self
+            .read_internal_s3_object(BUCKET_OWNER_OBJECT_KEY, BUCKET_OWNER_OBJECT_BYTES_MAX)
+            .await?
         else {
             return Ok(None);
         };
         let owner = serde_json::from_slice(&bytes).map_err(|e| {
             let text = format!("the owner object is unreadable: {e}");
-            S3Error::new(ErrorKind::Invalid, ebb_bucket::Operation::Get, OWNER_OBJECT_KEY, text)
+            S3Error::new(
+                ErrorKind::Invalid,
+                ebb_bucket::Operation::Get,
+                BUCKET_OWNER_OBJECT_KEY,
+                text,
+            )
         })?;
         Ok(Some((owner, etag)))
     }
 
     /// Replaces `.ebb/owner`, the S3 object that names the bucket's owning cluster, if it still has
-    /// the etag `from`. Returns `Ok(None)` if another process has changed the object.
+    /// the etag `expected_etag`. Returns `Ok(None)` if another process has changed the object.
     async fn compare_and_swap_owner_object(
         &self,
-        from: Option<&Etag>,
+        expected_etag: Option<&Etag>,
         owner: BucketOwnerObject,
     ) -> Result<Option<(BucketOwnerObject, Etag)>, S3Error> {
         let body = serde_json::to_vec(&owner).unwrap_or_default();
-        match self.compare_and_swap_ebb_dir_object(OWNER_OBJECT_KEY, from, body).await {
+        match self
+            .compare_and_swap_internal_object(BUCKET_OWNER_OBJECT_KEY, expected_etag, body)
+            .await
+        {
             Ok(etag) => Ok(Some((owner, etag))),
             Err(e) if matches!(e.kind, ErrorKind::PreconditionFailed | ErrorKind::Conflict) => {
                 self.read_back_written_owner_object(&owner).await
@@ -355,11 +368,11 @@ impl BucketManager {
         };
         let incarnation = Incarnation(next.incarnation);
         match self.compare_and_swap_owner_object(etag, next).await? {
-            Some((owner_object, etag)) => {
+            Some((content, etag)) => {
                 *self.ownership.cached_owner_object.lock().await =
-                    Some(CachedBucketOwnerObject { raft_term: term, owner_object, etag });
+                    Some(CachedBucketOwnerObject { raft_term: term, content, etag });
                 self.ownership.is_lost.store(false, Ordering::Relaxed);
-                self.bucket_owned_in_raft_term.store(term, Ordering::Release);
+                self.raft_term_of_bucket_ownership.store(term, Ordering::Release);
                 Ok(Ok(incarnation))
             }
             // Another process wrote `.ebb/owner` first. This error makes the caller read that
@@ -367,14 +380,14 @@ impl BucketManager {
             None => Err(S3Error::new(
                 ErrorKind::Conflict,
                 ebb_bucket::Operation::Put,
-                OWNER_OBJECT_KEY,
+                BUCKET_OWNER_OBJECT_KEY,
                 "another process takes the bucket at the same time",
             )),
         }
     }
 
     /// Whether this leader has read or written the S3 object `.ebb/owner` in its present Raft term.
-    pub(crate) async fn has_owner_object_for_current_term(&self) -> bool {
+    pub(crate) async fn is_owner_object_cached_in_raft_term(&self) -> bool {
         let term = self.voter.leading_term();
         self.ownership
             .cached_owner_object
@@ -405,7 +418,7 @@ impl BucketManager {
                     }
                 },
             };
-            if stop.sleep_and_check_stop(pause).await {
+            if stop.is_stopped_after_sleep(pause).await {
                 return false;
             }
         }
@@ -418,20 +431,20 @@ impl BucketManager {
         if self.config.bucket.read_only {
             return;
         }
-        let mut attached = self.has_owner_object_for_current_term().await;
+        let mut has_owner_object = self.is_owner_object_cached_in_raft_term().await;
         loop {
-            if !attached
+            if !has_owner_object
                 && !self.acquire_bucket_after_failover(&stop, OWNERSHIP_CHECK_INTERVAL).await
             {
                 return;
             }
-            attached = true;
+            has_owner_object = true;
             // Wakes the loops that need ownership of the bucket. Otherwise they would start only at
             // their next periodic check.
             self.loop_wakeups.command_applied.notify_one();
             self.loop_wakeups.flush_due.notify_one();
             if stop
-                .wait_and_check_stop(
+                .is_stopped_after_wakeup(
                     &self.loop_wakeups.bucket_ownership_check_due,
                     OWNERSHIP_CHECK_INTERVAL,
                 )
@@ -439,7 +452,7 @@ impl BucketManager {
             {
                 return;
             }
-            let renewed = self.s3_health.await_s3_call_noting_stall(
+            let renewed = self.s3_health.await_s3_call_recording_timeout(
                 "the renewal of .ebb/owner",
                 self.renew_bucket_ownership(BucketOwnershipUpdate::Renew),
             );
@@ -448,9 +461,9 @@ impl BucketManager {
                 Ok(
                     OwnershipRenewalOutcome::ChangedByEarlierLeader
                     | OwnershipRenewalOutcome::NotReadYet,
-                ) => attached = false,
+                ) => has_owner_object = false,
                 Ok(OwnershipRenewalOutcome::Lost) => {
-                    if self.bucket_owned_in_raft_term.swap(0, Ordering::AcqRel) != 0 {
+                    if self.raft_term_of_bucket_ownership.swap(0, Ordering::AcqRel) != 0 {
                         tracing::error!(
                             "another cluster took the bucket: this one stores nothing any more"
                         );
@@ -475,21 +488,21 @@ impl BucketManager {
         let Some(held) = slot.as_mut().filter(|h| Some(h.raft_term) == lead) else {
             return Ok(OwnershipRenewalOutcome::NotReadYet);
         };
-        if held.owner_object.asleep && update == BucketOwnershipUpdate::Renew {
+        if held.content.asleep && update == BucketOwnershipUpdate::Renew {
             return Ok(OwnershipRenewalOutcome::StillOwner);
         }
         let asleep = update == BucketOwnershipUpdate::MarkShutDown;
-        let owner = &held.owner_object;
+        let owner = &held.content;
         let next =
             BucketOwnerObject { n: owner.n + 1, asleep, renewed_ms: now_ms(), ..owner.clone() };
         if self.ownership.is_lost() {
             return Ok(OwnershipRenewalOutcome::Lost);
         }
-        let age_ms = u128::from(now_ms().abs_diff(held.owner_object.renewed_ms));
+        let age_ms = u128::from(now_ms().abs_diff(held.content.renewed_ms));
         if update == BucketOwnershipUpdate::Renew
             && age_ms < OWNER_OBJECT_REWRITE_INTERVAL.as_millis()
         {
-            match self.bucket.head(OWNER_OBJECT_KEY).await {
+            match self.bucket.head(BUCKET_OWNER_OBJECT_KEY).await {
                 Ok(info) if info.etag == held.etag => {
                     return Ok(OwnershipRenewalOutcome::StillOwner);
                 }
@@ -503,26 +516,28 @@ impl BucketManager {
         // then, a HEAD would show the old etag, and wrongly suggest that nothing is changing. So
         // make the cached copy look very old. Later renewals then skip the HEAD, and write the
         // object until one write succeeds.
-        held.owner_object.renewed_ms = 0;
-        let mut from = Some(held.etag.clone());
+        held.content.renewed_ms = 0;
+        let mut expected_etag = Some(held.etag.clone());
         let found = loop {
             if let Some((owner, etag)) =
-                self.compare_and_swap_owner_object(from.as_ref(), next.clone()).await?
+                self.compare_and_swap_owner_object(expected_etag.as_ref(), next.clone()).await?
             {
-                (held.owner_object, held.etag) = (owner, etag);
+                (held.content, held.etag) = (owner, etag);
                 return Ok(OwnershipRenewalOutcome::StillOwner);
             }
             match self.read_owner_object().await? {
                 Some(found) => break found,
-                None if from.take().is_some() => {
-                    tracing::warn!("another program deleted {OWNER_OBJECT_KEY}; writing it again");
+                None if expected_etag.take().is_some() => {
+                    tracing::warn!(
+                        "another program deleted {BUCKET_OWNER_OBJECT_KEY}; writing it again"
+                    );
                 }
                 None => {
                     let why = "another program deleted the object again";
                     return Err(S3Error::new(
                         ErrorKind::Conflict,
                         ebb_bucket::Operation::Put,
-                        OWNER_OBJECT_KEY,
+                        BUCKET_OWNER_OBJECT_KEY,
                         why,
                     ));
                 }
@@ -532,20 +547,20 @@ impl BucketManager {
             // S3 has executed an earlier write of this process late. That write has left
             // `.ebb/owner` with the wrong value of `asleep`, which says whether the cluster has
             // shut down. So write the object again, expecting its new etag.
-            (found, etag) if found.writer == held.owner_object.writer && found.asleep != asleep => {
-                (held.owner_object.n, held.etag) = (found.n, etag);
+            (found, etag) if found.writer == held.content.writer && found.asleep != asleep => {
+                (held.content.n, held.etag) = (found.n, etag);
                 drop(slot);
                 Box::pin(self.renew_bucket_ownership(update)).await
             }
             // This process wrote the current `.ebb/owner`, and only S3's reply was lost. So this
             // cluster still owns the bucket.
-            (found, etag) if found.writer == held.owner_object.writer => {
-                (held.owner_object, held.etag) = (found, etag);
+            (found, etag) if found.writer == held.content.writer => {
+                (held.content, held.etag) = (found, etag);
                 Ok(OwnershipRenewalOutcome::StillOwner)
             }
             (found, _)
-                if found.cluster == held.owner_object.cluster
-                    && found.incarnation == held.owner_object.incarnation =>
+                if found.cluster == held.content.cluster
+                    && found.incarnation == held.content.incarnation =>
             {
                 *slot = None;
                 Ok(OwnershipRenewalOutcome::ChangedByEarlierLeader)
@@ -578,7 +593,7 @@ impl BucketManager {
     /// then has everything that a new cluster needs, and a new cluster may take it.
     pub(crate) async fn mark_owner_object_shut_down(&self) -> FsResult<()> {
         self.renew_bucket_ownership_or_fail(BucketOwnershipUpdate::MarkShutDown).await?;
-        self.bucket_owned_in_raft_term.store(0, Ordering::Release);
+        self.raft_term_of_bucket_ownership.store(0, Ordering::Release);
         Ok(())
     }
 
@@ -587,13 +602,13 @@ impl BucketManager {
     pub(crate) async fn mark_owner_object_running(&self) -> FsResult<()> {
         let term = self.voter.leading_term().unwrap_or(0);
         self.renew_bucket_ownership_or_fail(BucketOwnershipUpdate::MarkRunning).await?;
-        self.bucket_owned_in_raft_term.store(term, Ordering::Release);
+        self.raft_term_of_bucket_ownership.store(term, Ordering::Release);
         Ok(())
     }
 
     /// Whether the S3 object `.ebb/owner` says that this cluster has shut down. A leader that is
     /// elected during the shutdown must then not rewrite the object.
-    async fn is_owner_object_marked_shut_down(
+    async fn is_shutdown_recorded_in_bucket(
         &self,
         raft_term: u64,
         ours: Incarnation,
@@ -602,9 +617,9 @@ impl BucketManager {
         let cluster = self.cluster_id.to_string();
         let asleep =
             |o: &BucketOwnerObject| o.asleep && o.cluster == cluster && o.incarnation == ours.0;
-        let Some((owner_object, etag)) = found.filter(|(o, _)| asleep(o)) else { return Ok(false) };
+        let Some((content, etag)) = found.filter(|(o, _)| asleep(o)) else { return Ok(false) };
         *self.ownership.cached_owner_object.lock().await =
-            Some(CachedBucketOwnerObject { raft_term, owner_object, etag });
+            Some(CachedBucketOwnerObject { raft_term, content, etag });
         Ok(true)
     }
 
@@ -643,7 +658,7 @@ impl BucketManager {
                         !read_only
                     )));
                 }
-                Ok(Some((r.cluster_id()?, r.cluster_map()?.incarnation, r.namespace_status()?.is_shutting_down)))
+                Ok(Some((r.cluster_id()?, r.cluster_map()?.incarnation, r.namespace_status()?.is_cluster_shutting_down)))
             })
             .await
             .map_err(|e| raft(e.to_string()))?
@@ -663,14 +678,14 @@ impl BucketManager {
         let ours = state.as_ref().map(|s| s.1);
         if let (Some((_, ours, true)), false) = (&state, is_cluster_starting)
             && self
-                .is_owner_object_marked_shut_down(term, *ours)
+                .is_shutdown_recorded_in_bucket(term, *ours)
                 .await
                 .map_err(|e| s3_down_error(&self.config, &e))?
         {
             return Ok(());
         }
         let incarnation = match read_only {
-            true => ours.unwrap_or_else(incarnation_for_read_only_cluster),
+            true => ours.unwrap_or_else(cluster_incarnation_from_clock),
             false => self.acquire_bucket_ownership(term, ours, ebb_voter::random_u128()).await?,
         };
         match state {
@@ -699,7 +714,7 @@ impl BucketManager {
         if read_only {
             return Ok(());
         }
-        self.spawn_delete_of_old_spill_objects(incarnation);
+        self.spawn_delete_of_old_job_spills(incarnation);
         Ok(())
     }
 }

@@ -4,7 +4,7 @@
 
 use super::BucketManager;
 use super::attributes;
-use super::list::entries_of_page;
+use super::list::dir_entries_from_listing_page;
 use crate::base::{fs_error, increment_counter};
 use ebb_bucket::ListRequest;
 use ebb_dataplane_protocol::InodeId;
@@ -36,8 +36,8 @@ impl BucketManager {
                     self.relist_directory(dir).await?;
                 }
             }
-            let step = self.voter.read_local_scan_step(|_, r| {
-                r.next_inodes_resolving_hard_links(&mut walk, ENTRIES_REVALIDATED_PER_BATCH)
+            let step = self.voter.read_local_state_then_yield(|_, r| {
+                r.next_subtree_inodes_follow_links(&mut walk, ENTRIES_REVALIDATED_PER_BATCH)
             });
             inodes = step.await.map_err(fs_error)??;
         }
@@ -55,7 +55,7 @@ impl BucketManager {
             let (prefix, sequence_before_list) = self
                 .voter
                 .read_local_state(|_, r| -> FsResult<_> {
-                    Ok((r.s3_prefix_and_listing_state(dir)?.0, r.command_sequence()?))
+                    Ok((r.s3_prefix_and_listing_state(dir)?.0, r.last_applied_command_sequence()?))
                 })
                 .map_err(fs_error)??;
             increment_counter(&self.event_counters.s3_list_requests);
@@ -68,7 +68,8 @@ impl BucketManager {
             };
             let page = self.list_through_fair_queue(&request).await;
             let page = page.map_err(|e| super::fs_error(&e))?;
-            let (entries, last) = entries_of_page(&self.config.bucket, &page, &prefix);
+            let (entries, last) =
+                dir_entries_from_listing_page(&self.config.bucket, &page, &prefix);
             names.extend(entries.iter().map(|e| e.name.clone()));
             self.import_changes_in_listing_page(dir, sequence_before_list, begun, entries).await?;
             if page.next_continuation_token.is_none() {
@@ -99,21 +100,20 @@ impl BucketManager {
             let step: Vec<DirEntryFromS3> =
                 entries.by_ref().take(ENTRIES_REVALIDATED_PER_BATCH).collect();
             self.voter
-                .read_local_scan_step(|_, r| -> FsResult<()> {
+                .read_local_state_then_yield(|_, r| -> FsResult<()> {
                     for e in step {
-                        let Some(inode) = r.lookup_nofollow_hard_link(dir, &e.name)? else {
+                        let Some(inode) = r.lookup_raw_dir_entry(dir, &e.name)? else {
                             // The name is new. It is skipped if the lookup fails, which means that
                             // the name isn't a valid file name.
                             new.extend(r.lookup_without_s3(dir, &e.name).is_ok().then_some(e));
                             continue;
                         };
-                        let listed = e.object.as_ref().filter(|o| !o.etag.is_empty());
+                        let listed = e.s3_object.as_ref().filter(|o| !o.etag.is_empty());
                         let written = attributes::round_down_to_whole_seconds(
                             ebb_bucket::TimestampNanos(e.attrs.mtime.0),
                         );
-                        let written = self
-                            .revalidation_tracker
-                            .mask_already_revalidated_mtime(inode, written);
+                        let written =
+                            self.revalidation_tracker.last_modified_unless_seen(inode, written);
                         let listed = listed.map(|o| (o, written));
                         // An error means that the inode's record is damaged. The inode is skipped
                         // and left to `ebb fsck`, so that the other files are still compared.
@@ -162,9 +162,8 @@ impl BucketManager {
         loop {
             let (missing, last) = self
                 .voter
-                .read_local_scan_step(|_, r| -> FsResult<_> {
-                    let page =
-                        r.entries_nofollow_hard_links(dir, &after, ENTRIES_REVALIDATED_PER_BATCH)?;
+                .read_local_state_then_yield(|_, r| -> FsResult<_> {
+                    let page = r.raw_dir_entries(dir, &after, ENTRIES_REVALIDATED_PER_BATCH)?;
                     let last = page.last().map(|(name, _)| name.clone());
                     let mut missing = Vec::new();
                     for (name, inode) in page {

@@ -6,7 +6,7 @@ use super::attributes;
 use super::outside::S3_REVALIDATION_WAIT_MAX;
 use crate::base::{fs_error, increment_counter};
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::flush::OutsideS3Change;
+use ebb_metaplane_protocol::flush::OutsideChangeToS3Object;
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_namespace::S3RevalidationInfo;
 use std::time::Instant;
@@ -48,21 +48,20 @@ impl BucketManager {
             self.revalidation_tracker.record_key_revalidated(&known.s3_key, asked);
             let written = attributes::round_down_to_whole_seconds(info.last_modified.into());
             if written <= known.revalidated_at
-                || self.revalidation_tracker.mask_already_revalidated_mtime(inode, written)
-                    < written
+                || self.revalidation_tracker.last_modified_unless_seen(inode, written) < written
             {
                 return Ok(());
             }
-            self.revalidation_tracker.record_s3_mtime_revalidated(inode, written);
+            self.revalidation_tracker.record_seen_last_modified(inode, written);
             if attributes::is_object_of_inode(self.cluster_id, info, inode) {
                 return Ok(());
             }
         }
         let object = match &info {
             None => None,
-            Some(i) => {
-                Some(attributes::describe_foreign_object(&self.bucket, &known.s3_key, i).await?)
-            }
+            Some(i) => Some(
+                attributes::foreign_object_from_head_reply(&self.bucket, &known.s3_key, i).await?,
+            ),
         };
         if let Some(object) = object.as_ref().filter(|_| same.is_some()) {
             let has = self
@@ -73,9 +72,9 @@ impl BucketManager {
                 return Ok(());
             }
         }
-        increment_counter(&self.event_counters.outside_s3_changes);
+        increment_counter(&self.event_counters.outside_changes_found_in_s3);
         tracing::info!(key = known.s3_key, "another program changed the object");
-        let adopt = OutsideS3Change {
+        let adopt = OutsideChangeToS3Object {
             inode,
             object_lineage: known.object_lineage,
             old_etag: Some(known.expected_etag),

@@ -19,7 +19,7 @@ pub(super) fn lexicographic_successor_key(key: &str) -> String {
 /// Returns a `start-after` value for a LIST that should begin at `key`. The value sorts shortly
 /// before `key`: its last character is one code point lower. So the LIST includes `key`, and
 /// usually few smaller keys.
-pub(crate) fn start_after_key_preceding(key: &str) -> String {
+pub(crate) fn start_after_to_include_key(key: &str) -> String {
     let mut chars = key.chars();
     let Some(last) = chars.next_back() else { return String::new() };
     let mut less = chars.as_str().to_owned();
@@ -105,7 +105,7 @@ impl RevalidatedS3KeyRanges {
     ///
     /// As a side effect, records that a client has accessed these keys at `now`. Only recently
     /// accessed keys are checked again periodically.
-    pub(super) fn oldest_revalidation_in_range(
+    pub(super) fn touch_range_and_get_revalidated_at(
         &mut self,
         from: &str,
         end: Option<&str>,
@@ -179,10 +179,10 @@ mod tests {
     #[test]
     fn a_listing_that_starts_before_a_key_includes_it() {
         for key in ["a", "a/", "dir/b", "\0", "x\0", "\u{e000}", "é", "a/\u{10ffff}"] {
-            assert!(start_after_key_preceding(key).as_str() < key, "{key:?}");
+            assert!(start_after_to_include_key(key).as_str() < key, "{key:?}");
         }
-        assert_eq!(start_after_key_preceding("dir/"), "dir.");
-        assert_eq!(start_after_key_preceding(&lexicographic_successor_key("k")), "k");
+        assert_eq!(start_after_to_include_key("dir/"), "dir.");
+        assert_eq!(start_after_to_include_key(&lexicographic_successor_key("k")), "k");
         assert_eq!(key_range_of_prefix("a/b/"), ("a/b/", Some("a/b0".to_owned())));
         assert_eq!(key_range_of_prefix(""), ("", None));
     }
@@ -207,8 +207,11 @@ mod tests {
                 } else {
                     let keys = &each[from as usize..end as usize];
                     let oldest = keys.iter().copied().min().flatten();
-                    let known =
-                        seen.oldest_revalidation_in_range(&key(from), end_key.as_deref(), begun);
+                    let known = seen.touch_range_and_get_revalidated_at(
+                        &key(from),
+                        end_key.as_deref(),
+                        begun,
+                    );
                     assert_eq!(known, oldest, "EBB_SEED={seed}: {from}..{end} in {seen:?}");
                 }
             }
@@ -224,7 +227,7 @@ mod tests {
             [("a", "b", 90, 70), ("b", "c", 10, 5), ("c", "d", 1, 1), ("d", "e", 20, 1)]
         {
             seen.record_range_revalidated(from, Some(end.to_owned()), ago(at));
-            seen.oldest_revalidation_in_range(from, Some(end), ago(used));
+            seen.touch_range_and_get_revalidated_at(from, Some(end), ago(used));
         }
         let due = |seen: &RevalidatedS3KeyRanges| {
             seen.ranges_due_for_rescan(now, Duration::from_secs(60), Duration::from_secs(2))
@@ -233,6 +236,6 @@ mod tests {
         // A comparison doesn't count as a use: a new range keeps the time of the last use.
         seen.record_range_revalidated("a", Some("c".to_owned()), ago(3));
         assert_eq!(due(&seen), ["d", "a"]);
-        assert_eq!(seen.oldest_revalidation_in_range("a", Some("c"), now), Some(ago(3)));
+        assert_eq!(seen.touch_range_and_get_revalidated_at("a", Some("c"), now), Some(ago(3)));
     }
 }

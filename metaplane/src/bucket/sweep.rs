@@ -5,7 +5,7 @@
 use super::BucketManager;
 use ebb_bucket::{Bucket, ListRequest, S3Error};
 use ebb_dataplane_protocol::Incarnation;
-use ebb_metaplane_protocol::job::SPILL_S3_KEY_PREFIX;
+use ebb_metaplane_protocol::job::JOB_FILE_SPILL_S3_KEY_PREFIX;
 use futures::{StreamExt, TryStreamExt};
 
 /// Maximum number of objects that are deleted concurrently.
@@ -16,30 +16,31 @@ impl BucketManager {
     /// bucket stored temporary files. Each new cluster on a bucket gets a higher number, its
     /// incarnation, and puts it into the keys of such objects. The task deletes those with a number
     /// below `current_incarnation`.
-    pub(crate) fn spawn_delete_of_old_spill_objects(&self, current_incarnation: Incarnation) {
+    pub(crate) fn spawn_delete_of_old_job_spills(&self, current_incarnation: Incarnation) {
         if current_incarnation == Incarnation(1) {
             return;
         }
         let bucket = self.bucket.clone();
         self.background_runtime.spawn(async move {
-            if let Err(error) = delete_old_spill_objects(&bucket, current_incarnation).await {
+            if let Err(error) = delete_old_job_spills(&bucket, current_incarnation).await {
                 tracing::warn!(%error, "objects of ended jobs stay until the next leader");
             }
         });
     }
 }
 
-async fn delete_old_spill_objects(
+async fn delete_old_job_spills(
     bucket: &Bucket,
     current_incarnation: Incarnation,
 ) -> Result<(), S3Error> {
     let is_old = |key: &str| {
         let incarnation =
-            key.strip_prefix(SPILL_S3_KEY_PREFIX).and_then(|rest| rest.split_once('/'));
+            key.strip_prefix(JOB_FILE_SPILL_S3_KEY_PREFIX).and_then(|rest| rest.split_once('/'));
         incarnation
             .is_some_and(|(number, _)| number.parse().is_ok_and(|n: u16| n < current_incarnation.0))
     };
-    let mut request = ListRequest { prefix: SPILL_S3_KEY_PREFIX.into(), ..ListRequest::default() };
+    let mut request =
+        ListRequest { prefix: JOB_FILE_SPILL_S3_KEY_PREFIX.into(), ..ListRequest::default() };
     loop {
         let mut page = bucket.list(&request).await?;
         page.objects.retain(|object| is_old(&object.key));

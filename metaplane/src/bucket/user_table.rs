@@ -16,7 +16,7 @@ const USER_TABLE_KEY: &str = ".ebb/users";
 /// than the user table's binary record.
 const USER_TABLE_JSON_BYTES_MAX: u64 = 16 * USER_TABLE_BYTES_MAX as u64;
 
-fn parse(bytes: &[u8]) -> Result<UserTable, String> {
+fn parse_user_table(bytes: &[u8]) -> Result<UserTable, String> {
     let table: UserTable = serde_json::from_slice(bytes).map_err(|e| e.to_string())?;
     table.check_invariants().map(|()| table).map_err(|e| e.to_string())
 }
@@ -25,9 +25,9 @@ impl BucketManager {
     /// Reads the table of users and volumes from `.ebb/users`, where the cluster that last ran on
     /// this bucket has saved it.
     pub(super) async fn read_user_table(&self) -> Result<Option<UserTable>, MetaError> {
-        let found = self.read_ebb_dir_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX).await;
+        let found = self.read_internal_s3_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX).await;
         let found = found.map_err(|e| super::owner::s3_down_error(&self.config, &e))?;
-        found.map(|(bytes, _)| parse(&bytes)).transpose().map_err(|why| {
+        found.map(|(bytes, _)| parse_user_table(&bytes)).transpose().map_err(|why| {
             MetaError::Config(format!(
                 "{USER_TABLE_KEY} in the bucket is unreadable ({why}): restore it, or remove it to begin \
                  without users and volumes"
@@ -36,20 +36,23 @@ impl BucketManager {
     }
 
     /// Writes the present table of users and volumes to the bucket, unless the bucket already has
-    /// it. With `rereads_object`, reads the object even if this leader has already written this
+    /// it. With `always_checks_s3`, reads the object even if this leader has already written this
     /// version, because another program may have deleted the object.
-    pub(crate) async fn upload_user_table(&self, rereads_object: bool) -> FsResult<()> {
+    pub(crate) async fn upload_user_table_if_outdated(
+        &self,
+        always_checks_s3: bool,
+    ) -> FsResult<()> {
         let mut stored = self.user_table_version_in_s3.lock().await;
         let version =
             self.voter.read_local_state(|_, r| r.user_table_version()).map_err(fs_error)??;
-        if version == 0 || self.config.bucket.read_only || *stored == version && !rereads_object {
+        if version == 0 || self.config.bucket.read_only || *stored == version && !always_checks_s3 {
             return Ok(());
         }
         if !self.is_bucket_owner() {
             return Err(ebb_namespace::retry_later_error("this leader doesn't own the bucket"));
         }
         let found = self
-            .read_ebb_dir_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX)
+            .read_internal_s3_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX)
             .await
             .map_err(|e| super::fs_error(&e))?;
         // Read the user table from Raft only after reading the etag of `.ebb/users`. A deposed
@@ -59,7 +62,7 @@ impl BucketManager {
         let body = serde_json::to_vec_pretty(&table).map_err(|e| FsError::Io(e.to_string()))?;
         if found.as_ref().is_none_or(|(bytes, _)| *bytes != body) {
             let swapped = self
-                .compare_and_swap_ebb_dir_object(
+                .compare_and_swap_internal_object(
                     USER_TABLE_KEY,
                     found.as_ref().map(|(_, etag)| etag),
                     body,

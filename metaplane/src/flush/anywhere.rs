@@ -8,7 +8,7 @@ use ebb_metaplane_protocol::shards::{ShardCall, ShardReply};
 
 impl Flusher {
     /// Flushes those of the inodes that are in this metadata shard. Returns how many failed.
-    pub(crate) async fn flush_here_and_count_failures(
+    pub(crate) async fn flush_in_shard_counting_failures(
         &self,
         inodes: Vec<InodeId>,
     ) -> FsResult<u64> {
@@ -17,20 +17,20 @@ impl Flusher {
             .copied()
             .filter(|inode| self.remote_shard_of_inode(*inode).is_none())
             .collect();
-        let results = self.flush_inodes_and_blockers(here).await;
+        let results = self.flush_inodes_and_key_occupants(here).await;
         let has_failed = |result: &FlushResult| {
             matches!(result, FlushResult::Failed(_) | FlushResult::Refused(_))
         };
         let failed = results.iter().filter(|(_, result)| has_failed(result)).count();
-        Ok(failed as u64 + self.spill_here_and_count_failures(inodes).await?)
+        Ok(failed as u64 + self.spill_in_shard_counting_failures(inodes).await?)
     }
 
     /// Flushes inodes, whichever metadata shard has them. An inode without an S3 key is spilled:
     /// written to a temporary key. Returns the number of inodes that failed.
-    pub(crate) async fn flush_and_count_failures(&self, inodes: Vec<InodeId>) -> u64 {
+    pub(crate) async fn flush_in_all_shards_counting_failures(&self, inodes: Vec<InodeId>) -> u64 {
         self.sum_failures_over_all_shards(
             ShardCall::Flush(inodes.clone()),
-            self.flush_here_and_count_failures(inodes),
+            self.flush_in_shard_counting_failures(inodes),
         )
         .await
     }
@@ -38,10 +38,10 @@ impl Flusher {
     /// Uploads the given files to temporary S3 keys, in whichever metadata shard they are. Applies
     /// only to files that are normally not stored in the bucket, such as those below `.ebb/jobs`.
     /// Returns the number of files that failed.
-    pub(crate) async fn spill_files_and_count_failures(&self, inodes: Vec<InodeId>) -> u64 {
+    pub(crate) async fn spill_in_all_shards_counting_failures(&self, inodes: Vec<InodeId>) -> u64 {
         self.sum_failures_over_all_shards(
             ShardCall::Spill(inodes.clone()),
-            self.spill_here_and_count_failures(inodes),
+            self.spill_in_shard_counting_failures(inodes),
         )
         .await
     }
@@ -64,7 +64,7 @@ impl Flusher {
     ///
     /// `inode` was renamed into that shard, but its object is still at the old key. A file in this
     /// shard now has the old path, and can't be uploaded until the key is free.
-    pub(crate) async fn ask_shard_to_vacate_s3_key(
+    pub(crate) async fn ask_shard_to_flush_renamed_inode(
         &self,
         shard: u8,
         inode: InodeId,
@@ -79,7 +79,7 @@ impl Flusher {
     /// Flushes a renamed inode, which moves its S3 object from the old key to the new one. Another
     /// metadata shard has asked for this, because it needs the old key. Returns the number of
     /// failures: 0 if the flush succeeded, otherwise 1.
-    pub(crate) async fn vacate_s3_key_and_count_failures(
+    pub(crate) async fn flush_renamed_inode_counting_failures(
         &self,
         inode: InodeId,
         via_temporary: bool,

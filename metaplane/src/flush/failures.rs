@@ -21,10 +21,10 @@ const S3_REFUSAL_RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const S3_REFUSAL_RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 /// How long automatic retries go on after S3 first refuses a change that uploads no new bytes, such
 /// as a rename.
-const REFUSED_CHANGE_RETRY_PERIOD: Duration = Duration::from_secs(15 * 60);
+const REFUSED_CHANGE_RETRY_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 /// `ebb status` warns of an upload or a delete that has been failing for this long. It warns at
 /// once if S3 refuses the request.
-const WARN_AFTER_FAILING_FOR: Duration = Duration::from_secs(10);
+const S3_FAILURE_WARNING_THRESHOLD: Duration = Duration::from_secs(10);
 /// Maximum number of failed S3 uploads or deletes that one table remembers. At the limit, the table
 /// is cleared.
 const REMEMBERED_FAILURES_MAX: usize = 200_000;
@@ -71,7 +71,7 @@ impl S3WriteFailure {
 fn retry_delay(cause: FailureCause, failing_for: Duration) -> Option<Duration> {
     match cause {
         FailureCause::Transient => Some(failing_for.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)),
-        FailureCause::RefusedChange if failing_for >= REFUSED_CHANGE_RETRY_PERIOD => None,
+        FailureCause::RefusedChange if failing_for >= REFUSED_CHANGE_RETRY_TIME_MAX => None,
         _ => Some((failing_for * 3).clamp(S3_REFUSAL_RETRY_DELAY_MIN, S3_REFUSAL_RETRY_DELAY_MAX)),
     }
 }
@@ -94,7 +94,7 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
 
     pub(crate) fn record_failure(
         &self,
-        of: K,
+        key: K,
         cause: FailureCause,
         error_message: String,
         now: Instant,
@@ -103,10 +103,10 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
         if all.len() >= REMEMBERED_FAILURES_MAX {
             all.clear();
         }
-        let since = all.get(&of).map_or(now, |before| before.first_failed_at);
+        let since = all.get(&key).map_or(now, |before| before.first_failed_at);
         let next = retry_delay(cause, now - since).map(|pause| now + pause);
         all.insert(
-            of,
+            key,
             S3WriteFailure {
                 error_message,
                 cause,
@@ -117,14 +117,14 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
         );
     }
 
-    pub(crate) fn get(&self, of: &K) -> Option<S3WriteFailure> {
-        self.lock_table().get(of).cloned()
+    pub(crate) fn get(&self, key: &K) -> Option<S3WriteFailure> {
+        self.lock_table().get(key).cloned()
     }
 
-    /// Whether `of` has failed and is in its backoff, so that the next attempt isn't due yet.
-    pub(crate) fn is_in_backoff(&self, of: &K, now: Instant) -> bool {
+    /// Whether `key` has failed and is in its backoff, so that the next attempt isn't due yet.
+    pub(crate) fn is_in_backoff(&self, key: &K, now: Instant) -> bool {
         self.lock_table()
-            .get(of)
+            .get(key)
             .is_some_and(|failure| failure.retry_at.is_none_or(|next| next > now))
     }
 
@@ -133,31 +133,31 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
     pub(crate) fn end_backoff_where(&self, which: impl Fn(&K) -> bool) {
         let mut all = self.lock_table();
         all.iter_mut()
-            .filter(|(of, _)| which(of))
+            .filter(|(key, _)| which(key))
             .for_each(|(_, f)| f.retry_at = Some(f.last_failed_at));
     }
 
     /// Schedules the retry of a failed upload or delete for the time `at`, unless that retry is
     /// already due earlier.
-    pub(crate) fn retry_no_later_than(&self, of: &K, at: Instant) {
-        if let Some(failure) = self.lock_table().get_mut(of) {
+    pub(crate) fn set_retry_deadline(&self, key: &K, at: Instant) {
+        if let Some(failure) = self.lock_table().get_mut(key) {
             failure.retry_at = Some(failure.retry_at.map_or(at, |next| next.min(at)));
         }
     }
 
-    pub(crate) fn forget(&self, of: &K) {
-        self.lock_table().remove(of);
+    pub(crate) fn forget(&self, key: &K) {
+        self.lock_table().remove(key);
     }
 
     pub(crate) fn retain(&self, keeps: impl Fn(&K) -> bool) {
-        self.lock_table().retain(|of, _| keeps(of));
+        self.lock_table().retain(|key, _| keeps(key));
     }
 
     pub(crate) fn keys_failed_with_cause(&self, cause: FailureCause) -> Vec<K> {
         self.lock_table()
             .iter()
             .filter(|(_, f)| f.cause == cause)
-            .map(|(of, _)| of.clone())
+            .map(|(key, _)| key.clone())
             .collect()
     }
 
@@ -166,15 +166,16 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
     }
 
     /// Returns the number of overdue failures (refused by S3, or failing for
-    /// [`WARN_AFTER_FAILING_FOR`]), and the `limit` oldest of those failures.
-    pub(crate) fn list_overdue(
+    /// [`S3_FAILURE_WARNING_THRESHOLD`]), and the `limit` oldest of those failures.
+    pub(crate) fn list_failures_to_warn_about(
         &self,
         limit: usize,
         now: Instant,
     ) -> (usize, Vec<(K, S3WriteFailure)>) {
         let all = self.lock_table();
         let is_overdue = |f: &S3WriteFailure| {
-            f.cause != FailureCause::Transient || now - f.first_failed_at >= WARN_AFTER_FAILING_FOR
+            f.cause != FailureCause::Transient
+                || now - f.first_failed_at >= S3_FAILURE_WARNING_THRESHOLD
         };
         let mut overdue: Vec<_> = all.iter().filter(|(_, f)| is_overdue(f)).collect();
         let count = overdue.len();
@@ -183,7 +184,7 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
             overdue.truncate(limit);
         }
         overdue.sort_by_key(|(_, f)| f.first_failed_at);
-        (count, overdue.into_iter().map(|(of, f)| (of.clone(), f.clone())).collect())
+        (count, overdue.into_iter().map(|(key, f)| (key.clone(), f.clone())).collect())
     }
 }
 

@@ -20,12 +20,12 @@ use super::group::{
 };
 use super::lanes::{FlushBatchPermit, UploadSizeClass};
 use super::pace::UploadThrottle;
-use super::round::{DirtyQueuePass, FairShareSubtree, FlushUrgency, InodesDueForFlush};
+use super::round::{DirtyQueueScan, FlushUrgency, InodesDueForFlush, VolumeOrTopLevelDir};
 use super::store::object_length_of;
 use super::uploads::RunningMultipartUploads;
 use crate::base::StopSignal;
-use crate::nodes::seal::{FileToSeal, SealedFileRanges};
-use ebb_dataplane_protocol::share::fair_share_allows_entry;
+use crate::nodes::seal::{GenerationToSeal, SealedGenerationRanges};
+use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use ebb_dataplane_protocol::{InodeId, STRIPE_BYTES};
 use ebb_metaplane_protocol::admin::S3KeyConflict;
 use ebb_metaplane_protocol::flush::*;
@@ -52,17 +52,17 @@ const CONCURRENT_FLUSH_BATCHES_MAX: usize = 4;
 const SPACE_PRESSURE_FLUSH_DELAY_MS: i64 = 1_000;
 /// The flush loop measures how long it spends reading the queue of dirty inodes, and then pauses
 /// this many times as long. So a long queue takes at most a third of a processor.
-const PAUSE_PER_DIRTY_QUEUE_READ_TIME: u32 = 2;
+const PAUSE_TO_QUEUE_READ_TIME_RATIO: u32 = 2;
 /// How often the recorded flush failures are checked against the inodes' present state, to forget
 /// those that no longer apply.
 const STALE_FAILURE_PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a file's flush may keep failing before its PUTs get signatures with S3's full lifetime.
 /// By default a PUT's signature expires within seconds, so that S3 can't execute a lost request
 /// much later. But that early expiry may be the cause of the failures.
-const SHORT_LIVED_SIGNATURE_RETRY_PERIOD: Duration = Duration::from_secs(60);
+const SHORT_LIVED_SIGNATURE_FALLBACK_DELAY: Duration = Duration::from_secs(60);
 /// Maximum length of a chain of inodes in which each inode needs the S3 key that the next inode's
 /// object occupies.
-const BLOCKED_FLUSH_CHAIN_LENGTH_MAX: usize = 16;
+const S3_KEY_DEPENDENCY_CHAIN_MAX: usize = 16;
 
 /// The record of one inode whose flush is running.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ pub(super) struct ActiveInodeFlush {
     /// The volume or top-level directory that contains the inode. The number of concurrent large
     /// uploads is limited, and each of these subtrees gets a fair share of that limit. `None` if
     /// the upload is expected to be small, and so doesn't count.
-    fair_share_subtree: Option<FairShareSubtree>,
+    volume_or_top_level_dir: Option<VolumeOrTopLevelDir>,
 }
 
 /// The flush state of this process: the inodes that are being flushed, and the flushes and deletes
@@ -83,7 +83,7 @@ pub(crate) struct FlushTracker {
     /// The last observed progress of flushes, and when it was seen to rise. Progress is the sum of
     /// the counters `flushed_inodes` and `upload_progress_count`. If the sum stops rising, `ebb
     /// status` warns of stalled flushes.
-    pub(super) last_upload_progress: Mutex<(u64, Instant)>,
+    pub(super) last_progress_count_and_time: Mutex<(u64, Instant)>,
     upload_throttle: Mutex<UploadThrottle>,
     pub(crate) flush_failures: FailureTable<InodeId>,
     /// For each inode whose flush has failed, the unflushed change that the flush was trying to
@@ -93,11 +93,11 @@ pub(crate) struct FlushTracker {
     pub(crate) failures_by_s3_key: FailureTable<String>,
     /// Whether pending deletes of S3 objects must run at once, because a caller waits for them.
     /// Otherwise the background loop in `keys.rs` may delay them.
-    pub(super) should_skip_delete_delay: AtomicBool,
+    pub(super) are_s3_deletes_urgent: AtomicBool,
     pub(super) multipart_uploads: RunningMultipartUploads,
     /// Limits the memory, one permit per byte, for the upload parts that the leader downloads and
     /// uploads itself because the S3 server can't copy parts.
-    pub(super) part_relay_memory_permits: Semaphore,
+    pub(super) leader_part_copy_memory_permits: Semaphore,
     /// The most recent conflicts with other writers of the bucket, each with its inode and the time
     /// when it was found.
     pub(super) recent_s3_write_conflicts: Mutex<VecDeque<(S3KeyConflict, InodeId, Instant)>>,
@@ -113,14 +113,16 @@ impl FlushTracker {
     pub(crate) fn new() -> Self {
         Self {
             active_by_inode: Mutex::default(),
-            last_upload_progress: Mutex::new((0, Instant::now())),
+            last_progress_count_and_time: Mutex::new((0, Instant::now())),
             upload_throttle: Mutex::default(),
             flush_failures: FailureTable::default(),
             failed_change_by_inode: Mutex::default(),
             failures_by_s3_key: FailureTable::default(),
-            should_skip_delete_delay: AtomicBool::new(false),
+            are_s3_deletes_urgent: AtomicBool::new(false),
             multipart_uploads: RunningMultipartUploads::default(),
-            part_relay_memory_permits: Semaphore::new(super::parts::PART_RELAY_MEMORY_BYTES_MAX),
+            leader_part_copy_memory_permits: Semaphore::new(
+                super::parts::LEADER_PART_COPY_MEMORY_BYTES_MAX,
+            ),
             recent_s3_write_conflicts: Mutex::default(),
             batch_permits: Arc::new(Semaphore::new(CONCURRENT_FLUSH_BATCHES_MAX)),
             is_s3_link_fast: AtomicBool::new(false),
@@ -164,20 +166,21 @@ impl FlushTracker {
     ) -> FlushingInodesGuard<'_> {
         let mut active = self.lock_active_flushes();
         let mut in_lane: HashMap<UploadSizeClass, usize> = HashMap::new();
-        let mut of_tree: HashMap<(UploadSizeClass, Option<FairShareSubtree>), usize> =
+        let mut of_tree: HashMap<(UploadSizeClass, Option<VolumeOrTopLevelDir>), usize> =
             HashMap::new();
         for flush in active.values().filter(|flush| flush.size_class != UploadSizeClass::Small) {
             *in_lane.entry(flush.size_class).or_default() += 1;
-            *of_tree.entry((flush.size_class, flush.fair_share_subtree)).or_default() += 1;
+            *of_tree.entry((flush.size_class, flush.volume_or_top_level_dir)).or_default() += 1;
         }
         let mut claimed = Vec::new();
         for (inode, flush) in inodes {
-            let (size, all) = (
+            let (uploads_max, all) = (
                 flush.size_class.concurrent_uploads_max(),
                 in_lane.entry(flush.size_class).or_default(),
             );
-            let own = of_tree.entry((flush.size_class, flush.fair_share_subtree)).or_default();
-            let fits = *all < size && fair_share_allows_entry(size, *all, *own);
+            let own = of_tree.entry((flush.size_class, flush.volume_or_top_level_dir)).or_default();
+            let fits =
+                *all < uploads_max && is_user_within_table_fair_share(uploads_max, *all, *own);
             if !active.contains_key(&inode) && (fits || !is_limited) {
                 (*all, *own) = (*all + 1, *own + 1);
                 active.insert(inode, flush);
@@ -206,7 +209,7 @@ impl FlushTracker {
     fn can_use_short_lived_signature(&self, inode: InodeId) -> bool {
         let failure = self.flush_failures.get(&inode);
         failure.is_none_or(|f| {
-            f.first_failed_at.elapsed() < SHORT_LIVED_SIGNATURE_RETRY_PERIOD
+            f.first_failed_at.elapsed() < SHORT_LIVED_SIGNATURE_FALLBACK_DELAY
                 && !f.error_message.ends_with(SIGNATURE_EXPIRED_ERROR_SUFFIX)
         })
     }
@@ -242,41 +245,44 @@ impl PlannedFlushBatch<'_> {
     /// Adds an upload to the `UploadBatch` for its size class. At first, `small_uploads` tracks all
     /// inodes of the flush. So for a large upload, the inode also moves from there to the other
     /// batch's `flushing_inodes` and `results`.
-    fn add(&mut self, store: PlannedUpload) {
-        let (inode, small) = (store.plan.inode, &mut self.small_uploads);
-        let lane = if store.is_dirty_range_rescue {
+    fn add(&mut self, upload: PlannedUpload) {
+        let (inode, small) = (upload.plan.inode, &mut self.small_uploads);
+        let size_class = if upload.is_dirty_range_rescue {
             UploadSizeClass::PartUpload
         } else {
-            UploadSizeClass::from_upload_plan(&store.plan)
+            UploadSizeClass::from_upload_plan(&upload.plan)
         };
         let flushes = small.flushing_inodes.0;
-        flushes.lock_active_flushes().entry(inode).and_modify(|flush| flush.size_class = lane);
-        if lane == UploadSizeClass::Small {
-            return small.uploads.push(store);
+        flushes
+            .lock_active_flushes()
+            .entry(inode)
+            .and_modify(|flush| flush.size_class = size_class);
+        if size_class == UploadSizeClass::Small {
+            return small.uploads.push(upload);
         }
         small.flushing_inodes.1.retain(|other| *other != inode);
         small.results.remove(&inode);
         let shared = self
             .large_upload_batches
             .iter()
-            .position(|g| g.size_class == lane && lane == UploadSizeClass::LargePut);
+            .position(|g| g.size_class == size_class && size_class == UploadSizeClass::LargePut);
         let at = shared.unwrap_or_else(|| {
-            let (flushing_inodes, is_small_and_only_flush) =
-                (FlushingInodesGuard(flushes, Vec::new()), small.is_small_and_only_flush);
+            let (flushing_inodes, is_small_flush_running_alone) =
+                (FlushingInodesGuard(flushes, Vec::new()), small.is_small_flush_running_alone);
             let (stores, results) = Default::default();
             self.large_upload_batches.push(UploadBatch {
                 flushing_inodes,
-                size_class: lane,
+                size_class: size_class,
                 uploads: stores,
                 results,
-                is_small_and_only_flush,
+                is_small_flush_running_alone,
             });
             self.large_upload_batches.len() - 1
         });
-        let group = &mut self.large_upload_batches[at];
-        group.flushing_inodes.1.push(inode);
-        group.results.insert(inode, FlushResult::Skipped);
-        group.uploads.push(store);
+        let batch = &mut self.large_upload_batches[at];
+        batch.flushing_inodes.1.push(inode);
+        batch.results.insert(inode, FlushResult::Skipped);
+        batch.uploads.push(upload);
     }
 }
 
@@ -302,7 +308,7 @@ impl Flusher {
     pub(crate) async fn run_flusher(self: &Arc<Self>, stop: StopSignal) {
         let tick = self.config.timings.idle_loop_interval();
         let mut reviewed = Instant::now();
-        while !stop.wait_and_check_stop(&self.loop_wakeups.flush_due, tick).await {
+        while !stop.is_stopped_after_wakeup(&self.loop_wakeups.flush_due, tick).await {
             if !self.bucket_manager.can_upload() {
                 continue;
             }
@@ -311,13 +317,13 @@ impl Flusher {
             {
                 reviewed = Instant::now();
             }
-            let mut round = DirtyQueuePass::default();
-            if let Err(e) = self.spawn_flushes_of_due_inodes(&mut round, &stop).await {
+            let mut scan = DirtyQueueScan::default();
+            if let Err(e) = self.spawn_flushes_of_due_inodes(&mut scan, &stop).await {
                 tracing::debug!(error = %e, "looking for inodes to flush failed; retrying");
             }
             if stop
-                .sleep_and_check_stop(
-                    round.time_spent_reading_queue * PAUSE_PER_DIRTY_QUEUE_READ_TIME,
+                .is_stopped_after_sleep(
+                    scan.time_spent_reading_queue * PAUSE_TO_QUEUE_READ_TIME_RATIO,
                 )
                 .await
             {
@@ -328,7 +334,7 @@ impl Flusher {
 
     async fn spawn_flushes_of_due_inodes(
         self: &Arc<Self>,
-        round: &mut DirtyQueuePass,
+        scan: &mut DirtyQueueScan,
         stop: &StopSignal,
     ) -> FsResult<()> {
         let age = i64::try_from(self.config.timings.flush_after_ms).unwrap_or(i64::MAX);
@@ -337,12 +343,13 @@ impl Flusher {
                 |age_ms: i64| UnixNanos(now().0.saturating_sub(age_ms.saturating_mul(1_000_000)));
             let urgency = if self.flush_tracker.is_flushing_everything.load(Ordering::Acquire) {
                 FlushUrgency::All
-            } else if self.nodes.liveness.has_space_pressure() {
+            } else if self.node_manager.liveness.has_space_pressure() {
                 FlushUrgency::UnderPressure(before(age.min(SPACE_PRESSURE_FLUSH_DELAY_MS)))
             } else {
                 FlushUrgency::Usual(before(age))
             };
-            let Ok(slot) = Arc::clone(&self.flush_tracker.batch_permits).acquire_owned().await
+            let Ok(batch_permit) =
+                Arc::clone(&self.flush_tracker.batch_permits).acquire_owned().await
             else {
                 return Ok(());
             };
@@ -350,7 +357,7 @@ impl Flusher {
                 return Ok(());
             }
             let InodesDueForFlush { dirty_inodes: due, inodes_to_reupload: again } =
-                self.next_inodes_due_for_flush(round, urgency).await?;
+                self.next_inodes_due_for_flush(scan, urgency).await?;
             if due.is_empty() {
                 return Ok(());
             }
@@ -360,7 +367,7 @@ impl Flusher {
                 due.iter().filter(|d| d.needs_attrs_from_s3).map(|d| d.inode).collect();
             let (flusher, is_full) = (Arc::clone(self), due.len() == FLUSH_BATCH_INODES_MAX);
             tokio::spawn(async move {
-                flusher.load_attributes(inodes_needing_attrs).await;
+                flusher.fetch_missing_attrs_from_s3(inodes_needing_attrs).await;
                 let ready =
                     ready.into_iter().filter(|id| !flusher.flush_tracker.is_inode_in_backoff(*id));
                 let ended = |inode, result: &FlushResult| {
@@ -377,7 +384,11 @@ impl Flusher {
                     }
                 };
                 flusher
-                    .flush_by_size_class(ready.collect(), Some(&FlushBatchPermit::new(slot)), ended)
+                    .flush_by_size_class(
+                        ready.collect(),
+                        Some(&FlushBatchPermit::new(batch_permit)),
+                        ended,
+                    )
                     .await;
             });
         }
@@ -385,7 +396,7 @@ impl Flusher {
 
     /// Fetches attributes from S3 for inodes that are known only from a listing, because a flush
     /// needs their full attributes. Returns the inodes for which the fetch failed.
-    pub(crate) async fn load_attributes(
+    pub(crate) async fn fetch_missing_attrs_from_s3(
         &self,
         inodes: Vec<InodeId>,
     ) -> Vec<(InodeId, FlushResult)> {
@@ -415,7 +426,7 @@ impl Flusher {
 
     /// Flushes inodes to S3. If an inode's key is still occupied by the object of another inode, as
     /// after a rename, flushes the occupant first.
-    pub(crate) async fn flush_inodes_and_blockers(
+    pub(crate) async fn flush_inodes_and_key_occupants(
         &self,
         inodes: Vec<InodeId>,
     ) -> Vec<(InodeId, FlushResult)> {
@@ -427,16 +438,16 @@ impl Flusher {
     ///
     /// Calls `ended` with each inode's result, as soon as the inode's `UploadBatch` has finished.
     ///
-    /// `slot` is the permit that limits how many batches the background flush loop runs at once.
-    /// Other callers pass `None`.
+    /// `batch_permit` is the permit that limits how many batches the background flush loop runs at
+    /// once. Other callers pass `None`.
     async fn flush_by_size_class(
         &self,
         inodes: Vec<InodeId>,
-        slot: Option<&FlushBatchPermit>,
+        batch_permit: Option<&FlushBatchPermit>,
         ended: impl Fn(InodeId, &FlushResult) + Sync,
     ) -> Vec<(InodeId, FlushResult)> {
         let PlannedFlushBatch { small_uploads: small, large_upload_batches: large } =
-            self.plan_flush_batch(inodes, false, slot).await;
+            self.plan_flush_batch(inodes, false, batch_permit).await;
         let note = |results: &[(InodeId, FlushResult)]| {
             self.record_flush_results(results);
             results.iter().for_each(|(inode, result)| ended(*inode, result));
@@ -449,10 +460,10 @@ impl Flusher {
             note(&results);
             for (inode, result) in &mut blocked {
                 let FlushResult::Blocked(blocker) = result else { continue };
-                *result = self.flush_after_blocking_inodes(*inode, *blocker, slot).await;
+                *result = self.flush_key_occupants_then_inode(*inode, *blocker, batch_permit).await;
             }
             note(&blocked);
-            slot.into_iter().for_each(FlushBatchPermit::release);
+            batch_permit.into_iter().for_each(FlushBatchPermit::release);
             results.append(&mut blocked);
             results
         };
@@ -466,21 +477,20 @@ impl Flusher {
     /// The blocker's own key may be occupied too, so the last inode of such a chain is flushed
     /// first. If the chain is a cycle, or a blocker is unlinked, the blocking object moves to a
     /// temporary key.
-    async fn flush_after_blocking_inodes(
+    async fn flush_key_occupants_then_inode(
         &self,
         inode: InodeId,
         blocker: Option<InodeId>,
-        slot: Option<&FlushBatchPermit>,
+        batch_permit: Option<&FlushBatchPermit>,
     ) -> FlushResult {
         let mut chain = vec![inode];
         let mut next = blocker;
         // Limit the number of flush attempts, because concurrent renames could keep occupying the
         // S3 keys that these inodes need. At the limit, `inode` is reported as blocked, and is
         // retried later.
-        for _ in 0..BLOCKED_FLUSH_CHAIN_LENGTH_MAX * 4 {
+        for _ in 0..S3_KEY_DEPENDENCY_CHAIN_MAX * 4 {
             let Some(at) = next else { break };
-            let via_temporary =
-                chain.contains(&at) || chain.len() >= BLOCKED_FLUSH_CHAIN_LENGTH_MAX;
+            let via_temporary = chain.contains(&at) || chain.len() >= S3_KEY_DEPENDENCY_CHAIN_MAX;
             let refused = self
                 .flush_tracker
                 .flush_failures
@@ -490,7 +500,7 @@ impl Flusher {
                 let (path, why) = (self.path_text(at), failure.error_message);
                 return FlushResult::Refused(format!("the object of {path} has its key: {why}"));
             }
-            let result = self.flush_single_inode(at, via_temporary, slot).await;
+            let result = self.flush_single_inode(at, via_temporary, batch_permit).await;
             match result {
                 FlushResult::Refused(_) => {
                     self.record_flush_results(&[(at, result)]);
@@ -505,7 +515,7 @@ impl Flusher {
                 // open. Its object occupies an S3 key that another file needs, but has no new path
                 // to move to. So move the object to a temporary key.
                 FlushResult::Skipped if !via_temporary => {
-                    self.flush_single_inode(at, true, slot).await;
+                    self.flush_single_inode(at, true, batch_permit).await;
                 }
                 _ => {}
             }
@@ -514,7 +524,7 @@ impl Flusher {
             // still occupied, that flush returns `Blocked` again.
             match chain.pop() {
                 Some(first) if chain.is_empty() => {
-                    return self.flush_single_inode(first, false, slot).await;
+                    return self.flush_single_inode(first, false, batch_permit).await;
                 }
                 Some(waiting) => next = Some(waiting),
                 None => break,
@@ -527,18 +537,18 @@ impl Flusher {
         &self,
         inode: InodeId,
         via_temporary: bool,
-        slot: Option<&FlushBatchPermit>,
+        batch_permit: Option<&FlushBatchPermit>,
     ) -> FlushResult {
         if let Some(shard) = self.remote_shard_of_inode(inode) {
             // This inode's S3 object is in the way of another file's upload, but the inode was
             // renamed to another metadata shard. Only that shard can flush the inode, and so move
             // the object off its old key.
-            return self.ask_shard_to_vacate_s3_key(shard, inode, via_temporary).await;
+            return self.ask_shard_to_flush_renamed_inode(shard, inode, via_temporary).await;
         }
         let PlannedFlushBatch { small_uploads: small, large_upload_batches: large } =
-            self.plan_flush_batch(vec![inode], via_temporary, slot).await;
-        if let Some(slot) = slot.filter(|_| !large.is_empty()) {
-            slot.release();
+            self.plan_flush_batch(vec![inode], via_temporary, batch_permit).await;
+        if let Some(batch_permit) = batch_permit.filter(|_| !large.is_empty()) {
+            batch_permit.release();
         }
         let mut result = self
             .upload_planned_batch(PlannedFlushBatch {
@@ -565,39 +575,45 @@ impl Flusher {
     /// 2. Tells the primaries to keep the files' present content unchanged for the upload.
     /// 3. Gets each upload's plan from the state machine.
     ///
-    /// `slot` is the background flush loop's permit to run a batch; other callers pass `None`. With
-    /// a permit, a file is skipped if too many uploads of its size class are running.
+    /// `batch_permit` is the background flush loop's permit to run a batch; other callers pass
+    /// `None`. With a permit, a file is skipped if too many uploads of its size class are running.
     async fn plan_flush_batch(
         &self,
         inodes: Vec<InodeId>,
         via_temporary: bool,
-        slot: Option<&FlushBatchPermit>,
+        batch_permit: Option<&FlushBatchPermit>,
     ) -> PlannedFlushBatch<'_> {
         // An error here means a damaged record. It is ignored, because the flush itself reports it.
         let expect = |r: StateReader<'_>, inode| -> FsResult<_> {
-            let lane = UploadSizeClass::estimate_from_inode_attrs(r, inode)?;
-            let dirty = if lane == UploadSizeClass::Small {
+            let size_class = UploadSizeClass::estimate_from_inode_attrs(r, inode)?;
+            let dirty = if size_class == UploadSizeClass::Small {
                 None
             } else {
                 r.begin_dirty_subtree_walk(inode)?.1
             };
-            Ok((lane, dirty.map(|dirty| FairShareSubtree::from_dirty_inode(r, &dirty))))
+            Ok((size_class, dirty.map(|dirty| VolumeOrTopLevelDir::containing_inode(r, &dirty))))
         };
         let flush_of = |inode| {
             let expected =
                 self.voter.read_local_state(|_, r| expect(r, inode)).ok().and_then(Result::ok);
             let (size_class, tree) = expected.unwrap_or((UploadSizeClass::Small, None));
-            ActiveInodeFlush { started_at: Instant::now(), size_class, fair_share_subtree: tree }
+            ActiveInodeFlush {
+                started_at: Instant::now(),
+                size_class,
+                volume_or_top_level_dir: tree,
+            }
         };
         let expected = inodes.iter().map(|inode| (*inode, flush_of(*inode))).collect();
         let mut small = UploadBatch {
-            flushing_inodes: self.flush_tracker.mark_inodes_flushing(expected, slot.is_some()),
+            flushing_inodes: self
+                .flush_tracker
+                .mark_inodes_flushing(expected, batch_permit.is_some()),
             size_class: UploadSizeClass::Small,
             uploads: Vec::new(),
             results: inodes.into_iter().map(|inode| (inode, FlushResult::Skipped)).collect(),
-            is_small_and_only_flush: false,
+            is_small_flush_running_alone: false,
         };
-        let mut stores = Vec::new();
+        let mut uploads = Vec::new();
         if !self.bucket_manager.can_upload() {
             small.fail_unfinished("the cluster doesn't own the bucket now");
         } else if !small.flushing_inodes.1.is_empty() {
@@ -609,17 +625,17 @@ impl Flusher {
                 )
                 .await
             {
-                Ok(planned) => stores = planned,
+                Ok(planned) => uploads = planned,
                 Err(e) => small.fail_unfinished(&e.to_string()),
             }
         }
-        small.is_small_and_only_flush = self.flush_tracker.lock_active_flushes().len()
+        small.is_small_flush_running_alone = self.flush_tracker.lock_active_flushes().len()
             <= small.flushing_inodes.1.len()
-            && stores.iter().map(|store| object_length_of(&store.plan)).sum::<u64>()
+            && uploads.iter().map(|upload| object_length_of(&upload.plan)).sum::<u64>()
                 <= STRIPE_BYTES;
         let mut planned =
             PlannedFlushBatch { small_uploads: small, large_upload_batches: Vec::new() };
-        stores.into_iter().for_each(|store| planned.add(store));
+        uploads.into_iter().for_each(|upload| planned.add(upload));
         planned
     }
 
@@ -647,10 +663,10 @@ impl Flusher {
             Command::FlushBegin { inodes: inodes.to_vec(), via_temporary_key: via_temporary };
         let reply = self.submit_server_command(begin).await?;
         let CommandReply::Tickets(tickets) = reply else { return Err(unexpected_reply(&reply)) };
-        let to_seal: Vec<FileToSeal> = tickets
+        let to_seal: Vec<GenerationToSeal> = tickets
             .iter()
             .filter(|t| t.may_have_dirty_data)
-            .map(|t| FileToSeal {
+            .map(|t| GenerationToSeal {
                 inode: t.inode,
                 write_generation: t.write_generation,
                 write_offset_limit: t.write_offset_limit,
@@ -659,10 +675,10 @@ impl Flusher {
         let mut sealed = if to_seal.is_empty() {
             HashMap::new()
         } else {
-            self.nodes.seal_file_generations(&to_seal).await?
+            self.node_manager.seal_file_generations(&to_seal).await?
         };
         let mut seals = Vec::with_capacity(tickets.len());
-        let mut seal_results: HashMap<InodeId, SealedFileRanges> = HashMap::new();
+        let mut seal_results: HashMap<InodeId, SealedGenerationRanges> = HashMap::new();
         let mut aborted = Vec::new();
         // Choose when the uploads' signatures expire, by S3's clock. This must happen before the
         // requests are recorded in the Raft log.
@@ -682,15 +698,15 @@ impl Flusher {
                     continue;
                 }
                 Some(Ok(found)) => found,
-                None => SealedFileRanges::default(),
+                None => SealedGenerationRanges::default(),
             };
-            seals.push(InodeSealResult {
+            seals.push(WriteGenerationSealResult {
                 inode: t.inode,
                 sealed_generation: t.write_generation,
                 has_dirty_data: !found.dirty_byte_ranges.is_empty(),
                 written_end_offset: found.written_end_offset,
                 request_nonce: random_u128(),
-                signature_expires_at_unix_s: expires_s
+                put_signature_expires_at_unix_s: expires_s
                     .filter(|_| self.flush_tracker.can_use_short_lived_signature(t.inode)),
             });
             seal_results.insert(t.inode, found);
@@ -705,9 +721,9 @@ impl Flusher {
         let order: Vec<InodeId> = seals.iter().map(|s| s.inode).collect();
         let reply = self.submit_server_command(Command::FlushSealed(seals)).await?;
         let CommandReply::Plans(plans) = reply else { return Err(unexpected_reply(&reply)) };
-        let mut stores = Vec::new();
+        let mut uploads = Vec::new();
         for (inode, plan) in order.into_iter().zip(plans) {
-            let seal_result = seal_results.remove(&inode).unwrap_or_default();
+            let sealed_ranges = seal_results.remove(&inode).unwrap_or_default();
             match plan {
                 FlushPlan::Clean => drop(results.insert(inode, FlushResult::Done(0))),
                 FlushPlan::Gone => drop(results.insert(inode, FlushResult::Done(0))),
@@ -715,22 +731,22 @@ impl Flusher {
                     results.insert(inode, FlushResult::Blocked(blocker));
                 }
                 FlushPlan::Rescue(plan) => {
-                    stores.push(PlannedUpload {
+                    uploads.push(PlannedUpload {
                         plan: *plan,
-                        seal_result,
+                        sealed_ranges,
                         is_dirty_range_rescue: true,
                     });
                 }
                 FlushPlan::Store(plan) => {
-                    stores.push(PlannedUpload {
+                    uploads.push(PlannedUpload {
                         plan: *plan,
-                        seal_result,
+                        sealed_ranges,
                         is_dirty_range_rescue: false,
                     });
                 }
             }
         }
-        Ok(stores)
+        Ok(uploads)
     }
 }
 

@@ -9,7 +9,7 @@ use super::flusher::{FlushResult, FlushingInodesGuard};
 use super::lanes::{CONCURRENT_MULTIPARTS_MAX, UploadSizeClass};
 use super::store::object_length_of;
 use crate::base::increment_counter;
-use crate::nodes::seal::SealedFileRanges;
+use crate::nodes::seal::SealedGenerationRanges;
 use ebb_dataplane_protocol::control::{PutObject, S3UploadOutcome};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId};
 use ebb_metaplane_protocol::flush::*;
@@ -27,7 +27,7 @@ const BYTES_PER_UPLOAD_RPC_MAX: u64 = 32 << 20;
 /// data is file content that the metadata server holds, so it must be sent to the data node in the
 /// `PutObjects` message itself. That message has 256 KiB at most. Other file data is already on the
 /// data node.
-const RPC_BYTES_CHARGED_PER_INLINE_BYTE: u64 = 512;
+const INLINE_DATA_RPC_SIZE_MULTIPLIER: u64 = 512;
 /// Maximum number of concurrent uploads within one [`UploadBatch`]. A `PutObjects` call to a data
 /// node counts as one upload, however many files it has.
 pub(super) const UPLOADS_IN_FLIGHT_MAX: usize = 16;
@@ -49,7 +49,7 @@ const FAST_S3_LINK_BYTES_PER_S: f64 = 8e6;
 /// reported as dirty for this flush.
 pub(super) struct PlannedUpload {
     pub(super) plan: ObjectUploadPlan,
-    pub(super) seal_result: SealedFileRanges,
+    pub(super) sealed_ranges: SealedGenerationRanges,
     /// True if the S3 object with the file's unchanged bytes is lost, so that a complete object
     /// can't be written. To save what is left, each dirty range is then uploaded as a separate
     /// object below `name.conflict-<id>/` (R36).
@@ -68,7 +68,7 @@ pub(super) struct UploadBatch<'a> {
     /// True if no other flush runs, and this flush uploads at most 16 MiB. The PUTs then finish
     /// quickly even on a slow link, so their signatures may expire within seconds. Such signatures
     /// keep S3 from executing a lost request much later (see [`FAST_S3_LINK_BYTES_PER_S`]).
-    pub(super) is_small_and_only_flush: bool,
+    pub(super) is_small_flush_running_alone: bool,
 }
 
 impl UploadBatch<'_> {
@@ -88,12 +88,12 @@ impl Flusher {
     /// Returns all results.
     pub(super) async fn run_large_upload_batches(
         &self,
-        groups: Vec<UploadBatch<'_>>,
+        batches: Vec<UploadBatch<'_>>,
         ended: &(impl Fn(&[(InodeId, FlushResult)]) + Sync),
     ) -> Vec<(InodeId, FlushResult)> {
         let mut lanes: HashMap<UploadSizeClass, Vec<BoxFuture<'_, _>>> = HashMap::new();
-        for group in groups {
-            lanes.entry(group.size_class).or_default().push(Box::pin(self.run_upload_batch(group)));
+        for batch in batches {
+            lanes.entry(batch.size_class).or_default().push(Box::pin(self.run_upload_batch(batch)));
         }
         let mut running = futures::stream::SelectAll::new();
         for lane in lanes.into_values() {
@@ -114,16 +114,20 @@ impl Flusher {
     /// inode's result. Afterwards the inodes are no longer marked as being flushed.
     pub(super) async fn run_upload_batch(
         &self,
-        mut group: UploadBatch<'_>,
+        mut batch: UploadBatch<'_>,
     ) -> Vec<(InodeId, FlushResult)> {
-        let uploads = std::mem::take(&mut group.uploads);
+        let uploads = std::mem::take(&mut batch.uploads);
         if let Err(e) = self
-            .upload_objects_and_commit(uploads, group.is_small_and_only_flush, &mut group.results)
+            .upload_objects_and_commit(
+                uploads,
+                batch.is_small_flush_running_alone,
+                &mut batch.results,
+            )
             .await
         {
-            group.fail_unfinished(&e.to_string());
+            batch.fail_unfinished(&e.to_string());
         }
-        for result in group.results.values() {
+        for result in batch.results.values() {
             match result {
                 FlushResult::Done(bytes) => {
                     increment_counter(&self.event_counters.flushed_inodes);
@@ -135,24 +139,24 @@ impl Flusher {
                 _ => {}
             }
         }
-        group.results.into_iter().collect()
+        batch.results.into_iter().collect()
     }
 
     /// Saves the unflushed writes of a file whose previous S3 object is lost. A complete object
     /// can't be written without the old one. So each dirty range is uploaded as its own object,
     /// `name.conflict-<id>/<offset>-<length>`. Commits the result to the Raft log (R36).
-    async fn rescue_dirty_ranges_and_commit(
+    async fn rescue_dirty_ranges_and_log_result(
         &self,
         plan: &ObjectUploadPlan,
-        sealed: &SealedFileRanges,
+        sealed: &SealedGenerationRanges,
     ) -> FsResult<FlushResult> {
         let map = self.cluster_map()?;
         let rescue: BoxFuture<'_, _> = Box::pin(self.rescue_dirty_ranges_to_s3(plan, sealed, &map));
         match rescue.await {
-            Ok(ranges) => {
-                let bytes = ranges.iter().map(|r| r.length).sum();
+            Ok(uploaded_ranges) => {
+                let bytes = uploaded_ranges.iter().map(|r| r.length).sum();
                 let (inode, sealed_generation) = (plan.inode, plan.write_generation);
-                let rescue = RescuedDirtyRanges { inode, sealed_generation, ranges };
+                let rescue = DirtyRangeRescueReport { inode, sealed_generation, uploaded_ranges };
                 self.submit_server_command(Command::Rescued(rescue)).await?;
                 Ok(FlushResult::Done(bytes))
             }
@@ -171,14 +175,14 @@ impl Flusher {
         results: &mut HashMap<InodeId, FlushResult>,
     ) -> FsResult<()> {
         let mut plans = Vec::with_capacity(uploads.len());
-        for PlannedUpload { plan, seal_result, is_dirty_range_rescue } in uploads {
+        for PlannedUpload { plan, sealed_ranges, is_dirty_range_rescue } in uploads {
             if is_dirty_range_rescue {
                 results.insert(
                     plan.inode,
-                    self.rescue_dirty_ranges_and_commit(&plan, &seal_result).await?,
+                    self.rescue_dirty_ranges_and_log_result(&plan, &sealed_ranges).await?,
                 );
             } else {
-                plans.push((plan, seal_result));
+                plans.push((plan, sealed_ranges));
             }
         }
         if plans.is_empty() {
@@ -192,8 +196,9 @@ impl Flusher {
         let may_be_short_lived =
             is_small_and_alone || self.flush_tracker.is_s3_link_fast.load(Ordering::Relaxed);
         for (mut plan, sealed) in plans {
-            if !may_be_short_lived && object_length_of(&plan) > SHORT_LIVED_PUT_BYTES_MAX {
-                plan.signature_expires_at_unix_s = None;
+            if !may_be_short_lived && object_length_of(&plan) > SHORT_LIVED_SIGNATURE_PUT_BYTES_MAX
+            {
+                plan.put_signature_expires_at_unix_s = None;
             }
             match plan.upload_method() {
                 _ if self.is_dir_marker_without_metadata(&plan) => {
@@ -272,13 +277,13 @@ impl Flusher {
             // bounds when S3 applies these PUTs.
             let lost = |plan| {
                 (
-                    ObjectUploadPlan { signature_expires_at_unix_s: None, ..plan },
+                    ObjectUploadPlan { put_signature_expires_at_unix_s: None, ..plan },
                     S3UploadOutcome::Ambiguous,
                 )
             };
             return plans.into_iter().map(lost).collect();
         };
-        if plans.iter().any(|plan| object_length_of(plan) > SHORT_LIVED_PUT_BYTES_MAX)
+        if plans.iter().any(|plan| object_length_of(plan) > SHORT_LIVED_SIGNATURE_PUT_BYTES_MAX)
             && outcomes.iter().all(|outcome| matches!(outcome, S3UploadOutcome::Stored { .. }))
         {
             let speed = plans.iter().map(object_length_of).sum::<u64>() as f64
@@ -295,7 +300,7 @@ impl Flusher {
     /// as a quarter of that time has passed.
     fn is_put_signature_near_expiry(&self, plan: &ObjectUploadPlan) -> bool {
         let times =
-            plan.signature_expires_at_unix_s.zip(self.bucket_manager.bucket.server_time_s());
+            plan.put_signature_expires_at_unix_s.zip(self.bucket_manager.bucket.server_time_s());
         times.is_some_and(|(expires_s, now_s)| {
             now_s + SHORT_LIVED_PUT_SIGNATURE_TTL_S * 3 / 4 > expires_s
         })
@@ -316,9 +321,9 @@ impl Flusher {
         let (mut without_base, mut contested) = (Vec::new(), Vec::new());
         while let Some((plan, outcome, result, may_land)) = resolved.next().await {
             if may_land {
-                lost_replies.push(self.make_lost_reply_record(
+                lost_replies.push(self.make_lost_s3_reply_record(
                     plan.request_nonce,
-                    plan.signature_expires_at_unix_s.map(|_| SHORT_LIVED_PUT_DELAY_MAX_MS),
+                    plan.put_signature_expires_at_unix_s.map(|_| LATE_PUT_EFFECT_DELAY_MAX_MS),
                 ));
             }
             let flushed = match &outcome {
@@ -352,7 +357,7 @@ impl Flusher {
         // First commit to the Raft log which S3 requests got no reply, and only then the flush
         // results. Otherwise the state machine could treat a key's content as final while S3 may
         // still apply such a request (R33).
-        self.commit_lost_reply_records(lost_replies).await?;
+        self.persist_lost_s3_replies(lost_replies).await?;
         self.submit_server_command(Command::FlushCommit(outcomes)).await?;
         for plan in &without_base {
             if let Err(e) = self.reconcile_missing_backing_object(plan).await {
@@ -396,7 +401,7 @@ fn split_into_upload_rpcs(
     for item in items {
         let size = item.1.size
             + u64::from(item.0.layout_before_flush.inline_data_bytes)
-                * RPC_BYTES_CHARGED_PER_INLINE_BYTE;
+                * INLINE_DATA_RPC_SIZE_MULTIPLIER;
         if !batch.is_empty()
             && (batch.len() >= FILES_PER_UPLOAD_RPC_MAX || bytes + size > BYTES_PER_UPLOAD_RPC_MAX)
         {

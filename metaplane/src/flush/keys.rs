@@ -22,7 +22,7 @@ use crate::bucket::attributes;
 use ebb_bucket::{ErrorKind, Etag, S3Error, SHORT_LIVED_SIGNATURE_TTL};
 use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_metaplane_protocol::flush::{
-    LostS3ReplyRecord, PendingS3KeyOp, PendingS3KeyOpKind, S3MutationResult, UploadMethod,
+    PendingS3KeyOp, PendingS3KeyOpKind, S3MutationResult, UnansweredS3RequestTtl, UploadMethod,
 };
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use ebb_namespace::FlushStage;
@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of S3 keys that are read from the state machine at once, and handled in one Raft
 /// command.
-const KEYS_PER_PAGE: usize = 200;
+const PENDING_S3_KEYS_PER_BATCH: usize = 200;
 /// Maximum number of S3 requests in flight.
 const S3_REQUESTS_IN_FLIGHT_MAX: usize = 32;
 /// Outcomes of S3 requests that arrive within this time are committed in one Raft command.
@@ -50,23 +50,23 @@ const MULTIPART_ABORT_TIME_ESTIMATE: Duration = Duration::from_millis(200);
 /// How often the leader writes to the Raft log for how much longer S3 may execute an unanswered
 /// request. A new leader continues from that value, and so needn't wait for the request's whole
 /// lifetime again.
-const REQUEST_TIME_LEFT_LOG_INTERVAL: Duration = Duration::from_secs(2);
+const SIGNATURE_TTL_PERSIST_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Expiry timers for the S3 requests that got no reply and may still take effect, by each request's
 /// random id. An entry is removed after the request's outcome has become known.
-pub(crate) type UnansweredRequestsByNonce = HashMap<u128, RequestExpiryTimer>;
+pub(crate) type UnansweredRequestsByNonce = HashMap<u128, UnansweredS3RequestTimer>;
 
 /// Counts down the time until an unanswered S3 request has expired, so that S3 can no longer
 /// execute it. The timer uses this leader's monotonic clock. The clocks of two leaders may differ,
 /// so only durations go into the Raft log.
 #[derive(Clone, Copy)]
-pub(crate) struct RequestExpiryTimer {
+pub(crate) struct UnansweredS3RequestTimer {
     started_at: Instant,
     /// For how long after `started_at` S3 may still apply the request.
     request_lifetime: Duration,
 }
 
-impl RequestExpiryTimer {
+impl UnansweredS3RequestTimer {
     fn start_with_lifetime_ms(valid_ms: u64) -> Self {
         Self { started_at: Instant::now(), request_lifetime: Duration::from_millis(valid_ms) }
     }
@@ -83,7 +83,7 @@ struct S3RequestOutcome {
     /// Says for how much longer S3 may still apply this request. Set if S3's reply was lost, or
     /// with a time of 0 if the request has now expired. It is committed to the Raft log before
     /// `result`.
-    lost_reply_record: Option<LostS3ReplyRecord>,
+    lost_reply_record: Option<UnansweredS3RequestTtl>,
 }
 
 /// The outcome of an attempt to delete an S3 object.
@@ -132,10 +132,10 @@ impl Flusher {
             let from = after.clone();
             let work = self
                 .voter
-                .read_local_scan_step(|_, r| {
+                .read_local_state_then_yield(|_, r| {
                     r.pending_s3_key_ops(
                         from.as_deref(),
-                        KEYS_PER_PAGE,
+                        PENDING_S3_KEYS_PER_BATCH,
                         true,
                         ebb_voter::raft::clock::now(),
                     )
@@ -154,20 +154,22 @@ impl Flusher {
                     Some(ms) => unanswered.extend(
                         nonces
                             .into_iter()
-                            .map(|n| (n, RequestExpiryTimer::start_with_lifetime_ms(ms))),
+                            .map(|n| (n, UnansweredS3RequestTimer::start_with_lifetime_ms(ms))),
                     ),
-                    None => {
-                        new.extend(nonces.into_iter().map(|n| self.make_lost_reply_record(n, None)))
-                    }
+                    None => new.extend(
+                        nonces.into_iter().map(|n| self.make_lost_s3_reply_record(n, None)),
+                    ),
                 }
             }
-            self.commit_lost_reply_records(new).await?;
+            self.persist_lost_s3_replies(new).await?;
         }
         let mut after = None;
         loop {
             let flushes = self
                 .voter
-                .read_local_scan_step(|_, r| r.flushes_in_progress(KEYS_PER_PAGE, after))
+                .read_local_state_then_yield(|_, r| {
+                    r.flushes_in_progress(PENDING_S3_KEYS_PER_BATCH, after)
+                })
                 .await;
             let flushes = flushes.map_err(fs_error)??;
             let Some(last) = flushes.last() else { return Ok(unanswered) };
@@ -183,21 +185,21 @@ impl Flusher {
     /// Builds a Raft log record which says that an S3 write or delete got no reply, and for how
     /// many more ms S3 may still apply it. That time is the setting `request_valid_ms`, or
     /// `at_most_ms` if that is given and smaller.
-    pub(crate) fn make_lost_reply_record(
+    pub(crate) fn make_lost_s3_reply_record(
         &self,
         request_nonce: u128,
         at_most_ms: Option<u64>,
-    ) -> LostS3ReplyRecord {
+    ) -> UnansweredS3RequestTtl {
         let remaining_signature_ttl_ms =
             self.config.timings.request_valid_ms.min(at_most_ms.unwrap_or(u64::MAX));
-        LostS3ReplyRecord { request_nonce, remaining_signature_ttl_ms }
+        UnansweredS3RequestTtl { request_nonce, remaining_signature_ttl_ms }
     }
 
     /// Records in the Raft log which S3 requests got no reply, and may still take effect. Uses a
     /// single command, because an S3 outage can cause thousands of such requests.
-    pub(crate) async fn commit_lost_reply_records(
+    pub(crate) async fn persist_lost_s3_replies(
         &self,
-        unanswered: Vec<LostS3ReplyRecord>,
+        unanswered: Vec<UnansweredS3RequestTtl>,
     ) -> FsResult<()> {
         if unanswered.is_empty() {
             return Ok(());
@@ -208,13 +210,13 @@ impl Flusher {
     /// Makes the leader send the pending S3 deletes at once, because a caller waits for them.
     /// Normally deletes are delayed while clients are removing files.
     pub(crate) fn trigger_s3_deletes_now(&self) {
-        self.flush_tracker.should_skip_delete_delay.store(true, Ordering::Release);
+        self.flush_tracker.are_s3_deletes_urgent.store(true, Ordering::Release);
         self.loop_wakeups.s3_key_ops_due.notify_one();
     }
 
     /// The leader's loop that deletes S3 objects, and finds out whether S3 has executed the
     /// requests that got no reply. Runs until `stop`.
-    pub(crate) async fn run_s3_delete_and_resolve_loop(
+    pub(crate) async fn run_pending_s3_key_ops_loop(
         &self,
         stop: StopSignal,
         mut unanswered: UnansweredRequestsByNonce,
@@ -224,9 +226,8 @@ impl Flusher {
         // The previous leader may have left S3 deletes pending. Start them now, bypassing
         // `DeleteThrottle`, which normally postpones deletes while clients are removing files.
         self.trigger_s3_deletes_now();
-        while !stop.wait_and_check_stop(&self.loop_wakeups.s3_key_ops_due, pause).await {
-            let is_awaited =
-                self.flush_tracker.should_skip_delete_delay.swap(false, Ordering::AcqRel);
+        while !stop.is_stopped_after_wakeup(&self.loop_wakeups.s3_key_ops_due, pause).await {
+            let is_awaited = self.flush_tracker.are_s3_deletes_urgent.swap(false, Ordering::AcqRel);
             let Ok(Ok(left)) = self.voter.read_local_state(|_, r| r.pending_work_counts()) else {
                 continue;
             };
@@ -239,13 +240,13 @@ impl Flusher {
             if held.is_some() || !self.bucket_manager.is_bucket_owner() {
                 continue;
             }
-            if let Err(e) = self.delete_and_resolve_due_s3_keys(&stop, &mut unanswered).await {
+            if let Err(e) = self.process_pending_s3_key_ops(&stop, &mut unanswered).await {
                 tracing::debug!(error = %e, "working on S3 keys failed; retrying");
             }
         }
     }
 
-    async fn delete_and_resolve_due_s3_keys(
+    async fn process_pending_s3_key_ops(
         &self,
         stop: &StopSignal,
         unanswered: &mut UnansweredRequestsByNonce,
@@ -257,10 +258,10 @@ impl Flusher {
             let from = after.clone();
             let mut work = self
                 .voter
-                .read_local_scan_step(|_, r| {
+                .read_local_state_then_yield(|_, r| {
                     r.pending_s3_key_ops(
                         from.as_deref(),
-                        KEYS_PER_PAGE,
+                        PENDING_S3_KEYS_PER_BATCH,
                         false,
                         ebb_voter::raft::clock::now(),
                     )
@@ -280,10 +281,10 @@ impl Flusher {
                     unanswered_nonces.extend(nonces.iter().copied());
                 }
             }
-            self.commit_time_left_of_requests(&work, unanswered).await?;
+            self.persist_remaining_signature_ttls(&work, unanswered).await?;
             work.retain(|w| !failures.is_in_backoff(&w.key, Instant::now()));
             self.send_due_s3_deletes(&work).await?;
-            self.check_s3_keys_for_late_objects(&work).await?;
+            self.check_dangling_request_outcomes(&work).await?;
             self.resolve_unanswered_s3_requests(work, unanswered).await?;
             failing.extend(keys.into_iter().filter(|key| failures.get(key).is_some()));
         }
@@ -291,23 +292,23 @@ impl Flusher {
     }
 
     /// Sends pending S3 deletes now, for a caller that can't wait for
-    /// [`Self::run_s3_delete_and_resolve_loop`]. That loop may be stuck on a slow S3 request for
+    /// [`Self::run_pending_s3_key_ops_loop`]. That loop may be stuck on a slow S3 request for
     /// another key.
     ///
-    /// Reads up to [`KEYS_PER_PAGE`] pending keys, starting at `first`, and deletes those for which
-    /// `which` returns true.
-    pub(crate) async fn send_due_s3_deletes_where(
+    /// Reads up to [`PENDING_S3_KEYS_PER_BATCH`] pending keys, starting at `first`, and deletes
+    /// those for which `which` returns true.
+    pub(crate) async fn send_matching_s3_deletes_now(
         &self,
         first: &str,
         which: impl Fn(&str) -> bool,
     ) -> FsResult<()> {
         let after =
-            format!("{}{}", crate::bucket::seen::start_after_key_preceding(first), char::MAX);
+            format!("{}{}", crate::bucket::seen::start_after_to_include_key(first), char::MAX);
         let now = ebb_voter::raft::clock::now();
         let work = self
             .voter
-            .read_local_scan_step(|_, r| {
-                r.pending_s3_key_ops(Some(&after), KEYS_PER_PAGE, false, now)
+            .read_local_state_then_yield(|_, r| {
+                r.pending_s3_key_ops(Some(&after), PENDING_S3_KEYS_PER_BATCH, false, now)
             })
             .await;
         let mut work = work.map_err(fs_error)??;
@@ -328,7 +329,7 @@ impl Flusher {
     fn report_deletes_blocked_by_puts(&self) -> FsResult<Vec<String>> {
         let delayed = self
             .voter
-            .read_local_state(|_, r| r.s3_keys_with_delayed_delete(KEYS_PER_PAGE))
+            .read_local_state(|_, r| r.s3_keys_with_delayed_delete(PENDING_S3_KEYS_PER_BATCH))
             .map_err(fs_error)??;
         let now = ebb_voter::raft::clock::now();
         for (key, until) in &delayed {
@@ -338,7 +339,7 @@ impl Flusher {
                  no reply, and the object would be back"
             );
             self.record_key_failure(key, FailureCause::Transient, why);
-            self.flush_tracker.failures_by_s3_key.retry_no_later_than(key, Instant::now());
+            self.flush_tracker.failures_by_s3_key.set_retry_deadline(key, Instant::now());
         }
         Ok(delayed.into_iter().map(|(key, _)| key).collect())
     }
@@ -392,7 +393,7 @@ impl Flusher {
                 while let Ok(Some(next)) = tokio::time::timeout_at(until, ended.recv()).await {
                     some.push(next);
                 }
-                self.commit_lost_reply_records(
+                self.persist_lost_s3_replies(
                     some.iter().filter_map(|o| o.lost_reply_record).collect(),
                 )
                 .await?;
@@ -434,14 +435,14 @@ impl Flusher {
         S3RequestOutcome {
             request_nonce,
             result: s3_result,
-            lost_reply_record: lost.then(|| self.make_lost_reply_record(request_nonce, None)),
+            lost_reply_record: lost.then(|| self.make_lost_s3_reply_record(request_nonce, None)),
         }
     }
 
     /// Checks whether S3 has executed requests that got no reply and were given up (R32). S3 can't
     /// execute a request after its signature has expired. So one last HEAD per key, sent after the
     /// expiry, finds any object that such a request has written.
-    async fn check_s3_keys_for_late_objects(&self, work: &[PendingS3KeyOp]) -> FsResult<()> {
+    async fn check_dangling_request_outcomes(&self, work: &[PendingS3KeyOp]) -> FsResult<()> {
         let due: Vec<(String, u128)> = work
             .iter()
             .filter(|w| w.kind == PendingS3KeyOpKind::FinalCheck)
@@ -457,7 +458,7 @@ impl Flusher {
         let checks = futures::stream::iter(begun.collect::<Vec<_>>()).map(
             |(request_nonce, key)| async move {
                 let result = match self.bucket_manager.head_object(&key).await {
-                    Ok(Some(info)) => match self.identify_late_object(&key, &info) {
+                    Ok(Some(info)) => match self.identify_object_of_dangling_request(&key, &info) {
                         Ok(found) => {
                             found.map_or(S3MutationResult::Deleted, S3MutationResult::LateObject)
                         }
@@ -490,12 +491,12 @@ impl Flusher {
             return DeleteOutcome::from_known_result(S3MutationResult::Deleted);
         };
         let expected = Etag::new(etag);
-        let fenced = is_precondition_enforced_by_s3(
+        let has_enforced_precondition = is_precondition_enforced_by_s3(
             &self.bucket_manager.probed_s3_capabilities(),
             None,
             &w.precondition,
         );
-        let deleted = if fenced {
+        let deleted = if has_enforced_precondition {
             self.bucket_manager.bucket.delete(&w.key, Some(&expected)).await
         } else {
             // The server has no conditional DELETE, so check the etag first. Another program may
@@ -525,7 +526,7 @@ impl Flusher {
             return DeleteOutcome::from_known_result(S3MutationResult::Deleted);
         };
         let result = match e.kind {
-            ErrorKind::Ambiguous if !fenced => S3MutationResult::Ambiguous,
+            ErrorKind::Ambiguous if !has_enforced_precondition => S3MutationResult::Ambiguous,
             ErrorKind::PreconditionFailed | ErrorKind::Conflict | ErrorKind::Ambiguous => {
                 let found = self.look_up_s3_delete_outcome(&w.key, Some(&expected)).await;
                 found.unwrap_or(S3MutationResult::Ambiguous)
@@ -554,18 +555,19 @@ impl Flusher {
         if expected.is_none_or(|e| *e == info.etag) {
             return Ok(S3MutationResult::Failed("the object is still there".into()));
         }
-        if let Some(found) = self.identify_late_object(key, &info)? {
+        if let Some(found) = self.identify_object_of_dangling_request(key, &info)? {
             return Ok(S3MutationResult::LateObject(found));
         }
         Ok(S3MutationResult::Foreign(
-            attributes::describe_foreign_object(&self.bucket_manager.bucket, key, &info).await?,
+            attributes::foreign_object_from_head_reply(&self.bucket_manager.bucket, key, &info)
+                .await?,
         ))
     }
 
     /// Tracks how much longer S3 may apply each unanswered request. Starts a timer for each request
     /// that has none. Regularly writes the remaining times to the Raft log, so that a new leader
     /// needn't wait for the requests' whole lifetime again.
-    async fn commit_time_left_of_requests(
+    async fn persist_remaining_signature_ttls(
         &self,
         work: &[PendingS3KeyOp],
         unanswered: &mut UnansweredRequestsByNonce,
@@ -584,18 +586,19 @@ impl Flusher {
             let Some(&request_nonce) = nonces.last() else { continue };
             let wait = unanswered
                 .entry(request_nonce)
-                .or_insert_with(|| RequestExpiryTimer::start_with_lifetime_ms(*logged_ms));
+                .or_insert_with(|| UnansweredS3RequestTimer::start_with_lifetime_ms(*logged_ms));
             if self.must_wait_for_signature_expiry(*method, &w.precondition) {
                 wait.request_lifetime =
-                    wait.request_lifetime.min(self.s3_late_execution_delay_max(*method));
+                    wait.request_lifetime.min(self.s3_request_lifetime_max(*method));
                 let left = wait.time_left();
-                if left + REQUEST_TIME_LEFT_LOG_INTERVAL <= Duration::from_millis(*logged_ms) {
+                if left + SIGNATURE_TTL_PERSIST_INTERVAL <= Duration::from_millis(*logged_ms) {
                     let remaining_signature_ttl_ms = left.as_micros().div_ceil(1_000) as u64;
-                    shorter.push(LostS3ReplyRecord { request_nonce, remaining_signature_ttl_ms });
+                    shorter
+                        .push(UnansweredS3RequestTtl { request_nonce, remaining_signature_ttl_ms });
                 }
             }
         }
-        self.commit_lost_reply_records(shorter).await
+        self.persist_lost_s3_replies(shorter).await
     }
 
     /// Whether an unanswered S3 request can be given up only after its signature has expired. That
@@ -702,7 +705,7 @@ impl Flusher {
                 self.record_key_failure(&w.key, FailureCause::Transient, why);
                 self.flush_tracker
                     .failures_by_s3_key
-                    .retry_no_later_than(&w.key, Instant::now() + left);
+                    .set_retry_deadline(&w.key, Instant::now() + left);
                 return None;
             }
             // The HEAD shows no effect of the unanswered request, but the request may still be on
@@ -717,13 +720,13 @@ impl Flusher {
         };
         self.flush_tracker.failures_by_s3_key.forget(&w.key);
         if let PendingS3KeyOpKind::Resolve { inode: Some(inode), .. } = w.kind {
-            self.flush_tracker.flush_failures.retry_no_later_than(&inode, Instant::now());
+            self.flush_tracker.flush_failures.set_retry_deadline(&inode, Instant::now());
         }
         // If S3 can no longer apply the unanswered request, write a remaining time of zero to the
         // Raft log. The state machine then knows that this request can no longer change the object
         // (R33).
         let lost_reply = (lands_for == Some(Duration::ZERO))
-            .then_some(LostS3ReplyRecord { request_nonce, remaining_signature_ttl_ms: 0 });
+            .then_some(UnansweredS3RequestTtl { request_nonce, remaining_signature_ttl_ms: 0 });
         Some(S3RequestOutcome { request_nonce, result, lost_reply_record: lost_reply })
     }
 
@@ -732,7 +735,7 @@ impl Flusher {
     ///
     /// The time follows from the lifetime of the request's signature. A COPY or a DELETE (`method`
     /// is `None`) gets a much shorter lifetime, if the S3 server supports that.
-    fn s3_late_execution_delay_max(&self, method: Option<UploadMethod>) -> Duration {
+    fn s3_request_lifetime_max(&self, method: Option<UploadMethod>) -> Duration {
         let usual = Duration::from_millis(self.config.timings.request_valid_ms);
         let is_short_lived = self.bucket_manager.probed_s3_capabilities().short_lived_requests
             && matches!(method, None | Some(UploadMethod::Copy));

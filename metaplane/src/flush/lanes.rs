@@ -50,7 +50,7 @@ impl UploadSizeClass {
     /// begins. The real class may differ, because the data nodes may have writes that no client has
     /// reported yet.
     pub(super) fn estimate_from_inode_attrs(r: StateReader<'_>, inode: InodeId) -> FsResult<Self> {
-        let (attr, _) = r.attr_and_needs_s3_head(inode)?;
+        let (attr, _) = r.attr_and_is_incomplete(inode)?;
         if attr.kind != FileKind::File || attr.size <= SMALL_PUT_BYTES_MAX {
             return Ok(Self::Small);
         }

@@ -43,7 +43,7 @@ use std::sync::Arc;
 pub(crate) struct Flusher {
     shard_context: Arc<ShardContext>,
     bucket_manager: Arc<BucketManager>,
-    nodes: Arc<DataNodeManager>,
+    node_manager: Arc<DataNodeManager>,
     pub(crate) flush_tracker: FlushTracker,
 }
 
@@ -59,8 +59,8 @@ impl Flusher {
     pub(crate) fn new(
         shard_context: Arc<ShardContext>,
         bucket_manager: Arc<BucketManager>,
-        nodes: Arc<DataNodeManager>,
+        node_manager: Arc<DataNodeManager>,
     ) -> Self {
-        Self { shard_context, bucket_manager, nodes, flush_tracker: FlushTracker::new() }
+        Self { shard_context, bucket_manager, node_manager, flush_tracker: FlushTracker::new() }
     }
 }

@@ -30,7 +30,9 @@ pub(crate) fn path_has_conflict_suffix(inode: InodeId, path: &str) -> bool {
 }
 
 impl Flusher {
-    fn failed_changes_guard(&self) -> MutexGuard<'_, HashMap<InodeId, UnflushedInodeChange>> {
+    fn lock_failed_changes_by_inode(
+        &self,
+    ) -> MutexGuard<'_, HashMap<InodeId, UnflushedInodeChange>> {
         self.flush_tracker.failed_change_by_inode.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -61,7 +63,7 @@ impl Flusher {
                 _ => FailureCause::Transient,
             };
             failures.record_failure(*inode, cause, why, Instant::now());
-            self.failed_changes_guard().insert(*inode, change);
+            self.lock_failed_changes_by_inode().insert(*inode, change);
         }
     }
 
@@ -71,14 +73,14 @@ impl Flusher {
     /// If S3 refused an inode's flush and the inode has changed since, makes the flush due at once.
     /// For example, a user may have undone a refused rename.
     pub(super) async fn prune_stale_flush_failures(&self) -> FsResult<()> {
-        let inodes: Vec<InodeId> = self.failed_changes_guard().keys().copied().collect();
+        let inodes: Vec<InodeId> = self.lock_failed_changes_by_inode().keys().copied().collect();
         let mut changed = HashSet::new();
         for some in inodes.chunks(FLUSH_BATCH_INODES_MAX) {
-            let read = self.voter.read_local_scan_step(|_, r| {
+            let read = self.voter.read_local_state_then_yield(|_, r| {
                 some.iter().map(|id| r.unflushed_change(*id)).collect()
             });
             let now: FsResult<Vec<Option<UnflushedInodeChange>>> = read.await.map_err(fs_error)?;
-            let mut failed = self.failed_changes_guard();
+            let mut failed = self.lock_failed_changes_by_inode();
             for (inode, now) in some.iter().zip(now?) {
                 let failure = self.flush_tracker.flush_failures.get(inode);
                 match (failure, failed.remove(inode), now) {
@@ -105,7 +107,7 @@ impl Flusher {
 
     /// Returns why an inode isn't in S3, if its flush has failed. A failure that is recorded for
     /// the inode's S3 key is preferred, because it is more specific.
-    pub(crate) fn failure_reason(&self, inode: InodeId) -> Option<String> {
+    pub(crate) fn flush_failure_reason(&self, inode: InodeId) -> Option<String> {
         let key = self.pending_s3_change_of_inode(inode)?.target_s3_key;
         let of_key = key.and_then(|key| self.flush_tracker.failures_by_s3_key.get(&key));
         of_key
@@ -175,8 +177,11 @@ impl Flusher {
         let counts =
             [&self.event_counters.flushed_inodes, &self.event_counters.upload_progress_count];
         let count = counts.iter().map(|count| count.load(Ordering::Relaxed)).sum();
-        let mut progress =
-            self.flush_tracker.last_upload_progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut progress = self
+            .flush_tracker
+            .last_progress_count_and_time
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if progress.0 != count {
             *progress = (count, now);
         }
@@ -200,19 +205,23 @@ impl Flusher {
     pub(crate) fn report_overdue_s3_changes(&self) -> WriteBackProblems {
         let now = Instant::now();
         let waited = |failure: &S3WriteFailure| (now - failure.first_failed_at).as_secs();
-        let (mut files, mut named_files) =
-            self.flush_tracker.flush_failures.list_overdue(FLUSH_BATCH_INODES_MAX, now);
+        let (mut files, mut named_files) = self
+            .flush_tracker
+            .flush_failures
+            .list_failures_to_warn_about(FLUSH_BATCH_INODES_MAX, now);
         // Leave out of the report any file that has reached S3 since its failure was recorded.
         let failed = named_files.len();
         named_files.retain(|(inode, _)| self.pending_s3_change_of_inode(*inode).is_some());
         files -= failed - named_files.len();
         named_files.truncate(STATUS_WARNINGS_PER_KIND_MAX);
-        let (keys, named_keys) =
-            self.flush_tracker.failures_by_s3_key.list_overdue(STATUS_WARNINGS_PER_KIND_MAX, now);
+        let (keys, named_keys) = self
+            .flush_tracker
+            .failures_by_s3_key
+            .list_failures_to_warn_about(STATUS_WARNINGS_PER_KIND_MAX, now);
         let more = files + keys - named_files.len() - named_keys.len();
         let (mut warnings, mut named) = (Vec::new(), HashSet::new());
         for (inode, failure) in named_files {
-            let Some(why) = self.failure_reason(inode) else { continue };
+            let Some(why) = self.flush_failure_reason(inode) else { continue };
             let (path, seconds) = (self.path_text(inode), waited(&failure));
             warnings.push(format!("{path} is overdue: not in S3 after {seconds} s: {why}"));
             named.insert(path);
@@ -276,8 +285,9 @@ impl Flusher {
         // has just been reverted.
         failures.end_backoff_where(|_| true);
         let named = left.iter().take(STATUS_WARNINGS_PER_KIND_MAX);
-        let failed_paths_and_reasons =
-            named.filter_map(|id| Some((self.path_text(*id), self.failure_reason(*id)?))).collect();
+        let failed_paths_and_reasons = named
+            .filter_map(|id| Some((self.path_text(*id), self.flush_failure_reason(*id)?)))
+            .collect();
         Ok(FlushReport {
             flushed_inode_count,
             dirty_inode_count: left.len() as u64,

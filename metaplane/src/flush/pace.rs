@@ -65,9 +65,9 @@ impl UploadThrottle {
         now: UnixNanos,
         timings: &MetaServerTimings,
     ) -> bool {
-        let pause = self.cooldowns.get(&file.inode).filter(|_| file.is_reupload);
-        let is_paused =
-            pause.is_some_and(|pause| ms_between(pause.started_at, now) < pause.duration_ms);
+        let cooldown = self.cooldowns.get(&file.inode).filter(|_| file.is_reupload);
+        let is_paused = cooldown
+            .is_some_and(|cooldown| ms_between(cooldown.started_at, now) < cooldown.duration_ms);
         (file.is_open_for_writing || is_paused)
             && ms_between(file.dirtied_at, now) < timings.flush_after_max_ms
     }
@@ -94,7 +94,7 @@ impl UploadThrottle {
         let ms = (last.duration_ms.saturating_mul(2) >> halvings).max(least).min(most);
         if self.cooldowns.len() >= REUPLOAD_COOLDOWNS_MAX {
             let mut all: Vec<_> = self.cooldowns.drain().collect();
-            all.sort_unstable_by_key(|(_, pause)| (pause.duration_ms, pause.started_at));
+            all.sort_unstable_by_key(|(_, cooldown)| (cooldown.duration_ms, cooldown.started_at));
             self.cooldowns.extend(all.drain(REUPLOAD_COOLDOWNS_MAX / 2..));
         }
         self.cooldowns.insert(inode, ReuploadCooldown { started_at: now, duration_ms: ms });
@@ -110,10 +110,10 @@ const DELETE_DELAY_MAX: Duration = Duration::from_secs(5);
 /// the Raft log and the processors with the program that removes the files.
 #[derive(Debug, Default)]
 pub(super) struct DeleteThrottle {
-    last_delete_backlog_count: u64,
+    previous_pending_delete_count: u64,
     /// When the number of pending S3 deletes began to grow, and when it last grew. It grows while
     /// clients are removing files. `None` while deletes aren't being delayed.
-    backlog_growth_period: Option<(Instant, Instant)>,
+    first_and_last_backlog_growth_at: Option<(Instant, Instant)>,
 }
 
 impl DeleteThrottle {
@@ -126,13 +126,13 @@ impl DeleteThrottle {
         is_awaited: bool,
         now: Instant,
     ) -> Option<Duration> {
-        if pending > std::mem::replace(&mut self.last_delete_backlog_count, pending) {
-            self.backlog_growth_period.get_or_insert((now, now)).1 = now;
+        if pending > std::mem::replace(&mut self.previous_pending_delete_count, pending) {
+            self.first_and_last_backlog_growth_at.get_or_insert((now, now)).1 = now;
         }
-        let (first, last) = self.backlog_growth_period?;
+        let (first, last) = self.first_and_last_backlog_growth_at?;
         let end = (last + S3_DELETE_DEBOUNCE_TIME).min(first + DELETE_DELAY_MAX);
-        self.backlog_growth_period.take_if(|_| is_awaited || end <= now);
-        self.backlog_growth_period.map(|_| end - now)
+        self.first_and_last_backlog_growth_at.take_if(|_| is_awaited || end <= now);
+        self.first_and_last_backlog_growth_at.map(|_| end - now)
     }
 }
 

@@ -12,9 +12,9 @@
 
 use super::Flusher;
 use super::store::object_length_of;
-use super::uploads::{OpenUpload, TEMPORARY_OBJECT_PREFIX};
+use super::uploads::{OpenMultipartUpload, TEMPORARY_OBJECT_PREFIX};
 use crate::nodes::cores;
-use crate::nodes::seal::SealedFileRanges;
+use crate::nodes::seal::SealedGenerationRanges;
 use ebb_bucket::{ErrorKind, Etag, Metadata, Part, WritePrecondition};
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, S3UploadOutcome, UploadPart};
 use ebb_dataplane_protocol::{BackingObject, ClusterMap, STRIPE_BYTES, StripeIndex};
@@ -31,7 +31,7 @@ const PART_ATTEMPTS_MAX: usize = 3;
 
 /// Maximum number of bytes of parts that the leader has downloaded from S3 and not yet uploaded
 /// again.
-pub(super) const PART_RELAY_MEMORY_BYTES_MAX: usize = 128 << 20;
+pub(super) const LEADER_PART_COPY_MEMORY_BYTES_MAX: usize = 128 << 20;
 
 // A multipart upload computes one list of checksums for each 16 MiB stripe of the file. Readers
 // expect one list for each `CHECKSUMMED_PART_BYTES` of the object. So the two sizes must be equal.
@@ -53,7 +53,7 @@ pub(super) struct MultipartUploadSource<'a> {
 impl<'a> MultipartUploadSource<'a> {
     pub(super) fn new(
         plan: &'a ObjectUploadPlan,
-        sealed: &SealedFileRanges,
+        sealed: &SealedGenerationRanges,
         map: &'a ClusterMap,
     ) -> Self {
         let extents = sealed.dirty_byte_ranges.iter().filter(|e| e.start < e.end);
@@ -71,13 +71,15 @@ impl<'a> MultipartUploadSource<'a> {
     /// stripe is dirty, or the object doesn't have all their bytes.
     fn copyable_object_for(&self, stripes: &Range<u32>) -> Option<&'a BackingObject> {
         let is_clean = self.dirty_stripes.range(stripes.clone()).next().is_none();
-        let base = self
+        let backing_object = self
             .plan
             .layout_before_flush
             .backing_object
             .as_ref()
             .filter(|_| self.plan.is_nonempty_non_inline_file());
-        base.filter(|base| is_clean && self.byte_range_of(stripes).end <= base.valid_bytes())
+        backing_object.filter(|backing_object| {
+            is_clean && self.byte_range_of(stripes).end <= backing_object.valid_bytes()
+        })
     }
 }
 
@@ -89,7 +91,7 @@ pub(super) struct CopySource<'a> {
     /// this flush has written, because such an object never changes.
     pub(super) etag: Option<&'a Etag>,
     /// The size of the whole source object, in bytes.
-    pub(super) length: u64,
+    pub(super) object_bytes: u64,
     pub(super) byte_range: Range<u64>,
 }
 
@@ -129,7 +131,7 @@ impl Flusher {
     pub(super) async fn upload_parts(
         &self,
         source: &MultipartUploadSource<'_>,
-        upload: &OpenUpload<'_>,
+        upload: &OpenMultipartUpload<'_>,
     ) -> Result<(Vec<Part>, StripeChecksums), S3UploadOutcome> {
         let parts =
             stripe_range_of_each_part(object_length_of(source.plan), self.config.bucket.parts_max);
@@ -148,7 +150,7 @@ impl Flusher {
     async fn upload_or_copy_part(
         &self,
         source: &MultipartUploadSource<'_>,
-        upload: &OpenUpload<'_>,
+        upload: &OpenMultipartUpload<'_>,
         number: u32,
         stripes: Range<u32>,
     ) -> Result<(Part, StripeChecksums), S3UploadOutcome> {
@@ -157,14 +159,21 @@ impl Flusher {
                 .make_part_from_single_stripe(source, upload, number, StripeIndex(stripes.start))
                 .await;
         }
-        if let Some(copied) = self.copy_clean_part(source, upload, number, &stripes).await? {
+        if let Some(copied) =
+            self.try_copy_part_from_backing_object(source, upload, number, &stripes).await?
+        {
             return Ok(copied);
         }
         let bytes = source.byte_range_of(&stripes);
         let (staged, sums) =
             self.upload_temporary_object(source, stripes.map(StripeIndex).collect(), 1).await?;
         let length = bytes.end - bytes.start;
-        let from = CopySource { key: staged.key(), etag: None, length, byte_range: 0..length };
+        let from = CopySource {
+            key: staged.key(),
+            etag: None,
+            object_bytes: length,
+            byte_range: 0..length,
+        };
         let copied = self.copy_part(upload, number, from).await;
         self.clean_up_multipart_upload(staged, true).await;
         match copied {
@@ -187,7 +196,7 @@ impl Flusher {
         source: &MultipartUploadSource<'_>,
         stripes: Vec<StripeIndex>,
         in_flight: usize,
-    ) -> Result<(OpenUpload<'_>, StripeChecksums), S3UploadOutcome> {
+    ) -> Result<(OpenMultipartUpload<'_>, StripeChecksums), S3UploadOutcome> {
         let key = format!("{TEMPORARY_OBJECT_PREFIX}{:032x}", ebb_voter::random_u128());
         let upload = self.begin_multipart_upload(&key, &Metadata::new()).await?;
         let fill = async {
@@ -206,7 +215,7 @@ impl Flusher {
             self.bucket_manager
                 .s3_health
                 .record_result(done)
-                .map_err(|e| e.outcome_for_unsent_mutation())?;
+                .map_err(|e| e.to_outcome_before_upload_sent())?;
             Ok(sums.into_iter().flatten().collect())
         };
         match fill.await {
@@ -222,18 +231,19 @@ impl Flusher {
     /// `ConditionFailed` if the source object has changed.
     pub(super) async fn copy_part(
         &self,
-        upload: &OpenUpload<'_>,
+        upload: &OpenMultipartUpload<'_>,
         number: u32,
         from: CopySource<'_>,
     ) -> Result<Part, S3UploadOutcome> {
-        let (bucket, conditions) =
+        let (bucket, s3_capabilities) =
             (&self.bucket_manager.bucket, self.bucket_manager.probed_s3_capabilities());
-        let condition = from.etag.filter(|_| conditions.part_copy_if_match);
+        let condition = from.etag.filter(|_| s3_capabilities.part_copy_if_match);
         let copy = || async {
-            if !conditions.part_copy {
-                return self.relay_part_through_leader(upload, number, &from).await;
+            if !s3_capabilities.part_copy {
+                return self.copy_part_through_leader(upload, number, &from).await;
             }
-            let range = (from.byte_range != (0..from.length)).then(|| from.byte_range.clone());
+            let range =
+                (from.byte_range != (0..from.object_bytes)).then(|| from.byte_range.clone());
             let (to, id) = (upload.key(), &upload.id);
             let copied = bucket.upload_part_copy(to, id, number, from.key, condition, range).await;
             super::store::to_upload_outcome(
@@ -245,13 +255,13 @@ impl Flusher {
         // if S3 has enforced If-Match on the copy, or if the leader has downloaded the bytes
         // successfully. After a failed copy, the HEAD also shows whether a shorter object has
         // replaced the source.
-        let is_checked = condition.is_some() || !conditions.part_copy && copied.is_ok();
+        let is_checked = condition.is_some() || !s3_capabilities.part_copy && copied.is_ok();
         if let Some(etag) = from.etag.filter(|_| !is_checked) {
             let found = self
                 .bucket_manager
                 .head_object_confirming_404(from.key)
                 .await
-                .map_err(|e| e.outcome_for_unsent_mutation())?;
+                .map_err(|e| e.to_outcome_before_upload_sent())?;
             if found.is_none_or(|info| info.etag != *etag) {
                 return Err(S3UploadOutcome::ConditionFailed);
             }
@@ -261,19 +271,19 @@ impl Flusher {
 
     /// Makes one attempt to copy a part through the leader's memory: downloads the bytes and
     /// uploads them. This is for S3 servers that can't copy parts.
-    async fn relay_part_through_leader(
+    async fn copy_part_through_leader(
         &self,
-        upload: &OpenUpload<'_>,
+        upload: &OpenMultipartUpload<'_>,
         number: u32,
         from: &CopySource<'_>,
     ) -> S3UploadOutcome {
         let length = (from.byte_range.end - from.byte_range.start) as usize;
-        if length > PART_RELAY_MEMORY_BYTES_MAX {
+        if length > LEADER_PART_COPY_MEMORY_BYTES_MAX {
             let why = "the S3 server lacks UploadPartCopy, which a file of this size needs";
             return S3UploadOutcome::Refused(why.into());
         }
         let _memory =
-            self.flush_tracker.part_relay_memory_permits.acquire_many(length as u32).await;
+            self.flush_tracker.leader_part_copy_memory_permits.acquire_many(length as u32).await;
         let (bucket, mut body) = (&self.bucket_manager.bucket, Vec::with_capacity(length));
         let take = |at, piece: &[u8]| {
             body.truncate(at);
@@ -283,7 +293,7 @@ impl Flusher {
             from.key,
             from.etag,
             from.byte_range.clone(),
-            Some(from.length),
+            Some(from.object_bytes),
             take,
         );
         match self.bucket_manager.s3_health.record_result(read.await) {
@@ -294,7 +304,7 @@ impl Flusher {
             Err(e) if e.kind == ErrorKind::Corrupt => {
                 return S3UploadOutcome::Damaged(e.to_string());
             }
-            Err(e) => return e.outcome(),
+            Err(e) => return e.to_upload_outcome(),
         }
         let sent = bucket.upload_part(upload.key(), &upload.id, number, body).await;
         super::store::to_upload_outcome(
@@ -305,19 +315,19 @@ impl Flusher {
     /// Fills a part with a server-side copy of the given 16 MiB stripes from the file's existing S3
     /// object. Returns `None` if a stripe has unflushed writes, or if the object has changed. The
     /// caller then asks the data nodes, which may still have the bytes in their caches.
-    async fn copy_clean_part(
+    async fn try_copy_part_from_backing_object(
         &self,
         source: &MultipartUploadSource<'_>,
-        upload: &OpenUpload<'_>,
+        upload: &OpenMultipartUpload<'_>,
         number: u32,
         stripes: &Range<u32>,
     ) -> Result<Option<(Part, StripeChecksums)>, S3UploadOutcome> {
-        let Some(base) = source.copyable_object_for(stripes) else { return Ok(None) };
-        let (bytes, etag) = (source.byte_range_of(stripes), Etag::new(&base.etag));
+        let Some(backing_object) = source.copyable_object_for(stripes) else { return Ok(None) };
+        let (bytes, etag) = (source.byte_range_of(stripes), Etag::new(&backing_object.etag));
         let from = CopySource {
-            key: &base.key,
+            key: &backing_object.key,
             etag: Some(&etag),
-            length: base.length,
+            object_bytes: backing_object.length,
             byte_range: bytes.clone(),
         };
         let part = match self.copy_part(upload, number, from).await {
@@ -329,12 +339,12 @@ impl Flusher {
             // The old object's checksums for this stripe can be reused only if the whole stripe is
             // copied. If the file was truncated within the stripe, they also cover bytes that the
             // new object lacks.
-            let is_same = bytes.end == base.length || start + STRIPE_BYTES <= bytes.end;
-            sums.push(match is_same && base.length > STRIPE_BYTES {
+            let is_same = bytes.end == backing_object.length || start + STRIPE_BYTES <= bytes.end;
+            sums.push(match is_same && backing_object.length > STRIPE_BYTES {
                 true => {
                     self.bucket_manager
                         .bucket
-                        .part_checksums(&base.key, &etag, base.length, start)
+                        .part_checksums(&backing_object.key, &etag, backing_object.length, start)
                         .await
                 }
                 false => Vec::new(),
@@ -348,18 +358,23 @@ impl Flusher {
     async fn make_part_from_single_stripe(
         &self,
         source: &MultipartUploadSource<'_>,
-        upload: &OpenUpload<'_>,
+        upload: &OpenMultipartUpload<'_>,
         number: u32,
         stripe_index: StripeIndex,
     ) -> Result<(Part, StripeChecksums), S3UploadOutcome> {
         if let Some(copied) = self
-            .copy_clean_part(source, upload, number, &(stripe_index.0..stripe_index.0 + 1))
+            .try_copy_part_from_backing_object(
+                source,
+                upload,
+                number,
+                &(stripe_index.0..stripe_index.0 + 1),
+            )
             .await?
         {
             return Ok(copied);
         }
         match send_part_with_retries(number, || {
-            self.send_stripe(source, upload, number, stripe_index)
+            self.upload_stripe_as_part(source, upload, number, stripe_index)
         })
         .await
         {
@@ -386,16 +401,16 @@ impl Flusher {
     ///
     /// The leader sends them itself in two cases: the metadata server holds the content inline, or
     /// the stripe is a hole and currently has no primary.
-    async fn send_stripe(
+    async fn upload_stripe_as_part(
         &self,
         source: &MultipartUploadSource<'_>,
-        upload: &OpenUpload<'_>,
+        upload: &OpenMultipartUpload<'_>,
         number: u32,
         stripe_index: StripeIndex,
     ) -> S3UploadOutcome {
         let MultipartUploadSource { plan, map, .. } = *source;
         let bytes = source.byte_range_of(&(stripe_index.0..stripe_index.0 + 1));
-        let length = (bytes.end - bytes.start) as u32;
+        let part_bytes = (bytes.end - bytes.start) as u32;
         let is_hole = !source.dirty_stripes.contains(&stripe_index.0)
             && plan.layout_before_flush.object_or_inline_valid_bytes() <= bytes.start;
         let body = match cores::primary_of_stripe(map, plan.inode, stripe_index) {
@@ -406,15 +421,15 @@ impl Flusher {
                 let request = ControlRequest::UploadPart(UploadPart {
                     inode: plan.inode,
                     sealed_generation: plan.write_generation,
-                    grant: self.read_grant_for_plan(plan, map),
-                    key: upload.key().to_owned(),
+                    read_access_grant: self.sign_read_grant_for_upload(plan, map),
+                    s3_key: upload.key().to_owned(),
                     upload_id: upload.id.as_str().to_owned(),
                     part_number: number,
                     stripe: stripe_index,
-                    length,
+                    part_bytes,
                 });
                 return match self
-                    .nodes
+                    .node_manager
                     .core_connections
                     .send_upload_rpc_with_keepalive(map, core, &request)
                     .await
@@ -429,7 +444,7 @@ impl Flusher {
             // The stripe is a hole and has no primary, so the leader uploads the zeros itself. A
             // primary can be missing while the cluster scales down to zero nodes, because placement
             // groups without dirty data lose their node first.
-            None if is_hole => vec![0; length as usize],
+            None if is_hole => vec![0; part_bytes as usize],
             None => {
                 self.request_data_node_start();
                 return S3UploadOutcome::Failed("no data node holds the stripe's group".into());
@@ -439,7 +454,7 @@ impl Flusher {
             self.bucket_manager.bucket.upload_part(upload.key(), &upload.id, number, body).await;
         match self.bucket_manager.s3_health.record_result(sent) {
             Ok(Part { etag, crcs, .. }) => S3UploadOutcome::Stored { etag: etag.to_string(), crcs },
-            Err(e) => e.outcome(),
+            Err(e) => e.to_upload_outcome(),
         }
     }
 }

@@ -12,17 +12,17 @@
 use super::Flusher;
 use super::parts::{CopySource, MultipartUploadSource, PARTS_IN_FLIGHT_MAX};
 use crate::bucket::attributes;
-use crate::nodes::seal::SealedFileRanges;
-use ebb_bucket::{ObjectOriginTag, WritePrecondition};
+use crate::nodes::seal::SealedGenerationRanges;
+use ebb_bucket::{ObjectWriterTag, WritePrecondition};
 use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_dataplane_protocol::{ByteRange, ClusterMap, STRIPE_BYTES, StripeIndex};
-use ebb_metaplane_protocol::flush::{ObjectUploadPlan, RescuedDirtyRange};
+use ebb_metaplane_protocol::flush::{ObjectUploadPlan, RescuedDirtyRangeObject};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 
 /// Maximum number of dirty ranges that are saved as separate S3 objects, for a file whose previous
 /// object is lost. A file with more ranges stays dirty, and its flush error says so.
-const RESCUED_RANGES_PER_FILE_MAX: usize = 10_000;
+const RESCUED_DIRTY_RANGES_PER_FILE_MAX: usize = 10_000;
 /// If a file's previous S3 object is lost, each range of its unflushed writes is saved as a
 /// separate object. S3 copies the range from a temporary object, in parts of this many bytes. Only
 /// the last part is smaller.
@@ -74,11 +74,11 @@ impl Flusher {
     pub(crate) async fn rescue_dirty_ranges_to_s3(
         &self,
         plan: &ObjectUploadPlan,
-        sealed: &SealedFileRanges,
+        sealed: &SealedGenerationRanges,
         map: &ClusterMap,
-    ) -> Result<Vec<RescuedDirtyRange>, String> {
+    ) -> Result<Vec<RescuedDirtyRangeObject>, String> {
         let ranges = merge_ranges(&sealed.dirty_byte_ranges, plan.attr.size);
-        if ranges.len() > RESCUED_RANGES_PER_FILE_MAX {
+        if ranges.len() > RESCUED_DIRTY_RANGES_PER_FILE_MAX {
             return Err(format!(
                 "another program changed its object, and its {} dirty ranges are too many to store \
                  one by one; overwrite the whole file or remove it",
@@ -95,7 +95,8 @@ impl Flusher {
         let staged =
             self.upload_temporary_object(&source, stripes.clone(), PARTS_IN_FLIGHT_MAX).await;
         let (staged, _) = staged.map_err(rescue_error_text)?;
-        let mut copies: Vec<BoxFuture<'_, Result<RescuedDirtyRange, S3UploadOutcome>>> = Vec::new();
+        let mut copies: Vec<BoxFuture<'_, Result<RescuedDirtyRangeObject, S3UploadOutcome>>> =
+            Vec::new();
         for range in ranges {
             copies.push(Box::pin(self.copy_rescued_range_to_new_object(
                 plan,
@@ -128,10 +129,10 @@ impl Flusher {
         staged: &str,
         stripes: &[StripeIndex],
         range: ByteRange,
-    ) -> Result<RescuedDirtyRange, S3UploadOutcome> {
+    ) -> Result<RescuedDirtyRangeObject, S3UploadOutcome> {
         let length = range.end - range.start;
         let key = format!("{}/{}-{length}", plan.key, range.start);
-        let condition = self.precondition_for_rescued_range(plan, &key).await?;
+        let condition = self.precondition_for_rescue_object(plan, &key).await?;
         let metadata = attributes::s3_metadata_for_upload(self.cluster_id, &self.cluster_key, plan);
         let upload = self.begin_multipart_upload(&key, &metadata).await?;
         let copy = async {
@@ -149,7 +150,8 @@ impl Flusher {
                 offset_in_temporary_object(stripes, last) + STRIPE_BYTES.min(plan.attr.size - last);
             for (at, number) in (0..length).step_by(step as usize).zip(1..) {
                 let byte_range = from + at..from + (at + step).min(length);
-                let part = CopySource { key: staged, etag: None, length: staged_bytes, byte_range };
+                let part =
+                    CopySource { key: staged, etag: None, object_bytes: staged_bytes, byte_range };
                 parts.push(self.copy_part(&upload, number, part).await?);
             }
             let done =
@@ -157,13 +159,13 @@ impl Flusher {
             self.bucket_manager
                 .s3_health
                 .record_result(done.await)
-                .map_err(|e| e.outcome_for_unsent_mutation())
+                .map_err(|e| e.to_outcome_before_upload_sent())
         };
         // After a failure the upload is aborted. If the object was completed and only S3's reply
         // was lost, the next attempt replaces the object.
         let copied = copy.await;
         self.clean_up_multipart_upload(upload, copied.is_ok()).await;
-        Ok(RescuedDirtyRange {
+        Ok(RescuedDirtyRangeObject {
             file_offset: range.start,
             length,
             object_etag: copied?.as_str().to_owned(),
@@ -175,22 +177,22 @@ impl Flusher {
     ///
     /// The write may replace only an object from an earlier attempt for the same file. Fails if any
     /// other object is there, because another program's object must not be overwritten (I13).
-    async fn precondition_for_rescued_range(
+    async fn precondition_for_rescue_object(
         &self,
         plan: &ObjectUploadPlan,
         key: &str,
     ) -> Result<WritePrecondition, S3UploadOutcome> {
         let honoured = self.bucket_manager.probed_s3_capabilities();
         let is_ours =
-            |tag: ObjectOriginTag| (tag.cluster, tag.inode) == (self.cluster_id.0, plan.inode.0);
+            |tag: ObjectWriterTag| (tag.cluster, tag.inode) == (self.cluster_id.0, plan.inode.0);
         match self
             .bucket_manager
             .head_object(key)
             .await
-            .map_err(|e| e.outcome_for_unsent_mutation())?
+            .map_err(|e| e.to_outcome_before_upload_sent())?
         {
             None if honoured.complete_if_absent => Ok(WritePrecondition::IfAbsent),
-            Some(info) if !ObjectOriginTag::from_metadata(&info.metadata).is_some_and(is_ours) => {
+            Some(info) if !ObjectWriterTag::from_metadata(&info.metadata).is_some_and(is_ours) => {
                 Err(S3UploadOutcome::Failed(format!(
                     "another program's object has the key '{key}'"
                 )))

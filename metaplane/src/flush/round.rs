@@ -23,27 +23,27 @@ use std::time::{Duration, Instant};
 /// Each pass of the flush loop flushes the oldest dirty inodes of each volume or top-level
 /// directory, up to this many. Small and large files are counted separately, by
 /// [`UploadSizeClass`]. Of the remaining inodes, only a few are flushed in that pass
-/// ([`EXCESS_INODES_FLUSH_ONE_IN`]).
-const INODES_PER_SUBTREE_PER_PASS: u64 = 400;
-/// Once a volume or top-level directory has had [`INODES_PER_SUBTREE_PER_PASS`] inodes flushed in
-/// one pass over the dirty queue, only every 64th of its further inodes is flushed. Skipping all of
-/// them could mean reading a very long queue without flushing anything.
-const EXCESS_INODES_FLUSH_ONE_IN: u64 = 64;
+/// ([`OVER_SHARE_INODE_SAMPLING_DIVISOR`]).
+const SUBTREE_INODES_PER_QUEUE_SCAN_MAX: u64 = 400;
+/// Once a volume or top-level directory has had [`SUBTREE_INODES_PER_QUEUE_SCAN_MAX`] inodes
+/// flushed in one pass over the dirty queue, only every 64th of its further inodes is flushed.
+/// Skipping all of them could mean reading a very long queue without flushing anything.
+const OVER_SHARE_INODE_SAMPLING_DIVISOR: u64 = 64;
 /// A pass over the dirty queue keeps a counter for each volume or top-level directory, and for each
 /// size class of uploads. The pass ends early when it has this many counters, which bounds its
 /// memory.
-const SUBTREES_PER_FLUSH_PASS_MAX: usize = 100_000;
+const SUBTREE_COUNTERS_PER_QUEUE_SCAN_MAX: usize = 100_000;
 
 /// A volume, or a top-level directory outside of volumes. The flush loop gives each such subtree a
 /// fair share of the uploads to S3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum FairShareSubtree {
+pub(super) enum VolumeOrTopLevelDir {
     Volume(VolumeId),
     Directory(InodeId),
 }
 
-impl FairShareSubtree {
-    pub(super) fn from_dirty_inode(r: StateReader<'_>, dirty: &DirtyInode) -> Self {
+impl VolumeOrTopLevelDir {
+    pub(super) fn containing_inode(r: StateReader<'_>, dirty: &DirtyInode) -> Self {
         match dirty.volume {
             // `top_level_directory` fails only for a damaged inode record. Fall back to the parent
             // directory, because the flush itself reports the damage.
@@ -79,30 +79,30 @@ pub(super) struct InodesDueForFlush {
 
 /// The progress of one pass of the flush loop over the queue of dirty inodes.
 #[derive(Debug, Default)]
-pub(super) struct DirtyQueuePass {
+pub(super) struct DirtyQueueScan {
     /// The last entry of the dirty queue that was read.
     queue_cursor: Option<(UnixNanos, InodeId)>,
     /// The number of inodes due for a flush that this pass has seen so far. They are counted per
     /// volume or top-level directory, and separately for each size class of uploads.
-    due_count_by_subtree_and_size: HashMap<(FairShareSubtree, UploadSizeClass), u64>,
+    due_inode_counts: HashMap<(VolumeOrTopLevelDir, UploadSizeClass), u64>,
     /// Caches the last parent directory that was looked up, with the volume or top-level directory
     /// that it belongs to.
-    last_parent_dir_and_subtree: Option<(InodeId, FairShareSubtree)>,
+    cached_parent_dir_lookup: Option<(InodeId, VolumeOrTopLevelDir)>,
     /// The total time spent reading the queue of dirty inodes so far. The flush loop pauses in
     /// proportion to it afterwards, to limit its CPU use.
     pub(super) time_spent_reading_queue: Duration,
 }
 
-impl DirtyQueuePass {
-    fn fair_share_subtree_of(
+impl DirtyQueueScan {
+    fn volume_or_top_level_dir_of(
         &mut self,
         r: &StateReader<'_>,
         dirty: &DirtyInode,
-    ) -> FairShareSubtree {
-        let known = self.last_parent_dir_and_subtree.filter(|(dir, _)| *dir == dirty.parent);
-        let tree =
-            known.map_or_else(|| FairShareSubtree::from_dirty_inode(*r, dirty), |(_, tree)| tree);
-        self.last_parent_dir_and_subtree = Some((dirty.parent, tree));
+    ) -> VolumeOrTopLevelDir {
+        let known = self.cached_parent_dir_lookup.filter(|(dir, _)| *dir == dirty.parent);
+        let tree = known
+            .map_or_else(|| VolumeOrTopLevelDir::containing_inode(*r, dirty), |(_, tree)| tree);
+        self.cached_parent_dir_lookup = Some((dirty.parent, tree));
         tree
     }
 
@@ -111,23 +111,22 @@ impl DirtyQueuePass {
     /// counts the inode toward that limit. Returns `false` if the inode must wait for a later pass.
     fn try_admit_within_fair_share(
         &mut self,
-        subtree: FairShareSubtree,
+        subtree: VolumeOrTopLevelDir,
         size_class: UploadSizeClass,
     ) -> bool {
-        let due_count =
-            self.due_count_by_subtree_and_size.entry((subtree, size_class)).or_default();
+        let due_count = self.due_inode_counts.entry((subtree, size_class)).or_default();
         *due_count += 1;
-        *due_count <= INODES_PER_SUBTREE_PER_PASS
-            || due_count.is_multiple_of(EXCESS_INODES_FLUSH_ONE_IN)
+        *due_count <= SUBTREE_INODES_PER_QUEUE_SCAN_MAX
+            || due_count.is_multiple_of(OVER_SHARE_INODE_SAMPLING_DIVISOR)
     }
 }
 
 impl Flusher {
-    /// Returns the next batch of inodes to flush, continuing in the dirty queue where `round` last
+    /// Returns the next batch of inodes to flush, continuing in the dirty queue where `scan` last
     /// stopped. An empty batch means that this pass over the queue is finished.
     pub(super) async fn next_inodes_due_for_flush(
         &self,
-        round: &mut DirtyQueuePass,
+        scan: &mut DirtyQueueScan,
         urgency: FlushUrgency,
     ) -> FsResult<InodesDueForFlush> {
         let older_than = match urgency {
@@ -136,21 +135,21 @@ impl Flusher {
         };
         let mut due = InodesDueForFlush::default();
         while due.dirty_inodes.len() < FLUSH_BATCH_INODES_MAX
-            && round.due_count_by_subtree_and_size.len() < SUBTREES_PER_FLUSH_PASS_MAX
+            && scan.due_inode_counts.len() < SUBTREE_COUNTERS_PER_QUEUE_SCAN_MAX
         {
-            let is_at_end = self.voter.read_local_scan_step(|_, r| -> FsResult<bool> {
+            let is_at_end = self.voter.read_local_state_then_yield(|_, r| -> FsResult<bool> {
                 let begun = Instant::now();
                 let page =
-                    r.inodes_due_for_flush(FLUSH_BATCH_INODES_MAX, older_than, round.queue_cursor)?;
+                    r.inodes_due_for_flush(FLUSH_BATCH_INODES_MAX, older_than, scan.queue_cursor)?;
                 let is_at_end = page.is_empty();
                 for dirty in page {
                     if due.dirty_inodes.len() == FLUSH_BATCH_INODES_MAX {
                         break;
                     }
-                    round.queue_cursor = Some((dirty.dirtied_at, dirty.inode));
-                    self.add_inode_to_batch_if_due(&r, round, urgency, dirty, &mut due);
+                    scan.queue_cursor = Some((dirty.dirtied_at, dirty.inode));
+                    self.add_inode_to_batch_if_due(&r, scan, urgency, dirty, &mut due);
                 }
-                round.time_spent_reading_queue += begun.elapsed();
+                scan.time_spent_reading_queue += begun.elapsed();
                 Ok(is_at_end)
             });
             if is_at_end.await.map_err(fs_error)?? {
@@ -168,7 +167,7 @@ impl Flusher {
     fn add_inode_to_batch_if_due(
         &self,
         r: &StateReader<'_>,
-        round: &mut DirtyQueuePass,
+        scan: &mut DirtyQueueScan,
         urgency: FlushUrgency,
         dirty: DirtyInode,
         due: &mut InodesDueForFlush,
@@ -198,8 +197,8 @@ impl Flusher {
             }
         }
         if urgency != FlushUrgency::All {
-            let tree = round.fair_share_subtree_of(r, &dirty);
-            if !round.try_admit_within_fair_share(
+            let tree = scan.volume_or_top_level_dir_of(r, &dirty);
+            if !scan.try_admit_within_fair_share(
                 tree,
                 UploadSizeClass::estimate_from_inode_attrs(*r, inode)
                     .unwrap_or(UploadSizeClass::Small),
@@ -218,20 +217,20 @@ mod tests {
 
     #[test]
     fn a_round_takes_few_inodes_of_a_large_tree_and_all_of_a_small_one() {
-        let mut round = DirtyQueuePass::default();
+        let mut scan = DirtyQueueScan::default();
         let (large, small) =
-            (FairShareSubtree::Volume(VolumeId(1)), FairShareSubtree::Directory(InodeId(1)));
+            (VolumeOrTopLevelDir::Volume(VolumeId(1)), VolumeOrTopLevelDir::Directory(InodeId(1)));
         let taken = (0..100_000)
-            .filter(|_| round.try_admit_within_fair_share(large, UploadSizeClass::Small))
+            .filter(|_| scan.try_admit_within_fair_share(large, UploadSizeClass::Small))
             .count();
         assert!((1_500..2_000).contains(&taken), "{taken}");
         assert!(
-            (0..INODES_PER_SUBTREE_PER_PASS)
-                .all(|_| round.try_admit_within_fair_share(small, UploadSizeClass::Small))
+            (0..SUBTREE_INODES_PER_QUEUE_SCAN_MAX)
+                .all(|_| scan.try_admit_within_fair_share(small, UploadSizeClass::Small))
         );
         assert!(
-            (0..INODES_PER_SUBTREE_PER_PASS)
-                .all(|_| round.try_admit_within_fair_share(large, UploadSizeClass::LargePut))
+            (0..SUBTREE_INODES_PER_QUEUE_SCAN_MAX)
+                .all(|_| scan.try_admit_within_fair_share(large, UploadSizeClass::LargePut))
         );
     }
 }

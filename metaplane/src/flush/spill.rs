@@ -23,24 +23,24 @@ use std::time::Duration;
 /// When a data node's device is this full of dirty data, in thousandths, the leader frees space by
 /// uploading temporary files to S3. The value lies between two other thresholds. Autoscaling adds
 /// nodes at 80%, and writes to temporary files below `.ebb/jobs` wait at 90% (R90).
-const SPILL_START_PRESSURE_PERMILLE: u16 = 850;
+const SPILL_START_SPACE_PRESSURE_PERMILLE: u16 = 850;
 /// A data node that keeps its data in RAM is low on space when any of its threads has filled this
 /// many thousandths of its memory with dirty data. New files then go to nodes with devices. Files
 /// that are already in RAM may still grow.
-const MEMORY_NODE_LOW_SPACE_PERMILLE: u16 = 500;
+const MEMORY_NODE_LOW_SPACE_USED_PERMILLE: u16 = 500;
 /// The leader frees space on a full data node by uploading temporary files (those below
 /// `.ebb/jobs`) to S3. It aims to reduce the dirty data to this many thousandths of the device's
 /// capacity.
-const SPILL_TARGET_PRESSURE_PERMILLE: u16 = 700;
+const SPILL_TARGET_SPACE_PRESSURE_PERMILLE: u16 = 700;
 /// Maximum bytes of temporary files that are moved to S3 from one full data node core, before the
 /// leader checks the fill level of all cores again.
-const SPILL_BYTES_PER_PASS_MAX: u64 = 1 << 30;
+const S3_SPILL_BYTES_PER_ITERATION_MAX: u64 = 1 << 30;
 /// How long the leader waits before it moves temporary files from a full data node to S3. The delay
 /// gives autoscaling time to add data nodes instead.
-const SPILL_DELAY_FOR_AUTOSCALE: Duration = Duration::from_secs(10);
+const AUTOSCALE_WAIT_BEFORE_S3_SPILL: Duration = Duration::from_secs(10);
 /// If temporary files were moved from full data nodes to S3 within this time, the next move starts
-/// at once. It doesn't wait [`SPILL_DELAY_FOR_AUTOSCALE`] for new nodes again.
-const RECENT_SPILL_AGE_MAX: Duration = Duration::from_secs(60);
+/// at once. It doesn't wait [`AUTOSCALE_WAIT_BEFORE_S3_SPILL`] for new nodes again.
+const REPEAT_SPILL_WITHOUT_WAIT_WINDOW: Duration = Duration::from_secs(60);
 /// Pause between two checks of how full of dirty data the data nodes are.
 const SPACE_PRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -48,23 +48,23 @@ impl Flusher {
     /// The leader's loop that frees space on data nodes that are nearly full of dirty data. A
     /// normal flush skips the files below `.ebb/jobs`, and unlinked files that are still open. This
     /// loop uploads those files to temporary S3 keys.
-    pub(crate) async fn run_spill_to_s3_loop(&self, stop: StopSignal) {
+    pub(crate) async fn run_temporary_file_spill_loop(&self, stop: StopSignal) {
         if self.config.bucket.read_only {
             return;
         }
         let (mut full_since, mut spilled) = (None, None::<Instant>);
-        while !stop.sleep_and_check_stop(SPACE_PRESSURE_POLL_INTERVAL).await {
+        while !stop.is_stopped_after_sleep(SPACE_PRESSURE_POLL_INTERVAL).await {
             let full = self
-                .nodes
+                .node_manager
                 .liveness
-                .cores_with_space_pressure_at_least(SPILL_START_PRESSURE_PERMILLE, spilled);
+                .cores_with_space_pressure_at_least(SPILL_START_SPACE_PRESSURE_PERMILLE, spilled);
             if full.is_empty() {
                 full_since = None;
                 continue;
             }
             let is_new = full_since.get_or_insert_with(Instant::now).elapsed()
-                < SPILL_DELAY_FOR_AUTOSCALE
-                && spilled.is_none_or(|at| at.elapsed() >= RECENT_SPILL_AGE_MAX);
+                < AUTOSCALE_WAIT_BEFORE_S3_SPILL
+                && spilled.is_none_or(|at| at.elapsed() >= REPEAT_SPILL_WITHOUT_WAIT_WINDOW);
             // Give autoscaling time to add data nodes before moving files to S3. Don't wait if a
             // full node keeps its data in RAM, because autoscaling never adds nodes of that kind.
             if is_new && self.is_autoscale_enabled() && !self.is_any_core_memory_backed(&full) {
@@ -84,10 +84,10 @@ impl Flusher {
     /// that have asked for low latency then go to nodes with devices instead.
     pub(crate) fn is_memory_node_space_low(&self) -> bool {
         let pressed = self
-            .nodes
+            .node_manager
             .liveness
-            .cores_with_space_pressure_at_least(MEMORY_NODE_LOW_SPACE_PERMILLE, None);
-        self.nodes.liveness.is_memory_node_space_reported_low()
+            .cores_with_space_pressure_at_least(MEMORY_NODE_LOW_SPACE_USED_PERMILLE, None);
+        self.node_manager.liveness.is_memory_node_space_reported_low()
             || !pressed.is_empty() && self.is_any_core_memory_backed(&pressed)
     }
 
@@ -108,13 +108,13 @@ impl Flusher {
         let map = self.cluster_map()?;
         let mut groups = Vec::new();
         for (pg, _) in map.pgs_in_use().filter(|(_, group)| group.members.contains(&core)) {
-            groups.push(self.nodes.query_pg_dirty_state(&map, core, pg).await?);
+            groups.push(self.node_manager.query_pg_dirty_state(&map, core, pg).await?);
         }
         groups.sort_by_key(|group| Reverse(group.dirty_bytes));
         let stays = stats.dirty_bytes / u64::from(stats.pressure_permille)
-            * u64::from(SPILL_TARGET_PRESSURE_PERMILLE);
+            * u64::from(SPILL_TARGET_SPACE_PRESSURE_PERMILLE);
         let dirty: u64 = groups.iter().map(|group| group.dirty_bytes).sum();
-        let mut surplus = dirty.saturating_sub(stays).min(SPILL_BYTES_PER_PASS_MAX);
+        let mut surplus = dirty.saturating_sub(stays).min(S3_SPILL_BYTES_PER_ITERATION_MAX);
         let mut inodes = BTreeSet::new();
         for group in groups {
             if surplus == 0 {
@@ -124,7 +124,7 @@ impl Flusher {
             inodes.extend(group.dirty_inodes);
         }
         for batch in Vec::from_iter(inodes).chunks(FLUSH_BATCH_INODES_MAX) {
-            if self.spill_files_and_count_failures(batch.to_vec()).await > 0 {
+            if self.spill_in_all_shards_counting_failures(batch.to_vec()).await > 0 {
                 return Err(ebb_namespace::retry_later_error("S3 did not take all files"));
             }
         }
@@ -136,7 +136,7 @@ impl Flusher {
     ///
     /// Skips all other files, because a normal flush stores them under their paths. Also skips
     /// inodes that are in another metadata shard.
-    pub(crate) async fn spill_here_and_count_failures(
+    pub(crate) async fn spill_in_shard_counting_failures(
         &self,
         mut inodes: Vec<InodeId>,
     ) -> FsResult<u64> {

@@ -14,7 +14,7 @@ use super::parts::MultipartUploadSource;
 use crate::base::{fs_error, increment_counter};
 use crate::bucket::attributes;
 use crate::nodes::cores;
-use crate::nodes::seal::SealedFileRanges;
+use crate::nodes::seal::SealedGenerationRanges;
 use ebb_bucket::{
     Bucket, Checksums, Etag, Metadata, ObjectInfo, S3Capabilities, S3Error, WritePrecondition,
 };
@@ -22,12 +22,12 @@ use ebb_dataplane_protocol::control::{
     ControlReply, ControlRequest, PutObject, PutPrecondition, S3UploadOutcome,
 };
 use ebb_dataplane_protocol::{
-    BackingObject, ByteRange, ClusterMap, CoreRef, FileAccessGrant, GrantMode, STRIPE_BYTES,
+    AccessGrantMode, BackingObject, ByteRange, ClusterMap, CoreRef, FileAccessGrant, STRIPE_BYTES,
     SessionId, SignedGrant, StripeIndex,
 };
 use ebb_metaplane_protocol::flush::{
-    BackingObjectChange, LateS3Object, ObjectUploadPlan, S3MutationResult, UnexpectedS3KeyContent,
-    UploadMethod,
+    BackingObjectChange, LateWrittenS3Object, ObjectUploadPlan, S3MutationResult,
+    UnexpectedS3KeyContent, UploadMethod,
 };
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use futures::StreamExt;
@@ -39,7 +39,7 @@ const COMPLETE_MULTIPART_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time that a flush waits for data nodes to cache small files whose content only the
 /// metadata server holds. The server drops that content after the flush, so later reads would
 /// otherwise need S3. After this time, the upload starts anyway.
-const WARM_INLINE_DATA_TIMEOUT: Duration = Duration::from_millis(500);
+const INLINE_DATA_CACHE_WARMING_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of concurrent caching requests to data nodes, per flush batch. Each request gives
 /// a node a small file that the metadata server has held so far, so that reads after the flush need
 /// no S3.
@@ -71,7 +71,7 @@ pub(super) fn is_precondition_enforced_by_s3(
 pub(super) fn to_upload_outcome(result: Result<Etag, S3Error>) -> S3UploadOutcome {
     match result {
         Ok(etag) => S3UploadOutcome::Stored { etag: etag.as_str().to_owned(), crcs: Vec::new() },
-        Err(e) => e.outcome(),
+        Err(e) => e.to_upload_outcome(),
     }
 }
 
@@ -87,7 +87,7 @@ pub(crate) fn object_length_of(plan: &ObjectUploadPlan) -> u64 {
 impl Flusher {
     /// Creates the signed permission that a data node needs to read a file for its upload to S3.
     /// The permission names the version of the file that `plan` uploads.
-    pub(crate) fn read_grant_for_plan(
+    pub(crate) fn sign_read_grant_for_upload(
         &self,
         plan: &ObjectUploadPlan,
         map: &ClusterMap,
@@ -95,7 +95,7 @@ impl Flusher {
         let grant = FileAccessGrant {
             cluster: self.cluster_id,
             inode: plan.inode,
-            mode: GrantMode::Read,
+            mode: AccessGrantMode::Read,
             write_generation: plan.write_generation,
             session: SessionId(0),
             layout: plan.layout_before_flush.clone(),
@@ -120,7 +120,7 @@ impl Flusher {
             .bucket_manager
             .head_object(&plan.key)
             .await
-            .map_err(|e| e.outcome_for_unsent_mutation())?;
+            .map_err(|e| e.to_outcome_before_upload_sent())?;
         let holds = match (&plan.precondition, &found) {
             (PutPrecondition::IfAbsent, None) => true,
             (PutPrecondition::IfMatch(etag), Some(info)) => info.etag.as_str() == etag,
@@ -157,13 +157,17 @@ impl Flusher {
             .bucket
             .with_short_lived_signatures()
             .ok_or("S3 has not said its time")?;
-        self.confirm_s3_request_not_abandoned(key, nonce).await.map(|()| short_lived)
+        self.confirm_s3_request_still_in_flight(key, nonce).await.map(|()| short_lived)
     }
 
     /// Checks that the S3 request with the id `nonce` may still be sent. This process must still be
     /// the leader, and the Raft log must still list the request as in flight. Another leader may
     /// have recorded the request as failed.
-    async fn confirm_s3_request_not_abandoned(&self, key: &str, nonce: u128) -> Result<(), String> {
+    async fn confirm_s3_request_still_in_flight(
+        &self,
+        key: &str,
+        nonce: u128,
+    ) -> Result<(), String> {
         match self.voter.read(|_, r| r.is_s3_request_in_flight(key, nonce)).await {
             Ok(Ok(true)) => Ok(()),
             _ => Err("another leader has taken over".into()),
@@ -180,13 +184,13 @@ impl Flusher {
     ) -> Result<Option<ObjectInfo>, S3UploadOutcome> {
         let more = async {
             match plan.has_foreign_metadata {
-                true => self.bucket_manager.bucket.tags_and_grants(&base.key).await,
+                true => self.bucket_manager.bucket.tags_and_acl_as_headers(&base.key).await,
                 false => Ok(Metadata::new()),
             }
         };
         let (info, more) =
             tokio::join!(self.bucket_manager.head_object_confirming_404(&base.key), more);
-        let failed = |e: S3Error| e.outcome_for_unsent_mutation();
+        let failed = |e: S3Error| e.to_outcome_before_upload_sent();
         let (info, more) = (info.map_err(failed)?, more.map_err(failed)?);
         Ok(info.filter(|info| info.etag.as_str() == base.etag).map(|mut info| {
             info.metadata.extend(more);
@@ -207,7 +211,7 @@ impl Flusher {
             return Ok(ours);
         };
         Ok(match self.read_backing_object_info(plan, base).await? {
-            Some(info) => attributes::merge_with_foreign_metadata(&info.metadata, ours, plan),
+            Some(info) => attributes::merge_with_foreign_s3_metadata(&info.metadata, ours, plan),
             // The file's previous S3 object is gone, so other programs' metadata can't be carried
             // over. No error is needed here, because the upload itself detects and reports the
             // missing object.
@@ -228,7 +232,7 @@ impl Flusher {
             Err(outcome) => return outcome,
         };
         let bucket =
-            self.bucket_manager.bucket.with_signature_expiry(plan.signature_expires_at_unix_s);
+            self.bucket_manager.bucket.with_signature_expiry(plan.put_signature_expires_at_unix_s);
         let put =
             bucket.put(&plan.key, body, &metadata, &WritePrecondition::from(&precondition)).await;
         to_upload_outcome(self.bucket_manager.s3_health.record_result(put))
@@ -239,7 +243,7 @@ impl Flusher {
     /// as inline data. The upload goes ahead even if caching fails.
     pub(super) async fn warm_nodes_with_inline_data(
         &self,
-        plans: &[(ObjectUploadPlan, SealedFileRanges)],
+        plans: &[(ObjectUploadPlan, SealedGenerationRanges)],
         map: &ClusterMap,
     ) {
         let mut orders = Vec::new();
@@ -250,20 +254,25 @@ impl Flusher {
                 continue;
             };
             let all = ByteRange { start: 0, end: plan.attr.size };
-            let request = ControlRequest::Warm(self.read_grant_for_plan(plan, map), all);
+            let request = ControlRequest::Warm(self.sign_read_grant_for_upload(plan, map), all);
             orders.push(async move {
                 // Give the call twice the time that this function waits in total, so that the
                 // call's own timeout never fires. A call that times out closes its connection, and
                 // uploads share that connection.
-                self.nodes
+                self.node_manager
                     .core_connections
-                    .send_control_expecting_ack(map, core, &request, 2 * WARM_INLINE_DATA_TIMEOUT)
+                    .send_control_expecting_ack(
+                        map,
+                        core,
+                        &request,
+                        2 * INLINE_DATA_CACHE_WARMING_TIMEOUT,
+                    )
                     .await
             });
         }
         let all =
             futures::stream::iter(orders).buffer_unordered(CONCURRENT_CACHE_WARM_RPCS_MAX).count();
-        let _ = tokio::time::timeout(WARM_INLINE_DATA_TIMEOUT, all).await;
+        let _ = tokio::time::timeout(INLINE_DATA_CACHE_WARMING_TIMEOUT, all).await;
     }
 
     pub(crate) fn is_dir_marker_without_metadata(&self, plan: &ObjectUploadPlan) -> bool {
@@ -284,14 +293,14 @@ impl Flusher {
                 let (bucket, none) = (
                     self.bucket_manager
                         .bucket
-                        .with_signature_expiry(plan.signature_expires_at_unix_s),
+                        .with_signature_expiry(plan.put_signature_expires_at_unix_s),
                     Metadata::new(),
                 );
                 let put =
                     bucket.put(&plan.key, Vec::<u8>::new(), &none, &WritePrecondition::None).await;
                 to_upload_outcome(self.bucket_manager.s3_health.record_result(put))
             }
-            Err(e) => e.outcome_for_unsent_mutation(),
+            Err(e) => e.to_outcome_before_upload_sent(),
         }
     }
 
@@ -312,7 +321,7 @@ impl Flusher {
         let mut metadata =
             attributes::s3_metadata_for_upload(self.cluster_id, &self.cluster_key, plan);
         if plan.has_foreign_metadata {
-            metadata = attributes::merge_with_foreign_metadata(&base.metadata, metadata, plan);
+            metadata = attributes::merge_with_foreign_s3_metadata(&base.metadata, metadata, plan);
         }
         // The copy has the same bytes as the source object, so it inherits the source's checksums.
         if let Some(known) = Checksums::from_metadata(&base.metadata, base.size) {
@@ -340,11 +349,11 @@ impl Flusher {
         match self.bucket_manager.s3_health.record_result(copied) {
             // S3 doesn't say whether the condition on the source or on the destination failed. A
             // HEAD of the source tells.
-            Err(e) if matches!(e.outcome(), S3UploadOutcome::ConditionFailed) => {
+            Err(e) if matches!(e.to_upload_outcome(), S3UploadOutcome::ConditionFailed) => {
                 match self.bucket_manager.head_object(&backing.key).await {
                     Ok(Some(info)) if info.etag == etag => S3UploadOutcome::ConditionFailed,
                     Ok(_) => S3UploadOutcome::BaseGone,
-                    Err(e) => e.outcome_for_unsent_mutation(),
+                    Err(e) => e.to_outcome_before_upload_sent(),
                 }
             }
             result => to_upload_outcome(result),
@@ -369,12 +378,12 @@ impl Flusher {
             PutObject {
                 inode: plan.inode,
                 sealed_generation: plan.write_generation,
-                grant: self.read_grant_for_plan(plan, map),
-                key: plan.key.clone(),
+                read_access_grant: self.sign_read_grant_for_upload(plan, map),
+                s3_key: plan.key.clone(),
                 size: plan.attr.size,
                 metadata: metadata.into_iter().collect(),
                 precondition,
-                signature_expires_at_unix_s: plan.signature_expires_at_unix_s,
+                signature_expires_at_unix_s: plan.put_signature_expires_at_unix_s,
             },
         ))
     }
@@ -389,7 +398,11 @@ impl Flusher {
     ) -> Option<Vec<S3UploadOutcome>> {
         let n = items.len();
         let request = ControlRequest::PutObjects(items);
-        match self.nodes.core_connections.send_upload_rpc_with_keepalive(map, core, &request).await
+        match self
+            .node_manager
+            .core_connections
+            .send_upload_rpc_with_keepalive(map, core, &request)
+            .await
         {
             Ok(ControlReply::Stored(outcomes)) if outcomes.len() == n => Some(outcomes),
             Ok(other) => {
@@ -397,7 +410,11 @@ impl Flusher {
                 tracing::error!(error = why, "uploading a batch: unexpected reply");
                 None
             }
-            Err(cores::CoreError::Call { source, .. }) if source.may_have_taken_effect() => None,
+            Err(cores::DataNodeCallError::Call { source, .. })
+                if source.may_have_taken_effect() =>
+            {
+                None
+            }
             Err(e) => Some(vec![S3UploadOutcome::Failed(e.to_string()); n]),
         }
     }
@@ -408,7 +425,7 @@ impl Flusher {
     pub(crate) async fn upload_object_in_parts(
         &self,
         plan: &ObjectUploadPlan,
-        sealed: &SealedFileRanges,
+        sealed: &SealedGenerationRanges,
         map: &ClusterMap,
     ) -> S3UploadOutcome {
         let upload = async {
@@ -422,7 +439,7 @@ impl Flusher {
             // Check that no newer leader has recorded this flush's S3 request as failed. If one
             // does so after this check, it will abort the multipart upload, because the upload's id
             // is already in the Raft log.
-            self.confirm_s3_request_not_abandoned(&plan.key, plan.request_nonce)
+            self.confirm_s3_request_still_in_flight(&plan.key, plan.request_nonce)
                 .await
                 .map_err(S3UploadOutcome::Failed)?;
             let parts =
@@ -458,8 +475,8 @@ impl Flusher {
             // If the completion's reply was lost, one HEAD then shows for certain whether the
             // object was written. Return `ConditionFailed` in that case, which makes the caller
             // send the HEAD and take its answer as final.
-            let fenced = self.clean_up_multipart_upload(upload, false).await;
-            let is_known = fenced && outcome == S3UploadOutcome::Ambiguous;
+            let is_aborted = self.clean_up_multipart_upload(upload, false).await;
+            let is_known = is_aborted && outcome == S3UploadOutcome::Ambiguous;
             return if is_known { S3UploadOutcome::ConditionFailed } else { outcome };
         };
         self.clean_up_multipart_upload(upload, true).await;
@@ -556,10 +573,10 @@ impl Flusher {
         let found = match info {
             None => UnexpectedS3KeyContent::Gone,
             Some(info) if info.etag.as_str() == base.etag => return Ok(()),
-            Some(info) => match self.identify_late_object(&base.key, &info)? {
+            Some(info) => match self.identify_object_of_dangling_request(&base.key, &info)? {
                 Some(found) => UnexpectedS3KeyContent::LateObject(found),
                 None => UnexpectedS3KeyContent::Foreign(
-                    attributes::describe_foreign_object(
+                    attributes::foreign_object_from_head_reply(
                         &self.bucket_manager.bucket,
                         &base.key,
                         &info,
@@ -569,10 +586,10 @@ impl Flusher {
             },
         };
         tracing::info!(key = base.key, "another program changed the base object of a dirty file");
-        let (inode, expected_key, expected_etag) =
+        let (inode, recorded_s3_key, recorded_etag) =
             (plan.inode, base.key.clone(), base.etag.clone());
         let change =
-            BackingObjectChange { inode, expected_key, expected_etag, actual_content: found };
+            BackingObjectChange { inode, recorded_s3_key, recorded_etag, found_in_s3: found };
         self.submit_server_command(Command::BaseChanged(vec![change])).await.map(drop)
     }
 
@@ -613,12 +630,15 @@ impl Flusher {
         if matches!(attempt.precondition, PutPrecondition::IfMatch(e) if *e == etag) {
             return Ok(not_done("the object is unchanged"));
         }
-        if let Some(found) = self.identify_late_object(attempt.s3_key, &info)? {
+        if let Some(found) = self.identify_object_of_dangling_request(attempt.s3_key, &info)? {
             return Ok(S3MutationResult::LateObject(found));
         }
-        let object =
-            attributes::describe_foreign_object(&self.bucket_manager.bucket, attempt.s3_key, &info)
-                .await?;
+        let object = attributes::foreign_object_from_head_reply(
+            &self.bucket_manager.bucket,
+            attempt.s3_key,
+            &info,
+        )
+        .await?;
         Ok(S3MutationResult::Foreign(object))
     }
 
@@ -628,12 +648,12 @@ impl Flusher {
     /// The cluster's id in the object's metadata is no proof, because other programs copy metadata
     /// along with objects. So the request nonce in the metadata must also match a given-up request
     /// for this same key.
-    pub(crate) fn identify_late_object(
+    pub(crate) fn identify_object_of_dangling_request(
         &self,
         key: &str,
         info: &ObjectInfo,
-    ) -> FsResult<Option<LateS3Object>> {
-        let Some(tag) = ebb_bucket::ObjectOriginTag::from_metadata(&info.metadata) else {
+    ) -> FsResult<Option<LateWrittenS3Object>> {
+        let Some(tag) = ebb_bucket::ObjectWriterTag::from_metadata(&info.metadata) else {
             return Ok(None);
         };
         if tag.cluster != self.cluster_id.0 {
@@ -643,7 +663,7 @@ impl Flusher {
             .voter
             .read_local_state(|_, r| r.is_dangling_s3_request(key, tag.nonce))
             .map_err(fs_error)??;
-        Ok(ours.then(|| LateS3Object {
+        Ok(ours.then(|| LateWrittenS3Object {
             request_nonce: tag.nonce,
             etag: info.etag.as_str().to_owned(),
             size: info.size,
@@ -653,7 +673,7 @@ impl Flusher {
     /// Sets the flag that asks the controller to start data nodes, because a flush needs a
     /// placement group that has no node.
     pub(crate) fn request_data_node_start(&self) {
-        self.nodes.is_node_start_requested.store(true, std::sync::atomic::Ordering::Release);
+        self.node_manager.is_node_start_requested.store(true, std::sync::atomic::Ordering::Release);
     }
 }
 

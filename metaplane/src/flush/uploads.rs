@@ -24,7 +24,7 @@ pub(super) const TEMPORARY_OBJECT_PREFIX: &str = ".ebb/stage/";
 /// uploads can't fill the whole batch and hide the abandoned ones.
 const MULTIPART_CLEANUP_BATCH_MAX: usize = 4_096;
 /// Maximum number of abandoned multipart uploads that are aborted concurrently.
-const ABORTS_IN_FLIGHT_MAX: usize = 16;
+const MULTIPART_ABORTS_IN_FLIGHT_MAX: usize = 16;
 
 /// The multipart uploads that flushes of this process are using. The sweep of abandoned uploads
 /// skips them.
@@ -39,19 +39,19 @@ impl RunningMultipartUploads {
 
 /// A multipart upload that a running flush is using. If this value is dropped before the upload has
 /// ended, the leader's periodic cleanup aborts the upload.
-pub(super) struct OpenUpload<'a> {
+pub(super) struct OpenMultipartUpload<'a> {
     running_uploads: &'a RunningMultipartUploads,
     upload_in_raft_log: MultipartUploadRef,
     pub(super) id: UploadId,
 }
 
-impl OpenUpload<'_> {
+impl OpenMultipartUpload<'_> {
     pub(super) fn key(&self) -> &str {
         &self.upload_in_raft_log.key
     }
 }
 
-impl Drop for OpenUpload<'_> {
+impl Drop for OpenMultipartUpload<'_> {
     fn drop(&mut self) {
         self.running_uploads.lock_uploads().remove(&self.upload_in_raft_log);
     }
@@ -64,16 +64,16 @@ impl Flusher {
         &self,
         key: &str,
         metadata: &Metadata,
-    ) -> Result<OpenUpload<'_>, S3UploadOutcome> {
+    ) -> Result<OpenMultipartUpload<'_>, S3UploadOutcome> {
         let created = self.bucket_manager.bucket.create_multipart(key, metadata).await;
         let id = self
             .bucket_manager
             .s3_health
             .record_result(created)
-            .map_err(|e| e.outcome_for_unsent_mutation())?;
+            .map_err(|e| e.to_outcome_before_upload_sent())?;
         let logged = MultipartUploadRef { key: key.to_owned(), upload_id: id.as_str().to_owned() };
         self.flush_tracker.multipart_uploads.lock_uploads().insert(logged.clone());
-        let begun = OpenUpload {
+        let begun = OpenMultipartUpload {
             running_uploads: &self.flush_tracker.multipart_uploads,
             upload_in_raft_log: logged.clone(),
             id,
@@ -92,13 +92,17 @@ impl Flusher {
     /// completed later.
     pub(super) async fn clean_up_multipart_upload(
         &self,
-        upload: OpenUpload<'_>,
+        upload: OpenMultipartUpload<'_>,
         is_complete: bool,
     ) -> bool {
-        self.clean_up_logged_upload(&upload.upload_in_raft_log, is_complete).await
+        self.clean_up_multipart_upload_by_ref(&upload.upload_in_raft_log, is_complete).await
     }
 
-    async fn clean_up_logged_upload(&self, upload: &MultipartUploadRef, is_complete: bool) -> bool {
+    async fn clean_up_multipart_upload_by_ref(
+        &self,
+        upload: &MultipartUploadRef,
+        is_complete: bool,
+    ) -> bool {
         let bucket = &self.bucket_manager.bucket;
         let remove = async {
             if !is_complete {
@@ -138,7 +142,7 @@ impl Flusher {
     /// An abort can be slow, because S3 may first wait for parts that are still arriving. So aborts
     /// have their own loop, and don't hold up the deletes of objects.
     pub(crate) async fn run_abandoned_upload_cleanup(&self, stop: StopSignal) {
-        while !stop.sleep_and_check_stop(self.config.timings.idle_loop_interval()).await {
+        while !stop.is_stopped_after_sleep(self.config.timings.idle_loop_interval()).await {
             if self.bucket_manager.is_bucket_owner()
                 && let Err(error) = self.abort_abandoned_uploads().await
             {
@@ -155,9 +159,9 @@ impl Flusher {
             .map_err(fs_error)??;
         left.retain(|upload| !self.flush_tracker.multipart_uploads.lock_uploads().contains(upload));
         let end = |upload| async move {
-            self.clean_up_logged_upload(&upload, false).await;
+            self.clean_up_multipart_upload_by_ref(&upload, false).await;
         };
-        futures::stream::iter(left).for_each_concurrent(ABORTS_IN_FLIGHT_MAX, end).await;
+        futures::stream::iter(left).for_each_concurrent(MULTIPART_ABORTS_IN_FLIGHT_MAX, end).await;
         Ok(())
     }
 }

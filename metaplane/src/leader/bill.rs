@@ -75,7 +75,7 @@ impl MetadataShardService {
     pub(crate) async fn run_usage_scans(&self, stop: StopSignal) {
         let every = Duration::from_millis(self.config.timings.usage_scan_ms);
         while !stop
-            .sleep_and_check_stop(if self.user_limiter.is_any_over_quota() {
+            .is_stopped_after_sleep(if self.user_limiter.is_any_volume_over_dirty_quota() {
                 every.min(OVER_QUOTA_SCAN_INTERVAL)
             } else {
                 every
@@ -106,7 +106,7 @@ impl MetadataShardService {
         let mut answers = futures::stream::iter(asked).buffer_unordered(CONCURRENT_USAGE_READS_MAX);
         let mut volumes: BTreeMap<VolumeId, (VolumeCachedBytes, u64)> = BTreeMap::new();
         while let Some((core, files)) = answers.next().await {
-            let step = self.voter.read_local_scan_step(|_, r| {
+            let step = self.voter.read_local_state_then_yield(|_, r| {
                 // A file that this metadata shard doesn't have is counted by the shard that has it.
                 for (volume, file) in
                     files.iter().filter_map(|f| Some((r.volume_of_inode(f.inode).ok()?, f)))
@@ -117,7 +117,7 @@ impl MetadataShardService {
                         &mut cached.memory_bytes
                     } else {
                         &mut cached.device_bytes
-                    }) += file.bytes;
+                    }) += file.stored_bytes;
                     *dirty += file.dirty_bytes;
                 }
             });
@@ -135,9 +135,10 @@ impl MetadataShardService {
             self.revoke_write_grants(read.map_err(fs_error)?).await?;
         }
         volumes.remove(&VolumeId::NONE);
-        let copies = map.pgs.iter().map(|pg| pg.members.len() as u64).max().unwrap_or(0).max(1);
-        self.record_dirty_bytes(
-            volumes.iter().map(|(id, (_, dirty))| (*id, dirty / copies)).collect(),
+        let replica_count =
+            map.pgs.iter().map(|pg| pg.members.len() as u64).max().unwrap_or(0).max(1);
+        self.enforce_quotas_on_dirty_bytes(
+            volumes.iter().map(|(id, (_, dirty))| (*id, dirty / replica_count)).collect(),
         )
         .await?;
         let usage = volumes.into_iter().map(|(volume, (cached, _))| (volume, cached)).collect();
@@ -149,7 +150,7 @@ impl MetadataShardService {
     async fn scan_core_usage(&self, map: &ClusterMap, core: CoreRef) -> (CoreRef, Vec<FileUsage>) {
         let mut next = Some(UsageScanCursor {
             first_inode: InodeId(0),
-            sampling_phase_bytes: ebb_voter::random_u128() as u64,
+            small_file_sample_offset_bytes: ebb_voter::random_u128() as u64,
         });
         let mut files = Vec::new();
         while let Some(at) = next.take() {
@@ -200,7 +201,10 @@ impl MetadataShardService {
             if only_hour.is_none_or(|only_hour| only_hour == hour) {
                 let body = serde_json::to_vec(&lines).map_err(|e| FsError::Io(e.to_string()))?;
                 self.bucket_manager
-                    .replace_ebb_dir_object(&self.billing_object_key(hour, self.shard.index)?, body)
+                    .replace_internal_s3_object(
+                        &self.billing_object_key(hour, self.shard.index)?,
+                        body,
+                    )
                     .await?;
             }
         }
@@ -213,7 +217,7 @@ impl MetadataShardService {
         while !self.config.bucket.read_only
             && let Some(hour) = self
                 .voter
-                .read_local_state(|_, r| r.oldest_finished_bill_hour())
+                .read_local_state(|_, r| r.oldest_completed_billing_hour())
                 .map_err(fs_error)??
         {
             self.upload_billing_lines(Some(hour)).await?;
@@ -223,16 +227,16 @@ impl MetadataShardService {
     }
 
     /// Returns the total billed usage for each user and path, from the start of the hour that
-    /// contains `since` until now. If `of` is given, returns only that user's totals.
+    /// contains `since` until now. If `only_user` is given, returns only that user's totals.
     pub(crate) async fn sum_billing_lines(
         &self,
         since: UnixNanos,
-        of: Option<UserId>,
+        only_user: Option<UserId>,
     ) -> FsResult<Vec<BillLine>> {
         let (first, mut sums, mut known) =
             (hours_since_epoch(since), BillingTotalsByUserAndPath::default(), HashSet::new());
         let mut add = |lines: Vec<BillLine>| {
-            let is_asked = |line: &BillLine| of.is_none_or(|user| user == line.owner);
+            let is_asked = |line: &BillLine| only_user.is_none_or(|user| user == line.owner);
             lines.into_iter().filter(is_asked).for_each(|line| sums.add(line));
         };
         // Read the usage records from the metadata shards first, and from the bucket second. A
@@ -281,7 +285,8 @@ impl MetadataShardService {
     }
 
     async fn read_billing_lines(&self, key: String) -> FsResult<Vec<BillLine>> {
-        let found = self.bucket_manager.read_ebb_dir_object(&key, BILLING_OBJECT_BYTES_MAX).await;
+        let found =
+            self.bucket_manager.read_internal_s3_object(&key, BILLING_OBJECT_BYTES_MAX).await;
         let Some((bytes, _)) = found.map_err(|e| crate::bucket::fs_error(&e))? else {
             return Ok(Vec::new());
         };

@@ -20,10 +20,10 @@ use std::time::{Duration, Instant};
 
 /// Maximum pause between two planning rounds for the members of placement groups. It is short,
 /// because a lost node must be replaced soon.
-const PG_MEMBER_PLANNING_INTERVAL_MAX: Duration = Duration::from_millis(200);
+const PG_MEMBERSHIP_RECONCILE_INTERVAL_MAX: Duration = Duration::from_millis(200);
 /// Minimum pause between two runs of the loop that plans the members of placement groups. The pause
 /// lets one run handle the requests from many simultaneous heartbeats.
-const PG_MEMBER_PLANNING_INTERVAL_MIN: Duration = Duration::from_millis(5);
+const PG_MEMBERSHIP_RECONCILE_INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// Maximum number of times that a moving placement group is flushed while it still accepts writes.
 /// Data that is still dirty then is flushed after the group is frozen (refuses writes).
 const FLUSHES_BEFORE_PG_FREEZE_MAX: usize = 3;
@@ -40,7 +40,7 @@ const PRIMARY_HANDOVER_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Whether a placement group has nothing left to flush on the data node that reported
 /// `dirty_state`: no dirty bytes, and no blocks kept for an unfinished flush.
 fn is_pg_fully_flushed(dirty_state: &PgDirtyState) -> bool {
-    dirty_state.dirty_bytes == 0 && dirty_state.flush_pinned_inode_count == 0
+    dirty_state.dirty_bytes == 0 && dirty_state.inodes_pinned_for_flush_count == 0
 }
 
 fn pg_entry(map: &ClusterMap, pg: PgId) -> FsResult<&PgEntry> {
@@ -61,16 +61,16 @@ impl MetadataShardService {
     pub(crate) async fn run_pg_membership_reconciler(self: &Arc<Self>, stop: StopSignal) {
         *self.nodes.pg_migrations.state() = Default::default();
         while !stop
-            .wait_and_check_stop(
+            .is_stopped_after_wakeup(
                 &self.loop_wakeups.pg_membership_change_requested,
-                PG_MEMBER_PLANNING_INTERVAL_MAX,
+                PG_MEMBERSHIP_RECONCILE_INTERVAL_MAX,
             )
             .await
         {
             if let Err(e) = self.reconcile_pg_members(&stop).await {
                 tracing::debug!(error = %e, "planning the groups' members failed");
             }
-            if stop.sleep_and_check_stop(PG_MEMBER_PLANNING_INTERVAL_MIN).await {
+            if stop.is_stopped_after_sleep(PG_MEMBERSHIP_RECONCILE_INTERVAL_MIN).await {
                 return;
             }
         }
@@ -81,8 +81,8 @@ impl MetadataShardService {
     pub(crate) fn plan_pg_members(
         &self,
         map: &ClusterMap,
-        counts: &NamespaceStatus,
-        cut_offs: &[UnreachableNode],
+        status: &NamespaceStatus,
+        unreachable_nodes: &[UnreachableNode],
     ) -> (TargetMembers, Vec<(PgId, PgMembershipChange)>) {
         let (liveness, lease) =
             (&self.nodes.liveness, Duration::from_millis(self.config.timings.lease_ms));
@@ -97,9 +97,13 @@ impl MetadataShardService {
                 .map(|n| n.id)
                 .filter(|n| liveness.has_heartbeat_within(*n, lease))
                 .collect(),
-            lease_expired_nodes: &cut_offs.iter().map(|c| c.node).collect(),
-            membership_requests: &liveness.membership_requests(),
-            pgs_waiting_for_lost_node: &cut_offs.iter().flat_map(|c| &c.waiting).copied().collect(),
+            lease_expired_nodes: &unreachable_nodes.iter().map(|c| c.node).collect(),
+            membership_requests_by_node: &liveness.membership_requests(),
+            pgs_waiting_for_lost_node: &unreachable_nodes
+                .iter()
+                .flat_map(|c| &c.waiting)
+                .copied()
+                .collect(),
             operator_requested_members: &moves.operator_requested_members,
             pgs_with_unfinished_change: &moves
                 .migrating_pgs
@@ -107,10 +111,10 @@ impl MetadataShardService {
                 .chain(moves.retry_at_by_pg.keys())
                 .copied()
                 .collect(),
-            fully_replicated_primaries: &liveness.in_sync_cores_with_map_version(),
+            map_version_by_synced_primary: &liveness.map_version_by_in_sync_core(),
             running_change_count: moves.migrating_pgs.len(),
-            is_desired_node_count_nonzero: counts.desired_node_count > 0,
-            is_cluster_shutting_down: counts.is_shutting_down,
+            should_run_data_nodes: status.desired_node_count > 0,
+            is_cluster_shutting_down: status.is_cluster_shutting_down,
         };
         let targets = known.target_members_by_pg();
         let steps = plan_membership_changes(&known, &targets);
@@ -125,7 +129,7 @@ impl MetadataShardService {
     /// promotion of backups.
     async fn lost_nodes(&self, map: &ClusterMap) -> Vec<UnreachableNode> {
         if let Ok(Ok(known)) = tokio::time::timeout(
-            PG_MEMBER_PLANNING_INTERVAL_MAX * 5,
+            PG_MEMBERSHIP_RECONCILE_INTERVAL_MAX * 5,
             self.nodes.nodes_with_expired_lease(map),
         )
         .await
@@ -145,7 +149,7 @@ impl MetadataShardService {
         let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
             Ok((r.replica_and_min_in_sync_counts()?, r.cluster_map()?, r.namespace_status()?))
         });
-        let (current_replication, map, counts) = read.map_err(fs_error)??;
+        let (current_replication, map, status) = read.map_err(fs_error)??;
         if map.pgs.is_empty() {
             return Ok(());
         }
@@ -158,13 +162,13 @@ impl MetadataShardService {
             .liveness
             .membership_requests()
             .into_iter()
-            .flat_map(|(_, w)| w.primary_term_requests);
+            .flat_map(|(_, w)| w.cores_requesting_new_primary_term);
         if let Some((core, from)) = new_primary_terms.find(|(_, from)| *from == map.version) {
             self.submit_server_command(Command::NewPrimaryTerm(core, from)).await?;
             tracing::info!(?core, "a core leads its groups anew, to make room in its index");
             return Ok(());
         }
-        let (targets, steps) = self.plan_pg_members(&map, &counts, &self.lost_nodes(&map).await);
+        let (targets, steps) = self.plan_pg_members(&map, &status, &self.lost_nodes(&map).await);
         {
             let mut moves = self.nodes.pg_migrations.state();
             let is_done = |pg: &PgId, to: &[CoreRef]| {
@@ -275,7 +279,7 @@ impl MetadataShardService {
         }
         let (service, map, stop) = (Arc::clone(self), Arc::clone(map), stop.clone());
         tokio::spawn(async move {
-            let result = service.run_slow_pg_membership_change(&map, pg, step, &stop).await;
+            let result = service.run_pg_migration_or_handover(&map, pg, step, &stop).await;
             match &result {
                 Ok(()) => increment_counter(&service.event_counters.pg_migrations_completed),
                 Err(FsError::Invalid(why)) => {
@@ -283,7 +287,7 @@ impl MetadataShardService {
                 }
                 Err(error) => tracing::debug!(%pg, ?step, %error, "moving a group failed"),
             }
-            if result.is_err() && stop.sleep_and_check_stop(PG_MIGRATION_RETRY_DELAY).await
+            if result.is_err() && stop.is_stopped_after_sleep(PG_MIGRATION_RETRY_DELAY).await
                 || stop.is_set()
             {
                 return;
@@ -304,7 +308,7 @@ impl MetadataShardService {
         });
     }
 
-    async fn run_slow_pg_membership_change(
+    async fn run_pg_migration_or_handover(
         &self,
         map: &ClusterMap,
         pg: PgId,
@@ -333,8 +337,8 @@ impl MetadataShardService {
             {
                 self.nodes.replace_lost_pg_members(map, pg, group, to.as_slice()).await
             }
-            (PgMembershipChange::Replace(to), Some(donor)) => {
-                self.migrate_pg_by_flushing(map, pg, donor, to.as_slice(), stop).await
+            (PgMembershipChange::Replace(to), Some(old_primary)) => {
+                self.migrate_pg_by_flushing(map, pg, old_primary, to.as_slice(), stop).await
             }
             // A newly added member was removed again, because it had no space for the group's dirty
             // data, or wasn't reachable. Flush the placement group's files to S3, so that the next
@@ -354,7 +358,7 @@ impl MetadataShardService {
     /// copying the data:
     ///
     /// 1. Flushes the group's files while the group still accepts writes.
-    /// 2. Makes the old primary `donor` refuse writes, and flushes the remaining dirty data.
+    /// 2. Makes the old primary `old_primary` refuse writes, and flushes the remaining dirty data.
     /// 3. Gives the new members the record of applied writes, by which they recognise clients'
     ///    retries.
     /// 4. Commits the new members.
@@ -362,7 +366,7 @@ impl MetadataShardService {
         &self,
         map: &ClusterMap,
         pg: PgId,
-        donor: CoreRef,
+        old_primary: CoreRef,
         to: &[CoreRef],
         stop: &StopSignal,
     ) -> FsResult<()> {
@@ -376,7 +380,7 @@ impl MetadataShardService {
             self.submit_server_command(Command::PgMoving(pg)).await?;
         }
         for _ in 0..FLUSHES_BEFORE_PG_FREEZE_MAX {
-            let dirty_state = self.nodes.query_pg_dirty_state(map, donor, pg).await?;
+            let dirty_state = self.nodes.query_pg_dirty_state(map, old_primary, pg).await?;
             if is_pg_fully_flushed(&dirty_state) {
                 break;
             }
@@ -387,11 +391,11 @@ impl MetadataShardService {
         // this freeze in its journal, so the freeze survives a restart. The group's new epoch can
         // therefore be committed later without asking the old primary again.
         self.nodes
-            .send_control_request(map, donor, &ControlRequest::Freeze(pg, group.epoch))
+            .send_control_request(map, old_primary, &ControlRequest::Freeze(pg, group.epoch))
             .await?;
         loop {
             is_wanted()?;
-            let dirty_state = self.nodes.query_pg_dirty_state(map, donor, pg).await?;
+            let dirty_state = self.nodes.query_pg_dirty_state(map, old_primary, pg).await?;
             if is_pg_fully_flushed(&dirty_state) {
                 break;
             }
@@ -432,7 +436,7 @@ impl MetadataShardService {
     /// caller doesn't retry at once.
     async fn flush_dirty_inodes_of_pg(&self, dirty_state: &PgDirtyState) {
         let inodes: Vec<InodeId> = dirty_state.dirty_inodes.clone();
-        if self.flusher.flush_and_count_failures(inodes).await > 0 {
+        if self.flusher.flush_in_all_shards_counting_failures(inodes).await > 0 {
             tokio::time::sleep(PG_MIGRATION_RETRY_DELAY).await;
         }
     }
@@ -441,7 +445,7 @@ impl MetadataShardService {
     /// former member that is down drops the data when it returns and reads the cluster map.
     pub(crate) async fn run_former_pg_member_cleanup(self: &Arc<Self>, stop: StopSignal) {
         while !stop
-            .wait_and_check_stop(
+            .is_stopped_after_wakeup(
                 &self.loop_wakeups.former_pg_member_cleanup_due,
                 self.config.timings.idle_loop_interval(),
             )
@@ -450,11 +454,9 @@ impl MetadataShardService {
             let releases =
                 std::mem::take(&mut self.nodes.pg_migrations.state().ex_members_to_clean_up);
             let Ok(map) = self.cluster_map() else { continue };
-            join_all(
-                releases.into_iter().map(|(pg, donor, how)| {
-                    self.drop_pg_data_on_former_member(&map, pg, donor, how)
-                }),
-            )
+            join_all(releases.into_iter().map(|(pg, former_member, how)| {
+                self.drop_pg_data_on_former_member(&map, pg, former_member, how)
+            }))
             .await;
             self.nodes.discard_stale_pg_data(&map).await;
         }
@@ -464,11 +466,12 @@ impl MetadataShardService {
         &self,
         map: &ClusterMap,
         pg: PgId,
-        donor: CoreRef,
+        former_member: CoreRef,
         how: PgDataCleanupMode,
     ) {
         let Ok(group) = pg_entry(map, pg) else { return };
-        if map.node(donor.node).is_none() || group.in_sync_and_syncing_members().any(|m| m == donor)
+        if map.node(former_member.node).is_none()
+            || group.in_sync_and_syncing_members().any(|m| m == former_member)
         {
             return;
         }
@@ -478,11 +481,15 @@ impl MetadataShardService {
                 ControlRequest::DiscardPg(pg, group.epoch, was_in_sync)
             }
         };
-        if let Err(e) = self.nodes.send_control_request(map, donor, &release).await {
+        if let Err(e) = self.nodes.send_control_request(map, former_member, &release).await {
             tracing::debug!(%pg, error = %e, "releasing a group failed");
             let lease = Duration::from_millis(self.config.timings.lease_ms);
-            if self.nodes.liveness.has_heartbeat_within(donor.node, lease * 10) {
-                self.nodes.pg_migrations.state().ex_members_to_clean_up.push((pg, donor, how));
+            if self.nodes.liveness.has_heartbeat_within(former_member.node, lease * 10) {
+                self.nodes.pg_migrations.state().ex_members_to_clean_up.push((
+                    pg,
+                    former_member,
+                    how,
+                ));
             }
         }
     }

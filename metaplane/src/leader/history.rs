@@ -22,7 +22,7 @@ impl MetadataShardService {
     }
 
     pub(crate) fn load_history_snapshot(&self) -> ClusterLoadHistory {
-        ClusterLoadHistory { now_ms: now_ms(), ..self.lock_load_history().clone() }
+        ClusterLoadHistory { now_unix_ms: now_ms(), ..self.lock_load_history().clone() }
     }
 
     /// The leader's loop that adds a sample of the cluster status to the history at fixed
@@ -37,26 +37,32 @@ impl MetadataShardService {
                             && status.cut_off.iter().all(|outage| outage.node != node.id)
                 };
                 self.lock_load_history().record_sample(ClusterLoadSample {
-                    sampled_at_ms: now_ms(),
+                    sampled_at_unix_ms: now_ms(),
                     data_node_count: status.map.nodes.iter().filter(serves).count() as u32,
-                    dirty_bytes: self.nodes.liveness.total_dirty_bytes_on_nodes(),
+                    peak_dirty_bytes: self.nodes.liveness.total_dirty_bytes_on_nodes(),
                     has_s3_failure: status.s3_failing,
                     request_totals: status.totals,
                 });
             }
-            if stop.sleep_and_check_stop(Duration::from_millis(SAMPLE_INTERVAL_MS)).await {
+            if stop.is_stopped_after_sleep(Duration::from_millis(SAMPLE_INTERVAL_MS)).await {
                 return;
             }
         }
     }
 
     /// Records in the cluster's history that the desired number of data nodes has changed.
-    pub(crate) fn record_resize(&self, from: u32, to: u32, reason: &str, dry_run: bool) {
+    pub(crate) fn record_node_count_change(
+        &self,
+        old_node_count: u32,
+        new_node_count: u32,
+        reason: &str,
+        dry_run: bool,
+    ) {
         let reason = reason.to_owned();
         self.lock_load_history().record_autoscale_decision(AutoscaleDecision {
             at_ms: now_ms(),
-            from,
-            to,
+            from: old_node_count,
+            to: new_node_count,
             reason,
             dry_run,
         });

@@ -77,7 +77,7 @@ pub(crate) async fn run(service: Arc<MetadataShardService>, shutdown: Cancellati
     // service. It must stay true across elections, until some leader has done so. The leader
     // changes several times while the servers start one after the other, so the first leader may
     // not get that far.
-    let was_down = matches!(service.voter.read_local_state(|_, r| r.namespace_status()), Ok(Ok(c)) if c.is_shutting_down);
+    let was_down = matches!(service.voter.read_local_state(|_, r| r.namespace_status()), Ok(Ok(c)) if c.is_cluster_shutting_down);
     let is_cluster_starting = Arc::new(AtomicBool::new(true));
     loop {
         let term = service.voter.leading_term();
@@ -100,7 +100,7 @@ pub(crate) async fn run(service: Arc<MetadataShardService>, shutdown: Cancellati
             if let Ok(Ok(stamped)) =
                 service.voter.read_local_state(|_, r| r.latest_log_entry_time())
             {
-                ebb_voter::raft::clock::advance_leader_clock_to_at_least(stamped);
+                ebb_voter::raft::clock::raise_leader_clock_to(stamped);
             }
             lead = Some(Leadership { term, elected_at: Instant::now(), stop, is_serving: false });
         }
@@ -179,28 +179,32 @@ fn spawn_leader_background_loops(
         task!(run_status_sampling);
         task!(run_user_table_upload_loop);
         task!(run_revoked_session_cleanup);
-        task!(run_abandoned_shutdown_watchdog);
+        task!(run_undo_abandoned_shutdown_loop);
         task!(bucket_manager.run_ownership_renewal);
         task!(run_pg_membership_reconciler);
         task!(run_former_pg_member_cleanup);
-        task!(flusher.run_spill_to_s3_loop);
-        task!(nodes.run_lost_job_file_cleanup);
+        task!(flusher.run_temporary_file_spill_loop);
+        task!(nodes.run_lost_node_job_data_cleanup);
         let (planning, stop) = (Arc::clone(service), stop.clone());
-        tokio::spawn(async move { planning.run_node_planner(stop, &is_cluster_starting).await });
+        tokio::spawn(
+            async move { planning.run_node_scaling_loop(stop, &is_cluster_starting).await },
+        );
     } else {
         task!(run_cluster_state_sync_loop);
-        task!(run_ended_session_sync_loop);
+        task!(run_session_end_propagation_loop);
     }
-    let (objects, stop_scans) = (Arc::clone(&service.bucket_manager), stop.clone());
-    service.background_runtime.spawn(async move { objects.run_bucket_scans(stop_scans).await });
-    let stores = Arc::clone(service);
-    service.background_runtime.spawn(async move { stores.run_s3_write_loops(stop).await });
+    let (bucket_manager, stop_scans) = (Arc::clone(&service.bucket_manager), stop.clone());
+    service
+        .background_runtime
+        .spawn(async move { bucket_manager.run_bucket_scans(stop_scans).await });
+    let s3_writer = Arc::clone(service);
+    service.background_runtime.spawn(async move { s3_writer.run_s3_write_loops(stop).await });
 }
 
 /// How long `run_background_loop_waker` lets Raft commands accumulate before it checks which
 /// background loops have new work. A task that waits for a loop's result wakes that loop directly,
 /// without this delay.
-const BACKGROUND_LOOP_WAKEUP_DELAY: Duration = Duration::from_millis(10);
+const LOOP_WAKEUP_BATCHING_DELAY: Duration = Duration::from_millis(10);
 
 impl MetadataShardService {
     fn end_leadership(&self, lead: &Leadership) {
@@ -233,7 +237,7 @@ impl MetadataShardService {
                 .acquire_bucket_and_format_shard(true)
                 .await
                 .map_err(|e| e.to_string()),
-            false => self.format_shard().await.map_err(|e| e.to_string()),
+            false => self.initialize_shard_state().await.map_err(|e| e.to_string()),
         };
         if let Err(error) = formatted {
             tracing::warn!(error, "the new leader can't format the state; retrying");
@@ -256,8 +260,8 @@ impl MetadataShardService {
     /// a table of the state machine, and frequent scans would delay clients' commands.
     async fn run_background_loop_waker(self: &Arc<Self>, stop: StopSignal) {
         let tick = self.config.timings.idle_loop_interval();
-        while !stop.wait_and_check_stop(&self.loop_wakeups.command_applied, tick).await {
-            if stop.sleep_and_check_stop(BACKGROUND_LOOP_WAKEUP_DELAY).await {
+        while !stop.is_stopped_after_wakeup(&self.loop_wakeups.command_applied, tick).await {
+            if stop.is_stopped_after_sleep(LOOP_WAKEUP_BATCHING_DELAY).await {
                 return;
             }
             let Ok(Ok(left)) = self.voter.read_local_state(|_, r| r.pending_work_counts()) else {
@@ -265,11 +269,11 @@ impl MetadataShardService {
             };
             let wakes = &self.loop_wakeups;
             for (left, wake) in [
-                (left.queued_primary_notification_count, &wakes.notifications_to_nodes_pending),
+                (left.notifications_to_primaries_count, &wakes.notifications_to_nodes_pending),
                 (left.pending_s3_key_op_count, &wakes.s3_key_ops_due),
-                (left.pending_tree_walk_count, &wakes.tree_walk_due),
-                (left.unlinked_leased_files_flag, &wakes.leased_file_unlinked),
-                (left.shard_messages_queued_flag, &wakes.shard_message_send_due),
+                (left.pending_background_walk_count, &wakes.background_tree_walk_due),
+                (left.one_if_unlinked_leased_files, &wakes.leased_file_unlinked),
+                (left.one_if_shard_messages_queued, &wakes.outgoing_shard_messages_pending),
             ] {
                 if left > 0 {
                     wake.notify_one();
@@ -287,7 +291,7 @@ impl MetadataShardService {
         };
         while let Err(e) = update().await {
             tracing::debug!(error = %e, "updating the membership failed; retrying");
-            if stop.sleep_and_check_stop(Duration::from_millis(500)).await {
+            if stop.is_stopped_after_sleep(Duration::from_millis(500)).await {
                 return;
             }
         }
@@ -302,15 +306,15 @@ impl MetadataShardService {
                 Ok(unanswered) => break unanswered,
                 Err(e) => tracing::debug!(error = %e, "taking over from the last leader"),
             }
-            if stop.sleep_and_check_stop(Duration::from_millis(200)).await {
+            if stop.is_stopped_after_sleep(Duration::from_millis(200)).await {
                 return;
             }
         };
         self.bucket_manager
-            .s3_requests_recovered_in_term
+            .raft_term_of_s3_request_recovery
             .store(self.voter.leading_term().unwrap_or(0), Ordering::Release);
         futures::future::join3(
-            self.flusher.run_s3_delete_and_resolve_loop(stop.clone(), unanswered),
+            self.flusher.run_pending_s3_key_ops_loop(stop.clone(), unanswered),
             self.flusher.run_abandoned_upload_cleanup(stop.clone()),
             self.flusher.run_flusher(stop.clone()),
         )

@@ -21,7 +21,7 @@ const UNLINKED_FILES_PER_PAGE: usize = 1_000;
 /// Maximum number of files in one flush that moves S3 objects to temporary keys. These are unlinked
 /// files that are still open: their data must stay readable, but their old keys must disappear from
 /// the bucket.
-const MOVES_TO_TEMP_KEYS_PER_FLUSH_MAX: usize = 200;
+const UNLINKED_FILES_PER_FLUSH_MAX: usize = 200;
 /// How often the leader checks for ended sessions among those that have files open for reading
 /// under a lease. The leader needn't wait for an ended session before removing an unlinked file.
 const ENDED_SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,7 +75,7 @@ impl MetadataShardService {
         let closed_by = Instant::now() + CACHE_LEASE_DURATION;
         self.wait_for_unlinked_file_removal().await?;
         let found =
-            self.voter.read_local_scan_step(|_, r| r.s3_keys_of_unlinked_open_files()).await;
+            self.voter.read_local_state_then_yield(|_, r| r.s3_keys_of_unlinked_open_files()).await;
         let mut left = found.map_err(fs_error)??;
         left.retain(|_, key| which(key));
         let (mut progressed, mut move_at) = (Instant::now(), closed_by);
@@ -83,13 +83,13 @@ impl MetadataShardService {
             self.check_still_leader(term)?;
             if Instant::now() >= move_at {
                 let files: Vec<InodeId> =
-                    left.keys().copied().take(MOVES_TO_TEMP_KEYS_PER_FLUSH_MAX).collect();
+                    left.keys().copied().take(UNLINKED_FILES_PER_FLUSH_MAX).collect();
                 self.flusher.flush_batch(files, true).await;
                 move_at = Instant::now() + CACHE_LEASE_DURATION;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
             let before = left.len();
-            let stays = |r: &StateReader<'_>, file| r.still_occupies_s3_key(file).unwrap_or(true);
+            let stays = |r: &StateReader<'_>, file| r.has_s3_object_or_upload(file).unwrap_or(true);
             self.voter
                 .read_local_state(|_, r| left.retain(|file, _| stays(&r, *file)))
                 .map_err(fs_error)?;
@@ -129,7 +129,7 @@ impl MetadataShardService {
     pub(crate) async fn run_unlinked_file_removal(&self, stop: StopSignal) {
         let mut checked = None;
         while !stop
-            .wait_and_check_stop(
+            .is_stopped_after_wakeup(
                 &self.loop_wakeups.leased_file_unlinked,
                 self.config.timings.idle_loop_interval(),
             )
@@ -155,7 +155,7 @@ impl MetadataShardService {
     /// each call, drops the sessions that have ended.
     async fn refresh_open_lease_holders(&self) -> FsResult<()> {
         let leases = self.voter.leases();
-        if leases.are_prior_term_holders_unknown() {
+        if leases.needs_prior_term_lease_holders() {
             // Use a linearizable read, so that the result includes everything that earlier leaders
             // have committed.
             let Some(term) = self.voter.leading_term() else { return Ok(()) };
@@ -187,7 +187,9 @@ impl MetadataShardService {
             let Some(last) = page.last() else { break };
             after = Some(*last);
             let go = self
-                .keep_files_without_remote_lease(self.voter.leases().recall_open_leases(&page))
+                .filter_unleased_in_other_shards(
+                    self.voter.leases().recall_and_list_deletable_files(&page),
+                )
                 .await?;
             if !go.is_empty() {
                 self.submit_command(Command::DeleteUnlinked(go)).await?;

@@ -23,13 +23,13 @@ impl MetadataShardService {
     /// `is_cluster_starting` is true if the metadata servers have just started. The loop then first
     /// brings a cluster that was shut down back into service. It clears the flag after its first
     /// successful run.
-    pub(crate) async fn run_node_planner(
+    pub(crate) async fn run_node_scaling_loop(
         self: &Arc<Self>,
         stop: StopSignal,
         is_cluster_starting: &AtomicBool,
     ) {
         let Some(planner) = self.config.planner.filter(|_| self.config.nodes > 0) else { return };
-        while !stop.sleep_and_check_stop(NODE_SCALING_INTERVAL).await {
+        while !stop.is_stopped_after_sleep(NODE_SCALING_INTERVAL).await {
             match self
                 .plan_and_apply_node_scaling(planner, is_cluster_starting.load(Ordering::Relaxed))
                 .await

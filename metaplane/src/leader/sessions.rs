@@ -20,7 +20,7 @@ const SESSION_EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(1_000);
 /// command.
 const CONCURRENT_SESSION_ENDS_MAX: usize = 256;
 /// Sessions with more open handles than this are ended one Raft command at a time, under
-/// `large_session_teardown_lock`. Closing many handles is slow, and other commands must be able to
+/// `many_handle_session_end_lock`. Closing many handles is slow, and other commands must be able to
 /// run in between.
 const LARGE_SESSION_HANDLE_THRESHOLD: u32 = 128;
 
@@ -31,7 +31,7 @@ impl MetadataShardService {
         // meanwhile clients have renewed their sessions at another leader, or couldn't reach any
         // leader.
         self.session_renewals.clear();
-        while !stop.sleep_and_check_stop(SESSION_EXPIRY_POLL_INTERVAL).await {
+        while !stop.is_stopped_after_sleep(SESSION_EXPIRY_POLL_INTERVAL).await {
             if let Err(e) = self.end_expired_sessions().await {
                 tracing::debug!(error = %e, "ending expired sessions failed");
             }
@@ -43,8 +43,9 @@ impl MetadataShardService {
         // the clients' lease renewals, so the read's duration must not count against the sessions.
         let now = Instant::now();
         let all = self.voter.read(|_, r| r.session_ids_and_labels()).await.map_err(fs_error)??;
-        let gone =
-            self.session_renewals.find_expired(all.into_iter().map(|(id, _)| id).collect(), now);
+        let gone = self
+            .session_renewals
+            .find_expired_sessions(all.into_iter().map(|(id, _)| id).collect(), now);
         if gone.is_empty() {
             return Ok(());
         }
@@ -67,9 +68,9 @@ impl MetadataShardService {
                 //
                 // Don't wait for the cache recalls that the command causes. A slow client could
                 // delay them, and would then block the end of all other large sessions behind
-                // `large_session_teardown_lock`.
-                let _alone = self.session_renewals.large_session_teardown_lock.lock().await;
-                self.voter.submit_without_waiting(step).await.map_err(fs_error)?;
+                // `many_handle_session_end_lock`.
+                let _alone = self.session_renewals.many_handle_session_end_lock.lock().await;
+                self.voter.submit_without_recall_wait(step).await.map_err(fs_error)?;
                 self.loop_wakeups.command_applied.notify_one();
             } else {
                 self.submit_command(step).await?;

@@ -6,12 +6,12 @@
 
 use crate::base::{StopSignal, fs_error};
 use crate::service::MetadataShardService;
-use ebb_dataplane_protocol::share::fair_share_allows_entry;
+use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Request, SessionCall};
 use ebb_namespace::limits::SESSIONS_MAX;
 use ebb_namespace::{
-    InlineDataFullReport, QUOTA_OVERRUN_BYTES_MAX, SessionRecordCounts, volume_with_quota_limits,
+    InlineDataSpaceWarning, QUOTA_OVERRUN_BYTES_MAX, SessionRecordCounts, limiting_quota_account_id,
 };
 use ebb_rpc::awake::Instant;
 use std::collections::{HashMap, HashSet};
@@ -31,10 +31,13 @@ impl MetadataShardService {
     ///
     /// If a volume has just gone far over its quota, revokes all permissions to write its open
     /// files. Clients may have obtained these permissions while the volume still had room.
-    pub(super) async fn record_dirty_bytes(&self, dirty: Vec<(VolumeId, u64)>) -> FsResult<()> {
+    pub(super) async fn enforce_quotas_on_dirty_bytes(
+        &self,
+        dirty: Vec<(VolumeId, u64)>,
+    ) -> FsResult<()> {
         let mut sums: HashMap<VolumeId, u64> = HashMap::new();
         for (volume, bytes) in dirty.into_iter().filter(|(_, bytes)| *bytes > 0) {
-            *sums.entry(volume_with_quota_limits(volume)).or_default() += bytes;
+            *sums.entry(limiting_quota_account_id(volume)).or_default() += bytes;
         }
         let read = self.voter.read_local_state(|_, r| {
             let over = sums.into_iter().filter_map(|(id, bytes)| {
@@ -54,13 +57,13 @@ impl MetadataShardService {
         while !over.is_empty() {
             let step = self
                 .voter
-                .read_local_scan_step(|_, r| {
+                .read_local_state_then_yield(|_, r| {
                     r.scan_files_open_for_write(&mut from, GRANT_REVOCATION_BATCH_FILES)
                 })
                 .await;
             let files = step.map_err(fs_error)??.into_iter();
             let files =
-                files.filter(|(_, volume)| over.contains_key(&volume_with_quota_limits(*volume)));
+                files.filter(|(_, volume)| over.contains_key(&limiting_quota_account_id(*volume)));
             self.revoke_write_grants(files.map(|(file, _)| file).collect()).await?;
             if from.is_none() {
                 break;
@@ -86,8 +89,8 @@ impl MetadataShardService {
                 r.token_authenticated_sessions()
                     .map(|all| all.iter().filter(|s| s.1.user == user).count())
             };
-            Ok(fair_share_allows_entry(size, used, used)
-                || fair_share_allows_entry(size, used, own()?))
+            Ok(is_user_within_table_fair_share(size, used, used)
+                || is_user_within_table_fair_share(size, used, own()?))
         });
         match read.map_err(fs_error)?? {
             true => Ok(()),
@@ -99,13 +102,16 @@ impl MetadataShardService {
     /// small files' content (inline data). New small files of at least one user then take the
     /// slower path through the data nodes.
     pub(crate) fn inline_data_warning(&self) -> FsResult<Option<String>> {
-        let crowded =
-            self.voter.read_local_state(|_, r| r.inline_data_full_report()).map_err(fs_error)??;
-        let Some(InlineDataFullReport { used_bytes: bytes, top_user_and_bytes }) = crowded else {
+        let crowded = self
+            .voter
+            .read_local_state(|_, r| r.inline_data_space_warning())
+            .map_err(fs_error)??;
+        let Some(InlineDataSpaceWarning { used_bytes: bytes, largest_user_and_bytes }) = crowded
+        else {
             return Ok(None);
         };
         let table = self.user_table()?;
-        let share = top_user_and_bytes.and_then(|(user, bytes)| {
+        let share = largest_user_and_bytes.and_then(|(user, bytes)| {
             Some(format!(", {} MiB of them for {}", bytes >> 20, table.user_by_id(user)?.name))
         });
         Ok(Some(format!(
@@ -122,12 +128,12 @@ impl MetadataShardService {
     /// are trusted, so only sessions that authenticated with a user's token get a timer.
     pub(crate) fn start_delegation_recall_timer(&self, holder: SessionId, dir: InodeId) {
         if holder.is_token_authenticated()
-            && let Ok(Ok(Some(stamp))) =
+            && let Ok(Ok(Some(delegation_epoch))) =
                 self.voter.read_local_state(|_, r| r.delegation_epoch_if_held(holder, dir))
         {
-            let recalled = &mut self.user_limiter.state().recalled_delegations;
-            if recalled.get(&(holder, dir)).is_none_or(|(known, _)| *known != stamp) {
-                recalled.insert((holder, dir), (stamp, Instant::now()));
+            let recalled = &mut self.user_limiter.state().epoch_and_recalled_at_by_delegation;
+            if recalled.get(&(holder, dir)).is_none_or(|(known, _)| *known != delegation_epoch) {
+                recalled.insert((holder, dir), (delegation_epoch, Instant::now()));
             }
         }
     }
@@ -136,7 +142,7 @@ impl MetadataShardService {
     /// and replies cached for retries. It also ends sessions that ignore the recall of a
     /// delegation.
     pub(crate) async fn run_user_limit_enforcement(&self, stop: StopSignal) {
-        while !stop.sleep_and_check_stop(USER_LIMIT_POLL_INTERVAL).await {
+        while !stop.is_stopped_after_sleep(USER_LIMIT_POLL_INTERVAL).await {
             if let Err(e) = self.enforce_user_limits().await {
                 tracing::debug!(error = %e, "counting what users hold failed");
             }
@@ -179,9 +185,9 @@ impl MetadataShardService {
     /// sessions that have kept a recalled delegation for [`DELEGATION_RETURN_TIMEOUT`] or longer.
     fn overdue_delegation_holders(&self) -> FsResult<HashSet<SessionId>> {
         let read = self.voter.read_local_state(|_, r| {
-            let recalled = &mut self.user_limiter.state().recalled_delegations;
-            recalled.retain(|(holder, dir), (stamp, _)| {
-                r.delegation_epoch_if_held(*holder, *dir) == Ok(Some(*stamp))
+            let recalled = &mut self.user_limiter.state().epoch_and_recalled_at_by_delegation;
+            recalled.retain(|(holder, dir), (delegation_epoch, _)| {
+                r.delegation_epoch_if_held(*holder, *dir) == Ok(Some(*delegation_epoch))
             });
             // Queue each delegation recall again. Recalls reach a client in the reply to its
             // long-polling watch call, and that reply may have been lost.
@@ -200,7 +206,7 @@ impl MetadataShardService {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ebb_metaplane_protocol::lease::WatchRequest;
+    use ebb_metaplane_protocol::lease::RecallWatchRequest;
     use ebb_voter::leases::SharedCacheLeases;
 
     #[test]
@@ -211,12 +217,12 @@ mod tests {
         leases.reset_if_new_leader_term(0, 1);
         let user_of = |n| if n == 1 { UserId(1) } else { UserId(2) };
         let sessions = Vec::from_iter((1..=41).map(|n| (SessionId(n), user_of(n))));
-        let watch = WatchRequest { watch_call_number: 1, ..WatchRequest::default() };
+        let watch = RecallWatchRequest { watch_call_number: 1, ..RecallWatchRequest::default() };
         let take = |session: SessionId| {
             leases.enforce_user_lease_quotas(&sessions);
             leases.begin_watch_call(session, &watch);
             leases
-                .grant_cache_and_open_leases(session, &files, FILES_PER_STEP)
+                .grant_leases_for_file_open(session, &files, FILES_PER_STEP)
                 .map_or(0, |(_, leased)| leased)
         };
         assert_eq!((2..=41).map(SessionId).map(take).sum::<usize>(), 1_500_000);

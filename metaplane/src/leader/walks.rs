@@ -10,7 +10,7 @@ use ebb_rpc::awake;
 use ebb_voter::raft::clock::now;
 
 /// Maximum number of entries that one Raft command of a long-running tree traversal handles.
-const ENTRIES_PER_WALK_STEP: u32 = 500;
+const INODES_PER_TREE_WALK_COMMAND_MAX: u32 = 500;
 
 impl MetadataShardService {
     /// The leader's loop for tasks that visit many inodes:
@@ -20,8 +20,9 @@ impl MetadataShardService {
     /// - After a job has ended, it removes the job's temporary files.
     pub(crate) async fn run_background_tree_walks(&self, stop: StopSignal) {
         let tick = self.config.timings.idle_loop_interval() * 4;
-        *self.stall_time_added_to_job_holds.lock().await = awake::total_stall_time();
-        while !stop.wait_and_check_stop(&self.loop_wakeups.tree_walk_due, tick).await {
+        *self.compensated_leader_stall_time.lock().await = awake::total_stall_time();
+        while !stop.is_stopped_after_wakeup(&self.loop_wakeups.background_tree_walk_due, tick).await
+        {
             if let Err(e) = self.advance_background_tree_walks(&stop).await {
                 tracing::debug!(error = %e, "a walk over many files failed; retrying");
             }
@@ -37,7 +38,7 @@ impl MetadataShardService {
                 > 0
         {
             self.voter
-                .submit(Command::ContinueDirRenames(ENTRIES_PER_WALK_STEP))
+                .submit(Command::ContinueDirRenames(INODES_PER_TREE_WALK_COMMAND_MAX))
                 .await
                 .map_err(fs_error)?;
         }
@@ -47,11 +48,12 @@ impl MetadataShardService {
                 .read_local_state(|_, r| r.is_reassigning_inode_volumes())
                 .map_err(fs_error)??
         {
-            self.submit_server_command(Command::UpdateVolumeIds(ENTRIES_PER_WALK_STEP)).await?;
+            self.submit_server_command(Command::UpdateVolumeIds(INODES_PER_TREE_WALK_COMMAND_MAX))
+                .await?;
         }
         while !stop.is_set() {
             let at = now();
-            self.extend_job_holds_by_leader_stall().await?;
+            self.postpone_job_expiry_by_stall_time().await?;
             if !self
                 .voter
                 .read_local_state(|_, r| r.has_jobs_to_clean_up(at))
@@ -59,7 +61,8 @@ impl MetadataShardService {
             {
                 break;
             }
-            self.submit_server_command(Command::CleanUpJobs(ENTRIES_PER_WALK_STEP)).await?;
+            self.submit_server_command(Command::CleanUpJobs(INODES_PER_TREE_WALK_COMMAND_MAX))
+                .await?;
         }
         Ok(())
     }
@@ -70,8 +73,8 @@ impl MetadataShardService {
     /// A job's temporary files are removed if no client renews the job in time. The expiry uses the
     /// Raft log's clock, which keeps running during a stall of the leader, although no client can
     /// renew then.
-    pub(crate) async fn extend_job_holds_by_leader_stall(&self) -> FsResult<()> {
-        let mut added = self.stall_time_added_to_job_holds.lock().await;
+    pub(crate) async fn postpone_job_expiry_by_stall_time(&self) -> FsResult<()> {
+        let mut added = self.compensated_leader_stall_time.lock().await;
         let stalled = awake::total_stall_time();
         let ms = stalled.saturating_sub(*added).as_millis() as u64;
         if ms > 0

@@ -12,7 +12,7 @@ use super::DataNodeManager;
 use crate::base::{StopSignal, fs_error, retry_later_error};
 use ebb_dataplane_protocol::{InodeId, NodeId};
 use ebb_metaplane_protocol::admin::{FileAtRiskOfLoss, NodeAbandonReport};
-use ebb_metaplane_protocol::job::JOB_FILE_ABANDON_DELAY_MS;
+use ebb_metaplane_protocol::job::LOST_NODE_JOB_FILE_GRACE_MS;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_rpc::awake::Instant;
@@ -36,39 +36,41 @@ impl DataNodeManager {
     /// The leader's loop that handles jobs' temporary files on dead data nodes. If a node with the
     /// only copy of such a file stays unreachable, the file's unflushed data is declared lost,
     /// without an operator's consent (R91).
-    pub(crate) async fn run_lost_job_file_cleanup(&self, stop: StopSignal) {
-        let mut rounds = BTreeMap::new();
-        while !stop.sleep_and_check_stop(LOST_NODE_POLL_INTERVAL).await {
-            if let Err(error) = self.abandon_job_files_on_lost_nodes(&mut rounds).await {
+    pub(crate) async fn run_lost_node_job_data_cleanup(&self, stop: StopSignal) {
+        let mut handled_at_by_node = BTreeMap::new();
+        while !stop.is_stopped_after_sleep(LOST_NODE_POLL_INTERVAL).await {
+            if let Err(error) =
+                self.abandon_job_data_on_all_lost_nodes(&mut handled_at_by_node).await
+            {
                 tracing::debug!(%error, "giving up files of jobs failed; retrying");
             }
         }
     }
 
-    /// Finds data nodes whose lease ended at least [`JOB_FILE_ABANDON_DELAY_MS`] ago, and declares
-    /// the temporary job files on them lost. Waits the same delay before handling a node again;
-    /// `rounds` records when each node was last handled.
-    async fn abandon_job_files_on_lost_nodes(
+    /// Finds data nodes whose lease ended at least [`LOST_NODE_JOB_FILE_GRACE_MS`] ago, and
+    /// declares the temporary job files on them lost. Waits the same delay before handling a node
+    /// again; `handled_at_by_node` records when each node was last handled.
+    async fn abandon_job_data_on_all_lost_nodes(
         &self,
-        rounds: &mut BTreeMap<NodeId, Instant>,
+        handled_at_by_node: &mut BTreeMap<NodeId, Instant>,
     ) -> FsResult<()> {
-        let (map, wait) = (self.cluster_map()?, Duration::from_millis(JOB_FILE_ABANDON_DELAY_MS));
-        rounds.retain(|_, at| at.elapsed() < wait);
+        let (map, wait) = (self.cluster_map()?, Duration::from_millis(LOST_NODE_JOB_FILE_GRACE_MS));
+        handled_at_by_node.retain(|_, at| at.elapsed() < wait);
         for node in map.nodes.iter().map(|n| n.id) {
-            let Some((since, _)) = self.lease_expiry_and_command_sequence(node).await? else {
+            let Some((since, _)) = self.lease_expiry_age_and_sequence(node).await? else {
                 continue;
             };
             if since < wait
-                || rounds.contains_key(&node)
+                || handled_at_by_node.contains_key(&node)
                 || map.pgs_in_sync_only_on_node(node).next().is_none()
             {
                 continue;
             }
-            self.abandon_job_files_on_node(node).await?;
+            self.abandon_job_data_on_lost_node(node).await?;
             // Record the time, so that a later call repeats this cleanup for the data node after
-            // `JOB_FILE_ABANDON_DELAY_MS`. Files with an S3 request in flight couldn't be declared
-            // lost yet, and need that second pass.
-            rounds.insert(node, Instant::now());
+            // `LOST_NODE_JOB_FILE_GRACE_MS`. Files with an S3 request in flight couldn't be
+            // declared lost yet, and need that second pass.
+            handled_at_by_node.insert(node, Instant::now());
         }
         Ok(())
     }
@@ -76,14 +78,13 @@ impl DataNodeManager {
     /// Declares unflushed data lost that may exist only on the data node `node`. Affects only
     /// temporary files of jobs (`ebb job run`), in all metadata shards. Does nothing unless the
     /// node's lease has ended.
-    pub(crate) async fn abandon_job_files_on_node(&self, node: NodeId) -> FsResult<()> {
+    pub(crate) async fn abandon_job_data_on_lost_node(&self, node: NodeId) -> FsResult<()> {
         let map = self.cluster_map()?;
-        let Some((_, sequence_at_expiry)) = self.lease_expiry_and_command_sequence(node).await?
-        else {
+        let Some((_, sequence_at_expiry)) = self.lease_expiry_age_and_sequence(node).await? else {
             return Ok(());
         };
-        self.abandon_job_files_in_this_shard(node, sequence_at_expiry).await?;
-        for (shard, sequence_at_expiry) in self.shard_command_sequences_at_expiry(node).await? {
+        self.abandon_job_data_in_this_shard(node, sequence_at_expiry).await?;
+        for (shard, sequence_at_expiry) in self.shard_sequences_at_lease_expiry(node).await? {
             self.call_shard_leader(
                 shard,
                 ShardCall::GiveUpJobFiles(node, sequence_at_expiry, map.version),
@@ -95,7 +96,7 @@ impl DataNodeManager {
 
     /// Finds this metadata shard's temporary job files that may have unflushed data only on the
     /// unreachable data node `node`, and declares that data lost.
-    pub(crate) async fn abandon_job_files_in_this_shard(
+    pub(crate) async fn abandon_job_data_in_this_shard(
         &self,
         node: NodeId,
         sequence_at_expiry: u64,
@@ -105,9 +106,9 @@ impl DataNodeManager {
             .chunks(INODES_ABANDONED_PER_COMMAND_MAX)
         {
             let mut inodes = batch.to_vec();
-            let read = self.voter.read_local_scan_step(|_, r| {
+            let read = self.voter.read_local_state_then_yield(|_, r| {
                 inodes.retain(|inode| {
-                    r.attr_and_needs_s3_head(*inode).is_ok_and(|(attr, _)| attr.is_in_job_dir)
+                    r.attr_and_is_incomplete(*inode).is_ok_and(|(attr, _)| attr.is_in_job_dir)
                 });
             });
             read.await.map_err(fs_error)?;
@@ -129,7 +130,7 @@ impl DataNodeManager {
 
     /// Reports which files would lose data if a data node never returns. With `is_confirmed`, also
     /// declares that data lost, and removes the node from the cluster map.
-    pub(crate) async fn preview_or_abandon_node(
+    pub(crate) async fn abandon_lost_node_if_confirmed(
         &self,
         node: NodeId,
         is_confirmed: bool,
@@ -152,9 +153,9 @@ impl DataNodeManager {
             false => None,
         };
         let (_, sequence_at_expiry) =
-            self.lease_expiry_and_command_sequence(node).await?.ok_or_else(alive)?;
+            self.lease_expiry_age_and_sequence(node).await?.ok_or_else(alive)?;
         let mut report = NodeAbandonReport::default();
-        for (shard, sequence_at_expiry) in self.shard_command_sequences_at_expiry(node).await? {
+        for (shard, sequence_at_expiry) in self.shard_sequences_at_lease_expiry(node).await? {
             match self
                 .call_shard_leader(
                     shard,
@@ -172,12 +173,12 @@ impl DataNodeManager {
             }
         }
         report.merge(
-            self.preview_or_abandon_data_on_node(node, sequence_at_expiry, is_confirmed).await?,
+            self.abandon_dirty_data_if_confirmed(node, sequence_at_expiry, is_confirmed).await?,
         );
         report.files.truncate(LOSS_REPORT_FILES_MAX);
         report.groups = map.pgs_of_node(node).count() as u32;
         let Some(renewal_guard) = renewal_guard else { return Ok(report) };
-        if !renewal_guard.is_in_force() {
+        if !renewal_guard.is_still_denying_renewal() {
             return Err(retry_later_error("the leader is changing"));
         }
         if let Err(e) = self
@@ -201,7 +202,7 @@ impl DataNodeManager {
 
     /// Reports which of this metadata shard's files would lose unflushed writes if the unreachable
     /// data node `node` never returns. With `is_confirmed`, also declares these writes lost.
-    pub(crate) async fn preview_or_abandon_data_on_node(
+    pub(crate) async fn abandon_dirty_data_if_confirmed(
         &self,
         node: NodeId,
         sequence_at_expiry: u64,
@@ -244,7 +245,7 @@ impl DataNodeManager {
         if map.pgs_of_node(node).next().is_some() {
             return Err(FsError::Invalid(format!("node {node} still holds groups")));
         }
-        self.preview_or_abandon_node(node, true).await.map(drop)
+        self.abandon_lost_node_if_confirmed(node, true).await.map(drop)
     }
 
     /// Returns the inodes whose dirty data may exist only on the unreachable data node `node`.

@@ -27,7 +27,7 @@ const LARGE_UPLOAD_CALLS_PER_CORE_MAX: usize = 32;
 
 /// The error of a call from the leader to a data node's core.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CoreError {
+pub(crate) enum DataNodeCallError {
     /// The core isn't in the cluster map, or no longer is.
     #[error("core {}.{} is not in the cluster map", .0.node, .0.core)]
     Unknown(CoreRef),
@@ -88,8 +88,12 @@ impl CoreConnections {
         Arc::clone(slots.entry(core).or_default())
     }
 
-    async fn connection(&self, map: &ClusterMap, core: CoreRef) -> Result<Connection, CoreError> {
-        let (host, port) = map.address(core).ok_or(CoreError::Unknown(core))?;
+    async fn connection(
+        &self,
+        map: &ClusterMap,
+        core: CoreRef,
+    ) -> Result<Connection, DataNodeCallError> {
+        let (host, port) = map.address(core).ok_or(DataNodeCallError::Unknown(core))?;
         let address = format!("{host}:{port}");
         let slot = self.connection_entry(map, core);
         let mut slot = slot.address_and_connection.lock().await;
@@ -101,7 +105,7 @@ impl CoreConnections {
         }
         let connection = Connection::connect(&address, &self.identity, CONNECT_TIMEOUT)
             .await
-            .map_err(|source| CoreError::Call { core, source })?;
+            .map_err(|source| DataNodeCallError::Call { core, source })?;
         *slot = Some((address, connection.clone()));
         Ok(connection)
     }
@@ -113,15 +117,15 @@ impl CoreConnections {
         core: CoreRef,
         request: &ControlRequest,
         timeout: Duration,
-    ) -> Result<ControlReply, CoreError> {
+    ) -> Result<ControlReply, DataNodeCallError> {
         let connection = self.connection(map, core).await?;
         let result = connection.send_control_request(request, timeout).await;
         if let Err(RpcError::Timeout { .. }) = &result {
             // The core may be stuck: the next request uses a new connection.
             connection.close();
         }
-        match result.map_err(|source| CoreError::Call { core, source })? {
-            ControlReply::Refused(why) => Err(CoreError::Refused { core, why }),
+        match result.map_err(|source| DataNodeCallError::Call { core, source })? {
+            ControlReply::Refused(why) => Err(DataNodeCallError::Refused { core, why }),
             reply => Ok(reply),
         }
     }
@@ -133,7 +137,7 @@ impl CoreConnections {
         map: &ClusterMap,
         core: CoreRef,
         request: &ControlRequest,
-    ) -> Result<ControlReply, CoreError> {
+    ) -> Result<ControlReply, DataNodeCallError> {
         let slot = self.connection_entry(map, core);
         let _permit = match request {
             ControlRequest::UploadPart(_) => slot.part_upload_permits.acquire().await.ok(),
@@ -165,7 +169,7 @@ impl CoreConnections {
         core: CoreRef,
         request: &ControlRequest,
         timeout: Duration,
-    ) -> Result<(), CoreError> {
+    ) -> Result<(), DataNodeCallError> {
         match self.call(map, core, request, timeout).await? {
             ControlReply::Done => Ok(()),
             other => Err(unexpected_reply(core, &other)),
@@ -174,8 +178,8 @@ impl CoreConnections {
 }
 
 /// Builds the error for a core's reply whose kind doesn't fit the request.
-pub(crate) fn unexpected_reply(core: CoreRef, reply: &ControlReply) -> CoreError {
-    CoreError::Refused { core, why: format!("unexpected reply: {reply:?}") }
+pub(crate) fn unexpected_reply(core: CoreRef, reply: &ControlReply) -> DataNodeCallError {
+    DataNodeCallError::Refused { core, why: format!("unexpected reply: {reply:?}") }
 }
 
 /// Returns the primaries that are responsible for the first `limit` bytes of a file. Each 16 MiB

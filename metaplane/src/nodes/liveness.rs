@@ -15,7 +15,7 @@
 //! do that.
 
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_dataplane_protocol::replica::PgMembershipRequests;
+use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, PgId};
 use ebb_metaplane_protocol::admin::NodeStatus;
 use ebb_rpc::awake::Instant;
@@ -25,7 +25,7 @@ use std::time::Duration;
 
 /// When dirty data fills this many thousandths of a core's capacity, dirty files are flushed
 /// earlier than usual.
-const EARLY_FLUSH_PRESSURE_PERMILLE: u16 = 500;
+const EARLY_FLUSH_SPACE_PRESSURE_PERMILLE: u16 = 500;
 /// Each heartbeat reports how full of dirty data the data node is. Reports older than this are
 /// ignored.
 const SPACE_PRESSURE_REPORT_AGE_MAX: Duration = Duration::from_secs(5);
@@ -33,11 +33,11 @@ const SPACE_PRESSURE_REPORT_AGE_MAX: Duration = Duration::from_secs(5);
 /// What a data node reported in its last heartbeat, and when.
 #[derive(Clone, Debug)]
 pub(crate) struct LastHeartbeat {
-    pub(crate) recorded_at: Instant,
+    pub(crate) processed_at: Instant,
     /// When the node's newest heartbeat arrived, even if the leader hasn't processed that heartbeat
-    /// yet. This can be later than `recorded_at`, and keeps a slow leader from taking the node for
+    /// yet. This can be later than `processed_at`, and keeps a slow leader from taking the node for
     /// dead.
-    pub(crate) latest_arrival_at: Instant,
+    pub(crate) node_last_heard_at: Instant,
     pub(crate) boot_id: u128,
     /// Whether the data node keeps its data in RAM instead of on a device. Such a node holds only
     /// jobs' temporary files, which a normal flush skips. So flushing earlier frees no space on it.
@@ -45,7 +45,7 @@ pub(crate) struct LastHeartbeat {
     pub(crate) map_version: MapVersion,
     pub(crate) stats: Vec<CoreStats>,
     pub(crate) dirty_pgs: Vec<PgId>,
-    pub(crate) membership_requests: PgMembershipRequests,
+    pub(crate) membership_requests: PgMembershipRequestLists,
     /// The data node's last S3 error, with the error's age in ms when the heartbeat was sent.
     pub(crate) last_s3_error_and_age_ms: Option<(String, u64)>,
     /// The node's last S3 request failed.
@@ -66,17 +66,17 @@ struct NodeLease {
     command_sequence_at_lease_expiry: Option<u64>,
     /// Each other metadata shard's count of applied commands, recorded after this data node's lease
     /// expired. Files that a later command of that shard made dirty have no data on the node.
-    sequence_at_expiry_by_shard: BTreeMap<u8, u64>,
+    expiry_command_sequence_by_shard: BTreeMap<u8, u64>,
     /// The number of [`DenyLeaseRenewalGuard`] guards for this node. While the number is above
     /// zero, the node gets no lease.
-    deny_renewal_guard_count: u32,
+    renewal_denial_count: u32,
 }
 
 #[derive(Debug)]
 struct LivenessTable {
     /// When this process last became the Raft leader.
     leadership_started_at: Instant,
-    leadership_number: u64,
+    local_leadership_count: u64,
     heartbeats: HashMap<NodeId, LastHeartbeat>,
     leases: HashMap<NodeId, NodeLease>,
     /// Whether some data node is filling up with dirty data, as reported by the first metadata
@@ -97,7 +97,7 @@ impl Default for DataNodeLiveness {
         let (since, has_space_pressure, is_memory_node_space_low) = (Instant::now(), false, false);
         Self(Mutex::new(LivenessTable {
             leadership_started_at: since,
-            leadership_number: 0,
+            local_leadership_count: 0,
             heartbeats,
             leases,
             has_space_pressure,
@@ -112,15 +112,15 @@ impl LivenessTable {
         let lease = || NodeLease {
             renewed_at: from,
             command_sequence_at_lease_expiry: None,
-            sequence_at_expiry_by_shard: BTreeMap::new(),
-            deny_renewal_guard_count: 0,
+            expiry_command_sequence_by_shard: BTreeMap::new(),
+            renewal_denial_count: 0,
         };
         self.leases.entry(node).or_insert_with(lease)
     }
     fn renew_node_lease(&mut self, node: NodeId) {
         let lease = self.lease(node);
         (lease.renewed_at, lease.command_sequence_at_lease_expiry) = (Instant::now(), None);
-        lease.sequence_at_expiry_by_shard.clear();
+        lease.expiry_command_sequence_by_shard.clear();
     }
     fn time_since_lease_renewal(&self, node: NodeId) -> Duration {
         self.leases.get(&node).map_or(self.leadership_started_at, |l| l.renewed_at).elapsed()
@@ -132,14 +132,14 @@ impl LivenessTable {
 pub(crate) struct DenyLeaseRenewalGuard<'a> {
     liveness: &'a DataNodeLiveness,
     node: NodeId,
-    leadership_number: u64,
+    leadership_count_at_creation: u64,
 }
 
 impl DenyLeaseRenewalGuard<'_> {
     /// Whether this guard still keeps its data node from getting a lease. The guard loses its
     /// effect when this process begins a new Raft leadership.
-    pub(crate) fn is_in_force(&self) -> bool {
-        self.liveness.table().leadership_number == self.leadership_number
+    pub(crate) fn is_still_denying_renewal(&self) -> bool {
+        self.liveness.table().local_leadership_count == self.leadership_count_at_creation
     }
     /// Denies the data node a lease for as long as this process remains the Raft leader.
     ///
@@ -153,9 +153,9 @@ impl DenyLeaseRenewalGuard<'_> {
 impl Drop for DenyLeaseRenewalGuard<'_> {
     fn drop(&mut self) {
         let mut table = self.liveness.table();
-        if table.leadership_number == self.leadership_number {
+        if table.local_leadership_count == self.leadership_count_at_creation {
             let lease = table.lease(self.node);
-            lease.deny_renewal_guard_count = lease.deny_renewal_guard_count.saturating_sub(1);
+            lease.renewal_denial_count = lease.renewal_denial_count.saturating_sub(1);
         }
     }
 }
@@ -169,7 +169,7 @@ impl DataNodeLiveness {
     pub(crate) fn clear(&self) {
         let mut table = self.table();
         table.leadership_started_at = Instant::now();
-        table.leadership_number += 1;
+        table.local_leadership_count += 1;
         table.heartbeats.clear();
         table.leases.clear();
     }
@@ -179,9 +179,9 @@ impl DataNodeLiveness {
     ///
     /// Call this before reading the cluster map for the reply. Otherwise the leader could replace
     /// the node in between, and the node would get a lease with the outdated map.
-    pub(crate) fn begin_lease(&self, node: NodeId) -> bool {
+    pub(crate) fn try_renew_lease(&self, node: NodeId) -> bool {
         let mut table = self.table();
-        if table.lease(node).deny_renewal_guard_count > 0 {
+        if table.lease(node).renewal_denial_count > 0 {
             return false;
         }
         table.renew_node_lease(node);
@@ -195,11 +195,11 @@ impl DataNodeLiveness {
 
     /// Records that a data node's heartbeat has arrived. Called before the heartbeat is processed,
     /// so that a leader which is slow to answer doesn't take a healthy node for dead (R101).
-    pub(crate) fn record_heartbeat_arrival(&self, node: NodeId, boot: u128) {
+    pub(crate) fn record_heartbeat_arrival(&self, node: NodeId, boot_id: u128) {
         if let Some(heartbeat) =
-            self.table().heartbeats.get_mut(&node).filter(|h| h.boot_id == boot)
+            self.table().heartbeats.get_mut(&node).filter(|h| h.boot_id == boot_id)
         {
-            heartbeat.latest_arrival_at = Instant::now();
+            heartbeat.node_last_heard_at = Instant::now();
         }
     }
 
@@ -213,18 +213,18 @@ impl DataNodeLiveness {
     }
 
     /// The membership changes that the nodes requested with their last heartbeats.
-    pub(crate) fn membership_requests(&self) -> Vec<(NodeId, PgMembershipRequests)> {
+    pub(crate) fn membership_requests(&self) -> Vec<(NodeId, PgMembershipRequestLists)> {
         let table = self.table();
         let some = table
             .heartbeats
             .iter()
-            .filter(|(_, h)| h.membership_requests != PgMembershipRequests::default());
+            .filter(|(_, h)| h.membership_requests != PgMembershipRequestLists::default());
         some.map(|(node, h)| (*node, h.membership_requests.clone())).collect()
     }
 
     /// Returns the primaries that aren't backfilling any replica, according to their data node's
     /// last heartbeat. Maps each primary to the cluster map version that the heartbeat reported.
-    pub(crate) fn in_sync_cores_with_map_version(&self) -> BTreeMap<CoreRef, MapVersion> {
+    pub(crate) fn map_version_by_in_sync_core(&self) -> BTreeMap<CoreRef, MapVersion> {
         let mut fully_replicated = BTreeMap::new();
         for (node, h) in &self.table().heartbeats {
             for (core, _) in h.stats.iter().enumerate().filter(|(_, s)| s.members_syncing == 0) {
@@ -238,83 +238,93 @@ impl DataNodeLiveness {
     /// Records that a data node's process has registered. Forgets the last heartbeat if it came
     /// from the node's previous process. Also renews the node's lease in advance, because the
     /// node's first heartbeat will follow soon.
-    pub(crate) fn record_node_registration(&self, node: NodeId, boot: u128) {
+    pub(crate) fn record_node_registration(&self, node: NodeId, boot_id: u128) {
         let mut table = self.table();
-        if table.heartbeats.get(&node).is_some_and(|h| h.boot_id != boot) {
+        if table.heartbeats.get(&node).is_some_and(|h| h.boot_id != boot_id) {
             table.heartbeats.remove(&node);
         }
-        if table.lease(node).deny_renewal_guard_count == 0 {
+        if table.lease(node).renewal_denial_count == 0 {
             table.renew_node_lease(node);
         }
     }
 
     /// Returns how long ago a data node's lease expired, or `None` if the node may still have a
-    /// lease. `wait` is the lease duration plus the margin for clock drift.
+    /// lease. `lease_with_margin` is the lease duration plus the margin for clock drift.
     ///
     /// The second value is the state machine's command sequence number at the expiry, if
-    /// [`DataNodeLiveness::record_sequence_at_lease_expiry`] has recorded one.
+    /// [`DataNodeLiveness::record_expiry_command_sequence`] has recorded one.
     pub(crate) fn time_since_lease_expiry(
         &self,
         node: NodeId,
-        wait: Duration,
+        lease_with_margin: Duration,
     ) -> Option<(Duration, Option<u64>)> {
         let table = self.table();
-        let since = table.time_since_lease_renewal(node).checked_sub(wait)?;
+        let since = table.time_since_lease_renewal(node).checked_sub(lease_with_margin)?;
         Some((since, table.leases.get(&node).and_then(|l| l.command_sequence_at_lease_expiry)))
     }
 
-    /// Records `sequence`, the state machine's count of applied commands. The caller must have read
-    /// the count after the data node's lease expired. Files that a later command makes dirty can't
-    /// have data on the node.
-    ///
-    /// Keeps the count from the first call after the expiry, and returns that count. Returns `None`
-    /// if the node has a lease again.
-    pub(crate) fn record_sequence_at_lease_expiry(
-        &self,
-        node: NodeId,
-        wait: Duration,
-        sequence: u64,
-    ) -> Option<u64> {
-        let mut table = self.table();
-        if table.time_since_lease_renewal(node) < wait {
-            return None;
-        }
-        Some(*table.lease(node).command_sequence_at_lease_expiry.get_or_insert(sequence))
-    }
-
-    /// Returns the count of applied commands that metadata shard `shard` reported after the data
-    /// node's lease expired. Returns `None` if
-    /// [`DataNodeLiveness::record_shard_sequence_at_lease_expiry`] hasn't recorded that count yet.
-    pub(crate) fn shard_sequence_at_lease_expiry(&self, node: NodeId, shard: u8) -> Option<u64> {
-        self.table().leases.get(&node)?.sequence_at_expiry_by_shard.get(&shard).copied()
-    }
-
-    /// Records `sequence`, another metadata shard's count of applied commands. The shard must have
-    /// reported the count after the data node's lease expired. Files that a later command makes
+    /// Records `command_sequence`, the state machine's count of applied commands. The caller must
+    /// have read the count after the data node's lease expired. Files that a later command makes
     /// dirty can't have data on the node.
     ///
     /// Keeps the count from the first call after the expiry, and returns that count. Returns `None`
     /// if the node has a lease again.
-    pub(crate) fn record_shard_sequence_at_lease_expiry(
+    pub(crate) fn record_expiry_command_sequence(
         &self,
         node: NodeId,
-        wait: Duration,
-        shard: u8,
-        sequence: u64,
+        lease_with_margin: Duration,
+        command_sequence: u64,
     ) -> Option<u64> {
         let mut table = self.table();
-        if table.time_since_lease_renewal(node) < wait {
+        if table.time_since_lease_renewal(node) < lease_with_margin {
             return None;
         }
-        Some(*table.lease(node).sequence_at_expiry_by_shard.entry(shard).or_insert(sequence))
+        Some(*table.lease(node).command_sequence_at_lease_expiry.get_or_insert(command_sequence))
+    }
+
+    /// Returns the count of applied commands that metadata shard `shard` reported after the data
+    /// node's lease expired. Returns `None` if
+    /// [`DataNodeLiveness::record_shard_expiry_command_sequence`] hasn't recorded that count yet.
+    pub(crate) fn shard_expiry_command_sequence(&self, node: NodeId, shard: u8) -> Option<u64> {
+        self.table().leases.get(&node)?.expiry_command_sequence_by_shard.get(&shard).copied()
+    }
+
+    /// Records `command_sequence`, another metadata shard's count of applied commands. The shard
+    /// must have reported the count after the data node's lease expired. Files that a later command
+    /// makes dirty can't have data on the node.
+    ///
+    /// Keeps the count from the first call after the expiry, and returns that count. Returns `None`
+    /// if the node has a lease again.
+    pub(crate) fn record_shard_expiry_command_sequence(
+        &self,
+        node: NodeId,
+        lease_with_margin: Duration,
+        shard: u8,
+        command_sequence: u64,
+    ) -> Option<u64> {
+        let mut table = self.table();
+        if table.time_since_lease_renewal(node) < lease_with_margin {
+            return None;
+        }
+        Some(
+            *table
+                .lease(node)
+                .expiry_command_sequence_by_shard
+                .entry(shard)
+                .or_insert(command_sequence),
+        )
     }
 
     /// Records whether data nodes are filling up, as the first metadata shard reports it. Only that
     /// shard gets the nodes' heartbeats.
-    pub(crate) fn record_space_pressure(&self, is_under_pressure: bool, is_memory_short: bool) {
+    pub(crate) fn record_first_shard_space_report(
+        &self,
+        has_space_pressure: bool,
+        is_memory_node_space_low: bool,
+    ) {
         let mut table = self.table();
         (table.has_space_pressure, table.is_memory_node_space_low) =
-            (is_under_pressure, is_memory_short);
+            (has_space_pressure, is_memory_node_space_low);
     }
 
     /// Whether the first metadata shard has reported that a data node which keeps its data in RAM
@@ -326,29 +336,29 @@ impl DataNodeLiveness {
     /// Keeps a data node whose lease has expired from getting a new lease, until the returned guard
     /// is dropped.
     ///
-    /// `wait` is the lease duration plus the margin for clock drift. If the last renewal is more
-    /// recent than that, the lease may still be valid. Then this returns `None`, and denies
-    /// nothing.
+    /// `lease_with_margin` is the lease duration plus the margin for clock drift. If the last
+    /// renewal is more recent than that, the lease may still be valid. Then this returns `None`,
+    /// and denies nothing.
     pub(crate) fn deny_lease_renewal(
         &self,
         node: NodeId,
-        wait: Duration,
+        lease_with_margin: Duration,
     ) -> Option<DenyLeaseRenewalGuard<'_>> {
         let mut table = self.table();
-        if table.time_since_lease_renewal(node) < wait {
+        if table.time_since_lease_renewal(node) < lease_with_margin {
             return None;
         }
-        table.lease(node).deny_renewal_guard_count += 1;
+        table.lease(node).renewal_denial_count += 1;
         Some(DenyLeaseRenewalGuard {
             liveness: self,
             node,
-            leadership_number: table.leadership_number,
+            leadership_count_at_creation: table.local_leadership_count,
         })
     }
 
     /// Whether a node sent a heartbeat within `limit`.
     pub(crate) fn has_heartbeat_within(&self, node: NodeId, limit: Duration) -> bool {
-        self.table().heartbeats.get(&node).is_some_and(|h| h.latest_arrival_at.elapsed() <= limit)
+        self.table().heartbeats.get(&node).is_some_and(|h| h.node_last_heard_at.elapsed() <= limit)
     }
 
     /// Whether a data node's last heartbeat reports no dirty data, and no blocks kept for an
@@ -386,9 +396,9 @@ impl DataNodeLiveness {
         let lately = table
             .heartbeats
             .values()
-            .filter(|h| h.recorded_at.elapsed() <= SPACE_PRESSURE_REPORT_AGE_MAX);
+            .filter(|h| h.processed_at.elapsed() <= SPACE_PRESSURE_REPORT_AGE_MAX);
         let mut stats = lately.filter(|h| !h.is_memory_node).flat_map(|h| &h.stats);
-        stats.any(|c| c.pressure_permille >= EARLY_FLUSH_PRESSURE_PERMILLE)
+        stats.any(|c| c.pressure_permille >= EARLY_FLUSH_SPACE_PRESSURE_PERMILLE)
     }
 
     /// Returns the cores whose dirty data fills at least `permille` thousandths of their capacity.
@@ -400,8 +410,8 @@ impl DataNodeLiveness {
     ) -> Vec<(CoreRef, CoreStats)> {
         let mut full = Vec::new();
         for (node, h) in &self.table().heartbeats {
-            if h.recorded_at.elapsed() <= SPACE_PRESSURE_REPORT_AGE_MAX
-                && Some(h.recorded_at) > since
+            if h.processed_at.elapsed() <= SPACE_PRESSURE_REPORT_AGE_MAX
+                && Some(h.processed_at) > since
             {
                 let cores = (0..).map(|i| CoreRef { node: *node, core: CoreId(i) });
                 full.extend(cores.zip(h.stats.iter().copied()));
@@ -425,11 +435,11 @@ impl DataNodeLiveness {
     pub(crate) fn status(&self, node: NodeId, name: String) -> NodeStatus {
         match self.table().heartbeats.get(&node) {
             Some(h) => {
-                let age = h.recorded_at.elapsed().as_millis() as u64;
+                let age = h.processed_at.elapsed().as_millis() as u64;
                 NodeStatus {
                     node,
                     name,
-                    heartbeat_age_ms: Some(h.latest_arrival_at.elapsed().as_millis() as u64),
+                    heartbeat_age_ms: Some(h.node_last_heard_at.elapsed().as_millis() as u64),
                     clock_ahead_ms: h.clock_ahead_ms,
                     acked_map: h.map_version.0,
                     cores: h.stats.clone(),
@@ -457,58 +467,66 @@ mod tests {
 
     #[test]
     fn a_node_is_cut_off_only_after_lease_and_drift_since_the_last_lease_or_the_leaders_start() {
-        let wait = Duration::from_millis(60);
+        let lease_with_margin = Duration::from_millis(60);
         let l = DataNodeLiveness::default();
         l.clear();
         assert!(
-            l.time_since_lease_expiry(NODE, wait).is_none()
-                && l.deny_lease_renewal(NODE, wait).is_none(),
+            l.time_since_lease_expiry(NODE, lease_with_margin).is_none()
+                && l.deny_lease_renewal(NODE, lease_with_margin).is_none(),
             "a new leader"
         );
-        std::thread::sleep(wait);
-        assert!(l.time_since_lease_expiry(NODE, wait).is_some());
-        assert!(l.begin_lease(NODE));
+        std::thread::sleep(lease_with_margin);
+        assert!(l.time_since_lease_expiry(NODE, lease_with_margin).is_some());
+        assert!(l.try_renew_lease(NODE));
         assert!(
-            l.time_since_lease_expiry(NODE, wait).is_none()
-                && l.deny_lease_renewal(NODE, wait).is_none(),
+            l.time_since_lease_expiry(NODE, lease_with_margin).is_none()
+                && l.deny_lease_renewal(NODE, lease_with_margin).is_none(),
             "a lease"
         );
-        std::thread::sleep(wait);
-        assert!(l.time_since_lease_expiry(NODE, wait).is_some());
+        std::thread::sleep(lease_with_margin);
+        assert!(l.time_since_lease_expiry(NODE, lease_with_margin).is_some());
         l.clear();
-        assert!(l.time_since_lease_expiry(NODE, wait).is_none(), "the next leader knows nothing");
+        assert!(
+            l.time_since_lease_expiry(NODE, lease_with_margin).is_none(),
+            "the next leader knows nothing"
+        );
     }
 
     #[test]
     fn no_lease_is_given_while_a_replacement_is_under_way() {
         let l = DataNodeLiveness::default();
-        let wait = Duration::ZERO;
-        assert_eq!(l.record_sequence_at_lease_expiry(NODE, wait, 7), Some(7));
+        let lease_with_margin = Duration::ZERO;
+        assert_eq!(l.record_expiry_command_sequence(NODE, lease_with_margin, 7), Some(7));
         assert_eq!(
-            l.record_sequence_at_lease_expiry(NODE, wait, 9),
+            l.record_expiry_command_sequence(NODE, lease_with_margin, 9),
             Some(7),
             "the first one stays"
         );
         let (a, b) = (
-            l.deny_lease_renewal(NODE, wait).expect("cut off"),
-            l.deny_lease_renewal(NODE, wait).expect("twice"),
+            l.deny_lease_renewal(NODE, lease_with_margin).expect("cut off"),
+            l.deny_lease_renewal(NODE, lease_with_margin).expect("twice"),
         );
         drop(a);
         l.record_node_registration(NODE, 1);
-        assert!(!l.begin_lease(NODE) && b.is_in_force());
+        assert!(!l.try_renew_lease(NODE) && b.is_still_denying_renewal());
         drop(b);
-        assert!(l.begin_lease(NODE));
+        assert!(l.try_renew_lease(NODE));
         assert_eq!(
-            l.time_since_lease_expiry(NODE, wait).and_then(|c| c.1),
+            l.time_since_lease_expiry(NODE, lease_with_margin).and_then(|c| c.1),
             None,
             "what was read then is old"
         );
-        l.deny_lease_renewal(NODE, wait).expect("cut off").keep_until_leadership_ends();
-        assert!(!l.begin_lease(NODE), "its outcome is not known");
-        let late = l.deny_lease_renewal(NODE, wait).expect("cut off");
+        l.deny_lease_renewal(NODE, lease_with_margin)
+            .expect("cut off")
+            .keep_until_leadership_ends();
+        assert!(!l.try_renew_lease(NODE), "its outcome is not known");
+        let late = l.deny_lease_renewal(NODE, lease_with_margin).expect("cut off");
         l.clear();
-        assert!(l.begin_lease(NODE) && !late.is_in_force(), "the next leader's map says");
+        assert!(
+            l.try_renew_lease(NODE) && !late.is_still_denying_renewal(),
+            "the next leader's map says"
+        );
         drop(late);
-        assert!(l.begin_lease(NODE));
+        assert!(l.try_renew_lease(NODE));
     }
 }

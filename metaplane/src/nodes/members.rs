@@ -16,7 +16,7 @@
 //! backfill is empty. The primary is replaced without a backfill only where none is possible: see
 //! [`PgMembershipChange::Replace`].
 
-use ebb_dataplane_protocol::replica::{PgMembershipRequest, PgMembershipRequests};
+use ebb_dataplane_protocol::replica::{PgMembershipRequest, PgMembershipRequestLists};
 use ebb_dataplane_protocol::{
     ClusterMap, CoreRef, MapVersion, NodeId, NodeInfo, NodeState, PgEntry, PgId,
 };
@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of new placement group members that are backfilled at the same time, in the whole
 /// cluster.
-pub(crate) const SYNCING_MEMBERS_MAX: usize = 16;
+pub(crate) const CLUSTER_WIDE_BACKFILLS_MAX: usize = 16;
 /// Maximum number of placement groups that may be frozen (refuse writes) at once, for a planned
 /// change of their primary.
 pub(crate) const CONCURRENT_FROZEN_PGS_MAX: usize = 16;
@@ -45,7 +45,7 @@ pub(crate) struct PgMembershipPlanInput<'a> {
     /// Nodes whose leases have ended (R23).
     pub(crate) lease_expired_nodes: &'a BTreeSet<NodeId>,
     /// The membership changes that primaries have requested.
-    pub(crate) membership_requests: &'a [(NodeId, PgMembershipRequests)],
+    pub(crate) membership_requests_by_node: &'a [(NodeId, PgMembershipRequestLists)],
     /// The placement groups that must wait for a node whose lease has ended, because that node may
     /// have the only copy of some data (R24).
     pub(crate) pgs_waiting_for_lost_node: &'a BTreeSet<PgId>,
@@ -60,12 +60,12 @@ pub(crate) struct PgMembershipPlanInput<'a> {
     ///
     /// A replicated placement group changes its primary for rebalancing only if the old primary is
     /// listed here. Otherwise the change would block writers until the backfill ends.
-    pub(crate) fully_replicated_primaries: &'a BTreeMap<CoreRef, MapVersion>,
+    pub(crate) map_version_by_synced_primary: &'a BTreeMap<CoreRef, MapVersion>,
     /// The number of placement groups whose membership change is still running.
     pub(crate) running_change_count: usize,
     /// Whether the desired number of data nodes is above zero. When the cluster scales to zero
     /// nodes, placement groups lose their members and get no new ones.
-    pub(crate) is_desired_node_count_nonzero: bool,
+    pub(crate) should_run_data_nodes: bool,
     /// Whether the cluster is shutting down. Then placement groups aren't rebalanced; only node
     /// failures are handled.
     pub(crate) is_cluster_shutting_down: bool,
@@ -120,7 +120,7 @@ pub(crate) fn plan_membership_changes(
         if known.pgs_with_unfinished_change.contains(&pg) && !known.has_no_live_member(entry) {
             continue;
         }
-        match targets.get(&pg).and_then(|want| known.plan_change_towards_target(pg, entry, want)) {
+        match targets.get(&pg).and_then(|want| known.plan_change_for_rebalance(pg, entry, want)) {
             // `CONCURRENT_FROZEN_PGS_MAX` limits how many placement groups refuse writes during a
             // change of primary. A group without a live member accepts no writes anyway, so the
             // limit doesn't apply.
@@ -140,12 +140,12 @@ pub(crate) fn plan_membership_changes(
         }
     }
     missing.sort_unstable();
-    let copies: usize = known.map.pgs.iter().map(|e| e.syncing.len()).sum();
-    let copies_free = SYNCING_MEMBERS_MAX.saturating_sub(copies);
+    let backfill_count: usize = known.map.pgs.iter().map(|e| e.syncing.len()).sum();
+    let free_backfill_slots = CLUSTER_WIDE_BACKFILLS_MAX.saturating_sub(backfill_count);
     steps.extend(
         missing
             .into_iter()
-            .take(copies_free)
+            .take(free_backfill_slots)
             .map(|(_, pg, who)| (pg, PgMembershipChange::Add(who))),
     );
     steps
@@ -156,7 +156,7 @@ impl PgMembershipPlanInput<'_> {
         self.map.replica_count_or_default(pg, self.default_replica_count)
     }
 
-    fn is_in_contact(&self, node: NodeId) -> bool {
+    fn is_node_alive(&self, node: NodeId) -> bool {
         self.alive_nodes.contains(&node) && !self.lease_expired_nodes.contains(&node)
     }
 
@@ -192,8 +192,7 @@ impl PgMembershipPlanInput<'_> {
             let leaves = self.map.node(entry.primary().map_or(NodeId(0), |p| p.node));
             let leaves =
                 leaves.is_some_and(|n| n.state.is_draining()) && !self.has_no_live_member(entry);
-            if want.is_empty() { leaves } else { self.is_desired_node_count_nonzero }
-                .then_some(want)
+            if want.is_empty() { leaves } else { self.should_run_data_nodes }.then_some(want)
         };
         let differs = |(pg, entry): (PgId, &PgEntry)| {
             let want = target(pg, entry)?;
@@ -217,10 +216,10 @@ impl PgMembershipPlanInput<'_> {
             // The primary's lease has ended, so the first in-sync backup that still sends
             // heartbeats becomes the primary (R44). If there is none, the placement group waits for
             // its nodes or is given to other nodes.
-            let next_primary = entry.members[1..].iter().find(|m| self.is_in_contact(m.node))?;
+            let next_primary = entry.members[1..].iter().find(|m| self.is_node_alive(m.node))?;
             return Some(PgMembershipChange::TakeOver(*next_primary));
         }
-        if !self.is_in_contact(primary.node) {
+        if !self.is_node_alive(primary.node) {
             return None;
         }
         let gone = |m: &CoreRef| {
@@ -230,7 +229,7 @@ impl PgMembershipPlanInput<'_> {
             return Some(PgMembershipChange::Lost(*lost));
         }
         let (_, membership_requests) =
-            self.membership_requests.iter().find(|(node, _)| *node == primary.node)?;
+            self.membership_requests_by_node.iter().find(|(node, _)| *node == primary.node)?;
         let about =
             |w: &&PgMembershipRequest| w.pg == pg && w.epoch == entry.epoch && w.member != primary;
         let holds =
@@ -249,7 +248,7 @@ impl PgMembershipPlanInput<'_> {
 
     /// Returns the next membership change that brings a placement group closer to the members
     /// `want`, if a change is possible now.
-    fn plan_change_towards_target(
+    fn plan_change_for_rebalance(
         &self,
         pg: PgId,
         entry: &PgEntry,
@@ -257,11 +256,11 @@ impl PgMembershipPlanInput<'_> {
     ) -> Option<PgMembershipChange> {
         let Some(&first) = want.first() else { return Some(PgMembershipChange::Replace(None)) };
         let replace =
-            self.is_in_contact(first.node).then_some(PgMembershipChange::Replace(Some(first)));
+            self.is_node_alive(first.node).then_some(PgMembershipChange::Replace(Some(first)));
         let Some(primary) = entry.primary().filter(|_| !self.has_no_live_member(entry)) else {
             return replace;
         };
-        if !self.is_in_contact(primary.node) {
+        if !self.is_node_alive(primary.node) {
             return None;
         }
         if want.len() == 1
@@ -283,7 +282,7 @@ impl PgMembershipPlanInput<'_> {
             if let Some(other) = entry.members[1..].iter().find(|m| m.node == new.node) {
                 return Some(PgMembershipChange::Surplus(*other));
             }
-            let free = new.node != primary.node && self.is_in_contact(new.node);
+            let free = new.node != primary.node && self.is_node_alive(new.node);
             return free.then_some(PgMembershipChange::Add(*new));
         }
         if first != primary {
@@ -293,11 +292,11 @@ impl PgMembershipPlanInput<'_> {
             // A placement group that is configured for one replica needs no such report. Its only
             // other member is the target of the migration, which has just finished its backfill.
             let fully_replicated = self
-                .fully_replicated_primaries
+                .map_version_by_synced_primary
                 .get(&primary)
                 .is_some_and(|v| *v >= entry.since_map_version)
                 || self.replica_count(pg) <= 1;
-            return (fully_replicated && self.is_in_contact(first.node))
+            return (fully_replicated && self.is_node_alive(first.node))
                 .then_some(PgMembershipChange::HandOver(first));
         }
         let surplus = entry.members[1..].iter().rev().find(|m| !want.contains(m));

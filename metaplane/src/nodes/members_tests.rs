@@ -10,7 +10,7 @@ struct ModelCluster {
     replicas: u8,
     alive: BTreeSet<NodeId>,
     cut_off: BTreeSet<NodeId>,
-    membership_requests: Vec<(NodeId, PgMembershipRequests)>,
+    membership_requests: Vec<(NodeId, PgMembershipRequestLists)>,
     busy: BTreeSet<PgId>,
     waiting: BTreeSet<PgId>,
     fully_replicated: BTreeMap<CoreRef, MapVersion>,
@@ -67,13 +67,13 @@ impl ModelCluster {
             default_replica_count: self.replicas,
             alive_nodes: &self.alive,
             lease_expired_nodes: &self.cut_off,
-            membership_requests: &self.membership_requests,
+            membership_requests_by_node: &self.membership_requests,
             pgs_with_unfinished_change: &self.busy,
-            fully_replicated_primaries: &self.fully_replicated,
+            map_version_by_synced_primary: &self.fully_replicated,
             pgs_waiting_for_lost_node: &self.waiting,
             operator_requested_members: &TargetMembers::new(),
             running_change_count: 0,
-            is_desired_node_count_nonzero: true,
+            should_run_data_nodes: true,
             is_cluster_shutting_down: false,
         };
         plan_membership_changes(&known, &known.target_members_by_pg())
@@ -128,7 +128,7 @@ impl ModelCluster {
             self.least.min(self.map.pgs.iter().map(|e| e.members.len()).min().expect("groups"));
         self.membership_requests.clear();
         for n in &self.alive {
-            let mut w = PgMembershipRequests::default();
+            let mut w = PgMembershipRequestLists::default();
             for (i, e) in self.map.pgs.iter().enumerate() {
                 if e.primary().is_some_and(|p| p.node == *n) {
                     let request = |m: &CoreRef| PgMembershipRequest {
@@ -173,7 +173,7 @@ fn groups_get_their_members_a_few_at_a_time_and_their_best_primary() {
     let mut cluster = ModelCluster::new(3, 2);
     cluster.settle();
     assert!(cluster.fully_replicated());
-    assert_eq!((cluster.copies_seen, cluster.least), (SYNCING_MEMBERS_MAX, 1));
+    assert_eq!((cluster.copies_seen, cluster.least), (CLUSTER_WIDE_BACKFILLS_MAX, 1));
     let of = |n: u32| cluster.map.pgs.iter().filter(|e| e.primary() == Some(on(n))).count();
     assert!((1..=3).all(|n| of(n) >= 10), "primaries are spread: {:?}", [of(1), of(2), of(3)]);
     // A fourth node gets its share. Each group keeps at least two copies meanwhile.
@@ -275,10 +275,10 @@ fn only_the_primarys_requests_of_this_epoch_count() {
     cluster.settle();
     let e = cluster.map.pgs[5].clone();
     let (primary, member) = (e.members[0], e.members[1]);
-    let request = |epoch, member| PgMembershipRequests {
+    let request = |epoch, member| PgMembershipRequestLists {
         members_to_remove: vec![PgMembershipRequest { pg: PgId(5), epoch, member }],
         members_to_mark_in_sync: vec![PgMembershipRequest { pg: PgId(5), epoch, member }],
-        ..PgMembershipRequests::default()
+        ..PgMembershipRequestLists::default()
     };
     let last = PgEpoch(e.epoch.0 - 1);
     for (node, membership_requests) in [

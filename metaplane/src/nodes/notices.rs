@@ -9,13 +9,13 @@
 use super::DataNodeManager;
 use super::cores;
 use super::seal;
-use super::seal::FileToSeal;
+use super::seal::GenerationToSeal;
 use crate::base::{StopSignal, fs_error};
 use ebb_dataplane_protocol::control::{
     ControlRequest, FlushCommitNotification, INODES_PER_REQUEST_MAX,
 };
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, InlineData, InodeId, MapVersion, SignedGrant};
-use ebb_metaplane_protocol::flush::{InodeSealResult, NotificationToPrimary};
+use ebb_metaplane_protocol::flush::{NotificationToPrimary, WriteGenerationSealResult};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_voter::random_u128;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -24,13 +24,13 @@ use std::time::Duration;
 
 /// The leader notifies data nodes of flushed, truncated and deleted files. It reads and delivers
 /// the queued notifications in pages of this many.
-const NOTIFICATIONS_PER_PAGE: usize = 1_000;
-/// Maximum number of pages, of `NOTIFICATIONS_PER_PAGE` notifications each, that the leader
+const PRIMARY_NOTIFICATIONS_PER_PAGE: usize = 1_000;
+/// Maximum number of pages, of `PRIMARY_NOTIFICATIONS_PER_PAGE` notifications each, that the leader
 /// delivers to data nodes in one pass over its queue. The next pass starts again at the oldest
 /// undelivered notification.
 const NOTIFICATION_PAGES_PER_PASS_MAX: usize = 64;
 /// The timeout of a call that notifies a data node core of flushes, truncates or deletes.
-const NOTIFICATION_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const PRIMARY_NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One message to a data node core, with the ids of the queued notifications that the message
 /// carries.
@@ -44,9 +44,9 @@ struct MessageToPrimary {
 ///
 /// Each layout's encoded size is rounded up to whole units. So a layout usually takes one unit, but
 /// several if it includes a small file's content.
-const FILE_LAYOUTS_PER_MESSAGE_MAX: usize = 48;
+const LAYOUT_MESSAGE_2KIB_UNITS_MAX: usize = 48;
 const _: () = assert!(
-    (FILE_LAYOUTS_PER_MESSAGE_MAX + 1) * 2048 + InlineData::BYTES_MAX
+    (LAYOUT_MESSAGE_2KIB_UNITS_MAX + 1) * 2048 + InlineData::BYTES_MAX
         < ebb_dataplane_protocol::header::DATA_NODE_BODY_BYTES_MAX as usize
 );
 
@@ -83,14 +83,14 @@ impl NotificationPayload {
     /// take 2 KiB: an S3 key, an etag and eight pending truncates.
     fn entries_per_message_max(&self) -> usize {
         match self {
-            Self::Layouts(_) => FILE_LAYOUTS_PER_MESSAGE_MAX,
+            Self::Layouts(_) => LAYOUT_MESSAGE_2KIB_UNITS_MAX,
             _ => INODES_PER_REQUEST_MAX / 4,
         }
     }
 
     /// Appends `payload` to the last of `messages`, if that message is of the same kind and isn't
     /// full. Otherwise begins a new message with `payload`.
-    fn append_to_messages(
+    fn batch_into_messages(
         messages: &mut Vec<MessageToPrimary>,
         notification_id: u64,
         payload: Self,
@@ -141,13 +141,13 @@ impl DataNodeManager {
                 // interval and ignores wake-ups, so that an unreachable core doesn't cause a busy
                 // loop.
                 Ok(true) => {
-                    if stop.sleep_and_check_stop(tick).await {
+                    if stop.is_stopped_after_sleep(tick).await {
                         return;
                     }
                 }
                 Ok(false) => {
                     if stop
-                        .wait_and_check_stop(
+                        .is_stopped_after_wakeup(
                             &self.loop_wakeups.notifications_to_nodes_pending,
                             tick,
                         )
@@ -158,7 +158,7 @@ impl DataNodeManager {
                 }
                 Err(e) => {
                     tracing::debug!(error = %e, "delivering notices failed; retrying");
-                    if stop.sleep_and_check_stop(tick).await {
+                    if stop.is_stopped_after_sleep(tick).await {
                         return;
                     }
                 }
@@ -179,7 +179,7 @@ impl DataNodeManager {
             let page = self
                 .voter
                 .read_local_state(|_, r| {
-                    r.queued_primary_notifications(after, NOTIFICATIONS_PER_PAGE)
+                    r.queued_notifications_to_primaries(after, PRIMARY_NOTIFICATIONS_PER_PAGE)
                 })
                 .map_err(fs_error)??;
             let Some((last, _)) = page.last() else { break };
@@ -223,13 +223,13 @@ impl DataNodeManager {
                 write_offset_limit,
             } = notice
             {
-                fences.push((id, FileToSeal { inode, write_generation, write_offset_limit }));
+                fences.push((id, GenerationToSeal { inode, write_generation, write_offset_limit }));
                 continue;
             }
             let (inode, limit) = inode_and_write_offset_limit(&notice);
             for core in cores::primaries_of_file(&map, inode, limit) {
                 let Some(payload) = self.build_notification_payload(&notice)? else { break };
-                NotificationPayload::append_to_messages(
+                NotificationPayload::batch_into_messages(
                     by_core.entry(core).or_default(),
                     id,
                     payload,
@@ -237,9 +237,9 @@ impl DataNodeManager {
                 pending.insert(id);
             }
         }
-        let refused: HashSet<CoreRef> = silent.clone();
+        let silent_cores_before: HashSet<CoreRef> = silent.clone();
         let map_ref: &ClusterMap = &map;
-        let refused_ref = &refused;
+        let refused_ref = &silent_cores_before;
         let told = by_core.into_iter().map(|(core, messages)| async move {
             let mut missed = Vec::new();
             let mut failed = refused_ref.contains(&core);
@@ -251,7 +251,12 @@ impl DataNodeManager {
                 let request = m.payload.into_control_request(map_ref.version);
                 if let Err(e) = self
                     .core_connections
-                    .send_control_expecting_ack(map_ref, core, &request, NOTIFICATION_CALL_TIMEOUT)
+                    .send_control_expecting_ack(
+                        map_ref,
+                        core,
+                        &request,
+                        PRIMARY_NOTIFICATION_TIMEOUT,
+                    )
                     .await
                 {
                     tracing::debug!(error = %e, "a notice was not delivered");
@@ -287,7 +292,7 @@ impl DataNodeManager {
                 ..
             } => NotificationPayload::Done(vec![FlushCommitNotification {
                 inode: *inode,
-                flushed_generation: *generation,
+                flushed_write_generation: *generation,
                 new_content_id: *content,
                 old_content_id: *old_content,
                 new_object_valid_bytes: *valid_bytes,
@@ -322,7 +327,7 @@ impl DataNodeManager {
     /// Returns the ids of the `Fence` notifications that failed.
     async fn fence_writes_of_ended_sessions(
         &self,
-        fences: &[(u64, FileToSeal)],
+        fences: &[(u64, GenerationToSeal)],
     ) -> FsResult<Vec<u64>> {
         if fences.is_empty() {
             return Ok(Vec::new());
@@ -332,19 +337,19 @@ impl DataNodeManager {
         // `fences` may have several entries for one file. But one call of `seal_file_generations`
         // may name an inode only once, because the replies are matched by inode. So each iteration
         // of this loop takes one entry per inode, and leaves the others for later.
-        let mut rest: Vec<&(u64, FileToSeal)> = fences.iter().collect();
+        let mut rest: Vec<&(u64, GenerationToSeal)> = fences.iter().collect();
         while !rest.is_empty() {
             let mut seen = HashSet::new();
             let (round, later): (Vec<_>, Vec<_>) =
                 rest.into_iter().partition(|(_, s)| seen.insert(s.inode));
             rest = later;
-            let items: Vec<FileToSeal> = round.iter().map(|(_, s)| *s).collect();
-            let mut sealed: HashMap<InodeId, Result<seal::SealedFileRanges, String>> =
+            let items: Vec<GenerationToSeal> = round.iter().map(|(_, s)| *s).collect();
+            let mut sealed: HashMap<InodeId, Result<seal::SealedGenerationRanges, String>> =
                 self.seal_file_generations(&items).await?;
             for (id, item) in round {
                 match sealed.remove(&item.inode) {
-                    Some(Ok(found)) => reports.push(InodeSealResult {
-                        signature_expires_at_unix_s: None,
+                    Some(Ok(found)) => reports.push(WriteGenerationSealResult {
+                        put_signature_expires_at_unix_s: None,
                         inode: item.inode,
                         sealed_generation: item.write_generation,
                         has_dirty_data: !found.dirty_byte_ranges.is_empty(),

@@ -44,7 +44,7 @@ impl DataNodeManager {
     ///
     /// The count is read after the lease has ended. So files that a later command made dirty have
     /// no data on the node.
-    pub(crate) async fn lease_expiry_and_command_sequence(
+    pub(crate) async fn lease_expiry_age_and_sequence(
         &self,
         node: NodeId,
     ) -> FsResult<Option<(Duration, u64)>> {
@@ -60,28 +60,28 @@ impl DataNodeManager {
         // that became dirty up to this count. The read is linearizable, so the count includes every
         // command that has let a client write so far.
         let command_sequence =
-            self.voter.read(|_, r| r.command_sequence()).await.map_err(fs_error)??;
+            self.voter.read(|_, r| r.last_applied_command_sequence()).await.map_err(fs_error)??;
         Ok(self
             .liveness
-            .record_sequence_at_lease_expiry(node, wait, command_sequence)
+            .record_expiry_command_sequence(node, wait, command_sequence)
             .map(|sequence_at_expiry| (since, sequence_at_expiry)))
     }
 
     /// Returns each other metadata shard's count of applied commands, read after the data node's
     /// lease ended. Files that a later command of that shard made dirty have no data on the node.
-    pub(crate) async fn shard_command_sequences_at_expiry(
+    pub(crate) async fn shard_sequences_at_lease_expiry(
         &self,
         node: NodeId,
     ) -> FsResult<Vec<(u8, u64)>> {
         let mut found = Vec::new();
         for shard in self.shard.other_shard_indexes() {
-            let sequence_at_expiry = match self.liveness.shard_sequence_at_lease_expiry(node, shard)
+            let sequence_at_expiry = match self.liveness.shard_expiry_command_sequence(node, shard)
             {
                 Some(sequence_at_expiry) => sequence_at_expiry,
                 None => match self.call_shard_leader(shard, ShardCall::Sequence).await? {
                     ShardReply::Number(command_sequence) => self
                         .liveness
-                        .record_shard_sequence_at_lease_expiry(
+                        .record_shard_expiry_command_sequence(
                             node,
                             self.lease_time_with_margin(),
                             shard,
@@ -102,14 +102,16 @@ impl DataNodeManager {
     async fn pgs_dirty_in_other_shards(&self, groups: &[(PgId, &PgEntry)]) -> FsResult<Vec<PgId>> {
         let mut by_shard: BTreeMap<u8, Vec<(PgId, u64)>> = BTreeMap::new();
         for (pg, group) in groups {
-            let mut over: BTreeMap<u8, u64> = BTreeMap::new();
+            let mut latest_sequence_by_shard: BTreeMap<u8, u64> = BTreeMap::new();
             for m in &group.members {
-                for (shard, at) in self.shard_command_sequences_at_expiry(m.node).await? {
-                    let latest = over.entry(shard).or_default();
+                for (shard, at) in self.shard_sequences_at_lease_expiry(m.node).await? {
+                    let latest = latest_sequence_by_shard.entry(shard).or_default();
                     *latest = at.max(*latest);
                 }
             }
-            over.into_iter().for_each(|(s, at)| by_shard.entry(s).or_default().push((*pg, at)));
+            latest_sequence_by_shard
+                .into_iter()
+                .for_each(|(s, at)| by_shard.entry(s).or_default().push((*pg, at)));
         }
         let mut held = Vec::new();
         for (shard, groups) in by_shard {
@@ -133,7 +135,7 @@ impl DataNodeManager {
         group: &PgEntry,
         to: &[CoreRef],
     ) -> FsResult<()> {
-        let Some(donor) = group.primary() else {
+        let Some(lost_primary) = group.primary() else {
             return Err(retry_later_error("the group has no primary"));
         };
         if to.iter().any(|core| self.has_lease_expired(core.node)) {
@@ -162,7 +164,7 @@ impl DataNodeManager {
                     .ok_or_else(back)?,
             );
             sequence_at_expiry = sequence_at_expiry
-                .max(self.lease_expiry_and_command_sequence(m.node).await?.ok_or_else(back)?.1);
+                .max(self.lease_expiry_age_and_sequence(m.node).await?.ok_or_else(back)?.1);
         }
         // Other metadata shards may permit new writes after this check, but that is harmless. The
         // old members have no lease, so they can't accept these writes. The new members accept only
@@ -170,7 +172,7 @@ impl DataNodeManager {
         if !self.pgs_dirty_in_other_shards(&[(pg, group)]).await?.is_empty() {
             return Err(FsError::Invalid(format!("group {pg} has data that S3 lacks")));
         }
-        if !renewal_blocks.iter().all(DenyLeaseRenewalGuard::is_in_force) {
+        if !renewal_blocks.iter().all(DenyLeaseRenewalGuard::is_still_denying_renewal) {
             return Err(retry_later_error("the leader is changing"));
         }
         let members = to.to_vec();
@@ -184,7 +186,7 @@ impl DataNodeManager {
             Ok(CommandReply::Refused(why)) => Err(FsError::Invalid(why)),
             Ok(_) => {
                 increment_counter(&self.event_counters.pg_member_replacements);
-                tracing::warn!(%pg, lost = %donor.node, holder = ?to.first(), "the group has a replacement");
+                tracing::warn!(%pg, lost = %lost_primary.node, holder = ?to.first(), "the group has a replacement");
                 Ok(())
             }
             Err(e) => {
@@ -255,7 +257,7 @@ impl DataNodeManager {
         let mut cut_off_nodes = BTreeMap::new();
         for node in map.nodes.iter().map(|n| n.id) {
             cut_off_nodes
-                .extend(self.lease_expiry_and_command_sequence(node).await?.map(|c| (node, c)));
+                .extend(self.lease_expiry_age_and_sequence(node).await?.map(|c| (node, c)));
         }
         for (node, (since, _)) in &cut_off_nodes {
             let (node, since) = (*node, *since);

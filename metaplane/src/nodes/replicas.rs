@@ -33,7 +33,7 @@ impl DataNodeManager {
             .liveness
             .deny_lease_renewal(lost.node, self.lease_time_with_margin())
             .ok_or_else(back)?;
-        if !renewal_block.is_in_force() {
+        if !renewal_block.is_still_denying_renewal() {
             return Err(retry_later_error("the leader is changing"));
         }
         let command = Command::TakeOver { pg, from: group.epoch, to, keeps_old_primary: false };

@@ -12,10 +12,10 @@
 //!    data.
 
 use super::DataNodeManager;
-use super::cores::{self, CoreError};
+use super::cores::{self, DataNodeCallError};
 use crate::base::fs_error;
 use ebb_dataplane_protocol::control::{
-    ControlReply, ControlRequest, INODES_PER_REQUEST_MAX, InodeSealRequest,
+    ControlReply, ControlRequest, INODES_PER_REQUEST_MAX, WriteGenerationSealRequest,
 };
 use ebb_dataplane_protocol::{ByteRange, CoreRef, Generation, InodeId};
 use ebb_metaplane_protocol::FsResult;
@@ -24,12 +24,12 @@ use std::time::Duration;
 
 /// The timeout of a seal call to one primary. A seal makes the primary freeze the files' present
 /// content for a flush to S3. The calls to all primaries run concurrently.
-const SEAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+const GENERATION_SEAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The dirty byte ranges and the highest written offset of a file. The file's primaries report them
 /// when they freeze (seal) its content for a flush to S3, and this type merges their reports.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SealedFileRanges {
+pub(crate) struct SealedGenerationRanges {
     /// The file's byte ranges that were written before the seal, and aren't in S3 yet.
     pub(crate) dirty_byte_ranges: Vec<ByteRange>,
     /// The highest end offset of any write to the file, in bytes.
@@ -40,7 +40,7 @@ pub(crate) struct SealedFileRanges {
 /// generation number, and after the seal the data nodes refuse writes that carry
 /// `write_generation`. The file has no written data at or above `write_offset_limit`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct FileToSeal {
+pub(crate) struct GenerationToSeal {
     pub(crate) inode: InodeId,
     pub(crate) write_generation: Generation,
     pub(crate) write_offset_limit: u64,
@@ -54,15 +54,15 @@ impl DataNodeManager {
     /// Returns for each file its dirty byte ranges, or an error if a primary didn't reply in time.
     pub(crate) async fn seal_file_generations(
         &self,
-        items: &[FileToSeal],
-    ) -> FsResult<HashMap<InodeId, Result<SealedFileRanges, String>>> {
+        items: &[GenerationToSeal],
+    ) -> FsResult<HashMap<InodeId, Result<SealedGenerationRanges, String>>> {
         let map = self.voter.read_local_state(|_, r| r.cluster_map()).map_err(fs_error)??;
-        let mut by_core: BTreeMap<CoreRef, Vec<InodeSealRequest>> = BTreeMap::new();
-        let mut found: HashMap<InodeId, Result<SealedFileRanges, String>> = HashMap::new();
+        let mut by_core: BTreeMap<CoreRef, Vec<WriteGenerationSealRequest>> = BTreeMap::new();
+        let mut found: HashMap<InodeId, Result<SealedGenerationRanges, String>> = HashMap::new();
         for item in items {
-            found.insert(item.inode, Ok(SealedFileRanges::default()));
+            found.insert(item.inode, Ok(SealedGenerationRanges::default()));
             for core in cores::primaries_of_file(&map, item.inode, item.write_offset_limit) {
-                let seal = InodeSealRequest {
+                let seal = WriteGenerationSealRequest {
                     inode: item.inode,
                     generation_to_seal: item.write_generation,
                     write_offset_limit: item.write_offset_limit,
@@ -70,12 +70,12 @@ impl DataNodeManager {
                 by_core.entry(core).or_default().push(seal);
             }
         }
-        let timeout = SEAL_REQUEST_TIMEOUT;
+        let timeout = GENERATION_SEAL_TIMEOUT;
         let map = &map;
         let calls = by_core.into_iter().flat_map(|(core, items)| {
             items
                 .chunks(INODES_PER_REQUEST_MAX)
-                .map(<[InodeSealRequest]>::to_vec)
+                .map(<[WriteGenerationSealRequest]>::to_vec)
                 .map(|batch| async move {
                     let request = ControlRequest::Seal(map.version, batch.clone());
                     let reply = self.core_connections.call(map, core, &request, timeout).await;
@@ -95,7 +95,7 @@ impl DataNodeManager {
                     for seal in asked {
                         let entry = found
                             .entry(seal.inode)
-                            .or_insert_with(|| Ok(SealedFileRanges::default()));
+                            .or_insert_with(|| Ok(SealedGenerationRanges::default()));
                         match (items.get(&seal.inode), entry) {
                             (Some(i), Ok(sealed))
                                 if i.sealed_generation == seal.generation_to_seal =>
@@ -111,17 +111,17 @@ impl DataNodeManager {
                         }
                     }
                 }
-                Err(e) => record_seal_failure(&mut found, &asked, &e),
+                Err(e) => mark_generation_seals_failed(&mut found, &asked, &e),
             }
         }
         Ok(found)
     }
 }
 
-fn record_seal_failure(
-    found: &mut HashMap<InodeId, Result<SealedFileRanges, String>>,
-    asked: &[InodeSealRequest],
-    e: &CoreError,
+fn mark_generation_seals_failed(
+    found: &mut HashMap<InodeId, Result<SealedGenerationRanges, String>>,
+    asked: &[WriteGenerationSealRequest],
+    e: &DataNodeCallError,
 ) {
     for seal in asked {
         found.insert(seal.inode, Err(format!("sealing failed: {e}")));

@@ -10,11 +10,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// A process's last counter values are forgotten after it has reported nothing for this time.
-const SILENT_PROCESS_RETENTION: Duration = Duration::from_secs(3_600);
+const SILENT_PROCESS_TOTALS_TTL: Duration = Duration::from_secs(3_600);
 
 /// A process that reports counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum CounterSourceProcess {
+pub(crate) enum ReportingProcessId {
     /// A data node, identified by its boot id.
     Node(u128),
     /// Another metadata server, identified by its voter id and its process id.
@@ -26,8 +26,8 @@ struct ClusterCountersState {
     cluster_totals: RequestTotals,
     /// The values that this process's own counters had when they were last added to
     /// `cluster_totals`.
-    last_totals_of_this_process: RequestTotals,
-    last_totals_by_process: HashMap<CounterSourceProcess, (RequestTotals, Instant)>,
+    own_totals_already_counted: RequestTotals,
+    counted_totals_by_process: HashMap<ReportingProcessId, (RequestTotals, Instant)>,
 }
 
 #[derive(Debug, Default)]
@@ -56,7 +56,7 @@ impl ClusterCounters {
     pub(crate) fn clear(&self) {
         let mut state = self.state();
         state.cluster_totals = RequestTotals::default();
-        state.last_totals_by_process.clear();
+        state.counted_totals_by_process.clear();
     }
 
     /// Adds to the cluster-wide sum how much a process's counters have grown since its last report.
@@ -65,13 +65,13 @@ impl ClusterCounters {
     /// process in full, call this with zeros first.
     pub(crate) fn record_process_totals(
         &self,
-        source: CounterSourceProcess,
+        source: ReportingProcessId,
         current_totals: RequestTotals,
     ) {
-        let ClusterCountersState { cluster_totals, last_totals_by_process: counted, .. } =
+        let ClusterCountersState { cluster_totals, counted_totals_by_process: counted, .. } =
             &mut *self.state();
         if !counted.contains_key(&source) {
-            counted.retain(|_, (_, at)| at.elapsed() < SILENT_PROCESS_RETENTION);
+            counted.retain(|_, (_, at)| at.elapsed() < SILENT_PROCESS_TOTALS_TTL);
         }
         let (counted, at) = counted.entry(source).or_insert((current_totals, Instant::now()));
         *at = Instant::now();
@@ -81,7 +81,7 @@ impl ClusterCounters {
     /// Returns the cluster-wide sum of counters. `own_totals` has this process's current counters:
     /// their increase since the last call is added to the sum first.
     pub(crate) fn update_cluster_totals(&self, own_totals: RequestTotals) -> RequestTotals {
-        let ClusterCountersState { cluster_totals, last_totals_of_this_process: own, .. } =
+        let ClusterCountersState { cluster_totals, own_totals_already_counted: own, .. } =
             &mut *self.state();
         add_counter_deltas(cluster_totals, own, own_totals);
         *cluster_totals
@@ -98,7 +98,7 @@ mod tests {
         let hits = |hits| RequestTotals { hits, ..RequestTotals::default() };
         let after = |boot, reports: &[u64], own| {
             reports.iter().for_each(|n| {
-                tally.record_process_totals(CounterSourceProcess::Node(boot), hits(*n))
+                tally.record_process_totals(ReportingProcessId::Node(boot), hits(*n))
             });
             tally.update_cluster_totals(hits(own)).hits
         };

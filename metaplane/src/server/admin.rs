@@ -15,7 +15,7 @@ use ebb_dataplane_protocol::{
 };
 use ebb_metaplane_protocol::admin::{AutoscaleLimits, FlushReport};
 use ebb_metaplane_protocol::check;
-use ebb_metaplane_protocol::dump::RECORDS_PER_PAGE_MAX;
+use ebb_metaplane_protocol::dump::DUMP_RECORDS_PER_PAGE_MAX;
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Command, FileKind, FsError, FsResult};
@@ -35,11 +35,11 @@ const REPORTED_FLUSH_FAILURES_MAX: usize = 20;
 const FLUSH_ATTEMPTS_MAX: usize = 4;
 /// Minimum time for which a requested flush to S3 keeps retrying a file. A data node that is too
 /// busy for the flush may have time a moment later.
-const FLUSH_GIVE_UP_DELAY_MIN: Duration = Duration::from_secs(3);
+const FLUSH_RETRY_TOTAL_TIME_MIN: Duration = Duration::from_secs(3);
 /// How long a requested flush waits for a blocked upload or delete. The cause may be an S3 key that
 /// another file still uses, an unanswered S3 request, or a data node that doesn't reply. Time in
 /// which another flush is uploading the file doesn't count.
-pub(super) const BLOCKED_FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
+pub(super) const REQUESTED_FLUSH_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a shutdown that abandons dirty data waits for S3. Even such a shutdown uploads the user
 /// table, and records in the bucket that the cluster has stopped.
 const BUCKET_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,8 +74,8 @@ impl FileFlushFailure {
 
     fn should_give_up(&self) -> bool {
         let long = self.failing_since.elapsed();
-        self.failed_attempt_count >= FLUSH_ATTEMPTS_MAX && long >= FLUSH_GIVE_UP_DELAY_MIN
-            || long >= BLOCKED_FLUSH_WAIT_MAX
+        self.failed_attempt_count >= FLUSH_ATTEMPTS_MAX && long >= FLUSH_RETRY_TOTAL_TIME_MIN
+            || long >= REQUESTED_FLUSH_STALL_TIMEOUT
     }
 }
 
@@ -98,18 +98,18 @@ impl MetadataShardService {
             AdminCall::Status => Ok(AdminReply::Status(Box::new(self.status().await?))),
             AdminCall::History => Ok(AdminReply::History(self.load_history_snapshot())),
             AdminCall::Labels(start) => {
-                let labels = self.voter.read(|_, r| r.non_token_session_labels(&start)).await;
+                let labels = self.voter.read(|_, r| r.cluster_key_session_labels(&start)).await;
                 Ok(AdminReply::Labels(labels.map_err(fs_error)??))
             }
             AdminCall::SetDesiredNodes { nodes } => {
-                self.check_enough_nodes(nodes).await?;
+                self.check_node_count_allows_writes(nodes).await?;
                 let before = self.current_namespace_status()?;
                 let reason = self.manual_resize_reason(&before, nodes)?;
                 if before.autoscale_limits.is_some() {
                     self.submit_server_command(Command::SetSizing(None)).await?;
                 }
                 self.submit_server_command(Command::SetDesiredNodes(nodes)).await?;
-                self.record_resize(before.desired_node_count, nodes, reason, false);
+                self.record_node_count_change(before.desired_node_count, nodes, reason, false);
                 Ok(AdminReply::Done)
             }
             AdminCall::EnableAutoSizing(sizing) => {
@@ -120,7 +120,7 @@ impl MetadataShardService {
                         sizing.min, sizing.max
                     )));
                 }
-                self.check_enough_nodes(sizing.max).await?;
+                self.check_node_count_allows_writes(sizing.max).await?;
                 self.submit_server_command(Command::SetSizing(Some(sizing))).await.map(done)
             }
             AdminCall::Resize { nodes, reason } => {
@@ -130,7 +130,12 @@ impl MetadataShardService {
                     self.submit_server_command(Command::Resize(nodes)).await?;
                 }
                 if counts.autoscale_limits.is_some() {
-                    self.record_resize(counts.desired_node_count, nodes, &reason, is_dry);
+                    self.record_node_count_change(
+                        counts.desired_node_count,
+                        nodes,
+                        &reason,
+                        is_dry,
+                    );
                 }
                 *self.node_count_change_reason.lock().unwrap_or_else(PoisonError::into_inner) =
                     reason;
@@ -157,7 +162,7 @@ impl MetadataShardService {
             }
             AdminCall::Flush { inode, wait } => {
                 self.voter
-                    .read(|_, r| r.attr_and_needs_s3_head(inode))
+                    .read(|_, r| r.attr_and_is_incomplete(inode))
                     .await
                     .map_err(fs_error)??;
                 if wait {
@@ -179,7 +184,7 @@ impl MetadataShardService {
             }
             AdminCall::Warm { inode } => {
                 self.voter
-                    .read(|_, r| r.attr_and_needs_s3_head(inode))
+                    .read(|_, r| r.attr_and_is_incomplete(inode))
                     .await
                     .map_err(fs_error)??;
                 let service = Arc::clone(self);
@@ -191,22 +196,22 @@ impl MetadataShardService {
                 Ok(AdminReply::Done)
             }
             AdminCall::Shutdown { abandon } => {
-                let _step = self.shutdown_lease.begin_shutdown_call().await;
+                let _step = self.last_shutdown_request_time.lock_for_shutdown_request().await;
                 Ok(AdminReply::Flushed(self.advance_cluster_shutdown(abandon).await?))
             }
             AdminCall::ConfirmShutdown => {
-                let _step = self.shutdown_lease.begin_shutdown_call().await;
+                let _step = self.last_shutdown_request_time.lock_for_shutdown_request().await;
                 self.submit_server_command(Command::ConfirmShutdown).await.map(done)
             }
             AdminCall::Resume => {
-                let _step = self.shutdown_lease.begin_shutdown_call().await;
+                let _step = self.last_shutdown_request_time.lock_for_shutdown_request().await;
                 self.cancel_shutdown().await.map(|()| AdminReply::Done)
             }
-            AdminCall::Abandon { node, yes } => {
-                Ok(AdminReply::Abandoned(self.nodes.preview_or_abandon_node(node, yes).await?))
-            }
+            AdminCall::Abandon { node, yes } => Ok(AdminReply::Abandoned(
+                self.nodes.abandon_lost_node_if_confirmed(node, yes).await?,
+            )),
             AdminCall::StoreLost { node } => {
-                self.nodes.abandon_job_files_on_node(node).await.map(|()| AdminReply::Done)
+                self.nodes.abandon_job_data_on_lost_node(node).await.map(|()| AdminReply::Done)
             }
             AdminCall::ForgetNode { node } => {
                 self.nodes.forget_node(node).await.map(|()| AdminReply::Done)
@@ -224,9 +229,11 @@ impl MetadataShardService {
             AdminCall::Dump(from) => {
                 Ok(AdminReply::Dump(self.next_metadata_dump_page(from).await?))
             }
-            AdminCall::Load(_, records) if records.len() > RECORDS_PER_PAGE_MAX => Err(
-                FsError::Invalid(format!("more than {RECORDS_PER_PAGE_MAX} records in one call")),
-            ),
+            AdminCall::Load(_, records) if records.len() > DUMP_RECORDS_PER_PAGE_MAX => {
+                Err(FsError::Invalid(format!(
+                    "more than {DUMP_RECORDS_PER_PAGE_MAX} records in one call"
+                )))
+            }
             AdminCall::Load(step, records) => {
                 self.submit_server_command(Command::Load(step, records)).await.map(done)
             }
@@ -242,16 +249,16 @@ impl MetadataShardService {
                 Ok(AdminReply::Users(table.users))
             }
             AdminCall::Usage { since, user } => self
-                .sum_billing_lines(since, self.user_named(user.as_ref())?)
+                .sum_billing_lines(since, self.user_id_by_name(user.as_ref())?)
                 .await
                 .map(AdminReply::Usage),
             AdminCall::Clear { inode } => {
-                self.flush_relist_and_evict_subtree(inode).await.map(|()| AdminReply::Done)
+                self.clear_subtree_cache(inode).await.map(|()| AdminReply::Done)
             }
             AdminCall::Volumes => self.volume_statuses(None).await.map(AdminReply::Volumes),
             AdminCall::Token(user) => self.issue_token(&user).await.map(AdminReply::Token),
             AdminCall::StrayData => {
-                Ok(AdminReply::StrayData(self.find_stray_dirty_inodes().await?))
+                Ok(AdminReply::StrayData(self.find_dirty_data_of_clean_inodes().await?))
             }
             AdminCall::Voters => Ok(AdminReply::Voters(self.voters_of_this_shard().await?)),
             AdminCall::AddVoter { id, address } => {
@@ -275,7 +282,7 @@ impl MetadataShardService {
 
     /// Fails if a cluster of `nodes` data nodes couldn't accept writes, because writes need more
     /// in-sync replicas than that. Zero nodes are always allowed.
-    async fn check_enough_nodes(&self, nodes: u32) -> FsResult<()> {
+    async fn check_node_count_allows_writes(&self, nodes: u32) -> FsResult<()> {
         let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
         // A directory can demand more replicas than the cluster's default, with
         // `user.ebb.replicas`. So the highest minimum of all placement groups counts.
@@ -328,9 +335,10 @@ impl MetadataShardService {
         let term = self.voter.leading_term();
         self.wait_for_queued_changes(root).await?;
         self.flush_subtree(term, root, &mut report).await?;
-        let open =
-            self.move_unlinked_files_to_temp_keys(term, BLOCKED_FLUSH_WAIT_MAX, |_| true).await?;
-        self.report_undeleted_objects(&mut report, open);
+        let open = self
+            .move_unlinked_files_to_temp_keys(term, REQUESTED_FLUSH_STALL_TIMEOUT, |_| true)
+            .await?;
+        self.add_undeleted_objects_to_report(&mut report, open);
         self.wait_for_all_object_deletes(term, &mut report).await?;
         Ok(report)
     }
@@ -353,7 +361,7 @@ impl MetadataShardService {
             .map_err(fs_error)??
         {
             self.check_still_leader(term)?;
-            self.loop_wakeups.tree_walk_due.notify_one();
+            self.loop_wakeups.background_tree_walk_due.notify_one();
             tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
         }
         let (mut walk, own) = self
@@ -363,7 +371,7 @@ impl MetadataShardService {
         let mut found: Vec<InodeId> = own.into_iter().map(|d| d.inode).collect();
         loop {
             if !walk.is_done() {
-                let dirty = self.voter.read_local_scan_step(|_, r| {
+                let dirty = self.voter.read_local_state_then_yield(|_, r| {
                     r.next_dirty_inodes_in_subtree(&mut walk, INODES_PER_TREE_WALK_STEP)
                 });
                 let dirty = dirty.await.map_err(fs_error)??;
@@ -398,7 +406,7 @@ impl MetadataShardService {
             let still = self.voter.read_local_state(|_, r| -> FsResult<Vec<String>> {
                 let mut still = Vec::new();
                 for key in due {
-                    if r.is_delete_due(&key)? {
+                    if r.is_s3_object_delete_pending(&key)? {
                         still.push(key);
                     }
                 }
@@ -414,7 +422,7 @@ impl MetadataShardService {
     }
 
     /// Adds to a flush report the S3 keys whose objects should have been deleted, but still exist.
-    fn report_undeleted_objects(&self, report: &mut FlushReport, keys: Vec<String>) {
+    fn add_undeleted_objects_to_report(&self, report: &mut FlushReport, keys: Vec<String>) {
         report.dirty_inode_count += keys.len() as u64;
         for key in keys
             .into_iter()
@@ -448,7 +456,7 @@ impl MetadataShardService {
         loop {
             let due = self
                 .voter
-                .read_local_scan_step(|_, r| {
+                .read_local_state_then_yield(|_, r| {
                     r.s3_keys_awaiting_delete(after.as_deref(), INODES_PER_TREE_WALK_STEP)
                 })
                 .await;
@@ -463,11 +471,11 @@ impl MetadataShardService {
                     .wait_for_object_deletes(due, Instant::now() + FLUSH_RETRY_DELAY_MAX)
                     .await?;
                 if due.iter().all(is_refused) {
-                    self.report_undeleted_objects(report, std::mem::take(&mut due));
+                    self.add_undeleted_objects_to_report(report, std::mem::take(&mut due));
                 } else if due.len() < before {
                     progressed = Instant::now();
-                } else if progressed.elapsed() >= BLOCKED_FLUSH_WAIT_MAX {
-                    self.report_undeleted_objects(report, due);
+                } else if progressed.elapsed() >= REQUESTED_FLUSH_STALL_TIMEOUT {
+                    self.add_undeleted_objects_to_report(report, due);
                     return Ok(());
                 }
             }
@@ -490,17 +498,17 @@ impl MetadataShardService {
         loop {
             let untaken = self
                 .voter
-                .read_local_state(|_, r| r.s3_keys_to_delete_in_other_shards(last))
+                .read_local_state(|_, r| r.pending_cross_shard_key_deletes(last))
                 .map_err(fs_error)??;
             if untaken.is_empty() {
                 return Ok(());
             }
-            if begun.elapsed() >= BLOCKED_FLUSH_WAIT_MAX {
-                self.report_undeleted_objects(report, untaken);
+            if begun.elapsed() >= REQUESTED_FLUSH_STALL_TIMEOUT {
+                self.add_undeleted_objects_to_report(report, untaken);
                 return Ok(());
             }
             self.check_still_leader(term)?;
-            self.loop_wakeups.shard_message_send_due.notify_one();
+            self.loop_wakeups.outgoing_shard_messages_pending.notify_one();
             tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
         }
     }
@@ -534,7 +542,7 @@ impl MetadataShardService {
                 })
                 .map_err(fs_error)??;
             let mut ready = Vec::new();
-            let mut attrs = Vec::new();
+            let mut inodes_needing_attrs = Vec::new();
             for (id, state) in states {
                 let Some(d) = state else {
                     // The inode is no longer dirty: another flush has uploaded it, or it was
@@ -549,7 +557,7 @@ impl MetadataShardService {
                     // on the file.
                     failures.entry(id).and_modify(|f| f.failing_since = Instant::now());
                 } else if d.needs_attrs_from_s3 {
-                    attrs.push(id);
+                    inodes_needing_attrs.push(id);
                 } else if is_ready_to_flush(&d) {
                     ready.push(id);
                 } else {
@@ -563,9 +571,9 @@ impl MetadataShardService {
             }
             let mut paused = ready.is_empty();
             let mut failed = false;
-            let mut results = self.flusher.load_attributes(attrs).await;
+            let mut results = self.flusher.fetch_missing_attrs_from_s3(inodes_needing_attrs).await;
             for batch in ready.chunks(INODES_PER_TREE_WALK_STEP) {
-                results.extend(self.flusher.flush_inodes_and_blockers(batch.to_vec()).await);
+                results.extend(self.flusher.flush_inodes_and_key_occupants(batch.to_vec()).await);
             }
             for (id, result) in results {
                 refused.extend(matches!(result, FlushResult::Refused(_)).then_some(id));
@@ -602,8 +610,10 @@ impl MetadataShardService {
                 report.dirty_inode_count += 1;
                 report.is_refused_by_s3 |= refused.contains(&id);
                 if report.failed_paths_and_reasons.len() < REPORTED_FLUSH_FAILURES_MAX {
-                    let why =
-                        self.flusher.failure_reason(id).or(failures.remove(&id).map(|f| f.reason));
+                    let why = self
+                        .flusher
+                        .flush_failure_reason(id)
+                        .or(failures.remove(&id).map(|f| f.reason));
                     let why = why.unwrap_or_default();
                     report.failed_paths_and_reasons.push((self.path_text(id), why));
                 }
@@ -626,12 +636,12 @@ impl MetadataShardService {
 
     pub(super) async fn evict_subtree_from_cache(&self, root: InodeId) -> FsResult<()> {
         let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
-        let holders: HashSet<CoreRef> = map.pgs.iter().filter_map(|g| g.primary()).collect();
+        let primaries: HashSet<CoreRef> = map.pgs.iter().filter_map(|g| g.primary()).collect();
         let tell = |inodes: Vec<InodeId>| {
-            let (map, holders) = (&map, &holders);
+            let (map, primaries) = (&map, &primaries);
             async move {
                 let request = ControlRequest::EvictClean(inodes);
-                for core in holders {
+                for core in primaries {
                     self.nodes
                         .core_connections
                         .send_control_expecting_ack(map, *core, &request, CACHE_EVICT_CALL_TIMEOUT)
@@ -652,8 +662,8 @@ impl MetadataShardService {
         while !walk.is_done() {
             let step = self
                 .voter
-                .read_local_scan_step(|_, r| {
-                    r.next_inodes_resolving_hard_links(&mut walk, INODES_PER_REQUEST_MAX)
+                .read_local_state_then_yield(|_, r| {
+                    r.next_subtree_inodes_follow_links(&mut walk, INODES_PER_REQUEST_MAX)
                 })
                 .await
                 .map_err(fs_error)??;
@@ -685,8 +695,8 @@ impl MetadataShardService {
             }
             inodes = self
                 .voter
-                .read_local_scan_step(|_, r| {
-                    r.next_inodes_resolving_hard_links(&mut walk, INODES_PER_TREE_WALK_STEP)
+                .read_local_state_then_yield(|_, r| {
+                    r.next_subtree_inodes_follow_links(&mut walk, INODES_PER_TREE_WALK_STEP)
                 })
                 .await
                 .map_err(fs_error)??;
@@ -720,7 +730,7 @@ impl MetadataShardService {
         let (attr, grant) = self
             .voter
             .read_local_state(|_, r| -> FsResult<_> {
-                Ok((r.attr_and_needs_s3_head(inode)?.0, r.make_read_grant_for_leader(inode)?))
+                Ok((r.attr_and_is_incomplete(inode)?.0, r.make_read_grant_for_leader(inode)?))
             })
             .map_err(fs_error)??;
         if attr.kind != FileKind::File {
@@ -755,7 +765,7 @@ impl MetadataShardService {
         let read_only = self.config.bucket.read_only;
         if !read_only
             && !self.bucket_manager.is_bucket_owner()
-            && !self.bucket_manager.has_owner_object_for_current_term().await
+            && !self.bucket_manager.is_owner_object_cached_in_raft_term().await
         {
             self.loop_wakeups.bucket_ownership_check_due.notify_one();
             return Err(ebb_namespace::retry_later_error(
@@ -763,7 +773,7 @@ impl MetadataShardService {
             ));
         }
         self.submit_server_command(Command::SetShutdown(true)).await?;
-        self.set_shutdown_in_other_shards(true).await?;
+        self.set_other_shards_shutdown_flag(true).await?;
         if read_only {
             return Ok(FlushReport::default());
         }
@@ -772,7 +782,7 @@ impl MetadataShardService {
                 // Even a shutdown that abandons dirty data must upload the current user table.
                 // Otherwise a cluster that restarts from the bucket would accept revoked tokens
                 // again (R119).
-                self.bucket_manager.upload_user_table(false).await?;
+                self.bucket_manager.upload_user_table_if_outdated(false).await?;
                 self.bucket_manager.mark_owner_object_shut_down().await
             };
             let released = tokio::time::timeout(BUCKET_RELEASE_TIMEOUT, release);
@@ -782,7 +792,7 @@ impl MetadataShardService {
         }
         if !self.bucket_manager.is_bucket_owner()
             && self.current_namespace_status()?.dirty_inode_count
-                + self.count_shutdown_work_in_other_shards().await?
+                + self.count_other_shards_shutdown_blockers().await?
                 == 0
         {
             // An earlier call has already finished the shutdown, and recorded in the bucket's owner
@@ -792,21 +802,22 @@ impl MetadataShardService {
         if !self.flusher.flush_tracker.is_flushing_everything.swap(true, Ordering::AcqRel) {
             self.flusher.flush_tracker.retry_all_failures_now();
         }
-        let steps = self.event_counters.upload_progress_count.load(Ordering::Relaxed);
+        let progress_count_before =
+            self.event_counters.upload_progress_count.load(Ordering::Relaxed);
         let before = self.event_counters.flushed_inodes.load(Ordering::Relaxed);
         let bytes = self.event_counters.flushed_bytes.load(Ordering::Relaxed);
         let begun = Instant::now();
         let (mut progress, mut was_done) = (ShutdownProgress::default(), false);
         let mut report = loop {
             self.check_still_leader(term)?;
-            let left = self.count_shutdown_work(&mut progress).await?
-                + self.count_shutdown_work_in_other_shards().await?;
+            let left = self.count_shutdown_blockers(&mut progress).await?
+                + self.count_other_shards_shutdown_blockers().await?;
             let left = left.max(u64::from(self.flusher.flush_tracker.has_active_flushes()));
             // The shutdown finishes only if two counts in a row find no pending work. One count
             // isn't enough: a message between metadata shards may give new work to a shard that has
             // just reported zero.
             if left == 0 && was_done {
-                self.bucket_manager.upload_user_table(true).await?;
+                self.bucket_manager.upload_user_table_if_outdated(true).await?;
                 self.upload_billing_lines(None).await?;
                 self.call_other_shard_leaders(&ShardCall::StoreHours).await?;
                 self.bucket_manager.mark_owner_object_shut_down().await?;
@@ -825,8 +836,8 @@ impl MetadataShardService {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         };
-        report.is_uploading =
-            self.event_counters.upload_progress_count.load(Ordering::Relaxed) > steps;
+        report.is_uploading = self.event_counters.upload_progress_count.load(Ordering::Relaxed)
+            > progress_count_before;
         report.flushed_inode_count =
             self.event_counters.flushed_inodes.load(Ordering::Relaxed) - before;
         report.uploaded_bytes = self.event_counters.flushed_bytes.load(Ordering::Relaxed) - bytes;
@@ -835,7 +846,7 @@ impl MetadataShardService {
 
     /// Counts what a shutdown still waits for in this metadata shard, such as dirty inodes, pending
     /// S3 deletes, delegations and running jobs. Also wakes the background loops that do this work.
-    pub(crate) async fn count_shutdown_work(
+    pub(crate) async fn count_shutdown_blockers(
         &self,
         progress: &mut ShutdownProgress,
     ) -> FsResult<u64> {
@@ -843,7 +854,7 @@ impl MetadataShardService {
         // with a delegation may have queued changes that the state machine doesn't know yet.
         let holders = self.recall_delegations_of_subtree(InodeId::ROOT)?.len() as u64;
         let c = self.current_namespace_status()?;
-        let transfers = self
+        let has_cross_shard_work = self
             .voter
             .read_local_state(|_, r| r.has_pending_cross_shard_work())
             .map_err(fs_error)?;
@@ -855,12 +866,12 @@ impl MetadataShardService {
             + c.dirty_inode_count
             + u64::from(c.dirty_inode_count == 0) * uploads.len() as u64
             + c.pending_s3_key_op_count
-            + c.queued_primary_notification_count
+            + c.notifications_to_primaries_count
             + c.pending_dir_rename_count
-            + u64::from(transfers)
+            + u64::from(has_cross_shard_work)
             + u64::from(c.job_totals.jobs);
         if rest > 0 {
-            self.loop_wakeups.shard_message_send_due.notify_one();
+            self.loop_wakeups.outgoing_shard_messages_pending.notify_one();
             self.loop_wakeups.flush_due.notify_one();
             self.loop_wakeups.notifications_to_nodes_pending.notify_one();
             self.flusher.trigger_s3_deletes_now();
@@ -904,13 +915,14 @@ impl MetadataShardService {
             .map_err(fs_error)??;
         let jobs =
             self.voter.read_local_state(|_, r| r.jobs()).map_err(fs_error)?.unwrap_or_default();
-        let jobs = jobs.into_iter().map(|job| (job.path(), "this job has not ended".to_owned()));
+        let jobs =
+            jobs.into_iter().map(|job| (job.dir_path(), "this job has not ended".to_owned()));
         let now = std::time::Instant::now();
         let (_, refused) = self
             .flusher
             .flush_tracker
             .failures_by_s3_key
-            .list_overdue(REPORTED_FLUSH_FAILURES_MAX, now);
+            .list_failures_to_warn_about(REPORTED_FLUSH_FAILURES_MAX, now);
         let at = ebb_voter::raft::clock::now().0;
         let waiting = keys.into_iter().map(|(key, until)| {
             let left = until.0.saturating_sub(at).max(0) / 1_000_000_000;
@@ -921,7 +933,9 @@ impl MetadataShardService {
         });
         Ok(dirty
             .iter()
-            .filter_map(|d| Some((self.path_text(d.inode), self.flusher.failure_reason(d.inode)?)))
+            .filter_map(|d| {
+                Some((self.path_text(d.inode), self.flusher.flush_failure_reason(d.inode)?))
+            })
             .take(REPORTED_FLUSH_FAILURES_MAX)
             .chain(refused.into_iter().map(|(key, failure)| (key, failure.message_with_advice())))
             .chain(jobs.take(REPORTED_FLUSH_FAILURES_MAX))

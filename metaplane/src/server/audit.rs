@@ -28,7 +28,7 @@ pub(super) struct AuditEvent {
     detail: Option<String>,
     /// The changes of a batch request, as directory, action and path. Each change gets its own line
     /// in the audit trail.
-    batch_change_lines: Vec<(InodeId, &'static str, String)>,
+    dir_action_path_per_change: Vec<(InodeId, &'static str, String)>,
     /// The request is logged only if it is refused.
     is_logged_only_if_refused: bool,
     is_admin: bool,
@@ -36,7 +36,7 @@ pub(super) struct AuditEvent {
     is_retried_request: bool,
 }
 
-fn classify_op_for_audit(op: &Op) -> (&'static str, bool) {
+fn audit_action_and_refusal_only(op: &Op) -> (&'static str, bool) {
     let name = match op {
         Op::Create { .. } | Op::Publish(_) => "create",
         Op::Batch(_) => return ("batch", true),
@@ -81,7 +81,7 @@ fn is_routine_admin_call(call: &AdminCall) -> bool {
 /// Whether an error counts as a refusal for the audit trail. Refusals are the errors that a caller
 /// gets for lack of access rights, or for exceeding a quota. Some missing rights show as other
 /// errors, such as `Stale`, so those count too.
-fn is_refusal(error: &FsError) -> bool {
+fn is_access_or_quota_refusal(error: &FsError) -> bool {
     use FsError::*;
     matches!(error, Denied(_) | Stale | NotPermitted(_) | QuotaExceeded | CrossDevice | NoJob(_))
 }
@@ -104,7 +104,7 @@ impl MetadataShardService {
             path: None,
             inode: None,
             detail: None,
-            batch_change_lines: Vec::new(),
+            dir_action_path_per_change: Vec::new(),
             is_logged_only_if_refused: is_quiet,
             is_admin: false,
             is_retried_request: false,
@@ -139,7 +139,8 @@ impl MetadataShardService {
                 );
                 let event =
                     |action, is_quiet| AuditEvent { is_retried_request, ..event(action, is_quiet) };
-                let ((action, is_quiet), touches) = (classify_op_for_audit(op), op.effects());
+                let ((action, is_quiet), touches) =
+                    (audit_action_and_refusal_only(op), op.effects());
                 let mut paths = touches.affected_names().map(|place| self.path_of_entry(place));
                 match op {
                     Op::BeginJob { label, .. } => {
@@ -159,7 +160,7 @@ impl MetadataShardService {
                         }
                     }
                     Op::Batch(batch) => AuditEvent {
-                        batch_change_lines: self.audit_lines_of_batch(batch),
+                        dir_action_path_per_change: self.audit_lines_of_batch(batch),
                         ..event(action, true)
                     },
                     _ if is_quiet => {
@@ -209,7 +210,7 @@ impl MetadataShardService {
         response: &Response,
     ) {
         if let Response::Op(Ok(OpReply::Batched(done))) = response {
-            for (dir, action, path) in &event.batch_change_lines {
+            for (dir, action, path) in &event.dir_action_path_per_change {
                 let result = match done.outcome.dirs_with_dropped_changes.contains(dir) {
                     true => "not all changes in the directory were allowed",
                     false if event.is_retried_request => "repeated",
@@ -218,7 +219,13 @@ impl MetadataShardService {
                 let (path, more) = (Some(path.clone()), Vec::new());
                 write_audit_line(
                     peer,
-                    &AuditEvent { action, path, detail: None, batch_change_lines: more, ..*event },
+                    &AuditEvent {
+                        action,
+                        path,
+                        detail: None,
+                        dir_action_path_per_change: more,
+                        ..*event
+                    },
                     result,
                 );
             }
@@ -228,7 +235,7 @@ impl MetadataShardService {
             let (path, detail) = (Some(self.path_text(file.attr.inode)), Some("ahead".into()));
             write_audit_line(
                 peer,
-                &AuditEvent { path, detail, batch_change_lines: Vec::new(), ..*event },
+                &AuditEvent { path, detail, dir_action_path_per_change: Vec::new(), ..*event },
                 "ok",
             );
         }
@@ -244,7 +251,7 @@ impl MetadataShardService {
         {
             let mut find = |inode: InodeId| -> (String, bool) {
                 let is_dir = |r: ebb_namespace::StateReader<'_>| {
-                    r.attr_and_needs_s3_head(inode)
+                    r.attr_and_is_incomplete(inode)
                         .is_ok_and(|(attr, _)| attr.kind == FileKind::Directory)
                 };
                 let read = || {
@@ -271,13 +278,13 @@ impl MetadataShardService {
             };
             // Limit the length of the path for the audit line. The path may end in a file name from
             // the client's request, which isn't validated yet and may be of any length.
-            path.truncate(path.floor_char_boundary(ebb_namespace::limits::KEY_BYTES_MAX + 1));
+            path.truncate(path.floor_char_boundary(ebb_namespace::limits::S3_KEY_BYTES_MAX + 1));
             if let DelegatedChangeKind::Make { kind, .. } = act
                 // `known` caches each inode's path, for the audit lines of later changes in this
                 // batch. Cache the path that the client gave only if the inode really is new.
                 // Otherwise a client could have its changes of an existing inode logged under a
                 // false path.
-                && !matches!(self.voter.read_local_state(|_, r| r.attr_and_needs_s3_head(*inode)), Ok(Ok(_)))
+                && !matches!(self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(*inode)), Ok(Ok(_)))
             {
                 known.entry(*inode).or_insert((path.clone(), *kind == FileKind::Directory));
             }
@@ -294,11 +301,13 @@ impl MetadataShardService {
         mut event: AuditEvent,
         error: Option<&FsError>,
     ) {
-        let is_retried = matches!(
+        let will_be_retried = matches!(
             error,
             Some(FsError::Again { .. } | FsError::NotLeader(_) | FsError::Elsewhere { .. })
         );
-        if is_retried || event.is_logged_only_if_refused && !error.is_some_and(is_refusal) {
+        if will_be_retried
+            || event.is_logged_only_if_refused && !error.is_some_and(is_access_or_quota_refusal)
+        {
             return;
         }
         event.path = event.path.or_else(|| event.inode.map(|inode| self.path_text(inode)));
@@ -315,7 +324,7 @@ pub(super) fn report_invalid_token(peer: &Peer, why: &str) {
         path: None,
         inode: None,
         detail: None,
-        batch_change_lines: Vec::new(),
+        dir_action_path_per_change: Vec::new(),
         is_logged_only_if_refused: false,
         is_admin: false,
         is_retried_request: false,

@@ -13,7 +13,7 @@ use crate::service::check::{FsckRun, FsckState};
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
 use ebb_dataplane_protocol::{CoreRef, PgId};
 use ebb_metaplane_protocol::check::{
-    CheckProgress, FINDINGS_PER_CALL_MAX, StrayDataReport, StrayDirtyData,
+    FINDINGS_PER_CALL_MAX, FsckProgress, StrayDirtyData, StrayDirtyDataReport,
 };
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_rpc::awake::Instant;
@@ -37,7 +37,7 @@ impl MetadataShardService {
     pub(super) async fn start_or_poll_fsck(
         &self,
         fsck_number: Option<u64>,
-    ) -> FsResult<CheckProgress> {
+    ) -> FsResult<FsckProgress> {
         let running = match fsck_number {
             None => self.start_fsck().await?,
             Some(number) => {
@@ -50,8 +50,8 @@ impl MetadataShardService {
                 })?
             }
         };
-        let progressed = running.finished.notified();
-        tokio::pin!(progressed);
+        let finished = running.finished.notified();
+        tokio::pin!(finished);
         progressed.as_mut().enable();
         if !running.state().progress.is_done {
             // Holds the reply for `FSCK_POLL_WAIT_MAX`, unless the consistency check finishes
@@ -67,7 +67,7 @@ impl MetadataShardService {
         let rest = state.progress.findings.split_off(rest);
         let findings = std::mem::replace(&mut state.progress.findings, rest);
         let is_done = state.progress.is_done && state.progress.findings.is_empty();
-        Ok(CheckProgress { findings, is_done, ..state.progress.clone_without_findings() })
+        Ok(FsckProgress { findings, is_done, ..state.progress.clone_without_findings() })
     }
 
     async fn start_fsck(&self) -> FsResult<Arc<FsckRun>> {
@@ -89,7 +89,7 @@ impl MetadataShardService {
         let run_id = current.as_ref().map_or(1, |r| r.run_id + 1);
         // Estimates the total for the progress display. An inode has about three records: the inode
         // itself, its directory entry, and the record that maps its S3 key to the inode.
-        let progress = CheckProgress {
+        let progress = FsckProgress {
             check_id: run_id,
             estimated_total_records: inodes * 3,
             ..Default::default()
@@ -105,7 +105,7 @@ impl MetadataShardService {
 
     /// Finds stray dirty data: a data node has dirty data of an inode, but the namespace doesn't
     /// list the inode as dirty in that placement group. Such data violates invariant I2.
-    pub(super) async fn find_stray_dirty_inodes(&self) -> FsResult<StrayDataReport> {
+    pub(super) async fn find_dirty_data_of_clean_inodes(&self) -> FsResult<StrayDirtyDataReport> {
         let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
         let mut held: Vec<(CoreRef, PgId)> = Vec::new();
         for (pg, entry) in map.pgs_in_use() {
@@ -124,7 +124,7 @@ impl MetadataShardService {
         };
         let answers = futures::stream::iter(held.into_iter().map(ask));
         let mut answers = answers.buffer_unordered(CONCURRENT_PG_STATUS_CALLS_MAX);
-        let mut found = StrayDataReport::default();
+        let mut found = StrayDirtyDataReport::default();
         while let Some((core, pg, answer)) = answers.next().await {
             let holding = match answer {
                 Ok(ControlReply::Pg(holding)) => holding,
@@ -146,7 +146,7 @@ impl MetadataShardService {
                 let mut strays = Vec::new();
                 for inode in holding.dirty_inodes {
                     if !r.may_pg_have_dirty_data(pg, inode)? {
-                        let known = r.attr_and_needs_s3_head(inode).is_ok();
+                        let known = r.attr_and_is_incomplete(inode).is_ok();
                         strays.push(StrayDirtyData { core, pg, inode, known });
                     }
                 }

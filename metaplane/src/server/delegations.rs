@@ -6,12 +6,12 @@ use crate::base::fs_error;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::batch::{
-    ALL_DELEGATED_DIRS_WILDCARD, BatchOutcome, BatchReply, CHANGE_BATCH_BYTES_MAX, ChangeBatch,
-    DelegatedChangeKind, TOKEN_USER_BATCH_BYTES_MAX,
+    ALL_DELEGATED_DIRS_WILDCARD, BATCH_BYTES_WITH_TOKEN_AUTH_MAX, BatchOutcome, BatchReply,
+    CHANGE_BATCH_BYTES_MAX, ChangeBatch, DelegatedChangeKind,
 };
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Op};
-use ebb_namespace::LocalLookupResult;
+use ebb_namespace::LookupWithoutS3Result;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 /// returned.
 const DELEGATION_RETURN_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Longest pause between two checks whether a delegation was returned.
-const DELEGATION_RETURN_POLL_DELAY_MAX: Duration = Duration::from_millis(10);
+const DELEGATION_POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 /// After a delegation was recalled for another session, the directory isn't delegated again for
 /// this long.
 const REDELEGATION_HOLD_OFF_TIME: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ async fn wait_until(timeout: Duration, is_over: impl Fn() -> FsResult<bool>) -> 
             return Ok(false);
         }
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(DELEGATION_RETURN_POLL_DELAY_MAX);
+        pause = (pause * 2).min(DELEGATION_POLL_INTERVAL_MAX);
     }
     Ok(true)
 }
@@ -50,11 +50,11 @@ impl MetadataShardService {
         session: SessionId,
         batch: &mut ChangeBatch,
     ) -> FsResult<()> {
-        self.begin_grace_for_returned_inodes(session, batch)?;
+        self.begin_kernel_cache_grace_periods(session, batch)?;
         batch.must_recall_all_delegations =
             self.check_disk_has_space().is_err() || self.bucket_manager.ownership.is_lost();
         let may_change = match batch.is_from_ended_session(session) {
-            true => self.recall_for_ended_session_batch(session, batch)?,
+            true => self.recall_dirs_for_ended_session(session, batch)?,
             false => !matches!(
                 self.voter.read_local_state(
                     |_, r| r.delegation_epoch_if_held(session, ALL_DELEGATED_DIRS_WILDCARD)
@@ -111,7 +111,7 @@ impl MetadataShardService {
             r.choose_delegations(session, &batch.delegation_request, is_free)
         });
         let is_fresh = |dir: &InodeId| match *dir == first {
-            true => self.bucket_manager.has_no_short_revalidation_interval(first),
+            true => self.bucket_manager.is_default_revalidation_enough(first),
             false => self.bucket_manager.is_metadata_fresh_for_prefetch(*dir, true),
         };
         batch.delegation_request.dirs =
@@ -125,17 +125,17 @@ impl MetadataShardService {
     ///
     /// The client lists these inodes in the `Return` entries of `batch`. This function empties
     /// those lists, so they don't go into the Raft log.
-    fn begin_grace_for_returned_inodes(
+    fn begin_kernel_cache_grace_periods(
         &self,
         session: SessionId,
         batch: &mut ChangeBatch,
     ) -> FsResult<()> {
         let bytes_max = if session.is_token_authenticated() {
-            TOKEN_USER_BATCH_BYTES_MAX
+            BATCH_BYTES_WITH_TOKEN_AUTH_MAX
         } else {
             CHANGE_BATCH_BYTES_MAX
         };
-        let inodes = Vec::from_iter(batch.kernel_cached_inodes(bytes_max));
+        let inodes = Vec::from_iter(batch.client_kernel_cached_inodes(bytes_max));
         for change in &mut batch.changes {
             if let DelegatedChangeKind::Return { kernel_cached_inodes } = &mut change.kind {
                 kernel_cached_inodes.clear();
@@ -155,7 +155,7 @@ impl MetadataShardService {
     /// Checks a batch of directory changes that a client queued in an earlier session, which has
     /// since ended. If the affected directories are delegated by now, recalls these delegations and
     /// fails with `Again`. Otherwise returns whether the batch will change anything.
-    fn recall_for_ended_session_batch(
+    fn recall_dirs_for_ended_session(
         &self,
         session: SessionId,
         batch: &ChangeBatch,
@@ -191,7 +191,7 @@ impl MetadataShardService {
             .read_local_state(|_, r| r.files_removed_by_batch(batch))
             .map_err(fs_error)?;
         let are_returned =
-            || Ok(self.voter.leases().recall_open_leases(&files).len() == files.len());
+            || Ok(self.voter.leases().recall_and_list_deletable_files(&files).len() == files.len());
         wait_until(DELEGATION_RETURN_WAIT_MAX, are_returned).await.map(drop)
     }
 
@@ -263,7 +263,7 @@ impl MetadataShardService {
         op: &Op,
     ) -> FsResult<()> {
         if let Op::Batch(batch) = op {
-            return self.recall_for_ended_session_batch(session, batch).map(drop);
+            return self.recall_dirs_for_ended_session(session, batch).map(drop);
         }
         let touches = op.effects();
         // Recalls other sessions' delegations of the directories that the operation touches. A
@@ -273,7 +273,7 @@ impl MetadataShardService {
             self.recall_dir_delegation(place.dir, session, session)?;
             let ends = touches.unlinked_name() == Some(place);
             if (ends || touches.is_rename())
-                && let Ok(Ok(LocalLookupResult::Found { attr, .. })) =
+                && let Ok(Ok(LookupWithoutS3Result::Found { attr, .. })) =
                     self.voter.read_local_state(|_, r| r.lookup_without_s3(place.dir, place.name))
             {
                 self.recall_dir_delegation(
@@ -286,7 +286,7 @@ impl MetadataShardService {
         if let Some(inode) = touches.target_inode {
             let covering = self
                 .voter
-                .read_local_state(|_, r| r.conflicting_delegated_dir_by_id(inode, session))
+                .read_local_state(|_, r| r.delegated_dir_blocking_inode_id(inode, session))
                 .map_err(fs_error)??;
             self.recall_dir_delegation(covering.unwrap_or(inode), NO_SESSION, session)?;
         }
@@ -308,7 +308,7 @@ impl MetadataShardService {
     ) -> FsResult<Option<bool>> {
         let holder = self
             .voter
-            .read_local_state(|_, r| r.other_holder_of_dir_delegation(dir, exempt_session));
+            .read_local_state(|_, r| r.delegation_holder_by_id_except(dir, exempt_session));
         Ok(holder.map_err(fs_error)??.map(|holder| {
             if holder != asker {
                 self.delegation_backoff.back_off_dir_for(dir, REDELEGATION_HOLD_OFF_TIME);
@@ -339,10 +339,10 @@ impl MetadataShardService {
     /// part (R152).
     ///
     /// `why` is the state machine's reason for deferring the change. Does nothing unless `why`
-    /// starts with `RETRY_REASON_QUOTA_RESERVED`.
+    /// starts with `RETRY_REASON_QUOTA_HELD_BY_DELEGATION`.
     pub(super) fn recall_delegations_to_free_quota(&self, why: &str) -> FsResult<()> {
         match why
-            .strip_prefix(ebb_namespace::why::RETRY_REASON_QUOTA_RESERVED)
+            .strip_prefix(ebb_namespace::why::RETRY_REASON_QUOTA_HELD_BY_DELEGATION)
             .and_then(|id| id.parse().ok())
         {
             Some(account) => self.recall_delegations_in_volume(VolumeId(account)).map(drop),

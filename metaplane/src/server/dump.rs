@@ -7,7 +7,7 @@
 use crate::base::fs_error;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{InodeId, codec};
-use ebb_metaplane_protocol::dump::{DumpPage, RECORDS_PER_PAGE_MAX};
+use ebb_metaplane_protocol::dump::{DUMP_RECORDS_PER_PAGE_MAX, DumpPage};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{StateReader, SubtreeWalkCursor};
 use ebb_voter::raft::kv::PointInTimeStateView;
@@ -73,7 +73,7 @@ fn read_dump_page(
     if first {
         records.push(r.root_dump_record()?);
     }
-    records.extend(r.next_dump_records(&mut walk, RECORDS_PER_PAGE_MAX - records.len())?);
+    records.extend(r.next_dump_records(&mut walk, DUMP_RECORDS_PER_PAGE_MAX - records.len())?);
     let (started_at, inode_count) =
         (ebb_voter::raft::clock::now(), r.namespace_status()?.inode_count);
     view.take_storage_error().map_err(|e| FsError::Io(e.to_string()))?;

@@ -13,11 +13,11 @@ use ebb_dataplane_protocol::{FileAccessGrant, InodeId, SessionId, SignedGrant};
 use ebb_metaplane_protocol::lease::CacheLease;
 use ebb_metaplane_protocol::query::{
     AttrCompleteness, DIR_PAGE_ENTRIES_MAX, DirEntry, FileWithOpenLease, LeasedDirPage,
-    OpenWithLeaseReply, PREFETCH_FILES_MAX, PrefetchRequest,
+    OpenPrefetchRequest, OpenWithLeaseReply, PREFETCH_FILES_MAX,
 };
 use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::{Attr, Command, FileKind, FsError, FsResult, QueryReply};
-use ebb_namespace::{LocalLookupResult, S3ListingState, StateReader};
+use ebb_namespace::{LookupWithoutS3Result, S3ListingState, StateReader};
 use std::sync::Arc;
 
 /// The reply to an open also prefetches other files, including the content of small files that the
@@ -35,9 +35,14 @@ type ParentAndName<'a> = (InodeId, &'a [u8]);
 
 /// Returns the inode of the regular file `name` in `dir`. Returns `None` if there is no such file,
 /// or if the lookup would first need an S3 request or the recall of another session's delegation.
-fn file_at(r: StateReader<'_>, session: SessionId, dir: InodeId, name: &[u8]) -> Option<InodeId> {
+fn file_inode_without_s3_or_recall(
+    r: StateReader<'_>,
+    session: SessionId,
+    dir: InodeId,
+    name: &[u8],
+) -> Option<InodeId> {
     match r.lookup_with_delegation_holder(session, dir, name).ok()? {
-        (LocalLookupResult::Found { attr, needs_attrs: false }, None)
+        (LookupWithoutS3Result::Found { attr, needs_attrs: false }, None)
             if attr.kind == FileKind::File =>
         {
             Some(attr.inode)
@@ -55,7 +60,7 @@ fn dir_entries_starting_at_name(
     name: &[u8],
     ahead: u32,
 ) -> Vec<DirEntry> {
-    let Ok((LocalLookupResult::Found { attr, needs_attrs: false }, None)) =
+    let Ok((LookupWithoutS3Result::Found { attr, needs_attrs: false }, None)) =
         r.lookup_with_delegation_holder(session, dir, name)
     else {
         return Vec::new();
@@ -106,7 +111,7 @@ impl MetadataShardService {
         session: SessionId,
         inode: InodeId,
         place: Option<ParentAndName<'_>>,
-        ahead: &PrefetchRequest,
+        ahead: &OpenPrefetchRequest,
         rights: Option<&TokenRights>,
     ) -> FsResult<QueryReply> {
         if self.bucket_manager.has_short_revalidation_interval(inode) == Some(true) {
@@ -120,13 +125,13 @@ impl MetadataShardService {
         let requester = SessionWithRights(session, rights);
         let chosen = self.choose_inodes_to_prefetch(requester, ahead);
         for _ in 0..2 {
-            let read = self.voter.read_for_session(session, |_, r| {
-                self.grant_open_and_prefetch_leases(r, requester, inode, place, &chosen)
+            let read = self.voter.read_state_for_client_reply(session, |_, r| {
+                self.grant_leases_for_open_reply(r, requester, inode, place, &chosen)
             });
             match read.await.map_err(fs_error)?? {
                 OpenOutcome::Leased(cache_lease, files, prefetched_dirs) => {
                     prefetched_dirs.iter().for_each(|(dir, entries)| {
-                        self.bucket_manager.include_entries_in_bucket_scans(*dir, entries)
+                        self.bucket_manager.register_entries_for_periodic_scans(*dir, entries)
                     });
                     let mut files = files.into_iter().map(|(attr, grant)| FileWithOpenLease {
                         attr,
@@ -155,20 +160,22 @@ impl MetadataShardService {
     ///
     /// Rights are per volume, and a file is in its directory's volume. So the caller needs to check
     /// only the right to read `dir`.
-    pub(super) async fn open_name_with_open_lease(
+    pub(super) async fn look_up_and_open_with_lease(
         self: &Arc<Self>,
         session: SessionId,
         dir: InodeId,
         name: &[u8],
     ) -> FsResult<Option<QueryReply>> {
-        let found =
-            self.voter.read_local_state(|_, r| file_at(r, session, dir, name)).map_err(fs_error)?;
+        let found = self
+            .voter
+            .read_local_state(|_, r| file_inode_without_s3_or_recall(r, session, dir, name))
+            .map_err(fs_error)?;
         let Some(inode) = found else { return Ok(None) };
         match Box::pin(self.open_file_with_open_lease(
             session,
             inode,
             Some((dir, name)),
-            &PrefetchRequest::default(),
+            &OpenPrefetchRequest::default(),
             None,
         ))
         .await
@@ -211,14 +218,19 @@ impl MetadataShardService {
         if chosen.len() < 2 {
             return Ok(None);
         }
-        let read = self.voter.read_for_session(session, |_, r| {
+        let read = self.voter.read_state_for_client_reply(session, |_, r| {
             let mut entries =
                 dir_entries_starting_at_name(r, session, dir, name, chosen.len() as u32 - 1);
             entries.retain(|entry| chosen.contains(&entry.attr.inode));
             entries.first().filter(|own| own.name == name)?;
             let shown = entries.iter().map(|entry| entry.attr.inode).chain([dir]);
             let cache_lease = self.grant_readdir_page_lease(session, shown)?;
-            Some(LeasedDirPage { entries, is_last_page: false, cache_lease, is_revalidated: false })
+            Some(LeasedDirPage {
+                entries,
+                is_last_page: false,
+                cache_lease,
+                is_revalidated_against_s3: false,
+            })
         });
         read.await.map_err(fs_error)
     }
@@ -228,7 +240,7 @@ impl MetadataShardService {
     fn choose_inodes_to_prefetch(
         &self,
         requester: SessionWithRights<'_>,
-        ahead: &PrefetchRequest,
+        ahead: &OpenPrefetchRequest,
     ) -> Vec<InodeId> {
         let leases = self.voter.leases();
         if ahead.candidate_inodes.is_empty() || !leases.has_room_for_prefetch_leases(requester.0) {
@@ -249,7 +261,7 @@ impl MetadataShardService {
             .filter(|_| files.max(dirs) < most && inline_bytes < PREFETCH_INLINE_BYTES_MAX)
         {
             let found = self.voter.read_local_state(|_, r| {
-                self.read_for_prefetch(r, requester, inode, &mut entries_left)
+                self.read_prefetch_file_or_listing(r, requester, inode, &mut entries_left)
             });
             let Ok(Some(found)) = found else { break };
             let entries = match &found {
@@ -280,7 +292,7 @@ impl MetadataShardService {
     /// - S3 would have to be asked first.
     /// - Opening the file would need a Raft command.
     /// - The directory has more than `entries_left` entries.
-    fn read_for_prefetch(
+    fn read_prefetch_file_or_listing(
         &self,
         r: StateReader<'_>,
         requester: SessionWithRights<'_>,
@@ -301,7 +313,7 @@ impl MetadataShardService {
         // its names. Nor is a directory that is delegated to another session, or not completely
         // listed.
         if inode == InodeId::ROOT
-            || r.other_holder_of_dir_delegation(inode, session).ok()?.is_some()
+            || r.delegation_holder_by_id_except(inode, session).ok()?.is_some()
             || r.s3_prefix_and_listing_state(inode).ok()?.1 != S3ListingState::Complete
         {
             return None;
@@ -309,7 +321,7 @@ impl MetadataShardService {
         let mut page =
             r.read_dir_page(inode, b"", *entries_left).ok().filter(|page| page.is_last_page)?;
         *entries_left = entries_left.checked_sub(page.entries.len() as u32)?;
-        if self.bucket_manager.is_s3_listing_enough_for_stat(r, inode) {
+        if self.bucket_manager.can_stat_from_s3_listing(r, inode) {
             page.entries
                 .iter_mut()
                 .for_each(|entry| entry.attr_completeness = AttrCompleteness::Attrs);
@@ -326,7 +338,7 @@ impl MetadataShardService {
     /// Records in the leader's memory that the session has `inode` open, and grants leases on the
     /// prefetched files and directories in `chosen`. Call this inside the `Voter::read` closure
     /// that provides `r`, so that the leases and the reply are based on the same state.
-    fn grant_open_and_prefetch_leases(
+    fn grant_leases_for_open_reply(
         &self,
         r: StateReader<'_>,
         requester: SessionWithRights<'_>,
@@ -345,7 +357,9 @@ impl MetadataShardService {
                 OpenOutcome::NeedsHandle
             });
         }
-        if place.is_some_and(|(dir, name)| file_at(r, session, dir, name) != Some(inode)) {
+        if place.is_some_and(|(dir, name)| {
+            file_inode_without_s3_or_recall(r, session, dir, name) != Some(inode)
+        }) {
             return Ok(OpenOutcome::NeedsHandle);
         }
         let Some(own) = r.prepare_leased_open(session, inode)? else {
@@ -354,7 +368,7 @@ impl MetadataShardService {
         let (mut files, mut listings, mut entries_left) =
             (vec![own], Vec::new(), DIR_PAGE_ENTRIES_MAX);
         for &inode in chosen {
-            match self.read_for_prefetch(r, requester, inode, &mut entries_left) {
+            match self.read_prefetch_file_or_listing(r, requester, inode, &mut entries_left) {
                 Some(PrefetchedFileOrListing::File(file)) => files.push(*file),
                 Some(PrefetchedFileOrListing::Listing(entries)) => listings.push((inode, entries)),
                 None => break,
@@ -366,7 +380,7 @@ impl MetadataShardService {
             shown.extend(entries.iter().map(|entry| entry.attr.inode).chain([*dir]));
         }
         let Some((lease, leased_count)) =
-            leases.grant_cache_and_open_leases(session, &shown, files.len())
+            leases.grant_leases_for_file_open(session, &shown, files.len())
         else {
             return Ok(OpenOutcome::NeedsHandle);
         };

@@ -13,15 +13,15 @@ use std::time::Duration;
 
 /// How long a client's query waits for the data nodes to report a file's cached bytes. After that,
 /// the number is reported as unknown.
-const CACHED_BYTES_WAIT_MAX: Duration = Duration::from_secs(1);
+const CACHE_USAGE_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of a call that asks a data node core for a file's cached bytes. The timeout is long,
 /// because its expiry closes the connection to the core, and that would also break running flushes.
-const CACHED_BYTES_CALL_TIMEOUT: Duration = Duration::from_secs(60);
+const CORE_CACHE_USAGE_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl MetadataShardService {
     pub(super) async fn query_cached_bytes(&self, inode: InodeId) -> FsResult<QueryReply> {
         let (attr, _) =
-            self.voter.read(|_, r| r.attr_and_needs_s3_head(inode)).await.map_err(fs_error)??;
+            self.voter.read(|_, r| r.attr_and_is_incomplete(inode)).await.map_err(fs_error)??;
         if attr.kind != FileKind::File {
             return Ok(QueryReply::BytesOnNodes(attr, Some(0)));
         }
@@ -29,7 +29,7 @@ impl MetadataShardService {
         let cores = cores::primaries_of_file(&map, inode, attr.size);
         let asked =
             join_all(cores.into_iter().map(|core| self.cached_bytes_on_core(&map, core, &attr)));
-        let parts = tokio::time::timeout(CACHED_BYTES_WAIT_MAX, asked).await.ok();
+        let parts = tokio::time::timeout(CACHE_USAGE_QUERY_TIMEOUT, asked).await.ok();
         let bytes: Option<u64> = parts.and_then(|parts| parts.into_iter().sum());
         // Data nodes count cached data in whole 4 KiB blocks, so the sum may exceed the file's
         // size.
@@ -49,11 +49,11 @@ impl MetadataShardService {
             let reply = self
                 .nodes
                 .core_connections
-                .call(map, core, &request, CACHED_BYTES_CALL_TIMEOUT)
+                .call(map, core, &request, CORE_CACHE_USAGE_CALL_TIMEOUT)
                 .await
                 .ok()?;
             let ControlReply::FileUsage(part, after) = reply else { return None };
-            (bytes, next) = (bytes + part.bytes, after);
+            (bytes, next) = (bytes + part.stored_bytes, after);
         }
         Some(bytes)
     }

@@ -46,9 +46,9 @@ use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{InlineData, Opcode, ReplyStatus, RequestId, SessionId, codec};
-use ebb_metaplane_protocol::batch::{CHANGES_PER_BATCH_MAX, TOKEN_USER_BATCH_BYTES_MAX};
+use ebb_metaplane_protocol::batch::{BATCH_BYTES_WITH_TOKEN_AUTH_MAX, CHANGES_PER_BATCH_MAX};
 use ebb_metaplane_protocol::lease::{
-    CACHE_LEASE_DURATION, DROPPED_INODES_PER_MUTATION_MAX, RETURNED_LEASES_PER_WATCH_MAX,
+    CACHE_DROPS_PER_MUTATION_MAX, CACHE_LEASE_DURATION, OPEN_LEASE_RETURNS_PER_WATCH_MAX,
 };
 use ebb_metaplane_protocol::{
     AdminCall, Command, CommandReply, FsError, FsResult, Op, Query, QueryReply, Request, Response,
@@ -57,7 +57,7 @@ use ebb_metaplane_protocol::{
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::Frame;
 use ebb_rpc::server::{Peer, RpcRequestHandler};
-use ebb_voter::leases::{CommandId, RecallExemption};
+use ebb_voter::leases::{CommandId, SenderRecallExemption};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -71,11 +71,11 @@ pub(crate) const CLIENT_COMMANDS_IN_FLIGHT_MAX: usize = 4096;
 /// Maximum size in bytes of a request that goes into the Raft log, for clients that authenticate
 /// with a user's token. A small file's content in the request doesn't count. The largest valid
 /// request carries the target of a symbolic link.
-const LOGGED_REQUEST_BYTES_MAX: usize = 16 << 10;
+const TOKEN_USER_REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// A semaphore per user limits that user's concurrent requests. A request takes this many permits
 /// if it is large, or reads or changes many records. A normal request takes one.
-const PERMITS_PER_COSTLY_REQUEST: u32 = 32;
+const USER_PERMITS_PER_COSTLY_REQUEST: u32 = 32;
 
 /// Handles the frames that arrive on the metadata server's RPC port, for all metadata shards.
 pub(crate) struct RpcHandler {
@@ -107,7 +107,7 @@ impl RpcRequestHandler for RpcHandler {
     async fn handle(&self, peer: Peer, frame: Frame) -> Frame {
         let shard = usize::try_from(peer.hello.connection_index)
             .ok()
-            .and_then(|lane| self.services_by_shard.get(lane));
+            .and_then(|shard_index| self.services_by_shard.get(shard_index));
         let Some(service) = shard else {
             return Frame::refusal(
                 &frame.header,
@@ -120,7 +120,7 @@ impl RpcRequestHandler for RpcHandler {
             Opcode::Ping => {
                 let (membership, addresses) = service.membership_index_and_voter_addresses();
                 let header =
-                    frame.header.reply(ReplyStatus::Ok).with_membership_log_index(membership);
+                    frame.header.reply(ReplyStatus::Ok).with_raft_membership_index(membership);
                 Frame::new(header, Bytes::from(addresses.join(",")), Bytes::new())
             }
             Opcode::Raft if peer.hello.caller_role == CallerRole::Meta => {
@@ -132,7 +132,9 @@ impl RpcRequestHandler for RpcHandler {
             Opcode::Meta => {
                 match service
                     .voter
-                    .wait_until_serving(leader_ready_wait_timeout(peer.hello.caller_role))
+                    .wait_for_serving_term_or_hint(leader_ready_wait_timeout(
+                        peer.hello.caller_role,
+                    ))
                     .await
                 {
                     Ok(term) => self.handle_metadata_request(service, &peer, &frame, term).await,
@@ -181,12 +183,12 @@ impl RpcHandler {
         let user = caller.as_ref().and_then(|caller| Some(caller.as_ref().ok()?.rights.user));
         let permits = user.map(|user| service.user_limiter.concurrency_limits_of(user));
         let mut permit = None;
-        if let Some((all, weight)) =
+        if let Some((semaphore, weight)) =
             permits.as_ref().and_then(|permits| permits_required_by_request(permits, &request))
         {
-            permit = Arc::clone(all).try_acquire_many_owned(weight).ok();
+            permit = Arc::clone(semaphore).try_acquire_many_owned(weight).ok();
             if permit.is_none() {
-                permit = Arc::clone(all).acquire_many_owned(weight).await.ok();
+                permit = Arc::clone(semaphore).acquire_many_owned(weight).await.ok();
                 // The request had to wait for its user's semaphore, and the user can make that wait
                 // long. The token is checked again, because it may have lost a right meanwhile.
                 caller = check();
@@ -261,7 +263,7 @@ impl RpcHandler {
         let header = frame
             .header
             .reply(ReplyStatus::Ok)
-            .with_membership_log_index(service.voter.membership_log_index());
+            .with_raft_membership_index(service.voter.membership_log_index());
         Frame::new(header, body, Bytes::new())
     }
 }
@@ -297,14 +299,14 @@ fn permits_required_by_request<'t>(
         | Request::Mutate {
             op: Op::Release { .. } | Op::Lock { .. } | Op::ReleaseLocks { .. },
             ..
-        } => PERMITS_PER_COSTLY_REQUEST,
+        } => USER_PERMITS_PER_COSTLY_REQUEST,
         Request::Mutate { op: Op::Batch(batch), .. } => {
             // Charge permits by the number of changes in the batch. The batch may also list inodes
             // that the client's kernel still caches. Checking such an inode is about half the work
             // of applying a change, so each counts as half a change.
             let changes = batch.changes.len()
-                + batch.kernel_cached_inodes(TOKEN_USER_BATCH_BYTES_MAX).len() / 2;
-            PERMITS_PER_COSTLY_REQUEST + changes.min(CHANGES_PER_BATCH_MAX) as u32 / 2
+                + batch.client_kernel_cached_inodes(BATCH_BYTES_WITH_TOKEN_AUTH_MAX).len() / 2;
+            USER_PERMITS_PER_COSTLY_REQUEST + changes.min(CHANGES_PER_BATCH_MAX) as u32 / 2
         }
         Request::Mutate { op, .. } if let Some(data) = op.inline_data() => {
             1 + (data.0.len() >> 12) as u32
@@ -312,7 +314,7 @@ fn permits_required_by_request<'t>(
         Request::Query { query: Query::Fetch(_, ahead), .. }
             if !ahead.candidate_inodes.is_empty() =>
         {
-            PERMITS_PER_COSTLY_REQUEST
+            USER_PERMITS_PER_COSTLY_REQUEST
         }
         Request::Session(SessionCall::Watch(_, watch)) if watch.watch_call_number > 0 => {
             return None;
@@ -327,20 +329,20 @@ fn permits_required_by_request<'t>(
 /// that authenticate with a user's token.
 fn oversized_request_error(request: &Request, frame: &Frame) -> Option<FsError> {
     match request {
-        _ if frame.body.len() <= LOGGED_REQUEST_BYTES_MAX => None,
+        _ if frame.body.len() <= TOKEN_USER_REQUEST_BYTES_MAX => None,
         // An oversized extended attribute gets `NoSpace`, like any value that doesn't fit into an
         // S3 object's metadata.
         Request::Mutate { op: Op::SetXattr { .. }, .. } => Some(FsError::NoSpace),
         Request::Mutate { op, .. }
             if op.inline_data().is_some()
-                && frame.body.len() <= LOGGED_REQUEST_BYTES_MAX + InlineData::BYTES_MAX =>
+                && frame.body.len() <= TOKEN_USER_REQUEST_BYTES_MAX + InlineData::BYTES_MAX =>
         {
             None
         }
         Request::Mutate { op: Op::Batch(_), .. } => None,
         Request::Session(SessionCall::Watch(..)) | Request::Query { .. } => None,
         _ => Some(FsError::Invalid(format!(
-            "a request of more than {LOGGED_REQUEST_BYTES_MAX} bytes"
+            "a request of more than {TOKEN_USER_REQUEST_BYTES_MAX} bytes"
         ))),
     }
 }
@@ -373,7 +375,7 @@ impl MetadataShardService {
     ) -> FsResult<QueryReply> {
         increment_counter(&self.event_counters.queries_received);
         let reply = self.answer_query(session, query).await;
-        log_result(RequestId::of_read(session), reply.as_ref().err());
+        log_result(RequestId::without_sequence(session), reply.as_ref().err());
         reply
     }
 
@@ -398,17 +400,16 @@ impl MetadataShardService {
                 recall_exempt,
             } => {
                 increment_counter(&self.event_counters.mutations_received);
-                if dropped_from_cache.len().max(recall_exempt.len())
-                    > DROPPED_INODES_PER_MUTATION_MAX
+                if dropped_from_cache.len().max(recall_exempt.len()) > CACHE_DROPS_PER_MUTATION_MAX
                 {
                     let why = format!(
-                        "more than {DROPPED_INODES_PER_MUTATION_MAX} forgotten inodes in one request"
+                        "more than {CACHE_DROPS_PER_MUTATION_MAX} forgotten inodes in one request"
                     );
                     return Response::Op(Err(FsError::Invalid(why)));
                 }
                 self.voter.leases().release_dropped_leases(session, &dropped_from_cache);
                 let recall_exempt = if matches!(op, Op::Batch(_)) {
-                    vec![RecallExemption::ALL_INODES]
+                    vec![SenderRecallExemption::ALL_INODES_WILDCARD_ENTRY]
                 } else {
                     recall_exempt
                 };
@@ -454,16 +455,17 @@ impl MetadataShardService {
                 Err(self.shard.redirect_error(0))
             }
             SessionCall::Open { client, label } => {
-                let holder = caller.map(|caller| caller.token_info);
-                let user = holder.map_or(UserId::OPERATOR, |holder| holder.user);
-                let permits = holder.map(|_| self.user_limiter.concurrency_limits_of(user));
-                let _alone = match &permits {
-                    Some(permits) => Some(permits.session_open_lock.lock().await),
+                let token_info = caller.map(|caller| caller.token_info);
+                let user = token_info.map_or(UserId::OPERATOR, |token_info| token_info.user);
+                let user_limits = token_info.map(|_| self.user_limiter.concurrency_limits_of(user));
+                let _alone = match &user_limits {
+                    Some(user_limits) => Some(user_limits.session_open_lock.lock().await),
                     None => None,
                 };
-                holder.map_or(Ok(()), |_| self.check_session_limit(user))?;
-                let reply =
-                    self.submit_command(Command::OpenSession { client, label, holder }).await?;
+                token_info.map_or(Ok(()), |_| self.check_session_limit(user))?;
+                let reply = self
+                    .submit_command(Command::OpenSession { client, label, holder: token_info })
+                    .await?;
                 let CommandReply::Session(opened) = reply else {
                     return Err(unexpected_reply_error(&reply));
                 };
@@ -484,10 +486,10 @@ impl MetadataShardService {
                 Ok(SessionReply::Done)
             }
             SessionCall::Watch(_, watch)
-                if watch.returned_open_leases.len() > RETURNED_LEASES_PER_WATCH_MAX =>
+                if watch.returned_open_leases.len() > OPEN_LEASE_RETURNS_PER_WATCH_MAX =>
             {
                 let why = format!(
-                    "more than {RETURNED_LEASES_PER_WATCH_MAX} files given back in one call"
+                    "more than {OPEN_LEASE_RETURNS_PER_WATCH_MAX} files given back in one call"
                 );
                 Err(FsError::Invalid(why))
             }
@@ -522,7 +524,7 @@ impl MetadataShardService {
                     // instead of holding the reply until there is a recall.
                     return Ok(SessionReply::Watch(answer));
                 }
-                Ok(SessionReply::Watch(leases.finish_watch_call(session, answer).await))
+                Ok(SessionReply::Watch(leases.wait_for_watch_reply(session, answer).await))
             }
         }
     }

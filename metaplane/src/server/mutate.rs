@@ -10,9 +10,9 @@ use crate::base::fs_error;
 use crate::bucket::DELETE_DENIED_MESSAGE;
 use crate::bucket::owner::BUCKET_LOST_MESSAGE;
 use crate::service::{MetadataShardService, MutationRequestId};
-use ebb_dataplane_protocol::{GrantMode, InodeId, SessionId, SignedGrant};
+use ebb_dataplane_protocol::{AccessGrantMode, InodeId, SessionId, SignedGrant};
 use ebb_metaplane_protocol::command::{OpOutcome, ShardCommand};
-use ebb_metaplane_protocol::job::TmpfileDestination;
+use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
 use ebb_metaplane_protocol::lease::CacheUpdate;
 use ebb_metaplane_protocol::lock::{LockMode, RangeLockRequest};
 use ebb_metaplane_protocol::touches::NameInDir;
@@ -20,7 +20,7 @@ use ebb_metaplane_protocol::xattr::S3_REVALIDATION_INTERVAL_XATTR;
 use ebb_metaplane_protocol::{
     Attr, Command, CommandReply, FsError, FsResult, Op, OpReply, OpenFileReply,
 };
-use ebb_namespace::{LocalLookupResult, why};
+use ebb_namespace::{LookupWithoutS3Result, why};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -30,7 +30,7 @@ const MUTATION_RETRY_TIME_MAX: Duration = Duration::from_secs(2);
 /// How long a truncate waits until the data nodes have acknowledged it. The wait is long, because
 /// the truncate is already committed and can't be refused any more. It is still shorter than a
 /// client's timeout for one reply.
-const TRUNCATE_WAIT_MAX: Duration = Duration::from_secs(20);
+const TRUNCATE_ACK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time for which the leader holds a request that waits for a file lock. After that, the
 /// client has to retry.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MUTATION_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 /// Before a directory is renamed, its whole subtree must be imported from S3's listing, because
 /// every object's key changes. If that imports more inodes than this, the rename fails with EXDEV.
-const DIR_RENAME_IMPORTED_INODES_MAX: u64 = 100_000;
+const DIR_RENAME_S3_IMPORTS_MAX: u64 = 100_000;
 
 /// Classifies an error that occurred before a mutation was proposed to Raft.
 ///
@@ -57,7 +57,7 @@ fn classify_as_final_or_retryable(e: FsError) -> FsResult<FsError> {
         // redirect the client. The client retries here, and the retry finds the inode's new shard.
         FsError::Elsewhere { .. } => Err(FsError::Again {
             retry_after_ms: 1,
-            why: why::RETRY_REASON_MOVED_SHARDS.to_owned(),
+            why: why::RETRY_REASON_INODE_MOVED_SHARDS.to_owned(),
         }),
         e => Ok(e),
     }
@@ -76,28 +76,28 @@ impl MetadataShardService {
             .err()
             .map(classify_as_final_or_retryable)
             .transpose()?;
-        if let Op::CreateTmpfile { purpose: purpose @ TmpfileDestination::JobInMemory, .. } =
+        if let Op::CreateTmpfile { purpose: purpose @ TmpfileTargetDirKind::JobInMemory, .. } =
             &mut op
             && self.flusher.is_memory_node_space_low()
         {
-            *purpose = TmpfileDestination::Job;
+            *purpose = TmpfileTargetDirKind::Job;
         }
         if let Op::Batch(batch) = &mut op {
             Box::pin(self.prepare_change_batch_for_log(session, batch)).await?;
         }
         if matches!(op, Op::HoldJob { .. } | Op::EndJob { .. }) {
-            Box::pin(self.extend_job_holds_by_leader_stall()).await?;
+            Box::pin(self.postpone_job_expiry_by_stall_time()).await?;
         }
         // If the operation removes a name from a write-through directory, the reply must wait until
         // S3 has the change. This check runs even if the prechecks have failed: the request may be
         // a retry whose first attempt succeeded.
-        let left_write_through = self.is_removal_from_write_through_dir(session, &op).await?;
+        let is_write_through_removal = self.is_removal_from_write_through_dir(session, &op).await?;
         let mut tried_session_copy = false;
         let begun = Instant::now();
         let mut pause = Duration::from_millis(1);
         loop {
             let decided = match refusal.take() {
-                Some(error) => Box::pin(self.commit_failure_to_raft_log(call, error)).await?,
+                Some(error) => Box::pin(self.commit_mutation_refusal(call, error)).await?,
                 None => match self.attempt_mutation(call, &op).await {
                     Ok(decided) => decided,
                     Err(e) => {
@@ -117,18 +117,20 @@ impl MetadataShardService {
                     {
                         self.loop_wakeups.file_lock_released.notify_waiters();
                     }
-                    self.wait_for_truncate(session, &op, &outcome).await?;
-                    self.wait_for_write_through_dir_changes(&op, left_write_through).await?;
+                    self.wait_for_truncate_acks(session, &op, &outcome).await?;
+                    self.flush_op_if_write_through(&op, is_write_through_removal).await?;
                     return Ok((
                         self.build_signed_reply(session, &op, outcome),
-                        self.attrs_changed_by(session, &op),
+                        self.cache_update_after_op(session, &op),
                     ));
                 }
                 Err(FsError::Again { why, .. }) if begun.elapsed() < MUTATION_RETRY_TIME_MAX => why,
                 // The quota for unlinked but still open files has stayed full for all of
                 // `MUTATION_RETRY_TIME_MAX`. Give up: the next iteration commits `QuotaExceeded` as
                 // the operation's final result.
-                Err(FsError::Again { why, .. }) if why == why::RETRY_REASON_UNLINKED_FILE_QUOTA => {
+                Err(FsError::Again { why, .. })
+                    if why == why::RETRY_REASON_QUOTA_HELD_BY_UNLINKED =>
+                {
                     refusal = Some(FsError::QuotaExceeded);
                     continue;
                 }
@@ -205,14 +207,14 @@ impl MetadataShardService {
         // lock requests. Now it goes into the Raft log like any other request, so it must also take
         // permits from the user's general request limit.
         let _user_permits = match &permits {
-            Some(permits) => {
-                Box::pin(permits.request_permits.acquire_many(super::PERMITS_PER_COSTLY_REQUEST))
-                    .await
-                    .ok()
-            }
+            Some(permits) => Box::pin(
+                permits.request_permits.acquire_many(super::USER_PERMITS_PER_COSTLY_REQUEST),
+            )
+            .await
+            .ok(),
             None => None,
         };
-        if let Some(source) = self.rename_source_shard(op)? {
+        if let Some(source) = self.remote_source_shard_of_rename(op)? {
             // A rename between metadata shards always changes the bucket, so the bucket must allow
             // writes and deletes. The only files without S3 objects are jobs' temporary files.
             // Those are all in one shard, so no rename between shards concerns them.
@@ -234,7 +236,7 @@ impl MetadataShardService {
         // Large commands take no permit from `command_permits`, because the voter limits them
         // separately, by bytes. Otherwise large commands that wait for that byte limit could hold
         // all permits, and block small commands.
-        let _permit = match ebb_voter::raft::propose::is_large(&command) {
+        let _permit = match ebb_voter::raft::propose::is_large_command(&command) {
             true => None,
             false => self.command_permits.acquire().await.ok(),
         };
@@ -247,7 +249,7 @@ impl MetadataShardService {
     /// Commits to the Raft log that an operation failed with `error`, so that a retry gets the same
     /// answer. If an earlier attempt of the request was already decided, returns that decision
     /// instead.
-    async fn commit_failure_to_raft_log(
+    async fn commit_mutation_refusal(
         &self,
         call: MutationRequestId,
         error: FsError,
@@ -291,7 +293,7 @@ impl MetadataShardService {
         Ok(self.build_signed_reply(
             call.session,
             &Op::Cancel { shard: 0 },
-            self.commit_failure_to_raft_log(call, error).await??,
+            self.commit_mutation_refusal(call, error).await??,
         ))
     }
 
@@ -354,7 +356,7 @@ impl MetadataShardService {
     ///
     /// There is no wait if no other session has write access. The truncating client's own requests
     /// tell the primaries of the truncate.
-    async fn wait_for_truncate(
+    async fn wait_for_truncate_acks(
         &self,
         session: SessionId,
         op: &Op,
@@ -381,7 +383,7 @@ impl MetadataShardService {
             if !waits {
                 return Ok(());
             }
-            if begun.elapsed() >= TRUNCATE_WAIT_MAX {
+            if begun.elapsed() >= TRUNCATE_ACK_TIMEOUT {
                 // Time out, and let the client retry. The truncate is already committed, so the
                 // retry isn't executed again. It only resumes this wait for the data nodes'
                 // acknowledgements.
@@ -419,7 +421,7 @@ impl MetadataShardService {
                     });
                 }
                 let object_lineage = grant.layout.object_lineage;
-                let changes = is_newly_created || grant.mode != GrantMode::Read;
+                let changes = is_newly_created || grant.mode != AccessGrantMode::Read;
                 let is_write_through = changes && self.is_write_through(attr.inode);
                 let grant = SignedGrant::sign(&grant, &self.cluster_key);
                 let has_other_writers =
@@ -439,7 +441,7 @@ impl MetadataShardService {
 
     /// Returns the current attributes of the inodes that an operation changed, with a lease, for
     /// the client to cache. Returns `None` if the client may not cache them.
-    fn attrs_changed_by(&self, session: SessionId, op: &Op) -> Option<CacheUpdate> {
+    fn cache_update_after_op(&self, session: SessionId, op: &Op) -> Option<CacheUpdate> {
         let leases = self.voter.leases();
         let touches = op.effects();
         let affects_cache = touches.may_change_attrs || touches.affected_names().next().is_some();
@@ -456,7 +458,7 @@ impl MetadataShardService {
                 if attrs.iter().any(|a| a.inode == inode) {
                     continue;
                 }
-                match r.attr_and_needs_s3_head(inode)? {
+                match r.attr_and_is_incomplete(inode)? {
                     (attr, false) if !self.shard.is_dir_split_across_shards(inode) => {
                         attrs.push(attr)
                     }
@@ -465,7 +467,7 @@ impl MetadataShardService {
             }
             let mut new_entry_attr = None;
             if let Some(place) = touches.added_name
-                && let (LocalLookupResult::Found { attr, needs_attrs: false }, None) =
+                && let (LookupWithoutS3Result::Found { attr, needs_attrs: false }, None) =
                     r.lookup_with_delegation_holder(session, place.dir, place.name)?
             {
                 new_entry_attr = Some(attr);
@@ -477,7 +479,7 @@ impl MetadataShardService {
             // - The inode isn't in a directory that is delegated to another session.
             let may_keep = |i: &InodeId| {
                 leases.has_no_pending_invalidation(*i)
-                    && r.conflicting_delegated_dir_by_id(*i, session) == Ok(None)
+                    && r.delegated_dir_blocking_inode_id(*i, session) == Ok(None)
             };
             if inodes.is_empty() || !inodes.iter().all(may_keep) {
                 return Ok(None);
@@ -502,8 +504,8 @@ impl MetadataShardService {
     async fn run_mutation_prechecks(self: &Arc<Self>, session: SessionId, op: &Op) -> FsResult<()> {
         let touches = op.effects();
         let (_, existing_inode) = tokio::try_join!(
-            self.inode_at(touches.removed_name),
-            self.inode_at(touches.added_name)
+            self.look_up_inode_or_import(touches.removed_name),
+            self.look_up_inode_or_import(touches.added_name)
         )?;
         if self.bucket_manager.probed_s3_capabilities().delete_denied
             && self
@@ -517,7 +519,7 @@ impl MetadataShardService {
         // it refuses a create or an open if that operation would lead to a change in the bucket.
         // Files that are already open keep working, so that their data can be copied out.
         if self.bucket_manager.ownership.is_lost()
-            && (touches.grows_metadata || touches.needs_s3_revalidation)
+            && (touches.needs_metadata_space || touches.needs_file_revalidation)
             && self
                 .voter
                 .read_local_state(|_, r| r.would_op_modify_bucket(session, op))
@@ -525,11 +527,11 @@ impl MetadataShardService {
         {
             return Err(FsError::NotPermitted(BUCKET_LOST_MESSAGE.into()));
         }
-        if touches.grows_metadata && existing_inode.is_none() || op.inline_data().is_some() {
+        if touches.needs_metadata_space && existing_inode.is_none() || op.inline_data().is_some() {
             self.check_disk_has_space()?;
         }
         if let Some(inode) =
-            touches.target_inode.or(existing_inode).filter(|_| touches.needs_s3_revalidation)
+            touches.target_inode.or(existing_inode).filter(|_| touches.needs_file_revalidation)
         {
             self.revalidate_file_for_open(inode).await?;
         }
@@ -537,7 +539,10 @@ impl MetadataShardService {
     }
 
     /// The inode at a name. Asks S3 if the state machine doesn't know the name.
-    async fn inode_at(self: &Arc<Self>, place: Option<NameInDir<'_>>) -> FsResult<Option<InodeId>> {
+    async fn look_up_inode_or_import(
+        self: &Arc<Self>,
+        place: Option<NameInDir<'_>>,
+    ) -> FsResult<Option<InodeId>> {
         match place {
             Some(place) => self.load_name_from_s3_if_unknown(place.dir, place.name).await,
             None => Ok(None),
@@ -553,7 +558,7 @@ impl MetadataShardService {
             .read_local_state(|_, r| self.getattr_from_state_machine(r, inode))
             .map_err(fs_error)?
         {
-            Ok((_, true)) => Box::pin(self.bucket_manager.fetch_attrs_with_next_siblings(inode))
+            Ok((_, true)) => Box::pin(self.bucket_manager.fetch_attrs_and_prefetch_siblings(inode))
                 .await?
                 .map_or(Ok(()), Err),
             Ok((_, false)) => {
@@ -575,8 +580,8 @@ impl MetadataShardService {
     ) -> FsResult<()> {
         let touches = op.effects();
         let named = tokio::try_join!(
-            self.inode_at(touches.removed_name),
-            self.inode_at(touches.added_name)
+            self.look_up_inode_or_import(touches.removed_name),
+            self.look_up_inode_or_import(touches.added_name)
         )?;
         let inodes: Vec<InodeId> =
             touches.target_inode.into_iter().chain(named.0).chain(named.1).collect();
@@ -586,7 +591,7 @@ impl MetadataShardService {
         let before = self.namespace_inode_count()?;
         for dir in inodes {
             if !touches.is_rename() {
-                self.bucket_manager.try_finish_listing_with_next_page(dir).await?;
+                self.bucket_manager.advance_dir_listing(dir).await?;
                 continue;
             }
             let listing = self.bucket_manager.list_subtree(dir);
@@ -595,7 +600,7 @@ impl MetadataShardService {
                 tokio::select! {
                     listed = &mut listing => break listed?,
                     () = tokio::time::sleep(Duration::from_millis(200)) => {
-                        if self.namespace_inode_count()?.saturating_sub(before) > DIR_RENAME_IMPORTED_INODES_MAX {
+                        if self.namespace_inode_count()?.saturating_sub(before) > DIR_RENAME_S3_IMPORTS_MAX {
                             return Err(FsError::CrossDevice);
                         }
                     }

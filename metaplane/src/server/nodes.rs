@@ -4,9 +4,9 @@
 
 use crate::base::fs_error;
 use crate::nodes::liveness::LastHeartbeat;
-use crate::nodes::tally::CounterSourceProcess;
+use crate::nodes::tally::ReportingProcessId;
 use crate::service::MetadataShardService;
-use ebb_dataplane_protocol::replica::PgMembershipRequests;
+use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_metaplane_protocol::admin::RequestTotals;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, NodeCall, NodeReply};
 use ebb_rpc::awake::Instant;
@@ -23,7 +23,7 @@ impl MetadataShardService {
                 let node = node?;
                 self.nodes.liveness.record_node_registration(node, boot);
                 self.nodes.cluster_counters.record_process_totals(
-                    CounterSourceProcess::Node(boot),
+                    ReportingProcessId::Node(boot),
                     RequestTotals::default(),
                 );
                 self.loop_wakeups.former_pg_member_cleanup_due.notify_one();
@@ -51,11 +51,11 @@ impl MetadataShardService {
                 // lease after it was replaced (R23):
                 // - A replacement that is decided later waits until this lease has ended.
                 // - If a replacement is being decided right now, and isn't in the map yet,
-                //   `begin_lease` refuses the lease.
-                let leased = self.nodes.liveness.begin_lease(node);
+                //   `try_renew_lease` refuses the lease.
+                let leased = self.nodes.liveness.try_renew_lease(node);
                 self.nodes.liveness.record_heartbeat_arrival(node, boot);
                 // Confirms that this process still leads: only the leader may give leases.
-                let (map, known, sessions) = self
+                let (map, registered_boot_id, sessions) = self
                     .voter
                     .read(|_, r| {
                         Ok::<_, FsError>((
@@ -66,17 +66,17 @@ impl MetadataShardService {
                     })
                     .await
                     .map_err(fs_error)??;
-                let stop = known != Some(boot);
+                let stop = registered_boot_id != Some(boot);
                 if !stop {
                     self.nodes.cluster_counters.record_process_totals(
-                        CounterSourceProcess::Node(boot),
+                        ReportingProcessId::Node(boot),
                         RequestTotals::from_core_stats(&stats, s3_requests),
                     );
-                    let asks = requests != PgMembershipRequests::default();
+                    let asks = requests != PgMembershipRequestLists::default();
                     let at = Instant::now();
                     let heard = LastHeartbeat {
-                        recorded_at: at,
-                        latest_arrival_at: at,
+                        processed_at: at,
+                        node_last_heard_at: at,
                         is_memory_node: map.is_memory_node(node),
                         boot_id: boot,
                         map_version,

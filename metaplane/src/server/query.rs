@@ -10,7 +10,7 @@ use ebb_metaplane_protocol::lease::CacheLease;
 use ebb_metaplane_protocol::query::{AttrCompleteness, DIR_PAGE_ENTRIES_MAX, LeasedDirPage};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Query, QueryReply};
 use ebb_namespace::{
-    DirPage, LocalLookupResult, NamespaceStateMachine, S3ListingState, StateReader,
+    DirPage, LookupWithoutS3Result, NamespaceStateMachine, S3ListingState, StateReader,
 };
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +24,7 @@ const S3_PAGES_PER_READDIR_MAX: usize = 1_000;
 /// The session id for a read on behalf of no session. Such a read gets no leases.
 const NO_SESSION: SessionId = SessionId(0);
 
-fn bucket_keeps_changing_error() -> FsError {
+fn s3_fetch_retries_exhausted_error() -> FsError {
     FsError::Again { retry_after_ms: 50, why: "the bucket keeps changing".into() }
 }
 
@@ -36,7 +36,7 @@ pub(super) fn is_dir_delegated_to_other_session(
     attr: &Attr,
 ) -> bool {
     attr.kind == FileKind::Directory
-        && r.other_holder_of_dir_delegation(attr.inode, session) != Ok(None)
+        && r.delegation_holder_by_id_except(attr.inode, session) != Ok(None)
 }
 
 impl MetadataShardService {
@@ -51,7 +51,7 @@ impl MetadataShardService {
         match &query {
             Query::FetchName { parent, name }
                 if let Some(opened) =
-                    self.open_name_with_open_lease(session, *parent, name).await? =>
+                    self.look_up_and_open_with_lease(session, *parent, name).await? =>
             {
                 Ok(opened)
             }
@@ -80,9 +80,7 @@ impl MetadataShardService {
                     self.authenticate_token(&claims, claims.token_identity_hash(), None)?.rights;
                 Ok(QueryReply::Rights(Arc::unwrap_or_clone(rights)))
             }
-            Query::Version(inode)
-                if self.is_under_other_sessions_delegation(session, *inode)? =>
-            {
+            Query::Version(inode) if self.is_parent_delegated_to_other(session, *inode)? => {
                 // Another session holds the delegation of the file's directory. This query doesn't
                 // need that session's queued changes, so the delegation isn't recalled. The file is
                 // still revalidated against S3, because another writer may have replaced its
@@ -107,7 +105,7 @@ impl MetadataShardService {
                 // with the same error.
                 let _ =
                     Box::pin(self.wait_for_conflicting_locks(session, *inode, lock, false)).await;
-                let read = self.voter.read(|_, r| match r.attr_and_needs_s3_head(*inode) {
+                let read = self.voter.read(|_, r| match r.attr_and_is_incomplete(*inode) {
                     // A file's locks move with the file to another metadata shard. So if the file
                     // has moved (`Elsewhere`) or is moving (`Again`), the client must get the
                     // error. This shard would wrongly report the file as unlocked.
@@ -122,7 +120,7 @@ impl MetadataShardService {
                     .read_local_state(|_, r| r.session_token_info(session))
                     .map_err(fs_error)??;
                 let user = holder.map_or(UserId::OPERATOR, |holder| holder.user);
-                self.lock_waits.record_file_close(user, session, *inode);
+                self.lock_waits.record_locked_file_close(user, session, *inode);
                 Ok(QueryReply::Locked(None))
             }
             Query::Jobs => {
@@ -218,8 +216,8 @@ impl MetadataShardService {
         r: StateReader<'_>,
         inode: InodeId,
     ) -> FsResult<(Attr, bool)> {
-        let (attr, lacks_some) = r.attr_and_needs_s3_head(inode)?;
-        Ok((attr, lacks_some && !self.bucket_manager.is_s3_listing_enough_for_stat(r, inode)))
+        let (attr, lacks_some) = r.attr_and_is_incomplete(inode)?;
+        Ok((attr, lacks_some && !self.bucket_manager.can_stat_from_s3_listing(r, inode)))
     }
 
     /// Returns the attributes of an inode. Attributes that S3's listing doesn't provide are first
@@ -228,14 +226,10 @@ impl MetadataShardService {
         Ok(self.getattr_with_cache_lease(NO_SESSION, inode).await?.0)
     }
 
-    fn is_under_other_sessions_delegation(
-        &self,
-        session: SessionId,
-        inode: InodeId,
-    ) -> FsResult<bool> {
+    fn is_parent_delegated_to_other(&self, session: SessionId, inode: InodeId) -> FsResult<bool> {
         let covering = self
             .voter
-            .read_local_state(|_, r| r.conflicting_delegated_dir_by_id(inode, session))
+            .read_local_state(|_, r| r.delegated_dir_blocking_inode_id(inode, session))
             .map_err(fs_error)?;
         Ok(matches!(covering, Ok(Some(dir)) if dir != inode))
     }
@@ -264,12 +258,12 @@ impl MetadataShardService {
     ) -> FsResult<(Attr, Option<CacheLease>)> {
         let mut asked = false;
         for _ in 0..S3_FETCH_ATTEMPTS_PER_QUERY_MAX {
-            let read = self.voter.read_for_session(session, |_, r| -> FsResult<_> {
+            let read = self.voter.read_state_for_client_reply(session, |_, r| -> FsResult<_> {
                 let (attr, needs_s3_head) = self.getattr_from_state_machine(r, inode)?;
                 let covering = if session == NO_SESSION {
                     None
                 } else {
-                    r.conflicting_delegated_dir_by_id(inode, session)?
+                    r.delegated_dir_blocking_inode_id(inode, session)?
                 };
                 let is_top =
                     covering == Some(inode) && !r.shares_delegation_holder_with_parent(inode)?;
@@ -290,7 +284,8 @@ impl MetadataShardService {
                 _ => {}
             }
             if needs_s3_head {
-                match Box::pin(self.bucket_manager.fetch_attrs_with_next_siblings(inode)).await? {
+                match Box::pin(self.bucket_manager.fetch_attrs_and_prefetch_siblings(inode)).await?
+                {
                     Some(_refused) => return Ok((attr, None)),
                     None => continue,
                 }
@@ -303,7 +298,7 @@ impl MetadataShardService {
                 return Ok((attr, lease));
             }
         }
-        Err(bucket_keeps_changing_error())
+        Err(s3_fetch_retries_exhausted_error())
     }
 
     /// Grants a session a lease to cache these inodes. Call this inside the same `Voter::read`
@@ -347,29 +342,30 @@ impl MetadataShardService {
     ) -> FsResult<(Option<Attr>, Option<CacheLease>)> {
         let mut asked = false;
         for _ in 0..S3_FETCH_ATTEMPTS_PER_QUERY_MAX {
-            let (state, delegation_holder, is_changing, lease) = self
+            let (state, delegation_holder, is_delegated_dir, lease) = self
                 .voter
-                .read_for_session(session, |_, r| -> FsResult<_> {
+                .read_state_for_client_reply(session, |_, r| -> FsResult<_> {
                     let (mut state, delegation_holder) =
                         r.lookup_with_delegation_holder(session, parent, name)?;
-                    if let LocalLookupResult::Found { needs_attrs: due @ true, .. } = &mut state {
-                        *due = !self.bucket_manager.is_s3_listing_enough_for_stat(r, parent);
+                    if let LookupWithoutS3Result::Found { needs_attrs: due @ true, .. } = &mut state
+                    {
+                        *due = !self.bucket_manager.can_stat_from_s3_listing(r, parent);
                     }
-                    let is_changing = match &state {
-                        LocalLookupResult::Found { attr, .. } => {
+                    let is_delegated_dir = match &state {
+                        LookupWithoutS3Result::Found { attr, .. } => {
                             is_dir_delegated_to_other_session(r, session, attr)
                         }
                         _ => false,
                     };
                     let lease = match &state {
-                        _ if delegation_holder.is_some() || is_changing => None,
-                        LocalLookupResult::Found { attr, .. } => {
+                        _ if delegation_holder.is_some() || is_delegated_dir => None,
+                        LookupWithoutS3Result::Found { attr, .. } => {
                             self.grant_cache_lease(session, &[parent, attr.inode])
                         }
-                        LocalLookupResult::Absent => self.grant_cache_lease(session, &[parent]),
-                        LocalLookupResult::AskS3 { .. } => None,
+                        LookupWithoutS3Result::Absent => self.grant_cache_lease(session, &[parent]),
+                        LookupWithoutS3Result::AskS3 { .. } => None,
                     };
-                    Ok((state, delegation_holder, is_changing, lease))
+                    Ok((state, delegation_holder, is_delegated_dir, lease))
                 })
                 .await
                 .map_err(fs_error)??;
@@ -378,11 +374,11 @@ impl MetadataShardService {
                 continue;
             }
             match state {
-                LocalLookupResult::Found { attr, .. } if is_changing && !asked => {
+                LookupWithoutS3Result::Found { attr, .. } if is_delegated_dir && !asked => {
                     asked = true;
                     Box::pin(self.recall_delegations_for_stat(session, &[attr.inode])).await?;
                 }
-                LocalLookupResult::Found { attr, needs_attrs: false } => {
+                LookupWithoutS3Result::Found { attr, needs_attrs: false } => {
                     if asked || attr.kind == FileKind::Directory {
                         return Ok((Some(attr), lease));
                     }
@@ -393,8 +389,8 @@ impl MetadataShardService {
                         return Ok((Some(attr), lease));
                     }
                 }
-                LocalLookupResult::Found { attr, needs_attrs: true } => {
-                    if Box::pin(self.bucket_manager.fetch_attrs_with_next_siblings(attr.inode))
+                LookupWithoutS3Result::Found { attr, needs_attrs: true } => {
+                    if Box::pin(self.bucket_manager.fetch_attrs_and_prefetch_siblings(attr.inode))
                         .await?
                         .is_some()
                     {
@@ -403,7 +399,7 @@ impl MetadataShardService {
                         return Ok((Some(attr), None));
                     }
                 }
-                LocalLookupResult::Absent => {
+                LookupWithoutS3Result::Absent => {
                     if asked
                         || !Box::pin(self.bucket_manager.revalidate_dir_if_due(parent, Some(name)))
                             .await?
@@ -412,7 +408,7 @@ impl MetadataShardService {
                     }
                     asked = true;
                 }
-                LocalLookupResult::AskS3 { file_key, dir_key } => {
+                LookupWithoutS3Result::AskS3 { file_key, dir_key } => {
                     self.bucket_manager.list_in_background(parent);
                     if !Box::pin(
                         self.bucket_manager.look_up_name_in_s3(parent, name, &file_key, &dir_key),
@@ -424,7 +420,7 @@ impl MetadataShardService {
                 }
             }
         }
-        Err(bucket_keeps_changing_error())
+        Err(s3_fetch_retries_exhausted_error())
     }
 
     /// Looks a name up in S3 if the state machine doesn't know whether it exists. Called before a
@@ -444,11 +440,11 @@ impl MetadataShardService {
                 .read_local_state(|_, r| r.lookup_without_s3(parent, name))
                 .map_err(fs_error)?;
             match state {
-                Ok(LocalLookupResult::Found { attr, .. }) => return Ok(Some(attr.inode)),
+                Ok(LookupWithoutS3Result::Found { attr, .. }) => return Ok(Some(attr.inode)),
                 // An error is ignored here, because the operation's Raft command will meet and
                 // report the same error.
-                Ok(LocalLookupResult::Absent) | Err(_) => return Ok(None),
-                Ok(LocalLookupResult::AskS3 { file_key, dir_key }) => {
+                Ok(LookupWithoutS3Result::Absent) | Err(_) => return Ok(None),
+                Ok(LookupWithoutS3Result::AskS3 { file_key, dir_key }) => {
                     self.bucket_manager.list_in_background(parent);
                     if !Box::pin(
                         self.bucket_manager.look_up_name_in_s3(parent, name, &file_key, &dir_key),
@@ -460,7 +456,7 @@ impl MetadataShardService {
                 }
             }
         }
-        Err(bucket_keeps_changing_error())
+        Err(s3_fetch_retries_exhausted_error())
     }
 
     /// Returns one page of a directory's entries, without asking other metadata shards. That
@@ -486,16 +482,16 @@ impl MetadataShardService {
             (after.to_vec(), false, Vec::new());
         let mut has_recalled = false;
         for _ in 0..S3_PAGES_PER_READDIR_MAX {
-            let is_revalidated = self.bucket_manager.is_dir_recently_revalidated(dir);
+            let is_revalidated_against_s3 = self.bucket_manager.is_dir_recently_revalidated(dir);
             // One read of the state both gets the directory's entries and checks that the directory
             // isn't delegated. With two reads, another session could get the delegation in between,
             // and add names that the reply would lack.
-            let (page, origin, delegation_holder, changing, lease) = self
+            let (page, prefix_and_listing_state, delegation_holder, changing, lease) = self
                 .voter
-                .read_for_session(session, |_, r| {
-                    let delegation_holder = r.other_holder_of_dir_delegation(dir, session)?;
+                .read_state_for_client_reply(session, |_, r| {
+                    let delegation_holder = r.delegation_holder_by_id_except(dir, session)?;
                     let mut page = r.read_dir_page(dir, after, limit)?;
-                    if self.bucket_manager.is_s3_listing_enough_for_stat(r, dir) {
+                    if self.bucket_manager.can_stat_from_s3_listing(r, dir) {
                         page.entries
                             .iter_mut()
                             .for_each(|e| e.attr_completeness = AttrCompleteness::Attrs);
@@ -541,9 +537,9 @@ impl MetadataShardService {
             }
             refused.extend(changing);
             let DirPage { mut entries, is_last_page: mut end } = page;
-            if let (prefix, S3ListingState::Listing { continuation }) = &origin {
+            if let (prefix, S3ListingState::Listing { continuation }) = &prefix_and_listing_state {
                 let (known, may_be_directory) =
-                    first_name_not_fully_listed(prefix, continuation, &complete_through_name);
+                    first_possibly_unlisted_name(prefix, continuation, &complete_through_name);
                 let sure = entries.iter().take_while(|e| e.name.as_slice() < known).count();
                 if sure == 0 && may_be_directory && (has_listed || !end) {
                     // S3 lists a subdirectory `part/` only after all files like `part-00001`, but
@@ -555,7 +551,7 @@ impl MetadataShardService {
                     continue;
                 }
                 if sure == 0 {
-                    Box::pin(self.bucket_manager.try_finish_listing_with_next_page(dir)).await?;
+                    Box::pin(self.bucket_manager.advance_dir_listing(dir)).await?;
                     has_listed = true;
                     continue;
                 }
@@ -570,21 +566,21 @@ impl MetadataShardService {
             if due.is_empty() {
                 return Ok(match lease {
                     Some(cache_lease) => {
-                        self.bucket_manager.include_entries_in_bucket_scans(dir, &entries);
+                        self.bucket_manager.register_entries_for_periodic_scans(dir, &entries);
                         QueryReply::LeasedPage(LeasedDirPage {
                             entries,
                             is_last_page: end,
                             cache_lease,
-                            is_revalidated,
+                            is_revalidated_against_s3,
                         })
                     }
                     None => QueryReply::Page { entries, end },
                 });
             }
-            let failed = Box::pin(self.bucket_manager.fetch_attrs_where_s3_permits(due)).await?;
+            let failed = Box::pin(self.bucket_manager.fetch_attrs_collecting_refusals(due)).await?;
             refused.extend(failed.into_iter().map(|(inode, _)| inode));
         }
-        Err(bucket_keeps_changing_error())
+        Err(s3_fetch_retries_exhausted_error())
     }
 }
 
@@ -598,7 +594,7 @@ impl MetadataShardService {
 /// `readdir` sorts by name, but S3 sorts by key, and a directory's key ends with `/`. So S3 lists
 /// the directory `a` after the file `a-b`. If `a-b` was listed last, the directory `a` may still
 /// come. This happens for any byte that sorts before `/`, and no other earlier name can be missing.
-fn first_name_not_fully_listed<'a>(
+fn first_possibly_unlisted_name<'a>(
     prefix: &str,
     continuation: &'a str,
     complete_through_name: &[u8],
@@ -612,7 +608,7 @@ fn first_name_not_fully_listed<'a>(
 
 #[cfg(test)]
 mod tests {
-    use super::first_name_not_fully_listed;
+    use super::first_possibly_unlisted_name;
 
     /// Every name in a set of keys that is below the bound was listed by then.
     #[test]
@@ -622,7 +618,7 @@ mod tests {
         sorted.sort_unstable();
         let name = |key: &str| key["p/".len()..].split('/').next().unwrap_or_default().to_owned();
         for i in 0..sorted.len() {
-            let bound = first_name_not_fully_listed("p/", sorted[i], b"").0.to_vec();
+            let bound = first_possibly_unlisted_name("p/", sorted[i], b"").0.to_vec();
             let seen: Vec<String> = sorted[..=i].iter().map(|k| name(k)).collect();
             for key in &sorted[i + 1..] {
                 let n = name(key);
@@ -633,9 +629,9 @@ mod tests {
                 );
             }
         }
-        assert_eq!(first_name_not_fully_listed("p/", "", b"").0, b"");
-        assert_eq!(first_name_not_fully_listed("p/", "p/a-1.x", b""), (&b"a"[..], true));
-        assert_eq!(first_name_not_fully_listed("p/", "p/a-1.x", b"a"), (&b"a-1"[..], true));
-        assert_eq!(first_name_not_fully_listed("p/", "p/a-1.x", b"a-1"), (&b"a-1.x"[..], false));
+        assert_eq!(first_possibly_unlisted_name("p/", "", b"").0, b"");
+        assert_eq!(first_possibly_unlisted_name("p/", "p/a-1.x", b""), (&b"a"[..], true));
+        assert_eq!(first_possibly_unlisted_name("p/", "p/a-1.x", b"a"), (&b"a-1"[..], true));
+        assert_eq!(first_possibly_unlisted_name("p/", "p/a-1.x", b"a-1"), (&b"a-1.x"[..], false));
     }
 }

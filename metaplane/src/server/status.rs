@@ -1,7 +1,7 @@
 //! The cluster's state, for `ebb status` and the controller.
 
 use crate::base::fs_error;
-use crate::nodes::tally::CounterSourceProcess;
+use crate::nodes::tally::ReportingProcessId;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::stats::SLOW_SYNC_MS;
 use ebb_metaplane_protocol::admin::{
@@ -63,7 +63,7 @@ fn format_single_voter_warning(copies: u8, voters: usize) -> Option<String> {
 }
 
 /// Returns the status warning for a data node whose lease has ended.
-fn format_expired_node_warning(c: &UnreachableNode, groups: usize) -> String {
+fn format_node_lease_expiry_warning(c: &UnreachableNode, groups: usize) -> String {
     let since = c.since_ms / 1000;
     let node = c.node;
     match c.waiting.len() {
@@ -92,7 +92,7 @@ impl MetadataShardService {
             others.iter().filter(|shard| shard.leader_id_and_pid != self.voter_and_process_id())
         {
             let source =
-                CounterSourceProcess::Server(shard.leader_id_and_pid.0, shard.leader_id_and_pid.1);
+                ReportingProcessId::Server(shard.leader_id_and_pid.0, shard.leader_id_and_pid.1);
             self.nodes.cluster_counters.record_process_totals(
                 source,
                 RequestTotals::from_core_stats(&[], shard.s3_requests),
@@ -167,7 +167,7 @@ impl MetadataShardService {
             warnings.push(crate::bucket::owner::BUCKET_LOST_MESSAGE.into());
         } else if !self.bucket_manager.is_bucket_owner()
             && !self.config.bucket.read_only
-            && (self.bucket_manager.has_owner_object_for_current_term().await
+            && (self.bucket_manager.is_owner_object_cached_in_raft_term().await
                 || self.nodes.liveness.leadership_age() > BUCKET_OWNERSHIP_WARNING_DELAY)
         {
             warnings.push("the cluster doesn't own the bucket now: nothing is stored".into());
@@ -176,7 +176,7 @@ impl MetadataShardService {
         warnings.extend(self.inline_data_warning()?);
         warnings.extend(others.iter().flat_map(|other| other.warnings.clone()));
         for c in &cut_off {
-            warnings.push(format_expired_node_warning(c, map.pgs_of_node(c.node).count()));
+            warnings.push(format_node_lease_expiry_warning(c, map.pgs_of_node(c.node).count()));
         }
         if counts.lost_file_count > 0 {
             warnings.push(format!(
@@ -254,7 +254,7 @@ impl MetadataShardService {
             counters.push((name.to_owned(), value.load(Ordering::Relaxed)));
         }
         counters.push(("log_entries".into(), self.voter.last_log_index()));
-        counters.push(("notices_pending".into(), counts.queued_primary_notification_count));
+        counters.push(("notices_pending".into(), counts.notifications_to_primaries_count));
         // Counts the unlinked files that are kept because a client may still have them open. The
         // count stops at `UNLINKED_FILES_PER_PAGE`.
         counters.push(("lingering_files".into(), self.count_unlinked_leased_files()?));
@@ -309,9 +309,9 @@ impl MetadataShardService {
             meta_sync_ms,
             totals: cluster_totals,
             jobs: counts.job_totals,
-            shutting_down: counts.is_shutting_down,
+            shutting_down: counts.is_cluster_shutting_down,
             read_only: bucket.read_only,
-            is_down: counts.is_shutdown_confirmed,
+            is_down: counts.is_cluster_shutdown_final,
             counters,
             map,
         })

@@ -58,7 +58,7 @@ impl AuthenticatedCaller {
     fn can_use_session_opened_by(&self, opener: &SessionTokenInfo) -> bool {
         let is_same_token = opener.token_identity_hash == self.token_info.token_identity_hash
             && opener.expires_at_unix_s <= self.token_info.expires_at_unix_s;
-        is_same_token && !self.user_table.has_user_lost_rights_since(opener)
+        is_same_token && !self.user_table.has_session_user_lost_rights(opener)
     }
 
     fn check_right(
@@ -138,11 +138,11 @@ impl MetadataShardService {
     pub(super) fn authenticate_token(
         &self,
         claims: &Claims,
-        principal: u128,
+        token_identity_hash: u128,
         request: Option<&Request>,
     ) -> FsResult<AuthenticatedCaller> {
         let read = self.voter.read_local_state(|_, r| {
-            let mut caller = self.authenticate_token_against_state(r, claims, principal)?;
+            let mut caller = self.authenticate_token_with_reader(r, claims, token_identity_hash)?;
             if let Some(Request::Query { session, query }) = request {
                 let is_own = |opener: SessionTokenInfo| {
                     caller.can_use_session_opened_by(&opener)
@@ -160,7 +160,7 @@ impl MetadataShardService {
         read.map_err(fs_error)?
     }
 
-    fn authenticate_token_against_state(
+    fn authenticate_token_with_reader(
         &self,
         r: StateReader<'_>,
         claims: &Claims,
@@ -273,7 +273,7 @@ impl MetadataShardService {
         let needs = op.required_rights();
         self.check_caller_has_rights(caller, session, needs.iter().copied())?;
         self.user_limiter.check_handle_and_lock_limits(caller.rights.user, op)?;
-        if !op.may_return_write_grant() || !self.user_limiter.is_any_over_quota() {
+        if !op.may_return_write_grant() || !self.user_limiter.is_any_volume_over_dirty_quota() {
             return Ok(());
         }
         let volume = self.voter.read_local_state(|_, r| match needs.first() {
@@ -328,7 +328,7 @@ impl MetadataShardService {
                     .map(|change| &mut change.dir)
                 {
                     let is_new = self.voter.read_local_state(|_, r| {
-                        r.attr_and_needs_s3_head(*dir) == Err(FsError::Stale)
+                        r.attr_and_is_incomplete(*dir) == Err(FsError::Stale)
                     });
                     if !is_new.unwrap_or(false)
                         && self.check_caller_has_rights(caller, *session, needs(dir)).is_err()
@@ -392,7 +392,7 @@ impl MetadataShardService {
         match query {
             Query::Rights(None) => Ok(QueryReply::Rights(TokenRights::clone(rights))),
             Query::Resolve { path } if rights.cluster_wide_right.is_none() => {
-                let top = self.volume_root_depth(rights, &path)?;
+                let top = self.volume_root_component_count(rights, &path)?;
                 let mut attr = self.resolve_path(NO_SESSION, InodeId::ROOT, &path[..top]).await?;
                 if path.len() > top {
                     attr = self.resolve_path(session, attr.inode, &path[top..]).await?;
@@ -432,13 +432,17 @@ impl MetadataShardService {
 
     /// Returns how many leading components of `path` name the top directory of a volume or job that
     /// the token may access. Fails with `NotFound` if the path is in no such volume or job.
-    fn volume_root_depth(&self, rights: &TokenRights, path: &[EntryName]) -> FsResult<usize> {
+    fn volume_root_component_count(
+        &self,
+        rights: &TokenRights,
+        path: &[EntryName],
+    ) -> FsResult<usize> {
         // Joins the components into one string, but stops at the first component that isn't UTF-8
         // or contains a '/'. Otherwise a single component `a/b` would match the volume at the path
         // `a/b`.
         let names = path.iter().map_while(|name| str::from_utf8(name).ok());
         let text = names.take_while(|name| !name.contains('/')).collect::<Vec<_>>().join("/");
-        if let Some(volume) = rights.volume_at(&text) {
+        if let Some(volume) = rights.volume_containing_path(&text) {
             return Ok(volume.path.split('/').count());
         }
         let job = text.strip_prefix(JOBS_PATH).and_then(|rest| rest.strip_prefix('/'));
@@ -491,11 +495,11 @@ impl MetadataShardService {
             // operators' version would also wait for other users' deletes, and its error messages
             // would reveal their S3 keys.
             AdminCall::Flush { inode, wait: true } => {
-                self.flush_subtree_for_token_user(inode, &rights).await.map(AdminReply::Flushed)
+                self.flush_subtree_within_volume(inode, &rights).await.map(AdminReply::Flushed)
             }
             AdminCall::Flush { inode, wait: false } => {
                 tokio::spawn(async move {
-                    (service.flush_subtree_for_token_user(inode, &rights).await, permit).0
+                    (service.flush_subtree_within_volume(inode, &rights).await, permit).0
                 });
                 Ok(AdminReply::Flushed(FlushReport::default()))
             }
@@ -516,7 +520,7 @@ impl MetadataShardService {
                 lines.retain(|line| match line.path.trim_start_matches('/') {
                     _ if !caller.is_restricted_to_volumes => true,
                     path if is_path_within(path, JOBS_PATH) => rights.own_jobs_right.is_some(),
-                    path => rights.volume_at(path).is_some(),
+                    path => rights.volume_containing_path(path).is_some(),
                 });
                 Ok(AdminReply::Usage(lines))
             }

@@ -39,7 +39,7 @@ impl MetadataShardService {
         }
         if let UserTableChange::CreateVolume { path, .. } = change {
             match shard_of_s3_key(path, self.shard.shard_count) {
-                0 => self.check_volume_root(path).await?,
+                0 => self.check_path_can_become_volume(path).await?,
                 shard => drop(
                     self.call_shard_leader(shard, ShardCall::CheckNoHardLinksCross(path.clone()))
                         .await?,
@@ -53,7 +53,7 @@ impl MetadataShardService {
                 .read(|_, r| r.namespace_status())
                 .await
                 .map_err(fs_error)??
-                .is_shutting_down
+                .is_cluster_shutting_down
             {
                 return Err(FsError::ShuttingDown);
             }
@@ -70,7 +70,7 @@ impl MetadataShardService {
         // Wakes the loop that ends the sessions which lost a right. Those sessions are already
         // refused everywhere, but ending them frees their locks and delegations.
         self.loop_wakeups.user_access_revoked.notify_one();
-        self.bucket_manager.upload_user_table(false).await.map_err(|e| {
+        self.bucket_manager.upload_user_table_if_outdated(false).await.map_err(|e| {
             FsError::S3Unavailable(format!(
                 "the change holds, but the bucket doesn't have it yet; the cluster keeps trying: {e}"
             ))
@@ -79,7 +79,7 @@ impl MetadataShardService {
 
     /// Checks that a path can become a volume: it is a directory or doesn't exist, and no file has
     /// hard links both inside and outside of it.
-    pub(crate) async fn check_volume_root(self: &Arc<Self>, path: &str) -> FsResult<()> {
+    pub(crate) async fn check_path_can_become_volume(self: &Arc<Self>, path: &str) -> FsResult<()> {
         match self.attr_at_path(path).await {
             Ok(attr) if attr.kind != FileKind::Directory => return Err(FsError::NotDirectory),
             Ok(_) | Err(FsError::NotFound) => {}
@@ -89,7 +89,7 @@ impl MetadataShardService {
         loop {
             let found = self
                 .voter
-                .read_local_scan_step(|_, r| {
+                .read_local_state_then_yield(|_, r| {
                     r.find_hard_link_crossing_subtree(path, &mut from, HARD_LINKS_PER_SCAN_STEP)
                 })
                 .await;
@@ -119,7 +119,7 @@ impl MetadataShardService {
             .voter
             .read_local_state(|_, r| r.token_authenticated_sessions())
             .map_err(fs_error)??;
-        all.retain(|(_, holder, _)| table.has_user_lost_rights_since(holder));
+        all.retain(|(_, holder, _)| table.has_session_user_lost_rights(holder));
         self.end_sessions(all.into_iter().map(|(session, ..)| session).collect()).await
     }
 
@@ -179,18 +179,15 @@ impl MetadataShardService {
 
     /// Executes `ebb cache clear` for one subtree: flushes it to S3, lists it again from the
     /// bucket, and evicts its cached data. No file is deleted.
-    pub(super) async fn flush_relist_and_evict_subtree(
-        self: &Arc<Self>,
-        root: InodeId,
-    ) -> FsResult<()> {
-        self.voter.read(|_, r| r.attr_and_needs_s3_head(root)).await.map_err(fs_error)??;
+    pub(super) async fn clear_subtree_cache(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
+        self.voter.read(|_, r| r.attr_and_is_incomplete(root)).await.map_err(fs_error)??;
         self.flush_subtree_once(root).await?;
         self.bucket_manager.relist_subtree(root).await?;
         self.evict_subtree_from_cache(root).await
     }
 
     /// The id of the user with this name, if a name is given.
-    pub(super) fn user_named(&self, name: Option<&String>) -> FsResult<Option<UserId>> {
+    pub(super) fn user_id_by_name(&self, name: Option<&String>) -> FsResult<Option<UserId>> {
         name.map(|name| Ok(self.user_table()?.user_by_name(name)?.id)).transpose()
     }
 
@@ -198,11 +195,11 @@ impl MetadataShardService {
     /// Quotas need this: a volume's usage counts only the files that the namespace knows.
     pub(crate) async fn run_volume_import_loop(self: &Arc<Self>, stop: StopSignal) {
         loop {
-            if let Some(Err(e)) = stop.0.run_until_cancelled(self.import_unlisted_volumes()).await {
+            if let Some(Err(e)) = stop.0.run_until_cancelled(self.import_volumes_from_s3()).await {
                 tracing::debug!(error = %e, "listing a volume failed; retrying");
             }
             if stop
-                .wait_and_check_stop(
+                .is_stopped_after_wakeup(
                     &self.loop_wakeups.user_table_changed,
                     USER_TABLE_POLL_INTERVAL,
                 )
@@ -213,7 +210,7 @@ impl MetadataShardService {
         }
     }
 
-    async fn import_unlisted_volumes(self: &Arc<Self>) -> FsResult<()> {
+    async fn import_volumes_from_s3(self: &Arc<Self>) -> FsResult<()> {
         let table = self.user_table()?;
         let uses =
             self.voter.read_local_state(|_, r| r.usage_of_all_volumes()).map_err(fs_error)??;
@@ -236,7 +233,10 @@ impl MetadataShardService {
     /// The leader's loop that ends the sessions of users who have lost a right.
     pub(crate) async fn run_revoked_session_cleanup(&self, stop: StopSignal) {
         while !stop
-            .wait_and_check_stop(&self.loop_wakeups.user_access_revoked, USER_TABLE_POLL_INTERVAL)
+            .is_stopped_after_wakeup(
+                &self.loop_wakeups.user_access_revoked,
+                USER_TABLE_POLL_INTERVAL,
+            )
             .await
         {
             if let Err(e) = self.end_sessions_that_lost_rights().await {
@@ -248,8 +248,8 @@ impl MetadataShardService {
     /// Runs the leader's loop that retries the upload of the user table to the bucket. Each change
     /// uploads the table at once, so the loop has work only if that upload has failed.
     pub(crate) async fn run_user_table_upload_loop(&self, stop: StopSignal) {
-        while !stop.sleep_and_check_stop(USER_TABLE_POLL_INTERVAL).await {
-            if let Err(e) = self.bucket_manager.upload_user_table(false).await {
+        while !stop.is_stopped_after_sleep(USER_TABLE_POLL_INTERVAL).await {
+            if let Err(e) = self.bucket_manager.upload_user_table_if_outdated(false).await {
                 tracing::debug!(error = %e, "storing the user table failed; retrying");
             }
         }

@@ -5,7 +5,7 @@
 //! For file data, the client requests the upload, because only the client knows when the program
 //! calls fsync or close. In both cases the program doesn't wait for uploads of unrelated files.
 
-use super::admin::BLOCKED_FLUSH_WAIT_MAX;
+use super::admin::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::base::fs_error;
 use crate::flush::failures::{FailureCause, S3WriteFailure};
 use crate::flush::overdue::path_has_conflict_suffix;
@@ -18,7 +18,7 @@ use ebb_metaplane_protocol::xattr::DURABILITY_XATTR;
 use ebb_metaplane_protocol::{
     FileKind, FsError, FsResult, Op, Query, QueryReply, Request, Response,
 };
-use ebb_namespace::{LocalLookupResult, StateReader, retry_later_error, why};
+use ebb_namespace::{LookupWithoutS3Result, StateReader, retry_later_error, why};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +47,7 @@ impl S3PathPrefix {
 
     /// Returns the renamed or removed file whose S3 object still occupies the key `self.0`, if
     /// there is one.
-    fn stale_owner_of_key(&self, r: StateReader<'_>) -> FsResult<Option<InodeId>> {
+    fn key_owner_if_renamed_or_unlinked(&self, r: StateReader<'_>) -> FsResult<Option<InodeId>> {
         match r.inode_backed_by_s3_key(&self.0)? {
             Some(inode) if r.s3_key_of_inode_id(inode)?.as_ref() != Some(&self.0) => {
                 Ok(Some(inode))
@@ -58,7 +58,7 @@ impl S3PathPrefix {
 
     /// Returns the first S3 key at or below this path whose object must still be deleted.
     fn first_key_pending_delete(&self, r: StateReader<'_>) -> FsResult<Option<String>> {
-        if r.is_delete_due(&self.0)? {
+        if r.is_s3_object_delete_pending(&self.0)? {
             return Ok(Some(self.0.clone()));
         }
         // Find the first pending delete whose key starts with `path/`. The scan excludes its start
@@ -86,11 +86,11 @@ impl MetadataShardService {
     pub(super) async fn flush_write_through_file(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
         let read = self
             .voter
-            .read(|_, r| r.attr_and_needs_s3_head(inode).and_then(|_| r.is_write_through(inode)));
+            .read(|_, r| r.attr_and_is_incomplete(inode).and_then(|_| r.is_write_through(inode)));
         if !read.await.map_err(fs_error)?? {
             return Ok(());
         }
-        self.flush_subtree_or_fail(inode).await?;
+        self.flush_subtree_until_clean(inode).await?;
         let path = self.path_text(inode);
         match path_has_conflict_suffix(inode, &path) {
             true => Err(FsError::Io(format!(
@@ -102,8 +102,8 @@ impl MetadataShardService {
 
     /// Flushes `root` to S3, including its other hard links and, for a directory, its whole
     /// subtree. Fails if S3 refuses an upload, if the flush makes no progress for
-    /// `BLOCKED_FLUSH_WAIT_MAX`, or if it conflicts with another S3 writer.
-    async fn flush_subtree_or_fail(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
+    /// `REQUESTED_FLUSH_STALL_TIMEOUT`, or if it conflicts with another S3 writer.
+    async fn flush_subtree_until_clean(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         let (term, asked) = (self.voter.leading_term(), std::time::Instant::now());
         let mut progressed = Instant::now();
         loop {
@@ -117,7 +117,7 @@ impl MetadataShardService {
             }
             if report.uploaded_bytes > 0 {
                 progressed = Instant::now();
-            } else if progressed.elapsed() >= BLOCKED_FLUSH_WAIT_MAX {
+            } else if progressed.elapsed() >= REQUESTED_FLUSH_STALL_TIMEOUT {
                 return Err(FsError::Io(flush_failure_text(report)));
             }
         }
@@ -148,7 +148,7 @@ impl MetadataShardService {
         op: &Op,
     ) -> FsResult<bool> {
         let Some(NameInDir { dir, .. }) = op.effects().removed_name else { return Ok(false) };
-        let Some(mut shard) = self.rename_source_shard(op)? else {
+        let Some(mut shard) = self.remote_source_shard_of_rename(op)? else {
             return Ok(self.is_write_through(dir));
         };
         let request = Request::Query { session, query: Query::IsWriteThrough(dir) };
@@ -164,16 +164,17 @@ impl MetadataShardService {
                 _ => break,
             }
         }
-        Err(retry_later_error(why::RETRY_REASON_MOVING_SHARDS))
+        Err(retry_later_error(why::RETRY_REASON_INODE_MOVING_SHARDS))
     }
 
     /// If an applied operation has added or removed a name in a write-through directory, waits
-    /// until the S3 bucket has that change, too. `left_write_through` says whether the operation
-    /// removed a name from such a directory (see [`Self::is_removal_from_write_through_dir`]).
-    pub(super) async fn wait_for_write_through_dir_changes(
+    /// until the S3 bucket has that change, too. `is_write_through_removal` says whether the
+    /// operation removed a name from such a directory (see
+    /// [`Self::is_removal_from_write_through_dir`]).
+    pub(super) async fn flush_op_if_write_through(
         self: &Arc<Self>,
         op: &Op,
-        left_write_through: bool,
+        is_write_through_removal: bool,
     ) -> FsResult<()> {
         if let Op::SetXattr { inode, name, .. } = op
             && name == DURABILITY_XATTR
@@ -183,7 +184,8 @@ impl MetadataShardService {
         // Creating a file doesn't wait for S3: the new file is uploaded when it is closed.
         let adds =
             op.effects().added_name.filter(|_| !matches!(op, Op::Create { .. } | Op::Publish(_)));
-        if !left_write_through && !adds.is_some_and(|place| self.is_write_through(place.dir)) {
+        if !is_write_through_removal && !adds.is_some_and(|place| self.is_write_through(place.dir))
+        {
             return Ok(());
         }
         let (service, op) = (Arc::clone(self), op.clone());
@@ -205,15 +207,15 @@ impl MetadataShardService {
         {
             let found =
                 self.voter.read_local_state(|_, r| r.lookup_without_s3(place.dir, place.name));
-            if let LocalLookupResult::Found { attr, .. } = found.map_err(fs_error)?? {
+            if let LookupWithoutS3Result::Found { attr, .. } = found.map_err(fs_error)?? {
                 if touches.is_rename() && attr.kind == FileKind::Directory {
                     self.wait_for_queued_changes(attr.inode).await?;
                 }
-                self.flush_subtree_or_fail(attr.inode).await?;
+                self.flush_subtree_until_clean(attr.inode).await?;
             }
         }
         match touches.removed_name {
-            Some(_) if self.rename_source_shard(op)?.is_some() => {
+            Some(_) if self.remote_source_shard_of_rename(op)?.is_some() => {
                 let mut report = FlushReport::default();
                 self.wait_for_deletes_in_other_shards(self.voter.leading_term(), &mut report)
                     .await?;
@@ -221,18 +223,21 @@ impl MetadataShardService {
                     return Err(FsError::Io(flush_failure_text(report)));
                 }
             }
-            Some(place) => self.delete_objects_of_name(place).await?,
+            Some(place) => self.delete_objects_at_removed_path(place).await?,
             None => {}
         }
         if let Some(place) = touches.added_name.filter(|_| touches.exchanges_names) {
-            self.delete_objects_of_name(place).await?;
+            self.delete_objects_at_removed_path(place).await?;
         }
         Ok(())
     }
 
     /// Deletes the S3 objects that are left at a path after an unlink, rmdir or rename: a file's
     /// object, or a directory's marker object and all objects below it. Returns when they are gone.
-    async fn delete_objects_of_name(self: &Arc<Self>, place: NameInDir<'_>) -> FsResult<()> {
+    async fn delete_objects_at_removed_path(
+        self: &Arc<Self>,
+        place: NameInDir<'_>,
+    ) -> FsResult<()> {
         let prefix = match self
             .voter
             .read_local_state(|_, r| r.s3_prefix_of_dir(place.dir))
@@ -256,7 +261,7 @@ impl MetadataShardService {
     ///
     /// Waits only for deletes in the volume that contains `inode`. An error message names the S3
     /// key whose delete failed, and must not reveal keys of other users' volumes.
-    pub(super) async fn flush_subtree_for_token_user(
+    pub(super) async fn flush_subtree_within_volume(
         self: &Arc<Self>,
         inode: InodeId,
         rights: &TokenRights,
@@ -264,11 +269,12 @@ impl MetadataShardService {
         let (term, mut report) = (self.voter.leading_term(), FlushReport::default());
         self.wait_for_queued_changes(inode).await?;
         self.flush_subtree(term, inode, &mut report).await?;
-        if let Some(volume) = rights.volume_at(self.path_text(inode).trim_start_matches('/'))
+        if let Some(volume) =
+            rights.volume_containing_path(self.path_text(inode).trim_start_matches('/'))
             && report.dirty_inode_count == 0
         {
             let keys = S3PathPrefix(volume.path.clone());
-            self.move_unlinked_files_to_temp_keys(term, BLOCKED_FLUSH_WAIT_MAX, |key| {
+            self.move_unlinked_files_to_temp_keys(term, REQUESTED_FLUSH_STALL_TIMEOUT, |key| {
                 keys.contains_key(key)
             })
             .await?;
@@ -297,7 +303,7 @@ impl MetadataShardService {
         loop {
             self.check_still_leader(term)?;
             let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
-                let owner = keys.stale_owner_of_key(r)?;
+                let owner = keys.key_owner_if_renamed_or_unlinked(r)?;
                 let has_name =
                     owner.map(|inode| r.s3_key_of_inode_id(inode)).transpose()?.flatten().is_some();
                 Ok((owner, has_name, keys.first_key_pending_delete(r)?))
@@ -307,7 +313,7 @@ impl MetadataShardService {
                 // rename or another hard link. Flushing the file stores the object under that path,
                 // and frees this key.
                 (Some(inode), true, _) => {
-                    self.flush_subtree_or_fail(inode).await.map(|()| keys.0.clone())?
+                    self.flush_subtree_until_clean(inode).await.map(|()| keys.0.clone())?
                 }
                 (Some(_), false, _) => {
                     self.move_unlinked_files_to_temp_keys(term, WRITE_THROUGH_WAIT_MAX, |key| {
@@ -318,7 +324,7 @@ impl MetadataShardService {
                 }
                 (None, _, Some(key)) => {
                     self.flusher
-                        .send_due_s3_deletes_where(&key, |key| keys.contains_key(key))
+                        .send_matching_s3_deletes_now(&key, |key| keys.contains_key(key))
                         .await?;
                     key
                 }
@@ -338,7 +344,7 @@ impl MetadataShardService {
             }
             if key != waited_for {
                 (waited_for, progressed) = (key, Instant::now());
-            } else if progressed.elapsed() >= BLOCKED_FLUSH_WAIT_MAX {
+            } else if progressed.elapsed() >= REQUESTED_FLUSH_STALL_TIMEOUT {
                 return Err(FsError::Io(format!("'{key}' is still in S3: {}", reason())));
             } else {
                 tokio::time::sleep(DELETE_POLL_INTERVAL).await;

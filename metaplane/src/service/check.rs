@@ -2,7 +2,7 @@
 //! the client hasn't fetched yet. `server/check.rs` starts the check and answers the client's
 //! polls.
 
-use ebb_metaplane_protocol::check::{CheckProgress, FINDINGS_PER_CALL_MAX, Finding};
+use ebb_metaplane_protocol::check::{FINDINGS_PER_CALL_MAX, FsckFinding, FsckProgress};
 use ebb_namespace::{NamespaceChecker, StateReader};
 use ebb_rpc::awake::Instant;
 use ebb_voter::raft::kv::PointInTimeStateView;
@@ -33,7 +33,7 @@ pub(crate) struct FsckRun {
 }
 
 pub(crate) struct FsckState {
-    pub(crate) progress: CheckProgress,
+    pub(crate) progress: FsckProgress,
     pub(crate) last_polled_at: Instant,
     pub(crate) error_text: Option<String>,
 }
@@ -53,7 +53,8 @@ impl FsckRun {
         let view = frozen_state.reader();
         let (mut check, mut found) = (NamespaceChecker::new(), Vec::new());
         loop {
-            let step = check.check_next_page(StateReader(&view), &mut |f: Finding| found.push(f));
+            let step =
+                check.check_next_page(StateReader(&view), &mut |f: FsckFinding| found.push(f));
             let step = match (step, view.take_storage_error()) {
                 (Ok(more), Ok(())) => Ok(more),
                 (Err(e), _) => Err(e.to_string()),

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 /// How long no new delegation is given after a request, such as the rename of a directory, had to
 /// recall the delegations of a whole subtree.
-const GLOBAL_DELEGATION_BACKOFF_TIME: Duration = Duration::from_millis(250);
+const ALL_DIRS_REDELEGATION_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of directories that are remembered as temporarily barred from delegation. At the
 /// limit, the table is cleared.
 const DELEGATION_BACKOFF_DIRS_MAX: usize = 65_536;
@@ -37,7 +37,7 @@ impl DelegationBackoff {
     /// need all delegations in a subtree to be returned. Without this pause such a request could
     /// starve: while a client creates files there, some directory is always delegated.
     pub(crate) fn back_off_all_dirs(&self) {
-        self.back_off_dir_for(ALL_DELEGATED_DIRS_WILDCARD, GLOBAL_DELEGATION_BACKOFF_TIME);
+        self.back_off_dir_for(ALL_DELEGATED_DIRS_WILDCARD, ALL_DIRS_REDELEGATION_DELAY);
     }
 
     pub(crate) fn is_dir_backed_off(&self, dir: InodeId) -> bool {

@@ -18,7 +18,7 @@ pub(crate) struct RunningMetadataDump(Arc<Mutex<MetadataDumpState>>);
 #[derive(Default)]
 struct MetadataDumpState {
     dump_number: u64,
-    snapshot_with_last_used_at: Option<(Arc<PointInTimeStateView>, Instant)>,
+    snapshot_and_last_read_at: Option<(Arc<PointInTimeStateView>, Instant)>,
 }
 
 impl RunningMetadataDump {
@@ -28,7 +28,7 @@ impl RunningMetadataDump {
         let dump_number = {
             let mut slot = lock_dump_state(&self.0);
             if slot
-                .snapshot_with_last_used_at
+                .snapshot_and_last_read_at
                 .as_ref()
                 .is_some_and(|(_, asked)| asked.elapsed() < DUMP_IDLE_TIMEOUT)
             {
@@ -36,7 +36,7 @@ impl RunningMetadataDump {
                 return Err(FsError::Again { retry_after_ms: 1_000, why });
             }
             slot.dump_number += 1;
-            slot.snapshot_with_last_used_at = Some((Arc::new(frozen_state), Instant::now()));
+            slot.snapshot_and_last_read_at = Some((Arc::new(frozen_state), Instant::now()));
             slot.dump_number
         };
         tokio::spawn(drop_dump_snapshot_when_idle(Arc::downgrade(&self.0), dump_number));
@@ -47,7 +47,7 @@ impl RunningMetadataDump {
     pub(crate) fn snapshot(&self, dump_number: u64) -> Option<Arc<PointInTimeStateView>> {
         let mut slot = lock_dump_state(&self.0);
         let current = slot.dump_number == dump_number;
-        slot.snapshot_with_last_used_at.as_mut().filter(|_| current).map(|(frozen_state, asked)| {
+        slot.snapshot_and_last_read_at.as_mut().filter(|_| current).map(|(frozen_state, asked)| {
             *asked = Instant::now();
             Arc::clone(frozen_state)
         })
@@ -57,7 +57,7 @@ impl RunningMetadataDump {
     pub(crate) fn end(&self, dump_number: u64) {
         let mut slot = lock_dump_state(&self.0);
         if slot.dump_number == dump_number {
-            slot.snapshot_with_last_used_at = None;
+            slot.snapshot_and_last_read_at = None;
         }
     }
 }
@@ -76,10 +76,10 @@ async fn drop_dump_snapshot_when_idle(
         tokio::time::sleep(DUMP_IDLE_TIMEOUT / 3).await;
         let Some(slot) = slot.upgrade() else { return };
         let mut slot = lock_dump_state(&slot);
-        let asked = slot.snapshot_with_last_used_at.as_ref().map(|(_, asked)| asked.elapsed());
+        let asked = slot.snapshot_and_last_read_at.as_ref().map(|(_, asked)| asked.elapsed());
         match asked {
             Some(age) if slot.dump_number == dump_number && age < DUMP_IDLE_TIMEOUT => {}
-            Some(_) if slot.dump_number == dump_number => slot.snapshot_with_last_used_at = None,
+            Some(_) if slot.dump_number == dump_number => slot.snapshot_and_last_read_at = None,
             _ => return,
         }
     }

@@ -54,8 +54,8 @@ pub(crate) struct MetadataShardService {
     pub(crate) session_renewals: sessions::SessionRenewals,
     /// When this process stalls, the leader extends all jobs' time limits by the length of the
     /// stall. This is the total stall time that is already compensated in that way.
-    pub(crate) stall_time_added_to_job_holds: tokio::sync::Mutex<std::time::Duration>,
-    pub(crate) shutdown_lease: shutdown::ShutdownLease,
+    pub(crate) compensated_leader_stall_time: tokio::sync::Mutex<std::time::Duration>,
+    pub(crate) last_shutdown_request_time: shutdown::LastShutdownRequestTime,
     /// Why the controller chose the present number of nodes.
     pub(crate) node_count_change_reason: Mutex<String>,
     /// The cluster's status samples and autoscaling decisions of the last hour, for the web page
@@ -78,7 +78,7 @@ impl MetadataShardService {
     /// Name and value of each counter of this metadata shard.
     pub(crate) fn counters(&self) -> Vec<(String, u64)> {
         let mut all = self.event_counters.names_and_values();
-        all.push(("kernel_waits".to_owned(), self.voter.leases().kernel_cache_expiry_wait_count()));
+        all.push(("kernel_waits".to_owned(), self.voter.leases().kernel_cache_wait_count()));
         all
     }
 }

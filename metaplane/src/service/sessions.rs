@@ -15,7 +15,7 @@ pub(crate) struct SessionRenewals {
     last_renewed_at_by_session: Mutex<HashMap<SessionId, Instant>>,
     /// Held while a session with many open files is being ended, so that only one such teardown
     /// runs at a time.
-    pub(crate) large_session_teardown_lock: tokio::sync::Mutex<()>,
+    pub(crate) many_handle_session_end_lock: tokio::sync::Mutex<()>,
 }
 
 impl SessionRenewals {
@@ -39,7 +39,7 @@ impl SessionRenewals {
     /// `sessions` must list all sessions that the state machine has. A listed session without a
     /// recorded renewal counts as renewed at `now`. The renewals of unlisted sessions are
     /// forgotten.
-    pub(crate) fn find_expired(
+    pub(crate) fn find_expired_sessions(
         &self,
         mut sessions: Vec<SessionId>,
         now: Instant,
@@ -62,12 +62,13 @@ mod tests {
         let (clock, renewed, unknown) = (SessionRenewals::default(), SessionId(1), SessionId(2));
         clock.renew(renewed);
         let start = clock.lock_renewals()[&renewed];
-        let find_expired = |after| clock.find_expired(vec![renewed, unknown], start + after);
+        let find_expired =
+            |after| clock.find_expired_sessions(vec![renewed, unknown], start + after);
         assert_eq!(find_expired(SESSION_TTL - SECOND), []);
         assert_eq!(find_expired(SESSION_TTL), [renewed]);
         assert_eq!(find_expired(2 * (SESSION_TTL - SECOND)), [renewed]);
         assert_eq!(find_expired(2 * SESSION_TTL), [renewed, unknown]);
-        assert_eq!(clock.find_expired(Vec::new(), start), []);
+        assert_eq!(clock.find_expired_sessions(Vec::new(), start), []);
         assert!(clock.lock_renewals().is_empty(), "ended sessions are forgotten");
     }
 }

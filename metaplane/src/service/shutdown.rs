@@ -9,9 +9,9 @@ use tokio::sync::{Mutex, MutexGuard};
 /// The time at which `ebb down` last called this leader. If the calls stop, the shutdown is
 /// cancelled. The mutex also serializes the calls that advance, confirm or cancel a shutdown.
 #[derive(Debug)]
-pub(crate) struct ShutdownLease(pub(crate) Mutex<Instant>);
+pub(crate) struct LastShutdownRequestTime(pub(crate) Mutex<Instant>);
 
-impl Default for ShutdownLease {
+impl Default for LastShutdownRequestTime {
     fn default() -> Self {
         Self(Mutex::new(Instant::now()))
     }
@@ -19,19 +19,19 @@ impl Default for ShutdownLease {
 
 /// A guard that is held during one call of `ebb down`. Dropping it records the time of the call,
 /// which keeps the leader from cancelling the shutdown as abandoned.
-pub(crate) struct ShutdownCallGuard<'a>(MutexGuard<'a, Instant>);
+pub(crate) struct ShutdownRequestGuard<'a>(MutexGuard<'a, Instant>);
 
-impl Drop for ShutdownCallGuard<'_> {
+impl Drop for ShutdownRequestGuard<'_> {
     fn drop(&mut self) {
         *self.0 = Instant::now();
     }
 }
 
-impl ShutdownLease {
+impl LastShutdownRequestTime {
     /// Waits until no other call is advancing, confirming or cancelling the shutdown, and returns a
     /// guard that keeps such calls out.
-    pub(crate) async fn begin_shutdown_call(&self) -> ShutdownCallGuard<'_> {
-        ShutdownCallGuard(self.0.lock().await)
+    pub(crate) async fn lock_for_shutdown_request(&self) -> ShutdownRequestGuard<'_> {
+        ShutdownRequestGuard(self.0.lock().await)
     }
 }
 

@@ -5,7 +5,7 @@
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
 use ebb_metaplane_protocol::lock::{APPEND_LOCK_OWNER, LockMode};
 use ebb_metaplane_protocol::{FsError, FsResult, Op};
-use ebb_namespace::{SessionRecordCounts, volume_with_quota_limits};
+use ebb_namespace::{SessionRecordCounts, limiting_quota_account_id};
 use ebb_rpc::awake::Instant;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -72,7 +72,7 @@ pub(crate) struct UserLimiterState {
     /// The directory delegations that are being recalled from token-authenticated clients, keyed by
     /// session and directory. The value has the delegation epoch, which tells this delegation from
     /// later ones, and the time of the first recall.
-    pub(crate) recalled_delegations: HashMap<(SessionId, InodeId), (u64, Instant)>,
+    pub(crate) epoch_and_recalled_at_by_delegation: HashMap<(SessionId, InodeId), (u64, Instant)>,
 }
 
 /// Tracks and limits each user's use of the leader: concurrent requests, open files, locks, stored
@@ -137,13 +137,13 @@ impl PerUserLimiter {
             && self.session_record_counts(user).cached_reply_count >= CACHED_REPLIES_PER_USER_MAX
         {
             true => Err(ebb_namespace::retry_later_error(
-                ebb_namespace::why::RETRY_REASON_TOO_MANY_REPLIES,
+                ebb_namespace::why::RETRY_REASON_REPLY_CACHE_FULL,
             )),
             false => Ok(()),
         }
     }
 
-    pub(crate) fn is_any_over_quota(&self) -> bool {
+    pub(crate) fn is_any_volume_over_dirty_quota(&self) -> bool {
         !self.state().volumes_over_dirty_quota.is_empty()
     }
 
@@ -151,7 +151,7 @@ impl PerUserLimiter {
     /// The usual quota check isn't enough: it counts file sizes, and a client can write to data
     /// nodes without ever reporting a new size.
     pub(crate) fn check_dirty_data_quota(&self, volume: VolumeId) -> FsResult<()> {
-        match self.state().volumes_over_dirty_quota.contains_key(&volume_with_quota_limits(volume))
+        match self.state().volumes_over_dirty_quota.contains_key(&limiting_quota_account_id(volume))
         {
             true => Err(FsError::QuotaExceeded),
             false => Ok(()),

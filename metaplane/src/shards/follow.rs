@@ -63,7 +63,7 @@ impl MetadataShardService {
             owns_bucket: self.bucket_manager.is_bucket_owner(),
             has_space_pressure: self.nodes.liveness.has_space_pressure(),
             is_memory_node_space_low: self.flusher.is_memory_node_space_low(),
-            desired_and_last_nonzero_nodes: (
+            desired_and_last_nonzero_node_counts: (
                 counts.desired_node_count,
                 counts.last_nonzero_desired_node_count,
             ),
@@ -94,12 +94,12 @@ impl MetadataShardService {
 
     /// Initializes the empty state machine of a new metadata shard, with the cluster map, the user
     /// table and the settings of the first shard.
-    pub(crate) async fn format_shard(&self) -> FsResult<()> {
+    pub(crate) async fn initialize_shard_state(&self) -> FsResult<()> {
         let ClusterWideState {
             map,
             user_table: table,
             cluster_incarnation,
-            desired_and_last_nonzero_nodes,
+            desired_and_last_nonzero_node_counts,
             ..
         } = self.poll_cluster_state_from_first_shard(MapVersion(0)).await?;
         let Some(map) = map else {
@@ -126,7 +126,7 @@ impl MetadataShardService {
         self.submit_server_command(format).await?;
         let follow = ShardCommand::CopyClusterState {
             map: Some(map),
-            nodes: desired_and_last_nonzero_nodes,
+            nodes: desired_and_last_nonzero_node_counts,
         };
         self.submit_server_command(Command::Shard(follow)).await.map(drop)
     }
@@ -144,9 +144,9 @@ impl MetadataShardService {
                 Err(e) => tracing::debug!(error = %e, "the first metadata shard doesn't reply"),
             }
             if heard.elapsed() > BUCKET_OWNERSHIP_INFO_AGE_MAX {
-                self.bucket_manager.bucket_owned_in_raft_term.store(0, Ordering::Release);
+                self.bucket_manager.raft_term_of_bucket_ownership.store(0, Ordering::Release);
             }
-            if stop.sleep_and_check_stop(CLUSTER_STATE_POLL_RETRY_DELAY).await {
+            if stop.is_stopped_after_sleep(CLUSTER_STATE_POLL_RETRY_DELAY).await {
                 return;
             }
         }
@@ -168,7 +168,7 @@ impl MetadataShardService {
         let ClusterWideState {
             map,
             user_table: table,
-            desired_and_last_nonzero_nodes,
+            desired_and_last_nonzero_node_counts,
             has_space_pressure,
             is_memory_node_space_low,
             owns_bucket,
@@ -179,7 +179,7 @@ impl MetadataShardService {
                 // The cluster incarnation rises each time that a cluster takes ownership of the
                 // bucket. This metadata shard's state is from a different incarnation than the
                 // first shard's, so this shard must not write to the bucket.
-                self.bucket_manager.bucket_owned_in_raft_term.store(0, Ordering::Release);
+                self.bucket_manager.raft_term_of_bucket_ownership.store(0, Ordering::Release);
                 return Err(FsError::Io(format!(
                     "this shard's state is of incarnation {incarnation}, but the cluster has incarnation {}",
                     other.cluster_incarnation
@@ -188,10 +188,10 @@ impl MetadataShardService {
         };
         self.apply_user_table_of_first_shard(table).await?;
         self.rights_cache.record_user_table_fetch(asked);
-        if map.is_some() || desired_and_last_nonzero_nodes != known {
+        if map.is_some() || desired_and_last_nonzero_node_counts != known {
             self.submit_server_command(Command::Shard(ShardCommand::CopyClusterState {
                 map,
-                nodes: desired_and_last_nonzero_nodes,
+                nodes: desired_and_last_nonzero_node_counts,
             }))
             .await?;
             // The cluster map may have new primaries. Wakes the notification loop and the flush
@@ -199,12 +199,14 @@ impl MetadataShardService {
             self.loop_wakeups.notifications_to_nodes_pending.notify_one();
             self.loop_wakeups.flush_due.notify_one();
         }
-        self.nodes.liveness.record_space_pressure(has_space_pressure, is_memory_node_space_low);
+        self.nodes
+            .liveness
+            .record_first_shard_space_report(has_space_pressure, is_memory_node_space_low);
         if has_space_pressure {
             self.loop_wakeups.flush_due.notify_one();
         }
         let term = self.voter.leading_term().filter(|_| owns_bucket).unwrap_or(0);
-        if self.bucket_manager.bucket_owned_in_raft_term.swap(term, Ordering::AcqRel) != term {
+        if self.bucket_manager.raft_term_of_bucket_ownership.swap(term, Ordering::AcqRel) != term {
             self.loop_wakeups.command_applied.notify_one();
             self.loop_wakeups.flush_due.notify_one();
         }
@@ -226,15 +228,15 @@ impl MetadataShardService {
 
     /// The leader's loop that ends sessions in this metadata shard after they have ended in the
     /// first shard.
-    pub(crate) async fn run_ended_session_sync_loop(self: &Arc<Self>, stop: StopSignal) {
-        while !stop.sleep_and_check_stop(ENDED_SESSION_POLL_INTERVAL).await {
-            if let Err(e) = self.end_sessions_ended_in_first_shard().await {
+    pub(crate) async fn run_session_end_propagation_loop(self: &Arc<Self>, stop: StopSignal) {
+        while !stop.is_stopped_after_sleep(ENDED_SESSION_POLL_INTERVAL).await {
+            if let Err(e) = self.copy_session_ends_from_first_shard().await {
                 tracing::debug!(error = %e, "asking for ended sessions failed");
             }
         }
     }
 
-    async fn end_sessions_ended_in_first_shard(&self) -> FsResult<()> {
+    async fn copy_session_ends_from_first_shard(&self) -> FsResult<()> {
         let known =
             self.voter.read_local_state(|_, r| r.session_ids_and_labels()).map_err(fs_error)??;
         let known: Vec<SessionId> = known.into_iter().map(|s| s.0).collect();

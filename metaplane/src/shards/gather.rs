@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The timeout of an operator's call to another shard. A flush of terabytes takes hours.
-const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
+const FORWARDED_ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 
 impl MetadataShardService {
     pub(super) async fn collect_shard_stats(&self) -> FsResult<ShardStats> {
@@ -80,14 +80,14 @@ impl MetadataShardService {
     }
 
     /// Tells all other shards that the cluster shuts down, or that the shutdown was cancelled.
-    pub(crate) async fn set_shutdown_in_other_shards(&self, down: bool) -> FsResult<()> {
+    pub(crate) async fn set_other_shards_shutdown_flag(&self, down: bool) -> FsResult<()> {
         self.call_other_shard_leaders(&ShardCall::ShutDown(down)).await.map(drop)
     }
 
     /// Tells the other metadata shards to flush everything for a shutdown. Returns the sum of what
     /// they still wait for, such as dirty inodes and pending S3 deletes. Zero means that all of
     /// them are done.
-    pub(crate) async fn count_shutdown_work_in_other_shards(&self) -> FsResult<u64> {
+    pub(crate) async fn count_other_shards_shutdown_blockers(&self) -> FsResult<u64> {
         let mut left = 0;
         for reply in self.call_other_shard_leaders(&ShardCall::Drain).await? {
             let ShardReply::Number(n) = reply else { return unexpected_shard_reply_error(&reply) };
@@ -132,7 +132,10 @@ impl MetadataShardService {
         }
         let ask = |shard: u8| async move {
             let request = Request::Admin(call.clone());
-            match self.send_request_to_shard_leader(shard, &request, ADMIN_CALL_TIMEOUT).await? {
+            match self
+                .send_request_to_shard_leader(shard, &request, FORWARDED_ADMIN_CALL_TIMEOUT)
+                .await?
+            {
                 Response::Admin(reply) => reply,
                 other => Err(FsError::Io(format!("unexpected reply of a shard: {other:?}"))),
             }

@@ -61,7 +61,7 @@ impl MetadataShardService {
                 self.voter.read(|_, r| r.usage_of_all_volumes()).await.map_err(fs_error)??,
             ),
             ShardCall::CheckNoHardLinksCross(path) => {
-                self.check_volume_root(&path).await.map(|()| ShardReply::Done)?
+                self.check_path_can_become_volume(&path).await.map(|()| ShardReply::Done)?
             }
             ShardCall::Session(session) => {
                 let client = self.voter.read(|_, r| r.session_client_info(session)).await;
@@ -103,7 +103,7 @@ impl MetadataShardService {
                 // and only files that became dirty up to this count can have data on that node. The
                 // read is linearizable, so the count misses no command that has made a file dirty
                 // so far.
-                let sequence = self.voter.read(|_, r| r.command_sequence()).await;
+                let sequence = self.voter.read(|_, r| r.last_applied_command_sequence()).await;
                 ShardReply::Number(sequence.map_err(fs_error)??)
             }
             ShardCall::GroupsAwaitingLostMember(groups) => {
@@ -120,25 +120,25 @@ impl MetadataShardService {
                 ShardReply::Groups(read.await.map_err(fs_error)??)
             }
             ShardCall::Flush(inodes) => {
-                ShardReply::Number(self.flusher.flush_here_and_count_failures(inodes).await?)
+                ShardReply::Number(self.flusher.flush_in_shard_counting_failures(inodes).await?)
             }
             ShardCall::Spill(inodes) => {
-                ShardReply::Number(self.flusher.spill_here_and_count_failures(inodes).await?)
+                ShardReply::Number(self.flusher.spill_in_shard_counting_failures(inodes).await?)
             }
             ShardCall::GiveUpJobFiles(node, sequence_at_expiry, map) => {
                 self.wait_for_map(map).await?;
-                self.nodes.abandon_job_files_in_this_shard(node, sequence_at_expiry).await?;
+                self.nodes.abandon_job_data_in_this_shard(node, sequence_at_expiry).await?;
                 ShardReply::Done
             }
-            ShardCall::UnblockKey(inode, via) => {
-                ShardReply::Number(self.flusher.vacate_s3_key_and_count_failures(inode, via).await)
-            }
+            ShardCall::UnblockKey(inode, via) => ShardReply::Number(
+                self.flusher.flush_renamed_inode_counting_failures(inode, via).await,
+            ),
             ShardCall::Dirty(pg_inode_pairs) => {
                 let read = self.voter.read(|_, r| -> FsResult<Vec<_>> {
                     let one = |(pg, inode)| {
                         Ok((
                             r.may_pg_have_dirty_data(pg, inode)?,
-                            r.attr_and_needs_s3_head(inode).is_ok(),
+                            r.attr_and_is_incomplete(inode).is_ok(),
                         ))
                     };
                     pg_inode_pairs.into_iter().map(one).collect()
@@ -154,7 +154,7 @@ impl MetadataShardService {
                 self.wait_for_map(map).await?;
                 ShardReply::Abandoned(
                     self.nodes
-                        .preview_or_abandon_data_on_node(node, sequence_at_expiry, yes)
+                        .abandon_dirty_data_if_confirmed(node, sequence_at_expiry, yes)
                         .await?,
                 )
             }
@@ -171,14 +171,14 @@ impl MetadataShardService {
             ShardCall::Drain => {
                 self.flusher.flush_tracker.is_flushing_everything.store(true, Ordering::Release);
                 ShardReply::Number(
-                    self.count_shutdown_work(&mut ShutdownProgress::default()).await?,
+                    self.count_shutdown_blockers(&mut ShutdownProgress::default()).await?,
                 )
             }
             ShardCall::Prepare(p, by) => {
-                let _own = self.exempt_renamer_from_recall_wait(by, p.transaction_id);
+                let _own = self.register_renaming_client(by, p.transaction_id);
                 let tx = p.transaction_id;
                 let payload = self.prepare_rename_and_export_records(p).await?;
-                let mut in_grace = self.voter.leases().inodes_in_kernel_cache_grace(by.session);
+                let mut in_grace = self.voter.leases().unleased_kernel_cached_inodes(by.session);
                 if !in_grace.is_empty() {
                     let moved = self
                         .voter
@@ -189,7 +189,7 @@ impl MetadataShardService {
                 ShardReply::Payload(payload, in_grace)
             }
             ShardCall::Finish(tx, committed, by) => {
-                let _own = by.and_then(|by| self.exempt_renamer_from_recall_wait(by, tx));
+                let _own = by.and_then(|by| self.register_renaming_client(by, tx));
                 let finish = Command::Shard(ShardCommand::Finish(tx, committed));
                 self.submit_server_command(finish).await.map(done)?
             }
@@ -197,7 +197,7 @@ impl MetadataShardService {
                 ShardReply::Decided(self.abort_rename_unless_committed(tx).await?)
             }
             ShardCall::Messages(from, messages) => {
-                let released = messages.iter().filter_map(|m| m.event.unneeded_s3_key());
+                let released = messages.iter().filter_map(|m| m.body.released_s3_key());
                 let released = released.map(str::to_owned).collect();
                 let take = Command::Shard(ShardCommand::TakeMessages(from, messages));
                 self.submit_server_command(take).await?;
@@ -212,7 +212,9 @@ impl MetadataShardService {
                 // Recall the open leases on `files`, and reply with the files that a client may
                 // still have open. Such opens have no Raft log entry, so only the current leader
                 // knows them. The linearizable read confirms that this server still is that leader.
-                let read = self.voter.read(|_, _| self.voter.leases().recall_open_leases(&files));
+                let read = self
+                    .voter
+                    .read(|_, _| self.voter.leases().recall_and_list_deletable_files(&files));
                 let free = read.await.map_err(fs_error)?;
                 files.retain(|file| !free.contains(file));
                 ShardReply::Inodes(files)
@@ -223,7 +225,7 @@ impl MetadataShardService {
             }
             ShardCall::Names { after, limit, with_attrs } => {
                 let (entries, end) =
-                    self.read_root_dir_in_this_shard(&after, limit, with_attrs).await?;
+                    self.read_local_part_of_root_dir(&after, limit, with_attrs).await?;
                 ShardReply::Names { entries, end }
             }
         })

@@ -72,7 +72,7 @@ impl MetadataShardService {
     }
 
     /// Returns a page of those entries of the root directory that are in this metadata shard.
-    pub(super) async fn read_root_dir_in_this_shard(
+    pub(super) async fn read_local_part_of_root_dir(
         self: &Arc<Self>,
         after: &[u8],
         limit: u32,
@@ -102,7 +102,7 @@ impl MetadataShardService {
                 other => unexpected_shard_reply_error(&other),
             }
         });
-        let own = self.read_root_dir_in_this_shard(after, limit, with_attrs);
+        let own = self.read_local_part_of_root_dir(after, limit, with_attrs);
         let (own, others) = futures::join!(own, join_all(asked));
         let mut pages = vec![own?];
         for other in others {

@@ -119,7 +119,7 @@ impl MetadataShardService {
     /// another leads few.
     pub(crate) async fn run_leader_balancing(self: &std::sync::Arc<Self>, stop: StopSignal) {
         while self.shard.has_other_shards()
-            && !stop.sleep_and_check_stop(LEADER_BALANCE_INTERVAL).await
+            && !stop.is_stopped_after_sleep(LEADER_BALANCE_INTERVAL).await
         {
             if let Err(e) = self.balance_leaders().await {
                 tracing::debug!(error = %e, "balancing the leaderships failed");

@@ -11,11 +11,11 @@ use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::{OpOutcome, PrepareCrossShardRename, ShardCommand};
 use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
 use ebb_metaplane_protocol::shards::{
-    RenamingClient, ShardCall, ShardMessage, ShardReply, unexpected_shard_reply_error,
+    CrossShardRenameRequester, ShardCall, ShardMessage, ShardReply, unexpected_shard_reply_error,
 };
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Op, UnixNanos};
 use ebb_namespace::{OutgoingCrossShardRename, why};
-use ebb_voter::leases::{CommandId, RecallExemption, RecallExemptionGuard};
+use ebb_voter::leases::{CommandId, SenderRecallExemption, SenderRecallExemptionGuard};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random_u128;
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ const RENAME_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 const RENAME_OUTCOME_QUERY_DELAY_NS: i64 = 2_000_000_000;
 /// Maximum number of unfinished renames, and of messages to other metadata shards, that one
 /// iteration of `run_cross_shard_work_loop` handles.
-const ITEMS_PER_LOOP_ITERATION_MAX: usize = 1_000;
+const CROSS_SHARD_ITEMS_PER_PASS_MAX: usize = 1_000;
 
 /// Sleeps, and doubles the pause for the next time.
 async fn back_off(pause: &mut Duration) {
@@ -44,13 +44,13 @@ async fn back_off(pause: &mut Duration) {
 impl MetadataShardService {
     /// If `op` is a rename whose source name is in another metadata shard, returns that shard's
     /// number.
-    pub(crate) fn rename_source_shard(&self, op: &Op) -> FsResult<Option<u8>> {
+    pub(crate) fn remote_source_shard_of_rename(&self, op: &Op) -> FsResult<Option<u8>> {
         let touches = op.effects();
         let is_rename = self.shard.has_other_shards() && touches.is_rename();
         let Some(from) = touches.removed_name.filter(|_| is_rename) else { return Ok(None) };
         match self
             .voter
-            .read_local_state(|_, r| r.check_name_and_dir_in_this_shard(from.dir, from.name))
+            .read_local_state(|_, r| r.check_shard_owns_dir_entry(from.dir, from.name))
             .map_err(fs_error)?
         {
             Err(FsError::Elsewhere { shard, .. }) => Ok(Some(shard)),
@@ -83,7 +83,7 @@ impl MetadataShardService {
         // This request may be a retry of a rename that already has a result, possibly from the
         // previous leader. Then the stored result is returned.
         let read = self.voter.read(|_, s| -> FsResult<_> {
-            Ok((s.cached_reply(session, request_sequence)?, s.command_sequence()?))
+            Ok((s.cached_reply(session, request_sequence)?, s.last_applied_command_sequence()?))
         });
         let (known, start_sequence) = read.await.map_err(fs_error)??;
         if let Some(decided) = known {
@@ -94,11 +94,11 @@ impl MetadataShardService {
         let leases = self.voter.leases();
         let (payload, in_grace, renamer) = loop {
             self.inject_rename_step_delay().await;
-            let cache_epoch = leases.client_cache_epoch_of_request(
+            let source_shard_cache_epoch = leases.sender_cache_epoch_for_shard(
                 CommandId::Request(session, request_sequence),
                 source,
             );
-            let renamer = RenamingClient { session, cache_epoch };
+            let renamer = CrossShardRenameRequester { session, source_shard_cache_epoch };
             let prepare = PrepareCrossShardRename {
                 transaction_id: tx,
                 destination_shard,
@@ -159,10 +159,10 @@ impl MetadataShardService {
         {
             // The rename needs to know only whether the directory that it replaces is empty, so one
             // page of the listing is enough.
-            self.bucket_manager.try_finish_listing_with_next_page(dir).await?;
+            self.bucket_manager.advance_dir_listing(dir).await?;
             return Err(FsError::Again {
                 retry_after_ms: 1,
-                why: why::RETRY_REASON_MOVING_SHARDS.to_owned(),
+                why: why::RETRY_REASON_INODE_MOVING_SHARDS.to_owned(),
             });
         }
         Ok(decided)
@@ -176,7 +176,7 @@ impl MetadataShardService {
     /// (R65).
     pub(super) async fn abort_rename_unless_committed(&self, tx: u128) -> FsResult<bool> {
         if self.running_cross_shard_renames.lock_transaction_ids().contains(&tx) {
-            return Err(retry_later_error(why::RETRY_REASON_MOVING_SHARDS));
+            return Err(retry_later_error(why::RETRY_REASON_INODE_MOVING_SHARDS));
         }
         match self.submit_command(Command::Shard(ShardCommand::Decide(tx))).await? {
             CommandReply::Decided(committed) => Ok(committed),
@@ -197,7 +197,7 @@ impl MetadataShardService {
         source: u8,
         tx: u128,
         committed: bool,
-        by: Option<RenamingClient>,
+        by: Option<CrossShardRenameRequester>,
     ) {
         let told = async {
             self.inject_rename_step_delay().await;
@@ -219,12 +219,14 @@ impl MetadataShardService {
     /// The rename's commands in this shard still recall that client's leases. But they don't wait
     /// for the cache in that client's kernel to expire, because the kernel already knows of its own
     /// rename (R171).
-    pub(super) fn exempt_renamer_from_recall_wait(
+    pub(super) fn register_renaming_client(
         &self,
-        by: RenamingClient,
+        by: CrossShardRenameRequester,
         tx: u128,
-    ) -> Option<RecallExemptionGuard<'_>> {
-        let dirs = Vec::from_iter(RecallExemption::entry_exempting_no_inode(by.cache_epoch));
+    ) -> Option<SenderRecallExemptionGuard<'_>> {
+        let dirs = Vec::from_iter(SenderRecallExemption::cache_epoch_only_entry(
+            by.source_shard_cache_epoch,
+        ));
         self.voter.leases().exempt_dirs_from_recall(CommandId::Transaction(tx), by.session, dirs)
     }
 
@@ -271,7 +273,7 @@ impl MetadataShardService {
                         .read_local_state(|_, r| r.subtree_files_with_inline_data(inode))
                         .map_err(fs_error)??;
                     for some in files.chunks(crate::flush::flusher::FLUSH_BATCH_INODES_MAX) {
-                        self.flusher.flush_inodes_and_blockers(some.to_vec()).await;
+                        self.flusher.flush_inodes_and_key_occupants(some.to_vec()).await;
                     }
                     back_off(&mut pause).await;
                 }
@@ -308,7 +310,7 @@ impl MetadataShardService {
     /// A client may have opened a file for reading before the file moved to this shard. Only the
     /// old shard's leader remembers such an open, as an *open lease*. So this function asks the old
     /// shards, which also tell the clients to return these leases.
-    pub(crate) async fn keep_files_without_remote_lease(
+    pub(crate) async fn filter_unleased_in_other_shards(
         &self,
         mut files: Vec<InodeId>,
     ) -> FsResult<Vec<InodeId>> {
@@ -316,7 +318,7 @@ impl MetadataShardService {
         for file in &files {
             for shard in self
                 .voter
-                .read_local_state(|_, r| r.previous_shards_of_inode(*file))
+                .read_local_state(|_, r| r.former_owner_shards_of_inode(*file))
                 .map_err(fs_error)??
             {
                 by_shard.entry(shard).or_default().push(*file);
@@ -352,7 +354,9 @@ impl MetadataShardService {
         let tick = self.config.timings.idle_loop_interval();
         let mut checked = Instant::now();
         while self.shard.has_other_shards()
-            && !stop.wait_and_check_stop(&self.loop_wakeups.shard_message_send_due, tick).await
+            && !stop
+                .is_stopped_after_wakeup(&self.loop_wakeups.outgoing_shard_messages_pending, tick)
+                .await
         {
             if !matches!(
                 self.voter.read_local_state(|_, r| r.has_pending_cross_shard_work()),
@@ -368,7 +372,7 @@ impl MetadataShardService {
                     tracing::debug!(error = %e, "ending renames of metadata shards failed; retrying");
                 }
             }
-            if let Err(e) = self.send_shard_messages().await {
+            if let Err(e) = self.send_messages_to_other_shards().await {
                 tracing::debug!(error = %e, "sending to other metadata shards failed; retrying");
             }
         }
@@ -379,7 +383,7 @@ impl MetadataShardService {
         let undecided = self
             .voter
             .read_local_state(|_, r| {
-                r.undecided_cross_shard_renames(old, ITEMS_PER_LOOP_ITERATION_MAX)
+                r.undecided_cross_shard_renames(old, CROSS_SHARD_ITEMS_PER_PASS_MAX)
             })
             .map_err(fs_error)??;
         for (tx, OutgoingCrossShardRename { destination_shard, .. }) in undecided {
@@ -389,7 +393,8 @@ impl MetadataShardService {
                     self.submit_server_command(Command::Shard(finish)).await?;
                 }
                 Ok(other) => return unexpected_shard_reply_error(&other),
-                Err(FsError::Again { why, .. }) if why == why::RETRY_REASON_MOVING_SHARDS => {}
+                Err(FsError::Again { why, .. }) if why == why::RETRY_REASON_INODE_MOVING_SHARDS => {
+                }
                 Err(e) => return Err(e),
             }
         }
@@ -398,7 +403,9 @@ impl MetadataShardService {
         // rename is sending it at the same time, but a duplicate has no effect.
         for (tx, source) in self
             .voter
-            .read_local_state(|_, r| r.committed_cross_shard_renames(ITEMS_PER_LOOP_ITERATION_MAX))
+            .read_local_state(|_, r| {
+                r.committed_rename_ids_and_sources(CROSS_SHARD_ITEMS_PER_PASS_MAX)
+            })
             .map_err(fs_error)??
         {
             self.send_rename_outcome_to_source(source, tx, true, None).await;
@@ -406,11 +413,11 @@ impl MetadataShardService {
         Ok(())
     }
 
-    async fn send_shard_messages(&self) -> FsResult<()> {
+    async fn send_messages_to_other_shards(&self) -> FsResult<()> {
         let mut by_shard: BTreeMap<u8, Vec<ShardMessage>> = BTreeMap::new();
         for message in self
             .voter
-            .read_local_state(|_, r| r.outgoing_shard_messages(ITEMS_PER_LOOP_ITERATION_MAX))
+            .read_local_state(|_, r| r.outgoing_shard_messages(CROSS_SHARD_ITEMS_PER_PASS_MAX))
             .map_err(fs_error)??
         {
             by_shard.entry(message.destination_shard).or_default().push(message);

@@ -122,7 +122,7 @@ async fn a_directory_with_keys_that_no_path_shows_is_neither_removed_nor_renamed
 /// Makes each open check the object in S3.
 async fn ask_at_each_open(c: &Client) {
     let (name, value) = (b"user.ebb.outside".to_vec(), Some(b"open".to_vec()));
-    let op = Op::SetXattr { inode: ROOT, name, value, how: xattr::XattrMode::Any };
+    let op = Op::SetXattr { inode: ROOT, name, value, how: xattr::SetXattrCondition::Any };
     c.op(op).await.expect("set");
 }
 

@@ -45,7 +45,9 @@ async fn a_lost_reply_holds_back_nothing_that_is_written_later() {
     fs.setattr(attr.inode, set).await.expect("changed");
     stored().await;
     check(&world, "db", &content).await;
-    assert!(world.s3.faults().pending().is_empty() && begun.elapsed() < Duration::from_secs(30));
+    assert!(
+        world.s3.faults().remaining_rules().is_empty() && begun.elapsed() < Duration::from_secs(30)
+    );
     fs.close().await.expect("closed");
     nodes.stop().await;
     meta.stop().await;
@@ -107,7 +109,7 @@ async fn bytes_that_s3_sends_wrong_reach_no_reader() {
         }
         let found = fs.read_file(path.as_bytes()).await.expect("read");
         assert!(found == content.as_slice(), "{path}");
-        assert!(world.s3.faults().pending().is_empty(), "{path} was not read from S3");
+        assert!(world.s3.faults().remaining_rules().is_empty(), "{path} was not read from S3");
     }
     // Wrong bytes also don't get into the unchanged part of a file that is modified.
     c.admin(AdminCall::Evict { inode: ROOT }).await.expect("evicted");
@@ -119,7 +121,7 @@ async fn bytes_that_s3_sends_wrong_reach_no_reader() {
         write_at(&fs, inode, 100_001, b"x").await;
         content[100_001] = b'x';
         c.settle().await;
-        assert!(world.s3.faults().pending().is_empty(), "{path} was not read from S3");
+        assert!(world.s3.faults().remaining_rules().is_empty(), "{path} was not read from S3");
         check(&world, path, content).await;
     }
     fs.close().await.expect("closed");

@@ -3,7 +3,7 @@
 
 use crate::common::*;
 use ebb_bucket::Operation;
-use ebb_client::{Cluster, Config, FileOwner, FileSystem, OpenFlags, SetAttr};
+use ebb_client::{ClientConfig, Cluster, FileOwner, FileSystem, OpenFlags, SetAttr};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ChunkIndex, CoreId, CoreRef, InodeId, NodeState, PgId};
 use ebb_local_s3::fault::{FaultKind, FaultRule};
@@ -46,7 +46,7 @@ impl Nodes {
                 meta: vec![address.to_owned()],
                 dram_bytes: ebb_dataplane::config::DRAM_CACHE_BYTES_DEFAULT,
                 scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
-                scrub_rest_s: ebb_dataplane::config::SCRUB_REST_BETWEEN_PASSES_S,
+                scrub_rest_s: ebb_dataplane::config::SCRUB_PAUSE_BETWEEN_PASSES_S,
                 metrics: None,
                 encrypt: true,
                 name: None,
@@ -74,7 +74,8 @@ impl Nodes {
 
 pub(crate) async fn fs(address: &str) -> FileSystem {
     let key = ClusterKey::new([0x5e; 32]);
-    let cluster = Cluster::connect(vec![address.to_owned()], key, "a test", Config::default());
+    let cluster =
+        Cluster::connect(vec![address.to_owned()], key, "a test", ClientConfig::default());
     FileSystem::new(&cluster.await.expect("a session"))
 }
 
@@ -157,7 +158,7 @@ pub(crate) async fn write_at(fs: &FileSystem, inode: InodeId, offset: u64, data:
 /// The metadata of an object, with its tags.
 async fn carried(world: &World, key: &str) -> ebb_bucket::Metadata {
     let mut all = world.head(key).await.unwrap_or_else(|| panic!("{key} is not there")).metadata;
-    all.extend(world.bucket.tags_and_grants(key).await.expect("told"));
+    all.extend(world.bucket.tags_and_acl_as_headers(key).await.expect("told"));
     all
 }
 

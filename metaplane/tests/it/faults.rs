@@ -41,7 +41,7 @@ async fn a_lost_reply_of_put_copy_and_delete_is_resolved_by_a_lookup() {
         c.unlink(ROOT, "f").await.expect("removed");
         c.settle().await;
         assert_eq!(world.keys().await, rest[1..], "{kind:?}");
-        assert_eq!(faults.pending(), Vec::new(), "every fault was used");
+        assert_eq!(faults.remaining_rules(), Vec::new(), "every fault was used");
     }
     assert_eq!(c.names(ROOT, 10).await, Vec::<String>::new(), "no conflict was made up");
     meta.stop().await;
@@ -63,7 +63,7 @@ async fn a_name_made_anew_is_not_hit_by_the_delete_of_its_predecessor() {
         let again = c.touch(ROOT, "f").await;
         c.settle().await;
         let info = world.head("f").await.expect("there");
-        let tag = ebb_bucket::ObjectOriginTag::from_metadata(&info.metadata).expect("ours");
+        let tag = ebb_bucket::ObjectWriterTag::from_metadata(&info.metadata).expect("ours");
         assert_eq!(tag.inode, again.0);
         c.unlink(ROOT, "f").await.expect("removed");
         c.settle().await;
@@ -83,7 +83,7 @@ async fn start_with_short_resolve(world: &World, valid_ms: u64) -> Meta {
 
 async fn tag_at(world: &World, key: &str) -> Option<u64> {
     let info = world.head(key).await?;
-    ebb_bucket::ObjectOriginTag::from_metadata(&info.metadata).map(|tag| tag.inode)
+    ebb_bucket::ObjectWriterTag::from_metadata(&info.metadata).map(|tag| tag.inode)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,7 +2,7 @@
 //! back.
 
 use crate::common::*;
-use ebb_bucket::ObjectOriginTag;
+use ebb_bucket::ObjectWriterTag;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{SetAttr, TimeChange};
 use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
@@ -29,7 +29,7 @@ async fn new_names_are_in_the_bucket_after_a_flush_and_known_after_a_restart() {
     assert_eq!(world.keys().await, ["d/", "d/empty", "d/link", "d/sub/"]);
     let link = world.head("d/link").await.expect("stored");
     assert_eq!(link.metadata["file-permissions"], "0120777");
-    assert!(ObjectOriginTag::from_metadata(&link.metadata).is_some_and(|t| t.cluster == 7));
+    assert!(ObjectWriterTag::from_metadata(&link.metadata).is_some_and(|t| t.cluster == 7));
     let content = world.bucket.get_bytes("d/link", None, 0..link.size).await.expect("read");
     assert_eq!(content.as_ref(), b"../somewhere else");
     let marker = world.head("d/").await.expect("stored");
@@ -81,7 +81,7 @@ async fn deletes_and_renames_reach_the_bucket() {
 
     // Exchanges two names: neither object can move first, so one uses a temporary key.
     let tag = |info: ebb_bucket::ObjectInfo| {
-        ObjectOriginTag::from_metadata(&info.metadata).expect("ours").inode
+        ObjectWriterTag::from_metadata(&info.metadata).expect("ours").inode
     };
     let before =
         (tag(world.head("b").await.expect("b")), tag(world.head("over").await.expect("over")));

@@ -5,7 +5,7 @@ use crate::common::*;
 use crate::voters::{client_of_all, configs};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::VoterRole;
-use ebb_metaplane_protocol::shards::shard_of_root_name;
+use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use ebb_metaplane_protocol::*;
 use std::time::{Duration, Instant};
 
@@ -61,7 +61,7 @@ async fn target(c: &Client, dir: InodeId, name: &str) -> Option<String> {
 /// A name in the root that belongs to the shard.
 fn top(shard: u8) -> &'static str {
     let mut names = ["a", "b", "c", "d", "e"].into_iter();
-    names.find(|n| shard_of_root_name(n.as_bytes(), SHARDS) == shard).expect("they are spread")
+    names.find(|n| shard_of_root_dir_entry(n.as_bytes(), SHARDS) == shard).expect("they are spread")
 }
 
 /// PROTOCOL R65. The pause stands for records on a slow link.

@@ -3,7 +3,7 @@
 
 use crate::common::*;
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
-use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, InodeSealReply};
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, WriteGenerationSealReply};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::op::OpenMode;
@@ -30,7 +30,7 @@ impl RpcRequestHandler for FakeCore {
     async fn handle(&self, _peer: Peer, frame: Frame) -> Frame {
         let reply = match codec::decode::<ControlRequest>(&frame.body).expect("a control request") {
             ControlRequest::Seal(_, items) => {
-                let empty = |i: control::InodeSealRequest| InodeSealReply {
+                let empty = |i: control::WriteGenerationSealRequest| WriteGenerationSealReply {
                     inode: i.inode,
                     sealed_generation: i.generation_to_seal,
                     dirty_ranges: Vec::new(),

@@ -185,7 +185,7 @@ async fn a_new_leader_changes_nothing_while_a_lease_of_the_old_one_lasts() {
     let old = running[leader(&c).await].take().expect("runs");
     let watch = SessionCall::Watch(
         c.session,
-        lease::WatchRequest { watch_call_number: 1, ..Default::default() },
+        lease::RecallWatchRequest { watch_call_number: 1, ..Default::default() },
     );
     let sent = Instant::now();
     let reply = c.meta.call(&Request::Session(watch), TIMEOUT).await.expect("a reply");

@@ -4,14 +4,14 @@ use crate::common::*;
 use ebb_bucket::WritePrecondition;
 use ebb_bucket::attributes::XATTRS_METADATA_KEY;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, XattrMode, Xattrs};
+use ebb_metaplane_protocol::xattr::{ENCODED_XATTRS_BYTES_MAX, SetXattrCondition, Xattrs};
 use ebb_metaplane_protocol::*;
 
 const ROOT: InodeId = InodeId::ROOT;
 
 async fn set(c: &Client, inode: InodeId, name: &str, value: &[u8]) -> FsResult<Attr> {
     let (name, value) = (name.into(), Some(value.to_vec()));
-    match c.op(Op::SetXattr { inode, name, value, how: XattrMode::Any }).await? {
+    match c.op(Op::SetXattr { inode, name, value, how: SetXattrCondition::Any }).await? {
         OpReply::Attr(attr) => Ok(attr),
         other => panic!("not attributes: {other:?}"),
     }
@@ -45,7 +45,7 @@ async fn extended_attributes_are_in_the_bucket_and_a_new_cluster_has_them() {
     // This object is known only from a listing: its attributes are loaded with a HEAD first.
     let theirs = c.lookup(ROOT, "theirs").await.expect("there").inode;
     let binary: Vec<u8> = (0..=255).collect();
-    let full = vec![b'x'; XATTRS_TEXT_BYTES_MAX - "user.full=".len()];
+    let full = vec![b'x'; ENCODED_XATTRS_BYTES_MAX - "user.full=".len()];
     set(&c, f, "user.binary", &binary).await.expect("set");
     set(&c, f, "user.text", b"plain, nearly").await.expect("set");
     set(&c, d, "trusted.of a directory", b"").await.expect("set");
@@ -88,7 +88,8 @@ async fn extended_attributes_are_in_the_bucket_and_a_new_cluster_has_them() {
     // Removed attributes are also removed from the object.
     let f = c.resolve("d/f").await.expect("there").inode;
     for name in ["user.binary", "user.text"] {
-        let op = Op::SetXattr { inode: f, name: name.into(), value: None, how: XattrMode::Any };
+        let op =
+            Op::SetXattr { inode: f, name: name.into(), value: None, how: SetXattrCondition::Any };
         c.op(op).await.expect("removed");
     }
     c.settle().await;

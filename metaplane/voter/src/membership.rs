@@ -30,13 +30,13 @@ const VOTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// group.
 const BOOTSTRAP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The leadership is transferred only to a voter that has replied within this time.
-const LEADER_CANDIDATE_REPLY_AGE_MAX: Duration = Duration::from_millis(500);
+const VOTER_RECENT_REPLY_WINDOW: Duration = Duration::from_millis(500);
 /// Maximum number of log entries that a voter may lack and still count as caught up. Such voters
 /// are preferred for a leadership transfer.
-const CAUGHT_UP_VOTER_LAG_ENTRIES_MAX: u64 = 100;
+const CAUGHT_UP_LAG_ENTRIES_MAX: u64 = 100;
 /// Maximum number of bytes of committed log entries that a voter may lack and still count as caught
 /// up.
-const CAUGHT_UP_VOTER_LAG_BYTES_MAX: u64 = 2 << 20;
+const CAUGHT_UP_LAG_BYTES_MAX: u64 = 2 << 20;
 /// The timeout for another voter to take over the leadership.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A leader that no majority confirmed for this long stops serving clients. Longer than an election
@@ -44,7 +44,7 @@ const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1_500);
 const QUORUM_ACK_AGE_MAX: Duration = Duration::from_millis(1_500);
 /// How long `add_voter` waits for a new voter to catch up with the Raft log. After that, the caller
 /// has to retry.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
+const NEW_VOTER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the removal of a voter waits for replies from other voters. A live voter answers a
 /// heartbeat within this time.
 const VOTER_REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -55,13 +55,13 @@ const VOTERS_MAX: usize = 7;
 
 /// Whether the voter replied recently.
 fn has_replied_recently(v: &VoterStatus) -> bool {
-    v.heard_ms.is_some_and(|ms| u128::from(ms) < LEADER_CANDIDATE_REPLY_AGE_MAX.as_millis())
+    v.heard_ms.is_some_and(|ms| u128::from(ms) < VOTER_RECENT_REPLY_WINDOW.as_millis())
 }
 
 /// Whether a voter lacks at most a few entries and bytes of the leader's Raft log.
 fn has_caught_up(v: &VoterStatus) -> bool {
-    v.lag.is_some_and(|lag| lag < CAUGHT_UP_VOTER_LAG_ENTRIES_MAX)
-        && v.lag_bytes < CAUGHT_UP_VOTER_LAG_BYTES_MAX
+    v.lag.is_some_and(|lag| lag < CAUGHT_UP_LAG_ENTRIES_MAX)
+        && v.lag_bytes < CAUGHT_UP_LAG_BYTES_MAX
 }
 
 /// Whether a voter could take the leadership over now.
@@ -77,7 +77,7 @@ pub fn can_take_over_leadership(v: &VoterStatus) -> bool {
 /// restarts its pods from the last to the first, so the chosen voter isn't the next one to stop.
 /// This matters because each transfer stalls clients until the old leader's leases have ended
 /// (R55).
-fn next_leader(mut voters: Vec<VoterStatus>) -> Option<u64> {
+fn choose_next_leader(mut voters: Vec<VoterStatus>) -> Option<u64> {
     voters.sort_by(|a, b| a.address.cmp(&b.address));
     let own = voters.iter().position(|v| v.role == VoterRole::Leader)?;
     voters.rotate_left(own);
@@ -237,7 +237,7 @@ impl Voter {
 
     /// Hands the leadership to another voter, if this voter leads.
     pub async fn transfer_leadership(&self) {
-        if let Some(next_leader) = next_leader(self.voters()) {
+        if let Some(next_leader) = choose_next_leader(self.voters()) {
             self.transfer_leadership_to(next_leader).await;
         }
     }
@@ -372,7 +372,7 @@ impl Voter {
             if has_caught_up(&voter) {
                 break;
             }
-            if begun.elapsed() > CATCH_UP_TIMEOUT {
+            if begun.elapsed() > NEW_VOTER_CATCH_UP_TIMEOUT {
                 let lag = voter.lag.map_or("all".to_owned(), |l| l.to_string());
                 return Err(busy(format!("voter {id} still lacks {lag} entries")));
             }
@@ -489,7 +489,7 @@ mod tests {
     fn a_rolling_restart_never_stops_the_new_leader_next() {
         for count in [3, 5] {
             for leader in 1..count {
-                assert_ne!(next_leader(voters(leader, count)), Some(leader - 1));
+                assert_ne!(choose_next_leader(voters(leader, count)), Some(leader - 1));
             }
         }
     }
@@ -497,13 +497,13 @@ mod tests {
     #[test]
     fn leadership_never_goes_to_a_silent_voter_and_last_to_a_lagging_one() {
         let mut all = voters(0, 3);
-        (all[1].lag, all[1].lag_bytes) = (Some(3), CAUGHT_UP_VOTER_LAG_BYTES_MAX);
-        assert_eq!(next_leader(all.clone()), Some(2), "a few large entries");
-        (all[1].lag, all[1].lag_bytes) = (Some(CAUGHT_UP_VOTER_LAG_ENTRIES_MAX), 0);
-        assert_eq!(next_leader(all.clone()), Some(2));
+        (all[1].lag, all[1].lag_bytes) = (Some(3), CAUGHT_UP_LAG_BYTES_MAX);
+        assert_eq!(choose_next_leader(all.clone()), Some(2), "a few large entries");
+        (all[1].lag, all[1].lag_bytes) = (Some(CAUGHT_UP_LAG_ENTRIES_MAX), 0);
+        assert_eq!(choose_next_leader(all.clone()), Some(2));
         all[2].heard_ms = None;
-        assert_eq!(next_leader(all.clone()), Some(1));
+        assert_eq!(choose_next_leader(all.clone()), Some(1));
         all[1].heard_ms = None;
-        assert_eq!(next_leader(all), None);
+        assert_eq!(choose_next_leader(all), None);
     }
 }

@@ -63,7 +63,7 @@ pub struct Voter {
     serving_term: AtomicU64,
     /// The last Raft term in which this voter began to serve clients as the leader. Requests that
     /// arrive right after an election wait for this value to rise.
-    last_served_term: watch::Sender<u64>,
+    latest_term_opened_to_clients: watch::Sender<u64>,
     /// A counter of the times that this voter stopped serving as the leader. Calls in flight watch
     /// the counter, and fail when it changes.
     step_down_count: watch::Sender<u64>,
@@ -186,7 +186,7 @@ impl Voter {
             message_reassembler: Mutex::default(),
             client_requests_in_progress: request_count,
             serving_term: AtomicU64::new(0),
-            last_served_term: watch::Sender::new(0),
+            latest_term_opened_to_clients: watch::Sender::new(0),
             step_down_count: watch::Sender::new(0),
         };
         if initialized {
@@ -275,7 +275,7 @@ impl Voter {
     /// Use this only for a command whose result goes to no client. Consistency is kept, because any
     /// later reply that contains a changed inode does that waiting.
     #[boxed]
-    pub async fn submit_without_waiting(&self, command: Command) -> Result<(), ProposeError> {
+    pub async fn submit_without_recall_wait(&self, command: Command) -> Result<(), ProposeError> {
         self.propose_unless_stepped_down(command, &mut self.step_down_count.subscribe())
             .await
             .map(drop)
@@ -362,7 +362,7 @@ impl Voter {
     /// earlier leadership left in memory, and a majority must have confirmed this leader.
     pub fn start_serving_clients(&self, term: u64) {
         self.serving_term.store(term, Ordering::Release);
-        self.last_served_term.send_replace(term);
+        self.latest_term_opened_to_clients.send_replace(term);
     }
 
     /// Returns the Raft term in which this voter serves clients as the leader. Otherwise the error
@@ -371,11 +371,14 @@ impl Voter {
     /// A newly elected leader isn't ready for clients at once. In that case this function waits for
     /// up to `timeout`. An immediate error would send the client to the other voters, including the
     /// old leader, which has stopped.
-    pub async fn wait_until_serving(&self, timeout: Duration) -> Result<u64, Option<String>> {
+    pub async fn wait_for_serving_term_or_hint(
+        &self,
+        timeout: Duration,
+    ) -> Result<u64, Option<String>> {
         if self.serving_term_or_leader_hint().is_err()
             && let Some(term) = self.leading_term()
         {
-            let mut served = self.last_served_term.subscribe();
+            let mut served = self.latest_term_opened_to_clients.subscribe();
             let begins = served.wait_for(|served| *served >= term);
             let _ = Box::pin(tokio::time::timeout(timeout, begins)).await;
         }
@@ -429,13 +432,13 @@ impl Voter {
         &self,
         read: impl FnOnce(&View<'_>, StateReader<'_>) -> T,
     ) -> Result<T, ProposeError> {
-        self.read_for_session(SessionId(0), read).await
+        self.read_state_for_client_reply(SessionId(0), read).await
     }
 
     /// Like [`Self::read`], for a reply to a client's session. The read also waits until no other
     /// client's kernel can show an older state of the inodes that were read (R171). Session 0
     /// stands for no session, and doesn't wait for kernels.
-    pub async fn read_for_session<T>(
+    pub async fn read_state_for_client_reply<T>(
         &self,
         session: SessionId,
         read: impl FnOnce(&View<'_>, StateReader<'_>) -> T,
@@ -443,8 +446,8 @@ impl Voter {
         let reader = Some(session).filter(|session| *session != SessionId(0));
         if self.leadership_confirmer.is_leader_and_only_voter() {
             self.leadership_confirmer.confirm().await?;
-            let (result, waits) = self.read_local_with_invalidations(read, |seen| {
-                self.leases().invalidations_blocking_read(reader, seen)
+            let (result, waits) = self.read_state_and_invalidation_ids(read, |seen| {
+                self.leases().invalidation_ids_blocking_read(reader, seen)
             })?;
             if !waits.is_empty() {
                 self.wait_for_recalls(&waits, &mut self.step_down_count.subscribe()).await?;
@@ -459,8 +462,8 @@ impl Voter {
             }
             _ = step_downs.changed() => return Err(ProposeError::NotLeader(None)),
         }
-        let (result, waits) = self.read_local_with_invalidations(read, |seen| {
-            self.leases().invalidations_blocking_read(reader, seen)
+        let (result, waits) = self.read_state_and_invalidation_ids(read, |seen| {
+            self.leases().invalidation_ids_blocking_read(reader, seen)
         })?;
         self.wait_for_recalls(&waits, &mut step_downs).await?;
         Ok(result)
@@ -473,7 +476,7 @@ impl Voter {
         &self,
         read: impl FnOnce(&View<'_>, StateReader<'_>) -> T,
     ) -> Result<T, ProposeError> {
-        self.read_local_with_invalidations(read, |_| PendingInvalidationIds::new())
+        self.read_state_and_invalidation_ids(read, |_| PendingInvalidationIds::new())
             .map(|(result, _)| result)
     }
 
@@ -482,7 +485,7 @@ impl Voter {
     /// 1. `read` reads the state.
     /// 2. `waits` gets the inodes that were read. It looks up which invalidations of clients'
     ///    caches must complete before the result may be sent to a client.
-    fn read_local_with_invalidations<T>(
+    fn read_state_and_invalidation_ids<T>(
         &self,
         read: impl FnOnce(&View<'_>, StateReader<'_>) -> T,
         waits: impl FnOnce(&[InodeId]) -> PendingInvalidationIds,
@@ -498,7 +501,7 @@ impl Voter {
     /// Runs `read` on the locally applied state, without confirming the leadership, and then yields
     /// to other tasks. Use this for each step of a long scan, such as over a directory with
     /// millions of entries, so that the scan doesn't block its thread.
-    pub async fn read_local_scan_step<T>(
+    pub async fn read_local_state_then_yield<T>(
         &self,
         read: impl FnOnce(&View<'_>, StateReader<'_>) -> T,
     ) -> Result<T, ProposeError> {
@@ -519,7 +522,7 @@ impl Voter {
     /// Handles a Raft message from another voter, and returns the reply frame.
     #[boxed]
     pub async fn answer_raft_message(&self, request: &Frame) -> Frame {
-        match self.handle(request).await {
+        match self.dispatch_raft_message(request).await {
             Ok(json) => {
                 let header = request.header.reply(ReplyStatus::Ok);
                 Frame::new(header, Bytes::from(json), Bytes::new())
@@ -528,7 +531,10 @@ impl Voter {
         }
     }
 
-    async fn handle(&self, request: &Frame) -> Result<Vec<u8>, (ReplyStatus, String)> {
+    async fn dispatch_raft_message(
+        &self,
+        request: &Frame,
+    ) -> Result<Vec<u8>, (ReplyStatus, String)> {
         let bad = |e: String| (ReplyStatus::BadRequest, e);
         let failed = |e: String| (ReplyStatus::Internal, e);
         let decode = |body| wire::decode(body).map_err(|e| bad(e.to_string()));

@@ -43,12 +43,12 @@ pub fn read_user_token(target: &GlobalOptions) -> Result<Option<Credential>, Cli
 pub fn meta_addresses_and_credential(
     target: &GlobalOptions,
 ) -> Result<(Vec<String>, Credential), CliError> {
-    let layout = local_cluster_dir(target)?;
+    let cluster_dir = local_cluster_dir(target)?;
     let addresses = match &target.cluster {
         Some(list) => {
             list.split(',').map(|a| a.trim().to_owned()).filter(|a| !a.is_empty()).collect()
         }
-        None => local_meta_addresses(&layout)?,
+        None => local_meta_addresses(&cluster_dir)?,
     };
     if addresses.is_empty() {
         return Err(CliError::usage("--cluster has no address: use HOST:PORT"));
@@ -61,8 +61,8 @@ pub fn meta_addresses_and_credential(
             .map_err(|e| e.to_string())
             .and_then(|t| ClusterKey::from_hex(&t).map_err(|e| e.to_string()))
             .map_err(|e| CliError::no_cluster(format!("key file {}: {e}", path.display())))?,
-        None => layout.load_key().map_err(|e| {
-            permission_error(&e).unwrap_or_else(|| {
+        None => cluster_dir.load_cluster_key().map_err(|e| {
+            as_permission_denied_error(&e).unwrap_or_else(|| {
                 CliError::no_cluster(format!(
                     "{e}; give a token in EBB_TOKEN, or the cluster's key with --key-file"
                 ))
@@ -76,26 +76,26 @@ pub fn meta_addresses_and_credential(
 pub fn local_meta_addresses_and_key(dir: &Path) -> Result<(Vec<String>, Credential), CliError> {
     let dir =
         std::path::absolute(dir).map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
-    let layout = ClusterDir::new(dir);
-    let addresses = local_meta_addresses(&layout)?;
-    let key = layout.load_key().map_err(|e| CliError::no_cluster(e.to_string()))?;
+    let cluster_dir = ClusterDir::new(dir);
+    let addresses = local_meta_addresses(&cluster_dir)?;
+    let key = cluster_dir.load_cluster_key().map_err(|e| CliError::no_cluster(e.to_string()))?;
     Ok((addresses, key.into()))
 }
 
 /// Addresses of the metadata servers of a running cluster on this machine.
-fn local_meta_addresses(layout: &ClusterDir) -> Result<Vec<String>, CliError> {
-    let dir = layout.dir().display();
-    let exists = layout.config_path().try_exists();
+fn local_meta_addresses(cluster_dir: &ClusterDir) -> Result<Vec<String>, CliError> {
+    let dir = cluster_dir.dir().display();
+    let exists = cluster_dir.config_path().try_exists();
     if !exists
-        .map_err(ControllerError::wrap_io_error("look for", layout.config_path()))
-        .map_err(file_error)?
+        .map_err(ControllerError::wrap_io_error("look for", cluster_dir.config_path()))
+        .map_err(cluster_dir_file_error)?
     {
         return Err(CliError::no_cluster(format!(
             "there is no cluster in {dir}: start one with `ebb up`, or choose one with --dir or --cluster"
         )));
     }
-    let endpoints = layout.load_endpoints().map_err(|e| {
-        permission_error(&e).unwrap_or_else(|| {
+    let endpoints = cluster_dir.load_endpoints().map_err(|e| {
+        as_permission_denied_error(&e).unwrap_or_else(|| {
             CliError::no_cluster(format!(
                 "the cluster in {dir} is not running: `ebb up --dir {dir}` starts it"
             ))
@@ -104,13 +104,13 @@ fn local_meta_addresses(layout: &ClusterDir) -> Result<Vec<String>, CliError> {
     Ok(endpoints.meta)
 }
 
-fn file_error(e: ControllerError) -> CliError {
-    permission_error(&e).unwrap_or_else(|| e.into())
+fn cluster_dir_file_error(e: ControllerError) -> CliError {
+    as_permission_denied_error(&e).unwrap_or_else(|| e.into())
 }
 
 /// Returns an error with advice, if `e` says that this user may not read a file in the cluster's
 /// directory.
-fn permission_error(e: &ControllerError) -> Option<CliError> {
+fn as_permission_denied_error(e: &ControllerError) -> Option<CliError> {
     match e {
         ControllerError::File { path, source, .. }
             if source.kind() == std::io::ErrorKind::PermissionDenied =>
@@ -127,19 +127,19 @@ fn permission_error(e: &ControllerError) -> Option<CliError> {
 
 /// Returns a client of the metadata servers, for administrative calls.
 pub fn admin_meta_client(target: &GlobalOptions) -> Result<MetaClient, CliError> {
-    let (addresses, key) = meta_addresses_and_credential(target)?;
-    Ok(MetaClient::new(addresses, CallerIdentity::new(key, CallerRole::Controller)))
+    let (addresses, credential) = meta_addresses_and_credential(target)?;
+    Ok(MetaClient::new(addresses, CallerIdentity::new(credential, CallerRole::Controller)))
 }
 
 /// The address of the gateway of a local cluster, for a client on this machine.
-pub fn local_gateway_address(layout: &ClusterDir) -> Result<SocketAddr, CliError> {
-    let config = layout.load_config()?;
+pub fn local_gateway_address(cluster_dir: &ClusterDir) -> Result<SocketAddr, CliError> {
+    let config = cluster_dir.load_config()?;
     let Some(mut address) = config.tuning.gateway_address(config.gateway_port) else {
         return Err(CliError::usage(
             "this cluster's settings say gateway = \"\": `ebb env --bucket` is for the bucket itself",
         ));
     };
-    if process::running_pid(layout, "controller").is_none() || address.port() == 0 {
+    if process::running_pid(cluster_dir, "controller").is_none() || address.port() == 0 {
         return Err(CliError::no_cluster("the gateway is not running: `ebb up`"));
     }
     if address.ip().is_unspecified() {
@@ -152,12 +152,12 @@ pub fn local_gateway_address(layout: &ClusterDir) -> Result<SocketAddr, CliError
 /// one, and else from the cluster key.
 pub fn gateway_s3_credentials(
     target: &GlobalOptions,
-    layout: &ClusterDir,
+    cluster_dir: &ClusterDir,
 ) -> Result<S3Credentials, CliError> {
     let credential = match read_user_token(target)? {
         Some(token) => token,
         None if target.cluster.is_some() => meta_addresses_and_credential(target)?.1,
-        None => layout.load_key()?.into(),
+        None => cluster_dir.load_cluster_key()?.into(),
     };
     match &credential {
         Credential::Key(key) => Ok(S3Credentials::for_operator(key)),

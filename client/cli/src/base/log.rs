@@ -18,7 +18,7 @@ const LOG_FILE_BYTES_MAX: u64 = 16 << 20;
 /// Number of rotated log files (NAME.1, NAME.2, …) that are kept.
 const ROTATED_FILES_MAX: u32 = 3;
 /// Number of times that the log file's size is checked while the file grows from empty to full.
-const ROTATION_CHECKS_PER_LOG_FILE: u64 = 64;
+const SIZE_CHECKS_PER_ROTATION: u64 = 64;
 
 /// Parses `EBB_LOG`: whether lines are JSON objects (the word `json`), and the filters.
 pub fn parse_json_flag_and_filters(setting: &str) -> (bool, String) {
@@ -47,7 +47,7 @@ pub struct LogWriter {
     /// The path of the log file. `None` if no file is to be rotated, as when standard error is a
     /// terminal or the systemd journal.
     path: Option<PathBuf>,
-    bytes_max: u64,
+    file_bytes_max: u64,
     /// Bytes written since the last check of the file's size.
     bytes_since_size_check: u64,
     /// Number of lines that were dropped since the last successful write.
@@ -71,11 +71,11 @@ impl LogWriter {
         self.path.as_deref()
     }
 
-    fn with_size_limit(bytes_max: u64) -> Self {
+    fn with_size_limit(file_bytes_max: u64) -> Self {
         let path = std::fs::read_link("/proc/self/fd/2").ok().filter(|p| p.is_file());
         // Starting `bytes_since_size_check` at the limit makes the first write check the file's
         // size: an earlier process may have left a long file.
-        Self { path, bytes_max, bytes_since_size_check: bytes_max, dropped_line_count: 0 }
+        Self { path, file_bytes_max, bytes_since_size_check: file_bytes_max, dropped_line_count: 0 }
     }
 
     /// Reopens standard error on a new log file if the current file is full, or if another process
@@ -85,7 +85,7 @@ impl LogWriter {
         let stderr = fstat(io::stderr())?;
         // Several processes may share the log, and another one may have started a new file.
         let is_current = std::fs::metadata(path).is_ok_and(|m| m.ino() == stderr.st_ino);
-        if is_current && (stderr.st_size as u64) < self.bytes_max {
+        if is_current && (stderr.st_size as u64) < self.file_bytes_max {
             return Ok(());
         }
         if is_current {
@@ -119,7 +119,7 @@ impl Write for LogWriter {
     /// dropped, and counted in `dropped_line_count`.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.bytes_since_size_check += line.len() as u64;
-        if self.bytes_since_size_check >= self.bytes_max / ROTATION_CHECKS_PER_LOG_FILE {
+        if self.bytes_since_size_check >= self.file_bytes_max / SIZE_CHECKS_PER_ROTATION {
             self.bytes_since_size_check = 0;
             // Ignore a failed rotation, as in a log directory that this process may not write to.
             // The log then continues in the same file.

@@ -8,11 +8,11 @@ use std::sync::LazyLock;
 /// Returns the text of `--version`: the program's version, and the version of the wire protocol.
 /// Programs with the same wire protocol version work together.
 pub fn version() -> &'static str {
-    static TEXT: LazyLock<String> = LazyLock::new(|| {
+    static VERSION_TEXT: LazyLock<String> = LazyLock::new(|| {
         let wire = ebb_dataplane_protocol::header::WIRE_VERSION;
         format!("{} (wire {wire})", env!("CARGO_PKG_VERSION"))
     });
-    &TEXT
+    &VERSION_TEXT
 }
 
 /// Which cluster a command means, and the format of its output.

@@ -72,21 +72,21 @@ impl BucketOptions {
     pub(crate) fn apply_to_existing_cluster(
         &self,
         config: &mut ClusterConfig,
-        layout: &ClusterDir,
+        cluster_dir: &ClusterDir,
     ) -> Result<(), CliError> {
         let before = config.clone();
         self.apply(config)?;
         let servers = before.voters().into_iter().map(|voter| process_name(voter.id));
         let is_running = || {
             let mut names = servers.chain(["controller".to_owned()]);
-            names.any(|name| process::running_pid(layout, &name).is_some())
+            names.any(|name| process::running_pid(cluster_dir, &name).is_some())
         };
         let why = if self.read_only && !before.read_only {
             format!(
                 "the cluster in {} writes to its bucket: use another --dir for a read-only one",
-                layout.dir().display()
+                cluster_dir.dir().display()
             )
-        } else if config.foreign_objects != before.foreign_objects && layout.has_metadata() {
+        } else if config.foreign_objects != before.foreign_objects && cluster_dir.has_metadata() {
             "the cluster knows its files with other owners or modes: run `ebb down` first".into()
         } else if config.new_objects != before.new_objects && is_running() {
             "the servers run with another encryption or storage class: run `ebb down` or `ebb down \

@@ -71,24 +71,24 @@ pub(crate) async fn shut_down_cluster(
     if cli.cluster.is_some() {
         return shut_down_remote_cluster(cli, args).await;
     }
-    let layout = find::local_cluster_dir(cli)?;
-    if !layout.has_cluster_config() {
+    let cluster_dir = find::local_cluster_dir(cli)?;
+    if !cluster_dir.has_cluster_config() {
         return Err(CliError::no_cluster(format!(
             "there is no cluster in {}",
-            layout.dir().display()
+            cluster_dir.dir().display()
         )));
     }
-    let Some(pid) = process::running_pid(&layout, "controller") else {
-        let voters = layout.load_config()?.voters();
+    let Some(pid) = process::running_pid(&cluster_dir, "controller") else {
+        let voters = cluster_dir.load_config()?.voters();
         let servers = voters.iter().map(|v| process_name(v.id)).chain(["s3".to_owned()]);
-        if servers.into_iter().any(|n| process::running_pid(&layout, &n).is_some()) {
+        if servers.into_iter().any(|n| process::running_pid(&cluster_dir, &n).is_some()) {
             return Err(CliError::new(
                 "the controller is dead, but servers still run: run `ebb up`, which takes them over, then `ebb down`",
             ));
         }
         return Err(CliError::no_cluster(format!(
             "the cluster in {} is not running",
-            layout.dir().display()
+            cluster_dir.dir().display()
         )));
     };
     let mounts = crate::mount::commands::local_mount_points(cli).await;
@@ -96,13 +96,17 @@ pub(crate) async fn shut_down_cluster(
         kill(pid, Signal::SIGTERM)
             .map_err(|e| CliError::new(format!("cannot signal the controller: {e}")))?;
     } else {
-        block_writes_and_flush(cli, args, Some(&layout.run_file_path(SHUTDOWN_REQUEST_FILE)))
-            .await?;
+        block_writes_and_flush(
+            cli,
+            args,
+            Some(&cluster_dir.path_in_run_dir(SHUTDOWN_REQUEST_FILE)),
+        )
+        .await?;
     }
     let spinner = output::spinner("stopping the servers", cli.json);
     let deadline = Instant::now() + CONTROLLER_STOP_TIMEOUT;
-    let log = layout.log_path("controller");
-    while process::running_pid(&layout, "controller") == Some(pid) {
+    let log = cluster_dir.log_path("controller");
+    while process::running_pid(&cluster_dir, "controller") == Some(pid) {
         if Instant::now() > deadline {
             let log = log.display();
             return Err(CliError::new(format!(
@@ -114,9 +118,9 @@ pub(crate) async fn shut_down_cluster(
     spinner.finish_and_clear();
     // Check that the controller removed the cluster's metadata and stopped all machines before it
     // exited. Skip the check if a concurrent `ebb up` has already started a new controller.
-    if !args.keep && process::running_pid(&layout, "controller").is_none() {
-        let machines = ebb_controller::exec::load_machines_file(&layout)?.names();
-        let problem = match (layout.has_metadata(), machines.is_empty()) {
+    if !args.keep && process::running_pid(&cluster_dir, "controller").is_none() {
+        let machines = ebb_controller::exec::load_machines_file(&cluster_dir)?.names();
+        let problem = match (cluster_dir.has_metadata(), machines.is_empty()) {
             (true, _) => {
                 Some("the controller has ended before it cleared its directory".to_owned())
             }
@@ -138,7 +142,7 @@ pub(crate) async fn shut_down_cluster(
     }
     output::print_line(if args.keep {
         "the cluster is down; dirty data stays in its directory for the next `ebb up`"
-    } else if layout.load_config()?.read_only {
+    } else if cluster_dir.load_config()?.read_only {
         "the cluster is down"
     } else if args.abandon {
         "the cluster is down; data that the bucket didn't have was dropped"
@@ -323,11 +327,12 @@ async fn ensure_no_running_jobs(cli: &GlobalOptions, args: &DownArgs) -> Result<
         return Ok(());
     }
     if args.end_jobs {
-        return jobs::end_jobs(cli, &live.iter().map(|job| job.name()).collect::<Vec<_>>()).await;
+        return jobs::end_jobs(cli, &live.iter().map(|job| job.dir_name()).collect::<Vec<_>>())
+            .await;
     }
     let lines: Vec<String> = live
         .iter()
-        .map(|job| format!("  {} {}", job.name(), jobs::describe_job_hold(job)))
+        .map(|job| format!("  {} {}", job.dir_name(), jobs::describe_job_age_and_holder(job)))
         .collect();
     Err(CliError::data_at_risk(format!(
         "there are jobs, and S3 doesn't get their files:\n{}\n`ebb down --end-jobs` ends them and \

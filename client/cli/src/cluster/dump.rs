@@ -1,15 +1,15 @@
 //! `ebb meta dump` saves a cluster's namespace to a file. `ebb meta load` loads such a file into a
 //! new cluster.
 
-use super::meta::{fetch_shard_and_rename_counts, send_admin_call_to_shard};
+use super::meta::{fetch_sharding_stats, send_admin_call_to_shard};
 use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_dataplane_protocol::crc32c_append;
 use ebb_metaplane_protocol::dump::{
-    DUMP_VERSION, DumpHeader, DumpLoadStep, DumpPage, DumpRecord, DumpTrailer, RECORD_BYTES_MAX,
-    RECORDS_PER_PAGE_MAX,
+    DUMP_RECORD_BYTES_MAX, DUMP_RECORDS_PER_PAGE_MAX, DUMP_VERSION, DumpHeader, DumpLoadStep,
+    DumpPage, DumpRecord, DumpTrailer,
 };
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// Maximum number of attempts to get matching snapshots of all metadata shards for a dump. An
 /// attempt fails if a rename between shards happens while the snapshots are taken.
-const SNAPSHOT_ATTEMPTS_MAX: usize = 20;
+const SHARD_SNAPSHOT_ATTEMPTS_MAX: usize = 20;
 /// Timeout of one dump or load call to a metadata leader.
 const LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -115,8 +115,8 @@ pub(crate) async fn meta_dump_command(
 ) -> Result<(), CliError> {
     let meta = find::admin_meta_client(cli)?;
     let (target, out) = DumpDestination::open(to)?;
-    let end = match write_dump(cli, &meta, out, &to.file).await {
-        Ok(end) => end,
+    let trailer = match write_dump(cli, &meta, out, &to.file).await {
+        Ok(trailer) => trailer,
         Err(e) => {
             target.remove_partial_file();
             return Err(e);
@@ -126,13 +126,15 @@ pub(crate) async fn meta_dump_command(
     target.sync_and_rename()?;
     match (to_stdout, cli.json) {
         (true, _) => Ok(()),
-        (_, true) => output::print_json(&json!({ "records": end.end, "unstored": end.unstored })),
+        (_, true) => {
+            output::print_json(&json!({ "records": trailer.end, "unstored": trailer.unstored }))
+        }
         (_, false) => {
-            output::print_line(&format!("{} names to {}", end.end, to.file.display()))?;
-            if end.unstored > 0 {
+            output::print_line(&format!("{} names to {}", trailer.end, to.file.display()))?;
+            if trailer.unstored > 0 {
                 output::print_line(&format!(
                     "{} files have data that is not in S3, and so not in the dump: run `ebb flush / --wait` first, and dump again",
-                    end.unstored
+                    trailer.unstored
                 ))?;
             }
             Ok(())
@@ -150,7 +152,7 @@ async fn write_dump(
     let failed = |e| file_error("write", path, e);
     let mut lines =
         JsonLineWriter { out: BufWriter::with_capacity(1 << 20, out), running_crc32c: 0 };
-    let mut end = DumpTrailer { end: 0, unstored: 0, crc32c: 0 };
+    let mut trailer = DumpTrailer { end: 0, unstored: 0, crc32c: 0 };
     let first = start_dump_on_all_shards(meta).await?;
     // Each metadata shard counts its own copy of the root directory, but the dump has only one.
     let inodes = first.iter().map(|page| page.inode_count).sum::<u64>() + 1 - first.len() as u64;
@@ -164,19 +166,19 @@ async fn write_dump(
         loop {
             for record in page.records.iter().filter(|r| shard == 0 || !r.path.is_empty()) {
                 lines.write_json_line(record).map_err(failed)?;
-                end.end += 1;
-                end.unstored += u64::from(record.unstored);
+                trailer.end += 1;
+                trailer.unstored += u64::from(record.unstored);
             }
-            bar.set_position(end.end);
+            bar.set_position(trailer.end);
             let Some(next) = page.next_cursor else { break };
             page = fetch_dump_page(meta, shard, Some((page.dump_id, next))).await?;
         }
     }
-    end.crc32c = lines.running_crc32c;
-    lines.write_json_line(&end).map_err(failed)?;
+    trailer.crc32c = lines.running_crc32c;
+    lines.write_json_line(&trailer).map_err(failed)?;
     lines.out.flush().map_err(failed)?;
     bar.finish_and_clear();
-    Ok(end)
+    Ok(trailer)
 }
 
 async fn fetch_dump_page(
@@ -193,11 +195,11 @@ async fn fetch_dump_page(
 /// Starts a dump on each metadata shard, and returns each shard's first page of records. Retries
 /// until no file was renamed between shards meanwhile, so that the shards' snapshots agree.
 async fn start_dump_on_all_shards(meta: &MetaClient) -> Result<Vec<DumpPage>, CliError> {
-    for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
-        let before = fetch_shard_and_rename_counts(meta).await?;
+    for _ in 0..SHARD_SNAPSHOT_ATTEMPTS_MAX {
+        let before = fetch_sharding_stats(meta).await?;
         let pages = (0..before.0).map(|shard| fetch_dump_page(meta, shard, None));
         let pages = futures::future::try_join_all(pages).await?;
-        if fetch_shard_and_rename_counts(meta).await? == before {
+        if fetch_sharding_stats(meta).await? == before {
             return Ok(pages);
         }
     }
@@ -208,7 +210,7 @@ async fn start_dump_on_all_shards(meta: &MetaClient) -> Result<Vec<DumpPage>, Cl
 struct DumpReader {
     file: BufReader<File>,
     path: PathBuf,
-    line: Vec<u8>,
+    current_line: Vec<u8>,
     line_number: u64,
     running_crc32c: u32,
 }
@@ -220,12 +222,12 @@ impl DumpReader {
         let mut dump = Self {
             file: from,
             path: path.to_owned(),
-            line: Vec::new(),
+            current_line: Vec::new(),
             line_number: 0,
             running_crc32c: 0,
         };
         dump.read_line()?;
-        let head: DumpHeader = serde_json::from_slice(&dump.line)
+        let head: DumpHeader = serde_json::from_slice(&dump.current_line)
             .map_err(|_| dump.damaged_dump_error("this is not a file from `ebb meta dump`"))?;
         if head.ebb_dump != DUMP_VERSION {
             return Err(dump.damaged_dump_error(&format!(
@@ -242,18 +244,18 @@ impl DumpReader {
     }
 
     fn add_line_to_checksum(&mut self) {
-        self.running_crc32c = crc32c_append(self.running_crc32c, &self.line);
+        self.running_crc32c = crc32c_append(self.running_crc32c, &self.current_line);
     }
 
     /// Reads a line, without adding it to the checksum.
     fn read_line(&mut self) -> Result<(), CliError> {
-        self.line.clear();
+        self.current_line.clear();
         self.line_number += 1;
-        let limit = RECORD_BYTES_MAX as u64;
+        let limit = DUMP_RECORD_BYTES_MAX as u64;
         let mut limited = self.file.by_ref().take(limit);
-        let read = limited.read_until(b'\n', &mut self.line);
+        let read = limited.read_until(b'\n', &mut self.current_line);
         read.map_err(|e| file_error("read", &self.path, e))?;
-        match self.line.last() {
+        match self.current_line.last() {
             Some(b'\n') => Ok(()),
             None => Err(self.damaged_dump_error("the file ends here: the dump is incomplete")),
             Some(_) => Err(self.damaged_dump_error("the line is cut off or too long")),
@@ -263,13 +265,13 @@ impl DumpReader {
     /// The next record, or `None` at the end of a complete dump with the right checksum.
     fn read_record(&mut self) -> Result<Option<DumpRecord>, CliError> {
         self.read_line()?;
-        if let Ok(end) = serde_json::from_slice::<DumpTrailer>(&self.line) {
-            if end.crc32c != self.running_crc32c || end.end != self.line_number - 2 {
+        if let Ok(trailer) = serde_json::from_slice::<DumpTrailer>(&self.current_line) {
+            if trailer.crc32c != self.running_crc32c || trailer.end != self.line_number - 2 {
                 return Err(self.damaged_dump_error("the lines before do not match their checksum"));
             }
             return Ok(None);
         }
-        let record = serde_json::from_slice(&self.line)
+        let record = serde_json::from_slice(&self.current_line)
             .map_err(|e| self.damaged_dump_error(&e.to_string()))?;
         self.add_line_to_checksum();
         Ok(Some(record))
@@ -280,16 +282,16 @@ impl DumpReader {
 /// data is missing in the dump. `ebb meta load` reverts such a file to its last S3 object, or loses
 /// the file if it has no object.
 #[derive(Default)]
-struct RecordCounts {
+struct DumpRecordCounts {
     record_count: u64,
     reverted_to_s3_file_count: u64,
     lost_file_count: u64,
 }
 
 /// Reads a dump to its end before anything is loaded, so that a damaged dump changes nothing.
-fn verify_dump_file(path: &Path) -> Result<RecordCounts, CliError> {
+fn verify_dump_file(path: &Path) -> Result<DumpRecordCounts, CliError> {
     let (mut dump, _) = DumpReader::open(path)?;
-    let mut counts = RecordCounts::default();
+    let mut counts = DumpRecordCounts::default();
     while let Some(r) = dump.read_record()? {
         counts.record_count += 1;
         match (r.unstored, r.object.is_some()) {
@@ -322,7 +324,7 @@ pub(crate) async fn meta_load_command(
     }
     let meta = find::admin_meta_client(cli)?;
     // Every record is sent to all metadata shards; each shard keeps only the records that it owns.
-    let count = fetch_shard_and_rename_counts(&meta).await?.0;
+    let count = fetch_sharding_stats(&meta).await?.0;
     let step = async |step: DumpLoadStep, records: Vec<DumpRecord>| {
         let load = AdminCall::Load(step, records);
         let all = (0..count)
@@ -338,7 +340,7 @@ pub(crate) async fn meta_load_command(
         let record = dump.read_record()?;
         let is_last = record.is_none();
         page.extend(record);
-        if page.len() == RECORDS_PER_PAGE_MAX || (is_last && !page.is_empty()) {
+        if page.len() == DUMP_RECORDS_PER_PAGE_MAX || (is_last && !page.is_empty()) {
             bar.inc(page.len() as u64);
             step(DumpLoadStep::Records, std::mem::take(&mut page)).await?;
         }
@@ -348,7 +350,7 @@ pub(crate) async fn meta_load_command(
     }
     step(DumpLoadStep::End, Vec::new()).await?;
     bar.finish_and_clear();
-    let RecordCounts {
+    let DumpRecordCounts {
         record_count: records,
         reverted_to_s3_file_count: reverted,
         lost_file_count: lost,

@@ -66,22 +66,22 @@ impl ServerLauncher for LocalServerLauncher {
     fn prepare_start_command(
         &self,
         role: &ServerRole,
-        layout: &ClusterDir,
+        cluster_dir: &ClusterDir,
         config: &ClusterConfig,
     ) -> Result<CommandSpec, ControllerError> {
-        let file = layout.run_file_path(&format!("{}.toml", role.process_name()));
+        let file = cluster_dir.path_in_run_dir(&format!("{}.toml", role.process_name()));
         let bad = |reason: String| ControllerError::BadConfig { path: file.clone(), reason };
-        let ready = layout.run_file_path(&format!("{}.ready", role.process_name()));
+        let ready = cluster_dir.path_in_run_dir(&format!("{}.ready", role.process_name()));
         let (subcommand, text) = match role {
-            ServerRole::S3 => ("s3", s3_config_toml(layout, config, ready).map_err(bad)?),
+            ServerRole::S3 => ("s3", s3_config_toml(cluster_dir, config, ready).map_err(bad)?),
             ServerRole::Meta(id) => {
-                ("meta", meta_config_toml(*id, layout, config, ready).map_err(bad)?)
+                ("meta", meta_config_toml(*id, cluster_dir, config, ready).map_err(bad)?)
             }
             ServerRole::Data(name) => {
-                ("data", data_node_config_toml(name, layout, config, ready).map_err(bad)?)
+                ("data", data_node_config_toml(name, cluster_dir, config, ready).map_err(bad)?)
             }
             ServerRole::Gateway => {
-                ("gateway", gateway_config_toml(layout, config, ready).map_err(bad)?)
+                ("gateway", gateway_config_toml(cluster_dir, config, ready).map_err(bad)?)
             }
         };
         write_atomically(&file, text.as_bytes())?;
@@ -95,19 +95,19 @@ impl ServerLauncher for LocalServerLauncher {
 
 /// The address for a server's metrics. The system chooses the port, and the server's ready file
 /// names it.
-fn server_metrics_address(config: &ClusterConfig) -> Option<SocketAddr> {
+fn ephemeral_metrics_address(config: &ClusterConfig) -> Option<SocketAddr> {
     Some(SocketAddr::new(config.metrics_address()?.ip(), 0))
 }
 
 fn s3_config_toml(
-    layout: &ClusterDir,
+    cluster_dir: &ClusterDir,
     config: &ClusterConfig,
     ready: PathBuf,
 ) -> Result<String, String> {
     let listen = config.address_with_port(config.s3_port);
     let name = ebb_bucket::BucketConfig::from_url(&config.bucket).map(|b| b.bucket);
     let server = ebb_local_s3::ServerConfig {
-        dir: layout.embedded_s3_dir(),
+        dir: cluster_dir.embedded_s3_dir(),
         listen: listen.parse().map_err(|e| format!("--address {}: {e}", config.host))?,
         access_key: config.embedded_access_key.clone(),
         secret_key: config.embedded_secret_key.clone(),
@@ -115,14 +115,14 @@ fn s3_config_toml(
     };
     toml::to_string(&S3Config {
         ready_file: Some(ready),
-        metrics: server_metrics_address(config),
+        metrics: ephemeral_metrics_address(config),
         server,
     })
     .map_err(|e| e.to_string())
 }
 
 fn gateway_config_toml(
-    layout: &ClusterDir,
+    cluster_dir: &ClusterDir,
     config: &ClusterConfig,
     ready: PathBuf,
 ) -> Result<String, String> {
@@ -131,7 +131,7 @@ fn gateway_config_toml(
     let defaults = GatewayConfig::new(
         listen,
         config.meta_addresses(),
-        layout.cluster_key_path(),
+        cluster_dir.cluster_key_path(),
         config.bucket.clone(),
     );
     let page = config.tuning.web_page_address(config.page_port);
@@ -140,7 +140,7 @@ fn gateway_config_toml(
         page,
         page_hosts,
         ready_file,
-        metrics: server_metrics_address(config),
+        metrics: ephemeral_metrics_address(config),
         ..defaults
     })
     .map_err(|e| e.to_string())
@@ -153,7 +153,7 @@ const EMBEDDED_S3_REQUEST_DELAY_MS_MAX: u64 = 15_000;
 
 fn meta_config_toml(
     id: u64,
-    layout: &ClusterDir,
+    cluster_dir: &ClusterDir,
     config: &ClusterConfig,
     ready: PathBuf,
 ) -> Result<String, String> {
@@ -161,10 +161,10 @@ fn meta_config_toml(
     let voter =
         voters.iter().find(|v| v.id == id).ok_or_else(|| format!("there is no voter {id}"))?;
     let mut meta = ebb_metaplane::MetaConfig::new(
-        layout.voter_dir(id),
+        cluster_dir.voter_dir(id),
         config.address_with_port(voter.port),
         config.cluster.0,
-        layout.cluster_key_path(),
+        cluster_dir.cluster_key_path(),
         bucket_config(config)?,
     );
     meta.node_id = id;
@@ -173,7 +173,7 @@ fn meta_config_toml(
         let address = |port| config.address_with_port(port);
         meta.members = voters.iter().map(|v| (v.id.to_string(), address(v.port))).collect();
     }
-    meta.metrics = server_metrics_address(config);
+    meta.metrics = ephemeral_metrics_address(config);
     meta.ready_file = Some(ready);
     meta.s3_start_timeout_s = S3_START_TIMEOUT_S;
     meta.steal_bucket = config.steal_bucket;
@@ -197,19 +197,19 @@ fn meta_config_toml(
 
 fn data_node_config_toml(
     name: &str,
-    layout: &ClusterDir,
+    cluster_dir: &ClusterDir,
     config: &ClusterConfig,
     ready: PathBuf,
 ) -> Result<String, String> {
     let memory = medium_of_node_name(name) == Some(StorageMedium::Memory);
     let node = ebb_dataplane::NodeConfig {
-        dir: layout.data_node_dir(name),
+        dir: cluster_dir.data_node_dir(name),
         devices: Vec::new(),
         memory,
         listen: config.host.clone(),
         advertise: None,
         // The node keeps its earlier ports, so that clients find it again.
-        ports: NodeRegistration::load(layout, name).map(|r| r.ports).unwrap_or_default(),
+        ports: NodeRegistration::load(cluster_dir, name).map(|r| r.ports).unwrap_or_default(),
         cores: if memory {
             config.tuning.memory_node_core_count()
         } else {
@@ -225,16 +225,16 @@ fn data_node_config_toml(
         index_bytes: config.tuning.index_bytes,
         dram_bytes: config.tuning.dram_bytes,
         cluster: config.cluster.0.to_string(),
-        key_file: layout.cluster_key_path(),
+        key_file: cluster_dir.cluster_key_path(),
         meta: config.meta_addresses(),
         scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
-        scrub_rest_s: ebb_dataplane::config::SCRUB_REST_BETWEEN_PASSES_S,
+        scrub_rest_s: ebb_dataplane::config::SCRUB_PAUSE_BETWEEN_PASSES_S,
         encrypt: true,
         name: Some(name.to_owned()),
         // A stopping data node needs no time to pass its placement groups to other nodes: the
         // controller stops a node only after draining it, or together with all other nodes.
         hand_over_s: 0,
-        metrics: server_metrics_address(config),
+        metrics: ephemeral_metrics_address(config),
         ready_file: Some(ready),
     };
     toml::to_string(&node).map_err(|e| e.to_string())

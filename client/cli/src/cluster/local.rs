@@ -20,10 +20,10 @@ pub(crate) fn dead_controller_warning(cli: &GlobalOptions) -> Option<String> {
     dead_controller_warning_for_dir(&cluster_dir_if_local(cli)?)
 }
 
-/// Returns a warning if the controller process of the cluster in `layout` is not running.
-pub(crate) fn dead_controller_warning_for_dir(layout: &ClusterDir) -> Option<String> {
-    process::running_pid(layout, "controller").is_none().then(|| {
-        let dir = layout.dir().display();
+/// Returns a warning if the controller process of the cluster in `cluster_dir` is not running.
+pub(crate) fn dead_controller_warning_for_dir(cluster_dir: &ClusterDir) -> Option<String> {
+    process::running_pid(cluster_dir, "controller").is_none().then(|| {
+        let dir = cluster_dir.dir().display();
         format!(
             "the controller is dead: no server is restarted, and no node starts or stops; \
              `ebb up --dir {dir}` starts it"
@@ -33,12 +33,12 @@ pub(crate) fn dead_controller_warning_for_dir(layout: &ClusterDir) -> Option<Str
 
 /// Checks that this machine has enough disk space and memory for `nodes` data nodes.
 pub(crate) fn check_machine_capacity(
-    layout: &ClusterDir,
+    cluster_dir: &ClusterDir,
     config: &ClusterConfig,
     nodes: u32,
 ) -> Result<(), CliError> {
     let (nodes_max, limit) =
-        MachineCapacity::measure(layout).max_nodes_and_limiting_resource(config);
+        MachineCapacity::measure(cluster_dir).max_nodes_and_limiting_resource(config);
     if nodes <= nodes_max || config.tuning.nodes_elsewhere {
         return Ok(());
     }
@@ -51,7 +51,7 @@ pub(crate) fn check_machine_capacity(
         _ => format!(
             "{nodes} data nodes of {}: the disk of {} has room for {nodes_max}, beside a reserve for the metadata",
             output::format_bytes(config.node_capacity_bytes),
-            layout.dir().display(),
+            cluster_dir.dir().display(),
         ),
     }))
 }
@@ -62,6 +62,7 @@ pub(crate) fn check_machine_capacity_if_local(
     local: Option<&ClusterDir>,
     nodes: u32,
 ) -> Result<(), CliError> {
-    let local = local.and_then(|layout| Some((layout, layout.load_config().ok()?)));
-    local.map_or(Ok(()), |(layout, config)| check_machine_capacity(layout, &config, nodes))
+    let local = local.and_then(|cluster_dir| Some((cluster_dir, cluster_dir.load_config().ok()?)));
+    local
+        .map_or(Ok(()), |(cluster_dir, config)| check_machine_capacity(cluster_dir, &config, nodes))
 }

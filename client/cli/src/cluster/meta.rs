@@ -94,7 +94,7 @@ pub(crate) async fn meta_command(cli: &GlobalOptions, args: &MetaArgs) -> Result
             print_voter_added_or_removed(cli, "added", *id)
         }
         MetaCommand::Add(_) => {
-            let id = start_and_add_local_voter(cli).await?;
+            let id = start_meta_server_as_voter(cli).await?;
             print_voter_added_or_removed(cli, "added", id)
         }
         MetaCommand::Remove(VoterIdArg { voter }) => {
@@ -108,7 +108,7 @@ pub(crate) async fn meta_command(cli: &GlobalOptions, args: &MetaArgs) -> Result
                     "there is no voter {voter}: see `ebb meta list`"
                 )));
             }
-            let id = start_and_add_local_voter(cli).await?;
+            let id = start_meta_server_as_voter(cli).await?;
             remove_voter(cli, *voter).await?;
             print_voter_added_or_removed(cli, "added", id)
         }
@@ -123,9 +123,7 @@ fn print_voter_added_or_removed(cli: &GlobalOptions, what: &str, id: u64) -> Res
 }
 
 /// Returns the number of metadata shards, and the number of renames between them so far.
-pub(crate) async fn fetch_shard_and_rename_counts(
-    meta: &MetaClient,
-) -> Result<(u8, u64), CliError> {
+pub(crate) async fn fetch_sharding_stats(meta: &MetaClient) -> Result<(u8, u64), CliError> {
     match send_admin_call_to_first_shard(meta, AdminCall::Shards, META_LEADER_CALL_TIMEOUT).await? {
         AdminReply::Shards { count, renames } => Ok((count, renames)),
         other => Err(CliError::new(format!("unexpected reply {other:?}"))),
@@ -156,7 +154,7 @@ pub(crate) async fn fetch_shard_leaders_if_sharded(
     meta: &MetaClient,
     timeout: Duration,
 ) -> Result<Option<ShardSummary>, CliError> {
-    let (count, renames) = fetch_shard_and_rename_counts(meta).await?;
+    let (count, renames) = fetch_sharding_stats(meta).await?;
     if count == 1 {
         return Ok(None);
     }
@@ -216,7 +214,7 @@ struct ShardVoter {
 /// The voters of all metadata shards.
 async fn fetch_voters_of_all_shards(meta: &MetaClient) -> Result<Vec<ShardVoter>, CliError> {
     let mut shard_voters = Vec::new();
-    for shard in 0..fetch_shard_and_rename_counts(meta).await?.0 {
+    for shard in 0..fetch_sharding_stats(meta).await?.0 {
         shard_voters.extend(
             fetch_voters_of_shard(meta, shard)
                 .await?
@@ -324,11 +322,11 @@ async fn add_voter(meta: &MetaClient, id: u64, address: &str) -> Result<(), CliE
 
 /// Reads the voters file, which lists a local cluster's metadata servers. If the file is missing,
 /// the cluster has a single metadata server.
-fn load_voters_file(layout: &ClusterDir) -> Result<LocalVoters, CliError> {
-    if let Some(voters) = LocalVoters::load(layout)? {
+fn load_voters_file(cluster_dir: &ClusterDir) -> Result<LocalVoters, CliError> {
+    if let Some(voters) = LocalVoters::load(cluster_dir)? {
         return Ok(voters);
     }
-    match layout.load_config()?.meta_port {
+    match cluster_dir.load_config()?.meta_port {
         0 => Err(CliError::no_cluster(
             "the metadata server has not started yet: start it with `ebb up`",
         )),
@@ -338,26 +336,26 @@ fn load_voters_file(layout: &ClusterDir) -> Result<LocalVoters, CliError> {
 
 /// Has the local controller start a new metadata server, and adds that server as a Raft voter.
 /// Returns the server's id.
-async fn start_and_add_local_voter(cli: &GlobalOptions) -> Result<u64, CliError> {
+async fn start_meta_server_as_voter(cli: &GlobalOptions) -> Result<u64, CliError> {
     if cli.cluster.is_some() {
         return Err(CliError::usage(
             "only the cluster in --dir can start a server here: run `ebb serve meta` with `join = true` on \
              the server's machine, then `ebb meta add --id N --address HOST:PORT`",
         ));
     }
-    let layout = find::local_cluster_dir(cli)?;
+    let cluster_dir = find::local_cluster_dir(cli)?;
     let meta = find::admin_meta_client(cli)?;
     let highest_id =
         fetch_voters_of_all_shards(&meta).await?.iter().map(|s| s.voter.id).max().unwrap_or(0);
-    let config = layout.load_config()?;
+    let config = cluster_dir.load_config()?;
     let port = find_free_ports(&config.host, 1)?[0];
-    let mut all = load_voters_file(&layout)?;
+    let mut all = load_voters_file(&cluster_dir)?;
     all.mark_bootstrapped();
-    let new = all.add_with_id_above(port, highest_id);
-    all.save(&layout)?;
+    let new = all.add_joining_voter(port, highest_id);
+    all.save(&cluster_dir)?;
     let spinner = output::spinner("starting a metadata server", cli.json);
     let added = async {
-        wait_until_meta_server_ready(&layout, new.id).await?;
+        wait_until_meta_server_ready(&cluster_dir, new.id).await?;
         spinner.set_message("the new server catches up");
         add_voter(&meta, new.id, &config.address_with_port(port)).await
     };
@@ -370,19 +368,19 @@ async fn start_and_add_local_voter(cli: &GlobalOptions) -> Result<u64, CliError>
             .await
             .is_ok_and(|all| all.iter().any(|s| s.voter.id == new.id));
         if !is_voter {
-            remove_from_voters_file(&layout, new.id)?;
+            remove_from_voters_file(&cluster_dir, new.id)?;
         }
         return Err(e);
     }
     Ok(new.id)
 }
 
-async fn wait_until_meta_server_ready(layout: &ClusterDir, id: u64) -> Result<(), CliError> {
+async fn wait_until_meta_server_ready(cluster_dir: &ClusterDir, id: u64) -> Result<(), CliError> {
     let name = process_name(id);
     let end = Instant::now() + SERVER_START_TIMEOUT;
-    while !layout.run_file_path(&format!("{name}.ready")).exists() {
+    while !cluster_dir.path_in_run_dir(&format!("{name}.ready")).exists() {
         if let Ok(message) =
-            std::fs::read_to_string(layout.run_file_path(&format!("{name}.failed")))
+            std::fs::read_to_string(cluster_dir.path_in_run_dir(&format!("{name}.failed")))
         {
             let message = message.split_once('\n').map_or(message.as_str(), |w| w.1).to_owned();
             return Err(CliError::new(format!("{name} does not start: {message}")));
@@ -390,7 +388,7 @@ async fn wait_until_meta_server_ready(layout: &ClusterDir, id: u64) -> Result<()
         if Instant::now() > end {
             return Err(CliError::new(format!(
                 "{name} does not start (log: {}); is the controller running?",
-                layout.log_path(&name).display()
+                cluster_dir.log_path(&name).display()
             )));
         }
         tokio::time::sleep(VOTER_POLL_INTERVAL).await;
@@ -400,10 +398,10 @@ async fn wait_until_meta_server_ready(layout: &ClusterDir, id: u64) -> Result<()
 
 /// Removes a metadata server from the local cluster's voters file, so that the controller stops the
 /// server's process.
-fn remove_from_voters_file(layout: &ClusterDir, id: u64) -> Result<(), CliError> {
-    let Some(mut all) = LocalVoters::load(layout)? else { return Ok(()) };
+fn remove_from_voters_file(cluster_dir: &ClusterDir, id: u64) -> Result<(), CliError> {
+    let Some(mut all) = LocalVoters::load(cluster_dir)? else { return Ok(()) };
     all.voters.retain(|v| v.id != id);
-    Ok(all.save(layout)?)
+    Ok(all.save(cluster_dir)?)
 }
 
 async fn remove_voter(cli: &GlobalOptions, id: u64) -> Result<(), CliError> {
@@ -411,11 +409,11 @@ async fn remove_voter(cli: &GlobalOptions, id: u64) -> Result<(), CliError> {
     send_admin_call_to_first_shard(&meta, AdminCall::RemoveVoter { id }, META_LEADER_CALL_TIMEOUT)
         .await?;
     if cli.cluster.is_none() {
-        let layout = find::local_cluster_dir(cli)?;
-        let mut all = load_voters_file(&layout)?;
+        let cluster_dir = find::local_cluster_dir(cli)?;
+        let mut all = load_voters_file(&cluster_dir)?;
         all.mark_bootstrapped();
-        all.save(&layout)?;
-        remove_from_voters_file(&layout, id)?;
+        all.save(&cluster_dir)?;
+        remove_from_voters_file(&cluster_dir, id)?;
     }
     Ok(())
 }

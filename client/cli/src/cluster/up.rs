@@ -14,8 +14,8 @@ use ebb_controller::voters::{LocalVoters, process_name};
 use ebb_controller::{ControllerError, process, program};
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{ClusterId, StorageMedium};
-use ebb_gateway::is_gateway_key;
-use ebb_metaplane_protocol::admin::SHUTDOWN_CONFIRM_CALL_TIMEOUT;
+use ebb_gateway::is_gateway_access_key;
+use ebb_metaplane_protocol::admin::UNCONFIRMED_SHUTDOWN_TIMEOUT;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, MetaClient, RpcError};
@@ -109,20 +109,21 @@ pub(crate) async fn up_command(cli: &GlobalOptions, args: &UpArgs) -> Result<(),
     if let Some(dir) = &args.mount {
         crate::mount::commands::prepare_mount_point(dir)?;
     }
-    let layout = find::local_cluster_dir(cli)?;
-    refuse_gateway_credentials(args, &layout)?;
-    let (config, is_new) = load_or_create_config(args, &layout)?;
+    let cluster_dir = find::local_cluster_dir(cli)?;
+    ensure_aws_env_not_for_gateway(args, &cluster_dir)?;
+    let (config, is_new) = load_or_create_config(args, &cluster_dir)?;
     let spinner = output::spinner("starting", cli.json);
-    let mut started = start_controller_if_not_running(&layout)?;
+    let mut started = start_controller_if_not_running(&cluster_dir)?;
     let progress = |what: &str| spinner.set_message(what.to_owned());
     let status =
-        wait_until_serving(&layout, &mut started, config.tuning.nodes_elsewhere, progress).await;
+        wait_until_serving(&cluster_dir, &mut started, config.tuning.nodes_elsewhere, progress)
+            .await;
     spinner.finish_and_clear();
     let status = match status {
         Ok(status) => status,
         Err(e) => {
             if started {
-                undo_failed_start(&layout, is_new).await;
+                undo_failed_start(&cluster_dir, is_new).await;
             }
             return Err(e);
         }
@@ -132,18 +133,18 @@ pub(crate) async fn up_command(cli: &GlobalOptions, args: &UpArgs) -> Result<(),
             "the cluster is shutting down, because an `ebb down` runs: wait for its end, or finish it with `ebb down`. Then run `ebb up`",
         ));
     }
-    debug_assert_eq!(config.cluster, layout.load_config()?.cluster);
+    debug_assert_eq!(config.cluster, cluster_dir.load_config()?.cluster);
     if let Some(nodes) = args.nodes
         && (nodes != status.desired_nodes || status.sizing.is_some())
     {
-        let identity = CallerIdentity::new(layout.load_key()?, CallerRole::Controller);
-        let meta = MetaClient::new(layout.load_endpoints()?.meta, identity);
+        let identity = CallerIdentity::new(cluster_dir.load_cluster_key()?, CallerRole::Controller);
+        let meta = MetaClient::new(cluster_dir.load_endpoints()?.meta, identity);
         send_admin_call(&meta, AdminCall::SetDesiredNodes { nodes }).await?;
     }
     if let Some(dir) = &args.mount {
         crate::mount::commands::mount_detached(cli, dir).await?;
     }
-    print_summary(cli, &layout, &config, &status, started, args)?;
+    print_startup_summary(cli, &cluster_dir, &config, &status, started, args)?;
     if args.detach {
         return Ok(());
     }
@@ -166,14 +167,14 @@ pub(crate) async fn up_command(cli: &GlobalOptions, args: &UpArgs) -> Result<(),
 /// directory has no cluster. Returns the configuration, and whether it was newly created.
 fn load_or_create_config(
     args: &UpArgs,
-    layout: &ClusterDir,
+    cluster_dir: &ClusterDir,
 ) -> Result<(ClusterConfig, bool), CliError> {
     let tuning = args.config.as_deref().map(ClusterTuning::read).transpose()?;
-    if !layout.has_cluster_config() {
-        return Ok((create_cluster_dir(args, tuning.unwrap_or_default(), layout)?, true));
+    if !cluster_dir.has_cluster_config() {
+        return Ok((create_cluster_dir(args, tuning.unwrap_or_default(), cluster_dir)?, true));
     }
-    let before = layout.load_config()?;
-    let dir = layout.dir().display();
+    let before = cluster_dir.load_config()?;
+    let dir = cluster_dir.dir().display();
     let immutable = |what: &str, is: String| {
         Err(CliError::usage(format!(
             "{what} of the cluster in {dir} is {is} and can't be changed: use another --dir for a new cluster"
@@ -204,28 +205,28 @@ fn load_or_create_config(
         automatic: before.automatic && args.nodes.is_none(),
         ..before.clone()
     };
-    args.bucket_options.apply_to_existing_cluster(&mut config, layout)?;
+    args.bucket_options.apply_to_existing_cluster(&mut config, cluster_dir)?;
     check_settings(args, &config, voters)?;
     if let Some(nodes) = args.nodes {
-        check_machine_capacity(layout, &config, nodes)?;
+        check_machine_capacity(cluster_dir, &config, nodes)?;
     }
     if config.tuning.cores_per_node != before.tuning.cores_per_node {
         return immutable("cores_per_node", before.tuning.cores_per_node.to_string());
     }
     let shards = |c: &ClusterConfig| (c.tuning.meta_shards, c.tuning.meta_voters);
-    if shards(&config) != shards(&before) && layout.has_metadata() {
+    if shards(&config) != shards(&before) && cluster_dir.has_metadata() {
         let (shards, voters) = shards(&before);
         return Err(CliError::usage(format!(
             "this cluster has {shards} metadata shards{}: run `ebb down` first, then `ebb up` with other numbers",
             if voters == 0 { String::new() } else { format!(" of {voters} voters") },
         )));
     }
-    if process::running_pid(layout, "controller").is_none() {
+    if process::running_pid(cluster_dir, "controller").is_none() {
         let ports: Vec<u16> = config.voters().iter().map(|voter| voter.port).collect();
         super::ports::choose_metrics_port(&mut config, &ports)?;
     }
     if config != before {
-        layout.save_config(&config)?;
+        cluster_dir.save_config(&config)?;
     }
     Ok((config, false))
 }
@@ -263,7 +264,7 @@ fn check_settings(args: &UpArgs, config: &ClusterConfig, servers: usize) -> Resu
 fn create_cluster_dir(
     args: &UpArgs,
     tuning: ClusterTuning,
-    layout: &ClusterDir,
+    cluster_dir: &ClusterDir,
 ) -> Result<ClusterConfig, CliError> {
     let voters = usize::from(args.meta.unwrap_or(1));
     let replicas = args.replicas.unwrap_or(1);
@@ -329,15 +330,15 @@ fn create_cluster_dir(
             config.tuning.min_in_sync, config.nodes
         )));
     }
-    check_machine_capacity(layout, &config, config.nodes)?;
+    check_machine_capacity(cluster_dir, &config, config.nodes)?;
     super::ports::choose_metrics_port(&mut config, &ports)?;
-    layout.create_with_config(&config)?;
+    cluster_dir.create_with_config(&config)?;
     if voters > 1 {
-        LocalVoters::bootstrap(&ports).save(layout)?;
+        LocalVoters::bootstrap(&ports).save(cluster_dir)?;
     } else {
         // Remove a stale voters file (the list of metadata servers), which an earlier cluster in
         // this directory may have left.
-        let _ = std::fs::remove_file(layout.voters_file_path());
+        let _ = std::fs::remove_file(cluster_dir.voters_file_path());
     }
     Ok(config)
 }
@@ -359,40 +360,44 @@ fn parse_address_option(args: &UpArgs) -> Result<(String, u16), CliError> {
 /// Stops the servers that a failed `ebb up` left running. If that `ebb up` created the cluster
 /// (`is_new`), also removes the configuration file, so that the next attempt may name another
 /// bucket. Older data in the directory stays.
-async fn undo_failed_start(layout: &ClusterDir, is_new: bool) {
-    if let Some(pid) = process::running_pid(layout, "controller") {
+async fn undo_failed_start(cluster_dir: &ClusterDir, is_new: bool) {
+    if let Some(pid) = process::running_pid(cluster_dir, "controller") {
         let _ = kill(pid, Signal::SIGTERM);
         let deadline = Instant::now() + Duration::from_secs(30);
-        while process::running_pid(layout, "controller").is_some() && Instant::now() < deadline {
+        while process::running_pid(cluster_dir, "controller").is_some() && Instant::now() < deadline
+        {
             tokio::time::sleep(CLUSTER_START_POLL_INTERVAL).await;
         }
     }
     if is_new {
-        let _ = std::fs::remove_file(layout.config_path());
+        let _ = std::fs::remove_file(cluster_dir.config_path());
     }
 }
 
 /// Starts the controller process unless it is already running. Returns whether a process was
 /// started.
-fn start_controller_if_not_running(layout: &ClusterDir) -> Result<bool, CliError> {
-    if process::running_pid(layout, "controller").is_some() {
+fn start_controller_if_not_running(cluster_dir: &ClusterDir) -> Result<bool, CliError> {
+    if process::running_pid(cluster_dir, "controller").is_some() {
         return Ok(false);
     }
     // If servers have outlived their controller, start the new controller from the executable that
     // those servers run, so that all have the same version.
-    let program = program::cluster_executable_if_different(layout)
+    let program = program::cluster_executable_if_different(cluster_dir)
         .unwrap_or_else(|| program::OWN_EXECUTABLE_PATH.into());
     let open = || {
-        std::fs::OpenOptions::new().create(true).append(true).open(layout.log_path("controller"))
+        std::fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(cluster_dir.log_path("controller"))
     };
-    let (out, err) = open()
-        .and_then(|f| Ok((f.try_clone()?, f)))
-        .map_err(|e| CliError::new(format!("{}: {e}", layout.log_path("controller").display())))?;
-    let _ = std::fs::remove_file(layout.endpoints_file_path());
-    remove_start_error_files(layout);
+    let (out, err) = open().and_then(|f| Ok((f.try_clone()?, f))).map_err(|e| {
+        CliError::new(format!("{}: {e}", cluster_dir.log_path("controller").display()))
+    })?;
+    let _ = std::fs::remove_file(cluster_dir.endpoints_file_path());
+    remove_start_error_files(cluster_dir);
     program::command_with_own_argv0(program)
         .args(["serve", "controller"])
-        .arg(layout.dir())
+        .arg(cluster_dir.dir())
         .stdin(Stdio::null())
         .stdout(out)
         .stderr(err)
@@ -408,20 +413,20 @@ fn start_controller_if_not_running(layout: &ClusterDir) -> Result<bool, CliError
 /// `started` is true if this command has started the controller. This function reads and updates
 /// the flag.
 async fn wait_until_serving(
-    layout: &ClusterDir,
+    cluster_dir: &ClusterDir,
     started: &mut bool,
     nodes_elsewhere: bool,
     progress: impl Fn(&str),
 ) -> Result<ClusterStatus, CliError> {
-    let key = layout.load_key()?;
+    let key = cluster_dir.load_cluster_key()?;
     let voters: Vec<String> =
-        layout.load_config()?.voters().iter().map(|v| process_name(v.id)).collect();
-    let has_gateway = !layout.load_config()?.tuning.gateway.is_empty();
+        cluster_dir.load_config()?.voters().iter().map(|v| process_name(v.id)).collect();
+    let has_gateway = !cluster_dir.load_config()?.tuning.gateway.is_empty();
     let started_at = Instant::now();
     let mut last_state = String::from("the controller did not start");
     let mut controller_seen = Instant::now();
     loop {
-        if let Ok(endpoints) = layout.load_endpoints() {
+        if let Ok(endpoints) = cluster_dir.load_endpoints() {
             let meta = MetaClient::new(
                 endpoints.meta,
                 CallerIdentity::new(key.clone(), CallerRole::Controller),
@@ -437,11 +442,11 @@ async fn wait_until_serving(
                     // halfway. The metadata leader undoes such an unconfirmed shutdown after a
                     // timeout, so wait for that.
                     let may_resume =
-                        s.shutting_down && started_at.elapsed() < 2 * SHUTDOWN_CONFIRM_CALL_TIMEOUT;
+                        s.shutting_down && started_at.elapsed() < 2 * UNCONFIRMED_SHUTDOWN_TIMEOUT;
                     let must_wait = may_resume
                         || (*started
                             && has_gateway
-                            && !layout.run_file_path("gateway.ready").exists());
+                            && !cluster_dir.path_in_run_dir("gateway.ready").exists());
                     if ((desired > 0 && (all_placed || nodes_elsewhere)) || is_scaled_to_zero)
                         && !must_wait
                     {
@@ -464,24 +469,24 @@ async fn wait_until_serving(
         } else {
             progress("starting the servers");
         }
-        let alive = process::running_pid(layout, "controller").is_some();
+        let alive = process::running_pid(cluster_dir, "controller").is_some();
         if alive {
             controller_seen = Instant::now();
         } else if !*started {
             // The controller that was running when this command began has exited, so start a new
             // one.
-            *started = start_controller_if_not_running(layout)?;
+            *started = start_controller_if_not_running(cluster_dir)?;
         } else if controller_seen.elapsed() > Duration::from_secs(5) {
-            let message = process::last_log_line(layout, "controller");
+            let message = process::last_log_line(cluster_dir, "controller");
             return Err(CliError::new(format!("the controller does not start: {message}")));
         }
-        if let Some((name, message)) = failed_server_name_and_error(layout, &voters) {
-            return Err(server_start_error(layout, &name, &message));
+        if let Some((name, message)) = failed_server_name_and_error(cluster_dir, &voters) {
+            return Err(server_start_error(cluster_dir, &name, &message));
         }
         if started_at.elapsed() > CLUSTER_START_TIMEOUT {
             return Err(CliError::new(format!(
                 "the cluster does not start: {last_state} (logs: {})",
-                layout.dir().join("log").display()
+                cluster_dir.dir().join("log").display()
             )));
         }
         tokio::time::sleep(CLUSTER_START_POLL_INTERVAL).await;
@@ -489,8 +494,8 @@ async fn wait_until_serving(
 }
 
 /// Removes the `.failed` files, in which servers reported why an earlier start failed.
-fn remove_start_error_files(layout: &ClusterDir) {
-    for entry in std::fs::read_dir(layout.dir().join("run")).into_iter().flatten().flatten() {
+fn remove_start_error_files(cluster_dir: &ClusterDir) {
+    for entry in std::fs::read_dir(cluster_dir.dir().join("run")).into_iter().flatten().flatten() {
         if entry.path().extension().is_some_and(|e| e == "failed") {
             let _ = std::fs::remove_file(entry.path());
         }
@@ -501,10 +506,10 @@ fn remove_start_error_files(layout: &ClusterDir) {
 /// the server wrote. A metadata server's failure is ignored while the other metadata servers are a
 /// majority, unless the cause concerns all of them (S3, the bucket).
 fn failed_server_name_and_error(
-    layout: &ClusterDir,
+    cluster_dir: &ClusterDir,
     voters: &[String],
 ) -> Option<(String, String)> {
-    let dir = std::fs::read_dir(layout.dir().join("run")).ok()?;
+    let dir = std::fs::read_dir(cluster_dir.dir().join("run")).ok()?;
     let mut failed_voters = Vec::new();
     for entry in dir.flatten() {
         let name = entry.file_name().into_string().ok()?;
@@ -531,30 +536,30 @@ fn failed_server_name_and_error(
 
 /// Builds the error for a server that does not start. `message` is the content of the server's
 /// `.failed` file, whose first line is the server's exit code.
-fn server_start_error(layout: &ClusterDir, name: &str, message: &str) -> CliError {
+fn server_start_error(cluster_dir: &ClusterDir, name: &str, message: &str) -> CliError {
     let (code, message) = message.split_once('\n').unwrap_or(("1", message));
     CliError::with_code(
         format!(
             "{name} does not start: {} (log: {})",
             message.trim(),
-            layout.log_path(name).display()
+            cluster_dir.log_path(name).display()
         ),
         code.parse().unwrap_or(1),
     )
 }
 
-fn print_summary(
+fn print_startup_summary(
     cli: &GlobalOptions,
-    layout: &ClusterDir,
+    cluster_dir: &ClusterDir,
     config: &ClusterConfig,
     status: &ClusterStatus,
     started: bool,
     args: &UpArgs,
 ) -> Result<(), CliError> {
-    let page = crate::users::page_link::operator_web_page_link(layout);
+    let page = crate::users::page_link::operator_web_page_link(cluster_dir);
     if cli.json {
         return output::print_json(&serde_json::json!({
-            "dir": layout.dir(), "started": started, "meta": layout.load_endpoints()?.meta,
+            "dir": cluster_dir.dir(), "started": started, "meta": cluster_dir.load_endpoints()?.meta,
             "bucket": status.bucket, "nodes": status.map.nodes.len(),
             "metrics": crate::cluster::ports::metrics_url(config), "page": page,
         }));
@@ -566,13 +571,13 @@ fn print_summary(
         if status.map.nodes.len() == 1 { "" } else { "s" },
         status.bucket,
         if status.read_only { " (read-only)" } else { "" },
-        layout.load_endpoints()?.meta.join(","),
+        cluster_dir.load_endpoints()?.meta.join(","),
     ))?;
     page.map_or(Ok(()), |link| output::print_line(&format!("watch it: {link}")))?;
     if let Some(url) = crate::cluster::ports::metrics_url(config) {
         output::print_line(&format!("metrics: {url}"))?;
     }
-    if program::cluster_executable_if_different(layout).is_some() {
+    if program::cluster_executable_if_different(cluster_dir).is_some() {
         output::print_line("it runs the program that started it, until `ebb down` and `ebb up`")?;
     }
     for warning in &status.warnings {
@@ -586,12 +591,12 @@ fn print_summary(
         output::print_line(&format!(
             "{starter} with `ebb serve data --config FILE`; FILE needs dir, listen, key_file, cluster = \"{}\", meta = {:?}",
             config.cluster.0,
-            layout.load_endpoints()?.meta,
+            cluster_dir.load_endpoints()?.meta,
         ))?;
     }
     if args.mount.is_none() && args.detach {
         let dir = if cli.dir.is_some() {
-            format!(" --dir {}", layout.dir().display())
+            format!(" --dir {}", cluster_dir.dir().display())
         } else {
             String::new()
         };
@@ -604,12 +609,12 @@ fn print_summary(
 
 /// Refuses to start servers in a shell whose AWS variables come from `ebb env`. Those credentials
 /// are for the gateway, but the servers would use them for the S3 bucket.
-fn refuse_gateway_credentials(args: &UpArgs, layout: &ClusterDir) -> Result<(), CliError> {
+fn ensure_aws_env_not_for_gateway(args: &UpArgs, cluster_dir: &ClusterDir) -> Result<(), CliError> {
     let has_remote_bucket =
-        args.bucket.is_some() || layout.load_config().is_ok_and(|c| !c.embedded_s3);
+        args.bucket.is_some() || cluster_dir.load_config().is_ok_and(|c| !c.embedded_s3);
     if has_remote_bucket
-        && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| is_gateway_key(&key))
-        && process::running_pid(layout, "controller").is_none()
+        && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| is_gateway_access_key(&key))
+        && process::running_pid(cluster_dir, "controller").is_none()
     {
         return Err(CliError::usage(
             "the AWS_ variables are those of `ebb env`, but the servers need those of the bucket: run `ebb up` in another shell",

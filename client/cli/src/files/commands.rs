@@ -1,7 +1,7 @@
 //! The file commands `ebb cp`, `ls`, `cat`, `stat`, `mkdir`, `mv` and `rm`.
 
 use super::copy::{Copier, CopyLocation};
-use super::session::{cluster_path, error_with_path, with_session};
+use super::session::{error_with_path, strip_ebb_prefix, with_session};
 use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
@@ -152,13 +152,13 @@ async fn is_directory(fs: &FileSystem, place: &CopyLocation) -> bool {
 pub(crate) async fn ls_command(cli: &GlobalOptions, args: &LsArgs) -> Result<(), CliError> {
     with_session(cli, async |fs| {
         let attr = fs
-            .resolve_following_symlinks(cluster_path(&args.path))
+            .resolve_following_symlinks(strip_ebb_prefix(&args.path))
             .await
             .map_err(error_with_path(&args.path))?;
         if attr.kind == FileKind::Directory && !args.long && !cli.json {
             let mut after = Vec::new();
             loop {
-                let page = fs.read_names(attr.inode, &after, u32::MAX).await;
+                let page = fs.readdir_with_partial_attrs(attr.inode, &after, u32::MAX).await;
                 let (mut page, end) = page.map_err(error_with_path(&args.path))?;
                 page.iter()
                     .try_for_each(|e| output::print_line(&String::from_utf8_lossy(&e.name)))?;
@@ -174,10 +174,10 @@ pub(crate) async fn ls_command(cli: &GlobalOptions, args: &LsArgs) -> Result<(),
                 .map(|e| (e.name, e.attr))
                 .collect()
         } else {
-            vec![(cluster_path(&args.path).to_vec(), attr)]
+            vec![(strip_ebb_prefix(&args.path).to_vec(), attr)]
         };
         if cli.json {
-            let rows: Vec<_> = entries.iter().map(|(n, a)| file_json(n, a)).collect();
+            let rows: Vec<_> = entries.iter().map(|(n, a)| file_attrs_json(n, a)).collect();
             return output::print_json(&rows);
         }
         for (name, attr) in &entries {
@@ -197,7 +197,7 @@ pub(crate) async fn ls_command(cli: &GlobalOptions, args: &LsArgs) -> Result<(),
 pub(crate) async fn cat_command(cli: &GlobalOptions, args: &PathArgs) -> Result<(), CliError> {
     with_session(cli, async |fs| {
         for path in &args.paths {
-            let file = fs.open_path(cluster_path(path)).await.map_err(error_with_path(path))?;
+            let file = fs.open_path(strip_ebb_prefix(path)).await.map_err(error_with_path(path))?;
             fs.advise(file.handle, 0..file.attr.size, Advice::Sequential)
                 .map_err(error_with_path(path))?;
             let mut at = 0;
@@ -226,11 +226,11 @@ pub(crate) async fn stat_command(cli: &GlobalOptions, args: &PathArgs) -> Result
     with_session(cli, async |fs| {
         let mut rows = Vec::new();
         for path in &args.paths {
-            let attr = fs.resolve(cluster_path(path)).await.map_err(error_with_path(path))?;
+            let attr = fs.resolve(strip_ebb_prefix(path)).await.map_err(error_with_path(path))?;
             let is_write_through =
                 fs.is_write_through(attr.inode).await.map_err(error_with_path(path))?;
             if cli.json {
-                let mut row = file_json(cluster_path(path), &attr);
+                let mut row = file_attrs_json(strip_ebb_prefix(path), &attr);
                 row["durability"] = if is_write_through { "through" } else { "back" }.into();
                 rows.push(row);
                 continue;
@@ -265,7 +265,7 @@ fn file_kind_letter_and_name(kind: FileKind) -> (char, &'static str) {
 }
 
 /// Formats a file's name and attributes as a row of `ebb ls --json`.
-pub(crate) fn file_json(name: &[u8], a: &Attr) -> serde_json::Value {
+pub(crate) fn file_attrs_json(name: &[u8], a: &Attr) -> serde_json::Value {
     serde_json::json!({
         "name": String::from_utf8_lossy(name), "inode": a.inode.to_st_ino(), "id": a.inode.0,
         "kind": file_kind_letter_and_name(a.kind).1,
@@ -287,12 +287,12 @@ fn long_listing_line(name: &str, a: &Attr) -> String {
         a.uid,
         a.gid,
         a.size,
-        format_date(a.mtime),
+        format_utc_date_time(a.mtime),
         if a.is_dirty { " *" } else { "" }
     )
 }
 
-fn format_date(t: UnixNanos) -> String {
+fn format_utc_date_time(t: UnixNanos) -> String {
     let format = time::macros::format_description!("[year]-[month]-[day] [hour]:[minute]:[second]");
     time::OffsetDateTime::from_unix_timestamp_nanos(i128::from(t.0))
         .ok()
@@ -305,16 +305,18 @@ pub(crate) async fn mkdir_command(cli: &GlobalOptions, args: &MkdirArgs) -> Resu
     with_session(cli, async |fs| {
         for path in &args.paths {
             if !args.parents {
-                let (parent, name) =
-                    fs.resolve_parent(cluster_path(path)).await.map_err(error_with_path(path))?;
+                let (parent, name) = fs
+                    .resolve_parent(strip_ebb_prefix(path))
+                    .await
+                    .map_err(error_with_path(path))?;
                 fs.mkdir(parent.inode, &name, 0o755, effective_uid_and_gid())
                     .await
                     .map_err(error_with_path(path))?;
                 continue;
             }
             let mut dir = fs.resolve(b"/").await.map_err(error_with_path("/"))?.inode;
-            for name in
-                ebb_client::path::components(cluster_path(path)).map_err(error_with_path(path))?
+            for name in ebb_client::path::components(strip_ebb_prefix(path))
+                .map_err(error_with_path(path))?
             {
                 // The lookup comes first, because a directory may exist where mkdir is refused:
                 // `.ebb/jobs`, for example.
@@ -346,15 +348,15 @@ pub(crate) async fn mkdir_command(cli: &GlobalOptions, args: &MkdirArgs) -> Resu
 pub(crate) async fn mv_command(cli: &GlobalOptions, args: &MvArgs) -> Result<(), CliError> {
     with_session(cli, async |fs| {
         let (parent, name) = fs
-            .resolve_parent(cluster_path(&args.source))
+            .resolve_parent(strip_ebb_prefix(&args.source))
             .await
             .map_err(error_with_path(&args.source))?;
         let (new_parent, new_name) =
-            match fs.resolve_following_symlinks(cluster_path(&args.target)).await {
+            match fs.resolve_following_symlinks(strip_ebb_prefix(&args.target)).await {
                 Ok(attr) if attr.kind == FileKind::Directory => (attr.inode, name.clone()),
                 _ => {
                     let (dir, name) = fs
-                        .resolve_parent(cluster_path(&args.target))
+                        .resolve_parent(strip_ebb_prefix(&args.target))
                         .await
                         .map_err(error_with_path(&args.target))?;
                     (dir.inode, name)
@@ -398,8 +400,8 @@ async fn remove_path(fs: &FileSystem, path: &str, recursive: bool) -> Result<(),
             RemoveError::Other(error_with_path(path)(e))
         }
     };
-    let attr = fs.resolve(cluster_path(path)).await.map_err(with_path)?;
-    let (parent, name) = fs.resolve_parent(cluster_path(path)).await.map_err(with_path)?;
+    let attr = fs.resolve(strip_ebb_prefix(path)).await.map_err(with_path)?;
+    let (parent, name) = fs.resolve_parent(strip_ebb_prefix(path)).await.map_err(with_path)?;
     if attr.kind == FileKind::Directory && !recursive {
         return Err(RemoveError::Other(CliError::usage(format!(
             "{path} is a directory: use --recursive"

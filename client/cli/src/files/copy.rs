@@ -6,8 +6,8 @@ use super::local_tree::{LocalCopyTarget, is_char_device_or_pipe};
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
 use ebb_client::{
-    Advice, Attr, CopyStats, FileKind, FileOwner, FileSystem, InodeId, OpenFlags, OpenResult,
-    ReplaceCondition, SetAttr, TimeChange, UnixNanos,
+    Advice, Attr, CopyStats, FileKind, FileOwner, FileReplaceCondition, FileSystem, InodeId,
+    OpenFlags, OpenResult, SetAttr, TimeChange, UnixNanos,
 };
 use ebb_metaplane_protocol::FsError;
 use indicatif::ProgressBar;
@@ -154,11 +154,11 @@ impl Copier {
         F: Future<Output = Result<u64, CliError>> + Send + 'static,
     {
         self.wait_for_copies(QUEUED_COPIES_MAX).await?;
-        let concurrency = Arc::clone(&self.copy_permits);
+        let permits = Arc::clone(&self.copy_permits);
         let bar = self.progress_bar.clone();
         self.copy_tasks.spawn(async move {
             let _permit =
-                concurrency.acquire_owned().await.map_err(|e| CliError::new(e.to_string()))?;
+                permits.acquire_owned().await.map_err(|e| CliError::new(e.to_string()))?;
             let n = work.await?;
             bar.inc(0);
             Ok(n)
@@ -451,21 +451,25 @@ async fn copy_file_into_cluster(
     let (file, replaces) =
         open_target(fs, parent, name, meta, owner).await.map_err(|e| with_path(&e))?;
     let result: Result<u64, CliError> = async {
-        let mut block = vec![0u8; COPY_BUFFER_BYTES.min(meta.len().max(1) as usize)];
+        let mut buffer = vec![0u8; COPY_BUFFER_BYTES.min(meta.len().max(1) as usize)];
         let mut at = 0u64;
         loop {
-            let n = local.read(&mut block).await.map_err(|e| with_path(&e))?;
+            let n = local.read(&mut buffer).await.map_err(|e| with_path(&e))?;
             if n == 0 {
                 break;
             }
-            fs.write(file.handle, at, &block[..n]).await.map_err(|e| with_path(&e))?;
+            fs.write(file.handle, at, &buffer[..n]).await.map_err(|e| with_path(&e))?;
             at += n as u64;
             bar.inc(n as u64);
         }
         let mut inode = file.attr.inode;
         if replaces {
-            let new = ebb_client::NewFile { mode, owner, replace_condition: ReplaceCondition::Any };
-            let named = fs.publish_file(file.handle, parent, name, new);
+            let new = ebb_client::PublishFileOptions {
+                mode,
+                owner,
+                replace_condition: FileReplaceCondition::Any,
+            };
+            let named = fs.publish_tmpfile_under_name(file.handle, parent, name, new);
             inode = named.await.map_err(|e| with_path(&e))?.inode;
         }
         // Set the attributes after writing the data, because writes would change the times.
@@ -551,14 +555,14 @@ async fn copy_file_out_of_cluster(
         let mut local = tokio::fs::File::from_std(local);
         let mut at = 0u64;
         loop {
-            let block =
+            let buffer =
                 fs.read(file.handle, at, COPY_BUFFER_BYTES as u64).await.map_err(source_error)?;
-            if block.is_empty() {
+            if buffer.is_empty() {
                 break;
             }
-            local.write_all(&block).await.map_err(|e| with_path(&e))?;
-            at += block.len() as u64;
-            bar.inc(block.len() as u64);
+            local.write_all(&buffer).await.map_err(|e| with_path(&e))?;
+            at += buffer.len() as u64;
+            bar.inc(buffer.len() as u64);
         }
         local.flush().await.map_err(|e| with_path(&e))?;
         Ok((at, local.into_std().await))

@@ -51,14 +51,14 @@ pub(crate) async fn flush_command(cli: &GlobalOptions, args: &FlushArgs) -> Resu
     let meta = find::admin_meta_client(cli)?;
     let spinner = output::spinner("flushing to S3", cli.json || !args.wait);
     let timeout = Duration::from_secs(args.timeout);
-    let old_conflicts = fetch_bucket_conflicts(&meta).await;
+    let old_conflicts = fetch_s3_key_conflicts(&meta).await;
     let report = tokio::select! {
         report = flush_subtrees(&meta, &subtrees, args.wait) => report,
         error = show_progress_until_stalled(&meta, timeout, |text| spinner.set_message(text)) => Err(error),
     };
     spinner.finish_and_clear();
     let report = report?;
-    let mut new_conflicts = fetch_bucket_conflicts(&meta).await;
+    let mut new_conflicts = fetch_s3_key_conflicts(&meta).await;
     new_conflicts.retain(|conflict| !old_conflicts.contains(conflict));
     print_flush_report(cli, args, &report, &new_conflicts)
 }
@@ -85,7 +85,7 @@ pub(crate) async fn flush_subtrees(
 
 /// Returns the recent conflicts between this cluster and other writers of the S3 bucket, from the
 /// cluster's status.
-async fn fetch_bucket_conflicts(meta: &MetaClient) -> Vec<S3KeyConflict> {
+async fn fetch_s3_key_conflicts(meta: &MetaClient) -> Vec<S3KeyConflict> {
     fetch_cluster_status_with_timeout(meta, STATUS_TIMEOUT)
         .await
         .map_or(Vec::new(), |s| s.unstored.key_conflicts)
@@ -217,7 +217,7 @@ pub(crate) async fn retry_changes_refused_by_s3(meta: &MetaClient) -> Result<(),
 }
 
 /// Runs the command `ebb revert`.
-pub(crate) async fn revert_command(cli: &GlobalOptions) -> Result<(), CliError> {
+pub(crate) async fn revert_refused_changes_command(cli: &GlobalOptions) -> Result<(), CliError> {
     let call = Request::Admin(AdminCall::Revert);
     let report = flush_report_from_reply(
         find::admin_meta_client(cli)?.call(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await?,

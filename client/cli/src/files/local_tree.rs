@@ -42,13 +42,13 @@ struct DirectoryEntry<'a> {
 }
 
 /// A file under a temporary name, while it is being copied. Dropping it removes the file.
-pub(crate) struct TemporaryFile {
+pub(crate) struct TemporaryCopyFile {
     dir: OwnedFd,
     final_name: Vec<u8>,
     temporary_name: Option<String>,
 }
 
-impl TemporaryFile {
+impl TemporaryCopyFile {
     /// Gives the file its final name, and replaces any file of that name.
     pub(crate) fn rename_into_place(mut self) -> io::Result<()> {
         if let Some(temporary_name) = &self.temporary_name {
@@ -59,7 +59,7 @@ impl TemporaryFile {
     }
 }
 
-impl Drop for TemporaryFile {
+impl Drop for TemporaryCopyFile {
     fn drop(&mut self) {
         if let Some(temporary_name) = &self.temporary_name {
             let _ = unistd::unlinkat(&self.dir, &**temporary_name, UnlinkatFlags::NoRemoveDir);
@@ -122,17 +122,17 @@ impl LocalCopyTarget {
     }
 
     /// Creates a file under a temporary name. An old file at `path` stays until
-    /// [`TemporaryFile::rename_into_place`].
-    pub(crate) fn create_temporary(&self, path: &[u8]) -> io::Result<(TemporaryFile, File)> {
-        static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
+    /// [`TemporaryCopyFile::rename_into_place`].
+    pub(crate) fn create_temporary(&self, path: &[u8]) -> io::Result<(TemporaryCopyFile, File)> {
+        static NEXT_TEMPORARY_NUMBER: AtomicU64 = AtomicU64::new(0);
         let entry = self.resolve_entry(path)?;
         entry.has_replaceable_file()?;
-        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
+        let number = NEXT_TEMPORARY_NUMBER.fetch_add(1, Ordering::Relaxed);
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
         let temporary_name = format!(".ebb-copy-{now:x}-{}-{number}", std::process::id());
         let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
         let file = openat(&entry.dir, &*temporary_name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?;
-        let pending = TemporaryFile {
+        let pending = TemporaryCopyFile {
             dir: entry.dir,
             final_name: entry.name.to_vec(),
             temporary_name: Some(temporary_name),

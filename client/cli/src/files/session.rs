@@ -4,16 +4,17 @@
 use ebb_cli::exit::CliError;
 use ebb_cli::find;
 use ebb_cli::target::GlobalOptions;
-use ebb_client::{ClientError, Cluster, Config, FileSystem, InodeId};
+use ebb_client::{ClientConfig, ClientError, Cluster, FileSystem, InodeId};
 use std::path::{Path, PathBuf};
 
 /// Connects to the cluster with a session for this command.
 async fn connect(cli: &GlobalOptions, label_prefix: &str) -> Result<FileSystem, CliError> {
-    let (addresses, key) = find::meta_addresses_and_credential(cli)?;
+    let (addresses, credential) = find::meta_addresses_and_credential(cli)?;
     let label = format!("{label_prefix}, pid {}", std::process::id());
     let call_timeout = std::time::Duration::from_secs(30);
-    let config = Config { call_timeout, queues_metadata_changes: true, ..Config::default() };
-    let cluster = Cluster::connect(addresses, key, &label, config).await?;
+    let config =
+        ClientConfig { call_timeout, queues_metadata_changes: true, ..ClientConfig::default() };
+    let cluster = Cluster::connect(addresses, credential, &label, config).await?;
     Ok(FileSystem::new(&cluster))
 }
 
@@ -42,7 +43,7 @@ pub(crate) async fn with_labelled_session<T>(
 }
 
 /// A path argument without its prefix `ebb:`.
-pub(crate) fn cluster_path(path: &str) -> &[u8] {
+pub(crate) fn strip_ebb_prefix(path: &str) -> &[u8] {
     path.strip_prefix("ebb:").unwrap_or(path).as_bytes()
 }
 
@@ -70,10 +71,10 @@ pub(crate) async fn resolve_subtree_roots(
 ) -> Result<Vec<InodeId>, CliError> {
     with_session(cli, async |fs| {
         let mut pending =
-            vec![fs.resolve(cluster_path(path)).await.map_err(error_with_path(path))?.inode];
+            vec![fs.resolve(strip_ebb_prefix(path)).await.map_err(error_with_path(path))?.inode];
         let mut found = Vec::new();
         while let Some(inode) = pending.pop() {
-            if fs.cluster().is_synthetic_dir(inode) {
+            if fs.cluster().is_synthetic_ancestor(inode) {
                 let (entries, _) =
                     fs.readdir(inode, b"", u32::MAX).await.map_err(error_with_path(path))?;
                 pending.extend(entries.iter().map(|entry| entry.attr.inode));

@@ -1,7 +1,7 @@
 //! `ebb job`: the arguments of its subcommands, and all subcommands but `run`.
 
 use super::run::JobRunArgs;
-use crate::files::session::{cluster_path, error_with_path, with_session};
+use crate::files::session::{error_with_path, strip_ebb_prefix, with_session};
 use clap::{Args, Subcommand};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::{GlobalOptions, parse_bytes};
@@ -36,7 +36,7 @@ pub(crate) enum JobCommand {
     /// Begin a job, and print the path of its directory
     Begin(JobBeginArgs),
     /// Keep a job alive for longer
-    Hold(JobHoldArgs),
+    Hold(JobExtendExpiryArgs),
     /// End jobs, and remove their files
     End(JobEndArgs),
     /// List the jobs and their holders
@@ -44,12 +44,12 @@ pub(crate) enum JobCommand {
     /// Show a job's files, bytes, holder and hints
     Show(JobNameArg),
     /// Copy a file or directory of a job to an ordinary path
-    Keep(JobKeepArgs),
+    Keep(JobCopyOutArgs),
 }
 
 /// The probable needs of a job. Hints limit nothing.
 #[derive(Args, Debug)]
-pub(crate) struct JobHintArgs {
+pub(crate) struct JobResourceHintArgs {
     /// Keep the job's files in memory while they fit; a reboot loses them
     #[arg(long)]
     pub latency_sensitive: bool,
@@ -74,12 +74,12 @@ pub(crate) struct JobBeginArgs {
     #[arg(long, value_name = "S", default_value_t = 3600)]
     pub hold: u64,
     #[command(flatten)]
-    pub hints: JobHintArgs,
+    pub hints: JobResourceHintArgs,
 }
 
 /// The command-line arguments of `ebb job hold`.
 #[derive(Args, Debug)]
-pub(crate) struct JobHoldArgs {
+pub(crate) struct JobExtendExpiryArgs {
     /// Number or name of the job in `ebb job list`, or its label
     pub job: String,
     /// The job ends S seconds from now, unless it is held for longer
@@ -104,15 +104,15 @@ pub(crate) struct JobNameArg {
 
 /// The command-line arguments of `ebb job keep`.
 #[derive(Args, Debug)]
-pub(crate) struct JobKeepArgs {
+pub(crate) struct JobCopyOutArgs {
     /// Path in the file system (ebb:/path or /path) of a file or directory in a job
     pub source: String,
     /// New path outside of jobs, or a directory to copy into
     pub target: String,
 }
 
-impl From<&JobHintArgs> for JobHints {
-    fn from(hints: &JobHintArgs) -> Self {
+impl From<&JobResourceHintArgs> for JobHints {
+    fn from(hints: &JobResourceHintArgs) -> Self {
         Self {
             latency_sensitive: hints.latency_sensitive,
             concurrency: hints.concurrency,
@@ -127,7 +127,7 @@ pub(crate) async fn job_command(cli: &GlobalOptions, args: &JobArgs) -> Result<(
     match &args.subcommand {
         JobCommand::Run(args) => crate::jobs::run::job_run_command(cli, args).await,
         JobCommand::Begin(args) => begin_job(cli, args).await,
-        JobCommand::Hold(args) => renew_job_hold(cli, args).await,
+        JobCommand::Hold(args) => extend_job_expiry(cli, args).await,
         JobCommand::End(args) => end_jobs(cli, &args.jobs).await,
         JobCommand::List => print_jobs(cli).await,
         JobCommand::Show(args) => print_job_details(cli, &args.job).await,
@@ -141,14 +141,17 @@ async fn begin_job(cli: &GlobalOptions, args: &JobBeginArgs) -> Result<(), CliEr
         Ok(fs.cluster().begin_job(&args.label, (&args.hints).into(), hold).await?)
     })
     .await?;
-    if cli.json { output::print_json(&job_json(&job)) } else { output::print_line(&job.path()) }
+    if cli.json { output::print_json(&job_json(&job)) } else { output::print_line(&job.dir_path()) }
 }
 
-async fn renew_job_hold(cli: &GlobalOptions, args: &JobHoldArgs) -> Result<(), CliError> {
+async fn extend_job_expiry(
+    cli: &GlobalOptions,
+    args: &JobExtendExpiryArgs,
+) -> Result<(), CliError> {
     let hold = Duration::from_secs(args.hold);
     let job = with_session(cli, async |fs| {
         let jobs = fs.cluster().jobs().await?;
-        Ok(fs.cluster().hold_job(find_job(&jobs, &args.job)?.id, hold).await?)
+        Ok(fs.cluster().take_over_job_hold(find_job(&jobs, &args.job)?.id, hold).await?)
     })
     .await?;
     if cli.json { output::print_json(&job_json(&job)) } else { Ok(()) }
@@ -191,7 +194,11 @@ async fn print_jobs(cli: &GlobalOptions) -> Result<(), CliError> {
         return output::print_json(&jobs.iter().map(job_json).collect::<Vec<_>>());
     }
     for job in &jobs {
-        output::print_line(&format!("{:<24} {}", job.name(), describe_job_hold(job)))?;
+        output::print_line(&format!(
+            "{:<24} {}",
+            job.dir_name(),
+            describe_job_age_and_holder(job)
+        ))?;
     }
     Ok(())
 }
@@ -201,7 +208,7 @@ async fn print_job_details(cli: &GlobalOptions, name: &str) -> Result<(), CliErr
         let jobs = fs.cluster().jobs().await?;
         let job = find_job(&jobs, name)?;
         let (mut files, mut bytes) = (0u64, 0);
-        let path = job.path();
+        let path = job.dir_path();
         fs.walk(path.as_bytes(), |entry| {
             if entry.attr.kind == FileKind::File {
                 (files, bytes) = (files + 1, bytes + entry.attr.size);
@@ -219,7 +226,7 @@ async fn print_job_details(cli: &GlobalOptions, name: &str) -> Result<(), CliErr
             return output::print_json(&all);
         }
         output::print_line(&path)?;
-        output::print_line(&format!("  {}", describe_job_hold(job)))?;
+        output::print_line(&format!("  {}", describe_job_age_and_holder(job)))?;
         output::print_line(&format!(
             "  {}, {}",
             output::format_count(files, "file"),
@@ -252,11 +259,13 @@ async fn print_job_details(cli: &GlobalOptions, name: &str) -> Result<(), CliErr
     .await
 }
 
-async fn copy_out_of_job(cli: &GlobalOptions, args: &JobKeepArgs) -> Result<(), CliError> {
+async fn copy_out_of_job(cli: &GlobalOptions, args: &JobCopyOutArgs) -> Result<(), CliError> {
     let bytes = with_session(cli, async |fs| {
-        let target = crate::jobs::paths::resolve_job_keep_destination(fs, &args.target).await;
-        let (from, mut to) =
-            (cluster_path(without_mount_point(&args.source)), cluster_path(&target).to_vec());
+        let target = crate::jobs::paths::resolve_copy_out_target(fs, &args.target).await;
+        let (from, mut to) = (
+            strip_ebb_prefix(without_mount_point(&args.source)),
+            strip_ebb_prefix(&target).to_vec(),
+        );
         if fs.resolve_following_symlinks(&to).await.is_ok_and(|a| a.kind == FileKind::Directory) {
             let names = ebb_client::path::components(from)?;
             to = [&to[..], names.last().map_or(b"", Vec::as_slice)].join(&b'/');
@@ -281,7 +290,7 @@ fn find_job<'a>(jobs: &'a [JobInfo], wanted: &str) -> Result<&'a JobInfo, CliErr
     let wanted = without_mount_point(wanted);
     let wanted = wanted.strip_prefix("/.ebb/jobs/").unwrap_or(wanted).trim_end_matches('/');
     let live: Vec<&JobInfo> = jobs.iter().filter(|job| !job.has_ended).collect();
-    let matches = |job: &&&JobInfo| job.name() == wanted || job.id.to_string() == wanted;
+    let matches = |job: &&&JobInfo| job.dir_name() == wanted || job.id.to_string() == wanted;
     if let Some(job) = live.iter().find(matches) {
         return Ok(job);
     }
@@ -290,7 +299,7 @@ fn find_job<'a>(jobs: &'a [JobInfo], wanted: &str) -> Result<&'a JobInfo, CliErr
         [job] => Ok(job),
         [] => Err(CliError::new(format!("there is no job {wanted}: see `ebb job list`"))),
         several => {
-            let names: Vec<String> = several.iter().map(|job| job.name()).collect();
+            let names: Vec<String> = several.iter().map(|job| job.dir_name()).collect();
             let names = names.join(", ");
             Err(CliError::usage(format!("several jobs have the label {wanted}: {names}")))
         }
@@ -308,7 +317,7 @@ fn ms_between(from_ns: i64, to_ns: i64) -> u64 {
 }
 
 /// Returns a line that says when a job began, and which session or time limit keeps the job alive.
-pub(crate) fn describe_job_hold(job: &JobInfo) -> String {
+pub(crate) fn describe_job_age_and_holder(job: &JobInfo) -> String {
     let begun = output::format_duration_ms(ms_between(job.started_at.0, now_ns()));
     if job.has_ended {
         return format!("began {begun} ago; its files are being removed");
@@ -319,7 +328,7 @@ pub(crate) fn describe_job_hold(job: &JobInfo) -> String {
     } else {
         String::new()
     };
-    let held = match &job.holding_session_label {
+    let held = match &job.job_holder_session_label {
         Some(holder) if remaining_ms > 0 => format!("by \"{holder}\", and {until}"),
         Some(holder) => format!("by \"{holder}\""),
         None => until,
@@ -330,8 +339,8 @@ pub(crate) fn describe_job_hold(job: &JobInfo) -> String {
 pub(crate) fn job_json(job: &JobInfo) -> serde_json::Value {
     serde_json::json!({
         "byte_seconds": crate::users::usage::byte_seconds_json(job.billed_usage), "peak_bytes": job.peak_total_file_bytes,
-        "number": job.id, "name": job.name(), "label": job.label, "path": job.path(),
-        "inode": InodeId::to_st_ino(job.dir), "holder": job.holding_session_label, "until_ns": job.hold_expires_at.0,
+        "number": job.id, "name": job.dir_name(), "label": job.label, "path": job.dir_path(),
+        "inode": InodeId::to_st_ino(job.dir), "holder": job.job_holder_session_label, "until_ns": job.hold_expires_at.0,
         "begun_ns": job.started_at.0, "hints": job.hints, "has_ended": job.has_ended,
     })
 }

@@ -54,7 +54,7 @@ async fn find_mount(
 ///
 /// The value is a local path, if this machine has a mount through which the user may write to the
 /// directory. Otherwise the value has the form `ebb:/path`.
-pub(crate) async fn job_directory(fs: &FileSystem, path: &str) -> PathBuf {
+pub(crate) async fn job_dir_env_value(fs: &FileSystem, path: &str) -> PathBuf {
     let below = PathBuf::from(path.trim_start_matches('/'));
     let dir = below.clone();
     let is_writable = move |mount: &Path| access(&mount.join(&dir), AccessFlags::W_OK).is_ok();
@@ -74,7 +74,7 @@ fn mounts_containing(path: &str, dir: &str) -> Vec<PathBuf> {
 
 /// Translates the local path `path` to the form `ebb:/path`, if it is at or below `MOUNT_POINT/dir`
 /// for a mount of this cluster.
-async fn to_cluster_path(fs: &FileSystem, path: &str, dir: &str) -> Option<String> {
+async fn mount_path_to_ebb_path(fs: &FileSystem, path: &str, dir: &str) -> Option<String> {
     let mount = find_mount(fs, mounts_containing(path, dir), |_| true).await?;
     let below = Path::new(path).strip_prefix(mount).ok()?.to_str()?;
     Some(format!("ebb:/{below}{}", if path.ends_with('/') { "/" } else { "" }))
@@ -82,7 +82,7 @@ async fn to_cluster_path(fs: &FileSystem, path: &str, dir: &str) -> Option<Strin
 
 /// Resolves the target argument of `ebb job keep`. The target is taken as a path in the cluster. If
 /// the cluster has no such directory, the target may also be a local path below a mount.
-pub(crate) async fn resolve_job_keep_destination(fs: &FileSystem, path: &str) -> String {
+pub(crate) async fn resolve_copy_out_target(fs: &FileSystem, path: &str) -> String {
     let exists_in_cluster = match fs.resolve_parent(path.as_bytes()).await {
         // The target is top-level, such as `/mnt`, and may be a local mount point. Its parent, the
         // root, always exists in the cluster and so proves nothing. Check that the target itself
@@ -92,7 +92,8 @@ pub(crate) async fn resolve_job_keep_destination(fs: &FileSystem, path: &str) ->
         }
         found => found.is_ok(),
     };
-    let below_mount = if exists_in_cluster { None } else { to_cluster_path(fs, path, "").await };
+    let below_mount =
+        if exists_in_cluster { None } else { mount_path_to_ebb_path(fs, path, "").await };
     below_mount.unwrap_or_else(|| path.to_owned())
 }
 
@@ -126,7 +127,7 @@ pub(crate) async fn translate_local_job_paths(
     }
     with_session(cli, async |fs| {
         for path in paths {
-            if let Some(translated) = to_cluster_path(fs, path, JOBS_DIR).await {
+            if let Some(translated) = mount_path_to_ebb_path(fs, path, JOBS_DIR).await {
                 *path = translated;
             }
         }

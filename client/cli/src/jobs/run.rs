@@ -2,9 +2,9 @@
 //!
 //! The job lives as long as this process's session with the cluster. A suspended process doesn't
 //! renew its session. So before Ctrl-Z suspends this process, the process asks the metadata leader
-//! to keep the job for [`SUSPENDED_JOB_HOLD_DURATION`].
+//! to keep the job for [`SUSPENDED_JOB_GRACE_PERIOD`].
 
-use super::commands::JobHintArgs;
+use super::commands::JobResourceHintArgs;
 use crate::files::session::with_labelled_session;
 use clap::Args;
 use ebb_cli::child::{CaughtSignals, exit_code};
@@ -22,7 +22,7 @@ use tokio::process::Command;
 
 /// How long a job is kept alive after `ebb job run` was suspended (Ctrl-Z). The time is limited,
 /// because a process that is killed while suspended can't end its job.
-const SUSPENDED_JOB_HOLD_DURATION: Duration = Duration::from_secs(24 * 3_600);
+const SUSPENDED_JOB_GRACE_PERIOD: Duration = Duration::from_secs(24 * 3_600);
 /// Timeout of the call that asks the metadata leader to keep a job alive while `ebb job run` is
 /// suspended. The process makes this call when it gets Ctrl-Z.
 const JOB_HOLD_CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,7 +34,7 @@ pub(crate) struct JobRunArgs {
     #[arg(long, value_name = "LABEL", default_value = "job")]
     pub label: String,
     #[command(flatten)]
-    pub hints: JobHintArgs,
+    pub hints: JobResourceHintArgs,
     /// The command
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,
@@ -100,8 +100,8 @@ async fn run_child_in_job(
         .args(&command[1..])
         .envs(paths)
         .envs(cli.cluster.iter().map(|cluster| ("EBB_CLUSTER", cluster)))
-        .env("EBB_JOB", crate::jobs::paths::job_directory(fs, &job.path()).await)
-        .env("EBB_JOB_PATH", job.path())
+        .env("EBB_JOB", crate::jobs::paths::job_dir_env_value(fs, &job.dir_path()).await)
+        .env("EBB_JOB_PATH", job.dir_path())
         .spawn()
         .map_err(failed)?;
     loop {
@@ -130,16 +130,16 @@ async fn suspend_self_keeping_job_alive(
     stop_signals: &mut CaughtSignals,
     is_in_foreground: bool,
 ) -> Result<(), CliError> {
-    let (cluster, name) = (fs.cluster(), job.name());
+    let (cluster, name) = (fs.cluster(), job.dir_name());
     let notify = |text: String| drop(writeln!(std::io::stderr(), "ebb: {text}"));
     let mut continued = CaughtSignals::catch(&[Signal::SIGCONT])?;
     let held = tokio::time::timeout(
         JOB_HOLD_CALL_TIMEOUT,
-        cluster.hold_job(job.id, SUSPENDED_JOB_HOLD_DURATION),
+        cluster.take_over_job_hold(job.id, SUSPENDED_JOB_GRACE_PERIOD),
     )
     .await;
     if is_in_foreground {
-        let hours = SUSPENDED_JOB_HOLD_DURATION.as_secs() / 3_600;
+        let hours = SUSPENDED_JOB_GRACE_PERIOD.as_secs() / 3_600;
         notify(match held {
             Ok(Ok(_)) => format!("job {name} waits {hours} hours for its command to continue"),
             Ok(Err(e)) => format!("cannot hold job {name}: {e}"),
@@ -157,7 +157,7 @@ async fn suspend_self_keeping_job_alive(
     // A job (a directory of temporary files) lives as long as the session that holds it. The old
     // session may have expired while this process was suspended, so let the current session hold
     // the job.
-    if let Err(e) = cluster.hold_job(job.id, Duration::ZERO).await {
+    if let Err(e) = cluster.take_over_job_hold(job.id, Duration::ZERO).await {
         notify(format!("cannot hold job {name} again: {e}"));
     }
     Ok(())

@@ -108,9 +108,9 @@ async fn spawn_mount_process(
 ) -> Result<(), CliError> {
     let program = std::env::current_exe()
         .map_err(|e| CliError::new(format!("cannot find the path of this program: {e}")))?;
-    let layout = find::local_cluster_dir(cli)?;
-    let log_path = if layout.has_cluster_config() {
-        layout.log_path("mount")
+    let cluster_dir = find::local_cluster_dir(cli)?;
+    let log_path = if cluster_dir.has_cluster_config() {
+        cluster_dir.log_path("mount")
     } else {
         std::env::temp_dir().join(format!("ebb-mount-{}.log", std::process::id()))
     };
@@ -119,7 +119,7 @@ async fn spawn_mount_process(
         .and_then(|f| Ok((f.try_clone()?, f)))
         .map_err(|e| CliError::new(format!("{}: {e}", log_path.display())))?;
     let mut command = Command::new(program);
-    command.arg("mount").arg("--foreground").arg("--dir").arg(layout.dir());
+    command.arg("mount").arg("--foreground").arg("--dir").arg(cluster_dir.dir());
     if let Some(cluster) = &cli.cluster {
         command.arg("--cluster").arg(cluster);
     }

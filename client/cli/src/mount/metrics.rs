@@ -2,20 +2,22 @@
 
 use ebb_client::FileSystem;
 use ebb_fuse::{FuseRequestMeter, LATENCY_BUCKET_BOUNDS_US};
-use ebb_http::metrics::{BoxFuture, MetricSet, MetricValue, MetricsSource, NO_LEADER};
+use ebb_http::metrics::{
+    BoxFuture, MetricSet, MetricValue, MetricsSource, NO_LEADER_ERROR_MESSAGE,
+};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 /// The source of the Prometheus metrics of a mount that has the option `metrics`.
 pub(crate) struct MountMetrics {
     pub(crate) fs: FileSystem,
-    pub(crate) meter: Arc<FuseRequestMeter>,
+    pub(crate) request_meter: Arc<FuseRequestMeter>,
     pub(crate) mount_point: PathBuf,
 }
 
 impl MetricsSource for MountMetrics {
     fn write(&self, sheet: &mut MetricSet) {
-        let stats = self.meter.mount_stats(&self.fs);
+        let stats = self.request_meter.mount_stats(&self.fs);
         let seconds = |us: u64| us as f64 / 1e6;
         let calls = stats.calls.iter().map(|(name, calls)| {
             let bounds = LATENCY_BUCKET_BOUNDS_US.map(seconds).into_iter().chain([f64::INFINITY]);
@@ -52,7 +54,12 @@ impl MetricsSource for MountMetrics {
             if !ebb_fuse::mounts().contains(&self.mount_point) {
                 return Err("the file system is not mounted".into());
             }
-            self.fs.cluster().refresh_map().await.map(drop).map_err(|_| NO_LEADER.into())
+            self.fs
+                .cluster()
+                .refresh_map()
+                .await
+                .map(drop)
+                .map_err(|_| NO_LEADER_ERROR_MESSAGE.into())
         })
     }
 }

@@ -17,10 +17,10 @@ pub(crate) struct MountOptions {
 }
 
 /// A mount option's name, and the function that applies the option.
-type KnownOption = (&'static str, fn(&mut MountOptions));
+type OptionNameAndSetter = (&'static str, fn(&mut MountOptions));
 
 /// All options that `ebb mount -o` accepts.
-const KNOWN_OPTIONS: [KnownOption; 15] = [
+const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 15] = [
     ("ro", |o| o.read_only = true),
     ("rw", |o| o.read_only = false),
     ("allow_other", |o| o.allow_other = true),
@@ -54,7 +54,8 @@ impl MountOptions {
                 all.metrics_address = Some(address.ok_or_else(|| CliError::usage(wrong()))?);
                 continue;
             }
-            let Some((_, set)) = KNOWN_OPTIONS.iter().find(|(name, _)| name == option) else {
+            let Some((_, set)) = MOUNT_OPTION_SETTERS.iter().find(|(name, _)| name == option)
+            else {
                 let name = option.split('=').next().unwrap_or_default();
                 if ["uid", "gid", "umask", "fmask", "dmask", "file_mode", "dir_mode"]
                     .contains(&name)
@@ -65,7 +66,7 @@ impl MountOptions {
                          --file-mode MODE --dir-mode MODE`"
                     )));
                 }
-                let names: Vec<&str> = KNOWN_OPTIONS.iter().map(|(name, _)| *name).collect();
+                let names: Vec<&str> = MOUNT_OPTION_SETTERS.iter().map(|(name, _)| *name).collect();
                 let names = names.join(", ");
                 return Err(CliError::usage(format!(
                     "unknown mount option {option:?}; the known options are {names}"
@@ -91,7 +92,7 @@ mod tests {
         let read_only = MountOptions { read_only: true, local_locks: true, ..Default::default() };
         assert_eq!(parse("noatime,rw,_netdev,local_locks,ro"), Ok(read_only));
         let error = parse("ro,sticky").expect_err("a typo");
-        for (name, _) in KNOWN_OPTIONS {
+        for (name, _) in MOUNT_OPTION_SETTERS {
             assert!(error.contains(name), "{name} is not in {error}");
         }
     }

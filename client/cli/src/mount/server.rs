@@ -6,7 +6,7 @@ use super::options::MountOptions;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, log};
-use ebb_client::{Cluster, Config, Credential, FileSystem};
+use ebb_client::{ClientConfig, Cluster, Credential, FileSystem};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::Token;
 use ebb_fuse::{MountConfig, MountError, MountProcessRole, SupervisorLink};
@@ -59,7 +59,7 @@ fn addresses_and_credential(
         (Some(key), _) => key.into(),
         (None, Some(token)) => {
             let file = cli.token_file.as_ref().and_then(|file| std::path::absolute(file).ok());
-            Credential::Token { token, file }.with_reread_token()
+            Credential::Token { token, file }.with_token_reloaded_from_file()
         }
         // An older version of `ebb` saved these settings without the token, so read the token
         // again.
@@ -92,7 +92,7 @@ pub(crate) fn supervise_mount() -> ExitCode {
     } else {
         lines.init()
     }
-    match ebb_fuse::supervise() {
+    match ebb_fuse::run_mount_supervisor() {
         // Only pass on the FUSE server's exit code: that server has already printed its error.
         Ok(code) => code.into(),
         Err(e) => ebb_cli::exit::report_result(Err(CliError::new(e.to_string()))),
@@ -120,7 +120,7 @@ pub(crate) async fn run_fuse_server(
     let saved = SavedMountSettings::parse(handover.saved_mount_settings.as_deref());
     let dir = match &saved {
         Some(saved) => saved.mount_point.clone().into(),
-        None if handover.is_mounted() => {
+        None if handover.is_already_mounted() => {
             std::path::absolute(dir).map_err(failed)?.components().collect()
         }
         None => crate::mount::commands::prepare_mount_point(dir)?,
@@ -133,7 +133,7 @@ pub(crate) async fn run_fuse_server(
     config.source = source.map_or_else(|| addresses.join(","), str::to_owned);
     (config.read_only, config.local_locks) = (read_only, local_locks);
     config.allow_other |= allow_other;
-    let monitor = match MetricsServer::start("mount", metrics_address).await {
+    let metrics_server = match MetricsServer::start("mount", metrics_address).await {
         // The previous FUSE server may keep the metrics port until its last thread has ended. That
         // is no error: `serve_metrics` opens the port later.
         Err(_) if saved.is_some() => None,
@@ -154,22 +154,22 @@ pub(crate) async fn run_fuse_server(
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let label =
         format!("mount on {}, pid {} of {}", dir.display(), std::process::id(), host.trim());
-    let meter = Arc::clone(&config.request_meter);
+    let request_meter = Arc::clone(&config.request_meter);
     let connect = async move |takeover| {
-        let config = Config {
+        let config = ClientConfig {
             queues_metadata_changes: true,
             caches_closed_small_files: false,
             readahead_window_bytes: READAHEAD_BYTES_PER_FILE,
-            ..Config::default()
+            ..ClientConfig::default()
         };
         let fs = FileSystem::connect_and_take_over_session(
             addresses, credential, &label, config, takeover,
         )
         .await?;
         tokio::spawn(serve_metrics(
-            monitor,
+            metrics_server,
             metrics_address,
-            MountMetrics { fs: fs.clone(), meter, mount_point: dir },
+            MountMetrics { fs: fs.clone(), request_meter, mount_point: dir },
         ));
         Ok(fs)
     };
@@ -185,23 +185,23 @@ async fn check_cluster_is_reachable(
     saved: Option<&SavedMountSettings>,
 ) -> Result<(), CliError> {
     let (addresses, credential) = addresses_and_credential(cli, saved)?;
-    let config = Config { call_timeout: UPGRADE_CONNECT_TIMEOUT, ..Config::default() };
+    let config = ClientConfig { call_timeout: UPGRADE_CONNECT_TIMEOUT, ..ClientConfig::default() };
     Ok(Cluster::connect(addresses, credential, "upgrade of a mount", config).await?.close().await?)
 }
 
 /// Serves the metrics, as soon as their port is free.
 async fn serve_metrics(
-    mut monitor: Option<MetricsServer>,
+    mut metrics_server: Option<MetricsServer>,
     address: Option<std::net::SocketAddr>,
     metrics: MountMetrics,
 ) {
-    while monitor.is_none() {
+    while metrics_server.is_none() {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        monitor = MetricsServer::start("mount", address).await.ok();
+        metrics_server = MetricsServer::start("mount", address).await.ok();
     }
-    monitor
+    metrics_server
         .iter()
         .zip([metrics])
-        .for_each(|(monitor, metrics)| monitor.set_metrics_source(metrics));
+        .for_each(|(metrics_server, metrics)| metrics_server.set_metrics_source(metrics));
     std::future::pending().await
 }

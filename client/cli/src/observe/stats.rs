@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Pause between two reads of a mount's stats after the measured command has ended. The stats are
-/// final when two reads agree, or after [`FINAL_STATS_WAIT_MAX`]. The wait is needed because the
+/// final when two reads agree, or after [`STATS_SETTLE_TIMEOUT`]. The wait is needed because the
 /// kernel closes a program's files after the program's exit.
-const FINAL_STATS_POLL_INTERVAL: Duration = Duration::from_millis(20);
-const FINAL_STATS_WAIT_MAX: Duration = Duration::from_millis(200);
+const STATS_SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const STATS_SETTLE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The command-line arguments of `ebb stats`.
 #[derive(clap::Args, Debug)]
@@ -40,7 +40,7 @@ pub(crate) async fn stats_command(cli: &GlobalOptions, args: &StatsArgs) -> Resu
     let mount = find_containing_mount_point(&args.mount)?;
     let first = read_mount_stats(&mount)?;
     if !args.command.is_empty() {
-        return measure_command(cli, &mount, &first, &args.command).await;
+        return run_child_and_print_stats(cli, &mount, &first, &args.command).await;
     }
     let is_screen = std::io::stdout().is_terminal() && !cli.json;
     match args.every.or((is_screen && !args.once).then_some(1)) {
@@ -93,7 +93,7 @@ fn read_mount_stats(mount: &Path) -> Result<MountStats, CliError> {
 
 /// Reads a mount's stats. Fails if the mount is now served by another process than when `earlier`
 /// was read, because the counters have then restarted.
-fn read_stats_of_same_process(mount: &Path, earlier: &MountStats) -> Result<MountStats, CliError> {
+fn read_stats_unless_restarted(mount: &Path, earlier: &MountStats) -> Result<MountStats, CliError> {
     let now = read_mount_stats(mount)?;
     if now.pid != earlier.pid {
         return Err(CliError::new(format!("{} was mounted anew", mount.display())));
@@ -125,7 +125,7 @@ async fn print_stats_periodically(
                 .map_err(|e| CliError::from_stdout_error(&e))?;
         }
         tokio::time::sleep(period).await;
-        let now = read_stats_of_same_process(mount, &last)?;
+        let now = read_stats_unless_restarted(mount, &last)?;
         (last_period, last) = (now.delta_since(&last), now);
         if cli.json {
             output::print_line(&serde_json::json!(last_period).to_string())?;
@@ -138,7 +138,7 @@ async fn print_stats_periodically(
 }
 
 /// Runs a command, prints the stats of its run, and exits with the command's exit code.
-async fn measure_command(
+async fn run_child_and_print_stats(
     cli: &GlobalOptions,
     mount: &Path,
     before: &MountStats,
@@ -166,7 +166,7 @@ async fn measure_command(
             let _ = kill(nix::unistd::Pid::from_raw(pid), signal);
         }
     };
-    let during = wait_for_final_stats(mount, before).await?.delta_since(before);
+    let during = wait_for_stats_to_settle(mount, before).await?.delta_since(before);
     if cli.json {
         output::print_json(&during)?;
     } else {
@@ -181,15 +181,18 @@ async fn measure_command(
 
 /// Waits until the last FUSE calls of a finished command have arrived, and returns the mount's
 /// stats. The elapsed time in the result excludes this wait.
-async fn wait_for_final_stats(mount: &Path, before: &MountStats) -> Result<MountStats, CliError> {
-    let (mut last, begun) = (read_stats_of_same_process(mount, before)?, Instant::now());
+async fn wait_for_stats_to_settle(
+    mount: &Path,
+    before: &MountStats,
+) -> Result<MountStats, CliError> {
+    let (mut last, begun) = (read_stats_unless_restarted(mount, before)?, Instant::now());
     loop {
-        tokio::time::sleep(FINAL_STATS_POLL_INTERVAL).await;
+        tokio::time::sleep(STATS_SETTLE_POLL_INTERVAL).await;
         let now = MountStats {
             elapsed_ms: last.elapsed_ms,
-            ..read_stats_of_same_process(mount, before)?
+            ..read_stats_unless_restarted(mount, before)?
         };
-        if now.calls == last.calls || begun.elapsed() > FINAL_STATS_WAIT_MAX {
+        if now.calls == last.calls || begun.elapsed() > STATS_SETTLE_TIMEOUT {
             return Ok(now);
         }
         last = now;

@@ -29,7 +29,7 @@ fn to_json_body(value: &impl Serialize) -> Result<String, HttpFailure> {
 /// Handles the request `/api/NAME?QUERY`, and returns the body of the reply as JSON.
 pub(super) async fn handle_api_request(
     caller: &AuthenticatedWebCaller,
-    layout: Option<&ClusterDir>,
+    cluster_dir: Option<&ClusterDir>,
     method: &Method,
     name: &str,
     query: &str,
@@ -44,7 +44,7 @@ pub(super) async fn handle_api_request(
     if *method != wanted {
         return Err(HttpFailure(StatusCode::METHOD_NOT_ALLOWED, format!("use {wanted}")));
     }
-    if is_action && !caller.can_run_actions {
+    if is_action && !caller.can_send_mutating_requests {
         return Err(HttpFailure(StatusCode::FORBIDDEN, "this link may only read".into()));
     }
     let watcher = &caller.watcher;
@@ -54,7 +54,7 @@ pub(super) async fn handle_api_request(
             let after = after.map_err(|_| bad_request("after_ms is a time in ms since 1970"))?;
             let mut overview = watcher.fetch_overview().await?;
             if let Some(cluster) = &mut overview.cluster {
-                cluster.safety.add_local_cluster_warnings(layout);
+                cluster.safety.add_local_cluster_warnings(cluster_dir);
                 cluster.points.retain(|point| point.at_ms > after);
                 cluster.decisions.retain(|decision| decision.at_ms > after);
             }
@@ -92,9 +92,9 @@ pub(super) async fn handle_api_request(
                     .collect::<Vec<_>>(),
             );
         }
-        "flush" => watcher.flush_warm_or_evict(CacheOperation::Flush, &path()?).await?,
-        "warm" => watcher.flush_warm_or_evict(CacheOperation::Warm, &path()?).await?,
-        "evict" => watcher.flush_warm_or_evict(CacheOperation::Evict, &path()?).await?,
+        "flush" => watcher.run_cache_operation(CacheOperation::Flush, &path()?).await?,
+        "warm" => watcher.run_cache_operation(CacheOperation::Warm, &path()?).await?,
+        "evict" => watcher.run_cache_operation(CacheOperation::Evict, &path()?).await?,
         "scale" => {
             let nodes = match argument("nodes").unwrap_or_default().as_str() {
                 "auto" => None,
@@ -107,7 +107,7 @@ pub(super) async fn handle_api_request(
                     )
                 }
             };
-            watcher.scale_data_nodes(nodes, layout).await?
+            watcher.scale_data_nodes(nodes, cluster_dir).await?
         }
         _ => return Err(HttpFailure(StatusCode::NOT_FOUND, "there is no such request".into())),
     };

@@ -36,7 +36,7 @@ struct UserConnections {
 }
 
 pub(super) struct CallerAuthenticator {
-    key: ClusterKey,
+    cluster_key: ClusterKey,
     /// The metadata client for requests of operators. An operator's browser sends a special token
     /// that only this web server accepts, so this client authenticates with the cluster key
     /// instead. The client connects at its first call.
@@ -53,7 +53,7 @@ pub(super) struct AuthenticatedWebCaller {
     ///
     /// False only for an operator whose link to the web page is read-only. An ordinary user's
     /// requests are always passed on, because the metadata leader checks that user's rights.
-    pub(super) can_run_actions: bool,
+    pub(super) can_send_mutating_requests: bool,
 }
 
 fn unauthorized(why: impl Into<String>) -> HttpFailure {
@@ -61,10 +61,10 @@ fn unauthorized(why: impl Into<String>) -> HttpFailure {
 }
 
 impl CallerAuthenticator {
-    pub(super) fn new(key: ClusterKey, meta: Vec<String>) -> Self {
+    pub(super) fn new(cluster_key: ClusterKey, meta: Vec<String>) -> Self {
         let operator_client =
-            MetaClient::new(meta, CallerIdentity::new(key.clone(), CallerRole::Controller));
-        Self { key, operator_client, connections_by_user_and_epoch: Mutex::default() }
+            MetaClient::new(meta, CallerIdentity::new(cluster_key.clone(), CallerRole::Controller));
+        Self { cluster_key, operator_client, connections_by_user_and_epoch: Mutex::default() }
     }
 
     /// Returns the token in an `Authorization` header. Fails unless this cluster issued the token
@@ -76,8 +76,8 @@ impl CallerAuthenticator {
         let token = Token::parse(text).map_err(|e| unauthorized(e.to_string()))?;
         // Compare the expected secret with the token's secret through their MACs, so that the
         // comparison takes constant time.
-        let mac = self.key.sign(&[b"ebb-page", &token.claims().secret(&self.key)]);
-        if !self.key.verify(&[b"ebb-page", &token.secret()], &mac) {
+        let mac = self.cluster_key.sign(&[b"ebb-page", &token.claims().secret(&self.cluster_key)]);
+        if !self.cluster_key.verify(&[b"ebb-page", &token.secret()], &mac) {
             return Err(unauthorized("the token is not one of this cluster"));
         }
         if token.claims().expires_at_unix_s() <= now_s() {
@@ -121,7 +121,7 @@ impl CallerAuthenticator {
                 // A token contains the public key by which a client recognises the real metadata
                 // servers. The caller could have put any key there. So rebuild the token with the
                 // public key that is derived from the cluster key.
-                let server = ebb_rpc::tls::public_key(&self.key);
+                let server = ebb_rpc::tls::public_key(&self.cluster_key);
                 let token = Token::of_parts(claims.clone(), token.secret(), server);
                 MetaClient::new(
                     self.operator_client.known_addresses(),
@@ -152,8 +152,9 @@ impl CallerAuthenticator {
             EXIT_CODE_DENIED => unauthorized(e.to_string()),
             _ => e.into(),
         })?;
-        let can_run_actions = user.is_some() || !claims.caveats.contains(&Caveat::ReadOnly);
+        let can_send_mutating_requests =
+            user.is_some() || !claims.caveats.contains(&Caveat::ReadOnly);
         watcher.request_limit_permit = Some(Arc::new(permit));
-        Ok(AuthenticatedWebCaller { watcher, can_run_actions })
+        Ok(AuthenticatedWebCaller { watcher, can_send_mutating_requests })
     }
 }

@@ -19,7 +19,7 @@ mod callers;
 use callers::CallerAuthenticator;
 use ebb_cli::exit::{CliError, EXIT_CODE_DENIED};
 use ebb_controller::ClusterDir;
-use ebb_gateway::{GatewayConfig, Server, StartError};
+use ebb_gateway::{GatewayConfig, GatewayServer, StartError};
 use ebb_http::access::OnAuthenticated;
 use ebb_http::port::RequestHandler;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -175,31 +175,28 @@ impl WebPageServer {
 /// Starts serving the web page in a gateway's process, if `config` has an address for the page.
 /// Returns the address that was bound.
 pub(crate) fn start_web_page_server(
-    server: &mut Server,
+    server: &mut GatewayServer,
     config: GatewayConfig,
 ) -> Result<Option<SocketAddr>, StartError> {
     let Some(address) = config.page else { return Ok(None) };
-    let address =
-        server.serve_on_extra_port(address, CONNECTIONS_MAX, |key| -> RequestHandler {
-            let authenticator = CallerAuthenticator::new(key.clone(), config.meta);
-            let dir = config.ready_file.as_ref().and_then(|file| file.ancestors().nth(2));
-            let local_cluster_dir = dir.map(ClusterDir::new).filter(ClusterDir::has_cluster_config);
-            let page = Arc::new(WebPageServer {
-                authenticator,
-                allowed_hosts: config.page_hosts,
-                local_cluster_dir,
-            });
-            Box::new(move |request| {
-                let page = Arc::clone(&page);
-                // Run the request as a separate task, so that it keeps counting against the user's
-                // limit if the browser disconnects: the metadata leader still works on the request.
-                let reply =
-                    tokio::spawn(
-                        async move { page.http_response_for(request.into_parts().0).await },
-                    );
-                Box::pin(async move { reply.await.map_err(|e| s3s::HttpError::new(Box::new(e))) })
-            })
-        })?;
+    let address = server.add_http_listener(address, CONNECTIONS_MAX, |key| -> RequestHandler {
+        let authenticator = CallerAuthenticator::new(key.clone(), config.meta);
+        let dir = config.ready_file.as_ref().and_then(|file| file.ancestors().nth(2));
+        let local_cluster_dir = dir.map(ClusterDir::new).filter(ClusterDir::has_cluster_config);
+        let page = Arc::new(WebPageServer {
+            authenticator,
+            allowed_hosts: config.page_hosts,
+            local_cluster_dir,
+        });
+        Box::new(move |request| {
+            let page = Arc::clone(&page);
+            // Run the request as a separate task, so that it keeps counting against the user's
+            // limit if the browser disconnects: the metadata leader still works on the request.
+            let reply =
+                tokio::spawn(async move { page.http_response_for(request.into_parts().0).await });
+            Box::pin(async move { reply.await.map_err(|e| s3s::HttpError::new(Box::new(e))) })
+        })
+    })?;
     tracing::info!(%address, "serving the page");
     Ok(Some(address))
 }

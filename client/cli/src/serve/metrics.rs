@@ -5,7 +5,7 @@
 use ebb_controller::ClusterDir;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_http::metrics::{
-    BoxFuture, ClusterStats, MetricSet, MetricsServer, MetricsSource, NO_LEADER,
+    BoxFuture, ClusterStats, MetricSet, MetricsServer, MetricsSource, NO_LEADER_ERROR_MESSAGE,
 };
 use ebb_http::port::ReplyCounters;
 use ebb_rpc::{CallerIdentity, LeaderClient};
@@ -18,22 +18,22 @@ const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Serves the controller's metrics, and retries while the metrics port is in use. A busy port must
 /// not stop the controller, because nothing else restarts the servers.
-pub(crate) async fn serve_controller_metrics(layout: ClusterDir) {
-    let Some(address) = layout.load_config().ok().and_then(|config| config.metrics_address())
+pub(crate) async fn serve_controller_metrics(cluster_dir: ClusterDir) {
+    let Some(address) = cluster_dir.load_config().ok().and_then(|config| config.metrics_address())
     else {
         return;
     };
     let mut is_first = true;
-    let monitor = loop {
+    let metrics_server = loop {
         match MetricsServer::start("controller", Some(address)).await {
-            Ok(monitor) => break monitor,
+            Ok(metrics_server) => break metrics_server,
             Err(error) if std::mem::take(&mut is_first) => tracing::warn!(%error, "trying again"),
             Err(_) => {}
         }
         tokio::time::sleep(BIND_RETRY_DELAY).await;
     };
-    monitor.set_metrics_source(ControllerMetrics {
-        cluster_dir: layout,
+    metrics_server.set_metrics_source(ControllerMetrics {
+        cluster_dir: cluster_dir,
         meta_leader_client: Mutex::default(),
     });
     std::future::pending().await
@@ -53,9 +53,11 @@ impl ControllerMetrics {
     fn meta_leader_client(&self) -> Option<LeaderClient> {
         let addresses = self.cluster_dir.load_endpoints().ok()?.meta;
         let mut leader = self.meta_leader_client.lock().unwrap_or_else(PoisonError::into_inner);
-        if leader.as_ref().is_none_or(|known| known.addresses() != addresses) {
-            let identity =
-                CallerIdentity::new(self.cluster_dir.load_key().ok()?, CallerRole::Controller);
+        if leader.as_ref().is_none_or(|known| known.configured_addresses() != addresses) {
+            let identity = CallerIdentity::new(
+                self.cluster_dir.load_cluster_key().ok()?,
+                CallerRole::Controller,
+            );
             *leader = Some(LeaderClient::new(addresses, identity));
         }
         leader.clone()
@@ -65,7 +67,7 @@ impl ControllerMetrics {
     /// server writes once it serves.
     fn server_metrics_addresses(&self) -> Vec<(String, SocketAddr)> {
         let files =
-            std::fs::read_dir(self.cluster_dir.run_file_path("")).into_iter().flatten().flatten();
+            std::fs::read_dir(self.cluster_dir.path_in_run_dir("")).into_iter().flatten().flatten();
         let server = |file: std::fs::DirEntry| {
             let name = file.file_name().to_str()?.strip_suffix(".ready")?.to_owned();
             let ready: serde_json::Value =
@@ -83,9 +85,11 @@ impl MetricsSource for ControllerMetrics {
 
     fn check_ready(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
-            ebb_http::metrics::fetch_voter_statuses(&self.meta_leader_client().ok_or(NO_LEADER)?)
-                .await
-                .map(drop)
+            ebb_http::metrics::fetch_voter_statuses(
+                &self.meta_leader_client().ok_or(NO_LEADER_ERROR_MESSAGE)?,
+            )
+            .await
+            .map(drop)
         })
     }
 

@@ -25,7 +25,7 @@ use ebb_cli::signals::wait_for_stop_signal;
 use ebb_controller::ClusterDir;
 use ebb_controller::layout::write_atomically;
 use ebb_dataplane::{HeartbeatError, NodeError};
-use ebb_http::metrics::{MetricsServer, memory_limit};
+use ebb_http::metrics::{MetricsServer, cgroup_memory_limit_bytes};
 use panics::PanicPolicy;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -89,24 +89,26 @@ pub(crate) async fn serve_command(args: &ServeArgs) -> Result<(), CliError> {
         ServerKind::Meta(file) => {
             ebb_rpc::awake::spawn_clock_tick_task();
             let mut config: ebb_metaplane::MetaConfig = read_config(file)?;
-            config.planner = Some(ebb_controller::plan::plan_for_remote_nodes);
+            config.planner = Some(ebb_controller::plan::plan_scaling_of_remote_nodes);
             permissions::hide_secret_file_from_others(&config.key_file)?;
             permissions::make_server_dir_private(&config.dir)?;
             let ready = config.ready_file.clone();
             if let Some(Err(e)) =
-                memory_limit().map(|limit| config.shrink_caches_to_memory_limit(limit))
+                cgroup_memory_limit_bytes().map(|limit| config.shrink_caches_to_memory_limit(limit))
             {
-                return write_start_error_file_if_failed(ready, Err(meta_error(e)));
+                return write_start_error_file_if_failed(ready, Err(meta_server_error(e)));
             }
             let result = ebb_metaplane::run_metadata_server(config, wait_for_stop_signal()?).await;
-            write_start_error_file_if_failed(ready, result.map_err(meta_error))
+            write_start_error_file_if_failed(ready, result.map_err(meta_server_error))
         }
         ServerKind::Data(file) => {
             let mut config: ebb_dataplane::NodeConfig = read_config(file)?;
             permissions::hide_secret_file_from_others(&config.key_file)?;
             permissions::make_server_dir_private(&config.dir)?;
             let ready = config.ready_file.clone();
-            if let Some(Err(e)) = memory_limit().map(|limit| config.shrink_to_memory_limit(limit)) {
+            if let Some(Err(e)) =
+                cgroup_memory_limit_bytes().map(|limit| config.shrink_to_memory_limit(limit))
+            {
                 return write_start_error_file_if_failed(ready, Err(CliError::new(e.to_string())));
             }
             let result = ebb_dataplane::run(config, wait_for_graceful_stop_signal()?).await;
@@ -128,15 +130,16 @@ pub(crate) async fn serve_command(args: &ServeArgs) -> Result<(), CliError> {
         }
         ServerKind::Controller { directory } => {
             permissions::make_dir_private(directory)?;
-            let layout = ClusterDir::new(directory);
-            tokio::spawn(metrics::serve_controller_metrics(layout.clone()));
-            Ok(ebb_controller::run(layout, LocalServerLauncher, wait_for_stop_signal()?).await?)
+            let cluster_dir = ClusterDir::new(directory);
+            tokio::spawn(metrics::serve_controller_metrics(cluster_dir.clone()));
+            Ok(ebb_controller::run(cluster_dir, LocalServerLauncher, wait_for_stop_signal()?)
+                .await?)
         }
     }
 }
 
 /// Converts a metadata server's error to a [`CliError`] with the matching exit code.
-fn meta_error(e: ebb_metaplane::MetaError) -> CliError {
+fn meta_server_error(e: ebb_metaplane::MetaError) -> CliError {
     use ebb_metaplane::MetaError;
     let text = e.to_string();
     match e {
@@ -226,12 +229,12 @@ fn wait_for_graceful_stop_signal() -> Result<impl Future<Output = ()> + Send + '
 async fn run_embedded_s3_server(config: S3Config) -> Result<(), CliError> {
     let failed = |e: ebb_local_s3::ServerError| CliError::s3(e.to_string());
     let stopped = wait_for_stop_signal()?;
-    let monitor = MetricsServer::start("s3", config.metrics).await;
-    let monitor = monitor.map_err(|e| CliError::new(e.to_string()))?;
+    let metrics_server = MetricsServer::start("s3", config.metrics).await;
+    let metrics_server = metrics_server.map_err(|e| CliError::new(e.to_string()))?;
     let server = ebb_local_s3::EmbeddedServer::start(config.server).await.map_err(failed)?;
-    monitor.set_metrics_source(metrics::S3Metrics(server.reply_counters()));
+    metrics_server.set_metrics_source(metrics::S3Metrics(server.reply_counters()));
     if let Some(path) = &config.ready_file {
-        write_ready_file(path, server.local_addr(), monitor.address(), None)?;
+        write_ready_file(path, server.local_addr(), metrics_server.address(), None)?;
     }
     tracing::info!(address = %server.local_addr(), "serving S3");
     stopped.await;
@@ -242,7 +245,7 @@ async fn run_embedded_s3_server(config: S3Config) -> Result<(), CliError> {
 async fn run_gateway(config: ebb_gateway::GatewayConfig) -> Result<(), CliError> {
     let (stopped, ready) = (wait_for_stop_signal()?, config.ready_file.clone());
     let failed = |e: ebb_gateway::StartError| CliError::new(e.to_string());
-    let mut server = ebb_gateway::Server::start(config.clone()).await.map_err(failed)?;
+    let mut server = ebb_gateway::GatewayServer::start(config.clone()).await.map_err(failed)?;
     let page = crate::page::start_web_page_server(&mut server, config).map_err(failed)?;
     if let Some(path) = &ready {
         write_ready_file(path, server.address(), server.metrics_address(), page)?;

@@ -37,11 +37,11 @@ type EnvVariables = Vec<(&'static str, String)>;
 /// Runs the command `ebb env`.
 pub(crate) fn env_command(cli: &GlobalOptions, args: &EnvArgs) -> Result<(), CliError> {
     let url = args.gateway.as_deref();
-    let layout = find::local_cluster_dir(cli)?;
+    let cluster_dir = find::local_cluster_dir(cli)?;
     let vars = if args.bucket {
-        bucket_variables(&layout)?
+        bucket_variables(&cluster_dir)?
     } else {
-        gateway_variables(cli, &layout, url)?
+        gateway_variables(cli, &cluster_dir, url)?
     };
     if cli.json {
         let map: serde_json::Map<String, serde_json::Value> =
@@ -68,12 +68,12 @@ fn credential_variables(key: S3Credentials) -> EnvVariables {
     ]
 }
 
-fn bucket_variables(layout: &ClusterDir) -> Result<EnvVariables, CliError> {
-    let config = layout.load_config()?;
+fn bucket_variables(cluster_dir: &ClusterDir) -> Result<EnvVariables, CliError> {
+    let config = cluster_dir.load_config()?;
     if !config.embedded_s3 {
         return Ok(config.endpoint.map(endpoint_variables).unwrap_or_default());
     }
-    let url = layout.load_endpoints().ok().and_then(|e| e.s3);
+    let url = cluster_dir.load_endpoints().ok().and_then(|e| e.s3);
     let url =
         url.ok_or_else(|| CliError::no_cluster("the embedded S3 server is not running: `ebb up`"))?;
     let key = S3Credentials {
@@ -85,12 +85,14 @@ fn bucket_variables(layout: &ClusterDir) -> Result<EnvVariables, CliError> {
 
 fn gateway_variables(
     cli: &GlobalOptions,
-    layout: &ClusterDir,
+    cluster_dir: &ClusterDir,
     url: Option<&str>,
 ) -> Result<EnvVariables, CliError> {
     let url = match url {
         Some(url) => url.trim_end_matches('/').to_owned(),
-        None if cli.cluster.is_none() => format!("http://{}", find::local_gateway_address(layout)?),
+        None if cli.cluster.is_none() => {
+            format!("http://{}", find::local_gateway_address(cluster_dir)?)
+        }
         None => {
             return Err(CliError::usage("give the gateway's URL with --gateway or EBB_GATEWAY"));
         }
@@ -123,7 +125,7 @@ fn gateway_variables(
     let tool_variables = tool_variables.map(|(name, value)| (name, value.to_owned())).to_vec();
     Ok([
         endpoint_variables(url),
-        credential_variables(find::gateway_s3_credentials(cli, layout)?),
+        credential_variables(find::gateway_s3_credentials(cli, cluster_dir)?),
         tool_variables,
     ]
     .concat())

@@ -45,8 +45,8 @@ fn link_with_expiring_token(url: &str, token: Token, seconds: u64) -> Result<Str
 }
 
 /// Returns the URL at which a browser on this machine reaches the local cluster's web page.
-fn local_web_page_url(layout: &ClusterDir) -> Result<String, CliError> {
-    if layout.load_config()?.tuning.web_page_address(0).is_none() {
+fn local_web_page_url(cluster_dir: &ClusterDir) -> Result<String, CliError> {
+    if cluster_dir.load_config()?.tuning.web_page_address(0).is_none() {
         return Err(CliError::usage(
             "this cluster has no page, because its settings say page = \"\" or gateway = \"\": \
              `ebb top` shows the same",
@@ -55,11 +55,11 @@ fn local_web_page_url(layout: &ClusterDir) -> Result<String, CliError> {
     // Read the port from `gateway.ready`, the file in which the gateway reports its addresses once
     // it serves. The configuration may be outdated: the gateway may have just chosen the port, and
     // the controller saves the port only a moment later.
-    let ready = std::fs::read(layout.run_file_path("gateway.ready")).unwrap_or_default();
+    let ready = std::fs::read(cluster_dir.path_in_run_dir("gateway.ready")).unwrap_or_default();
     let ready: serde_json::Value = serde_json::from_slice(&ready).unwrap_or_default();
     let address = ready["page"].as_str().and_then(|text| text.parse::<SocketAddr>().ok());
     let mut address = address
-        .filter(|_| process::running_pid(layout, "gateway").is_some())
+        .filter(|_| process::running_pid(cluster_dir, "gateway").is_some())
         .ok_or_else(|| CliError::no_cluster("the page is not running: `ebb up`"))?;
     if address.ip().is_unspecified() {
         address.set_ip(Ipv4Addr::LOCALHOST.into());
@@ -69,10 +69,10 @@ fn local_web_page_url(layout: &ClusterDir) -> Result<String, CliError> {
 
 /// Returns the operator's link to the web page, which `ebb up` prints. `None`: the cluster has no
 /// web page.
-pub(crate) fn operator_web_page_link(layout: &ClusterDir) -> Option<String> {
+pub(crate) fn operator_web_page_link(cluster_dir: &ClusterDir) -> Option<String> {
     link_with_expiring_token(
-        &local_web_page_url(layout).ok()?,
-        operator_web_page_token(&layout.load_key().ok()?),
+        &local_web_page_url(cluster_dir).ok()?,
+        operator_web_page_token(&cluster_dir.load_cluster_key().ok()?),
         LINK_VALIDITY_S,
     )
     .ok()

@@ -102,7 +102,7 @@ async fn fetch_token_for_user(
         AdminReply::Token(text) => Token::parse(&text).map_err(|e| unexpected_reply_error(&e))?,
         _ => return Err(CliError::new("no token in the reply")),
     };
-    let addresses = meta.addresses().to_vec();
+    let addresses = meta.configured_addresses().to_vec();
     let identity = ebb_rpc::CallerIdentity::new(
         token.clone(),
         ebb_dataplane_protocol::auth::CallerRole::Client,

@@ -9,7 +9,7 @@ use ebb_cli::exit::CliError;
 use ebb_cli::target::{GlobalOptions, parse_seconds};
 use ebb_cli::{find, output};
 use ebb_client::{JobInfo, UnixNanos};
-use ebb_metaplane_protocol::bill::{BillLine, ByteMillisUsage};
+use ebb_metaplane_protocol::bill::{BillLine, StorageByteMillis};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub(crate) struct UsageBillArgs {
     pub user: Option<String>,
     /// Start of the bill, rounded down to the hour: 8h or 30d ago, or a day in UTC, such as
     /// 2026-12-01
-    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_since)]
+    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_billing_period_start)]
     pub since: BillingPeriodStart,
     /// Print CSV, in byte-seconds
     #[arg(long, conflicts_with = "json")]
@@ -50,7 +50,7 @@ impl BillingPeriodStart {
     }
 }
 
-fn parse_since(text: &str) -> Result<BillingPeriodStart, String> {
+fn parse_billing_period_start(text: &str) -> Result<BillingPeriodStart, String> {
     match time::Date::parse(text, time::macros::format_description!("[year]-[month]-[day]")) {
         Ok(day) => {
             Ok(BillingPeriodStart::At(day.midnight().assume_utc().unix_timestamp().max(0) as u64))
@@ -73,7 +73,7 @@ pub(crate) enum CacheCommand {
 }
 
 /// Converts a usage to byte-seconds, in the order: stored, cached on devices, cached in memory.
-fn usage_as_byte_seconds(used: ByteMillisUsage) -> [f64; 3] {
+fn usage_as_byte_seconds(used: StorageByteMillis) -> [f64; 3] {
     [used.stored, used.device, used.memory].map(|byte_ms| (byte_ms / 1_000) as f64)
 }
 
@@ -86,7 +86,7 @@ fn format_byte_seconds(byte_seconds: f64) -> String {
 }
 
 /// The usage in byte-seconds, for `--json`.
-pub(crate) fn byte_seconds_json(used: ByteMillisUsage) -> serde_json::Value {
+pub(crate) fn byte_seconds_json(used: StorageByteMillis) -> serde_json::Value {
     let [stored, device, memory] = usage_as_byte_seconds(used);
     serde_json::json!({ "stored": stored, "cached_device": device, "cached_memory": memory })
 }
@@ -103,7 +103,7 @@ pub(crate) fn job_usage_text(job: &JobInfo) -> String {
         (output::format_bytes(job.peak_total_file_bytes), format_byte_seconds(device + memory));
     format!(
         "{} used {} stored and {cached} cached, with {peak} at most",
-        job.name(),
+        job.dir_name(),
         format_byte_seconds(stored)
     )
 }
@@ -159,7 +159,8 @@ pub(crate) async fn usage_command(
     row("", ["stored", "on devices", "in memory"].map(String::from))?;
     for of_user in lines.chunk_by(|a, b| a.user == b.user) {
         let user = of_user.first().map(|line| line.user.as_str()).filter(|user| !user.is_empty());
-        let sum = of_user.iter().fold(ByteMillisUsage::default(), |sum, line| sum.plus(line.used));
+        let sum =
+            of_user.iter().fold(StorageByteMillis::default(), |sum, line| sum.plus(line.used));
         row(user.unwrap_or("(operators)"), usage_as_byte_seconds(sum).map(format_byte_seconds))?;
         for line in of_user {
             row(

@@ -22,7 +22,7 @@ pub(crate) enum UserCommand {
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         admin: Option<bool>,
         /// An identity of an OpenID Connect provider that gets tokens of this user
-        #[arg(long, value_name = "ISSUER=SUBJECT", value_parser = parse_login)]
+        #[arg(long, value_name = "ISSUER=SUBJECT", value_parser = parse_oidc_identity)]
         login: Vec<OidcIdentity>,
         /// Space for all jobs of this user together, or "none"; it also sets --job-names
         #[arg(long, value_name = "BYTES", value_parser = parse_byte_limit)]
@@ -41,7 +41,7 @@ pub(crate) enum UserCommand {
     },
 }
 
-fn parse_login(text: &str) -> Result<OidcIdentity, String> {
+fn parse_oidc_identity(text: &str) -> Result<OidcIdentity, String> {
     match text.split_once('=') {
         Some((issuer, subject)) if !issuer.is_empty() && !subject.is_empty() => {
             Ok(OidcIdentity { issuer: issuer.into(), subject: subject.into() })
@@ -53,7 +53,7 @@ fn parse_login(text: &str) -> Result<OidcIdentity, String> {
 /// Returns the default limit on the number of files and directories in a user's jobs, derived from
 /// the user's byte quota. The byte quota alone doesn't limit empty files, each of which takes space
 /// on the metadata servers' disks.
-fn job_file_limit_from_byte_quota(bytes: u64) -> u64 {
+fn default_job_file_count_limit(bytes: u64) -> u64 {
     none_if_unlimited(bytes).map_or(u64::MAX, |bytes| (bytes / (64 << 10)).clamp(10_000, 1_000_000))
 }
 
@@ -70,7 +70,7 @@ pub(crate) async fn user_command(
             logins: login.clone(),
             job_limits: job_quota.map(|bytes| QuotaLimits {
                 bytes,
-                names: job_names.unwrap_or(job_file_limit_from_byte_quota(bytes)),
+                names: job_names.unwrap_or(default_job_file_count_limit(bytes)),
             }),
         },
         UserCommand::Revoke { name } => UserTableChange::Revoke(name.clone()),

@@ -30,14 +30,14 @@ impl Device {
         vec![1; IO_BYTES_MAX as usize + 4096]
     }
 
-    /// Sets whether [`Self::read`] waits for a request, or fails with `WouldBlock`.
-    pub(crate) fn set_blocking(&self, waits: bool) -> io::Result<()> {
-        let flags = if waits { OFlag::empty() } else { OFlag::O_NONBLOCK };
+    /// Sets whether [`Self::read_request`] waits for a request, or fails with `WouldBlock`.
+    pub(crate) fn set_blocking(&self, is_blocking: bool) -> io::Result<()> {
+        let flags = if is_blocking { OFlag::empty() } else { OFlag::O_NONBLOCK };
         Ok(fcntl(&self.0, FcntlArg::F_SETFL(flags)).map(drop)?)
     }
 
     /// The next request. `None`: the file system is not mounted any more.
-    pub(crate) fn read<'b>(&self, buffer: &'b mut [u8]) -> io::Result<Option<&'b [u8]>> {
+    pub(crate) fn read_request<'b>(&self, buffer: &'b mut [u8]) -> io::Result<Option<&'b [u8]>> {
         loop {
             match (&self.0).read(buffer) {
                 Ok(0) => return Ok(None),
@@ -54,7 +54,7 @@ impl Device {
 
     /// Writes one reply or notification to /dev/fuse. The kernel takes the message whole, or not at
     /// all.
-    fn write(&self, unique: u64, code: i32, body: &[u8], data: &[u8]) -> io::Result<()> {
+    fn write_message(&self, unique: u64, code: i32, body: &[u8], data: &[u8]) -> io::Result<()> {
         let mut header = [0; 16];
         header[..4].copy_from_slice(&((16 + body.len() + data.len()) as u32).to_ne_bytes());
         header[4..8].copy_from_slice(&code.to_ne_bytes());
@@ -66,8 +66,8 @@ impl Device {
     /// refuses the reply, because the request was already answered or the mount has ended.
     pub(crate) fn try_reply(&self, unique: u64, result: Result<&[u8], i32>) -> bool {
         let written = match result {
-            Ok(body) => self.write(unique, 0, body, &[]),
-            Err(errno) => self.write(unique, -errno, &[], &[]),
+            Ok(body) => self.write_message(unique, 0, body, &[]),
+            Err(errno) => self.write_message(unique, -errno, &[], &[]),
         };
         if let Err(e) = &written
             && e.raw_os_error() != Some(libc::ENOENT)
@@ -80,7 +80,7 @@ impl Device {
     /// Makes the kernel resend all requests that were read and have no reply. `false`: the kernel
     /// is older than Linux 6.9.
     pub(crate) fn try_resend_unanswered_requests(&self) -> bool {
-        self.write(0, NOTIFY_RESEND, &[], &[]).is_ok()
+        self.write_message(0, NOTIFY_RESEND, &[], &[]).is_ok()
     }
 
     /// Writes bytes of a file into the kernel's page cache (FUSE_NOTIFY_STORE). The kernel waits
@@ -92,7 +92,7 @@ impl Device {
             .put_u64(offset)
             .put_u32(data.len() as u32)
             .put_u32(0);
-        self.write(0, NOTIFY_STORE, &body, data).is_ok()
+        self.write_message(0, NOTIFY_STORE, &body, data).is_ok()
     }
 
     /// Makes the kernel drop the cached attributes of a node id. With `drops_pages`, the kernel
@@ -101,7 +101,7 @@ impl Device {
     pub(crate) fn invalidate_inode_cache(&self, node: u64, drops_pages: bool) {
         let from: i64 = if drops_pages { 0 } else { -1 };
         let body = ReplyBody::default().put_u64(node).put_u64(from as u64).put_u64(0);
-        if let Err(e) = self.write(0, NOTIFY_INVAL_INODE, &body, &[]) {
+        if let Err(e) = self.write_message(0, NOTIFY_INVAL_INODE, &body, &[]) {
             tracing::debug!(node, error = %e, "the kernel has no such node");
         }
     }

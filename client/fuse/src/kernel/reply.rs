@@ -71,7 +71,7 @@ pub(crate) struct FuseEntryOut<'a> {
     pub(crate) fuse_node_id: u64,
     pub(crate) attr: &'a Attr,
     /// How long the kernel may cache the name. `attr_ttl` is the same for the attributes.
-    pub(crate) name_ttl: Duration,
+    pub(crate) dentry_ttl: Duration,
     pub(crate) attr_ttl: Duration,
 }
 
@@ -169,9 +169,11 @@ impl ReplyBody {
         let body = self
             .put_u64(e.fuse_node_id)
             .put_u64(0)
-            .put_u64(e.name_ttl.as_secs())
+            .put_u64(e.dentry_ttl.as_secs())
             .put_u64(e.attr_ttl.as_secs());
-        body.put_u32(e.name_ttl.subsec_nanos()).put_u32(e.attr_ttl.subsec_nanos()).put_attr(e.attr)
+        body.put_u32(e.dentry_ttl.subsec_nanos())
+            .put_u32(e.attr_ttl.subsec_nanos())
+            .put_attr(e.attr)
     }
 
     /// Adds a `fuse_open_out`.
@@ -223,14 +225,14 @@ impl ReaddirReply {
         Self { body: ReplyBody::default(), capacity_bytes: capacity as usize, is_readdirplus }
     }
 
-    /// Appends a directory entry; `offset` is the position of the next entry. Returns `false` if
-    /// the reply is full. `entry` supplies the attributes for READDIRPLUS, and is called only if
+    /// Appends a directory entry; `next_offset` is the position of the next entry. Returns `false`
+    /// if the reply is full. `entry` supplies the attributes for READDIRPLUS, and is called only if
     /// the kernel will get them.
-    pub(crate) fn add<'a>(
+    pub(crate) fn try_add_entry<'a>(
         &mut self,
         name: &[u8],
-        offset: u64,
-        number: u64,
+        next_offset: u64,
+        st_ino: u64,
         kind: Option<FileKind>,
         entry: impl FnOnce() -> Option<FuseEntryOut<'a>>,
     ) -> bool {
@@ -249,8 +251,8 @@ impl ReaddirReply {
         };
         let d_type = kind.map_or(libc::DT_UNKNOWN.into(), |kind| type_bits(kind) >> 12);
         self.body = body
-            .put_u64(number)
-            .put_u64(offset)
+            .put_u64(st_ino)
+            .put_u64(next_offset)
             .put_u32(name.len() as u32)
             .put_u32(d_type)
             .put_bytes(name);

@@ -26,7 +26,7 @@ pub(crate) struct Request<'a> {
     /// id of the directory.
     pub(crate) fuse_node_id: u64,
     /// The caller's user and group.
-    pub(crate) owner: FileOwner,
+    pub(crate) caller_uid_gid: FileOwner,
     /// The id of the calling thread; 0 if the thread is in another PID namespace.
     pub(crate) caller_thread_id: u32,
     pub(crate) operation: Operation<'a>,
@@ -370,11 +370,11 @@ impl<'a> Request<'a> {
         let mut fields = FieldReader(bytes);
         let (opcode, unique, fuse_node_id) =
             (fields.skip(4)?.read_u32()?, fields.read_u64()?, fields.read_u64()?);
-        let (owner, caller_thread_id) =
+        let (caller_uid_gid, caller_thread_id) =
             (FileOwner { uid: fields.read_u32()?, gid: fields.read_u32()? }, fields.read_u32()?);
         let operation = fields.skip(4)?.read_operation(opcode, fuse_node_id);
         let operation = operation.unwrap_or(Operation::Refused(libc::EINVAL));
-        Some(Self { unique, fuse_node_id, owner, caller_thread_id, operation })
+        Some(Self { unique, fuse_node_id, caller_uid_gid, caller_thread_id, operation })
     }
 
     /// Whether the kernel has resent this request, because the mount's previous server process had

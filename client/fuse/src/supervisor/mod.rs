@@ -20,14 +20,14 @@
 
 mod server;
 
-pub use server::{MountHandover, PREVIOUS_SERVER_KILLED_ENV_VAR, SupervisorLink};
+pub use server::{MountHandover, SupervisorLink, UNSEEN_SERVER_IS_DEAD_ENV_VAR};
 
 use crate::link::{
     MountFdOrigin, NOTIFY_SOCKET_ENV_VAR, SeqpacketSocket, SupervisorMessage, notify_systemd,
     take_inherited_fd,
 };
 use crate::mountinfo::MountIdentity;
-use crate::processes::{bind_supervisor_socket, find_supervisor, has_died};
+use crate::processes::{bind_supervisor_socket, find_supervisor, has_process_died};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{major, makedev, minor};
@@ -49,7 +49,7 @@ const ROLE_ENV_VAR: &str = "EBB_MOUNT_ROLE";
 const HUGE_PAGES_ENV_VAR: &str = "MIMALLOC_ALLOW_THP";
 /// The value of the environment variable `EBB_MOUNT_ROLE` for a replacement supervisor. The mount's
 /// server process starts such a supervisor as its child, after the previous supervisor has died.
-const ROLE_OF_RESTARTED_SUPERVISOR: &str = "supervisor-of-parent";
+const RESTARTED_SUPERVISOR_ROLE_NAME: &str = "supervisor-of-parent";
 /// The supervisor gives up when at least this many server processes in a row have died before they
 /// began to serve, and these failures have lasted at least [`SERVER_START_RETRY_PERIOD`].
 const FAILED_STARTS_MAX: u32 = 5;
@@ -74,9 +74,9 @@ pub enum MountProcessRole {
     /// The process that the user has started. It checks its arguments, and then calls
     /// [`exec_as_mount_supervisor`].
     First,
-    /// The supervisor, which restarts a dead server process. It must call [`supervise`] first
-    /// thing, to stay small: any other startup code would be paged in, and add to the supervisor's
-    /// resident memory.
+    /// The supervisor, which restarts a dead server process. It must call [`run_mount_supervisor`]
+    /// first thing, to stay small: any other startup code would be paged in, and add to the
+    /// supervisor's resident memory.
     Supervisor,
     /// The server process, which answers the kernel's FUSE requests. It talks to the supervisor
     /// through a [`SupervisorLink`].
@@ -173,13 +173,13 @@ struct Supervisor {
     upgrade_listener: Option<SeqpacketSocket>,
     /// Set during an upgrade: the socket to the `ebb mount --upgrade` that asked for it, and the
     /// old program, which runs again if the new one fails.
-    upgrade_in_progress: Option<(SeqpacketSocket, File)>,
+    upgrade_caller_and_old_executable: Option<(SeqpacketSocket, File)>,
     /// Server processes that have died but can't be reaped yet, because one of their threads still
     /// waits in the kernel.
     unreaped_servers: Vec<Child>,
     /// How many of the mount's server processes in a row have died during startup, and when the
     /// first of them died.
-    failed_start_streak: Option<(u32, Instant)>,
+    failed_start_count_and_first_at: Option<(u32, Instant)>,
     has_any_server_become_ready: bool,
     is_stopping: bool,
 }
@@ -190,7 +190,7 @@ struct Supervisor {
 /// # Errors
 /// A file descriptor given with `--fd` is unusable, or the server processes keep dying during
 /// startup.
-pub fn supervise() -> io::Result<u8> {
+pub fn run_mount_supervisor() -> io::Result<u8> {
     let role = std::env::var(ROLE_ENV_VAR).unwrap_or_default();
     let passed_fds: Vec<RawFd> = role.split(' ').filter_map(|word| word.parse().ok()).collect();
     let (fd_origin, device_and_journal_fds) = take_inherited_mount_fds(&passed_fds)?;
@@ -201,7 +201,7 @@ pub fn supervise() -> io::Result<u8> {
     }
     let server_executable = File::open("/proc/self/exe")?;
     let server = match role.as_str() {
-        ROLE_OF_RESTARTED_SUPERVISOR => {
+        RESTARTED_SUPERVISOR_ROLE_NAME => {
             ServerProcess::new(getppid(), None, SeqpacketSocket::from_stdin()?)
         }
         _ => ServerProcess::start(&server_executable, "server")?,
@@ -215,9 +215,9 @@ pub fn supervise() -> io::Result<u8> {
         saved_mount_settings: None,
         mount_identity: None,
         upgrade_listener: None,
-        upgrade_in_progress: None,
+        upgrade_caller_and_old_executable: None,
         unreaped_servers: Vec::new(),
-        failed_start_streak: None,
+        failed_start_count_and_first_at: None,
         has_any_server_become_ready: false,
         is_stopping: false,
     };
@@ -312,8 +312,8 @@ impl Supervisor {
                 Some(Some((message, descriptors))) => {
                     self.handle_server_message(message, descriptors)
                 }
-                None if !has_died(self.server.pid) => {
-                    if has_caller && self.upgrade_in_progress.is_none() {
+                None if !has_process_died(self.server.pid) => {
+                    if has_caller && self.upgrade_caller_and_old_executable.is_none() {
                         self.accept_upgrade_request();
                     } else if has_caller {
                         std::thread::sleep(Duration::from_millis(SERVER_LIVENESS_POLL_MS.into()));
@@ -372,10 +372,10 @@ impl Supervisor {
                 (
                     self.server.is_serving,
                     self.has_any_server_become_ready,
-                    self.failed_start_streak,
+                    self.failed_start_count_and_first_at,
                 ) = (true, true, None);
                 notify_systemd("READY=1", &[]);
-                if let Some((caller, _)) = self.upgrade_in_progress.take() {
+                if let Some((caller, _)) = self.upgrade_caller_and_old_executable.take() {
                     let _ = caller.send(&SupervisorMessage::Serving, &[]);
                 }
             }
@@ -408,7 +408,7 @@ impl Supervisor {
         {
             return Ok(Some(code.unwrap_or((!self.server.has_announced_exit).into())));
         }
-        if let Some((caller, program)) = self.upgrade_in_progress.take() {
+        if let Some((caller, program)) = self.upgrade_caller_and_old_executable.take() {
             let why = format!(
                 "the new program has died ({how}), and the old one serves again: see the mount's log"
             );
@@ -416,7 +416,8 @@ impl Supervisor {
             self.server_executable = program;
         }
         if !self.server.is_serving {
-            let (count, since) = self.failed_start_streak.get_or_insert((0, Instant::now()));
+            let (count, since) =
+                self.failed_start_count_and_first_at.get_or_insert((0, Instant::now()));
             *count += 1;
             if *count >= FAILED_STARTS_MAX && since.elapsed() >= SERVER_START_RETRY_PERIOD {
                 return Err(io::Error::other(format!(
@@ -440,7 +441,7 @@ impl Supervisor {
             return;
         };
         match self.upgrade_server_process(&caller) {
-            Ok(old) => self.upgrade_in_progress = Some((caller, old)),
+            Ok(old) => self.upgrade_caller_and_old_executable = Some((caller, old)),
             Err(e) => drop(
                 caller
                     .send(&SupervisorMessage::Failed(format!("{e}; the old program goes on")), &[]),
@@ -457,7 +458,7 @@ impl Supervisor {
                 "only root and the user who has mounted may upgrade a mount",
             ));
         }
-        caller.set_timeout(Some(Duration::from_secs(1)))?;
+        caller.set_receive_timeout(Some(Duration::from_secs(1)))?;
         let program = match caller.receive() {
             Some((SupervisorMessage::Upgrade, mut descriptors)) => {
                 descriptors.pop().map(File::from)
@@ -466,7 +467,7 @@ impl Supervisor {
         };
         let program = program.ok_or_else(|| io::Error::other("the request has no program"))?;
         let mut new = ServerProcess::start(&program, "upgrade")?;
-        new.control_socket.set_timeout(Some(UPGRADE_TIMEOUT))?;
+        new.control_socket.set_receive_timeout(Some(UPGRADE_TIMEOUT))?;
         let _ = new.control_socket.send(&self.handover_message(), &[]);
         let refusal = match new.control_socket.receive() {
             Some((SupervisorMessage::Take { format }, _)) if format == self.journal_format => None,
@@ -488,7 +489,7 @@ impl Supervisor {
         // a crash.
         let old = std::mem::replace(&mut self.server, new);
         let _ = kill(old.pid, Signal::SIGKILL);
-        while !has_died(old.pid) {
+        while !has_process_died(old.pid) {
             std::thread::sleep(Duration::from_millis(1));
         }
         self.unreaped_servers.extend(old.child);
@@ -529,7 +530,7 @@ pub fn upgrade_mount_server(path: &Path) -> io::Result<()> {
     })?;
     // A supervisor that refuses this user doesn't read the request, so the send may fail.
     let _ = supervisor.send(&SupervisorMessage::Upgrade, &[program.as_fd()]);
-    supervisor.set_timeout(Some(ebb_client::Config::default().call_timeout))?;
+    supervisor.set_receive_timeout(Some(ebb_client::ClientConfig::default().call_timeout))?;
     match supervisor.receive().or_else(|| supervisor.receive()) {
         Some((SupervisorMessage::Serving, _)) => Ok(()),
         Some((SupervisorMessage::Failed(why), _)) => Err(io::Error::other(why)),

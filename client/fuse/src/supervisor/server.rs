@@ -2,16 +2,16 @@
 //! the mount's journal, a file in memory that keeps the client's state across a crash of the
 //! server. If the supervisor dies, the server starts a new supervisor.
 
-use super::{ROLE_OF_RESTARTED_SUPERVISOR, spawn_with_control_socket};
+use super::{RESTARTED_SUPERVISOR_ROLE_NAME, spawn_with_control_socket};
 use crate::kernel_cache::KERNEL_CACHE_AGE_MAX;
 use crate::link::{MountFdOrigin, SeqpacketSocket, SupervisorMessage};
 use crate::mount::{
-    MountConfig, MountError, mount_dev_fuse, prepare_mount_point, serve_until_unmounted, sync,
-    unmount_if_still_mounted,
+    MountConfig, MountError, mount_dev_fuse, prepare_mount_point, serve_until_unmounted,
+    sync_all_and_log_error, unmount_if_still_mounted,
 };
 use crate::mountinfo::MountIdentity;
 use crate::notes::MountJournalWriter;
-use crate::processes::has_died;
+use crate::processes::has_process_died;
 use crate::session::{FuseSession, PreviousServerState, wait_until_answered};
 use ebb_client::{ClientError, FileSystem, JOURNAL_FORMAT_MAGIC, Journal, SessionTakeoverInput};
 use ebb_dataplane_protocol::codec;
@@ -32,13 +32,13 @@ const JOURNAL_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The caller of `ebb mount --fd` sets this environment variable to state that it has killed the
 /// mount's previous server process. The variable is needed if the previous server ran in another
 /// PID namespace, where the new server can't see whether it is dead.
-pub const PREVIOUS_SERVER_KILLED_ENV_VAR: &str = "EBB_MOUNT_UNSEEN_IS_DEAD";
+pub const UNSEEN_SERVER_IS_DEAD_ENV_VAR: &str = "EBB_MOUNT_UNSEEN_IS_DEAD";
 /// How long a new FUSE server process waits for its killed predecessor to finish a last write to
 /// the mount's journal.
 ///
 /// The wait applies only if the predecessor still has the journal locked, and is in another PID
 /// namespace. The new server then can't check that the predecessor is dead.
-const KILLED_SERVER_GRACE_PERIOD: Duration = Duration::from_secs(1);
+const UNSEEN_SERVER_EXIT_WAIT: Duration = Duration::from_secs(1);
 
 /// The server process's socket to the mount's supervisor.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ pub struct MountHandover {
 impl MountHandover {
     /// Whether the file system is mounted already. If so, this process must not access the mount
     /// point: that call would wait for this very process to answer it.
-    pub fn is_mounted(&self) -> bool {
+    pub fn is_already_mounted(&self) -> bool {
         self.device.is_some()
     }
 }
@@ -157,7 +157,7 @@ impl SupervisorLink {
                 tracing::error!("the mount's supervisor has died: a new one starts");
                 let (supervisor, link) = spawn_with_control_socket(
                     &File::open("/proc/self/exe")?,
-                    ROLE_OF_RESTARTED_SUPERVISOR,
+                    RESTARTED_SUPERVISOR_ROLE_NAME,
                 )?;
                 // Failed sends are ignored. If the new supervisor is dead already, the next receive
                 // shows that.
@@ -194,13 +194,13 @@ impl SupervisorLink {
         let MountHandover { fd_origin, device, journal, mount_identity: place, .. } = handover;
         let path = config.mount_point.clone();
         let failed = |error| MountError::Serve { path: path.clone(), error };
-        let file = journal.map_or_else(Journal::new_file, Ok).map_err(failed)?;
+        let file = journal.map_or_else(Journal::create_empty_memfd, Ok).map_err(failed)?;
         let is_locked = lock_journal(&file).map_err(failed)?;
         let mut inherited = Journal::open(file).map_err(failed)?;
         let journal = Arc::clone(inherited.journal());
         // Before returning an error, make the mount's journal read-only. Dropping the handle of a
         // journal record erases the record, and the next server process still needs the records.
-        let frozen = |error| {
+        let fail_keeping_journal = |error| {
             journal.set_read_only();
             failed(error)
         };
@@ -210,14 +210,14 @@ impl SupervisorLink {
                 fcntl(&*journal, FcntlArg::F_SETLKW(&whole_file_write_lock()))
             });
         }
-        let notes = inherited.remove_takeover_notes().map_err(frozen)?.into_iter();
+        let notes = inherited.remove_takeover_notes().map_err(fail_keeping_journal)?.into_iter();
         let notes = notes.filter_map(|(bytes, note)| Some((codec::decode(&bytes).ok()?, note)));
-        let (mount_journal, has_journaled_client_session) =
+        let (mount_journal, is_client_session_in_journal) =
             (MountJournalWriter(Some(Arc::clone(&journal))), inherited.has_session());
         let state = PreviousServerState {
             mount_journal,
             takeover_notes: notes.collect(),
-            has_journaled_client_session,
+            is_client_session_in_journal,
         };
         let mut takeover = SessionTakeoverInput {
             inherited_journal: inherited,
@@ -259,13 +259,13 @@ impl SupervisorLink {
                 )
             }
             Some(device) => {
-                let (mut session, place) = begin(device).map_err(frozen)?;
+                let (mut session, place) = begin(device).map_err(fail_keeping_journal)?;
                 takeover.resent_syscalls = session.resent_syscalls();
                 let repeated = takeover.resent_syscalls.iter().map(Arc::downgrade).collect();
                 let mut connecting = Box::pin(connect(takeover));
                 let fs = tokio::select! {
                     fs = &mut connecting => fs?,
-                    end = session.wait_for_unmount() => return ending(end.map_err(frozen)),
+                    end = session.wait_for_unmount() => return ending(end.map_err(fail_keeping_journal)),
                     () = &mut shutdown => {
                         journal.set_read_only();
                         let unmounted = if is_ours { unmount_if_still_mounted(&place) } else { Ok(()) };
@@ -286,7 +286,7 @@ impl SupervisorLink {
                 end = session.wait_for_unmount() => end.map_err(failed),
                 () = shutdown => {
                     fs.stop_queueing_changes();
-                    sync(&fs).await;
+                    sync_all_and_log_error(&fs).await;
                     // This server stops, but the mount stays. The program that ran `ebb mount
                     // --fd`, such as the CSI driver, may start another server for the mount.
                     //
@@ -324,10 +324,10 @@ fn lock_journal(journal: &OwnedFd) -> io::Result<bool> {
         fcntl(journal, FcntlArg::F_GETLK(&mut other))?;
         let is_dead = match other.l_pid {
             0 => {
-                std::env::var_os(PREVIOUS_SERVER_KILLED_ENV_VAR).is_some()
-                    && began.elapsed() >= KILLED_SERVER_GRACE_PERIOD
+                std::env::var_os(UNSEEN_SERVER_IS_DEAD_ENV_VAR).is_some()
+                    && began.elapsed() >= UNSEEN_SERVER_EXIT_WAIT
             }
-            pid => has_died(Pid::from_raw(pid)),
+            pid => has_process_died(Pid::from_raw(pid)),
         };
         if is_dead {
             return Ok(false);

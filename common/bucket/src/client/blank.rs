@@ -14,7 +14,7 @@ use aws_smithy_runtime_api::client::interceptors::{
 /// is from a private plane of Unicode, so real names hardly ever have it.
 const WHITESPACE_KEY_ESCAPE: char = '\u{10EBB0}';
 /// [`WHITESPACE_KEY_ESCAPE`] in percent-encoded form, as it appears in a request's path.
-const PERCENT_ENCODED_KEY_ESCAPE: &str = "%F4%8E%AE%B0";
+const WHITESPACE_KEY_ESCAPE_IN_URI: &str = "%F4%8E%AE%B0";
 
 /// Escapes an S3 key that consists only of white space, because the AWS SDK rejects such a key as
 /// missing. Puts [`WHITESPACE_KEY_ESCAPE`] before the key's last component. Ordinary keys are
@@ -40,10 +40,10 @@ fn is_escaped_whitespace_name(name: &str) -> bool {
 
 /// Removes the [`WHITESPACE_KEY_ESCAPE`] character from a request's URI. `None`: the URI has no
 /// such escape.
-fn unescape_whitespace_key_in_uri(uri: &str) -> Option<String> {
+fn strip_whitespace_escape_from_uri(uri: &str) -> Option<String> {
     let path = uri.split('?').next()?;
     let at = path.rfind('/')? + 1;
-    let after = uri[at..].strip_prefix(PERCENT_ENCODED_KEY_ESCAPE)?;
+    let after = uri[at..].strip_prefix(WHITESPACE_KEY_ESCAPE_IN_URI)?;
     is_escaped_whitespace_name(&crate::client::url_decode_listed_key(&path[at..], true))
         .then(|| format!("{}{after}", &uri[..at]))
 }
@@ -67,7 +67,7 @@ impl Intercept for UnescapeKeyInterceptor {
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
         let request = context.request_mut();
-        if let Some(uri) = unescape_whitespace_key_in_uri(request.uri()) {
+        if let Some(uri) = strip_whitespace_escape_from_uri(request.uri()) {
             request.set_uri(uri)?;
         }
         Ok(())
@@ -82,7 +82,7 @@ mod tests {
     fn the_mark_matches_its_form_in_a_path() {
         let encoded: String =
             WHITESPACE_KEY_ESCAPE.to_string().bytes().map(|b| format!("%{b:02X}")).collect();
-        assert_eq!(encoded, PERCENT_ENCODED_KEY_ESCAPE);
+        assert_eq!(encoded, WHITESPACE_KEY_ESCAPE_IN_URI);
         assert_eq!(escape_whitespace_key("a ".to_owned()), "a ");
         assert_eq!(
             escape_whitespace_key(" \u{3000}".to_owned()),
@@ -95,13 +95,14 @@ mod tests {
         let uri = |key: &str| {
             format!(
                 "http://s3/b/{}?x=/",
-                key.replace(WHITESPACE_KEY_ESCAPE, PERCENT_ENCODED_KEY_ESCAPE).replace(' ', "%20")
+                key.replace(WHITESPACE_KEY_ESCAPE, WHITESPACE_KEY_ESCAPE_IN_URI)
+                    .replace(' ', "%20")
             )
         };
         for key in [" ", "a/ ", "M", "M ", "MM ", "a/M", "a/M ", "M/a", "a/Mb", "M /M", "a/M/"] {
             let key = key.replace('M', &WHITESPACE_KEY_ESCAPE.to_string());
             let sent = uri(&escape_whitespace_key(key.clone()));
-            assert_eq!(unescape_whitespace_key_in_uri(&sent).unwrap_or(sent), uri(&key));
+            assert_eq!(strip_whitespace_escape_from_uri(&sent).unwrap_or(sent), uri(&key));
         }
     }
 }

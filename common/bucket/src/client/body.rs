@@ -19,7 +19,7 @@ use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{link::UploadProgressCounter, sums::ChecksumObjectSection};
+use super::{link::UploadProgressCounter, sums::MultipartCrcTableSection};
 use crate::{
     checksums::{CHECKSUM_UNIT_BYTES, ChecksumVerdict, ChecksumVerifier, Checksums},
     error::{ErrorKind, S3Error},
@@ -33,33 +33,33 @@ const BODY_FRAME_BYTES_MAX: usize = 1 << 20;
 /// The bytes of an upload, as a list of buffers, so that they needn't be copied into one buffer.
 #[derive(Debug, Clone, Default)]
 pub struct UploadBody {
-    pieces: Vec<Bytes>,
+    buffers: Vec<Bytes>,
 }
 
 impl UploadBody {
     pub fn len(&self) -> u64 {
-        self.pieces.iter().map(|p| p.len() as u64).sum()
+        self.buffers.iter().map(|p| p.len() as u64).sum()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.pieces.iter().all(Bytes::is_empty)
+        self.buffers.iter().all(Bytes::is_empty)
     }
 
     pub(super) fn checksums(&self) -> Checksums {
-        Checksums::of(&self.pieces)
+        Checksums::of(&self.buffers)
     }
 
     /// Converts the upload's bytes into a stream for the SDK. Each buffer that the connection takes
     /// increments `upload_progress`.
     pub(super) fn into_byte_stream(self, upload_progress: UploadProgressCounter) -> ByteStream {
         let remaining_bytes = self.len();
-        let mut pieces = VecDeque::from(self.pieces);
+        let mut pieces = VecDeque::from(self.buffers);
         pieces.retain(|p| !p.is_empty());
         if pieces.len() <= 1 && remaining_bytes <= BODY_FRAME_BYTES_MAX as u64 {
             return ByteStream::from(pieces.pop_front().unwrap_or_default());
         }
         ByteStream::new(SdkBody::from_body_1_x(BufferListBody {
-            pieces,
+            buffers: pieces,
             remaining_bytes,
             upload_progress,
         }))
@@ -68,12 +68,12 @@ impl UploadBody {
 
 impl From<Bytes> for UploadBody {
     fn from(piece: Bytes) -> Self {
-        Self { pieces: vec![piece] }
+        Self { buffers: vec![piece] }
     }
 }
 impl From<Vec<Bytes>> for UploadBody {
-    fn from(pieces: Vec<Bytes>) -> Self {
-        Self { pieces }
+    fn from(buffers: Vec<Bytes>) -> Self {
+        Self { buffers }
     }
 }
 impl From<Vec<u8>> for UploadBody {
@@ -94,7 +94,7 @@ impl<const N: usize> From<&'static [u8; N]> for UploadBody {
 
 /// A list of buffers as an HTTP body of known length.
 struct BufferListBody {
-    pieces: VecDeque<Bytes>,
+    buffers: VecDeque<Bytes>,
     remaining_bytes: u64,
     upload_progress: UploadProgressCounter,
 }
@@ -107,9 +107,9 @@ impl Body for BufferListBody {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let Some(mut frame) = self.pieces.pop_front() else { return Poll::Ready(None) };
+        let Some(mut frame) = self.buffers.pop_front() else { return Poll::Ready(None) };
         if frame.len() > BODY_FRAME_BYTES_MAX {
-            self.pieces.push_front(frame.split_off(BODY_FRAME_BYTES_MAX));
+            self.buffers.push_front(frame.split_off(BODY_FRAME_BYTES_MAX));
         }
         self.remaining_bytes -= frame.len() as u64;
         self.upload_progress.record_progress();
@@ -135,7 +135,7 @@ pub struct GetBody {
     pub(super) key: String,
     pub(super) idle_timeout: Duration,
     pub(super) verifier: ChecksumVerifier,
-    pub(super) checksum_mismatch_fingerprint: Option<u32>,
+    pub(super) mismatched_body_hash: Option<u32>,
     /// The permit for one S3 request in flight. It is held until the body is read or dropped,
     /// because an open body still occupies a connection.
     pub(super) _permit: OwnedSemaphorePermit,
@@ -166,7 +166,7 @@ impl GetBody {
 
     /// Makes this GET verify its body against `known`, the CRC-32Cs from the object's separate
     /// checksum object. Does nothing if `known` is empty, or if reading has already begun.
-    pub(super) fn set_expected_checksums(&mut self, known: &ChecksumObjectSection) {
+    pub(super) fn set_expected_checksums(&mut self, known: &MultipartCrcTableSection) {
         if !known.is_empty() && self.received_bytes == 0 {
             let first = self.range.start.div_ceil(CHECKSUM_UNIT_BYTES);
             let from_first = (first..).map(|unit| known.crc_at_index(unit));
@@ -179,8 +179,8 @@ impl GetBody {
     /// match the stored checksums, but those may be for an earlier version of the object. The
     /// caller can compare this hash with that of a second GET. Valid only after the whole body was
     /// read.
-    pub(super) fn checksum_mismatch_fingerprint(&self) -> Option<u32> {
-        self.checksum_mismatch_fingerprint
+    pub(super) fn mismatched_body_hash(&self) -> Option<u32> {
+        self.mismatched_body_hash
     }
 
     /// Returns the next piece of the body. Returns `None` only after the whole range was received.
@@ -206,7 +206,7 @@ impl GetBody {
                     {
                         ChecksumVerdict::Right => {}
                         ChecksumVerdict::Inconclusive(fingerprint) => {
-                            self.checksum_mismatch_fingerprint = Some(fingerprint)
+                            self.mismatched_body_hash = Some(fingerprint)
                         }
                         ChecksumVerdict::Wrong => {
                             let text = format!("{:?} does not match its checksums", self.range);

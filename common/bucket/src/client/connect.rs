@@ -39,11 +39,11 @@ const REGION_DEFAULT: &str = "us-east-1";
 #[derive(Clone, Debug)]
 pub(super) struct AwsConnectionSettings {
     pub(super) region: Region,
-    pub(super) http: SharedHttpClient,
+    pub(super) general_http_client: SharedHttpClient,
     /// The URL of the S3 server. `None`: AWS's default endpoint.
     pub(super) endpoint: Option<String>,
     /// The connector for the S3 server.
-    pub(super) s3_http: SharedHttpClient,
+    pub(super) s3_http_client: SharedHttpClient,
 }
 
 /// Returns the value of an environment variable, unless it is unset or empty.
@@ -123,7 +123,12 @@ pub(super) async fn build_sdk_client(config: &BucketConfig) -> Client {
         )),
         None => {
             let renewed = RenewingCredentialsProvider::new(
-                AwsConnectionSettings { region, http, endpoint, s3_http },
+                AwsConnectionSettings {
+                    region,
+                    general_http_client: http,
+                    endpoint,
+                    s3_http_client: s3_http,
+                },
                 config.read_only,
             );
             sdk.credentials_provider(renewed.clone()).interceptor(renewed)

@@ -47,29 +47,29 @@ const ANONYMOUS_ACCESS_KEY: &str = "EBB-ANONYMOUS";
 /// Provides credentials to the SDK, and renews them. The provider is also an SDK interceptor, so
 /// that it sees when S3 refuses the credentials.
 #[derive(Clone, Debug)]
-pub(super) struct RenewingCredentialsProvider(Arc<ProviderState>);
+pub(super) struct RenewingCredentialsProvider(Arc<CredentialsProviderState>);
 
 #[derive(Debug)]
-struct ProviderState {
+struct CredentialsProviderState {
     connection_settings: AwsConnectionSettings,
     /// Whether to send requests unsigned if no credentials are found, because the bucket may be
     /// public.
     allows_unsigned_requests: bool,
     profile_files: Vec<PathBuf>,
-    state: Mutex<CredentialsState>,
+    cached_credentials: Mutex<CachedCredentials>,
     /// Held while credentials are loaded, so that only one request loads them.
     load_lock: tokio::sync::Mutex<()>,
 }
 
 /// Inode, size and time of the last change of each profile file.
-type ProfileFileVersions = Vec<Option<(u64, u64, i64, i64)>>;
+type ProfileFileStatFingerprints = Vec<Option<(u64, u64, i64, i64)>>;
 
 #[derive(Debug, Default)]
-struct CredentialsState {
+struct CachedCredentials {
     credentials: Option<Credentials>,
     renew_at: Option<SystemTime>,
     /// The inode, size and ctime of each profile file just before credentials were last loaded.
-    profile_file_versions: ProfileFileVersions,
+    profile_file_fingerprints: ProfileFileStatFingerprints,
     last_loaded_at: Option<Instant>,
     /// Whether S3 has refused a request since credentials were last loaded.
     was_refused_since_load: bool,
@@ -77,13 +77,16 @@ struct CredentialsState {
     load_error: Option<String>,
 }
 
-impl CredentialsState {
+impl CachedCredentials {
     /// The credentials, unless they have expired or a profile file has changed.
-    fn usable_credentials(&self, file_versions: &ProfileFileVersions) -> Option<Credentials> {
+    fn usable_credentials(
+        &self,
+        file_fingerprints: &ProfileFileStatFingerprints,
+    ) -> Option<Credentials> {
         let is_live = |c: &Credentials| c.expiry().is_none_or(|end| SystemTime::now() < end);
         self.credentials
             .clone()
-            .filter(|c| is_live(c) && self.profile_file_versions == *file_versions)
+            .filter(|c| is_live(c) && self.profile_file_fingerprints == *file_fingerprints)
     }
 
     /// Returns the result of the last load of credentials, if that load ended less than
@@ -91,10 +94,13 @@ impl CredentialsState {
     ///
     /// Requests that have waited for that load reuse its result, even an error or expired
     /// credentials. Without this, each of them would in turn ask the failing provider again.
-    fn recent_load_result(&self, file_versions: &ProfileFileVersions) -> Option<provider::Result> {
+    fn recent_load_result(
+        &self,
+        file_fingerprints: &ProfileFileStatFingerprints,
+    ) -> Option<provider::Result> {
         self.last_loaded_at.filter(|at| {
             at.elapsed() < CREDENTIALS_RELOAD_INTERVAL_MIN
-                && self.profile_file_versions == *file_versions
+                && self.profile_file_fingerprints == *file_fingerprints
         })?;
         match &self.load_error {
             Some(why) => Some(Err(CredentialsError::provider_error(why.clone()))),
@@ -123,22 +129,22 @@ impl RenewingCredentialsProvider {
             ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials"),
             ("AWS_CONFIG_FILE", "~/.aws/config"),
         ];
-        let (profile_files, state, load_lock) =
+        let (profile_files, cached_credentials, load_lock) =
             (profile_files.map(file).into(), Mutex::default(), Default::default());
-        Self(Arc::new(ProviderState {
+        Self(Arc::new(CredentialsProviderState {
             connection_settings,
             allows_unsigned_requests,
             profile_files,
-            state,
+            cached_credentials,
             load_lock,
         }))
     }
 
-    fn state(&self) -> MutexGuard<'_, CredentialsState> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_cached_credentials(&self) -> MutexGuard<'_, CachedCredentials> {
+        self.0.cached_credentials.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn profile_file_versions(&self) -> ProfileFileVersions {
+    fn stat_profile_files(&self) -> ProfileFileStatFingerprints {
         let version = |m: std::fs::Metadata| (m.ino(), m.size(), m.ctime(), m.ctime_nsec());
         self.0.profile_files.iter().map(|file| file.metadata().ok().map(version)).collect()
     }
@@ -146,14 +152,14 @@ impl RenewingCredentialsProvider {
     /// The usable credentials, and whether it is time to look for newer ones.
     fn cached_credentials(
         &self,
-        file_versions: &ProfileFileVersions,
+        file_fingerprints: &ProfileFileStatFingerprints,
     ) -> (Option<Credentials>, bool) {
-        let state = self.state();
-        (state.usable_credentials(file_versions), state.is_reload_due())
+        let state = self.lock_cached_credentials();
+        (state.usable_credentials(file_fingerprints), state.is_reload_due())
     }
 
     async fn current_credentials(&self) -> provider::Result {
-        let _loading = match self.cached_credentials(&self.profile_file_versions()) {
+        let _loading = match self.cached_credentials(&self.stat_profile_files()) {
             (Some(credentials), false) => return Ok(credentials),
             // Only one request waits for new credentials. The other requests continue with the
             // previous credentials.
@@ -163,20 +169,23 @@ impl RenewingCredentialsProvider {
             },
             (None, _) => self.0.load_lock.lock().await,
         };
-        let file_versions = self.profile_file_versions();
-        if let (Some(credentials), false) = self.cached_credentials(&file_versions) {
+        let file_fingerprints = self.stat_profile_files();
+        if let (Some(credentials), false) = self.cached_credentials(&file_fingerprints) {
             return Ok(credentials);
         }
-        if let Some(outcome) = self.state().recent_load_result(&file_versions) {
+        if let Some(outcome) = self.lock_cached_credentials().recent_load_result(&file_fingerprints)
+        {
             return outcome;
         }
         let loaded = tokio::time::timeout(CREDENTIALS_LOAD_TIMEOUT, self.load()).await;
         let loaded =
             loaded.unwrap_or(Err(CredentialsError::provider_timed_out(CREDENTIALS_LOAD_TIMEOUT)));
-        let mut state = self.state();
-        (state.profile_file_versions, state.last_loaded_at) = (file_versions, Some(Instant::now()));
+        let mut state = self.lock_cached_credentials();
+        (state.profile_file_fingerprints, state.last_loaded_at) =
+            (file_fingerprints, Some(Instant::now()));
         (state.was_refused_since_load, state.load_error) = (false, None);
-        let credentials = match (loaded, state.usable_credentials(&state.profile_file_versions)) {
+        let credentials = match (loaded, state.usable_credentials(&state.profile_file_fingerprints))
+        {
             (Ok(credentials), _) => credentials,
             // Keeps the previous credentials: the load may have failed only because a tool is
             // writing the profile file right now.
@@ -214,7 +223,8 @@ impl RenewingCredentialsProvider {
         if let Some(identity) = WebIdentity::find().await {
             return identity.credentials(connectors).await;
         }
-        let config = ProviderConfig::without_region().with_http_client(connectors.http.clone());
+        let config = ProviderConfig::without_region()
+            .with_http_client(connectors.general_http_client.clone());
         let chain = DefaultCredentialsChain::builder().configure(config);
         chain.region(connectors.region.clone()).build().await.provide_credentials().await
     }
@@ -273,7 +283,7 @@ impl Intercept for RenewingCredentialsProvider {
                         .headers()
                         .get("x-minio-error-code")
                         .is_none_or(|c| c == "AccessDenied");
-            let mut state = self.state();
+            let mut state = self.lock_cached_credentials();
             let is_young =
                 state.last_loaded_at.is_some_and(|at| at.elapsed() < RELOAD_INTERVAL_AFTER_DENIAL);
             state.was_refused_since_load |= !(is_denial && is_young);

@@ -90,7 +90,7 @@ impl Bucket {
     ///
     /// The object's KMS key is an exception, because it limits who may read the object. The key's
     /// headers are dropped only if Ebbtide's configuration has an encryption to use instead.
-    pub(super) fn reduced_metadata_for_retry(
+    pub(super) fn drop_amz_headers_after_refusal(
         &self,
         error: &S3Error,
         metadata: &Metadata,
@@ -128,8 +128,8 @@ impl Bucket {
     /// already has a storage class or KMS key, inherited from an overwritten object, that value is
     /// kept.
     ///
-    /// Call this after `reduced_metadata_for_retry`. That function may drop the encryption headers,
-    /// and a retry must never store an object without the configured encryption.
+    /// Call this after `drop_amz_headers_after_refusal`. That function may drop the encryption
+    /// headers, and a retry must never store an object without the configured encryption.
     pub(super) fn with_configured_encryption_and_class(
         &self,
         key: &str,
@@ -158,7 +158,7 @@ impl Bucket {
     /// headers, so that an upload that overwrites the object can preserve them. The result is empty
     /// if the server doesn't support or doesn't return tags and ACLs.
     #[boxed]
-    pub async fn tags_and_grants(&self, key: &str) -> Result<Metadata, S3Error> {
+    pub async fn tags_and_acl_as_headers(&self, key: &str) -> Result<Metadata, S3Error> {
         let op = Operation::Get;
         let full = self.escaped_prefixed_key(op, key)?;
         let tags = self.send_read_request(op, key, || self.get_tags(&full));
@@ -186,7 +186,7 @@ impl Bucket {
         }
         if let Some((reply, _)) = none_if_unsupported(grants)? {
             let owner = reply.owner().and_then(|owner| owner.id());
-            headers.extend(grant_headers(owner, reply.grants()));
+            headers.extend(acl_to_grant_headers(owner, reply.grants()));
         }
         Ok(headers)
     }
@@ -205,7 +205,7 @@ fn none_if_unsupported<T>(reply: Result<T, S3Error>) -> Result<Option<T>, S3Erro
 
 /// Converts an object's ACL to `x-amz-grant-*` headers. The result is empty for the default ACL, in
 /// which only the owner has rights.
-fn grant_headers(owner: Option<&str>, grants: &[Grant]) -> Metadata {
+fn acl_to_grant_headers(owner: Option<&str>, grants: &[Grant]) -> Metadata {
     let mut headers = Metadata::new();
     let mut others = false;
     for grant in grants {

@@ -20,7 +20,7 @@ use crate::error::S3Error;
 
 /// The limit on upload bytes in flight is the estimated upload speed to S3, multiplied by this many
 /// seconds.
-const UPLOAD_BACKLOG_SECONDS_MAX: f64 = 40.0;
+const IN_FLIGHT_UPLOAD_SECONDS_MAX: f64 = 40.0;
 /// The upload speed that is assumed before the first measurement, in bytes per second. The bytes in
 /// flight are limited to 40 s at the estimated speed, so this value just admits one 16 MiB part of
 /// a multipart upload.
@@ -31,17 +31,17 @@ const UPLOAD_BYTES_PER_S_MIN: f64 = 50_000.0;
 const UPLOAD_TIMEOUT_SAFETY_FACTOR: f64 = 4.0;
 /// Uploads that show no visible progress count as stalled only after this factor times their
 /// expected transfer time. That time is the bytes in flight divided by the estimated speed.
-const UPLOAD_STALL_TIME_FACTOR: f64 = 1.5;
+const STALL_TO_TRANSFER_TIME_RATIO: f64 = 1.5;
 /// Uploads of fewer bytes than this start at once, however many bytes are in flight.
-const LIMITED_UPLOAD_BYTES_MIN: u64 = 64 << 10;
+const UPLOAD_LIMITER_BYPASS_BYTES: u64 = 64 << 10;
 /// Maximum number of small PUTs that may run although the limit on upload bytes in flight is
 /// reached. With a higher number, small PUTs would take so much bandwidth that large uploads would
 /// time out ([`UPLOAD_TIMEOUT_SAFETY_FACTOR`]).
-const SMALL_PUTS_OVER_LIMIT_MAX: usize = 3;
+const SMALL_PUT_OVERCOMMIT_PERMITS: usize = 3;
 /// An upload updates the speed estimate only if it has at least this many bytes, or takes at least
-/// [`SPEED_SAMPLE_DURATION_MIN`]. A small, quick upload would measure latency, not bandwidth.
-const SPEED_SAMPLE_BYTES_MIN: u64 = 1 << 20;
-const SPEED_SAMPLE_DURATION_MIN: Duration = Duration::from_secs(2);
+/// [`BANDWIDTH_SAMPLE_DURATION_MIN`]. A small, quick upload would measure latency, not bandwidth.
+const BANDWIDTH_SAMPLE_BYTES_MIN: u64 = 1 << 20;
+const BANDWIDTH_SAMPLE_DURATION_MIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct UploadLimiter {
@@ -49,7 +49,7 @@ pub(super) struct UploadLimiter {
     /// Keeps uploads in order while they wait for the bytes in flight to fall below the limit.
     admission_order_lock: tokio::sync::Mutex<()>,
     bytes_freed: Notify,
-    over_limit_permits: Semaphore,
+    small_put_overcommit_permits: Semaphore,
     upload_progress: UploadProgressCounter,
 }
 
@@ -60,7 +60,7 @@ impl Default for UploadLimiter {
             state,
             admission_order_lock,
             bytes_freed,
-            over_limit_permits: Semaphore::new(SMALL_PUTS_OVER_LIMIT_MAX),
+            small_put_overcommit_permits: Semaphore::new(SMALL_PUT_OVERCOMMIT_PERMITS),
             upload_progress,
         }
     }
@@ -69,7 +69,7 @@ impl Default for UploadLimiter {
 #[derive(Debug)]
 struct UploadLimiterState {
     in_flight_bytes: u64,
-    bytes_per_s: f64,
+    estimated_bytes_per_s: f64,
     /// When the last large upload began.
     last_admitted_at: Instant,
 }
@@ -78,7 +78,7 @@ impl Default for UploadLimiterState {
     fn default() -> Self {
         Self {
             in_flight_bytes: 0,
-            bytes_per_s: UPLOAD_BYTES_PER_S_INITIAL,
+            estimated_bytes_per_s: UPLOAD_BYTES_PER_S_INITIAL,
             last_admitted_at: Instant::now(),
         }
     }
@@ -86,12 +86,12 @@ impl Default for UploadLimiterState {
 
 impl UploadLimiterState {
     /// Returns whether the running uploads are presumably still transmitting, rather than stalled.
-    /// That holds until [`UPLOAD_STALL_TIME_FACTOR`] times their expected transfer time has passed
-    /// since the last large upload began.
+    /// That holds until [`STALL_TO_TRANSFER_TIME_RATIO`] times their expected transfer time has
+    /// passed since the last large upload began.
     fn is_sending(&self, now: Instant) -> bool {
-        let expected_s = self.in_flight_bytes as f64 / self.bytes_per_s;
+        let expected_s = self.in_flight_bytes as f64 / self.estimated_bytes_per_s;
         now.saturating_duration_since(self.last_admitted_at).as_secs_f64()
-            < UPLOAD_STALL_TIME_FACTOR * expected_s
+            < STALL_TO_TRANSFER_TIME_RATIO * expected_s
     }
 }
 
@@ -103,8 +103,8 @@ pub(super) struct UploadProgressCounter(Arc<(AtomicU64, AtomicBool)>);
 
 impl UploadProgressCounter {
     pub(super) fn record_progress(&self) {
-        let (steps, failed) = &*self.0;
-        steps.fetch_add(u64::from(!failed.load(Ordering::Relaxed)), Ordering::Relaxed);
+        let (progress_count, failed) = &*self.0;
+        progress_count.fetch_add(u64::from(!failed.load(Ordering::Relaxed)), Ordering::Relaxed);
     }
 }
 
@@ -118,7 +118,7 @@ pub(super) struct UploadReservation<'a> {
     started_at: Instant,
     /// The permit of a small PUT that may exceed the limit on bytes in flight. Such a PUT reserves
     /// no bytes.
-    over_limit_permit: Option<SemaphorePermit<'a>>,
+    small_put_overcommit_permit: Option<SemaphorePermit<'a>>,
 }
 
 impl UploadLimiter {
@@ -145,7 +145,7 @@ impl UploadLimiter {
     /// Waits until an upload of `bytes` fits within the limit on bytes in flight, and reserves
     /// those bytes.
     pub(super) async fn admit(&self, bytes: u64) -> UploadReservation<'_> {
-        let _first = if bytes < LIMITED_UPLOAD_BYTES_MIN {
+        let _first = if bytes < UPLOAD_LIMITER_BYPASS_BYTES {
             None
         } else {
             Some(self.admission_order_lock.lock().await)
@@ -164,15 +164,15 @@ impl UploadLimiter {
         tokio::select! {
             biased;
             reservation = self.admit(bytes) => reservation,
-            Ok(permit) = self.over_limit_permits.acquire() => {
+            Ok(permit) = self.small_put_overcommit_permits.acquire() => {
                 let in_flight_bytes_at_start = self.state().in_flight_bytes + bytes;
-                let (started_at, over_limit_permit) = (Instant::now(), Some(permit));
+                let (started_at, small_put_overcommit_permit) = (Instant::now(), Some(permit));
                 UploadReservation {
                     limiter: self,
                     reserved_bytes: 0,
                     in_flight_bytes_at_start,
                     started_at,
-                    over_limit_permit,
+                    small_put_overcommit_permit,
                 }
             }
         }
@@ -182,15 +182,16 @@ impl UploadLimiter {
         let mut state = self.state();
         let in_flight_bytes_at_start = state.in_flight_bytes + bytes;
         // Admit the upload if the bytes in flight stay within what the link carries in
-        // `UPLOAD_BACKLOG_SECONDS_MAX`. Also admit it if almost nothing else is in flight. Without
-        // that exception, an upload larger than the limit would never start.
-        let fits = bytes < LIMITED_UPLOAD_BYTES_MIN
-            || state.in_flight_bytes < SPEED_SAMPLE_BYTES_MIN
-            || in_flight_bytes_at_start as f64 <= state.bytes_per_s * UPLOAD_BACKLOG_SECONDS_MAX;
+        // `IN_FLIGHT_UPLOAD_SECONDS_MAX`. Also admit it if almost nothing else is in flight.
+        // Without that exception, an upload larger than the limit would never start.
+        let fits = bytes < UPLOAD_LIMITER_BYPASS_BYTES
+            || state.in_flight_bytes < BANDWIDTH_SAMPLE_BYTES_MIN
+            || in_flight_bytes_at_start as f64
+                <= state.estimated_bytes_per_s * IN_FLIGHT_UPLOAD_SECONDS_MAX;
         fits.then(|| {
             let started_at = Instant::now();
             state.in_flight_bytes = in_flight_bytes_at_start;
-            if bytes >= LIMITED_UPLOAD_BYTES_MIN {
+            if bytes >= UPLOAD_LIMITER_BYPASS_BYTES {
                 state.last_admitted_at = started_at;
             }
             UploadReservation {
@@ -198,7 +199,7 @@ impl UploadLimiter {
                 reserved_bytes: bytes,
                 in_flight_bytes_at_start,
                 started_at,
-                over_limit_permit: None,
+                small_put_overcommit_permit: None,
             }
         })
     }
@@ -210,7 +211,7 @@ impl UploadReservation<'_> {
     pub(super) fn transfer_time_allowance(&self) -> Duration {
         Duration::from_secs_f64(
             UPLOAD_TIMEOUT_SAFETY_FACTOR * self.in_flight_bytes_at_start as f64
-                / self.limiter.state().bytes_per_s,
+                / self.limiter.state().estimated_bytes_per_s,
         )
     }
 
@@ -218,32 +219,34 @@ impl UploadReservation<'_> {
     pub(super) fn record_upload_result(self, error: Option<&S3Error>) {
         self.limiter.upload_progress.0.1.store(error.is_some(), Ordering::Relaxed);
         self.limiter.upload_progress.record_progress();
-        if self.over_limit_permit.is_none() {
+        if self.small_put_overcommit_permit.is_none() {
             self.update_bandwidth_estimate(self.started_at.elapsed(), error.is_none());
         }
     }
 
-    fn update_bandwidth_estimate(&self, took: Duration, arrived: bool) {
+    fn update_bandwidth_estimate(&self, took: Duration, has_succeeded: bool) {
         let mut state = self.limiter.state();
-        let is_slow = took >= SPEED_SAMPLE_DURATION_MIN;
-        let speed = if arrived && (is_slow || self.reserved_bytes >= SPEED_SAMPLE_BYTES_MIN) {
-            // Estimate the speed of the whole link, which this upload has shared with others. Use
-            // the total bytes in flight at this upload's start or at its end, whichever is less.
-            self.in_flight_bytes_at_start.min(state.in_flight_bytes) as f64
-                / took.as_secs_f64().max(0.001)
-        } else if is_slow {
-            state.bytes_per_s.min(UPLOAD_BYTES_PER_S_INITIAL)
-        } else {
-            return;
-        };
+        let is_slow = took >= BANDWIDTH_SAMPLE_DURATION_MIN;
+        let speed =
+            if has_succeeded && (is_slow || self.reserved_bytes >= BANDWIDTH_SAMPLE_BYTES_MIN) {
+                // Estimate the speed of the whole link, which this upload has shared with others.
+                // Use the total bytes in flight at this upload's start or at its end, whichever is
+                // less.
+                self.in_flight_bytes_at_start.min(state.in_flight_bytes) as f64
+                    / took.as_secs_f64().max(0.001)
+            } else if is_slow {
+                state.estimated_bytes_per_s.min(UPLOAD_BYTES_PER_S_INITIAL)
+            } else {
+                return;
+            };
         // A tiny upload must not lower the speed estimate below its initial value. If such an
         // upload was slow, the cause may be a pause at S3, not the link.
-        let least = if self.reserved_bytes < LIMITED_UPLOAD_BYTES_MIN {
+        let least = if self.reserved_bytes < UPLOAD_LIMITER_BYPASS_BYTES {
             UPLOAD_BYTES_PER_S_INITIAL
         } else {
             UPLOAD_BYTES_PER_S_MIN
         };
-        state.bytes_per_s = speed.max(least.min(state.bytes_per_s));
+        state.estimated_bytes_per_s = speed.max(least.min(state.estimated_bytes_per_s));
     }
 }
 
@@ -300,7 +303,7 @@ mod tests {
         assert!(queued.as_mut().now_or_never().is_none());
         let small = || link.admit_small_put(1 << 20).now_or_never();
         let passed: Vec<_> = std::iter::from_fn(small).take(100).collect();
-        assert_eq!(passed.len(), SMALL_PUTS_OVER_LIMIT_MAX);
+        assert_eq!(passed.len(), SMALL_PUT_OVERCOMMIT_PERMITS);
         drop(part);
         assert!(queued.now_or_never().is_some(), "small PUTs keep a part out of the window");
     }

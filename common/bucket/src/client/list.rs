@@ -12,7 +12,7 @@ use aws_sdk_s3::types::EncodingType;
 
 use super::{
     Bucket,
-    read::{system_time, url_decode_listed_key},
+    read::{to_system_time_or_epoch, url_decode_listed_key},
 };
 use crate::{
     error::{ErrorKind, S3Error},
@@ -87,7 +87,7 @@ impl Bucket {
                 key: self.strip_bucket_prefix(op, url_decode_listed_key(key, encoded))?,
                 size,
                 etag: Etag::new(etag),
-                last_modified: system_time(object.last_modified()),
+                last_modified: to_system_time_or_epoch(object.last_modified()),
             });
         }
         for prefix in reply.common_prefixes() {
@@ -110,7 +110,7 @@ impl Bucket {
 
 /// Whether a server may list `earlier` before `later`. SeaweedFS sorts by the names between the
 /// slashes, so it lists `a/b` before `a.txt`.
-fn may_be_listed_before(earlier: &str, later: &str) -> bool {
+fn is_valid_key_listing_order(earlier: &str, later: &str) -> bool {
     earlier < later || earlier.split('/').lt(later.split('/'))
 }
 
@@ -118,7 +118,8 @@ fn may_be_listed_before(earlier: &str, later: &str) -> bool {
 /// list a marker anywhere among its files.
 fn is_in_order(page: &ListPage) -> bool {
     let keys = page.objects.iter().map(|object| object.key.as_str());
-    keys.filter(|key| !key.ends_with('/')).is_sorted_by(|a, b| a == b || may_be_listed_before(a, b))
+    keys.filter(|key| !key.ends_with('/'))
+        .is_sorted_by(|a, b| a == b || is_valid_key_listing_order(a, b))
 }
 
 /// Returns whether the page has an entry that comes after `start_after`.
@@ -132,7 +133,7 @@ fn has_entry_after(page: &ListPage, start_after: Option<&str>) -> bool {
     };
     let contains_start = |prefix: &String| start != prefix && start.starts_with(prefix);
     let mut entries = page.objects.iter().map(|object| &object.key).chain(&page.prefixes);
-    entries.any(|entry| may_be_listed_before(start, entry))
+    entries.any(|entry| is_valid_key_listing_order(start, entry))
         || page.prefixes.iter().any(contains_start)
 }
 

@@ -81,10 +81,10 @@ pub struct Bucket {
     /// Whether this clone of the client is used to test what the S3 server supports
     /// ([`Bucket::for_capability_probe`]). Such tests are expected to fail, so their failures don't
     /// count as errors.
-    is_capability_probe: bool,
+    is_probing_s3_capabilities: bool,
     /// While the client tests which form of etag the S3 server accepts in `If-Match` (quoted or
     /// bare): the form under test. It overrides the form in [`SharedS3EndpointState`].
-    probed_etag_form: Option<EtagForm>,
+    etag_form_under_probe: Option<EtagForm>,
 }
 
 struct BucketState {
@@ -96,12 +96,12 @@ struct BucketState {
     /// and each mutation of a multipart upload, takes a permit here before it takes one from
     /// `request_permits`.
     large_request_permits: Semaphore,
-    checksum_cache: sums::ChecksumCache,
+    crc_table_cache: sums::MultipartCrcTableCache,
     endpoint_state: Arc<SharedS3EndpointState>,
     /// A separate S3 client, with its own request permits, that reads the stored checksums of
     /// multipart objects. A GET that needs those checksums already holds one of `request_permits`.
     /// Waiting there for another permit could deadlock.
-    checksum_read_client: Option<Bucket>,
+    crc_table_fetch_client: Option<Bucket>,
 }
 
 /// What all clones of a [`Bucket`] have learned about the S3 server: its rate limit, the upload
@@ -110,7 +110,7 @@ struct BucketState {
 struct SharedS3EndpointState {
     slowdown_throttle: throttle::SlowDownThrottle,
     upload_limiter: link::UploadLimiter,
-    clock: short_lived::ServerClock,
+    server_clock: short_lived::ServerClock,
     request_counters: counts::RequestCounters,
     /// The form of `If-Match` (quoted or bare) that the first probe of the server found to work.
     etag_form: OnceLock<EtagForm>,
@@ -119,7 +119,7 @@ struct SharedS3EndpointState {
 /// Maximum number of concurrent GETs that read the stored checksums of multipart objects. These
 /// GETs have their own limit. The GET that needs the checksums already holds a normal request
 /// permit, and could deadlock if it waited for another one.
-const CHECKSUM_READS_IN_FLIGHT_MAX: usize = 8;
+const CRC_TABLE_GETS_IN_FLIGHT_MAX: usize = 8;
 
 impl std::fmt::Debug for Bucket {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -134,26 +134,26 @@ impl Bucket {
     #[boxed]
     pub async fn connect(config: BucketConfig) -> Self {
         let shared = Arc::new(SharedS3EndpointState::default());
-        let client = shared.clock.attach_to(&connect::build_sdk_client(&config).await);
-        let over = |most: usize, checksum_read_client| {
+        let client = shared.server_clock.attach_to(&connect::build_sdk_client(&config).await);
+        let over = |most: usize, crc_table_fetch_client| {
             let inner = BucketState {
                 client: client.clone(),
                 config: config.clone(),
                 prefix: config.key_prefix(),
                 request_permits: Arc::new(Semaphore::new(most)),
                 large_request_permits: Semaphore::new(most - most / 4),
-                checksum_cache: sums::ChecksumCache::default(),
+                crc_table_cache: sums::MultipartCrcTableCache::default(),
                 endpoint_state: Arc::clone(&shared),
-                checksum_read_client,
+                crc_table_fetch_client,
             };
             Self {
                 inner: Arc::new(inner),
                 backdated_signing_time: None,
-                is_capability_probe: false,
-                probed_etag_form: None,
+                is_probing_s3_capabilities: false,
+                etag_form_under_probe: None,
             }
         };
-        over(config.concurrency.clamp(1, 4096), Some(over(CHECKSUM_READS_IN_FLIGHT_MAX, None)))
+        over(config.concurrency.clamp(1, 4096), Some(over(CRC_TABLE_GETS_IN_FLIGHT_MAX, None)))
     }
 
     /// Returns a counter that rises while uploads send bytes to S3, so that callers can detect
@@ -165,7 +165,7 @@ impl Bucket {
     /// Returns a clone of this client for testing what the S3 server supports. The clone sends
     /// `If-Match` in the given form, and its failed requests don't count as errors.
     pub(crate) fn for_capability_probe(&self, form: EtagForm) -> Self {
-        Self { is_capability_probe: true, probed_etag_form: Some(form), ..self.clone() }
+        Self { is_probing_s3_capabilities: true, etag_form_under_probe: Some(form), ..self.clone() }
     }
 
     /// Returns the form of etag (quoted or bare) that the S3 server accepts in `If-Match`. Returns
@@ -180,7 +180,10 @@ impl Bucket {
 
     /// Formats an etag for `If-Match`, with or without quotes as this server needs it.
     fn if_match_header_value(&self, etag: &Etag) -> String {
-        match self.probed_etag_form.or(self.if_match_etag_form()).unwrap_or(self.config().etag_form)
+        match self
+            .etag_form_under_probe
+            .or(self.if_match_etag_form())
+            .unwrap_or(self.config().etag_form)
         {
             EtagForm::Bare => etag.as_str().to_owned(),
             EtagForm::Quoted | EtagForm::Untested => etag.quoted(),
@@ -268,7 +271,7 @@ impl Bucket {
     }
 
     /// `bucket/key`, percent-encoded, as the source of a copy.
-    fn copy_source(&self, op: Operation, key: &str) -> Result<String, S3Error> {
+    fn copy_source_header_value(&self, op: Operation, key: &str) -> Result<String, S3Error> {
         let full = self.prefixed_key(op, key)?;
         Ok(format!("{}/{}", self.name(), percent_encode_except(&full, "/")))
     }
@@ -375,7 +378,7 @@ impl Bucket {
             };
             counts.record_attempt_end(
                 sent.elapsed(),
-                result.as_ref().err().filter(|_| !self.is_capability_probe),
+                result.as_ref().err().filter(|_| !self.is_probing_s3_capabilities),
             );
             let throttled = result.as_ref().is_err_and(|e| e.kind == ErrorKind::Throttled);
             throttle.adjust_delay_after_reply(turn, throttled);

@@ -11,8 +11,8 @@ use aws_sdk_s3::types::{CompletedMultipartUpload, CompletedPart, EncodingType};
 use super::{
     Bucket, UploadBody, foreign_xml, headers,
     list::LIST_PAGES_MAX,
-    read::{system_time, url_decode_listed_key},
-    write::{content_length, etag_of_reply, is_kms_encrypted, sdk_metadata},
+    read::{to_system_time_or_epoch, url_decode_listed_key},
+    write::{content_length, etag_of_reply, is_kms_encrypted, user_metadata_to_sdk_map},
 };
 use crate::{
     checksums::Checksums,
@@ -38,7 +38,8 @@ impl Bucket {
         metadata: &Metadata,
     ) -> Result<UploadId, S3Error> {
         let created = self.send_create_multipart_request(key, metadata).await;
-        match created.as_ref().err().and_then(|e| self.reduced_metadata_for_retry(e, metadata)) {
+        match created.as_ref().err().and_then(|e| self.drop_amz_headers_after_refusal(e, metadata))
+        {
             Some(less) => self.send_create_multipart_request(key, &less).await,
             None => created,
         }
@@ -56,7 +57,7 @@ impl Bucket {
                 .create_multipart_upload()
                 .bucket(self.name())
                 .key(&full)
-                .set_metadata(sdk_metadata(metadata))
+                .set_metadata(user_metadata_to_sdk_map(metadata))
                 .customize()
                 .mutate_request(headers::request_header_setter(
                     &self.with_configured_encryption_and_class(key, metadata),
@@ -92,7 +93,8 @@ impl Bucket {
         let op = Operation::UploadPart;
         let full = self.escaped_prefixed_key(op, key)?;
         let checksums = self.config().content_md5.then(|| body.checksums());
-        let (part, length) = (part_number(op, key, number)?, content_length(op, key, &body)?);
+        let (part, length) =
+            (checked_part_number(op, key, number)?, content_length(op, key, &body)?);
         let send = |stream| {
             self.client()
                 .upload_part()
@@ -108,7 +110,7 @@ impl Bucket {
                 .send()
         };
         let reply = self.upload(op, key, &body, send).await?;
-        let crcs = checksums.map(Checksums::crcs).unwrap_or_default();
+        let crcs = checksums.map(Checksums::into_crcs).unwrap_or_default();
         Ok(Part { number, etag: etag_of_reply(op, key, reply.e_tag())?, crcs })
     }
 
@@ -137,8 +139,8 @@ impl Bucket {
             .bucket(self.name())
             .key(full)
             .upload_id(upload.as_str())
-            .part_number(part_number(op, key, number)?)
-            .copy_source(self.copy_source(op, source)?)
+            .part_number(checked_part_number(op, key, number)?)
+            .copy_source(self.copy_source_header_value(op, source)?)
             .set_copy_source_range(range.map(|r| format!("bytes={}-{}", r.start, r.end - 1)))
             .set_copy_source_if_match(source_etag.map(Etag::quoted));
         let extra_timeout = Duration::from_secs(bytes / PART_COPY_BYTES_PER_S_MIN);
@@ -161,7 +163,7 @@ impl Bucket {
         for part in parts {
             named.push(
                 CompletedPart::builder()
-                    .part_number(part_number(op, key, part.number)?)
+                    .part_number(checked_part_number(op, key, part.number)?)
                     .e_tag(part.etag.quoted())
                     .build(),
             );
@@ -282,7 +284,7 @@ impl Bucket {
                 uploads.push(ListedUpload {
                     key: self.strip_bucket_prefix(op, url_decode_listed_key(key, encoded))?,
                     upload: UploadId::new(id),
-                    initiated: upload.initiated().map(|t| system_time(Some(t))),
+                    initiated: upload.initiated().map(|t| to_system_time_or_epoch(Some(t))),
                 });
             }
             if reply.is_truncated() != Some(true) {
@@ -302,7 +304,7 @@ impl Bucket {
     }
 }
 
-fn part_number(op: Operation, key: &str, number: u32) -> Result<i32, S3Error> {
+fn checked_part_number(op: Operation, key: &str, number: u32) -> Result<i32, S3Error> {
     match i32::try_from(number) {
         Ok(n) if (1..=PART_NUMBER_MAX).contains(&number) => Ok(n),
         _ => {

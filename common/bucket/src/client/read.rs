@@ -100,8 +100,8 @@ impl Bucket {
         let info = ObjectInfo {
             etag: found,
             size,
-            last_modified: system_time(reply.last_modified()),
-            metadata: metadata(reply.metadata()),
+            last_modified: to_system_time_or_epoch(reply.last_modified()),
+            metadata: user_metadata_from_sdk_map(reply.metadata()),
         };
         let verifier = match Checksums::from_metadata(&info.metadata, size) {
             Some(known) => ChecksumVerifier::new(known, &info.etag, &wanted, size),
@@ -118,7 +118,7 @@ impl Bucket {
             key: key.to_owned(),
             idle_timeout: self.config().timeouts.body_idle_timeout(),
             verifier,
-            checksum_mismatch_fingerprint: None,
+            mismatched_body_hash: None,
             _permit: permit,
         })
     }
@@ -212,7 +212,7 @@ impl Bucket {
     /// callback `take`. Returns the number of passed bytes.
     ///
     /// If the body fails a checksum that may be outdated, also returns a hash of the body
-    /// ([`GetBody::checksum_mismatch_fingerprint`]). The caller compares that hash with the next
+    /// ([`GetBody::mismatched_body_hash`]). The caller compares that hash with the next
     /// GET's, to rule out damage in transit.
     async fn read_verified_range_once(
         &self,
@@ -230,7 +230,7 @@ impl Bucket {
         let sums = async {
             match of_parts {
                 Some((etag, size)) => {
-                    Some(self.load_checksum_section(key, etag, size, start).await)
+                    Some(self.load_crc_table_section(key, etag, size, start).await)
                 }
                 None => None,
             }
@@ -246,7 +246,7 @@ impl Bucket {
             take(taken as usize, &piece[..wanted as usize]);
             taken += wanted;
         }
-        Ok((taken, body.checksum_mismatch_fingerprint()))
+        Ok((taken, body.mismatched_body_hash()))
     }
 
     #[boxed]
@@ -274,9 +274,9 @@ impl Bucket {
         if key.ends_with('/') && Etag::new(etag).as_str().trim_matches('"').ends_with("-0") {
             return Err(S3Error::new(ErrorKind::NotFound, op, key, "a folder without a marker"));
         }
-        let mut metadata = metadata(reply.metadata());
+        let mut metadata = user_metadata_from_sdk_map(reply.metadata());
         metadata.extend(headers::preserved_headers_from_head(&reply));
-        let last_modified = system_time(reply.last_modified());
+        let last_modified = to_system_time_or_epoch(reply.last_modified());
         Ok(ObjectInfo { etag: Etag::new(etag), size, last_modified, metadata })
     }
 
@@ -324,11 +324,11 @@ fn etag_may_be_md5(reply: &GetObjectOutput) -> bool {
     !(is_checked_by_sdk || by_kms || by_customer)
 }
 
-pub(super) fn system_time(time: Option<&DateTime>) -> SystemTime {
+pub(super) fn to_system_time_or_epoch(time: Option<&DateTime>) -> SystemTime {
     time.and_then(|t| SystemTime::try_from(*t).ok()).unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
-fn metadata(map: Option<&std::collections::HashMap<String, String>>) -> Metadata {
+fn user_metadata_from_sdk_map(map: Option<&std::collections::HashMap<String, String>>) -> Metadata {
     map.map(|m| m.iter().map(|(k, v)| (k.to_ascii_lowercase(), v.clone())).collect())
         .unwrap_or_default()
 }

@@ -63,14 +63,14 @@ pub(super) fn build_self_signed_tls_client(
     let client = Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
         .build(https.wrap_connector(tcp));
-    let connector = SharedHttpConnector::new(Connector(client));
+    let connector = SharedHttpConnector::new(SelfSignedTlsConnector(client));
     Some(http_client_fn(move |_, _| connector.clone()))
 }
 
 #[derive(Debug)]
-struct Connector(Client<HttpsConnector<Tcp>, SdkBody>);
+struct SelfSignedTlsConnector(Client<HttpsConnector<Tcp>, SdkBody>);
 
-impl HttpConnector for Connector {
+impl HttpConnector for SelfSignedTlsConnector {
     fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
         let client = self.0.clone();
         HttpConnectorFuture::new(async move {

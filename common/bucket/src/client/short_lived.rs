@@ -38,11 +38,11 @@ const SIGV4_SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
 pub const SHORT_LIVED_SIGNATURE_TTL: Duration = Duration::from_secs(15);
 /// An upload isn't started if its signature is valid for less than this time, because the signature
 /// might expire before the upload reaches S3.
-const UPLOAD_SIGNATURE_TTL_MIN: Duration = Duration::from_secs(25);
+const SIGNATURE_TTL_TO_START_UPLOAD: Duration = Duration::from_secs(25);
 /// An upload whose signature seems to have expired more than this long ago is sent anyway
 /// ([`Bucket::is_signature_about_to_expire`]). The reason: S3's clock may have been set back. Only
 /// a reply from S3 can correct this client's estimate of that clock.
-const S3_CLOCK_RESET_THRESHOLD: Duration = Duration::from_secs(60);
+const EXPIRY_AGE_TO_DISTRUST_S3_CLOCK: Duration = Duration::from_secs(60);
 
 /// An estimate of the S3 server's clock: the `Date` of the last reply, and when that reply was
 /// read. The estimate is never ahead of the server's clock. So a signature that is backdated to
@@ -124,7 +124,7 @@ impl Bucket {
         Some(
             self.inner
                 .endpoint_state
-                .clock
+                .server_clock
                 .now()?
                 .duration_since(SystemTime::UNIX_EPOCH)
                 .ok()?
@@ -153,7 +153,7 @@ impl Bucket {
 
     /// Returns a clone of this S3 client that signs mutations with a signature that expired 2 s
     /// ago. Used to test that the server refuses expired signatures.
-    pub(crate) fn with_expired_signatures(&self) -> Option<Self> {
+    pub(crate) fn with_expired_signature_for_probe(&self) -> Option<Self> {
         Some(self.with_signature_expiry(Some(self.server_time_s()?.saturating_sub(2))))
     }
 
@@ -163,10 +163,11 @@ impl Bucket {
     /// Exception: returns `false` if the expiry seems long past. The estimate of S3's clock may
     /// then be wrong, and only sending a request can correct it.
     pub(super) fn is_signature_about_to_expire(&self) -> bool {
-        let times = self.backdated_signing_time.zip(self.inner.endpoint_state.clock.now());
+        let times = self.backdated_signing_time.zip(self.inner.endpoint_state.server_clock.now());
         times.is_some_and(|(signed_at, now)| {
             let expires = signed_at + SIGV4_SIGNATURE_VALIDITY;
-            now + UPLOAD_SIGNATURE_TTL_MIN > expires && now < expires + S3_CLOCK_RESET_THRESHOLD
+            now + SIGNATURE_TTL_TO_START_UPLOAD > expires
+                && now < expires + EXPIRY_AGE_TO_DISTRUST_S3_CLOCK
         })
     }
 

@@ -38,25 +38,25 @@ const CHECKSUM_KEY_PREFIX: &str = ".ebb/sums/";
 pub const CHECKSUMMED_PART_BYTES: u64 = 64 * CHECKSUM_UNIT_BYTES;
 /// Maximum number of 16 MiB parts whose CRCs are stored and fetched together. The object that holds
 /// a multipart object's CRCs is divided into *sections* of this many parts.
-const PARTS_PER_CHECKSUM_SECTION: usize = 10_000;
-const DATA_BYTES_PER_CHECKSUM_SECTION: u64 =
-    PARTS_PER_CHECKSUM_SECTION as u64 * CHECKSUMMED_PART_BYTES;
-const ENCODED_CHECKSUM_SECTION_BYTES: u64 = 14 * CHECKSUM_UNIT_BYTES;
+const PARTS_PER_CRC_TABLE_SECTION: usize = 10_000;
+const DATA_BYTES_PER_CRC_TABLE_SECTION: u64 =
+    PARTS_PER_CRC_TABLE_SECTION as u64 * CHECKSUMMED_PART_BYTES;
+const ENCODED_CRC_TABLE_SECTION_BYTES: u64 = 14 * CHECKSUM_UNIT_BYTES;
 /// Maximum number of entries in the in-memory cache of multipart objects' CRCs. An entry has the
-/// CRCs of up to 10,000 parts of one object. `CACHED_CHECKSUM_BYTES_MAX` limits the entries' total
+/// CRCs of up to 10,000 parts of one object. `CACHED_CRC_TABLE_BYTES_MAX` limits the entries' total
 /// size.
-const CACHED_CHECKSUM_SECTIONS_MAX: usize = 64;
-const CACHED_CHECKSUM_BYTES_MAX: usize = 32 << 20;
+const CACHED_CRC_TABLE_SECTIONS_MAX: usize = 64;
+const CACHED_CRC_TABLE_BYTES_MAX: usize = 32 << 20;
 
 /// The stored CRCs for up to 10,000 consecutive 16 MiB parts of a multipart object. There is one
 /// CRC-32C for each 256 KiB, or `None` where it is unknown.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct ChecksumObjectSection {
+pub(crate) struct MultipartCrcTableSection {
     first_crc_index: u64,
     crcs: Vec<Option<u32>>,
 }
 
-impl ChecksumObjectSection {
+impl MultipartCrcTableSection {
     pub(super) fn is_empty(&self) -> bool {
         self.crcs.is_empty()
     }
@@ -68,35 +68,38 @@ impl ChecksumObjectSection {
 }
 
 #[derive(Debug)]
-struct CachedChecksumSection {
-    cache_key: (String, Etag, u64),
-    section: Arc<OnceCell<Arc<ChecksumObjectSection>>>,
+struct CachedCrcTableSection {
+    s3_key_etag_and_section_index: (String, Etag, u64),
+    crc_table_section: Arc<OnceCell<Arc<MultipartCrcTableSection>>>,
 }
 
 /// The cached checksums of multipart objects, most recently used first.
 #[derive(Debug, Default)]
-pub(super) struct ChecksumCache(Mutex<VecDeque<CachedChecksumSection>>);
+pub(super) struct MultipartCrcTableCache(Mutex<VecDeque<CachedCrcTableSection>>);
 
-impl ChecksumCache {
-    fn get_or_insert_section(
+impl MultipartCrcTableCache {
+    fn get_or_insert_crc_table_section(
         &self,
         key: &str,
         etag: &Etag,
         section_index: u64,
-    ) -> Arc<OnceCell<Arc<ChecksumObjectSection>>> {
+    ) -> Arc<OnceCell<Arc<MultipartCrcTableSection>>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let cache_key = (key.to_owned(), etag.clone(), section_index);
-        let found = all.iter().position(|e| e.cache_key == cache_key);
-        let entry = found
-            .and_then(|at| all.remove(at))
-            .unwrap_or_else(|| CachedChecksumSection { cache_key, section: Arc::default() });
-        let cell = Arc::clone(&entry.section);
+        let s3_key_etag_and_section_index = (key.to_owned(), etag.clone(), section_index);
+        let found = all
+            .iter()
+            .position(|e| e.s3_key_etag_and_section_index == s3_key_etag_and_section_index);
+        let entry = found.and_then(|at| all.remove(at)).unwrap_or_else(|| CachedCrcTableSection {
+            s3_key_etag_and_section_index,
+            crc_table_section: Arc::default(),
+        });
+        let cell = Arc::clone(&entry.crc_table_section);
         all.push_front(entry);
-        let bytes = |e: &CachedChecksumSection| {
-            e.section.get().map_or(0, |sums| size_of_val(&sums.crcs[..]))
+        let bytes = |e: &CachedCrcTableSection| {
+            e.crc_table_section.get().map_or(0, |sums| size_of_val(&sums.crcs[..]))
         };
-        while all.len() > CACHED_CHECKSUM_SECTIONS_MAX
-            || all.iter().map(bytes).sum::<usize>() > CACHED_CHECKSUM_BYTES_MAX
+        while all.len() > CACHED_CRC_TABLE_SECTIONS_MAX
+            || all.iter().map(bytes).sum::<usize>() > CACHED_CRC_TABLE_BYTES_MAX
         {
             all.pop_back();
         }
@@ -106,9 +109,10 @@ impl ChecksumCache {
 
 fn encode_checksum_object(etag: &Etag, size: u64, parts: &[Vec<u32>]) -> String {
     let mut text = String::new();
-    for (section, lines) in parts.chunks(PARTS_PER_CHECKSUM_SECTION).enumerate() {
-        text += &" "
-            .repeat((section * ENCODED_CHECKSUM_SECTION_BYTES as usize).saturating_sub(text.len()));
+    for (section, lines) in parts.chunks(PARTS_PER_CRC_TABLE_SECTION).enumerate() {
+        text += &" ".repeat(
+            (section * ENCODED_CRC_TABLE_SECTION_BYTES as usize).saturating_sub(text.len()),
+        );
         text += &format!("1 {etag} {size}\n");
         for crcs in lines {
             let bytes: Vec<u8> = crcs.iter().flat_map(|crc| crc.to_be_bytes()).collect();
@@ -122,17 +126,17 @@ fn encode_checksum_object(etag: &Etag, size: u64, parts: &[Vec<u32>]) -> String 
 /// Parses the CRCs of a multipart object from `text`, which is one section (up to 10,000 parts) of
 /// the object's `.ebb/sums/KEY`. Returns `None` if the text is invalid, or was written for another
 /// etag or size.
-fn decode_checksum_section(
+fn decode_crc_table_section(
     text: &str,
     etag: &Etag,
     size: u64,
     section_index: u64,
-) -> Option<ChecksumObjectSection> {
+) -> Option<MultipartCrcTableSection> {
     let mut lines = text.trim_end_matches(' ').lines();
     (lines.next()? == format!("1 {etag} {size}")).then_some(())?;
-    let first = section_index * DATA_BYTES_PER_CHECKSUM_SECTION;
+    let first = section_index * DATA_BYTES_PER_CRC_TABLE_SECTION;
     let mut sums = Vec::new();
-    for start in (first..size.min(first + DATA_BYTES_PER_CHECKSUM_SECTION))
+    for start in (first..size.min(first + DATA_BYTES_PER_CRC_TABLE_SECTION))
         .step_by(CHECKSUMMED_PART_BYTES as usize)
     {
         let units =
@@ -146,7 +150,7 @@ fn decode_checksum_section(
         }
         rest.is_empty().then_some(())?;
     }
-    lines.next().is_none().then_some(ChecksumObjectSection {
+    lines.next().is_none().then_some(MultipartCrcTableSection {
         first_crc_index: first / CHECKSUM_UNIT_BYTES,
         crcs: sums,
     })
@@ -177,31 +181,31 @@ impl Bucket {
     /// Returns the stored CRCs that cover the offset `at` of a multipart object, from the cache or
     /// from S3. CRCs are loaded in sections, each for up to 10,000 parts of 16 MiB, and the whole
     /// section is returned. The result is empty if no CRCs are available.
-    pub(super) fn load_checksum_section<'a>(
+    pub(super) fn load_crc_table_section<'a>(
         &'a self,
         key: &'a str,
         etag: &'a Etag,
         size: u64,
         at: u64,
-    ) -> BoxFuture<'a, Arc<ChecksumObjectSection>> {
-        let section = at / DATA_BYTES_PER_CHECKSUM_SECTION;
-        let cell = self.inner.checksum_cache.get_or_insert_section(key, etag, section);
+    ) -> BoxFuture<'a, Arc<MultipartCrcTableSection>> {
+        let section = at / DATA_BYTES_PER_CRC_TABLE_SECTION;
+        let cell = self.inner.crc_table_cache.get_or_insert_crc_table_section(key, etag, section);
         let read = async move || {
-            let first = section * ENCODED_CHECKSUM_SECTION_BYTES;
+            let first = section * ENCODED_CRC_TABLE_SECTION_BYTES;
             let range = first
                 ..first
-                    + ENCODED_CHECKSUM_SECTION_BYTES.min(1_000 + size / CHECKSUM_UNIT_BYTES * 6);
-            // Read the CRCs through `checksum_read_client`, which has its own limit on requests in
-            // flight. The caller's GET already holds a permit of the main client, and could
+                    + ENCODED_CRC_TABLE_SECTION_BYTES.min(1_000 + size / CHECKSUM_UNIT_BYTES * 6);
+            // Read the CRCs through `crc_table_fetch_client`, which has its own limit on requests
+            // in flight. The caller's GET already holds a permit of the main client, and could
             // deadlock waiting for a second.
-            let nested = self.inner.checksum_read_client.as_ref().unwrap_or(self);
+            let nested = self.inner.crc_table_fetch_client.as_ref().unwrap_or(self);
             let found = nested.get_bytes(&format!("{CHECKSUM_KEY_PREFIX}{key}"), None, range).await;
             let text = match found {
                 Ok(bytes) => String::from_utf8(bytes.into()).ok(),
                 Err(e) if e.is_not_found() || e.is_permanent() => None,
                 Err(e) => return Err(e),
             };
-            let sums = text.and_then(|text| decode_checksum_section(&text, etag, size, section));
+            let sums = text.and_then(|text| decode_crc_table_section(&text, etag, size, section));
             Ok(Arc::new(sums.unwrap_or_default()))
         };
         Box::pin(async move { cell.get_or_try_init(read).await.cloned().unwrap_or_default() })
@@ -216,7 +220,7 @@ impl Bucket {
         size: u64,
         part_offset: u64,
     ) -> Vec<u32> {
-        let sums = self.load_checksum_section(key, etag, size, part_offset).await;
+        let sums = self.load_crc_table_section(key, etag, size, part_offset).await;
         let units = part_offset / CHECKSUM_UNIT_BYTES
             ..size.min(part_offset + CHECKSUMMED_PART_BYTES).div_ceil(CHECKSUM_UNIT_BYTES);
         units.map(|unit| sums.crc_at_index(unit)).collect::<Option<_>>().unwrap_or_default()
@@ -233,29 +237,33 @@ mod tests {
             (Etag::new("abc-3"), 2 * CHECKSUMMED_PART_BYTES + 5 * CHECKSUM_UNIT_BYTES + 1);
         let parts = [(0..64).collect(), Vec::new(), (100..106).collect::<Vec<u32>>()];
         let text = encode_checksum_object(&etag, size, &parts);
-        let sums = decode_checksum_section(&text, &etag, size, 0).expect("its own").crcs;
+        let sums = decode_crc_table_section(&text, &etag, size, 0).expect("its own").crcs;
         assert_eq!((sums.len(), sums[63], sums[64], sums[133]), (134, Some(63), None, Some(105)));
-        assert_eq!(decode_checksum_section(&text, &Etag::new("abd-3"), size, 0), None);
-        assert_eq!(decode_checksum_section(&text, &etag, size + 1, 0), None);
+        assert_eq!(decode_crc_table_section(&text, &Etag::new("abd-3"), size, 0), None);
+        assert_eq!(decode_crc_table_section(&text, &etag, size + 1, 0), None);
         for cut in 0..text.len() - 1 {
-            assert_eq!(decode_checksum_section(&text[..cut], &etag, size, 0), None, "cut at {cut}");
+            assert_eq!(
+                decode_crc_table_section(&text[..cut], &etag, size, 0),
+                None,
+                "cut at {cut}"
+            );
         }
     }
 
     #[test]
     fn each_section_of_a_large_object_is_read_alone() {
-        let (etag, parts) = (Etag::new("abc-6667"), 2 * PARTS_PER_CHECKSUM_SECTION as u32 + 1);
+        let (etag, parts) = (Etag::new("abc-6667"), 2 * PARTS_PER_CRC_TABLE_SECTION as u32 + 1);
         let crcs: Vec<Vec<u32>> =
             (0..parts).map(|part| (part * 64..part * 64 + 64).collect()).collect();
         let size = u64::from(parts) * CHECKSUMMED_PART_BYTES;
         let text = encode_checksum_object(&etag, size, &crcs);
         for (section, text) in
-            text.as_bytes().chunks(ENCODED_CHECKSUM_SECTION_BYTES as usize).enumerate()
+            text.as_bytes().chunks(ENCODED_CRC_TABLE_SECTION_BYTES as usize).enumerate()
         {
             let text = std::str::from_utf8(text).expect("ASCII");
             let sums =
-                decode_checksum_section(text, &etag, size, section as u64).expect("a section");
-            let unit = section as u64 * DATA_BYTES_PER_CHECKSUM_SECTION / CHECKSUM_UNIT_BYTES + 5;
+                decode_crc_table_section(text, &etag, size, section as u64).expect("a section");
+            let unit = section as u64 * DATA_BYTES_PER_CRC_TABLE_SECTION / CHECKSUM_UNIT_BYTES + 5;
             assert_eq!(sums.crc_at_index(unit), Some(unit as u32));
         }
     }

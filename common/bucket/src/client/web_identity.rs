@@ -52,7 +52,7 @@ impl WebIdentity {
             CredentialsError::provider_error(format!("the token file {}: {e}", self.token_file))
         })?;
         let shared = aws_config::defaults(BehaviorVersion::latest())
-            .http_client(connectors.http.clone())
+            .http_client(connectors.general_http_client.clone())
             .region(connectors.region.clone())
             .no_credentials()
             .load()
@@ -64,7 +64,7 @@ impl WebIdentity {
         let is_at_s3 = !self.role_arn.as_deref().is_some_and(is_aws_role_arn)
             && env_variable("AWS_ENDPOINT_URL_STS").is_none();
         if let Some(endpoint) = connectors.endpoint.as_ref().filter(|_| is_at_s3) {
-            config = config.endpoint_url(endpoint).http_client(connectors.s3_http.clone());
+            config = config.endpoint_url(endpoint).http_client(connectors.s3_http_client.clone());
         }
         let reply = aws_sdk_sts::Client::from_conf(config.build())
             .assume_role_with_web_identity()

@@ -78,7 +78,7 @@ impl Bucket {
     ) -> Result<Etag, S3Error> {
         let body = body.into();
         let put = self.send_put_request(key, body.clone(), metadata, condition).await;
-        match put.as_ref().err().and_then(|e| self.reduced_metadata_for_retry(e, metadata)) {
+        match put.as_ref().err().and_then(|e| self.drop_amz_headers_after_refusal(e, metadata)) {
             Some(less) => self.send_put_request(key, body, &less, condition).await,
             None => put,
         }
@@ -110,7 +110,7 @@ impl Bucket {
                 .key(&full)
                 .content_length(length)
                 .set_content_md5(md5.clone())
-                .set_metadata(sdk_metadata(&metadata))
+                .set_metadata(user_metadata_to_sdk_map(&metadata))
                 .set_if_match(if_match.clone())
                 .set_if_none_match(if_none_match.clone())
                 .body(stream)
@@ -141,7 +141,7 @@ impl Bucket {
     ) -> Result<Etag, S3Error> {
         let copied = self.send_copy_request(source, source_etag, key, metadata, condition).await;
         let refused = copied.as_ref().err().zip(metadata);
-        match refused.and_then(|(e, metadata)| self.reduced_metadata_for_retry(e, metadata)) {
+        match refused.and_then(|(e, metadata)| self.drop_amz_headers_after_refusal(e, metadata)) {
             Some(less) => {
                 self.send_copy_request(source, source_etag, key, Some(&less), condition).await
             }
@@ -169,10 +169,10 @@ impl Bucket {
             .copy_object()
             .bucket(self.name())
             .key(full)
-            .copy_source(self.copy_source(op, source)?)
+            .copy_source(self.copy_source_header_value(op, source)?)
             .set_copy_source_if_match(source_etag.map(Etag::quoted))
             .metadata_directive(directive)
-            .set_metadata(metadata.and_then(sdk_metadata))
+            .set_metadata(metadata.and_then(user_metadata_to_sdk_map))
             .set_if_match(if_match)
             .set_if_none_match(if_none_match);
         let none = Metadata::new();
@@ -219,7 +219,7 @@ pub(super) fn content_length(op: Operation, key: &str, body: &UploadBody) -> Res
         .map_err(|_| S3Error::new(ErrorKind::Invalid, op, key, "the body is too long"))
 }
 
-pub(super) fn sdk_metadata(
+pub(super) fn user_metadata_to_sdk_map(
     metadata: &Metadata,
 ) -> Option<std::collections::HashMap<String, String>> {
     let user = metadata.iter().filter(|(name, _)| !name.starts_with(':'));

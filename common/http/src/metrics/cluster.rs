@@ -205,7 +205,7 @@ const CORE_TIME_COUNTERS_MS: [CoreMetric; 2] = [
 
 /// Gauges that report the maximum over a node's cores. The functions return milliseconds or
 /// permille, which are divided by 1000 to give seconds or a ratio.
-const GAUGES_MAXED_OVER_CORES: [CoreMetric; 2] = [
+const GAUGES_TAKING_MAX_OF_CORES: [CoreMetric; 2] = [
     ("recent_sync_seconds", "Time of a sync of the device, lately.", |c| c.recent_sync_ms),
     ("pressure_ratio", "Used share of the capacity for dirty data.", |c| {
         c.pressure_permille.into()
@@ -231,7 +231,7 @@ fn write_core_metrics(
             .gauge(format!("ebb_{label}_{name}"), help)
             .set_by_label(label, each(of, u64::saturating_add));
     }
-    for (name, help, of) in GAUGES_MAXED_OVER_CORES {
+    for (name, help, of) in GAUGES_TAKING_MAX_OF_CORES {
         let series = each(of, u64::max).map(thousandths);
         metrics.gauge(format!("ebb_{label}_{name}"), help).set_by_label(label, series);
     }

@@ -23,7 +23,9 @@ pub use cluster::{ClusterStats, write_node_core_metrics};
 pub use futures::future::BoxFuture;
 pub use metric_set::{MetricFamily, MetricSet, MetricValue};
 pub use monitor::{
-    ListenError, MetricsServer, MetricsSource, NO_LEADER, fetch_cluster_status,
+    ListenError, MetricsServer, MetricsSource, NO_LEADER_ERROR_MESSAGE, fetch_cluster_status,
     fetch_voter_statuses,
 };
-pub use process::{current_and_peak_rss_bytes, memory_limit, write_http_reply_metrics};
+pub use process::{
+    cgroup_memory_limit_bytes, current_and_peak_rss_bytes, write_http_reply_metrics,
+};

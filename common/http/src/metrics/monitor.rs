@@ -43,7 +43,7 @@ const OPEN_METRICS_CONTENT_TYPE: &str =
 const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 
 /// The reason that `/readyz` gives when the metadata leader doesn't answer.
-pub const NO_LEADER: &str = "no leader of the metadata servers answers";
+pub const NO_LEADER_ERROR_MESSAGE: &str = "no leader of the metadata servers answers";
 
 /// A running process, as the source of its metrics and its readiness.
 pub trait MetricsSource: Send + Sync + 'static {
@@ -81,7 +81,7 @@ async fn call_leader(leader: &LeaderClient, call: AdminCall) -> Option<AdminRepl
 pub async fn fetch_cluster_status(leader: &LeaderClient) -> Result<ClusterStatus, String> {
     match call_leader(leader, AdminCall::Status).await {
         Some(AdminReply::Status(status)) => Ok(*status),
-        _ => Err(NO_LEADER.into()),
+        _ => Err(NO_LEADER_ERROR_MESSAGE.into()),
     }
 }
 
@@ -91,7 +91,7 @@ pub async fn fetch_cluster_status(leader: &LeaderClient) -> Result<ClusterStatus
 pub async fn fetch_voter_statuses(leader: &LeaderClient) -> Result<Vec<VoterStatus>, String> {
     match call_leader(leader, AdminCall::Voters).await {
         Some(AdminReply::Voters(voters)) => Ok(voters),
-        _ => Err(NO_LEADER.into()),
+        _ => Err(NO_LEADER_ERROR_MESSAGE.into()),
     }
 }
 
@@ -242,7 +242,9 @@ impl MetricsServerState {
 
     async fn check_ready(&self) -> Result<(), String> {
         let source = self.source.get().ok_or("the process is starting")?;
-        self.cached_readiness.get_or_fetch(source.check_ready(), Err(NO_LEADER.into())).await
+        self.cached_readiness
+            .get_or_fetch(source.check_ready(), Err(NO_LEADER_ERROR_MESSAGE.into()))
+            .await
     }
 
     async fn cluster_metrics_text(&self) -> Arc<str> {

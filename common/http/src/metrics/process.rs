@@ -45,7 +45,7 @@ pub fn write_http_reply_metrics(metrics: &mut MetricSet, replies: &ReplyCounters
 }
 
 /// Returns the lowest memory limit among this process's cgroups and their ancestors, in bytes.
-pub fn memory_limit() -> Option<u64> {
+pub fn cgroup_memory_limit_bytes() -> Option<u64> {
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
     let limits = groups.lines().filter_map(|line| {
         let (root, file, group) = match line.split_once(':')?.1.split_once(":/")? {

@@ -19,7 +19,7 @@
 //! - All other mutations go to all backups immediately.
 
 use super::lead::Payload;
-use super::{PgPrimary, ReplicationState};
+use super::{PgPrimaryRole, ReplicationState};
 use crate::core::buffer::Buffer;
 use crate::core::event::{BufferPurpose, IoCommand};
 use crate::core::pending::{PendingIo, ReplicationRequestKind};
@@ -29,7 +29,8 @@ use ebb_dataplane_protocol::replica::{
 };
 use ebb_dataplane_protocol::{ChunkIndex, CoreRef, InodeId, PgId, crc32c};
 use ebb_store::{
-    BLOCK_SIZE, ChunkBackfillPlan, DEDUP_ENTRIES_PER_RECORD_MAX, FileScope, JournalTicket, Store,
+    BLOCK_SIZE, ChunkBackfillPlan, DEDUP_ENTRIES_PER_RECORD_MAX, FileScopeInPg, JournalTicket,
+    Store,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -65,20 +66,20 @@ pub(crate) struct OutgoingPgBackfill<B> {
     /// The deduplication entries still to send to the backup, by chunk. Each entry records an
     /// applied write, so that a retry of that write is recognised. `None` until the entries are
     /// loaded from the store; until then, entries of new writes go into
-    /// `early_write_dedup_entries`.
+    /// `dedup_entries_added_before_load`.
     dedup_entries_by_chunk: Option<DedupEntriesByChunk>,
-    early_write_dedup_entries: Vec<DedupEntry>,
+    dedup_entries_added_before_load: Vec<DedupEntry>,
     /// The inode whose data this backfill is reading now. New mutations of that inode wait
     /// meanwhile, so that the backup gets a consistent state.
-    pub(crate) file_with_delayed_mutations: Option<FileScope>,
+    pub(crate) file_blocked_for_backfill: Option<FileScopeInPg>,
     current_chunk_backfill: Option<ChunkBackfill<B>>,
     /// Whether this backfill was given up, because its replication stream to the backup has ended.
     /// The backfill is then removed as soon as its device reads have completed.
     is_abandoned: bool,
     /// The inodes of the placement group that this backfill has completely sent to the backup.
-    backfilled_files: BTreeSet<FileScope>,
+    backfilled_files: BTreeSet<FileScopeInPg>,
     /// Inodes to copy first, because a request waits until the backup has them.
-    files_to_backfill_first: BTreeSet<FileScope>,
+    files_to_backfill_first: BTreeSet<FileScopeInPg>,
     /// Chunks to copy before the other chunks of their inode, because a request waits for them.
     chunks_to_backfill_first: BTreeSet<(InodeId, ChunkIndex)>,
 }
@@ -91,15 +92,15 @@ enum BackfillPhase {
     Scopes,
     /// The backfill is sending this inode to the backup. The second field has the inode's chunks
     /// that remain to be sent; it is `None` until these are looked up in the store.
-    Scope(FileScope, Option<VecDeque<ChunkIndex>>),
+    Scope(FileScopeInPg, Option<VecDeque<ChunkIndex>>),
     End,
 }
 
 /// Says how far a backfill has got in listing the inodes of its placement group, which it reads
 /// from the store page by page.
 struct PgInodeScanCursor {
-    resume_after_file: Option<FileScope>,
-    files_to_backfill: VecDeque<FileScope>,
+    resume_after_file: Option<FileScopeInPg>,
+    files_to_backfill: VecDeque<FileScopeInPg>,
     has_more: bool,
 }
 
@@ -114,7 +115,7 @@ struct ChunkBackfill<B> {
     device_reads: VecDeque<BackfillDeviceRead<B>>,
     /// How many of this chunk's device reads were already sent and removed from `device_reads`.
     /// Reads are numbered from 0, so read number `n` is at index `n` minus this count.
-    consumed_device_read_count: usize,
+    sent_device_read_count: usize,
     reads_in_flight: usize,
 }
 
@@ -130,8 +131,10 @@ impl<B> OutgoingPgBackfill<B> {
     /// must get that entry too, so that it recognises a retry of the write after a failover.
     pub(crate) fn add_dedup_entry(&mut self, e: DedupEntry) {
         match &mut self.dedup_entries_by_chunk {
-            Some(windows) => windows.entry((e.inode, e.chunk)).or_default().push(e),
-            None => self.early_write_dedup_entries.push(e),
+            Some(entries_by_chunk) => {
+                entries_by_chunk.entry((e.inode, e.chunk)).or_default().push(e)
+            }
+            None => self.dedup_entries_added_before_load.push(e),
         }
     }
 
@@ -145,7 +148,7 @@ impl<B> OutgoingPgBackfill<B> {
     pub(crate) fn has_backfilled(
         &self,
         stream_id: u64,
-        scope: FileScope,
+        scope: FileScopeInPg,
         chunk: Option<ChunkIndex>,
     ) -> bool {
         if self.stream_id != stream_id {
@@ -164,7 +167,7 @@ impl<B> OutgoingPgBackfill<B> {
 
     /// Whether this backfill has begun to send the file `scope.inode` to the backup, and has not
     /// finished that file yet.
-    pub(crate) fn is_backfilling_file(&self, scope: FileScope) -> bool {
+    pub(crate) fn is_backfilling_file(&self, scope: FileScopeInPg) -> bool {
         !self.is_abandoned
             && matches!(&self.phase, BackfillPhase::Scope(now, Some(_)) if *now == scope)
     }
@@ -172,7 +175,7 @@ impl<B> OutgoingPgBackfill<B> {
     /// Makes this backfill send `inode` before the other inodes, and `chunk` (if given) before the
     /// inode's other chunks. Used when a request must wait until the backup has that data.
     pub(crate) fn prioritize(&mut self, inode: InodeId, chunk: Option<ChunkIndex>) {
-        let scope = FileScope { inode, pg: self.pg };
+        let scope = FileScopeInPg { inode, pg: self.pg };
         if !self.backfilled_files.contains(&scope) {
             self.files_to_backfill_first.insert(scope);
             self.chunks_to_backfill_first.extend(chunk.map(|chunk| (inode, chunk)));
@@ -180,18 +183,19 @@ impl<B> OutgoingPgBackfill<B> {
     }
 
     /// Removes and returns the deduplication entries (records of applied writes) for the inode's
-    /// chunks that have no unflushed data. `holding` is the sorted list of the chunks that do have
-    /// unflushed data; their entries stay, and are sent with those chunks.
-    fn take_dedup_entries_of_clean_chunks(
+    /// chunks that have no unflushed data. `unflushed_chunk_indexes` is the sorted list of the
+    /// chunks that do have unflushed data; their entries stay, and are sent with those chunks.
+    fn take_clean_chunk_dedup_entries(
         &mut self,
-        scope: FileScope,
-        holding: &[ChunkIndex],
+        scope: FileScopeInPg,
+        unflushed_chunks: &[ChunkIndex],
     ) -> Vec<DedupEntry> {
         let all = (scope.inode, ChunkIndex(0))..=(scope.inode, ChunkIndex(u32::MAX));
-        let Some(windows) = &mut self.dedup_entries_by_chunk else { return Vec::new() };
-        let keys = windows.range(all).map(|(key, _)| *key);
-        let keys: Vec<_> = keys.filter(|key| holding.binary_search(&key.1).is_err()).collect();
-        keys.into_iter().filter_map(|key| windows.remove(&key)).flatten().collect()
+        let Some(entries_by_chunk) = &mut self.dedup_entries_by_chunk else { return Vec::new() };
+        let keys = entries_by_chunk.range(all).map(|(key, _)| *key);
+        let keys: Vec<_> =
+            keys.filter(|key| unflushed_chunks.binary_search(&key.1).is_err()).collect();
+        keys.into_iter().filter_map(|key| entries_by_chunk.remove(&key)).flatten().collect()
     }
 }
 
@@ -202,21 +206,21 @@ impl<B> ReplicationState<B> {
     /// - This core has just been promoted to primary, and the previous primary's last writes are
     ///   not durable here yet. The store wouldn't make a new write wait for them. So a write to
     ///   part of a block could be merged with outdated data.
-    pub(crate) fn must_delay_file_mutations(&self, scope: FileScope, store: &Store) -> bool {
-        let appended = self.ended_stream_or_term_tickets.get(&scope.pg);
+    pub(crate) fn must_delay_file_mutations(&self, scope: FileScopeInPg, store: &Store) -> bool {
+        let appended = self.prior_role_last_ticket_by_pg.get(&scope.pg);
         appended.is_some_and(|last| !store.is_durable(*last))
-            || self.outgoing_backfills.iter().any(|c| c.file_with_delayed_mutations == Some(scope))
+            || self.outgoing_backfills.iter().any(|c| c.file_blocked_for_backfill == Some(scope))
     }
 }
 
-impl<B: Buffer> PgPrimary<'_, B> {
+impl<B: Buffer> PgPrimaryRole<'_, B> {
     /// Stops the backfill of placement group `pg` to `member`, or to all backups if `member` is
     /// `None`.
     pub(crate) fn abandon_backfill(&mut self, pg: PgId, member: Option<CoreRef>) {
         for c in &mut self.replication.outgoing_backfills {
             if c.pg == pg && member.is_none_or(|m| m == c.target_member) {
                 c.is_abandoned = true;
-                c.file_with_delayed_mutations = None;
+                c.file_blocked_for_backfill = None;
                 *self.should_retry_waiting_writes = true;
             }
         }
@@ -236,11 +240,11 @@ impl<B: Buffer> PgPrimary<'_, B> {
     fn advance_or_end_backfill(&mut self, mut c: OutgoingPgBackfill<B>) {
         let over = c.is_abandoned || !self.is_backfill_stream_open(&c);
         if over {
-            c.file_with_delayed_mutations = None;
+            c.file_blocked_for_backfill = None;
             let reading = c.current_chunk_backfill.as_ref().is_some_and(|j| j.reads_in_flight > 0);
             if !reading {
                 if let Some(job) = c.current_chunk_backfill {
-                    self.store.release_read_guard(job.read_plan.block_reuse_guard);
+                    self.store.release_read_guard(job.read_plan.block_read_guard);
                 }
                 *self.should_retry_waiting_writes = true;
                 return;
@@ -309,8 +313,8 @@ impl<B: Buffer> PgPrimary<'_, B> {
                     has_more: true,
                 },
                 dedup_entries_by_chunk: None,
-                early_write_dedup_entries: Vec::new(),
-                file_with_delayed_mutations: None,
+                dedup_entries_added_before_load: Vec::new(),
+                file_blocked_for_backfill: None,
                 current_chunk_backfill: None,
                 is_abandoned: false,
                 backfilled_files: BTreeSet::new(),
@@ -337,27 +341,27 @@ impl<B: Buffer> PgPrimary<'_, B> {
             return false;
         }
         loop {
-            if self.replication.stream_backlog_request_count(c.pg, c.target_member)
+            if self.replication.backlog_count_for_backup(c.pg, c.target_member)
                 > BACKFILL_BACKLOG_REQUESTS_MAX
             {
                 return false;
             }
             match &mut c.phase {
                 BackfillPhase::Windows => {
-                    let mut windows = DedupEntriesByChunk::new();
+                    let mut entries_by_chunk = DedupEntriesByChunk::new();
                     let mut after = None;
                     loop {
                         let entries = self.store.dedup_entries_page(c.pg, after);
                         for e in &entries {
-                            windows.entry((e.inode, e.chunk)).or_default().push(*e);
+                            entries_by_chunk.entry((e.inode, e.chunk)).or_default().push(*e);
                         }
                         after = entries.last().map(|e| (e.session, e.request_sequence));
                         if entries.len() < DEDUP_ENTRIES_PER_RECORD_MAX {
                             break;
                         }
                     }
-                    c.dedup_entries_by_chunk = Some(windows);
-                    std::mem::take(&mut c.early_write_dedup_entries)
+                    c.dedup_entries_by_chunk = Some(entries_by_chunk);
+                    std::mem::take(&mut c.dedup_entries_added_before_load)
                         .into_iter()
                         .for_each(|e| c.add_dedup_entry(e));
                     c.phase = BackfillPhase::Scopes;
@@ -430,16 +434,16 @@ impl<B: Buffer> PgPrimary<'_, B> {
         }
         let BackfillPhase::Scope(scope, chunks) = &mut c.phase else { return true };
         let scope = *scope;
-        c.file_with_delayed_mutations = Some(scope);
+        c.file_blocked_for_backfill = Some(scope);
         if !self.store.has_no_pending_inode_changes(scope) {
             return false;
         }
         let Some(todo) = chunks else {
-            let holding = self.store.unflushed_chunks(scope);
-            *chunks = Some(holding.clone().into());
-            let others = c.take_dedup_entries_of_clean_chunks(scope, &holding);
+            let unflushed_chunks = self.store.unflushed_chunk_indexes(scope);
+            *chunks = Some(unflushed_chunks.clone().into());
+            let others = c.take_clean_chunk_dedup_entries(scope, &unflushed_chunks);
             self.send_dedup_entries(c, &others);
-            let mut parts = holding.chunks(CHUNKS_PER_BACKFILL_MESSAGE_MAX).peekable();
+            let mut parts = unflushed_chunks.chunks(CHUNKS_PER_BACKFILL_MESSAGE_MAX).peekable();
             if parts.peek().is_none() {
                 let none = ReplicationOp::Inode(scope.inode, Vec::new(), false);
                 self.send_backfill_request(c, ReplicationRequestKind::Copy, none, Vec::new());
@@ -457,7 +461,7 @@ impl<B: Buffer> PgPrimary<'_, B> {
             let state = self.store.inode_state_for_backfill(scope);
             c.phase = BackfillPhase::Scopes;
             c.backfilled_files.insert(scope);
-            c.file_with_delayed_mutations = None;
+            c.file_blocked_for_backfill = None;
             *self.should_retry_waiting_writes = true;
             c.chunks_to_backfill_first.retain(|key| key.0 != scope.inode);
             let what = ReplicationRequestKind::Scope(
@@ -475,7 +479,7 @@ impl<B: Buffer> PgPrimary<'_, B> {
             read_plan,
             unread_block_ranges: todo,
             device_reads,
-            consumed_device_read_count: 0,
+            sent_device_read_count: 0,
             reads_in_flight: 0,
         });
         self.advance_chunk_backfill(c)
@@ -506,7 +510,7 @@ impl<B: Buffer> PgPrimary<'_, B> {
         };
         let Some(job) = c.current_chunk_backfill.as_mut() else { return };
         job.reads_in_flight -= 1;
-        let piece = piece - job.consumed_device_read_count;
+        let piece = piece - job.sent_device_read_count;
         let blocks =
             &job.read_plan.block_offsets_and_crcs[job.device_reads[piece].block_indexes.clone()];
         let sound = |(block, (_, crc)): (&[u8], &(u64, u32))| crc32c(block) == *crc;
@@ -524,7 +528,7 @@ impl<B: Buffer> PgPrimary<'_, B> {
     /// Reads the blocks of the chunk that backfill `c` is working on, and sends them to the backup.
     /// Returns `false` if the backfill must wait, or should let other work run first.
     fn advance_chunk_backfill(&mut self, c: &mut OutgoingPgBackfill<B>) -> bool {
-        let Some(scope) = c.file_with_delayed_mutations else { return false };
+        let Some(scope) = c.file_blocked_for_backfill else { return false };
         let Some(job) = c.current_chunk_backfill.as_mut() else { return false };
         // Start only as many reads as there are free buffers. Their data is sent before more is
         // read, so a chunk can be copied with few buffers.
@@ -532,7 +536,7 @@ impl<B: Buffer> PgPrimary<'_, B> {
             let bytes = blocks.len() * BLOCK_SIZE;
             let Some(buf) = self.buffers.try_alloc(bytes, BufferPurpose::Copy) else { break };
             let Some(block_indexes) = job.unread_block_ranges.pop_front() else { break };
-            let piece = job.consumed_device_read_count + job.device_reads.len();
+            let piece = job.sent_device_read_count + job.device_reads.len();
             let token = self.io.register_pending_io(PendingIo::BackfillRead(c.stream_id, piece));
             let offset = job.read_plan.block_offsets_and_crcs[block_indexes.start].0;
             self.io.queued_commands.push(IoCommand::Read { token, offset, buf, range: 0..bytes });
@@ -544,7 +548,7 @@ impl<B: Buffer> PgPrimary<'_, B> {
         }
         let chunk = job.chunk;
         let mut parts: Vec<(Vec<u32>, Payload<B>)> = vec![(Vec::new(), Vec::new())];
-        job.consumed_device_read_count += job.device_reads.len();
+        job.sent_device_read_count += job.device_reads.len();
         for piece in std::mem::take(&mut job.device_reads) {
             let Some(buf) = piece.buf else { return false };
             if let Some(part) = parts.last()
@@ -569,7 +573,7 @@ impl<B: Buffer> PgPrimary<'_, B> {
             return false;
         }
         let Some(job) = c.current_chunk_backfill.take() else { return false };
-        self.store.release_read_guard(job.read_plan.block_reuse_guard);
+        self.store.release_read_guard(job.read_plan.block_read_guard);
         for list in job.read_plan.extent_lists {
             let mut what = ReplicationRequestKind::Copy;
             if list.is_last_list {
@@ -586,7 +590,7 @@ impl<B: Buffer> PgPrimary<'_, B> {
         }
         // The chunk is sent. Allow mutations of the inode again until the next chunk is read, so
         // that the backfill of a large file doesn't starve waiting writes.
-        c.file_with_delayed_mutations = None;
+        c.file_blocked_for_backfill = None;
         *self.should_retry_waiting_writes = true;
         false
     }
@@ -594,16 +598,16 @@ impl<B: Buffer> PgPrimary<'_, B> {
     fn send_backfill_blocks(
         &mut self,
         c: &OutgoingPgBackfill<B>,
-        scope: FileScope,
+        scope: FileScopeInPg,
         chunk: ChunkIndex,
-        crcs: Vec<u32>,
+        block_crcs: Vec<u32>,
         payload: Payload<B>,
     ) {
-        if crcs.is_empty() {
+        if block_crcs.is_empty() {
             return;
         }
-        self.stats.copied_bytes += (crcs.len() * BLOCK_SIZE) as u64;
-        let stage = ReplicationOp::Stage { inode: scope.inode, chunk, crcs };
+        self.stats.copied_bytes += (block_crcs.len() * BLOCK_SIZE) as u64;
+        let stage = ReplicationOp::Stage { inode: scope.inode, chunk, block_crcs };
         self.send_backfill_request(c, ReplicationRequestKind::Copy, stage, payload);
     }
 }

@@ -6,7 +6,7 @@
 //! appended strictly in order, and each mutation is acknowledged when its journal record is
 //! durable.
 
-use super::PgBackup;
+use super::PgBackupRole;
 use crate::core::buffer::Buffer;
 use crate::core::event::{IncomingConnId, IoCommand, PeerInfo};
 use crate::core::pending::{BLOCKED_REQUEST_TIMEOUT_MS, DurabilityWaiter, PendingIo, ReplyTo};
@@ -20,8 +20,9 @@ use ebb_dataplane_protocol::{
     ChunkIndex, CoreRef, Generation, InodeId, MapVersion, PgEpoch, PgId, ReplyStatus, codec, crc32c,
 };
 use ebb_store::{
-    BLOCK_SIZE, BackingObjectLayout, ControlError, DEDUP_ENTRIES_PER_RECORD_MAX, FileLayoutUpdate,
-    FileScope, JournalTicket, StagedBackfillBlocks, WriteError, WriteOp, WritePlan,
+    BLOCK_SIZE, BackingObjectLayout, ControlOperationError, DEDUP_ENTRIES_PER_RECORD_MAX,
+    FileLayoutUpdate, FileScopeInPg, JournalTicket, StagedBackfillBlocks, WriteError, WriteOp,
+    WritePlan,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -33,7 +34,7 @@ const QUEUED_MUTATIONS_MAX: usize = 256;
 /// Limits the memory that a backup uses during a backfill for deduplication entries (records of
 /// applied writes, by which retries are recognised). The backup buffers the entries of at most this
 /// many chunks. Beyond that, the backfill fails.
-const CHUNKS_WITH_DEDUP_ENTRIES_MAX: usize = 1 << 20;
+const BUFFERED_DEDUP_CHUNKS_MAX: usize = 1 << 20;
 
 /// A backup's state of the replication stream that it receives from the primary of one placement
 /// group.
@@ -60,10 +61,10 @@ struct IncomingPgBackfill {
     /// The inodes that this backup had when the backfill began. Each is removed from the set when
     /// the primary sends it. The inodes that remain at the end of the backfill are dropped from the
     /// store.
-    files_not_sent_by_primary: BTreeSet<FileScope>,
+    files_not_sent_by_primary: BTreeSet<FileScopeInPg>,
     /// The files that the primary has changed while this backfill was running, for example by
     /// replicating a client's write. The backfill's own messages don't count.
-    mutated_files: BTreeSet<FileScope>,
+    files_mutated_during_backfill: BTreeSet<FileScopeInPg>,
     /// The chunks that the primary has announced so far for the inode that is being copied.
     chunks_listed_by_primary: BTreeSet<ChunkIndex>,
     /// The deduplication entries (records of applied writes) that the primary has sent, by chunk.
@@ -77,11 +78,11 @@ struct IncomingPgBackfill {
     /// journals them. This set has the blocks that are journaled already, by their position among
     /// the blocks received for the chunk. If the backfill is aborted, only the other blocks may be
     /// freed.
-    journaled_staged_block_indexes: BTreeSet<u16>,
+    staged_block_indexes_in_journal: BTreeSet<u16>,
     /// The number (journal ticket) of the newest journal record that installs a backfilled chunk. A
     /// later delete, truncate or flush step must wait until that record is durable (see
     /// [`requires_inode_in_index`]).
-    last_chunk_journal_ticket: Option<JournalTicket>,
+    last_chunk_install_ticket: Option<JournalTicket>,
 }
 
 impl<B> IncomingReplicationStream<B> {
@@ -89,20 +90,20 @@ impl<B> IncomingReplicationStream<B> {
     /// device writes. The event loop must then poll, because there may be no I/O in flight whose
     /// completion would trigger a retry.
     pub(crate) fn has_waiting_mutation(&self) -> bool {
-        self.queue.iter().any(|i| matches!(i.state, MutationState::New))
+        self.queue.iter().any(|i| matches!(i.state, QueuedMutationState::New))
             || self.queue.front().is_some_and(|i| i.writes_in_flight == 0)
     }
 
     /// Gives up on the oldest queued mutation if the device has been full for `timeout_ms` or
     /// longer. Removes the mutation from the queue, and returns its `ReplyTo`. The caller must then
     /// send the refusal.
-    pub(super) fn pop_if_device_full_too_long(
+    pub(super) fn pop_mutation_timed_out_on_space(
         &mut self,
         now_ms: u64,
         timeout_ms: u64,
     ) -> Option<ReplyTo> {
         let since_ms = self.device_full_since_ms?;
-        let first = |i: &QueuedMutation<B>| matches!(i.state, MutationState::New);
+        let first = |i: &QueuedMutation<B>| matches!(i.state, QueuedMutationState::New);
         if now_ms < since_ms.saturating_add(timeout_ms) || !self.queue.front().is_some_and(first) {
             return None;
         }
@@ -111,7 +112,7 @@ impl<B> IncomingReplicationStream<B> {
 }
 
 /// A replication request that is parked until this core has the cluster map that the sender used.
-pub(crate) struct MutationAwaitingMap<B> {
+pub(crate) struct MutationAwaitingClusterMap<B> {
     reply_to: ReplyTo,
     peer: PeerInfo,
     body: Vec<u8>,
@@ -127,13 +128,13 @@ pub(crate) struct QueuedMutation<B> {
     reply_to: ReplyTo,
     op: ReplicationOp,
     buf: Option<Arc<B>>,
-    state: MutationState,
+    state: QueuedMutationState,
     /// Number of device writes of the mutation's data that are in flight.
     writes_in_flight: usize,
 }
 
 #[derive(Debug)]
-enum MutationState {
+enum QueuedMutationState {
     /// The mutation has not been started: it has just arrived, or the store had no room for it.
     New,
     /// The store has accepted this write, and has decided where its data goes. The device writes
@@ -143,7 +144,7 @@ enum MutationState {
     Plain,
 }
 
-impl<B: Buffer> PgBackup<'_, B> {
+impl<B: Buffer> PgBackupRole<'_, B> {
     /// Handles a replication request that this backup has received from a placement group's
     /// primary: a mutation, or a part of a backfill.
     pub(crate) fn handle_replication_request(
@@ -157,7 +158,7 @@ impl<B: Buffer> PgBackup<'_, B> {
             return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
         };
         let pg = message.pg;
-        let from = peer.node.map(|n| n.caller_core);
+        let from = peer.node_hello.map(|n| n.caller_core);
         let stale = RequestRefusal {
             needs_map_refresh: true,
             ..RequestRefusal::from_status(ReplyStatus::StaleEpoch)
@@ -165,12 +166,12 @@ impl<B: Buffer> PgBackup<'_, B> {
         // Our cluster map may be older than the sender's. Then queue the request until a newer map
         // arrives, because the map tells whether the sender is the primary. If any request is
         // queued already, queue this one too, to keep the order.
-        let waits = !self.replication.requests_awaiting_map.is_empty();
+        let waits = !self.replication.cluster_map_waiters.is_empty();
         if waits || self.map_view.map_version() < message.map_version {
             self.io.queued_commands.push(IoCommand::RefreshMap);
             let (body, since_ms) = (body.to_vec(), self.now_ms);
             let version = message.map_version;
-            let early = MutationAwaitingMap {
+            let early = MutationAwaitingClusterMap {
                 reply_to,
                 peer,
                 body,
@@ -178,7 +179,7 @@ impl<B: Buffer> PgBackup<'_, B> {
                 needed_map_version: version,
                 parked_at_ms: since_ms,
             };
-            self.replication.requests_awaiting_map.push_back(early);
+            self.replication.cluster_map_waiters.push_back(early);
             return;
         }
         let follows = self.map_view.local_backup_membership(pg);
@@ -230,7 +231,7 @@ impl<B: Buffer> PgBackup<'_, B> {
             reply_to,
             op: message.op,
             buf: payload.map(Arc::new),
-            state: MutationState::New,
+            state: QueuedMutationState::New,
             writes_in_flight: 0,
         });
         self.advance_incoming_stream(pg);
@@ -238,11 +239,11 @@ impl<B: Buffer> PgBackup<'_, B> {
 
     /// Resumes, in order, the replication requests that waited for the cluster map that has now
     /// arrived.
-    pub(crate) fn resume_requests_awaiting_map(&mut self) {
-        for early in std::mem::take(&mut self.replication.requests_awaiting_map) {
+    pub(crate) fn resume_cluster_map_waiters(&mut self) {
+        for early in std::mem::take(&mut self.replication.cluster_map_waiters) {
             let known = self.map_view.map_version() >= early.needed_map_version;
-            if !known || !self.replication.requests_awaiting_map.is_empty() {
-                self.replication.requests_awaiting_map.push_back(early);
+            if !known || !self.replication.cluster_map_waiters.is_empty() {
+                self.replication.cluster_map_waiters.push_back(early);
             } else {
                 self.handle_replication_request(
                     early.reply_to,
@@ -256,12 +257,12 @@ impl<B: Buffer> PgBackup<'_, B> {
 
     /// Refuses all parked replication requests if the oldest has waited too long for a newer
     /// cluster map. Their primaries then restart the streams.
-    pub(crate) fn expire_requests_awaiting_map(&mut self) {
-        let late = |e: &MutationAwaitingMap<B>| {
+    pub(crate) fn expire_cluster_map_waiters(&mut self) {
+        let late = |e: &MutationAwaitingClusterMap<B>| {
             self.now_ms >= e.parked_at_ms.saturating_add(BLOCKED_REQUEST_TIMEOUT_MS)
         };
-        if self.replication.requests_awaiting_map.front().is_some_and(late) {
-            for early in std::mem::take(&mut self.replication.requests_awaiting_map) {
+        if self.replication.cluster_map_waiters.front().is_some_and(late) {
+            for early in std::mem::take(&mut self.replication.cluster_map_waiters) {
                 self.io
                     .refuse(early.reply_to, RequestRefusal::from_status(ReplyStatus::StaleEpoch));
             }
@@ -293,18 +294,18 @@ impl<B: Buffer> PgBackup<'_, B> {
     pub(super) fn end_incoming_stream(&mut self, pg: PgId) {
         let Some(stream) = self.replication.incoming_streams.remove(&pg) else { return };
         if let Some(last) = stream.last_journal_ticket {
-            self.replication.ended_stream_or_term_tickets.insert(pg, last);
+            self.replication.prior_role_last_ticket_by_pg.insert(pg, last);
         }
         if let Some(copy) = stream.backfill {
             self.store.free_unused_backfill_blocks(
                 copy.staged_block_allocations,
-                &copy.journaled_staged_block_indexes,
+                &copy.staged_block_indexes_in_journal,
             );
         }
         for item in stream.queue {
             self.io.refuse(item.reply_to, RequestRefusal::from_status(ReplyStatus::StaleEpoch));
             if item.writes_in_flight > 0 {
-                self.replication.orphaned_writes_in_flight.push(item);
+                self.replication.in_flight_writes_of_ended_streams.push(item);
             } else {
                 self.free_mutation_blocks(item);
             }
@@ -313,11 +314,11 @@ impl<B: Buffer> PgBackup<'_, B> {
 
     fn free_mutation_blocks(&mut self, item: QueuedMutation<B>) {
         match item.state {
-            MutationState::Write(plan) => self.store.abort_write(plan.id),
-            MutationState::Staged(staged) => {
+            QueuedMutationState::Write(plan) => self.store.abort_write(plan.id),
+            QueuedMutationState::Staged(staged) => {
                 self.store.free_unused_backfill_blocks(vec![staged], &BTreeSet::new())
             }
-            MutationState::New | MutationState::Plain => {}
+            QueuedMutationState::New | QueuedMutationState::Plain => {}
         }
     }
 
@@ -327,10 +328,10 @@ impl<B: Buffer> PgBackup<'_, B> {
             i.reply_to.conn == reply_to.conn
                 && i.reply_to.header.request_id == reply_to.header.request_id
         };
-        if let Some(at) = self.replication.orphaned_writes_in_flight.iter().position(same) {
-            self.replication.orphaned_writes_in_flight[at].writes_in_flight -= 1;
-            if self.replication.orphaned_writes_in_flight[at].writes_in_flight == 0 {
-                let item = self.replication.orphaned_writes_in_flight.swap_remove(at);
+        if let Some(at) = self.replication.in_flight_writes_of_ended_streams.iter().position(same) {
+            self.replication.in_flight_writes_of_ended_streams[at].writes_in_flight -= 1;
+            if self.replication.in_flight_writes_of_ended_streams[at].writes_in_flight == 0 {
+                let item = self.replication.in_flight_writes_of_ended_streams.swap_remove(at);
                 self.free_mutation_blocks(item);
             }
             return;
@@ -354,20 +355,20 @@ impl<B: Buffer> PgBackup<'_, B> {
     }
 
     fn advance_incoming_stream(&mut self, pg: PgId) {
-        self.start_data_writes(pg);
-        if self.end_stream_if_out_of_space(pg) {
+        self.start_mutation_device_writes(pg);
+        if self.end_incoming_stream_if_no_space(pg) {
             return;
         }
         loop {
             let Some(stream) = self.replication.incoming_streams.get_mut(&pg) else { return };
             let ready = |i: &QueuedMutation<B>| {
-                i.writes_in_flight == 0 && !matches!(i.state, MutationState::New)
+                i.writes_in_flight == 0 && !matches!(i.state, QueuedMutationState::New)
             };
             if !stream.queue.front().is_some_and(ready) {
                 return;
             }
             let Some(mut item) = stream.queue.pop_front() else { return };
-            match self.append_mutation(pg, &mut item) {
+            match self.append_mutation_to_journal(pg, &mut item) {
                 Ok(ticket) => {
                     self.stats.followed += 1;
                     self.ack_mutation_when_durable(pg, item.reply_to, ticket);
@@ -399,20 +400,21 @@ impl<B: Buffer> PgBackup<'_, B> {
 
     /// Starts the device writes of a placement group's queued mutations, in order, up to the first
     /// mutation that the store cannot accept yet.
-    fn start_data_writes(&mut self, pg: PgId) {
+    fn start_mutation_device_writes(&mut self, pg: PgId) {
         let Some(mut stream) = self.replication.incoming_streams.remove(&pg) else { return };
         let mut no_space = false;
-        for item in stream.queue.iter_mut().filter(|i| matches!(i.state, MutationState::New)) {
+        for item in stream.queue.iter_mut().filter(|i| matches!(i.state, QueuedMutationState::New))
+        {
             let begun = match &item.op {
                 ReplicationOp::Write(w) => self
                     .store
                     .begin_replicated_write(&to_store_write_op(w))
-                    .map(MutationState::Write),
-                ReplicationOp::Stage { crcs, .. } => self
+                    .map(QueuedMutationState::Write),
+                ReplicationOp::Stage { block_crcs, .. } => self
                     .store
-                    .allocate_blocks_for_backfill(crcs.len() as u32)
-                    .map(MutationState::Staged),
-                _ => Ok(MutationState::Plain),
+                    .allocate_blocks_for_backfill(block_crcs.len() as u32)
+                    .map(QueuedMutationState::Staged),
+                _ => Ok(QueuedMutationState::Plain),
             };
             match begun {
                 Ok(state) => item.state = state,
@@ -424,8 +426,8 @@ impl<B: Buffer> PgBackup<'_, B> {
                 Err(_) => break,
             }
             let writes = match &item.state {
-                MutationState::Write(plan) => &plan.device_writes[..],
-                MutationState::Staged(staged) => &staged.device_writes[..],
+                QueuedMutationState::Write(plan) => &plan.device_writes[..],
+                QueuedMutationState::Staged(staged) => &staged.device_writes[..],
                 _ => &[],
             };
             let Some(buf) = &item.buf else { continue };
@@ -448,16 +450,16 @@ impl<B: Buffer> PgBackup<'_, B> {
 
     /// Appends a replicated mutation to the journal. `Err(Some(()))`: try again later. `Err(None)`:
     /// the mutation can never be applied.
-    fn append_mutation(
+    fn append_mutation_to_journal(
         &mut self,
         pg: PgId,
         item: &mut QueuedMutation<B>,
     ) -> Result<Option<JournalTicket>, Option<()>> {
-        let wait = |e: ControlError| match e {
-            ControlError::Wait(_) => Some(()),
+        let wait = |e: ControlOperationError| match e {
+            ControlOperationError::Wait(_) => Some(()),
             _ => None,
         };
-        let scope = |inode: InodeId| FileScope { inode, pg };
+        let scope = |inode: InodeId| FileScopeInPg { inode, pg };
         let epoch = self.replication.incoming_streams.get(&pg).map(|f| f.pg_epoch).ok_or(None)?;
         if let Some(scope) = inode_changed_by(&item.op).map(scope)
             && let Some(copy) =
@@ -467,27 +469,29 @@ impl<B: Buffer> PgBackup<'_, B> {
             // send, because its data here is stale. Exempt this inode if it has no data here, only
             // an index entry. The primary may have removed its own such entry (R96), and then
             // doesn't send the inode. Neither side has old data in that case, so nothing is stale.
-            if self.store.is_inode_dataless(scope) {
+            if self.store.has_no_data_of_inode(scope) {
                 copy.files_not_sent_by_primary.remove(&scope);
             }
-            copy.mutated_files.insert(scope);
+            copy.files_mutated_during_backfill.insert(scope);
         }
         if requires_inode_in_index(&item.op)
             && let Some(chunk) =
-                self.incoming_backfill_mut(pg).and_then(|copy| copy.last_chunk_journal_ticket)
+                self.incoming_backfill_mut(pg).and_then(|copy| copy.last_chunk_install_ticket)
             && !self.store.is_durable(chunk)
         {
             return Err(Some(()));
         }
         match &item.op {
             ReplicationOp::Write(w) => {
-                let MutationState::Write(plan) = &item.state else { return Err(None) };
+                let QueuedMutationState::Write(plan) = &item.state else { return Err(None) };
                 let in_journal = match (&item.buf, plan.is_data_in_journal) {
                     (Some(buf), true) => &buf.bytes()[..plan.block_count as usize * BLOCK_SIZE],
                     _ => &[][..],
                 };
-                let ticket =
-                    self.store.commit_write(plan.id, &w.crcs, in_journal).map_err(|_| None)?;
+                let ticket = self
+                    .store
+                    .commit_write(plan.id, &w.block_crcs, in_journal)
+                    .map_err(|_| None)?;
                 Ok(Some(ticket))
             }
             ReplicationOp::Begin => {
@@ -496,7 +500,7 @@ impl<B: Buffer> PgBackup<'_, B> {
                 // list is read below.
                 if self
                     .replication
-                    .ended_stream_or_term_tickets
+                    .prior_role_last_ticket_by_pg
                     .get(&pg)
                     .is_some_and(|t| !self.store.is_durable(*t))
                 {
@@ -522,8 +526,7 @@ impl<B: Buffer> PgBackup<'_, B> {
             }
             ReplicationOp::Windows(entries) if self.incoming_backfill_mut(pg).is_some() => {
                 let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
-                if copy.dedup_entries_by_chunk.len() + entries.len() > CHUNKS_WITH_DEDUP_ENTRIES_MAX
-                {
+                if copy.dedup_entries_by_chunk.len() + entries.len() > BUFFERED_DEDUP_CHUNKS_MAX {
                     return Err(None);
                 }
                 for e in entries {
@@ -534,15 +537,15 @@ impl<B: Buffer> PgBackup<'_, B> {
             ReplicationOp::Windows(entries) => {
                 self.store.import_pg_dedup_entries(pg, epoch, entries).map_err(wait)
             }
-            ReplicationOp::Stage { crcs, .. } => {
-                let MutationState::Staged(staged) =
-                    std::mem::replace(&mut item.state, MutationState::Plain)
+            ReplicationOp::Stage { block_crcs, .. } => {
+                let QueuedMutationState::Staged(staged) =
+                    std::mem::replace(&mut item.state, QueuedMutationState::Plain)
                 else {
                     return Err(None);
                 };
                 let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
                 copy.staged_block_allocations.push(staged);
-                copy.staged_block_crcs.extend(crcs);
+                copy.staged_block_crcs.extend(block_crcs);
                 Ok(None)
             }
             ReplicationOp::Chunk(list) => {
@@ -564,12 +567,12 @@ impl<B: Buffer> PgBackup<'_, B> {
                     entries,
                 );
                 if let Ok(ticket) = &done {
-                    copy.last_chunk_journal_ticket = Some(*ticket);
+                    copy.last_chunk_install_ticket = Some(*ticket);
                     copy.generations_pinned_for_flush = pins;
                     let numbers = |e: &BackfillExtent| {
-                        e.index_in_transferred_blocks..e.index_in_transferred_blocks + e.block_count
+                        e.first_staged_block_index..e.first_staged_block_index + e.block_count
                     };
-                    copy.journaled_staged_block_indexes
+                    copy.staged_block_indexes_in_journal
                         .extend(list.extents.iter().flat_map(numbers));
                 }
                 if done.is_ok() && list.is_last_list {
@@ -578,7 +581,7 @@ impl<B: Buffer> PgBackup<'_, B> {
                         .finish_chunk_backfill(std::mem::take(&mut copy.staged_block_allocations));
                     copy.staged_block_crcs.clear();
                     copy.generations_pinned_for_flush.clear();
-                    copy.journaled_staged_block_indexes.clear();
+                    copy.staged_block_indexes_in_journal.clear();
                 }
                 if let Some(stream) = self.replication.incoming_streams.get_mut(&pg) {
                     stream.backfill = Some(copy);
@@ -627,15 +630,19 @@ impl<B: Buffer> PgBackup<'_, B> {
     /// did not send. Then journals the deduplication entries (records of applied writes) that were
     /// not journaled together with a chunk.
     fn finish_incoming_backfill(&mut self, pg: PgId) -> Result<Option<JournalTicket>, Option<()>> {
-        let wait = |e: ControlError| match e {
-            ControlError::Wait(_) => Some(()),
+        let wait = |e: ControlOperationError| match e {
+            ControlOperationError::Wait(_) => Some(()),
             _ => None,
         };
         let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
         // Fail if an inode was changed during the backfill, but the primary never sent that inode's
         // existing data. The change was then applied on top of this backup's stale data. Only a new
         // backfill can make both sides agree.
-        if copy.files_not_sent_by_primary.iter().any(|scope| copy.mutated_files.contains(scope)) {
+        if copy
+            .files_not_sent_by_primary
+            .iter()
+            .any(|scope| copy.files_mutated_during_backfill.contains(scope))
+        {
             return Err(None);
         }
         // Drop each inode that the primary did not send. If the store can't take one of the journal
@@ -666,11 +673,11 @@ impl<B: Buffer> PgBackup<'_, B> {
     /// entries.
     fn drop_chunks_missing_on_primary(
         &mut self,
-        scope: FileScope,
+        scope: FileScopeInPg,
         named: &BTreeSet<ChunkIndex>,
     ) -> Result<Option<JournalTicket>, Option<()>> {
         let mut last = None;
-        for chunk in self.store.unflushed_chunks(scope) {
+        for chunk in self.store.unflushed_chunk_indexes(scope) {
             if named.contains(&chunk) {
                 continue;
             }
@@ -679,7 +686,7 @@ impl<B: Buffer> PgBackup<'_, B> {
             let entries = copy.dedup_entries_by_chunk.get(&key).cloned().unwrap_or_default();
             let done = self.store.drop_chunk_missing_on_primary(scope.inode, chunk, entries);
             let ticket = done.map_err(|e| match e {
-                ControlError::Wait(_) => Some(()),
+                ControlOperationError::Wait(_) => Some(()),
                 _ => None,
             })?;
             self.incoming_backfill_mut(scope.pg).ok_or(None)?.dedup_entries_by_chunk.remove(&key);
@@ -742,7 +749,7 @@ fn to_store_write_op(w: &ReplicatedWrite) -> WriteOp {
         inode: w.inode,
         chunk: w.chunk,
         byte_offset_in_chunk: w.offset_in_chunk,
-        len: w.len,
+        len: w.written_bytes,
         write_generation: w.write_generation,
         session: w.session,
         request_sequence: w.request_sequence,
@@ -755,15 +762,19 @@ fn to_store_write_op(w: &ReplicatedWrite) -> WriteOp {
 fn payload_matches_checksums<B: Buffer>(op: &ReplicationOp, payload: Option<&B>) -> bool {
     let crcs = match op {
         ReplicationOp::Write(w) => {
-            let end = u64::from(w.offset_in_chunk) + u64::from(w.len);
+            let end = u64::from(w.offset_in_chunk) + u64::from(w.written_bytes);
             let first = u64::from(w.offset_in_chunk) / BLOCK_SIZE as u64;
             let blocks = end.div_ceil(BLOCK_SIZE as u64) - first;
-            if w.len == 0 || blocks != w.crcs.len() as u64 {
+            if w.written_bytes == 0 || blocks != w.block_crcs.len() as u64 {
                 return false;
             }
-            &w.crcs
+            &w.block_crcs
         }
-        ReplicationOp::Stage { crcs, .. } if crcs.len() <= BLOCKS_PER_BACKFILL_MESSAGE_MAX => crcs,
+        ReplicationOp::Stage { block_crcs, .. }
+            if block_crcs.len() <= BLOCKS_PER_BACKFILL_MESSAGE_MAX =>
+        {
+            block_crcs
+        }
         ReplicationOp::Stage { .. } => return false,
         _ => return payload.is_none(),
     };

@@ -17,7 +17,7 @@
 //! for that backup too. Something else must free space there.
 
 use super::lead::BackupReplicaProgress;
-use super::{PgBackup, PgPrimary, ReplicationOutcome, ReplicationState};
+use super::{PgBackupRole, PgPrimaryRole, ReplicationOutcome, ReplicationState};
 use crate::core::buffer::Buffer;
 use crate::core::placement::RequestRefusal;
 use ebb_dataplane_protocol::{CoreRef, PgId, ReplyStatus};
@@ -25,27 +25,27 @@ use ebb_dataplane_protocol::{CoreRef, PgId, ReplyStatus};
 /// How long a backup waits for space for a replicated mutation before it answers `NoSpace`, in ms.
 /// This is well below the primary's request timeout. A timeout would close the connection, and so
 /// interrupt the replication of all placement groups between the two cores.
-const NO_SPACE_WAIT_MS: u64 = 1_000;
+const BACKUP_WAIT_FOR_SPACE_TIMEOUT_MS: u64 = 1_000;
 /// How long the primary waits before it tries again to backfill a backup that had no space, in ms.
 /// This delay is for a backup whose acks are required for writes. A backup that is still catching
-/// up gets the longer `FULL_SYNCING_MEMBER_RETRY_DELAY_MS`.
-const FULL_MEMBER_RETRY_DELAY_MS: u64 = 1_000;
-const FULL_SYNCING_MEMBER_RETRY_DELAY_MS: u64 = 10_000;
+/// up gets the longer `NO_SPACE_NEW_BACKUP_RETRY_DELAY_MS`.
+const NO_SPACE_BACKUP_RETRY_DELAY_MS: u64 = 1_000;
+const NO_SPACE_NEW_BACKUP_RETRY_DELAY_MS: u64 = 10_000;
 /// How long a backup may lack space before the primary asks for its removal from the placement
 /// group, in ms. This must be below the 30 s after which a client fails a write with ENOSPC. It
 /// should also be long enough for a flush to free space. That is cheaper than removing the backup
 /// and backfilling a replacement.
-const MEMBER_NO_SPACE_TIMEOUT_MS: u64 = 5_000;
+const NO_SPACE_BACKUP_REMOVAL_DELAY_MS: u64 = 5_000;
 
-impl<B: Buffer> PgBackup<'_, B> {
+impl<B: Buffer> PgBackupRole<'_, B> {
     /// Ends an incoming replication stream with `NoSpace` if its oldest mutation has lacked space
     /// for too long. Returns whether the stream was ended.
-    pub(super) fn end_stream_if_out_of_space(&mut self, pg: PgId) -> bool {
+    pub(super) fn end_incoming_stream_if_no_space(&mut self, pg: PgId) -> bool {
         let now_ms = self.now_ms;
         let stream = self.replication.incoming_streams.get_mut(&pg);
-        let Some(item) =
-            stream.and_then(|f| f.pop_if_device_full_too_long(now_ms, NO_SPACE_WAIT_MS))
-        else {
+        let Some(reply_to) = stream.and_then(|f| {
+            f.pop_mutation_timed_out_on_space(now_ms, BACKUP_WAIT_FOR_SPACE_TIMEOUT_MS)
+        }) else {
             return false;
         };
         tracing::warn!(%pg, "no space for the data from a group's primary");
@@ -54,13 +54,13 @@ impl<B: Buffer> PgBackup<'_, B> {
         self.space_reclaim.record_refused_write(self.now_ms);
         // Send `NoSpace` before the later mutations are refused: the primary takes the first
         // refusal as the reason why the stream ended.
-        self.io.refuse(item, RequestRefusal::from_status(ReplyStatus::NoSpace));
+        self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::NoSpace));
         self.end_incoming_stream(pg);
         true
     }
 }
 
-impl<B: Buffer> PgPrimary<'_, B> {
+impl<B: Buffer> PgPrimaryRole<'_, B> {
     /// Handles a `NoSpace` reply from the backup `member`, and ends the replication stream to it.
     /// If removing the backup would leave too few in-sync members, also fails the requests that
     /// wait for the backup's acks.
@@ -73,14 +73,14 @@ impl<B: Buffer> PgPrimary<'_, B> {
         }
         m.out_of_space_since_ms.get_or_insert(now_ms);
         let retry_delay_ms = if m.is_ack_required {
-            FULL_MEMBER_RETRY_DELAY_MS
+            NO_SPACE_BACKUP_RETRY_DELAY_MS
         } else {
-            FULL_SYNCING_MEMBER_RETRY_DELAY_MS
+            NO_SPACE_NEW_BACKUP_RETRY_DELAY_MS
         };
         self.end_replication_stream(pg, member, retry_delay_ms);
         let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
         let Some(m) = term.backups.get(&member).filter(|m| m.is_ack_required) else { return };
-        let waits = if self.map_view.keeps_min_in_sync_after_removal(pg, m.is_in_sync) {
+        let waits = if self.map_view.can_spare_pg_member(pg, m.is_in_sync) {
             // Enough in-sync members remain without the backup that has no space, so that backup
             // will soon be removed from the placement group. Keep the requests that wait for its
             // acks: they complete after the removal.
@@ -107,8 +107,9 @@ impl<B> ReplicationState<B> {
 impl<B> BackupReplicaProgress<B> {
     /// Whether the member has lacked space for so long that it should be removed from its placement
     /// group, if enough other members remain.
-    pub(super) fn has_exceeded_no_space_timeout(&self, now_ms: u64) -> bool {
-        self.out_of_space_since_ms
-            .is_some_and(|since_ms| now_ms >= since_ms.saturating_add(MEMBER_NO_SPACE_TIMEOUT_MS))
+    pub(super) fn is_due_for_no_space_removal(&self, now_ms: u64) -> bool {
+        self.out_of_space_since_ms.is_some_and(|since_ms| {
+            now_ms >= since_ms.saturating_add(NO_SPACE_BACKUP_REMOVAL_DELAY_MS)
+        })
     }
 }

@@ -5,20 +5,20 @@
 //! epochs. A backup is *required* if replies to clients wait for its acks. A *backfill* copies the
 //! group's unflushed data to a backup, at the start of each replication stream.
 
-use super::ops::{MaybeReplicatedMutations, MutationTarget, UnreplicatedMutationTable};
-use super::{PgPrimary, ReplicationOutcome, ReplicationState};
+use super::ops::{MutationTarget, MutationsToRecheck, UnreplicatedMutationTable};
+use super::{PgPrimaryRole, ReplicationOutcome, ReplicationState};
 use crate::core::buffer::Buffer;
 use crate::core::call::{PeerConnId, PeerConnKind, PeerRpcCall, PeerRpcError, PeerRpcResult};
 use crate::core::event::IoCommand;
 use crate::core::pending::{DurabilityWaiter, PendingIo, ReplicationRequestKind};
 use crate::core::placement::ClusterMapView;
 use ebb_dataplane_protocol::replica::{
-    PgMembershipRequest, PgMembershipRequests, ReplicationMessage, ReplicationOp,
+    PgMembershipRequest, PgMembershipRequestLists, ReplicationMessage, ReplicationOp,
 };
 use ebb_dataplane_protocol::{
     ChunkIndex, CoreRef, Header, InodeId, MapVersion, Opcode, PgEpoch, PgId, ReplyStatus, codec,
 };
-use ebb_store::{FileScope, JournalTicket};
+use ebb_store::{FileScopeInPg, JournalTicket};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
@@ -31,20 +31,20 @@ const IN_FLIGHT_REQUESTS_PER_PEER_MAX: usize = 192;
 /// Maximum number of queued replication requests for a backup that is still catching up. Clients'
 /// writes don't wait for such a backup, so its queue can grow. Beyond this number, its replication
 /// stream is restarted, because queued requests hold on to the buffers of clients' writes.
-const QUEUED_REQUESTS_MAX: usize = 256;
+const NEW_BACKUP_QUEUED_REQUESTS_MAX: usize = 256;
 /// How long a member may take to answer before its replication stream ends, in ms.
 const REPLICATION_REQUEST_TIMEOUT_MS: u32 = 3_000;
-/// The size at which the set `mutations_deferred_to_backfill` is pruned. That set lists mutations
+/// The size at which the set `mutations_left_to_backfill` is pruned. That set lists mutations
 /// that weren't sent to a backup, because a later backfill includes them. Pruning removes those
 /// that are fully replicated by now.
-const DEFERRED_MUTATIONS_PRUNE_THRESHOLD: usize = 1024;
+const UNSENT_MUTATIONS_PRUNE_THRESHOLD: usize = 1024;
 /// The pause between two attempts to open a replication stream to a member, in ms.
 const STREAM_REOPEN_DELAY_MS: u64 = 100;
 /// How long the primary waits before it restarts the backfill of a new backup that fell too far
 /// behind, in ms.
-const SLOW_MEMBER_RETRY_DELAY_MS: u64 = 1_000;
+const SLOW_BACKUP_RETRY_DELAY_MS: u64 = 1_000;
 /// How long a member may be unreachable before the primary asks for its removal, in ms.
-const UNREACHABLE_MEMBER_TIMEOUT_MS: u64 = 1_500;
+const UNREACHABLE_BACKUP_TIMEOUT_MS: u64 = 1_500;
 
 /// The file data of a replication request, as byte ranges of shared buffers. The same buffers may
 /// be in use for the local device write and for the requests to other backups.
@@ -59,7 +59,7 @@ pub(crate) struct PgPrimaryTermState<B> {
     /// together with this id.
     id: u64,
     /// The version of the cluster map that appointed this core as the placement group's primary.
-    start_map_version: MapVersion,
+    appointed_in_map_version: MapVersion,
     pub(crate) epoch: PgEpoch,
     /// The placement group's mutations that still wait for the local journal or for a backup's ack,
     /// with the requests that wait for these mutations.
@@ -91,7 +91,7 @@ pub(crate) struct BackupReplicaProgress<B> {
     last_stream_break_at_ms: u64,
     /// The backup has all mutations with a sequence number below this value, because it has acked a
     /// complete backfill that contained them.
-    backfill_end_mutation_sequence: u64,
+    backfill_end_sequence: u64,
     /// When the backup began to answer `NoSpace`, in ms. `None` if it has space: the value is
     /// cleared when the backup acks a complete backfill. A backup that lacks space for too long is
     /// removed from the placement group, if enough members remain (R56).
@@ -111,12 +111,12 @@ pub(crate) struct OutgoingReplicationStream<B> {
     /// The sequence numbers of mutations that were not sent to the backup, because their chunk or
     /// inode had not been backfilled yet. The backup gets their effect later, with the backfill of
     /// that chunk or inode.
-    mutations_deferred_to_backfill: BTreeSet<u64>,
+    mutations_left_to_backfill: BTreeSet<u64>,
     /// For each chunk whose backfill the backup has acked: the sequence number of the placement
     /// group's first mutation after that copy. The copy included all earlier mutations of the
-    /// chunk. `backfilled_mutation_end_by_file` is the same for whole inodes.
-    backfilled_mutation_end_by_chunk: BTreeMap<(InodeId, ChunkIndex), u64>,
-    backfilled_mutation_end_by_file: BTreeMap<InodeId, u64>,
+    /// chunk. `backfill_end_sequence_by_file` is the same for whole inodes.
+    backfill_end_sequence_by_chunk: BTreeMap<(InodeId, ChunkIndex), u64>,
+    backfill_end_sequence_by_file: BTreeMap<InodeId, u64>,
     /// Sequence number of the newest mutation that the member acked in this stream.
     last_acked_mutation_sequence: Option<u64>,
     /// Whether the primary has queued the last message of the backfill in this replication stream,
@@ -135,7 +135,7 @@ pub(crate) struct UnreachablePeer {
     /// The id of the most recently closed connection to this backup. Replication streams on this or
     /// an older connection are broken.
     last_closed_conn: PeerConnId,
-    since_ms: u64,
+    unreachable_since_ms: u64,
     /// Whether at least one attempt to open a new replication stream has failed since the backup
     /// became unreachable.
     has_reconnect_failed: bool,
@@ -183,7 +183,7 @@ impl<B> BackupReplicaProgress<B> {
             replication_stream: None,
             reopen_stream_at_ms: 0,
             last_stream_break_at_ms: now_ms,
-            backfill_end_mutation_sequence: 0,
+            backfill_end_sequence: 0,
             out_of_space_since_ms: None,
         }
     }
@@ -192,7 +192,7 @@ impl<B> BackupReplicaProgress<B> {
     /// mutation itself, or it has acked a later backfill of `target`, the data that the mutation
     /// changed.
     fn has_mutation(&self, sequence: u64, target: MutationTarget) -> bool {
-        sequence < self.backfill_end_mutation_sequence
+        sequence < self.backfill_end_sequence
             || self
                 .replication_stream
                 .as_ref()
@@ -204,21 +204,20 @@ impl<B> OutgoingReplicationStream<B> {
     fn has_delivered_mutation(&self, sequence: u64, target: MutationTarget) -> bool {
         let taken = sequence >= self.first_mutation_sequence
             && self.last_acked_mutation_sequence.is_some_and(|acked| sequence <= acked)
-            && !self.mutations_deferred_to_backfill.contains(&sequence);
+            && !self.mutations_left_to_backfill.contains(&sequence);
         let copied = match target {
             MutationTarget::Chunk(inode, chunk) => {
-                self.backfilled_mutation_end_by_chunk
+                self.backfill_end_sequence_by_chunk
                     .get(&(inode, chunk))
                     .is_some_and(|next| sequence < *next)
                     || self
-                        .backfilled_mutation_end_by_file
+                        .backfill_end_sequence_by_file
                         .get(&inode)
                         .is_some_and(|next| sequence < *next)
             }
-            MutationTarget::Scope(inode) => self
-                .backfilled_mutation_end_by_file
-                .get(&inode)
-                .is_some_and(|next| sequence < *next),
+            MutationTarget::Scope(inode) => {
+                self.backfill_end_sequence_by_file.get(&inode).is_some_and(|next| sequence < *next)
+            }
             MutationTarget::Nothing | MutationTarget::Everything => false,
         };
         taken || copied
@@ -241,8 +240,8 @@ impl<B> ReplicationState<B> {
         &self,
         map_view: &ClusterMapView,
         now_ms: u64,
-    ) -> PgMembershipRequests {
-        let mut membership_requests = PgMembershipRequests::default();
+    ) -> PgMembershipRequestLists {
+        let mut membership_requests = PgMembershipRequestLists::default();
         for (pg, term) in &self.primary_terms_by_pg {
             for (member, m) in &term.backups {
                 let request = PgMembershipRequest { pg: *pg, epoch: term.epoch, member: *member };
@@ -251,16 +250,17 @@ impl<B> ReplicationState<B> {
                     membership_requests.members_to_mark_in_sync.push(request);
                 }
                 let long = |since_ms: u64| {
-                    now_ms >= since_ms.saturating_add(UNREACHABLE_MEMBER_TIMEOUT_MS)
+                    now_ms >= since_ms.saturating_add(UNREACHABLE_BACKUP_TIMEOUT_MS)
                 };
                 let silent = self.unreachable_peers.get(member);
-                let silent = silent.filter(|s| s.has_reconnect_failed && long(s.since_ms));
+                let silent =
+                    silent.filter(|s| s.has_reconnect_failed && long(s.unreachable_since_ms));
                 let lost = match &m.replication_stream {
                     // The backup is reachable, but has no space. Ask for its removal only after the
                     // timeout, and only if enough in-sync members remain without it.
                     _ if m.out_of_space_since_ms.is_some() => {
-                        m.has_exceeded_no_space_timeout(now_ms)
-                            && map_view.keeps_min_in_sync_after_removal(*pg, m.is_in_sync)
+                        m.is_due_for_no_space_removal(now_ms)
+                            && map_view.can_spare_pg_member(*pg, m.is_in_sync)
                     }
                     None => long(m.last_stream_break_at_ms),
                     // A replication stream exists. The backup still counts as lost if it has been
@@ -292,7 +292,7 @@ impl<B> ReplicationState<B> {
 
     /// Returns the current epoch of placement group `pg`, if we are the group's primary and
     /// replicate to backups. Otherwise returns `None`.
-    pub(crate) fn primary_epoch(&self, pg: PgId) -> Option<PgEpoch> {
+    pub(crate) fn epoch_if_primary_with_backups(&self, pg: PgId) -> Option<PgEpoch> {
         self.primary_terms_by_pg.get(&pg).map(|term| term.epoch)
     }
 
@@ -304,7 +304,7 @@ impl<B> ReplicationState<B> {
     ///   unacknowledged ones.
     /// - A `FlushDone` builds on the whole inode. It marks the inode's data as clean, which is
     ///   right only if the backup has the same data as the primary.
-    fn is_mutation_target_backfilled(
+    fn is_mutated_data_backfilled(
         &self,
         pg: PgId,
         target: MutationTarget,
@@ -318,12 +318,12 @@ impl<B> ReplicationState<B> {
         let term = self.primary_terms_by_pg.get(&pg);
         let Some(m) = term.and_then(|l| l.backups.get(&member)) else { return true };
         let Some(stream) = &m.replication_stream else { return false };
-        let scope = FileScope { inode, pg };
+        let scope = FileScopeInPg { inode, pg };
         stream.is_backfill_sent
             || self.outgoing_backfills.iter().any(|c| c.has_backfilled(stream.id, scope, chunk))
     }
 
-    fn defer_mutation_to_backfill(
+    fn record_mutation_left_to_backfill(
         &mut self,
         pg: PgId,
         member: CoreRef,
@@ -335,12 +335,12 @@ impl<B> ReplicationState<B> {
         let Some(stream) = m.replication_stream.as_mut().filter(|s| s.is_established) else {
             return;
         };
-        if stream.mutations_deferred_to_backfill.len() >= DEFERRED_MUTATIONS_PRUNE_THRESHOLD {
+        if stream.mutations_left_to_backfill.len() >= UNSENT_MUTATIONS_PRUNE_THRESHOLD {
             stream
-                .mutations_deferred_to_backfill
-                .retain(|n| term.unreplicated_mutations.contains_sequence(*n));
+                .mutations_left_to_backfill
+                .retain(|n| term.unreplicated_mutations.contains_mutation(*n));
         }
-        stream.mutations_deferred_to_backfill.insert(sequence);
+        stream.mutations_left_to_backfill.insert(sequence);
         let id = stream.id;
         let (inode, chunk) = match target {
             MutationTarget::Chunk(inode, chunk) => (inode, Some(chunk)),
@@ -359,14 +359,14 @@ impl<B> ReplicationState<B> {
     ///   makes that backup's backfill copy the inode next.
     /// - The inode is just being copied to some backup. The chunks copied so far would stay dirty
     ///   there, although the file is clean.
-    pub(crate) fn must_await_file_backfill(&mut self, scope: FileScope) -> bool {
+    pub(crate) fn must_await_file_backfill(&mut self, scope: FileScopeInPg) -> bool {
         let Some(term) = self.primary_terms_by_pg.get(&scope.pg) else { return false };
         let whole = MutationTarget::Scope(scope.inode);
         let late: Vec<CoreRef> = term
             .backups
             .iter()
             .filter(|(member, m)| {
-                m.is_ack_required && !self.is_mutation_target_backfilled(scope.pg, whole, **member)
+                m.is_ack_required && !self.is_mutated_data_backfilled(scope.pg, whole, **member)
             })
             .map(|(member, _)| *member)
             .collect();
@@ -380,7 +380,7 @@ impl<B> ReplicationState<B> {
 
     /// Returns the number of replication requests for placement group `pg` that are queued for the
     /// backup `member`, or were sent to it and are unanswered.
-    pub(crate) fn stream_backlog_request_count(&self, pg: PgId, member: CoreRef) -> usize {
+    pub(crate) fn backlog_count_for_backup(&self, pg: PgId, member: CoreRef) -> usize {
         let term = self.primary_terms_by_pg.get(&pg);
         let stream =
             term.and_then(|l| l.backups.get(&member)).and_then(|m| m.replication_stream.as_ref());
@@ -424,12 +424,12 @@ impl<B> ReplicationState<B> {
     ) -> Option<u64> {
         let term = self.primary_terms_by_pg.get(&pg)?;
         if let Some(sequence) =
-            term.unreplicated_mutations.last_durable_write_sequence(key.0, key.1)
+            term.unreplicated_mutations.last_durable_write_in_chunk(key.0, key.1)
         {
             return Some(sequence);
         }
         let target = MutationTarget::Chunk(key.0, key.1);
-        if !term.unreplicated_mutations.contains_sequence(0)
+        if !term.unreplicated_mutations.contains_mutation(0)
             || term.backups.values().all(|m| !m.is_ack_required || m.has_mutation(0, target))
         {
             return None;
@@ -465,7 +465,7 @@ impl<B> ReplicationState<B> {
     /// - `Some(0)`: the backfill of data from before this core became primary. If `barrier` names
     ///   an inode, the function also makes the backfill copy that inode next.
     /// - `None`: nothing.
-    pub(crate) fn find_unreplicated_sequence(
+    pub(crate) fn last_mutation_blocking_barrier(
         &mut self,
         pg: PgId,
         barrier: ReplicationBarrier,
@@ -484,10 +484,10 @@ impl<B> ReplicationState<B> {
             ReplicationBarrier::Inode(newest, inode) => (newest, inode),
         };
         let target = MutationTarget::Scope(inode);
-        let begun_with =
+        let lacks_older_data =
             || term.backups.values().any(|m| m.is_ack_required && !m.has_mutation(0, target));
         match term.unreplicated_mutations.newest_sequence_up_to(newest)? {
-            0 if begun_with() => {
+            0 if lacks_older_data() => {
                 for c in self.outgoing_backfills.iter_mut().filter(|c| c.pg == pg) {
                     c.prioritize(inode, None);
                 }
@@ -501,28 +501,30 @@ impl<B> ReplicationState<B> {
     /// Registers `waiters` to be resumed when the backups have the mutation numbered `sequence`. If
     /// there is nothing left to wait for, returns `waiters`, and the caller must resume them at
     /// once. Otherwise returns an empty list.
-    pub(crate) fn add_replication_waiters(
+    pub(crate) fn register_replication_waiters(
         &mut self,
         pg: PgId,
         sequence: u64,
         waiters: Vec<DurabilityWaiter>,
     ) -> Vec<DurabilityWaiter> {
         match self.primary_terms_by_pg.get_mut(&pg) {
-            Some(term) => {
-                term.unreplicated_mutations.add_waiters(sequence, waiters).err().unwrap_or_default()
-            }
+            Some(term) => term
+                .unreplicated_mutations
+                .add_waiters_for_mutation(sequence, waiters)
+                .err()
+                .unwrap_or_default(),
             None => waiters,
         }
     }
 }
 
-impl<B: Buffer> PgPrimary<'_, B> {
+impl<B: Buffer> PgPrimaryRole<'_, B> {
     // --- applying a new cluster map --------------------------------------------------------------
 
     /// Applies a new cluster map to the primary's replication state. Creates the state of each
     /// placement group with backups whose primary this core has become. Discards the state where
     /// this core's appointment has ended, and updates each group's backups.
-    pub(crate) fn sync_terms_with_cluster_map(&mut self) {
+    pub(crate) fn sync_primary_terms_with_map(&mut self) {
         let mut over = Vec::new();
         for pg in self.map_view.pg_ids() {
             let entry = self.map_view.entry_if_primary(pg);
@@ -536,11 +538,11 @@ impl<B: Buffer> PgPrimary<'_, B> {
                 .replication
                 .primary_terms_by_pg
                 .get(&pg)
-                .is_some_and(|term| Some(term.start_map_version) != since)
+                .is_some_and(|term| Some(term.appointed_in_map_version) != since)
                 && let Some(term) = self.replication.primary_terms_by_pg.remove(&pg)
             {
                 if let Some(last) = term.last_journal_ticket {
-                    self.replication.ended_stream_or_term_tickets.insert(pg, last);
+                    self.replication.prior_role_last_ticket_by_pg.insert(pg, last);
                 }
                 over.extend(term.unreplicated_mutations.into_waiters());
                 self.abandon_backfill(pg, None);
@@ -560,12 +562,12 @@ impl<B: Buffer> PgPrimary<'_, B> {
             // backfill finds inodes in the store's index, and a new inode appears there only when
             // its journal record is durable. So remember the newest record: backfills wait until it
             // is durable.
-            let before = self.store.last_appended_ticket();
-            let id = self.io.next_unique_id();
+            let before = self.store.last_appended_record_ticket();
+            let id = self.io.next_task_or_io_id();
             let term = self.replication.primary_terms_by_pg.entry(pg).or_insert_with(|| {
                 PgPrimaryTermState {
                     id,
-                    start_map_version: since,
+                    appointed_in_map_version: since,
                     epoch,
                     unreplicated_mutations: UnreplicatedMutationTable::new(),
                     backups: BTreeMap::new(),
@@ -584,14 +586,14 @@ impl<B: Buffer> PgPrimary<'_, B> {
             let left = term.backups.iter().filter(|(s, m)| !stays(s) || has_rejoined(s, m));
             let gone: Vec<CoreRef> = left.map(|(s, _)| *s).collect();
             gone.iter().for_each(|s| drop(term.backups.remove(s)));
-            for (member, counts) in
+            for (member, is_listed_in_sync) in
                 in_sync.iter().map(|s| (*s, true)).chain(syncing.iter().map(|s| (*s, false)))
             {
                 let m = term
                     .backups
                     .entry(member)
-                    .or_insert_with(|| BackupReplicaProgress::new(counts, now_ms));
-                m.is_in_sync = counts;
+                    .or_insert_with(|| BackupReplicaProgress::new(is_listed_in_sync, now_ms));
+                m.is_in_sync = is_listed_in_sync;
                 // This primary may have asked the metadata leader to mark this backup as in sync.
                 // As long as the leader may still do so, writes must keep waiting for the backup's
                 // acks (R47). A new epoch voids that request, so stop waiting here.
@@ -599,17 +601,17 @@ impl<B: Buffer> PgPrimary<'_, B> {
                 // Exception: keep waiting if the current stream's backfill is completely sent. The
                 // primary then asks the leader again in the new epoch.
                 if is_newer
-                    && !counts
+                    && !is_listed_in_sync
                     && m.replication_stream.as_ref().is_none_or(|s| !s.is_backfill_sent)
                 {
                     (m.has_sent_backfill_end, m.has_acked_backfill) = (false, false);
                 }
-                m.is_ack_required = counts || m.has_sent_backfill_end;
+                m.is_ack_required = is_listed_in_sync || m.has_sent_backfill_end;
             }
             for member in gone {
                 self.abandon_backfill(pg, Some(member));
             }
-            self.complete_replicated_mutations(pg, &MaybeReplicatedMutations::All);
+            self.complete_replicated_mutations(pg, &MutationsToRecheck::All);
         }
         let terms = &self.replication.primary_terms_by_pg;
         self.replication
@@ -649,7 +651,7 @@ impl<B: Buffer> PgPrimary<'_, B> {
         let sequence = term.unreplicated_mutations.add_mutation(target);
         let id = term.id;
         let before =
-            self.replication.mutation_ids_by_journal_ticket.insert(ticket, (pg, id, sequence));
+            self.replication.pg_term_and_sequence_by_ticket.insert(ticket, (pg, id, sequence));
         debug_assert!(before.is_none(), "two mutations with one ticket");
         let members: Vec<CoreRef> = term.backups.keys().copied().collect();
         if let ReplicationOp::Write(w) = &op {
@@ -658,7 +660,7 @@ impl<B: Buffer> PgPrimary<'_, B> {
             }
         }
         for member in members {
-            if self.replication.is_mutation_target_backfilled(pg, target, member) {
+            if self.replication.is_mutated_data_backfilled(pg, target, member) {
                 self.stats.replicated += 1;
                 self.queue_replication_request(
                     pg,
@@ -668,7 +670,7 @@ impl<B: Buffer> PgPrimary<'_, B> {
                     payload.clone(),
                 );
             } else {
-                self.replication.defer_mutation_to_backfill(pg, member, sequence, target);
+                self.replication.record_mutation_left_to_backfill(pg, member, sequence, target);
             }
         }
     }
@@ -718,11 +720,11 @@ impl<B: Buffer> PgPrimary<'_, B> {
             let long = |m: &BackupReplicaProgress<B>| {
                 m.replication_stream
                     .as_ref()
-                    .is_some_and(|s| s.queued_requests.len() > QUEUED_REQUESTS_MAX)
+                    .is_some_and(|s| s.queued_requests.len() > NEW_BACKUP_QUEUED_REQUESTS_MAX)
             };
             if m.is_some_and(|m| !m.is_ack_required && long(m)) {
                 tracing::debug!(%pg, ?member, "a member that is being copied to is too slow");
-                self.end_replication_stream(pg, member, SLOW_MEMBER_RETRY_DELAY_MS);
+                self.end_replication_stream(pg, member, SLOW_BACKUP_RETRY_DELAY_MS);
             }
         }
     }
@@ -806,12 +808,12 @@ impl<B: Buffer> PgPrimary<'_, B> {
         let status = match &answer.reply {
             Ok((header, _)) => header.status,
             Err(e) => {
-                let soon = matches!(e, PeerRpcError::Full);
-                if !soon {
-                    let since_ms = self.now_ms;
+                let is_call_table_full = matches!(e, PeerRpcError::Full);
+                if !is_call_table_full {
+                    let unreachable_since_ms = self.now_ms;
                     let new = UnreachablePeer {
                         last_closed_conn: PeerConnId(0),
-                        since_ms,
+                        unreachable_since_ms,
                         has_reconnect_failed: false,
                     };
                     let silent = self.replication.unreachable_peers.entry(member).or_insert(new);
@@ -819,14 +821,14 @@ impl<B: Buffer> PgPrimary<'_, B> {
                         silent.last_closed_conn.max(stream.conn_id.unwrap_or(PeerConnId(0)));
                     silent.has_reconnect_failed |= !stream.is_established;
                     if m.out_of_space_since_ms.take().is_some() {
-                        m.last_stream_break_at_ms = since_ms;
+                        m.last_stream_break_at_ms = unreachable_since_ms;
                     }
                 }
                 tracing::debug!(%pg, ?member, error = %e, "a member's stream ended");
                 return self.end_replication_stream(
                     pg,
                     member,
-                    if soon { 1 } else { STREAM_REOPEN_DELAY_MS },
+                    if is_call_table_full { 1 } else { STREAM_REOPEN_DELAY_MS },
                 );
             }
         };
@@ -845,16 +847,13 @@ impl<B: Buffer> PgPrimary<'_, B> {
             }
             ReplicationRequestKind::Copy => {}
             ReplicationRequestKind::Chunk(inode, chunk, next) => {
-                stream.backfilled_mutation_end_by_chunk.insert((inode, chunk), next);
-                self.complete_replicated_mutations(
-                    pg,
-                    &MaybeReplicatedMutations::Chunk(inode, chunk),
-                );
+                stream.backfill_end_sequence_by_chunk.insert((inode, chunk), next);
+                self.complete_replicated_mutations(pg, &MutationsToRecheck::Chunk(inode, chunk));
                 self.wake_waiters_on_backfill_progress(pg);
             }
             ReplicationRequestKind::Scope(inode, next) => {
-                stream.backfilled_mutation_end_by_file.insert(inode, next);
-                self.complete_replicated_mutations(pg, &MaybeReplicatedMutations::Scope(inode));
+                stream.backfill_end_sequence_by_file.insert(inode, next);
+                self.complete_replicated_mutations(pg, &MutationsToRecheck::Scope(inode));
                 self.wake_waiters_on_backfill_progress(pg);
             }
             ReplicationRequestKind::Op(sequence) => {
@@ -865,24 +864,24 @@ impl<B: Buffer> PgPrimary<'_, B> {
                     stream.last_acked_mutation_sequence.max(Some(sequence));
                 self.complete_replicated_mutations(
                     pg,
-                    &MaybeReplicatedMutations::Numbers(first..=sequence),
+                    &MutationsToRecheck::Numbers(first..=sequence),
                 );
             }
             ReplicationRequestKind::End(next) => {
                 stream.is_backfill_acked = true;
-                stream.mutations_deferred_to_backfill.clear();
-                stream.backfilled_mutation_end_by_chunk.clear();
-                stream.backfilled_mutation_end_by_file.clear();
+                stream.mutations_left_to_backfill.clear();
+                stream.backfill_end_sequence_by_chunk.clear();
+                stream.backfill_end_sequence_by_file.clear();
                 m.has_acked_backfill = true;
                 m.out_of_space_since_ms = None;
-                m.backfill_end_mutation_sequence = m.backfill_end_mutation_sequence.max(next);
+                m.backfill_end_sequence = m.backfill_end_sequence.max(next);
                 if !m.is_in_sync {
                     // The backup is now completely backfilled. Trigger a heartbeat, which reports
                     // this at once: the metadata leader is waiting for the report, usually to
                     // continue the placement group's migration.
                     self.io.queued_commands.push(IoCommand::RefreshMap);
                 }
-                self.complete_replicated_mutations(pg, &MaybeReplicatedMutations::All);
+                self.complete_replicated_mutations(pg, &MutationsToRecheck::All);
             }
         }
         self.send_queued_requests(pg, member);
@@ -910,7 +909,7 @@ impl<B: Buffer> PgPrimary<'_, B> {
         }
         m.reopen_stream_at_ms = now_ms + retry_delay_ms;
         self.abandon_backfill(pg, Some(member));
-        self.complete_replicated_mutations(pg, &MaybeReplicatedMutations::All);
+        self.complete_replicated_mutations(pg, &MutationsToRecheck::All);
     }
 
     /// Opens a replication stream to each backup of this primary's placement groups that has no
@@ -927,7 +926,7 @@ impl<B: Buffer> PgPrimary<'_, B> {
         }
         due.sort_unstable();
         for (pg, member) in due {
-            let id = self.io.next_unique_id();
+            let id = self.io.next_task_or_io_id();
             let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { continue };
             let Some(m) = term.backups.get_mut(&member) else { continue };
             m.replication_stream = Some(OutgoingReplicationStream {
@@ -936,9 +935,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
                 next_position_in_stream: 0,
                 is_established: false,
                 first_mutation_sequence: u64::MAX,
-                mutations_deferred_to_backfill: BTreeSet::new(),
-                backfilled_mutation_end_by_chunk: BTreeMap::new(),
-                backfilled_mutation_end_by_file: BTreeMap::new(),
+                mutations_left_to_backfill: BTreeSet::new(),
+                backfill_end_sequence_by_chunk: BTreeMap::new(),
+                backfill_end_sequence_by_file: BTreeMap::new(),
                 last_acked_mutation_sequence: None,
                 is_backfill_sent: false,
                 is_backfill_acked: false,
@@ -969,20 +968,18 @@ impl<B: Buffer> PgPrimary<'_, B> {
     ) {
         let term = self.replication.primary_terms_by_pg.get_mut(&pg).filter(|term| term.id == id);
         let Some(term) =
-            term.filter(|term| term.unreplicated_mutations.contains_sequence(sequence))
+            term.filter(|term| term.unreplicated_mutations.contains_mutation(sequence))
         else {
             // This core's term as the placement group's primary has ended since the mutation was
             // made. So it is unknown whether all backups have the mutation.
             return self.wake_replication_waiters(waiters, ReplicationOutcome::TermEnded);
         };
         term.unreplicated_mutations.mark_locally_durable(sequence);
-        drop(term.unreplicated_mutations.add_waiters(sequence, waiters));
-        self.complete_replicated_mutations(
-            pg,
-            &MaybeReplicatedMutations::Numbers(sequence..=sequence),
-        );
+        drop(term.unreplicated_mutations.add_waiters_for_mutation(sequence, waiters));
+        self.complete_replicated_mutations(pg, &MutationsToRecheck::Numbers(sequence..=sequence));
         let term = self.replication.primary_terms_by_pg.get(&pg);
-        let waits = term.is_some_and(|l| l.unreplicated_mutations.has_waiters(sequence));
+        let waits =
+            term.is_some_and(|l| l.unreplicated_mutations.has_waiters_for_mutation(sequence));
         self.stats.replication_waits += u64::from(waits);
     }
 
@@ -991,7 +988,7 @@ impl<B: Buffer> PgPrimary<'_, B> {
     /// woken request checks whether its own data has arrived, and otherwise waits again.
     fn wake_waiters_on_backfill_progress(&mut self, pg: PgId) {
         let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
-        let parts = |w: &DurabilityWaiter| {
+        let is_request_waiter = |w: &DurabilityWaiter| {
             matches!(
                 w,
                 DurabilityWaiter::Read(_)
@@ -999,14 +996,14 @@ impl<B: Buffer> PgPrimary<'_, B> {
                     | DurabilityWaiter::Control(_)
             )
         };
-        let early = term.unreplicated_mutations.take_waiters_for_earlier_terms(parts);
+        let early = term.unreplicated_mutations.take_waiters_for_earlier_terms(is_request_waiter);
         self.wake_replication_waiters(early, ReplicationOutcome::Ready);
     }
 
     /// Checks which of the mutations in `candidates` are now fully replicated, and resumes the
     /// requests that wait for them. A mutation is fully replicated when it is durable here, and has
     /// reached each backup whose acks are required.
-    fn complete_replicated_mutations(&mut self, pg: PgId, candidates: &MaybeReplicatedMutations) {
+    fn complete_replicated_mutations(&mut self, pg: PgId, candidates: &MutationsToRecheck) {
         let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
         let members = &term.backups;
         let everywhere = |sequence: u64, target: MutationTarget| {

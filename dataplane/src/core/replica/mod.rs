@@ -39,11 +39,11 @@ pub(crate) struct ReplicationState<B> {
     pub(crate) incoming_streams: HashMap<PgId, follow::IncomingReplicationStream<B>>,
     /// Replication requests that wait for a newer cluster map, and all requests that arrived after
     /// them.
-    pub(crate) requests_awaiting_map: VecDeque<follow::MutationAwaitingMap<B>>,
+    pub(crate) cluster_map_waiters: VecDeque<follow::MutationAwaitingClusterMap<B>>,
     /// On a backup: replicated writes whose device I/O was still in flight when the primary's
     /// replication stream ended. These writes were refused, and their blocks are freed when that
     /// I/O completes.
-    pub(crate) orphaned_writes_in_flight: Vec<follow::QueuedMutation<B>>,
+    pub(crate) in_flight_writes_of_ended_streams: Vec<follow::QueuedMutation<B>>,
     /// The running backfills, in which this primary copies a placement group's unflushed data to a
     /// backup.
     pub(crate) outgoing_backfills: Vec<copy::OutgoingPgBackfill<B>>,
@@ -54,16 +54,16 @@ pub(crate) struct ReplicationState<B> {
     /// For each placement group, the number of the last journal record that this core wrote in an
     /// earlier role. An earlier role is an ended term as primary, or being a backup in an ended
     /// replication stream. New work in the group waits until that record is durable.
-    pub(crate) ended_stream_or_term_tickets: HashMap<PgId, ebb_store::JournalTicket>,
+    pub(crate) prior_role_last_ticket_by_pg: HashMap<PgId, ebb_store::JournalTicket>,
     /// Maps the number of a journal record that is not durable yet to the replicated mutation that
     /// the record holds. A value is (placement group, id of this core's term as primary, mutation
     /// sequence number).
-    pub(crate) mutation_ids_by_journal_ticket: HashMap<ebb_store::JournalTicket, (PgId, u64, u64)>,
+    pub(crate) pg_term_and_sequence_by_ticket: HashMap<ebb_store::JournalTicket, (PgId, u64, u64)>,
 }
 
 /// The primary's side of replication ([`lead`]): sends mutations and backfills to the backups of
 /// placement groups. It borrows the fields of the core that this needs.
-pub(super) struct PgPrimary<'a, B> {
+pub(super) struct PgPrimaryRole<'a, B> {
     pub(super) replication: &'a mut ReplicationState<B>,
     pub(super) store: &'a mut Store,
     pub(super) space_reclaim: &'a mut SpaceReclaimState,
@@ -93,7 +93,7 @@ pub(super) enum ReplicationOutcome {
 
 /// The backup's side of replication ([`follow`]): applies the mutations and backfills that
 /// primaries send. It borrows the fields of the core that this needs.
-pub(super) struct PgBackup<'a, B> {
+pub(super) struct PgBackupRole<'a, B> {
     pub(super) replication: &'a mut ReplicationState<B>,
     pub(super) store: &'a mut Store,
     pub(super) space_reclaim: &'a mut SpaceReclaimState,
@@ -108,13 +108,13 @@ impl<B> Default for ReplicationState<B> {
         Self {
             primary_terms_by_pg: HashMap::default(),
             incoming_streams: HashMap::default(),
-            requests_awaiting_map: VecDeque::new(),
-            orphaned_writes_in_flight: Vec::new(),
+            cluster_map_waiters: VecDeque::new(),
+            in_flight_writes_of_ended_streams: Vec::new(),
             outgoing_backfills: Vec::new(),
             requests_in_flight_by_peer: HashMap::default(),
             unreachable_peers: HashMap::default(),
-            ended_stream_or_term_tickets: HashMap::default(),
-            mutation_ids_by_journal_ticket: HashMap::default(),
+            prior_role_last_ticket_by_pg: HashMap::default(),
+            pg_term_and_sequence_by_ticket: HashMap::default(),
         }
     }
 }
@@ -127,7 +127,7 @@ impl<B> ReplicationState<B> {
             l.backups.values().any(|m| m.replication_stream.is_none())
         };
         !self.outgoing_backfills.is_empty()
-            || !self.requests_awaiting_map.is_empty()
+            || !self.cluster_map_waiters.is_empty()
             || self
                 .incoming_streams
                 .values()

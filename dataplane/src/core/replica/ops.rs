@@ -48,7 +48,7 @@ struct UnreplicatedMutation {
 /// mutations can have become fully replicated, so that the requests that wait for them can be
 /// answered.
 #[derive(Clone, Debug)]
-pub(super) enum MaybeReplicatedMutations {
+pub(super) enum MutationsToRecheck {
     All,
     Numbers(RangeInclusive<u64>),
     Chunk(InodeId, ChunkIndex),
@@ -63,11 +63,11 @@ pub(super) enum MaybeReplicatedMutations {
 pub(super) struct UnreplicatedMutationTable {
     next_mutation_sequence: u64,
     /// All mutations up to this sequence number are durable on this core.
-    locally_durable_sequence: u64,
+    last_locally_durable_sequence: u64,
     mutations_by_sequence: BTreeMap<u64, UnreplicatedMutation>,
     /// An index of `mutations_by_sequence` by (inode, chunk, sequence number), to find the
     /// mutations of one file or chunk. The chunk is `None` for a mutation of the whole inode.
-    mutation_sequences_by_chunk: BTreeSet<(InodeId, Option<ChunkIndex>, u64)>,
+    chunk_to_mutation_index: BTreeSet<(InodeId, Option<ChunkIndex>, u64)>,
 }
 
 impl UnreplicatedMutationTable {
@@ -79,9 +79,9 @@ impl UnreplicatedMutationTable {
             UnreplicatedMutation { target: MutationTarget::Everything, waiters: Vec::new() };
         Self {
             next_mutation_sequence: 1,
-            locally_durable_sequence: 0,
+            last_locally_durable_sequence: 0,
             mutations_by_sequence: BTreeMap::from([(0, before)]),
-            mutation_sequences_by_chunk: BTreeSet::new(),
+            chunk_to_mutation_index: BTreeSet::new(),
         }
     }
 
@@ -98,7 +98,7 @@ impl UnreplicatedMutationTable {
         self.mutations_by_sequence
             .insert(sequence, UnreplicatedMutation { target, waiters: Vec::new() });
         if let Some((inode, chunk)) = target.inode_and_chunk() {
-            self.mutation_sequences_by_chunk.insert((inode, chunk, sequence));
+            self.chunk_to_mutation_index.insert((inode, chunk, sequence));
         }
         sequence
     }
@@ -106,10 +106,10 @@ impl UnreplicatedMutationTable {
     /// Records that the mutation numbered `sequence`, and so every earlier mutation, is durable on
     /// the primary's own device.
     pub(super) fn mark_locally_durable(&mut self, sequence: u64) {
-        self.locally_durable_sequence = self.locally_durable_sequence.max(sequence);
+        self.last_locally_durable_sequence = self.last_locally_durable_sequence.max(sequence);
     }
 
-    pub(super) fn contains_sequence(&self, sequence: u64) -> bool {
+    pub(super) fn contains_mutation(&self, sequence: u64) -> bool {
         self.mutations_by_sequence.contains_key(&sequence)
     }
 
@@ -121,18 +121,19 @@ impl UnreplicatedMutationTable {
 
     /// Returns the sequence number of a chunk's newest write that is durable on the primary's own
     /// device but not fully replicated yet.
-    pub(super) fn last_durable_write_sequence(
+    pub(super) fn last_durable_write_in_chunk(
         &self,
         inode: InodeId,
         chunk: ChunkIndex,
     ) -> Option<u64> {
-        let all = (inode, Some(chunk), 0)..=(inode, Some(chunk), self.locally_durable_sequence);
-        self.mutation_sequences_by_chunk.range(all).next_back().map(|at| at.2)
+        let all =
+            (inode, Some(chunk), 0)..=(inode, Some(chunk), self.last_locally_durable_sequence);
+        self.chunk_to_mutation_index.range(all).next_back().map(|at| at.2)
     }
 
     /// Makes `waiters` wait until the mutation numbered `sequence` is fully replicated. If it
     /// already is, returns `waiters` as the error.
-    pub(super) fn add_waiters(
+    pub(super) fn add_waiters_for_mutation(
         &mut self,
         sequence: u64,
         waiters: Vec<DurabilityWaiter>,
@@ -146,7 +147,7 @@ impl UnreplicatedMutationTable {
         }
     }
 
-    pub(super) fn has_waiters(&self, sequence: u64) -> bool {
+    pub(super) fn has_waiters_for_mutation(&self, sequence: u64) -> bool {
         self.mutations_by_sequence.get(&sequence).is_some_and(|op| !op.waiters.is_empty())
     }
 
@@ -178,25 +179,24 @@ impl UnreplicatedMutationTable {
     /// required backups have a mutation.
     pub(super) fn remove_fully_replicated(
         &mut self,
-        candidates: &MaybeReplicatedMutations,
+        candidates: &MutationsToRecheck,
         everywhere: impl Fn(u64, MutationTarget) -> bool,
     ) -> Vec<DurabilityWaiter> {
-        let durable = self.locally_durable_sequence;
-        let of = |from, to| {
-            self.mutation_sequences_by_chunk.range(from..=to).map(|at: &(_, _, u64)| at.2)
-        };
+        let durable = self.last_locally_durable_sequence;
+        let of =
+            |from, to| self.chunk_to_mutation_index.range(from..=to).map(|at: &(_, _, u64)| at.2);
         let mut may: Vec<u64> = match candidates {
-            MaybeReplicatedMutations::All => {
+            MutationsToRecheck::All => {
                 self.mutations_by_sequence.range(..=durable).map(|op| *op.0).collect()
             }
-            MaybeReplicatedMutations::Numbers(r) if r.is_empty() => Vec::new(),
-            MaybeReplicatedMutations::Numbers(r) => {
+            MutationsToRecheck::Numbers(r) if r.is_empty() => Vec::new(),
+            MutationsToRecheck::Numbers(r) => {
                 self.mutations_by_sequence.range(r.clone()).map(|op| *op.0).collect()
             }
-            MaybeReplicatedMutations::Chunk(inode, chunk) => {
+            MutationsToRecheck::Chunk(inode, chunk) => {
                 of((*inode, Some(*chunk), 0), (*inode, Some(*chunk), durable)).collect()
             }
-            MaybeReplicatedMutations::Scope(inode) => {
+            MutationsToRecheck::Scope(inode) => {
                 let last = ChunkIndex(u32::MAX);
                 of((*inode, None, 0), (*inode, Some(last), u64::MAX)).collect()
             }
@@ -211,7 +211,7 @@ impl UnreplicatedMutationTable {
                 continue;
             }
             if let Some((inode, chunk)) = target.inode_and_chunk() {
-                self.mutation_sequences_by_chunk.remove(&(inode, chunk, sequence));
+                self.chunk_to_mutation_index.remove(&(inode, chunk, sequence));
             }
             waiters.extend(
                 self.mutations_by_sequence.remove(&sequence).into_iter().flat_map(|op| op.waiters),
@@ -253,28 +253,29 @@ mod tests {
             ops.add_mutation(MutationTarget::Chunk(A, CHUNK)),
             ops.add_mutation(MutationTarget::Nothing),
         );
-        assert!(ops.add_waiters(a, read(1)).is_ok() && ops.add_waiters(b, read(2)).is_ok());
         assert!(
-            ops.remove_fully_replicated(&MaybeReplicatedMutations::Numbers(a..=b), all).is_empty()
+            ops.add_waiters_for_mutation(a, read(1)).is_ok()
+                && ops.add_waiters_for_mutation(b, read(2)).is_ok()
         );
+        assert!(ops.remove_fully_replicated(&MutationsToRecheck::Numbers(a..=b), all).is_empty());
         assert_eq!(
-            ops.last_durable_write_sequence(A, CHUNK),
+            ops.last_durable_write_in_chunk(A, CHUNK),
             None,
             "readers see only durable writes"
         );
         ops.mark_locally_durable(a);
-        assert_eq!(ops.last_durable_write_sequence(A, CHUNK), Some(a));
+        assert_eq!(ops.last_durable_write_in_chunk(A, CHUNK), Some(a));
         assert_eq!(
-            ids(&ops.remove_fully_replicated(&MaybeReplicatedMutations::Numbers(a..=b), all)),
+            ids(&ops.remove_fully_replicated(&MutationsToRecheck::Numbers(a..=b), all)),
             [1]
         );
         ops.mark_locally_durable(b);
-        assert_eq!(ids(&ops.remove_fully_replicated(&MaybeReplicatedMutations::All, all)), [2]);
+        assert_eq!(ids(&ops.remove_fully_replicated(&MutationsToRecheck::All, all)), [2]);
         assert_eq!(
-            (ops.newest_sequence_up_to(b), ops.last_durable_write_sequence(A, CHUNK)),
+            (ops.newest_sequence_up_to(b), ops.last_durable_write_in_chunk(A, CHUNK)),
             (None, None)
         );
-        assert!(ops.add_waiters(a, read(3)).is_err(), "it was settled before");
+        assert!(ops.add_waiters_for_mutation(a, read(3)).is_err(), "it was settled before");
     }
 
     #[test]
@@ -290,18 +291,18 @@ mod tests {
         ];
         ops.mark_locally_durable(numbers[4]);
         for n in numbers {
-            assert!(ops.add_waiters(n, read(n)).is_ok());
+            assert!(ops.add_waiters_for_mutation(n, read(n)).is_ok());
         }
         // A copy of the chunk that was made before its second write.
         let held = |n: u64, _: MutationTarget| n < numbers[4];
         assert_eq!(
-            ids(&ops.remove_fully_replicated(&MaybeReplicatedMutations::Chunk(A, CHUNK), held)),
+            ids(&ops.remove_fully_replicated(&MutationsToRecheck::Chunk(A, CHUNK), held)),
             [numbers[0]]
         );
-        assert_eq!(ops.last_durable_write_sequence(A, CHUNK), Some(numbers[4]));
-        let settled = ops.remove_fully_replicated(&MaybeReplicatedMutations::Scope(A), all);
+        assert_eq!(ops.last_durable_write_in_chunk(A, CHUNK), Some(numbers[4]));
+        let settled = ops.remove_fully_replicated(&MutationsToRecheck::Scope(A), all);
         assert_eq!(ids(&settled), [numbers[1], numbers[3], numbers[4]]);
         assert_eq!(ops.newest_sequence_up_to(u64::MAX), Some(numbers[2]), "another inode's");
-        assert!(ops.contains_sequence(0), "the copy settles nothing from before the lead");
+        assert!(ops.contains_mutation(0), "the copy settles nothing from before the lead");
     }
 }

@@ -29,7 +29,7 @@ struct PendingReceive {
     buf: Buf,
     buf_range: Range<usize>,
     received_bytes: usize,
-    is_exact_length: bool,
+    must_fill_buf_range: bool,
 }
 
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub(super) struct EncryptedConn {
     /// Messages that are not sent completely.
     send_queue: VecDeque<IoSegments>,
     /// Number of bytes at the front of `send_queue` that are already encrypted.
-    encrypted_queue_prefix_bytes: usize,
+    send_queue_encrypted_bytes: usize,
     /// Whether a send of encrypted TLS records is in flight.
     is_sending: bool,
     should_close_when_sent: bool,
@@ -59,7 +59,7 @@ impl EncryptedConn {
             tls_records: None,
             undecrypted_range: 0..0,
             send_queue: VecDeque::new(),
-            encrypted_queue_prefix_bytes: 0,
+            send_queue_encrypted_bytes: 0,
             is_sending: false,
             should_close_when_sent: false,
         }
@@ -88,7 +88,7 @@ impl EncryptedConn {
             return;
         }
         let (mut skip, mut bytes_left, mut plain) =
-            (self.encrypted_queue_prefix_bytes, ENCRYPT_BATCH_BYTES, Vec::new());
+            (self.send_queue_encrypted_bytes, ENCRYPT_BATCH_BYTES, Vec::new());
         for segment in self.send_queue.iter().flat_map(IoSegments::as_slice) {
             let rest = segment.bytes().get(skip..).unwrap_or_default();
             skip = skip.saturating_sub(segment.len());
@@ -102,7 +102,7 @@ impl EncryptedConn {
             }
         }
         let mut records = Vec::new();
-        self.encrypted_queue_prefix_bytes += ENCRYPT_BATCH_BYTES - bytes_left;
+        self.send_queue_encrypted_bytes += ENCRYPT_BATCH_BYTES - bytes_left;
         self.is_sending = true;
         if self.tls.encrypt(&plain, &mut records).is_err()
             || ring.send(self.conn, TLS_RECORD_IO_TOKEN, records).is_err()
@@ -124,9 +124,9 @@ impl EncryptedConn {
         }
         self.is_sending = false;
         while let Some(segments) =
-            self.send_queue.pop_front_if(|m| m.total_bytes() <= self.encrypted_queue_prefix_bytes)
+            self.send_queue.pop_front_if(|m| m.total_bytes() <= self.send_queue_encrypted_bytes)
         {
-            self.encrypted_queue_prefix_bytes -= segments.total_bytes();
+            self.send_queue_encrypted_bytes -= segments.total_bytes();
             events.push_back(build_sent_event(self.conn, segments, Ok(())));
         }
         if self.should_close_when_sent {
@@ -159,7 +159,7 @@ impl EncryptedConn {
             return Err(RejectedOp { reason: OpRejectReason::BadRange, returned_input: buf });
         }
         self.pending_receive =
-            Some(PendingReceive { buf, buf_range, received_bytes: 0, is_exact_length: exact });
+            Some(PendingReceive { buf, buf_range, received_bytes: 0, must_fill_buf_range: exact });
         Ok(self.decrypt(ring))
     }
 
@@ -191,16 +191,16 @@ impl EncryptedConn {
         self.undecrypted_range.start = self.undecrypted_range.end - records.len();
         let missing = unfilled.len();
         wanted.received_bytes = wanted.buf_range.len() - missing;
-        if missing == 0 || !wanted.is_exact_length && wanted.received_bytes > 0 {
+        if missing == 0 || !wanted.must_fill_buf_range && wanted.received_bytes > 0 {
             return self.end_receive(None);
         }
         debug_assert!(self.undecrypted_range.is_empty());
         let is_large =
-            wanted.is_exact_length && wanted.buf_range.len() > SMALL_RECEIVE_BUFFER_BYTES;
+            wanted.must_fill_buf_range && wanted.buf_range.len() > SMALL_RECEIVE_BUFFER_BYTES;
         let bytes = if is_large { ENCRYPT_BATCH_BYTES } else { SMALL_RECEIVE_BUFFER_BYTES };
         let buf = self.tls_records.take().filter(|buf| buf.len() == bytes);
         let buf = buf.unwrap_or_else(|| Buf::unpooled(bytes));
-        match ring.recv_some(self.conn, TLS_RECORD_IO_TOKEN, buf, 0..bytes) {
+        match ring.recv_available_bytes(self.conn, TLS_RECORD_IO_TOKEN, buf, 0..bytes) {
             Ok(()) => None,
             Err(_) => self.end_receive(Some(NetError::Closed)),
         }

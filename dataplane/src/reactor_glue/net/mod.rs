@@ -305,7 +305,11 @@ impl TlsReactor {
     }
 
     fn receive_handshake_bytes(&mut self, conn: ConnId, buf: Buf) {
-        if self.reactor.recv_some(conn, HANDSHAKE_IO_TOKEN, buf, 0..HANDSHAKE_BYTES_MAX).is_err() {
+        if self
+            .reactor
+            .recv_available_bytes(conn, HANDSHAKE_IO_TOKEN, buf, 0..HANDSHAKE_BYTES_MAX)
+            .is_err()
+        {
             self.fail_handshake(conn, HandshakeError::Closed);
         }
     }
@@ -334,7 +338,7 @@ impl TlsReactor {
         }
     }
 
-    /// Receives like [`Reactor::recv_some`], and decrypts if the connection uses TLS.
+    /// Receives like [`Reactor::recv_available_bytes`], and decrypts if the connection uses TLS.
     pub(super) fn recv_some(
         &mut self,
         conn: ConnId,
@@ -363,7 +367,7 @@ impl TlsReactor {
     ) -> Result<(), RejectedOp<Buf>> {
         match self.tls_state_by_conn.get_mut(&conn) {
             None if exact => self.reactor.recv_exact(conn, CompletionToken(0), buf, range),
-            None => self.reactor.recv_some(conn, CompletionToken(0), buf, range),
+            None => self.reactor.recv_available_bytes(conn, CompletionToken(0), buf, range),
             Some(TlsState::Encrypted(encrypted)) => {
                 self.tls_events.extend(encrypted.recv(&mut self.reactor, buf, range, exact)?);
                 Ok(())

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 /// While a core's thread is busy with requests, TLS handshakes may use at most 1/10 of its time.
 /// This is the denominator of that share.
-const HANDSHAKE_CPU_SHARE_DIVISOR: u64 = 10;
+const TOTAL_TO_HANDSHAKE_CPU_RATIO: u64 = 10;
 /// Limits bursts of TLS handshakes. Handshakes can save up their unused share of the CPU for at
 /// most this many microseconds. Their share is a tenth, so a burst takes about 2 ms at most in one
 /// turn of the event loop.
-const HANDSHAKE_CPU_BURST_WINDOW_US: u64 = 20_000;
+const HANDSHAKE_BUDGET_CARRYOVER_US: u64 = 20_000;
 
 #[derive(Debug, Default)]
 pub(super) struct HandshakeCpuBudget {
@@ -28,8 +28,8 @@ impl HandshakeCpuBudget {
     pub(super) fn spend(&mut self, now_ms: u64, used: Duration) {
         let from_us = self
             .next_allowed_at_us
-            .max((now_ms * 1000).saturating_sub(HANDSHAKE_CPU_BURST_WINDOW_US));
-        self.next_allowed_at_us = from_us + used.as_micros() as u64 * HANDSHAKE_CPU_SHARE_DIVISOR;
+            .max((now_ms * 1000).saturating_sub(HANDSHAKE_BUDGET_CARRYOVER_US));
+        self.next_allowed_at_us = from_us + used.as_micros() as u64 * TOTAL_TO_HANDSHAKE_CPU_RATIO;
     }
 }
 

@@ -50,7 +50,7 @@ fn key(object: u64) -> ChunkKey {
     (InodeId(object), ChunkIndex(0))
 }
 
-impl EvictionStateLookup for BTreeMap<ChunkKey, (ChunkEvictionState, u32)> {
+impl ChunkEvictionStateLookup for BTreeMap<ChunkKey, (ChunkEvictionState, u32)> {
     fn state_and_clean_block_count(
         &mut self,
         key: &ChunkKey,
@@ -81,7 +81,7 @@ fn hits(trace: &[Request], capacity: u64, more: u64) -> (u64, u64) {
             cache.record_chunk_read(r, 0, blocks);
             continue;
         }
-        would_hit += cache.estimate_larger_cache_hits(&key, more);
+        would_hit += cache.estimate_avoidable_misses(&key, more);
         while used + u64::from(blocks) > capacity {
             let (victim, n, _) = cache.pop_victim(used, &mut all).expect("something clean");
             all.remove(&victim);
@@ -89,7 +89,7 @@ fn hits(trace: &[Request], capacity: u64, more: u64) -> (u64, u64) {
         }
         let mut r = ChunkEvictionState::default();
         // The fill answers the read that missed, so the cache sees only the next read.
-        cache.record_size_change(key, &mut r, 0, blocks);
+        cache.on_clean_block_count_changed(key, &mut r, 0, blocks);
         all.insert(key, (r, blocks));
         used += u64::from(blocks);
         let small = all.values().filter(|(r, _)| r.current_queue == EvictionQueueKind::Small);
@@ -176,14 +176,14 @@ fn the_estimate_is_near_the_hits_of_a_larger_cache() {
 #[test]
 fn the_first_hit_after_a_miss_is_the_second_use_and_going_on_is_the_same_one() {
     let (mut cache, mut r) = (EvictionPolicy::default(), ChunkEvictionState::default());
-    cache.record_size_change(key(1), &mut r, 0, 1024);
+    cache.on_clean_block_count_changed(key(1), &mut r, 0, 1024);
     cache.record_chunk_read(&mut r, 256, 512);
     cache.record_chunk_read(&mut r, 512, 1024);
     assert_eq!(r.second_chances_left, 0, "the reader that missed continues");
     cache.record_chunk_read(&mut r, 0, 256);
     assert_eq!(r.second_chances_left, 1, "a read starts again at the beginning");
     let mut small = ChunkEvictionState::default();
-    cache.record_size_change(key(2), &mut small, 0, 2);
+    cache.on_clean_block_count_changed(key(2), &mut small, 0, 2);
     cache.record_chunk_read(&mut small, 0, 2);
     assert_eq!(small.second_chances_left, 1);
 }
@@ -209,7 +209,7 @@ fn a_chunk_that_was_not_evicted_is_next_again_and_gone_ones_are_skipped() {
     let mut all: BTreeMap<ChunkKey, (ChunkEvictionState, u32)> = BTreeMap::new();
     for object in 0..20 {
         let mut r = ChunkEvictionState::default();
-        cache.record_size_change(key(object), &mut r, 0, 10);
+        cache.on_clean_block_count_changed(key(object), &mut r, 0, 10);
         all.insert(key(object), (r, 10));
     }
     let (first, n, place) = cache.pop_victim(200, &mut all).expect("clean");
@@ -221,7 +221,7 @@ fn a_chunk_that_was_not_evicted_is_next_again_and_gone_ones_are_skipped() {
     all.remove(&first);
     // Another way to drop a chunk: its remover reports the clean blocks that it had.
     let mut gone = all.remove(&key(1)).expect("there").0;
-    cache.record_size_change(key(1), &mut gone, 10, 0);
+    cache.on_clean_block_count_changed(key(1), &mut gone, 10, 0);
     assert_eq!(cache.pop_victim(180, &mut all).expect("clean").0, key(2));
     all.remove(&key(2));
     let mut rest = 0;
@@ -232,7 +232,7 @@ fn a_chunk_that_was_not_evicted_is_next_again_and_gone_ones_are_skipped() {
     assert_eq!((rest, cache.small_queue_block_count), (17, 0));
     // The cache knows a chunk that comes back.
     let mut r = ChunkEvictionState::default();
-    cache.record_size_change(key(19), &mut r, 0, 10);
+    cache.on_clean_block_count_changed(key(19), &mut r, 0, 10);
     assert_eq!(r.current_queue, EvictionQueueKind::Returning);
 }
 
@@ -242,14 +242,14 @@ fn queues_and_ghost_stay_bounded_when_chunks_go_without_eviction() {
     let mut all: BTreeMap<ChunkKey, (ChunkEvictionState, u32)> = BTreeMap::new();
     for object in 0..300_000u64 {
         let mut r = ChunkEvictionState::default();
-        cache.record_size_change(key(object), &mut r, 0, 1);
+        cache.on_clean_block_count_changed(key(object), &mut r, 0, 1);
         if cache.has_too_many_stale_entries(all.len() + 1) {
             cache.remove_stale_queue_entries(|k| {
                 all.get(k).map_or(EvictionQueueKind::NotQueued, |e| e.0.current_queue)
             });
         }
         // The file is deleted.
-        cache.record_size_change(key(object), &mut r, 1, 0);
+        cache.on_clean_block_count_changed(key(object), &mut r, 1, 0);
         assert!(
             cache.small_queue.len() + cache.main_queue.len()
                 <= 2 + STALE_QUEUE_ENTRIES_TOLERATED + 1
@@ -257,12 +257,12 @@ fn queues_and_ghost_stay_bounded_when_chunks_go_without_eviction() {
     }
     for object in 0..200_000u64 {
         let mut r = ChunkEvictionState::default();
-        cache.record_size_change(key(object), &mut r, 0, 1);
+        cache.on_clean_block_count_changed(key(object), &mut r, 0, 1);
         all.insert(key(object), (r, 1));
     }
     while let Some((victim, _, _)) = cache.pop_victim(all.len() as u64, &mut all) {
         all.remove(&victim);
-        assert!(cache.ghost_entries.memory_bytes() <= 13 * crate::ghost::GHOST_ENTRIES_MAX as u64);
+        assert!(cache.ghost_table.memory_bytes() <= 13 * crate::ghost::GHOST_ENTRIES_MAX as u64);
     }
     assert!(all.is_empty());
 }
@@ -279,7 +279,7 @@ fn s3_fifo(trace: &[Request], capacity: u64) -> Vec<bool> {
             return false;
         }
         while used + u64::from(blocks) > capacity {
-            let from_small = in_small * SMALL_QUEUE_SHARE_DIVISOR >= used || main.is_empty();
+            let from_small = in_small * CACHE_TO_SMALL_QUEUE_RATIO >= used || main.is_empty();
             let queue = if from_small { &mut small } else { &mut main };
             let (last, n) = queue.pop_front().expect("something");
             in_small -= if from_small { u64::from(n) } else { 0 };
@@ -326,7 +326,7 @@ fn misses(trace: &[Request], capacity: u64, echo: bool) -> Vec<bool> {
             used -= u64::from(n);
         }
         let mut r = ChunkEvictionState::default();
-        cache.record_size_change(key(object), &mut r, 0, blocks);
+        cache.on_clean_block_count_changed(key(object), &mut r, 0, blocks);
         if echo {
             cache.record_chunk_read(&mut r, 0, blocks);
         }

@@ -332,7 +332,7 @@ impl World {
             return Ok(());
         }
         let before = self.store.journal_backlog().record_count;
-        let Some(batch) = self.store.take_batch() else { return Ok(()) };
+        let Some(batch) = self.store.take_journal_batch() else { return Ok(()) };
         let taken = before - self.store.journal_backlog().record_count;
         let last = JournalTicket(self.durable_ticket.0 + taken as u64);
         self.batch = Some((batch, last, BatchState::Taken));
@@ -388,14 +388,14 @@ impl World {
                     self.disk.write_durable(offset, &bytes);
                 }
             }
-            return self.store.checkpoint_done(token).map_err(|e| e.to_string());
+            return self.store.complete_checkpoint_io(token).map_err(|e| e.to_string());
         }
         if self.store.is_checkpoint_due() || self.rng.random_bool(0.005) {
             self.store.begin_checkpoint();
         } else if self.rng.random_bool(0.005) {
             self.store.begin_journal_data_relocation();
         }
-        match self.store.checkpoint_step() {
+        match self.store.next_checkpoint_step() {
             CheckpointStep::Idle | CheckpointStep::Wait => {}
             CheckpointStep::Relocate { token, moves } => {
                 for m in moves {
@@ -413,7 +413,7 @@ impl World {
                 for _ in 0..3 {
                     let inode = InodeId::new(9, Incarnation(1), self.rng.random_range(0..300));
                     let min_generation = Generation(self.rng.random_range(1..1000));
-                    let scope = FileScope::containing_chunk(inode, ChunkIndex(0), PGS);
+                    let scope = FileScopeInPg::for_chunk(inode, ChunkIndex(0), PGS);
                     let known =
                         self.head.inodes.get(&scope).map_or(Generation(0), |i| i.min_generation);
                     let r = self.store.fence_generations_below(scope, min_generation);
@@ -567,7 +567,7 @@ impl World {
             ("free", stats.free_bytes, now.free_bytes),
             ("dirty", stats.dirty_bytes, now.dirty_bytes),
             ("clean", stats.clean_bytes, now.clean_bytes),
-            ("index", stats.index_bytes, now.index_bytes),
+            ("index", stats.encoded_index_bytes, now.encoded_index_bytes),
             ("extents", stats.extent_count, now.extent_count),
             ("in-journal", stats.file_bytes_in_journal, now.file_bytes_in_journal),
         ] {

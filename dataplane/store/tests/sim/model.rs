@@ -2,7 +2,7 @@
 
 use ebb_dataplane_protocol::control::FlushCommitNotification;
 use ebb_dataplane_protocol::*;
-use ebb_store::{FileLayoutUpdate, FileScope, WriteDedupStatus};
+use ebb_store::{FileLayoutUpdate, FileScopeInPg, WriteDedupStatus};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -22,12 +22,12 @@ pub enum Op {
         sequence: u64,
         below: u64,
     },
-    Seal(FileScope, Generation),
+    Seal(FileScopeInPg, Generation),
     FlushDone(PgId, FlushCommitNotification),
-    Aborted(FileScope, Generation),
+    Aborted(FileScopeInPg, Generation),
     Layout(FileLayoutUpdate),
-    MinGeneration(FileScope, Generation),
-    Drop(FileScope),
+    MinGeneration(FileScopeInPg, Generation),
+    Drop(FileScopeInPg),
     Frozen(u16, PgEpoch),
     Released(u16),
     Thaw(u16, PgEpoch),
@@ -60,7 +60,7 @@ pub struct Applied {
 
 #[derive(Clone, Debug, Default)]
 pub struct ModelState {
-    pub inodes: BTreeMap<FileScope, Inode>,
+    pub inodes: BTreeMap<FileScopeInPg, Inode>,
     pub windows: BTreeMap<SessionId, (u64, BTreeMap<u64, Applied>)>,
     pub frozen: BTreeMap<u16, PgEpoch>,
     pub node: NodeId,
@@ -81,7 +81,7 @@ impl ModelState {
                 below,
             } => {
                 let scope =
-                    FileScope::containing_chunk(*inode, ChunkIndex(*chunk), super::driver::PGS);
+                    FileScopeInPg::for_chunk(*inode, ChunkIndex(*chunk), super::driver::PGS);
                 let i = self.inodes.entry(scope).or_default();
                 for (k, b) in blocks.iter().enumerate() {
                     i.dirty.insert((*chunk, first + k as u32), (*generation, b.clone()));
@@ -117,13 +117,15 @@ impl ModelState {
                 }
             }
             Op::FlushDone(pg, d) => {
-                let scope = FileScope { inode: d.inode, pg: *pg };
+                let scope = FileScopeInPg { inode: d.inode, pg: *pg };
                 if let Some(i) = self.inodes.get_mut(&scope) {
                     let min_generation = i.min_generation;
-                    i.dirty
-                        .retain(|_, (g, _)| !(*g <= d.flushed_generation && *g < min_generation));
-                    i.marks.retain(|g, _| !(*g <= d.flushed_generation && *g < min_generation));
-                    i.seals.retain(|g, _| *g > d.flushed_generation);
+                    i.dirty.retain(|_, (g, _)| {
+                        !(*g <= d.flushed_write_generation && *g < min_generation)
+                    });
+                    i.marks
+                        .retain(|g, _| !(*g <= d.flushed_write_generation && *g < min_generation));
+                    i.seals.retain(|g, _| *g > d.flushed_write_generation);
                 }
             }
             Op::Aborted(scope, g) => {
@@ -136,7 +138,8 @@ impl ModelState {
                 if v.version > i.layout {
                     i.layout = v.version;
                     for c in &v.truncates {
-                        i.min_generation = i.min_generation.max(c.last_affected_generation.next());
+                        i.min_generation =
+                            i.min_generation.max(c.last_truncated_write_generation.next());
                         truncate(i, c);
                     }
                 }
@@ -181,7 +184,7 @@ fn truncate(i: &mut Inode, c: &PendingTruncate) {
     for k in keys {
         let start = block_start(k);
         let (g, b) = &i.dirty[&k];
-        if *g > c.last_affected_generation || start + 4096 <= c.new_size_bytes {
+        if *g > c.last_truncated_write_generation || start + 4096 <= c.new_size_bytes {
             continue;
         }
         if start >= c.new_size_bytes {
@@ -193,7 +196,7 @@ fn truncate(i: &mut Inode, c: &PendingTruncate) {
             i.dirty.insert(k, (g, bytes.into()));
         }
     }
-    for (_, m) in i.marks.range_mut(..=c.last_affected_generation) {
+    for (_, m) in i.marks.range_mut(..=c.last_truncated_write_generation) {
         *m = (*m).min(c.new_size_bytes);
     }
 }

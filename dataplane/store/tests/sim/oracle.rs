@@ -12,10 +12,9 @@ pub type Check = Result<(), String>;
 pub const CHUNKS: [u32; 3] = [0, 1, 4];
 
 /// The scopes of an inode that the workload uses.
-pub fn scopes(inode: InodeId) -> Vec<FileScope> {
-    let of =
-        |chunk: &u32| FileScope::containing_chunk(inode, ChunkIndex(*chunk), super::driver::PGS);
-    let mut all: Vec<FileScope> = CHUNKS.iter().map(of).collect();
+pub fn scopes(inode: InodeId) -> Vec<FileScopeInPg> {
+    let of = |chunk: &u32| FileScopeInPg::for_chunk(inode, ChunkIndex(*chunk), super::driver::PGS);
+    let mut all: Vec<FileScopeInPg> = CHUNKS.iter().map(of).collect();
     all.dedup();
     all
 }
@@ -60,9 +59,9 @@ pub fn read_piece(disk: &Disk, source: &BlockDataSource) -> Result<Vec<Vec<u8>>,
     Ok(out)
 }
 
-fn chunks_of(scope: FileScope) -> impl Iterator<Item = u32> {
+fn chunks_of(scope: FileScopeInPg) -> impl Iterator<Item = u32> {
     let inside = move |c: &u32| {
-        scope == FileScope::containing_chunk(scope.inode, ChunkIndex(*c), super::driver::PGS)
+        scope == FileScopeInPg::for_chunk(scope.inode, ChunkIndex(*c), super::driver::PGS)
     };
     CHUNKS.into_iter().filter(inside)
 }
@@ -88,7 +87,7 @@ pub fn compare(
         })?;
         // The layout of an inode without data and minimum generation may be forgotten with the last
         // clean chunk.
-        let layout = store.layout_version_and_durability(scope).0;
+        let layout = store.layout_version_and_is_durable(scope).0;
         let forgotten =
             layout == LayoutVersion(0) && m.min_generation == Generation(0) && m.dirty.is_empty();
         ensure(layout == m.layout || forgotten, || format!("{scope}: layout"))?;
@@ -99,7 +98,7 @@ pub fn compare(
             let result = compare_blocks(disk, &plan.segments, |b| {
                 m.dirty.get(&(chunk, b)).map(|d| d.1.to_vec())
             });
-            if let Some(g) = plan.block_reuse_guard {
+            if let Some(g) = plan.block_read_guard {
                 store.release_read_guard(g);
             }
             result.map_err(|e| format!("{scope} chunk {chunk}: {e}"))?;
@@ -123,7 +122,7 @@ pub fn compare(
         }
     }
     for pg in 0..pgs {
-        ensure(store.pg_frozen_epoch(PgId(pg)) == state.frozen.get(&pg).copied(), || {
+        ensure(store.pg_epoch_if_frozen(PgId(pg)) == state.frozen.get(&pg).copied(), || {
             format!("freeze of {pg}")
         })?;
     }
@@ -139,9 +138,9 @@ fn compare_blocks(
         let bytes = match &p.data_source {
             BlockDataSource::Device { dirty: true, .. } => Some(read_piece(disk, &p.data_source)?),
             BlockDataSource::Zero => None,
-            other => return Err(format!("blocks {:?} are {other:?}", p.blocks)),
+            other => return Err(format!("blocks {:?} are {other:?}", p.blocks_in_chunk)),
         };
-        for (i, b) in p.blocks.clone().enumerate() {
+        for (i, b) in p.blocks_in_chunk.clone().enumerate() {
             let got = bytes.as_ref().map(|v| &v[i]);
             let want = expected(b);
             ensure(got == want.as_ref(), || match (got, want) {
@@ -157,7 +156,7 @@ fn compare_blocks(
 fn compare_seal(
     store: &mut Store,
     disk: &Disk,
-    scope: FileScope,
+    scope: FileScopeInPg,
     g: Generation,
     m: &super::model::Inode,
 ) -> Check {
@@ -174,11 +173,11 @@ fn compare_seal(
         let nothing =
             BackingObjectLayout { content_id: ContentId(u64::MAX), object_valid_bytes: 0 };
         let plan = store
-            .plan_read_of_sealed_generation(id, g, ChunkIndex(chunk), 0..CHUNK_BLOCKS, nothing)
+            .plan_read_for_flush(id, g, ChunkIndex(chunk), 0..CHUNK_BLOCKS, nothing)
             .ok_or("sealed and not readable")?;
         let result =
             compare_blocks(disk, &plan.segments, |b| snapshot.get(&(chunk, b)).map(|b| b.to_vec()));
-        if let Some(guard) = plan.block_reuse_guard {
+        if let Some(guard) = plan.block_read_guard {
             store.release_read_guard(guard);
         }
         result.map_err(|e| format!("inode {id} seal {g} chunk {chunk}: {e}"))?;

@@ -22,10 +22,10 @@ impl World {
         Ok(all)
     }
 
-    fn present_in(&mut self, f: usize, file_scope: FileScope) -> Result<bool, String> {
+    fn present_in(&mut self, f: usize, file_scope: FileScopeInPg) -> Result<bool, String> {
         let file = &self.files[f];
         let version = file.version;
-        let (known, durable) = self.store.layout_version_and_durability(file_scope);
+        let (known, durable) = self.store.layout_version_and_is_durable(file_scope);
         if known >= version {
             return Ok(durable);
         }
@@ -44,7 +44,7 @@ impl World {
                 Ok(false)
             }
             Ok(None) => Ok(true),
-            Err(ControlError::Wait(_)) => Ok(false),
+            Err(ControlOperationError::Wait(_)) => Ok(false),
             Err(e) => Err(format!("apply_layout: {e}")),
         }
     }
@@ -56,7 +56,7 @@ impl World {
 
     pub fn control(
         &mut self,
-        r: Result<Option<JournalTicket>, ControlError>,
+        r: Result<Option<JournalTicket>, ControlOperationError>,
         op: Op,
     ) -> Result<Option<JournalTicket>, String> {
         match r {
@@ -64,7 +64,7 @@ impl World {
                 self.logged(t, op);
                 Ok(Some(t))
             }
-            Ok(None) | Err(ControlError::Wait(_)) => Ok(None),
+            Ok(None) | Err(ControlOperationError::Wait(_)) => Ok(None),
             Err(e) => Err(format!("{op:?}: {e}")),
         }
     }
@@ -73,13 +73,13 @@ impl World {
     fn min_layout(&self, inode: InodeId) -> LayoutVersion {
         scopes(inode)
             .into_iter()
-            .map(|s| self.store.layout_version_and_durability(s).0)
+            .map(|s| self.store.layout_version_and_is_durable(s).0)
             .min()
             .unwrap_or_default()
     }
 
     /// Lowest generation that may write to a scope, according to the model.
-    fn least(&self, scope: FileScope) -> Generation {
+    fn least(&self, scope: FileScopeInPg) -> Generation {
         let Some(i) = self.head.inodes.get(&scope) else { return Generation(0) };
         if self.rule == Break::TagsGoBack { i.min_generation } else { i.least() }
     }
@@ -138,7 +138,7 @@ impl World {
             lowest_unanswered_sequence: Sequence(below.min(sequence)),
             backing_object,
         };
-        let min_generation = self.least(FileScope::containing_chunk(inode, ChunkIndex(chunk), PGS));
+        let min_generation = self.least(FileScopeInPg::for_chunk(inode, ChunkIndex(chunk), PGS));
         let pg = PgId::of_chunk(inode, op.chunk, PGS).0;
         let plan = match self.store.begin_write(&op) {
             Ok(plan) => plan,
@@ -198,10 +198,10 @@ impl World {
         let payload = self.random_bytes(len as usize);
         // The expected contents of the blocks, from the model alone.
         let object = &self.objects[&(inode, backing_object.content_id)];
-        let scope = FileScope::containing_chunk(inode, ChunkIndex(chunk), PGS);
+        let scope = FileScopeInPg::for_chunk(inode, ChunkIndex(chunk), PGS);
         let dirty = self.head.inodes.get(&scope).map(|i| &i.dirty);
         let mut bytes = Vec::new();
-        for b in plan.first_block..plan.first_block + plan.block_count {
+        for b in plan.first_block_in_chunk..plan.first_block_in_chunk + plan.block_count {
             match dirty.and_then(|d| d.get(&(chunk, b))) {
                 Some((_, d)) => bytes.extend_from_slice(d),
                 None => bytes.extend(object.block((chunk, b), backing_object.object_valid_bytes)),
@@ -228,7 +228,10 @@ impl World {
             let buffer = self.resolve(&p.plan, &p.op, &p.payload)?;
             for (k, b) in buffer.chunks(4096).enumerate() {
                 ensure(*b == *self.plans[i].expected[k], || {
-                    format!("block {}  has wrong bytes", self.plans[i].plan.first_block + k as u32)
+                    format!(
+                        "block {}  has wrong bytes",
+                        self.plans[i].plan.first_block_in_chunk + k as u32
+                    )
                 })?;
             }
             self.plans[i].buffer = Some(buffer);
@@ -257,7 +260,7 @@ impl World {
             Ok(ticket) => {
                 self.counts.writes += 1;
                 let min_generation =
-                    self.least(FileScope::containing_chunk(p.op.inode, p.op.chunk, PGS));
+                    self.least(FileScopeInPg::for_chunk(p.op.inode, p.op.chunk, PGS));
                 ensure(p.op.write_generation >= min_generation, || {
                     "a commit below the minimum generation".into()
                 })?;
@@ -267,7 +270,7 @@ impl World {
                 let op = Op::Write {
                     inode: p.op.inode,
                     chunk: p.op.chunk.0,
-                    first: p.plan.first_block,
+                    first: p.plan.first_block_in_chunk,
                     blocks: p.expected,
                     end,
                     generation: p.op.write_generation,
@@ -301,14 +304,14 @@ impl World {
             .copy_from_slice(payload);
         for e in &plan.partial_blocks {
             let old = match e.old_data_source {
-                OldBlockDataSource::Zero => vec![0u8; 4096],
-                OldBlockDataSource::Device { offset, crc, valid } => {
+                ReadModifyWriteSource::Zero => vec![0u8; 4096],
+                ReadModifyWriteSource::Device { offset, crc, valid } => {
                     let mut b = self.disk.read(offset, 4096).to_vec();
                     ensure(crc32c(&b) == crc, || "an edge does not match its checksum".into())?;
                     b[valid as usize..].fill(0);
                     b
                 }
-                OldBlockDataSource::Miss { valid } => {
+                ReadModifyWriteSource::Miss { valid } => {
                     let object = &self.objects[&(op.inode, op.backing_object.content_id)];
                     let start = block_start((op.chunk.0, e.block_in_chunk));
                     object.block((op.chunk.0, e.block_in_chunk), start + u64::from(valid))
@@ -333,7 +336,7 @@ impl World {
         let inode = self.files[f].inode;
         let Some((g, phase)) = self.files[f].flush.take() else {
             let holds =
-                |s: FileScope| self.head.inodes.get(&s).is_some_and(|i| !i.dirty.is_empty());
+                |s: FileScopeInPg| self.head.inodes.get(&s).is_some_and(|i| !i.dirty.is_empty());
             let dirty = scopes(inode).into_iter().any(holds);
             if dirty && self.rng.random_bool(0.2) {
                 // The flush was aborted before the seal: the next generation is granted, and the
@@ -350,12 +353,12 @@ impl World {
                 let mut sealed = true;
                 for scope in scopes(inode) {
                     let mut r = self.store.seal_write_generation(scope, g);
-                    if matches!(r, Err(ControlError::TooManySeals { .. })) {
+                    if matches!(r, Err(ControlOperationError::TooManySeals { .. })) {
                         // Aborts were lost: the leader repeats the newest one.
                         let older = Generation(g.0 - 1);
                         let aborted = self.store.record_flush_aborted(scope, older);
                         self.control(aborted, Op::Aborted(scope, older))?;
-                        r = Err(ControlError::Wait(MutationWaitReason::Control));
+                        r = Err(ControlOperationError::Wait(MutationWaitReason::Control));
                     }
                     sealed &= matches!(r, Ok(None));
                     self.control(r, Op::Seal(scope, g))?;
@@ -378,7 +381,7 @@ impl World {
                     let new_object_valid_bytes = object.len.min(limit);
                     let done = FlushCommitNotification {
                         inode,
-                        flushed_generation: g,
+                        flushed_write_generation: g,
                         new_content_id: content,
                         old_content_id: file.content,
                         new_object_valid_bytes,
@@ -403,7 +406,7 @@ impl World {
                 for scope in scopes(inode) {
                     let r = self.store.record_flush_done(scope.pg, &done);
                     nothing &= matches!(r, Ok(None));
-                    waits |= matches!(r, Err(ControlError::Wait(_)));
+                    waits |= matches!(r, Err(ControlOperationError::Wait(_)));
                     sent = sent.max(self.control(r, Op::FlushDone(scope.pg, done))?);
                 }
                 let sent = sent.filter(|_| !waits);
@@ -422,7 +425,7 @@ impl World {
                     for scope in scopes(inode) {
                         let r = self.store.record_flush_aborted(scope, g);
                         nothing &= matches!(r, Ok(None));
-                        waits |= matches!(r, Err(ControlError::Wait(_)));
+                        waits |= matches!(r, Err(ControlOperationError::Wait(_)));
                         sent = sent.max(self.control(r, Op::Aborted(scope, g))?);
                     }
                     let sent = sent.filter(|_| !waits);
@@ -464,20 +467,14 @@ impl World {
         for chunk in CHUNKS {
             let plan = self
                 .store
-                .plan_read_of_sealed_generation(
-                    inode,
-                    g,
-                    ChunkIndex(chunk),
-                    0..CHUNK_BLOCKS,
-                    layout,
-                )
+                .plan_read_for_flush(inode, g, ChunkIndex(chunk), 0..CHUNK_BLOCKS, layout)
                 .ok_or("sealed and not readable")?;
             for p in &plan.segments {
                 let bytes = match p.data_source {
                     BlockDataSource::Device { .. } => Some(read_piece(&self.disk, &p.data_source)?),
                     _ => None,
                 };
-                for (i, b) in p.blocks.clone().enumerate() {
+                for (i, b) in p.blocks_in_chunk.clone().enumerate() {
                     let want = snapshot
                         .get(&(chunk, b))
                         .map_or_else(|| old.block((chunk, b), old_valid), |b| b.to_vec());
@@ -497,7 +494,7 @@ impl World {
                     }
                 }
             }
-            if let Some(guard) = plan.block_reuse_guard {
+            if let Some(guard) = plan.block_read_guard {
                 self.store.release_read_guard(guard);
             }
         }
@@ -519,7 +516,7 @@ impl World {
         };
         let inode = self.files[f].inode;
         let layout =
-            |s: &FileScope| self.durable.inodes.get(s).map_or(LayoutVersion(0), |i| i.layout);
+            |s: &FileScopeInPg| self.durable.inodes.get(s).map_or(LayoutVersion(0), |i| i.layout);
         let acked = scopes(inode).iter().map(layout).min().unwrap_or_default();
         let file = &mut self.files[f];
         if matches!(file.flush, Some((_, Phase::Sealing))) {
@@ -532,8 +529,10 @@ impl World {
         if file.truncates.len() == 8 {
             return;
         }
-        file.truncates
-            .push(PendingTruncate { last_affected_generation: file.generation, new_size_bytes });
+        file.truncates.push(PendingTruncate {
+            last_truncated_write_generation: file.generation,
+            new_size_bytes,
+        });
         file.generation.0 += 1;
         file.valid = file.valid.min(new_size_bytes);
         file.version.0 += 1;
@@ -565,7 +564,7 @@ impl World {
         let end = first + self.rng.random_range(1..100);
         let plan = self.store.plan_read(inode, ChunkIndex(chunk), first..end, base);
         let object = &self.objects[&(inode, base.content_id)];
-        let scope = FileScope::containing_chunk(inode, ChunkIndex(chunk), PGS);
+        let scope = FileScopeInPg::for_chunk(inode, ChunkIndex(chunk), PGS);
         let dirty = self.durable.inodes.get(&scope).map(|i| &i.dirty);
         let expected = (first..end)
             .map(|b| match dirty.and_then(|d| d.get(&(chunk, b))) {
@@ -576,7 +575,7 @@ impl World {
             .collect();
         let mut read = OpenRead { plan, expected, released: false };
         if self.rule == Break::ReleaseEarly
-            && let Some(g) = read.plan.block_reuse_guard.take()
+            && let Some(g) = read.plan.block_read_guard.take()
         {
             self.store.release_read_guard(g);
             read.released = true;
@@ -597,7 +596,7 @@ impl World {
                 BlockDataSource::Device { .. } => Some(read_piece(&self.disk, &p.data_source)?),
                 _ => None,
             };
-            for (i, b) in p.blocks.clone().enumerate() {
+            for (i, b) in p.blocks_in_chunk.clone().enumerate() {
                 let ok = match (&p.data_source, expected.next()) {
                     (BlockDataSource::Device { dirty: true, .. }, Some(Expected::Dirty(d))) => {
                         bytes.as_ref().is_some_and(|v| v[i][..] == d[..])
@@ -609,12 +608,12 @@ impl World {
                     | (BlockDataSource::Miss, Some(Expected::Base(_))) => true,
                     _ => false,
                 };
-                ensure(ok, || format!("read of block {b} is wrong ({:?})", p.blocks))?;
+                ensure(ok, || format!("read of block {b} is wrong ({:?})", p.blocks_in_chunk))?;
             }
         }
         ensure(expected.next().is_none(), || "a read left blocks out".into())?;
-        assert!(r.plan.block_reuse_guard.is_none() || !r.released);
-        if let Some(g) = r.plan.block_reuse_guard {
+        assert!(r.plan.block_read_guard.is_none() || !r.released);
+        if let Some(g) = r.plan.block_read_guard {
             self.store.release_read_guard(g);
         }
         Ok(())
@@ -630,20 +629,20 @@ impl World {
         let chunk = CHUNKS[self.rng.random_range(0..CHUNKS.len())];
         let base = BackingObjectLayout { content_id, object_valid_bytes: valid };
         let plan = self.store.plan_read(inode, ChunkIndex(chunk), 0..CHUNK_BLOCKS, base);
-        if let Some(g) = plan.block_reuse_guard {
+        if let Some(g) = plan.block_read_guard {
             self.store.release_read_guard(g);
         }
         let Some(miss) = plan.segments.iter().find(|p| p.data_source == BlockDataSource::Miss)
         else {
             return Ok(());
         };
-        let first = miss.blocks.start;
-        let block_count = (miss.blocks.end - first).min(self.rng.random_range(1..64));
+        let first = miss.blocks_in_chunk.start;
+        let block_count = (miss.blocks_in_chunk.end - first).min(self.rng.random_range(1..64));
         let last = block_start((chunk, first + block_count - 1));
         let op = CacheFillOp {
             inode,
             chunk: ChunkIndex(chunk),
-            first_block: first,
+            first_block_in_chunk: first,
             block_count,
             content_id,
             last_block_valid_bytes: (valid - last).min(4096) as u32,
@@ -690,7 +689,7 @@ impl World {
         };
         match r {
             Ok(Some(_)) => self.counts.evictions += 1,
-            Ok(None) | Err(ControlError::Wait(_)) => {}
+            Ok(None) | Err(ControlOperationError::Wait(_)) => {}
             Err(e) => return Err(format!("evict: {e}")),
         }
         Ok(())
@@ -712,12 +711,12 @@ impl World {
                 self.control(r, Op::Thaw(pg, epoch))?;
             }
             7 => match self.store.release_migrated_pg(PgId(pg), epoch) {
-                Err(ControlError::StillDirty { .. }) => {}
+                Err(ControlOperationError::StillDirty { .. }) => {}
                 r => {
                     self.control(r, Op::Released(pg))?;
                     // Until the release is durable, the store counts the group as frozen, but the
                     // model doesn't: wait.
-                    while self.store.pg_frozen_epoch(PgId(pg)).is_some()
+                    while self.store.pg_epoch_if_frozen(PgId(pg)).is_some()
                         && self.store.journal_backlog().record_count > 0
                         || self.batch.is_some()
                     {

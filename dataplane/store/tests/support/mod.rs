@@ -59,7 +59,7 @@ pub struct Rig {
 pub const INODE: InodeId = InodeId(42);
 pub const CHUNK: ChunkIndex = ChunkIndex(0);
 /// The scope of the chunk, with eight groups.
-pub const SCOPE: FileScope = FileScope { inode: INODE, pg: PgId(3) };
+pub const SCOPE: FileScopeInPg = FileScopeInPg { inode: INODE, pg: PgId(3) };
 
 impl Rig {
     pub fn new(bytes: u64) -> Self {
@@ -100,13 +100,13 @@ impl Rig {
         for e in &plan.partial_blocks {
             let mut old = vec![0u8; 4096];
             match e.old_data_source {
-                OldBlockDataSource::Zero => {}
-                OldBlockDataSource::Device { offset, crc, valid } => {
+                ReadModifyWriteSource::Zero => {}
+                ReadModifyWriteSource::Device { offset, crc, valid } => {
                     self.disk.read_at(offset, &mut old).expect("memory");
                     assert_eq!(crc32c(&old), crc);
                     old[valid as usize..].fill(0);
                 }
-                OldBlockDataSource::Miss { valid } => old[..valid as usize].fill(b'S'),
+                ReadModifyWriteSource::Miss { valid } => old[..valid as usize].fill(b'S'),
             }
             for r in &e.preserved_byte_ranges {
                 buffer[e.offset_in_buffer + r.start..e.offset_in_buffer + r.end]
@@ -126,11 +126,18 @@ impl Rig {
         self.write_op(&op, byte).expect("accepted");
         self.settle();
     }
-    pub fn fill(&mut self, first_block: u32, block_count: u32, content: u64, byte: u8, tail: u32) {
+    pub fn fill(
+        &mut self,
+        first_block_in_chunk: u32,
+        block_count: u32,
+        content: u64,
+        byte: u8,
+        tail: u32,
+    ) {
         let op = CacheFillOp {
             inode: INODE,
             chunk: CHUNK,
-            first_block,
+            first_block_in_chunk,
             block_count,
             content_id: ContentId(content),
             last_block_valid_bytes: tail,
@@ -150,7 +157,7 @@ impl Rig {
     pub fn settle(&mut self) {
         loop {
             let mut moved = false;
-            while let Some(b) = self.store.take_batch() {
+            while let Some(b) = self.store.take_journal_batch() {
                 self.disk.write_at(b.device_byte_offset, &b.bytes).expect("memory");
                 self.store.apply_durable_batch(b.id).expect("in flight");
                 moved = true;
@@ -158,7 +165,7 @@ impl Rig {
             if self.store.is_checkpoint_due() {
                 self.store.begin_checkpoint();
             }
-            match self.store.checkpoint_step() {
+            match self.store.next_checkpoint_step() {
                 CheckpointStep::Idle | CheckpointStep::Wait => {}
                 CheckpointStep::Relocate { token, moves } => {
                     for m in moves {
@@ -166,17 +173,17 @@ impl Rig {
                         self.disk.read_at(m.source_byte_offset, &mut bytes).expect("memory");
                         self.disk.write_at(m.target_byte_offset, &bytes).expect("memory");
                     }
-                    self.store.checkpoint_done(token).expect("in flight");
+                    self.store.complete_checkpoint_io(token).expect("in flight");
                     moved = true;
                 }
                 CheckpointStep::Write { token, offset, bytes }
                 | CheckpointStep::WriteDurable { token, offset, bytes } => {
                     self.disk.write_at(offset, &bytes).expect("memory");
-                    self.store.checkpoint_done(token).expect("in flight");
+                    self.store.complete_checkpoint_io(token).expect("in flight");
                     moved = true;
                 }
                 CheckpointStep::Sync { token } => {
-                    self.store.checkpoint_done(token).expect("in flight");
+                    self.store.complete_checkpoint_io(token).expect("in flight");
                     moved = true;
                 }
             }
@@ -192,7 +199,7 @@ impl Rig {
     pub fn reopen(&mut self) {
         self.store = Store::open(&mut self.disk, CLUSTER).expect("opens");
     }
-    pub fn done(&mut self, r: Result<Option<JournalTicket>, ControlError>) {
+    pub fn done(&mut self, r: Result<Option<JournalTicket>, ControlOperationError>) {
         r.expect("accepted");
         self.settle();
     }
@@ -207,14 +214,13 @@ impl Rig {
         blocks: std::ops::Range<u32>,
         base: BackingObjectLayout,
     ) -> Vec<u8> {
-        let plan =
-            self.store.plan_read_of_sealed_generation(INODE, Generation(g), CHUNK, blocks, base);
+        let plan = self.store.plan_read_for_flush(INODE, Generation(g), CHUNK, blocks, base);
         self.bytes(plan.expect("sealed"))
     }
     pub fn bytes(&mut self, plan: ReadPlan) -> Vec<u8> {
         let mut out = Vec::new();
         for p in &plan.segments {
-            let mut bytes = vec![0u8; p.blocks.len() * 4096];
+            let mut bytes = vec![0u8; p.blocks_in_chunk.len() * 4096];
             match &p.data_source {
                 BlockDataSource::Zero => {}
                 BlockDataSource::Miss => bytes.fill(b'S'),
@@ -227,7 +233,7 @@ impl Rig {
             }
             out.extend(bytes);
         }
-        if let Some(g) = plan.block_reuse_guard {
+        if let Some(g) = plan.block_read_guard {
             self.store.release_read_guard(g);
         }
         out

@@ -17,9 +17,10 @@ impl World {
         let f = &mut self.files.all[file];
         f.cells.iter_mut().for_each(|c| c.history.truncate(now));
         f.since = version;
-        f.layout
-            .truncates
-            .push(PendingTruncate { last_affected_generation: f.generation, new_size_bytes: 0 });
+        f.layout.truncates.push(PendingTruncate {
+            last_truncated_write_generation: f.generation,
+            new_size_bytes: 0,
+        });
         f.layout.version = LayoutVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
         f.heard_truncates = [false; STRIPES];
@@ -72,18 +73,19 @@ impl World {
         }
         let node = self.nodes.get_mut(&1).expect("known");
         let slow: Vec<_> = node.in_flight.extract_if(.., |c| is_data(c)).collect();
-        let (flushed_generation, version) = (self.files.all[FILE].generation, self.map.version);
+        let (flushed_write_generation, version) =
+            (self.files.all[FILE].generation, self.map.version);
         let done = FlushCommitNotification {
             inode,
-            flushed_generation,
+            flushed_write_generation,
             new_content_id: ContentId(2),
             old_content_id: ContentId(1),
             new_object_valid_bytes: 0,
             old_object_valid_bytes: 0,
         };
-        let seal = InodeSealRequest {
+        let seal = WriteGenerationSealRequest {
             inode,
-            generation_to_seal: flushed_generation,
+            generation_to_seal: flushed_write_generation,
             write_offset_limit: 2 * STRIPE_BYTES,
         };
         for control in [
@@ -115,7 +117,7 @@ impl World {
         self.files.all[FILE].inode = next_inode(&mut self.files.last_inode, 0..1);
         (0..CELLS.len()).for_each(|cell| self.new_write(FILE, cell));
         let seal = |w: &mut World, g| {
-            let item = InodeSealRequest {
+            let item = WriteGenerationSealRequest {
                 inode,
                 generation_to_seal: Generation(g),
                 write_offset_limit: STRIPE_BYTES,

@@ -27,9 +27,10 @@ impl World {
         }
         (0..CELLS.len()).filter(after).for_each(|cell| f.cells[cell].history.truncate(now));
         f.since = version;
-        f.layout
-            .truncates
-            .push(PendingTruncate { last_affected_generation: f.generation, new_size_bytes });
+        f.layout.truncates.push(PendingTruncate {
+            last_truncated_write_generation: f.generation,
+            new_size_bytes,
+        });
         f.layout.version = LayoutVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
         f.heard_truncates = [false; STRIPES];
@@ -101,7 +102,7 @@ impl World {
                 let asked = Request::Truncate(file, stripe, f.layout.version);
                 let layouts = ControlRequest::ApplyLayouts(vec![self.grant(
                     file,
-                    GrantMode::Read,
+                    AccessGrantMode::Read,
                     SessionId(0),
                     version,
                 )]);
@@ -117,7 +118,7 @@ impl World {
             }
             Flush::Sealing(g, sealed) => {
                 if !sealed[stripe] {
-                    let item = InodeSealRequest {
+                    let item = WriteGenerationSealRequest {
                         inode,
                         generation_to_seal: g,
                         write_offset_limit: 2 * STRIPE_BYTES,
@@ -140,12 +141,17 @@ impl World {
                     let part = UploadPart {
                         inode,
                         sealed_generation: g,
-                        grant: self.grant(file, GrantMode::Read, SessionId(0), version),
-                        key: format!("file-{file}"),
+                        read_access_grant: self.grant(
+                            file,
+                            AccessGrantMode::Read,
+                            SessionId(0),
+                            version,
+                        ),
+                        s3_key: format!("file-{file}"),
                         upload_id: format!("{g}"),
                         part_number: stripe as u32 + 1,
                         stripe: StripeIndex(stripe as u32),
-                        length: LENGTHS[stripe] as u32,
+                        part_bytes: LENGTHS[stripe] as u32,
                     };
                     let part = ControlRequest::UploadPart(part);
                     self.control(n, file, stripe, &part, Request::Part(file, g, stripe));

@@ -3,12 +3,12 @@
 //! the unflushed file is renamed to `name.conflict-<id>`. Both steps are one atomic command of the
 //! state machine. Nothing is lost or overwritten.
 
-use crate::limits::KEY_BYTES_MAX;
+use crate::limits::S3_KEY_BYTES_MAX;
 use crate::state::tables::CommandContext;
 use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::flush::{
-    AttrsFromS3Object, ExtraObjectAttrs, ForeignObject, ListedS3Object,
+    AttrsFromS3Object, ForeignS3Object, ListedS3Object, OptionalObjectAttrs,
 };
 use ebb_metaplane_protocol::{FileKind, FsResult};
 
@@ -16,7 +16,7 @@ use ebb_metaplane_protocol::{FileKind, FsResult};
 /// maximum key length. The room is for the suffix `/<offset>-<length>`. That suffix is needed if
 /// the file's object in S3 is lost, so that its dirty ranges must be uploaded as separate objects
 /// (R36).
-const RESCUE_KEY_SUFFIX_BYTES_MAX: usize = 32;
+const RESCUED_RANGE_KEY_SUFFIX_BYTES_MAX: usize = 32;
 
 impl CommandContext<'_> {
     /// Resolves the conflict when the flush of inode `id` finds another program's `object` at
@@ -26,7 +26,7 @@ impl CommandContext<'_> {
         &mut self,
         id: InodeId,
         s3_key: &str,
-        object: &ForeignObject,
+        object: &ForeignS3Object,
     ) -> FsResult<()> {
         // Another program has written its own object at this S3 key, so the inode gives the key up.
         // If the file's unmodified bytes were in the overwritten object, they are gone: reading
@@ -48,7 +48,7 @@ impl CommandContext<'_> {
         self.delete_entry(parent, &old);
         self.put_dir_entry_for_inode(parent, &new, &n);
         self.recall_delegations_of_dir_holder(parent)?;
-        self.update_longest_key_suffix(parent, new.len() + RESCUE_KEY_SUFFIX_BYTES_MAX)?;
+        self.update_longest_s3_key_suffix(parent, new.len() + RESCUED_RANGE_KEY_SUFFIX_BYTES_MAX)?;
         let now = self.now;
         self.update_inode(id, |n| {
             n.name = new;
@@ -65,8 +65,9 @@ impl CommandContext<'_> {
         name: &[u8],
         id: InodeId,
     ) -> FsResult<Vec<u8>> {
-        let before = self.reader().s3_prefix_of_dir(dir)?.len() + RESCUE_KEY_SUFFIX_BYTES_MAX;
-        let name_bytes_max = KEY_BYTES_MAX.saturating_sub(before).min(NAME_BYTES_MAX);
+        let before =
+            self.reader().s3_prefix_of_dir(dir)?.len() + RESCUED_RANGE_KEY_SUFFIX_BYTES_MAX;
+        let name_bytes_max = S3_KEY_BYTES_MAX.saturating_sub(before).min(NAME_BYTES_MAX);
         for salt in 0u32.. {
             let suffix = match salt {
                 0 => format!(".conflict-{:x}", id.0),
@@ -77,7 +78,7 @@ impl CommandContext<'_> {
                 keep -= 1;
             }
             let candidate = [&name[..keep], suffix.as_bytes()].concat();
-            let here = self.reader().other_shard_for_name(dir, &candidate)?.is_none();
+            let here = self.reader().redirect_shard_for_name(dir, &candidate)?.is_none();
             if here && self.reader().entry(dir, &candidate)?.is_none() {
                 return Ok(candidate);
             }
@@ -91,13 +92,13 @@ impl CommandContext<'_> {
     pub(crate) fn import_foreign_object(
         &mut self,
         s3_key: &str,
-        object: &ForeignObject,
+        object: &ForeignS3Object,
     ) -> FsResult<()> {
         if self.reader().inode_backed_by_s3_key(s3_key)?.is_some() || s3_key.ends_with('/') {
             return Ok(());
         }
         let mut names: Vec<&str> = s3_key.split('/').collect();
-        if self.reader().other_shard_for_name(InodeId::ROOT, names[0].as_bytes())?.is_some() {
+        if self.reader().redirect_shard_for_name(InodeId::ROOT, names[0].as_bytes())?.is_some() {
             return Ok(());
         }
         let Some(name) = names.pop() else { return Ok(()) };
@@ -130,7 +131,7 @@ impl CommandContext<'_> {
         &mut self,
         parent: InodeId,
         name: &[u8],
-        object: &ForeignObject,
+        object: &ForeignS3Object,
     ) -> FsResult<InodeId> {
         let attrs = AttrsFromS3Object {
             kind: FileKind::Directory,
@@ -138,7 +139,7 @@ impl CommandContext<'_> {
             uid: object.attrs.uid,
             gid: object.attrs.gid,
             mtime: self.now,
-            extra_attrs: ExtraObjectAttrs::None,
+            optional_attrs: OptionalObjectAttrs::None,
             is_from_head_request: true,
             has_foreign_metadata: false,
         };

@@ -11,8 +11,8 @@
 //!   deleted file back.
 //! - No upload begins that would produce the etag named in a dangling If-Match, because the
 //!   dangling request would then delete or overwrite the new object. The upload uses another
-//!   [`UploadPartMode`] instead: a multipart upload has another etag than a PUT of the same bytes
-//!   (R79). If neither mode is safe, the upload waits.
+//!   [`MultipartUploadPolicy`] instead: a multipart upload has another etag than a PUT of the same
+//!   bytes (R79). If neither mode is safe, the upload waits.
 //! - As an exception, the upload begins if its etag can't be known in advance, and no clean byte is
 //!   at risk. If the object then gets that very etag, the file stays dirty until the dangling
 //!   request has expired.
@@ -28,9 +28,11 @@ use crate::bucket::key_state::{ExpectedObject, S3KeyState, S3ObjectMutation};
 use crate::limits::DANGLING_S3_REQUESTS_PER_KEY_MAX;
 use crate::state::counters::StateCounter;
 use crate::state::inode::Inode;
-use crate::state::tables::{CommandContext, S3_KEY_STATE_TABLE, corrupt, successor_key};
+use crate::state::tables::{
+    CommandContext, S3_KEY_STATE_TABLE, corrupt_record_error, successor_key,
+};
 use ebb_dataplane_protocol::{BackingObject, InodeId, LayoutVersion, STRIPE_BYTES, codec};
-use ebb_metaplane_protocol::flush::LateS3Object;
+use ebb_metaplane_protocol::flush::LateWrittenS3Object;
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -39,11 +41,11 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// effect only while the key's object satisfies that precondition.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct DanglingS3Requests {
-    precondition: ExpectedObject,
-    /// The size in bytes of the S3 object whose etag `precondition` requires (If-Match). `None` if
-    /// the size is unknown, or no etag is required. An object of another size can't have the same
-    /// etag.
-    if_match_object_bytes: Option<u64>,
+    shared_precondition: ExpectedObject,
+    /// The size in bytes of the S3 object whose etag `shared_precondition` requires (If-Match).
+    /// `None` if the size is unknown, or no etag is required. An object of another size can't have
+    /// the same etag.
+    expected_object_size_bytes: Option<u64>,
     /// One entry per S3 request that was given up: the random number that identifies the request,
     /// and the change that S3 would make by executing it.
     mutations_by_request_nonce: Vec<(u128, S3ObjectMutation)>,
@@ -64,12 +66,12 @@ pub(crate) struct PlannedUpload<'a> {
     pub(crate) copy_source_etag: Option<&'a str>,
     /// Set if the upload will overwrite the file's own S3 object, and takes the file's unmodified
     /// bytes from that object. Holds (the file's inode, the etag of the object to be overwritten).
-    pub(crate) backing_object_inode_and_etag: Option<(InodeId, &'a str)>,
+    pub(crate) overwritten_backing_inode_and_etag: Option<(InodeId, &'a str)>,
 }
 
 /// How an object is sent to S3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum UploadPartMode {
+pub(crate) enum MultipartUploadPolicy {
     /// The default upload method: a single PUT for an object of up to 16 MiB, and a multipart
     /// upload for a larger object.
     Usual,
@@ -83,17 +85,19 @@ pub(crate) enum UploadPartMode {
 /// in its field `meta_version`. This spare bit of that field is set if a multipart upload is
 /// forced. A PUT and a multipart upload of the same bytes give different etags, so their records
 /// must not compare equal.
-const META_VERSION_MULTIPART_FLAG: u64 = 1 << 63;
+const FORCED_MULTIPART_FLAG: u64 = 1 << 63;
 
 impl S3ObjectMutation {
-    /// If `self` is an upload, and `part_mode` forces a multipart upload, marks `self` as
+    /// If `self` is an upload, and `multipart_policy` forces a multipart upload, marks `self` as
     /// multipart. The mark is a spare bit in the upload's attribute version, `meta_version`.
     ///
     /// The same bytes get another etag in a multipart upload than in a PUT. With the mark, `==`
     /// doesn't mistake one of these uploads for a harmless repetition of the other.
-    pub(crate) fn with_upload_part_mode(mut self, part_mode: UploadPartMode) -> Self {
-        if let (Self::Store { meta_version, .. }, UploadPartMode::Parts) = (&mut self, part_mode) {
-            *meta_version |= META_VERSION_MULTIPART_FLAG;
+    pub(crate) fn with_multipart_policy(mut self, multipart_policy: MultipartUploadPolicy) -> Self {
+        if let (Self::Store { meta_version, .. }, MultipartUploadPolicy::Parts) =
+            (&mut self, multipart_policy)
+        {
+            *meta_version |= FORCED_MULTIPART_FLAG;
         }
         self
     }
@@ -111,28 +115,31 @@ impl DanglingS3Requests {
     fn could_overwrite_upload(
         &self,
         upload: &PlannedUpload<'_>,
-        part_mode: UploadPartMode,
+        multipart_policy: MultipartUploadPolicy,
     ) -> bool {
-        let ExpectedObject::Etag(etag) = &self.precondition else { return false };
+        let ExpectedObject::Etag(etag) = &self.shared_precondition else { return false };
         // If each given-up request would upload the same bytes and attributes as the new upload, by
         // the same method, then it does no harm if S3 executes such a request late.
-        let same = upload.mutation.clone().with_upload_part_mode(part_mode);
-        if self.mutations_by_request_nonce.iter().all(|(_, what)| *what == same) {
+        let same = upload.mutation.clone().with_multipart_policy(multipart_policy);
+        if self.mutations_by_request_nonce.iter().all(|(_, mutation)| *mutation == same) {
             return false;
         }
         if let Some(known) = upload.copy_source_etag {
             return known == etag;
         }
-        let in_parts = part_mode == UploadPartMode::Parts || upload.object_bytes > STRIPE_BYTES;
+        let in_parts =
+            multipart_policy == MultipartUploadPolicy::Parts || upload.object_bytes > STRIPE_BYTES;
         if in_parts != is_multipart_etag(etag)
-            || self.if_match_object_bytes.is_some_and(|l| l != upload.object_bytes)
+            || self.expected_object_size_bytes.is_some_and(|l| l != upload.object_bytes)
         {
             return false;
         }
         if upload.object_bytes == 0 {
             return true;
         }
-        let Some((inode, base)) = upload.backing_object_inode_and_etag else { return false };
+        let Some((inode, backing_etag)) = upload.overwritten_backing_inode_and_etag else {
+            return false;
+        };
         // The old, unanswered requests could overwrite the new object, but in one case that loses
         // no data. The case has two conditions:
         // - The new upload takes its unmodified bytes from the object that the old requests name in
@@ -141,8 +148,9 @@ impl DanglingS3Requests {
         //   that same object.
         //
         // Whichever upload S3 executes last, the result has all of the file's unmodified bytes.
-        let own = |what: &S3ObjectMutation| matches!(what, S3ObjectMutation::Store { inode: i, .. } if *i == inode);
-        !(base == etag && self.mutations_by_request_nonce.iter().all(|(_, what)| own(what)))
+        let own = |mutation: &S3ObjectMutation| matches!(mutation, S3ObjectMutation::Store { inode: i, .. } if *i == inode);
+        !(backing_etag == etag
+            && self.mutations_by_request_nonce.iter().all(|(_, mutation)| own(mutation)))
     }
 }
 
@@ -156,22 +164,25 @@ impl S3KeyState {
     pub(crate) fn add_dangling_s3_request(
         &mut self,
         nonce: u128,
-        what: S3ObjectMutation,
-        if_match_object_bytes: Option<u64>,
+        mutation: S3ObjectMutation,
+        expected_object_size_bytes: Option<u64>,
         signatures_expire_at: UnixNanos,
     ) {
-        let known =
-            self.dangling_s3_requests.iter_mut().find(|d| d.precondition == self.expected_object);
+        let known = self
+            .dangling_s3_requests
+            .iter_mut()
+            .find(|d| d.shared_precondition == self.expected_s3_object);
         match known {
             Some(d) => {
-                d.if_match_object_bytes = d.if_match_object_bytes.or(if_match_object_bytes);
+                d.expected_object_size_bytes =
+                    d.expected_object_size_bytes.or(expected_object_size_bytes);
                 d.signatures_expire_at = d.signatures_expire_at.max(signatures_expire_at);
-                d.mutations_by_request_nonce.push((nonce, what));
+                d.mutations_by_request_nonce.push((nonce, mutation));
             }
             None => self.dangling_s3_requests.push(DanglingS3Requests {
-                precondition: self.expected_object.clone(),
-                if_match_object_bytes,
-                mutations_by_request_nonce: vec![(nonce, what)],
+                shared_precondition: self.expected_s3_object.clone(),
+                expected_object_size_bytes,
+                mutations_by_request_nonce: vec![(nonce, mutation)],
                 signatures_expire_at,
             }),
         }
@@ -226,55 +237,60 @@ impl S3KeyState {
     /// The danger comes from earlier requests for this key that never got a reply: S3 may still
     /// execute them. If the new object got the etag in such a request's If-Match, that request
     /// could overwrite the new object.
-    pub(crate) fn choose_safe_upload_part_mode(
+    pub(crate) fn choose_etag_safe_multipart_policy(
         &self,
         upload: &PlannedUpload<'_>,
-    ) -> Option<UploadPartMode> {
-        let forms: &[UploadPartMode] = match upload.copy_source_etag {
+    ) -> Option<MultipartUploadPolicy> {
+        let policies: &[MultipartUploadPolicy] = match upload.copy_source_etag {
             // A server-side copy must get the same etag as its source, so it is multipart exactly
             // if the source was. Readers name the etag in their GETs. With an unchanged etag their
             // GETs keep working, however late S3 executes the copy.
-            Some(known) if is_multipart_etag(known) => &[UploadPartMode::Parts],
-            Some(_) => &[UploadPartMode::Usual],
+            Some(known) if is_multipart_etag(known) => &[MultipartUploadPolicy::Parts],
+            Some(_) => &[MultipartUploadPolicy::Usual],
             None if (1..=STRIPE_BYTES).contains(&upload.object_bytes) => {
-                &[UploadPartMode::Usual, UploadPartMode::Parts]
+                &[MultipartUploadPolicy::Usual, MultipartUploadPolicy::Parts]
             }
             // There is no choice here that could keep the new etag from matching an old request's
             // If-Match. All empty objects have the same etag, and objects above 16 MiB are always
             // multipart uploads.
-            None => &[UploadPartMode::Usual],
+            None => &[MultipartUploadPolicy::Usual],
         };
-        let is_hit = |part_mode| {
-            self.dangling_s3_requests.iter().any(|d| d.could_overwrite_upload(upload, part_mode))
+        let could_be_overwritten = |multipart_policy| {
+            self.dangling_s3_requests
+                .iter()
+                .any(|d| d.could_overwrite_upload(upload, multipart_policy))
         };
-        forms
+        policies
             .iter()
             .copied()
             .filter(|_| !self.has_max_dangling_requests())
-            .find(|part_mode| !is_hit(*part_mode))
+            .find(|multipart_policy| !could_be_overwritten(*multipart_policy))
     }
 
     /// Whether the delete of the key's object must wait because of dangling requests, which were
     /// given up but may still be executed by S3. A dangling upload with If-None-Match could
     /// recreate the deleted object. The delete also waits if the key has too many dangling
     /// requests.
-    pub(crate) fn must_delay_delete(&self) -> bool {
+    pub(crate) fn do_dangling_requests_block_delete(&self) -> bool {
         self.has_max_dangling_requests()
-            || self.dangling_s3_requests.iter().any(|d| d.precondition == ExpectedObject::Absent)
+            || self
+                .dangling_s3_requests
+                .iter()
+                .any(|d| d.shared_precondition == ExpectedObject::Absent)
     }
 
     /// Whether an earlier S3 request could still overwrite or delete the object that `upload` has
     /// just created with `etag`. That needs a request that never got a reply, so that S3 may still
     /// execute it. The request must differ from `upload`, and its If-Match must name this same
     /// etag.
-    pub(crate) fn can_dangling_request_overwrite(
+    pub(crate) fn can_dangling_request_undo_upload(
         &self,
         upload: &S3ObjectMutation,
         etag: &str,
     ) -> bool {
         self.dangling_s3_requests.iter().any(|d| {
-            matches!(&d.precondition, ExpectedObject::Etag(e) if e == etag)
-                && d.mutations_by_request_nonce.iter().any(|(_, what)| what != upload)
+            matches!(&d.shared_precondition, ExpectedObject::Etag(e) if e == etag)
+                && d.mutations_by_request_nonce.iter().any(|(_, mutation)| mutation != upload)
         })
     }
 }
@@ -297,7 +313,7 @@ impl StateReader<'_> {
         match self.counter(StateCounter::PendingKeys)? {
             0 => Ok(Vec::new()),
             _ => self.keys_with_dangling_requests_where(limit, |state| {
-                state.needs_delete && state.must_delay_delete()
+                state.needs_delete && state.do_dangling_requests_block_delete()
             }),
         }
     }
@@ -314,12 +330,14 @@ impl StateReader<'_> {
             let Some((last, _)) = page.last() else { break };
             from = successor_key(last);
             for (k, v) in page {
-                let state: S3KeyState = codec::decode(&v).map_err(|_| corrupt("key state"))?;
+                let state: S3KeyState =
+                    codec::decode(&v).map_err(|_| corrupt_record_error("key state"))?;
                 let Some(until) = state.dangling_requests_expire_at().filter(|_| is_wanted(&state))
                 else {
                     continue;
                 };
-                let key = String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt("key"))?;
+                let key =
+                    String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt_record_error("key"))?;
                 found.push((key, until));
             }
         }
@@ -330,7 +348,7 @@ impl StateReader<'_> {
     /// Whether `nonce` belongs to a request for this S3 key that the leader has given up on. An
     /// object with that nonce shows that S3 executed the request late.
     pub fn is_dangling_s3_request(&self, s3_key: &str, nonce: u128) -> FsResult<bool> {
-        let state = self.s3_key_state(s3_key)?;
+        let state = self.stored_s3_key_state(s3_key)?;
         Ok(state.is_some_and(|k| {
             k.dangling_s3_requests
                 .iter()
@@ -348,16 +366,16 @@ impl CommandContext<'_> {
     /// The file then reads these bytes from the new object. That is safe: the upload had copied
     /// them from the old object. The data that was dirty at that time is still dirty on the data
     /// nodes, and the file doesn't become clean.
-    pub(crate) fn record_late_s3_object(
+    pub(crate) fn record_late_uploaded_s3_object(
         &mut self,
         s3_key: &str,
-        found: &LateS3Object,
+        found: &LateWrittenS3Object,
     ) -> FsResult<()> {
         let mut state = self.reader().stored_or_derived_s3_key_state(s3_key)?;
-        let what = state.take_dangling_s3_request(found.request_nonce);
-        state.expected_object = ExpectedObject::Etag(found.etag.clone());
+        let mutation = state.take_dangling_s3_request(found.request_nonce);
+        state.expected_s3_object = ExpectedObject::Etag(found.etag.clone());
         self.save_s3_key_state(s3_key, &state)?;
-        let Some(S3ObjectMutation::Store { inode, .. }) = what else { return Ok(()) };
+        let Some(S3ObjectMutation::Store { inode, .. }) = mutation else { return Ok(()) };
         if self.reader().inode_backed_by_s3_key(s3_key)? != Some(inode) {
             return Ok(());
         }
@@ -383,7 +401,7 @@ impl CommandContext<'_> {
 /// Tells whether an upload to the S3 key `target` would overwrite the object that holds the file's
 /// unmodified bytes. If so, returns the file's inode id and that object's etag. Returns `None` if
 /// the file's object is at another key, or if none of its bytes are valid any more.
-pub(crate) fn backing_object_in_use_at_key<'a>(
+pub(crate) fn backing_object_overwritten_at_key<'a>(
     n: &'a Inode,
     target: &str,
 ) -> Option<(InodeId, &'a str)> {

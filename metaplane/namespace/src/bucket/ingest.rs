@@ -6,7 +6,7 @@
 //! cluster has deleted, is about to delete, or still uses for a renamed file.
 
 use crate::bucket::key_state::{ExpectedObject, S3KeyState};
-use crate::limits::{KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
+use crate::limits::{S3_KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
 use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
@@ -17,7 +17,7 @@ use ebb_dataplane_protocol::{BackingObject, ContentId, InodeId, LayoutVersion, L
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::S3ListingPageRange;
 use ebb_metaplane_protocol::flush::{
-    AttrsFromS3Object, DirEntryFromS3, ForeignObject, ListedS3Object, OutsideS3Change,
+    AttrsFromS3Object, DirEntryFromS3, ForeignS3Object, ListedS3Object, OutsideChangeToS3Object,
 };
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
@@ -26,7 +26,7 @@ use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 /// directory from an S3 listing. The scan checks that nothing below the directory was deleted since
 /// the listing began. If the scan reaches this limit without an answer, the directory is skipped,
 /// and a later listing imports it.
-const TOMBSTONES_SCANNED_MAX: usize = 1_000;
+const TOMBSTONES_SCANNED_PER_DIR_MAX: usize = 1_000;
 
 impl CommandContext<'_> {
     pub(crate) fn import_s3_listing(
@@ -64,7 +64,7 @@ impl CommandContext<'_> {
         }
         self.save_inode(d)?;
         if page.next_cursor.is_none() {
-            self.adjust_unlisted_dir_count(dir, -1)?;
+            self.adjust_s3_unlisted_dir_count(dir, -1)?;
         }
         Ok(())
     }
@@ -77,23 +77,23 @@ impl CommandContext<'_> {
         e: &DirEntryFromS3,
     ) -> FsResult<()> {
         if check_name(dir, &e.name).is_err() {
-            if let Some(o) = &e.object {
+            if let Some(o) = &e.s3_object {
                 self.record_unmappable_s3_key(dir, &e.name, &o.key);
             }
             return Ok(());
         }
-        if self.reader().other_shard_for_name(dir, &e.name)?.is_some() {
+        if self.reader().redirect_shard_for_name(dir, &e.name)?.is_some() {
             return Ok(());
         }
         let is_dir = e.attrs.kind == FileKind::Directory;
         let s3_key = self.reader().join_s3_key(prefix, &e.name, is_dir)?;
-        let fits =
-            s3_key.len() <= KEY_BYTES_MAX && e.object.as_ref().map_or(is_dir, |o| o.key == s3_key);
+        let fits = s3_key.len() <= S3_KEY_BYTES_MAX
+            && e.s3_object.as_ref().map_or(is_dir, |o| o.key == s3_key);
         if !fits {
             return Ok(());
         }
-        let object = e.object.as_ref().filter(|o| !o.etag.is_empty());
-        if let Some(existing) = self.reader().lookup_nofollow_hard_link(dir, &e.name)? {
+        let object = e.s3_object.as_ref().filter(|o| !o.etag.is_empty());
+        if let Some(existing) = self.reader().lookup_raw_dir_entry(dir, &e.name)? {
             if is_dir || !self.reader().is_replaceable_empty_dir(existing)? {
                 let existing_is_dir = self.reader().find_inode(existing)?.map(|n| n.is_dir());
                 if existing_is_dir == Some(!is_dir)
@@ -118,7 +118,7 @@ impl CommandContext<'_> {
             return Ok(());
         }
         let id = self.create_inode_from_s3(dir, &e.name, object, &e.attrs)?;
-        match e.attrs.extra_attrs.hard_link_tag().filter(|_| e.attrs.is_from_head_request) {
+        match e.attrs.optional_attrs.hard_link_tag().filter(|_| e.attrs.is_from_head_request) {
             Some(tag) => self.restore_imported_hard_link(id, tag),
             None => Ok(()),
         }
@@ -133,7 +133,7 @@ impl CommandContext<'_> {
         attrs: &AttrsFromS3Object,
     ) -> FsResult<()> {
         match object {
-            Some(o) => self.set_attrs_from_head(id, &o.etag, attrs),
+            Some(o) => self.set_attrs_from_s3_head_reply(id, &o.etag, attrs),
             None => Ok(()),
         }
     }
@@ -153,9 +153,8 @@ impl CommandContext<'_> {
     ) -> FsResult<bool> {
         let r = self.reader();
         let ours = r.inode_backed_by_s3_key(s3_key)?.is_some()
-            || r.s3_key_state(s3_key)?.is_some()
-            || r.last_delete_command_sequence(s3_key)?
-                .is_some_and(|t| t > listing_command_sequence);
+            || r.stored_s3_key_state(s3_key)?.is_some()
+            || r.tombstone_command_sequence(s3_key)?.is_some_and(|t| t > listing_command_sequence);
         if ours || !is_dir {
             return Ok(ours);
         }
@@ -165,37 +164,38 @@ impl CommandContext<'_> {
         // requests, which may still create an object.
         Ok(r.has_key_with_prefix(&below(INODE_BY_S3_KEY_TABLE))
             || r.has_key_with_prefix(&below(S3_KEY_STATE_TABLE))
-            || self.has_key_deleted_since_listing(s3_key, listing_command_sequence)?)
+            || self.is_any_key_deleted_since_listing(s3_key, listing_command_sequence)?)
     }
 
     /// Whether this cluster has deleted an object below `prefix` after the command with the number
     /// `listing_command_sequence`. Also true if there are too many deletes to tell.
-    fn has_key_deleted_since_listing(
+    fn is_any_key_deleted_since_listing(
         &self,
         prefix: &str,
         listing_command_sequence: u64,
     ) -> FsResult<bool> {
         let r = self.reader();
         let tombstones = r.scan_prefix(
-            &key(TOMBSTONE_TABLE, &[prefix.as_bytes()]),
+            &key(S3_KEY_TOMBSTONE_TABLE, &[prefix.as_bytes()]),
             None,
-            TOMBSTONES_SCANNED_MAX,
+            TOMBSTONES_SCANNED_PER_DIR_MAX,
         );
         for (_, v) in &tombstones {
             if u64_at(v, 0)? > listing_command_sequence {
                 return Ok(true);
             }
         }
-        if tombstones.len() < TOMBSTONES_SCANNED_MAX {
+        if tombstones.len() < TOMBSTONES_SCANNED_PER_DIR_MAX {
             return Ok(false);
         }
         // The prefix has too many records of deleted keys to scan them all. Instead, scan the
         // deletes since the listing began, in the whole bucket, and look for one below the prefix.
         let from = key(TOMBSTONES_BY_AGE_TABLE, &[&be_bytes(listing_command_sequence + 1)]);
-        let since = r.scan_prefix(&[TOMBSTONES_BY_AGE_TABLE], Some(&from), TOMBSTONES_SCANNED_MAX);
+        let since =
+            r.scan_prefix(&[TOMBSTONES_BY_AGE_TABLE], Some(&from), TOMBSTONES_SCANNED_PER_DIR_MAX);
         let here =
             |age_key: &[u8]| age_key.get(9..).is_some_and(|k| k.starts_with(prefix.as_bytes()));
-        Ok(since.len() == TOMBSTONES_SCANNED_MAX || since.iter().any(|(k, _)| here(k)))
+        Ok(since.len() == TOMBSTONES_SCANNED_PER_DIR_MAX || since.iter().any(|(k, _)| here(k)))
     }
 
     /// Creates a clean inode, with its directory entry, for an object or a prefix that was found in
@@ -227,7 +227,7 @@ impl CommandContext<'_> {
             n.size = if is_dir { 0 } else { o.size };
         }
         self.set_attrs_and_xattrs_from_s3(&mut n, attrs);
-        self.inherit_xattrs_if_no_s3_marker(
+        self.inherit_parent_xattrs_if_no_marker(
             &mut n,
             attrs.is_from_head_request && object.is_none(),
         )?;
@@ -237,21 +237,21 @@ impl CommandContext<'_> {
             // The next S3 request for this key must name the imported object's etag in its
             // If-Match. Usually that etag is taken from the new inode. But a stored `S3KeyState`
             // takes precedence, so update it too, if there is one.
-            if let Some(k) = self.reader().s3_key_state(&o.key)? {
+            if let Some(k) = self.reader().stored_s3_key_state(&o.key)? {
                 self.save_s3_key_state(
                     &o.key,
-                    &S3KeyState { expected_object: ExpectedObject::Etag(o.etag.clone()), ..k },
+                    &S3KeyState { expected_s3_object: ExpectedObject::Etag(o.etag.clone()), ..k },
                 )?;
             }
         }
         self.put_entry(parent, name, id);
         self.recall_delegations_of_dir_holder(parent)?;
-        self.update_longest_key_suffix(parent, name.len() + usize::from(is_dir))?;
+        self.update_longest_s3_key_suffix(parent, name.len() + usize::from(is_dir))?;
         if is_dir {
             let mut p = self.reader().inode(parent)?;
             p.nlink += 1;
             self.save_inode(p)?;
-            self.adjust_unlisted_dir_count(parent, 1)?;
+            self.adjust_s3_unlisted_dir_count(parent, 1)?;
         }
         Ok(id)
     }
@@ -259,7 +259,7 @@ impl CommandContext<'_> {
     /// Completes the attributes of an inode that is known only from an S3 listing, with the result
     /// of a HEAD request for the same object. An empty `etag` means a directory without a marker
     /// object.
-    pub(crate) fn set_attrs_from_head(
+    pub(crate) fn set_attrs_from_s3_head_reply(
         &mut self,
         id: InodeId,
         etag: &str,
@@ -279,13 +279,13 @@ impl CommandContext<'_> {
         let kind_fits = n.kind == attrs.kind
             || (n.is_file()
                 && attrs.kind.has_content_in_inode()
-                && attrs.extra_attrs.symlink_target().is_some());
+                && attrs.optional_attrs.symlink_target().is_some());
         if !kind_fits {
             return Ok(());
         }
         n.kind = attrs.kind;
         self.set_attrs_and_xattrs_from_s3(&mut n, attrs);
-        self.inherit_xattrs_if_no_s3_marker(&mut n, etag.is_empty())?;
+        self.inherit_parent_xattrs_if_no_marker(&mut n, etag.is_empty())?;
         let marker = (n.is_dir() && n.layout.backing_object.is_none() && !etag.is_empty())
             .then(|| self.reader().s3_key_of_inode(&n))
             .transpose()?
@@ -302,7 +302,7 @@ impl CommandContext<'_> {
         if let Some(k) = marker {
             self.set_s3_key_owner(&k, id);
         }
-        match attrs.extra_attrs.hard_link_tag() {
+        match attrs.optional_attrs.hard_link_tag() {
             Some(tag) => self.restore_imported_hard_link(id, tag),
             None => Ok(()),
         }
@@ -315,15 +315,18 @@ impl CommandContext<'_> {
     /// has changed since the leader checked S3. That shows in the etag, or in `object_lineage`,
     /// which counts replacements by other writers. An unflushed rename or attribute change doesn't
     /// prevent the update, and stays dirty.
-    pub(crate) fn try_apply_outside_change(&mut self, a: &OutsideS3Change) -> FsResult<bool> {
+    pub(crate) fn try_apply_outside_s3_change(
+        &mut self,
+        a: &OutsideChangeToS3Object,
+    ) -> FsResult<bool> {
         let Some(mut n) = self.reader().find_inode(a.inode)? else { return Ok(false) };
         let Some(backing) = n.layout.backing_object.clone() else { return Ok(false) };
-        let untouched = match n.flush_phase {
+        let has_no_dirty_data = match n.flush_phase {
             FlushPhase::Clean => true,
             FlushPhase::Dirty => !n.may_hold_dirty_data(),
             _ => false,
         };
-        if !untouched
+        if !has_no_dirty_data
             || n.nlink == 0
             || n.layout.object_lineage != a.object_lineage
             || a.old_etag.as_ref() != Some(&backing.etag)
@@ -334,7 +337,7 @@ impl CommandContext<'_> {
         n.revalidated_at = self.now;
         if n.hard_link_target().is_some() {
             return self
-                .apply_outside_change_to_hard_link(n, &backing, a.new_object.as_ref())
+                .apply_outside_s3_change_to_link(n, &backing, a.new_object.as_ref())
                 .map(|()| true);
         }
         match &a.new_object {
@@ -342,16 +345,16 @@ impl CommandContext<'_> {
                 // The etag is unchanged, so the content is too. But another S3 writer may have
                 // rewritten the object with other attributes in its metadata. Load the attributes
                 // again, unless the inode has unflushed changes or hard links. If they were never
-                // loaded, `set_attrs_from_head` below does that.
-                let again = n.flush_phase == FlushPhase::Clean
+                // loaded, `set_attrs_from_s3_head_reply` below does that.
+                let should_reload_attrs = n.flush_phase == FlushPhase::Clean
                     && n.has_loaded_s3_attrs
                     && !n.has_hard_links();
-                if again && n.kind == o.attrs.kind {
+                if should_reload_attrs && n.kind == o.attrs.kind {
                     self.set_attrs_and_xattrs_from_s3(&mut n, &o.attrs);
                     n.advance_ctime(self.now);
                 }
                 self.save_inode(n)?;
-                self.set_attrs_from_head(a.inode, &o.etag, &o.attrs)?;
+                self.set_attrs_from_s3_head_reply(a.inode, &o.etag, &o.attrs)?;
             }
             Some(o) => {
                 n.layout.content_id = ContentId(n.layout.content_id.0 + 1);
@@ -368,7 +371,7 @@ impl CommandContext<'_> {
                 // invalidates their signed access grants. Such a client may still report how far it
                 // has written. Limit these reports to the new object's size, so that they can't
                 // make the file longer.
-                n.cap_past_writes_at_offset(o.size);
+                n.cap_size_from_earlier_writes(o.size);
                 n.write_generation = n.write_generation.next();
                 n.highest_fenced_generation = n.write_generation;
                 n.layout.last_flushed_generation = n.write_generation;
@@ -384,16 +387,16 @@ impl CommandContext<'_> {
                     self.set_attrs_and_xattrs_from_s3(&mut n, &o.attrs);
                 }
                 n.advance_ctime(self.now);
-                n.set_foreign_metadata(o.attrs.has_foreign_metadata);
-                n.set_backing_object_replaced(false);
+                n.set_has_foreign_s3_metadata(o.attrs.has_foreign_metadata);
+                n.set_backing_object_changed_outside(false);
                 let linked = n.has_hard_links();
                 self.save_inode(n)?;
                 if linked {
                     self.mark_hard_links_dirty(a.inode, self.now)?;
                 }
-                if let Some(k) = self.reader().s3_key_state(&backing.key)? {
-                    let expected_object = ExpectedObject::Etag(o.etag.clone());
-                    self.save_s3_key_state(&backing.key, &S3KeyState { expected_object, ..k })?;
+                if let Some(k) = self.reader().stored_s3_key_state(&backing.key)? {
+                    let expected_s3_object = ExpectedObject::Etag(o.etag.clone());
+                    self.save_s3_key_state(&backing.key, &S3KeyState { expected_s3_object, ..k })?;
                 }
             }
             None if n.is_dir() => {
@@ -409,12 +412,12 @@ impl CommandContext<'_> {
                     n.is_backing_object_lost = true;
                     n.layout.object_lineage = Lineage(n.layout.object_lineage.0 + 1);
                 }
-                let named = self.reader().s3_key_of_inode(&n)?;
+                let s3_key_of_name = self.reader().s3_key_of_inode(&n)?;
                 self.save_inode(n)?;
                 self.clear_s3_key_owner(&backing.key, a.inode)?;
                 self.delete_entry(parent, &name);
                 self.touch_dir_without_dirtying(parent, 0)?;
-                self.unlink_inode(a.inode, named.as_deref())?;
+                self.unlink_inode(a.inode, s3_key_of_name.as_deref())?;
             }
         }
         Ok(true)
@@ -425,29 +428,29 @@ impl CommandContext<'_> {
     /// Applies another S3 writer's change to one name of a file with hard links. Each additional
     /// name has its own copy of the file in S3. If that copy was overwritten, the name becomes a
     /// separate file with the new object. If the copy was deleted, the name is removed.
-    fn apply_outside_change_to_hard_link(
+    fn apply_outside_s3_change_to_link(
         &mut self,
         link: LoadedInode,
         backing: &BackingObject,
-        object: Option<&ForeignObject>,
+        object: Option<&ForeignS3Object>,
     ) -> FsResult<()> {
         if object.is_some_and(|o| o.etag == backing.etag) {
             return self.save_inode(link);
         }
         let (id, parent, name) = (link.id, link.parent, link.name.clone());
-        let named = self.reader().s3_key_of_inode(&link)?;
+        let s3_key_of_name = self.reader().s3_key_of_inode(&link)?;
         self.save_inode(link)?;
         self.clear_s3_key_owner(&backing.key, id)?;
         self.delete_entry(parent, &name);
         self.touch_dir_without_dirtying(parent, 0)?;
-        self.unlink_inode(id, named.as_deref())?;
+        self.unlink_inode(id, s3_key_of_name.as_deref())?;
         object.map_or(Ok(()), |o| self.import_foreign_object(&backing.key, o))
     }
 
     /// Lets an imported directory inherit its parent's replication policy, as mkdir would. This
     /// applies only if S3 has no marker object `dir/` for the directory. A directory with a marker
     /// object gets its attributes from that object's metadata instead.
-    fn inherit_xattrs_if_no_s3_marker(
+    fn inherit_parent_xattrs_if_no_marker(
         &mut self,
         n: &mut Inode,
         has_no_s3_marker: bool,
@@ -461,7 +464,7 @@ impl CommandContext<'_> {
 
     /// Sets an inode's attributes, including the extended ones, from its object's metadata in S3.
     fn set_attrs_and_xattrs_from_s3(&mut self, n: &mut Inode, attrs: &AttrsFromS3Object) {
-        self.put_xattrs(n, attrs.extra_attrs.xattrs());
+        self.put_xattrs(n, attrs.optional_attrs.xattrs());
         set_attrs_from_s3(n, attrs, self.now);
     }
 }
@@ -475,11 +478,11 @@ fn set_attrs_from_s3(n: &mut Inode, attrs: &AttrsFromS3Object, now: UnixNanos) {
     // An object's mtime may be in the future, but the ctime must not be.
     n.ctime = attrs.mtime.min(now);
     n.has_loaded_s3_attrs = attrs.is_from_head_request;
-    n.set_foreign_metadata(attrs.has_foreign_metadata);
+    n.set_has_foreign_s3_metadata(attrs.has_foreign_metadata);
     if let (true, Some(target)) =
-        (attrs.kind.has_content_in_inode(), attrs.extra_attrs.symlink_target())
+        (attrs.kind.has_content_in_inode(), attrs.optional_attrs.symlink_target())
     {
         n.kind_specific_data = target[..target.len().min(SYMLINK_BYTES_MAX)].to_vec();
-        n.size = attrs.kind.stat_size_from_content(&n.kind_specific_data);
+        n.size = attrs.kind.st_size_for_content(&n.kind_specific_data);
     }
 }

@@ -15,15 +15,15 @@
 
 use crate::StateReader;
 use crate::bucket::dangling::DanglingS3Requests;
-use crate::limits::{TOMBSTONE_TTL_NS, TOMBSTONES_MAX};
+use crate::limits::{S3_KEY_TOMBSTONE_TTL_NS, S3_KEY_TOMBSTONES_MAX};
 use crate::state::counters::StateCounter;
 use crate::state::inode::LoadedInode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_dataplane_protocol::{Generation, InodeId, codec};
 use ebb_metaplane_protocol::flush::{
-    NotificationToPrimary, PendingS3KeyOp, PendingS3KeyOpKind, S3MutationResult,
-    SHORT_LIVED_PUT_DELAY_MAX_MS, UploadMethod,
+    LATE_PUT_EFFECT_DELAY_MAX_MS, NotificationToPrimary, PendingS3KeyOp, PendingS3KeyOpKind,
+    S3MutationResult, UploadMethod,
 };
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -56,12 +56,12 @@ pub(crate) struct InFlightS3Request {
     /// For how long S3 may still execute this request after the leader has stopped waiting for it,
     /// in nanoseconds. S3 can execute a request until its signature expires. The value is 0 unless
     /// the request's reply was lost.
-    pub(crate) remaining_signature_ttl_ns: i64,
+    pub(crate) signature_ttl_after_give_up_ns: i64,
     /// How the object is sent to S3, or `None` if this S3 request is not an upload. S3 servers
     /// differ in which preconditions they support for each upload method.
     pub(crate) upload_method: Option<UploadMethod>,
     /// Whether the request is a PUT whose signature is backdated to expire soon. S3 then executes
-    /// the PUT within [`SHORT_LIVED_PUT_DELAY_MAX_MS`] or never, even if the data node that sends
+    /// the PUT within [`LATE_PUT_EFFECT_DELAY_MAX_MS`] or never, even if the data node that sends
     /// it stalls.
     pub(crate) has_short_lived_signature: bool,
 }
@@ -72,7 +72,7 @@ impl InFlightS3Request {
             request_nonce,
             mutation,
             is_outcome_unknown: false,
-            remaining_signature_ttl_ns: 0,
+            signature_ttl_after_give_up_ns: 0,
             upload_method: None,
             has_short_lived_signature: false,
         }
@@ -105,7 +105,7 @@ pub(crate) enum S3ObjectMutation {
 /// reply, but that S3 may still execute.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct S3KeyState {
-    pub(crate) expected_object: ExpectedObject,
+    pub(crate) expected_s3_object: ExpectedObject,
     pub(crate) in_flight_request: Option<InFlightS3Request>,
     /// Whether the object at the key must be deleted.
     pub(crate) needs_delete: bool,
@@ -120,7 +120,7 @@ impl S3KeyState {
     /// - A request other than an upload is in flight.
     ///
     /// An upload in flight needs no such work, unless its reply is lost.
-    pub(crate) fn has_pending_leader_work(&self) -> bool {
+    pub(crate) fn needs_s3_delete_or_lookup(&self) -> bool {
         self.needs_delete
             || !self.dangling_s3_requests.is_empty()
             || self.in_flight_request.as_ref().is_some_and(|a| {
@@ -130,10 +130,10 @@ impl S3KeyState {
 }
 
 impl StateReader<'_> {
-    pub(crate) fn s3_key_state(&self, s3_key: &str) -> FsResult<Option<S3KeyState>> {
+    pub(crate) fn stored_s3_key_state(&self, s3_key: &str) -> FsResult<Option<S3KeyState>> {
         match self.0.get(&key(S3_KEY_STATE_TABLE, &[s3_key.as_bytes()])) {
             None => Ok(None),
-            Some(b) => Ok(Some(codec::decode(&b).map_err(|_| corrupt("key state"))?)),
+            Some(b) => Ok(Some(codec::decode(&b).map_err(|_| corrupt_record_error("key state"))?)),
         }
     }
 
@@ -148,11 +148,11 @@ impl StateReader<'_> {
     /// Returns the state of an S3 key. If the key has no state record, the state is derived from
     /// the inode that owns the key's object.
     pub(crate) fn stored_or_derived_s3_key_state(&self, s3_key: &str) -> FsResult<S3KeyState> {
-        if let Some(k) = self.s3_key_state(s3_key)? {
+        if let Some(k) = self.stored_s3_key_state(s3_key)? {
             return Ok(k);
         }
         Ok(S3KeyState {
-            expected_object: self.expected_object_from_owner_inode(s3_key)?,
+            expected_s3_object: self.expected_object_from_owner_inode(s3_key)?,
             in_flight_request: None,
             needs_delete: false,
             dangling_s3_requests: Vec::new(),
@@ -181,17 +181,17 @@ impl StateReader<'_> {
     /// absent, `Failed` if the expected etag is still there, and `Foreign` if another writer's
     /// object is there.
     ///
-    /// With `in_flight` set, all requests in flight are returned as `Resolve` too. A new leader
-    /// asks for that once.
+    /// With `includes_in_flight_requests` set, all requests in flight are returned as `Resolve`
+    /// too. A new leader asks for that once.
     pub fn pending_s3_key_ops(
         &self,
         after_key: Option<&str>,
         limit: usize,
-        in_flight: bool,
+        includes_in_flight_requests: bool,
         now: UnixNanos,
     ) -> FsResult<Vec<PendingS3KeyOp>> {
         let mut work = Vec::new();
-        if !in_flight && self.counter(StateCounter::PendingKeys)? == 0 {
+        if !includes_in_flight_requests && self.counter(StateCounter::PendingKeys)? == 0 {
             // The counter says that no S3 key needs work, so skip the scan of `S3_KEY_STATE_TABLE`.
             // The table may still be large, because it has a record for each running upload.
             return Ok(work);
@@ -204,9 +204,10 @@ impl StateReader<'_> {
             let Some((last, _)) = page.last() else { break };
             from = successor_key(last);
             for (k, v) in page {
-                let state: S3KeyState = codec::decode(&v).map_err(|_| corrupt("key state"))?;
+                let state: S3KeyState =
+                    codec::decode(&v).map_err(|_| corrupt_record_error("key state"))?;
                 let kind = match &state.in_flight_request {
-                    Some(a) if a.is_outcome_unknown || in_flight => {
+                    Some(a) if a.is_outcome_unknown || includes_in_flight_requests => {
                         let (inode, generation, length) = match a.mutation {
                             S3ObjectMutation::Store { inode, generation, length, .. } => {
                                 (Some(inode), generation, length)
@@ -218,7 +219,7 @@ impl StateReader<'_> {
                         let (nonces, method) = (vec![a.request_nonce], a.upload_method);
                         let remaining_signature_ttl_ms = a
                             .is_outcome_unknown
-                            .then(|| a.remaining_signature_ttl_ns.unsigned_abs() / 1_000_000);
+                            .then(|| a.signature_ttl_after_give_up_ns.unsigned_abs() / 1_000_000);
                         PendingS3KeyOpKind::Resolve {
                             nonces,
                             inode,
@@ -231,16 +232,17 @@ impl StateReader<'_> {
                     None if state.has_expired_dangling_request(now) => {
                         PendingS3KeyOpKind::FinalCheck
                     }
-                    None if state.needs_delete && !state.must_delay_delete() => {
+                    None if state.needs_delete && !state.do_dangling_requests_block_delete() => {
                         PendingS3KeyOpKind::Delete
                     }
                     _ => continue,
                 };
-                let key = String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt("key"))?;
+                let key =
+                    String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt_record_error("key"))?;
                 work.push(PendingS3KeyOp {
                     key,
                     kind,
-                    precondition: state.expected_object.precondition(),
+                    precondition: state.expected_s3_object.precondition(),
                 });
                 if work.len() == limit {
                     break;
@@ -267,9 +269,13 @@ impl StateReader<'_> {
             let Some((last, _)) = page.last() else { break };
             from = successor_key(last);
             for (k, v) in page {
-                let state: S3KeyState = codec::decode(&v).map_err(|_| corrupt("key state"))?;
+                let state: S3KeyState =
+                    codec::decode(&v).map_err(|_| corrupt_record_error("key state"))?;
                 if state.needs_delete {
-                    due.push(String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt("key"))?);
+                    due.push(
+                        String::from_utf8(k[1..].to_vec())
+                            .map_err(|_| corrupt_record_error("key"))?,
+                    );
                 }
             }
         }
@@ -278,22 +284,22 @@ impl StateReader<'_> {
 
     /// Whether the object at this S3 key is scheduled for deletion, and that delete has not
     /// completed yet.
-    pub fn is_delete_due(&self, s3_key: &str) -> FsResult<bool> {
-        Ok(self.s3_key_state(s3_key)?.is_some_and(|state| state.needs_delete))
+    pub fn is_s3_object_delete_pending(&self, s3_key: &str) -> FsResult<bool> {
+        Ok(self.stored_s3_key_state(s3_key)?.is_some_and(|state| state.needs_delete))
     }
 
     /// Whether the request with this nonce (random id) is still logged as the one running request
     /// for `s3_key`, with an outcome that no leader has marked as unknown. Only then may the
     /// request be sent to S3.
     pub fn is_s3_request_in_flight(&self, s3_key: &str, nonce: u128) -> FsResult<bool> {
-        let attempt = self.s3_key_state(s3_key)?.and_then(|state| state.in_flight_request);
+        let attempt = self.stored_s3_key_state(s3_key)?.and_then(|state| state.in_flight_request);
         Ok(attempt.is_some_and(|a| a.request_nonce == nonce && !a.is_outcome_unknown))
     }
 
     /// Returns the sequence number of the command that recorded the last delete of an S3 key, if
     /// that delete is still remembered.
-    pub(crate) fn last_delete_command_sequence(&self, s3_key: &str) -> FsResult<Option<u64>> {
-        match self.0.get(&key(TOMBSTONE_TABLE, &[s3_key.as_bytes()])) {
+    pub(crate) fn tombstone_command_sequence(&self, s3_key: &str) -> FsResult<Option<u64>> {
+        match self.0.get(&key(S3_KEY_TOMBSTONE_TABLE, &[s3_key.as_bytes()])) {
             None => Ok(None),
             Some(v) => Ok(Some(u64_at(&v, 0)?)),
         }
@@ -304,15 +310,19 @@ impl CommandContext<'_> {
     /// Saves the state of an S3 key. To keep the table small, deletes the key's record instead if
     /// the record would add nothing. That is so if both of these hold:
     /// - No request or delete is pending for the key.
-    /// - `expected_object`, the etag that the key should have in S3, follows from the key's inode.
-    ///   Without an inode, the key is expected to be absent.
+    /// - `expected_s3_object`, the etag that the key should have in S3, follows from the key's
+    ///   inode. Without an inode, the key is expected to be absent.
     pub(crate) fn save_s3_key_state(&mut self, s3_key: &str, state: &S3KeyState) -> FsResult<()> {
-        let was = self.reader().s3_key_state(s3_key)?.is_some_and(|k| k.has_pending_leader_work());
+        let was = self
+            .reader()
+            .stored_s3_key_state(s3_key)?
+            .is_some_and(|k| k.needs_s3_delete_or_lookup());
         let k = key(S3_KEY_STATE_TABLE, &[s3_key.as_bytes()]);
         let idle = state.in_flight_request.is_none()
             && !state.needs_delete
             && state.dangling_s3_requests.is_empty();
-        if idle && self.reader().expected_object_from_owner_inode(s3_key)? == state.expected_object
+        if idle
+            && self.reader().expected_object_from_owner_inode(s3_key)? == state.expected_s3_object
         {
             self.kv.delete(&k);
         } else {
@@ -320,7 +330,7 @@ impl CommandContext<'_> {
         }
         self.kv.add_to_counter(
             StateCounter::PendingKeys,
-            i64::from(state.has_pending_leader_work()) - i64::from(was),
+            i64::from(state.needs_s3_delete_or_lookup()) - i64::from(was),
         )?;
         Ok(())
     }
@@ -332,18 +342,22 @@ impl CommandContext<'_> {
     /// Records that the object at an S3 key no longer backs the inode `owner`, and schedules the
     /// object's delete. No delete is scheduled if another inode's path now maps to that key: that
     /// inode's upload will overwrite the object.
-    pub(crate) fn release_s3_key(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
+    pub(crate) fn release_s3_key_for_delete(
+        &mut self,
+        s3_key: &str,
+        owner: InodeId,
+    ) -> FsResult<()> {
         if self.reader().inode_backed_by_s3_key(s3_key)? != Some(owner) {
             return self.request_delete_in_other_shard(s3_key, owner);
         }
         let state = self.reader().stored_or_derived_s3_key_state(s3_key)?;
         self.kv.delete(&key(INODE_BY_S3_KEY_TABLE, &[s3_key.as_bytes()]));
         self.save_s3_key_state(s3_key, &state)?;
-        self.recompute_needs_delete(s3_key)
+        self.reevaluate_s3_object_delete(s3_key)
     }
 
     /// Records that the object at an S3 key no longer backs the inode `owner`. Unlike
-    /// `release_s3_key`, this doesn't schedule a delete of the object.
+    /// `release_s3_key_for_delete`, this doesn't schedule a delete of the object.
     pub(crate) fn clear_s3_key_owner(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
         if self.reader().inode_backed_by_s3_key(s3_key)? != Some(owner) {
             return self.request_delete_in_other_shard(s3_key, owner);
@@ -355,14 +369,14 @@ impl CommandContext<'_> {
     /// Decides again whether this cluster's object at an S3 key must be deleted. The object is kept
     /// if it holds an inode's data, or if the path of an existing file or directory maps to its
     /// key. Otherwise it must be deleted (I6).
-    pub(crate) fn recompute_needs_delete(&mut self, s3_key: &str) -> FsResult<()> {
-        let Some(mut state) = self.reader().s3_key_state(s3_key)? else { return Ok(()) };
+    pub(crate) fn reevaluate_s3_object_delete(&mut self, s3_key: &str) -> FsResult<()> {
+        let Some(mut state) = self.reader().stored_s3_key_state(s3_key)? else { return Ok(()) };
         if state.in_flight_request.is_some() {
             // Don't decide while an S3 request for the key is in flight. `apply_s3_result` calls
             // this function again when that request has ended.
             return Ok(());
         }
-        state.needs_delete = matches!(state.expected_object, ExpectedObject::Etag(_))
+        state.needs_delete = matches!(state.expected_s3_object, ExpectedObject::Etag(_))
             && self.reader().inode_backed_by_s3_key(s3_key)?.is_none()
             && !self.reader().is_s3_key_needed_by_inode(s3_key)?;
         self.save_s3_key_state(s3_key, &state)
@@ -373,14 +387,14 @@ impl CommandContext<'_> {
     ///
     /// A key is skipped if an inode needs it again, or if another request for it is in flight. It
     /// is also skipped while earlier requests that got no reply make a delete unsafe
-    /// (`must_delay_delete`).
+    /// (`do_dangling_requests_block_delete`).
     pub(crate) fn begin_s3_delete_requests(
         &mut self,
         keys_and_nonces: &[(String, u128)],
     ) -> FsResult<Vec<String>> {
         let mut begun_keys = Vec::new();
         for (s3_key, nonce) in keys_and_nonces {
-            let Some(state) = self.reader().s3_key_state(s3_key)? else { continue };
+            let Some(state) = self.reader().stored_s3_key_state(s3_key)? else { continue };
             if let Some(a) = &state.in_flight_request {
                 // Only one S3 request per key may be in flight. If that request has the same nonce
                 // (random id), it is this very DELETE: the leader has logged it twice, and may send
@@ -390,9 +404,9 @@ impl CommandContext<'_> {
                 }
                 continue;
             }
-            self.recompute_needs_delete(s3_key)?;
-            let Some(mut state) = self.reader().s3_key_state(s3_key)? else { continue };
-            let waits = state.must_delay_delete();
+            self.reevaluate_s3_object_delete(s3_key)?;
+            let Some(mut state) = self.reader().stored_s3_key_state(s3_key)? else { continue };
+            let waits = state.do_dangling_requests_block_delete();
             if !state.needs_delete || waits || self.s3_key_of_request_nonce(*nonce)?.is_some() {
                 continue;
             }
@@ -411,13 +425,13 @@ impl CommandContext<'_> {
     ///
     /// A key's check begins only if the earlier request's signature has expired, and no request is
     /// in flight. No other request for the key starts during the check.
-    pub(crate) fn begin_late_object_checks(
+    pub(crate) fn begin_dangling_request_lookups(
         &mut self,
         keys_and_nonces: &[(String, u128)],
     ) -> FsResult<Vec<String>> {
         let mut begun_keys = Vec::new();
         for (s3_key, nonce) in keys_and_nonces {
-            let Some(mut state) = self.reader().s3_key_state(s3_key)? else { continue };
+            let Some(mut state) = self.reader().stored_s3_key_state(s3_key)? else { continue };
             let due =
                 state.in_flight_request.is_none() && state.has_expired_dangling_request(self.now);
             if !due || self.s3_key_of_request_nonce(*nonce)?.is_some() {
@@ -441,7 +455,7 @@ impl CommandContext<'_> {
     pub(crate) fn s3_key_of_request_nonce(&self, nonce: u128) -> FsResult<Option<String>> {
         match self.kv.get(&key(S3_REQUEST_NONCE_TABLE, &[&nonce.to_be_bytes()])) {
             None => Ok(None),
-            Some(v) => Ok(Some(String::from_utf8(v).map_err(|_| corrupt("attempt"))?)),
+            Some(v) => Ok(Some(String::from_utf8(v).map_err(|_| corrupt_record_error("attempt"))?)),
         }
     }
 
@@ -456,7 +470,7 @@ impl CommandContext<'_> {
         signature_ttl_ms: u64,
     ) -> FsResult<()> {
         let Some(s3_key) = self.s3_key_of_request_nonce(nonce)? else { return Ok(()) };
-        let Some(mut state) = self.reader().s3_key_state(&s3_key)? else { return Ok(()) };
+        let Some(mut state) = self.reader().stored_s3_key_state(&s3_key)? else { return Ok(()) };
         let Some(a) = state.in_flight_request.as_mut().filter(|a| a.request_nonce == nonce) else {
             return Ok(());
         };
@@ -467,15 +481,15 @@ impl CommandContext<'_> {
             state.in_flight_request = None;
             self.kv.delete(&key(S3_REQUEST_NONCE_TABLE, &[&nonce.to_be_bytes()]));
             self.save_s3_key_state(&s3_key, &state)?;
-            return self.recompute_needs_delete(&s3_key);
+            return self.reevaluate_s3_object_delete(&s3_key);
         }
         a.is_outcome_unknown = true;
         let signature_ttl_ms = if a.has_short_lived_signature {
-            signature_ttl_ms.min(SHORT_LIVED_PUT_DELAY_MAX_MS)
+            signature_ttl_ms.min(LATE_PUT_EFFECT_DELAY_MAX_MS)
         } else {
             signature_ttl_ms
         };
-        a.remaining_signature_ttl_ns =
+        a.signature_ttl_after_give_up_ns =
             i64::try_from(signature_ttl_ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX);
         self.save_s3_key_state(&s3_key, &state)
     }
@@ -489,7 +503,7 @@ impl CommandContext<'_> {
         result: &S3MutationResult,
     ) -> FsResult<()> {
         let Some(s3_key) = self.s3_key_of_request_nonce(nonce)? else { return Ok(()) };
-        let Some(mut state) = self.reader().s3_key_state(&s3_key)? else { return Ok(()) };
+        let Some(mut state) = self.reader().stored_s3_key_state(&s3_key)? else { return Ok(()) };
         let Some(attempt) = state.in_flight_request.take() else { return Ok(()) };
         if *result == S3MutationResult::Ambiguous {
             state.in_flight_request =
@@ -497,11 +511,12 @@ impl CommandContext<'_> {
             return self.save_s3_key_state(&s3_key, &state);
         }
         self.kv.delete(&key(S3_REQUEST_NONCE_TABLE, &[&nonce.to_be_bytes()]));
-        let landed = matches!(attempt.mutation, S3ObjectMutation::Store { .. })
+        let is_uploaded = matches!(attempt.mutation, S3ObjectMutation::Store { .. })
             && matches!(result, S3MutationResult::Stored { .. });
-        if attempt.remaining_signature_ttl_ns > 0 && !landed {
-            let until = UnixNanos(self.now.0.saturating_add(attempt.remaining_signature_ttl_ns));
-            let length = self.expected_object_bytes(&s3_key, &state)?;
+        if attempt.signature_ttl_after_give_up_ns > 0 && !is_uploaded {
+            let until =
+                UnixNanos(self.now.0.saturating_add(attempt.signature_ttl_after_give_up_ns));
+            let length = self.expected_object_size_bytes(&s3_key, &state)?;
             state.add_dangling_s3_request(nonce, attempt.mutation.clone(), length, until);
         }
         match &attempt.mutation {
@@ -509,35 +524,42 @@ impl CommandContext<'_> {
                 state.needs_delete = false;
                 match result {
                     S3MutationResult::Deleted | S3MutationResult::Missing => {
-                        state.expected_object = ExpectedObject::Absent;
+                        state.expected_s3_object = ExpectedObject::Absent;
                         self.save_s3_key_state(&s3_key, &state)?;
                         self.add_tombstone(&s3_key)?;
                     }
                     S3MutationResult::Foreign(object) => {
-                        state.expected_object = ExpectedObject::Absent;
+                        state.expected_s3_object = ExpectedObject::Absent;
                         self.save_s3_key_state(&s3_key, &state)?;
                         self.import_foreign_object(&s3_key, object)?;
                     }
                     S3MutationResult::LateObject(found) => {
                         self.save_s3_key_state(&s3_key, &state)?;
-                        self.record_late_s3_object(&s3_key, found)?;
+                        self.record_late_uploaded_s3_object(&s3_key, found)?;
                     }
                     _ => self.save_s3_key_state(&s3_key, &state)?,
                 }
             }
             S3ObjectMutation::Store { inode, .. } => {
-                let hit = match result {
+                let may_be_overwritten = match result {
                     S3MutationResult::Stored { etag, .. } => {
-                        state.can_dangling_request_overwrite(&attempt.mutation, etag)
+                        state.can_dangling_request_undo_upload(&attempt.mutation, etag)
                     }
                     _ => false,
                 };
-                self.apply_upload_result(*inode, nonce, &s3_key, state, result, hit)?;
+                self.apply_upload_result(
+                    *inode,
+                    nonce,
+                    &s3_key,
+                    state,
+                    result,
+                    may_be_overwritten,
+                )?;
             }
             S3ObjectMutation::FinalCheck => {
                 self.save_s3_key_state(&s3_key, &state)?;
                 if let S3MutationResult::LateObject(found) = result {
-                    self.record_late_s3_object(&s3_key, found)?;
+                    self.record_late_uploaded_s3_object(&s3_key, found)?;
                 }
                 // This lookup checked whether S3 executed old requests that never got a reply. If
                 // the lookup succeeded, forget those whose signatures have expired. If it failed,
@@ -549,13 +571,17 @@ impl CommandContext<'_> {
                 }
             }
         }
-        self.recompute_needs_delete(&s3_key)
+        self.reevaluate_s3_object_delete(&s3_key)
     }
 
     /// Returns the size in bytes of the object that the cluster expects at an S3 key. The size is
     /// known only if that object currently backs an inode; otherwise returns `None`.
-    fn expected_object_bytes(&self, s3_key: &str, state: &S3KeyState) -> FsResult<Option<u64>> {
-        let ExpectedObject::Etag(etag) = &state.expected_object else { return Ok(None) };
+    fn expected_object_size_bytes(
+        &self,
+        s3_key: &str,
+        state: &S3KeyState,
+    ) -> FsResult<Option<u64>> {
+        let ExpectedObject::Etag(etag) = &state.expected_s3_object else { return Ok(None) };
         let Some(owner) = self.reader().inode_backed_by_s3_key(s3_key)? else { return Ok(None) };
         let backing =
             self.reader().find_inode(owner)?.and_then(|n| n.layout.backing_object.clone());
@@ -565,9 +591,9 @@ impl CommandContext<'_> {
     /// Remembers that an S3 key was deleted, so that a listing that began before the delete doesn't
     /// bring the name back.
     fn add_tombstone(&mut self, s3_key: &str) -> FsResult<()> {
-        let k = key(TOMBSTONE_TABLE, &[s3_key.as_bytes()]);
+        let k = key(S3_KEY_TOMBSTONE_TABLE, &[s3_key.as_bytes()]);
         let mut count = self.reader().counter(StateCounter::Tombstones)?;
-        if let Some(old) = self.reader().last_delete_command_sequence(s3_key)? {
+        if let Some(old) = self.reader().tombstone_command_sequence(s3_key)? {
             self.kv.delete(&key(TOMBSTONES_BY_AGE_TABLE, &[&be_bytes(old), s3_key.as_bytes()]));
             count -= 1;
         }
@@ -578,14 +604,15 @@ impl CommandContext<'_> {
         );
         count += 1;
         // Keep the number of tombstones bounded. For each new tombstone, remove up to two of the
-        // oldest, if they have expired or if there are more than `TOMBSTONES_MAX`.
+        // oldest, if they have expired or if there are more than `S3_KEY_TOMBSTONES_MAX`.
         for (age_key, stamp) in self.reader().scan_prefix(&[TOMBSTONES_BY_AGE_TABLE], None, 2) {
-            let old = time_at(&stamp, 0)?.0 < self.now.0.saturating_sub(TOMBSTONE_TTL_NS);
-            if !old && count <= TOMBSTONES_MAX {
+            let old = decode_sortable_time(&stamp, 0)?.0
+                < self.now.0.saturating_sub(S3_KEY_TOMBSTONE_TTL_NS);
+            if !old && count <= S3_KEY_TOMBSTONES_MAX {
                 break;
             }
             let sequence = u64_at(&age_key, 1)?;
-            self.kv.delete(&key(TOMBSTONE_TABLE, &[&age_key[9..]]));
+            self.kv.delete(&key(S3_KEY_TOMBSTONE_TABLE, &[&age_key[9..]]));
             self.kv.delete(&age_key);
             // The record of this delete is gone now. An S3 listing that began before the delete
             // could bring the deleted name back. So from now on, refuse every listing that began
@@ -606,7 +633,7 @@ impl CommandContext<'_> {
         let mut n = self.reader().inode(id)?;
         if let Some(file) = n.hard_link_target() {
             self.drop_hard_link(n, file)?;
-        } else if !n.has_hard_links() || !self.try_rename_file_to_its_hard_link(n.clone())? {
+        } else if !n.has_hard_links() || !self.try_promote_link_to_primary_name(n.clone())? {
             // Store the inode's volume id in the inode now. The volume is normally derived from the
             // path, and the inode has no path after the unlink.
             n.volume = self.reader().volume_of(&n)?;
@@ -619,7 +646,7 @@ impl CommandContext<'_> {
             }
         }
         match old_key {
-            Some(k) => self.recompute_needs_delete(k),
+            Some(k) => self.reevaluate_s3_object_delete(k),
             None => Ok(()),
         }
     }
@@ -627,16 +654,17 @@ impl CommandContext<'_> {
     /// Deletes an inode that has no name and no open handle. Schedules the delete of its S3 object,
     /// and tells the data nodes to drop its data.
     pub(crate) fn remove_inode(&mut self, n: LoadedInode) -> FsResult<()> {
-        let (inode, write_offset_limit, file) = (n.id, n.end_offset_on_data_nodes(), n.is_file());
+        let (inode, write_offset_limit, is_file) =
+            (n.id, n.end_offset_on_data_nodes(), n.is_file());
         if let Some(b) = &n.layout.backing_object {
             // Schedule the delete of the S3 object before deleting the inode's record. The DELETE
             // needs the object's etag for its If-Match, and that etag is read from the inode's
             // record.
             let s3_key = b.key.clone();
-            self.release_s3_key(&s3_key, inode)?;
+            self.release_s3_key_for_delete(&s3_key, inode)?;
         }
         self.delete_inode_records(n)?;
-        if file {
+        if is_file {
             self.queue_notification_to_primaries(NotificationToPrimary::Drop {
                 inode,
                 write_offset_limit,

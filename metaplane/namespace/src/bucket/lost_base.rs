@@ -21,8 +21,8 @@ use crate::state::tables::CommandContext;
 use ebb_dataplane_protocol::{BackingObject, InodeId, Lineage};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::flush::{
-    AttrsFromS3Object, BackingObjectChange, ExtraObjectAttrs, ForeignObject, ListedS3Object,
-    OutsideS3Change, RescuedDirtyRanges, UnexpectedS3KeyContent,
+    AttrsFromS3Object, BackingObjectChange, DirtyRangeRescueReport, ForeignS3Object,
+    ListedS3Object, OptionalObjectAttrs, OutsideChangeToS3Object, UnexpectedS3KeyContent,
 };
 use ebb_metaplane_protocol::{FileKind, FsResult};
 
@@ -36,10 +36,10 @@ impl CommandContext<'_> {
         // because the link's S3 object is only a copy of the file's object.
         let id = self.reader().resolve_hard_link(c.inode)?;
         let Some(mut n) = self.reader().find_inode(id)? else { return Ok(()) };
-        let same = |b: &BackingObject| b.key == c.expected_key && b.etag == c.expected_etag;
+        let same = |b: &BackingObject| b.key == c.recorded_s3_key && b.etag == c.recorded_etag;
         let busy = self
             .reader()
-            .s3_key_state(&c.expected_key)?
+            .stored_s3_key_state(&c.recorded_s3_key)?
             .is_some_and(|k| k.in_flight_request.is_some());
         if busy || !n.layout.backing_object.as_ref().is_some_and(same) {
             // Ignore the reported change in S3 if the file is backed by another object by now. Also
@@ -47,25 +47,26 @@ impl CommandContext<'_> {
             // find the change again.
             return Ok(());
         }
-        let object = match &c.actual_content {
+        let object = match &c.found_in_s3 {
             // The unexpected object is this cluster's own: S3 has executed an earlier upload that
             // never got a reply. That upload included the unmodified bytes of the object that it
             // overwrote, so no data is lost.
             UnexpectedS3KeyContent::LateObject(found) => {
-                return self.record_late_s3_object(&c.expected_key, found);
+                return self.record_late_uploaded_s3_object(&c.recorded_s3_key, found);
             }
             UnexpectedS3KeyContent::Foreign(object) => Some(object.clone()),
             UnexpectedS3KeyContent::Gone => None,
         };
-        let (object_lineage, old_etag) = (n.layout.object_lineage, Some(c.expected_etag.clone()));
-        let change = OutsideS3Change { inode: id, object_lineage, old_etag, new_object: object };
+        let (object_lineage, old_etag) = (n.layout.object_lineage, Some(c.recorded_etag.clone()));
+        let change =
+            OutsideChangeToS3Object { inode: id, object_lineage, old_etag, new_object: object };
         // The file may have been renamed while its object is still at the old S3 key. Another
         // program that then writes or deletes that key means the file's old name. Its change must
         // not replace the content of the file under the new name.
         let renamed =
-            self.reader().s3_key_of_inode(&n)?.as_deref() != Some(c.expected_key.as_str());
+            self.reader().s3_key_of_inode(&n)?.as_deref() != Some(c.recorded_s3_key.as_str());
         if renamed && n.is_file() && n.flush_phase == FlushPhase::Dirty {
-            if n.is_backing_object_replaced() {
+            if n.is_backing_object_changed_outside() {
                 // An earlier call has already found that the renamed file's S3 object was
                 // overwritten. It told the flush to take all bytes from the data nodes' caches
                 // instead. If that flush now asks for the S3 object again, the caches lack some
@@ -75,7 +76,7 @@ impl CommandContext<'_> {
                 // Such a flush only copies within S3, so it says nothing about the caches.
                 let own = id == c.inode;
                 return if own {
-                    self.mark_backing_object_lost(n, &c.expected_key, change.new_object.as_ref())
+                    self.mark_backing_object_lost(n, &c.recorded_s3_key, change.new_object.as_ref())
                 } else {
                     Ok(())
                 };
@@ -83,19 +84,19 @@ impl CommandContext<'_> {
             // The old S3 object can no longer be copied to the new key. But the data nodes may
             // still have all of the file's bytes cached, so make the next flush upload the whole
             // file from there.
-            n.set_backing_object_replaced(true);
-            n.write_offset_limit = n.end_offset_on_data_nodes();
-            n.advance_to_unsealed_generation();
+            n.set_backing_object_changed_outside(true);
+            n.granted_write_offset_limit = n.end_offset_on_data_nodes();
+            n.advance_to_writable_generation();
             return self.save_inode(n);
         }
         // If the file has no dirty data, update it to match what is now in S3; nothing more is
         // needed. Also stop here if the report comes from the flush of another hard link of the
         // file (`c.inode` differs). Only the file's own flush can tell whether unmodified bytes are
         // lost.
-        if self.try_apply_outside_change(&change)? || id != c.inode {
+        if self.try_apply_outside_s3_change(&change)? || id != c.inode {
             return Ok(());
         }
-        self.mark_backing_object_lost(n, &c.expected_key, change.new_object.as_ref())
+        self.mark_backing_object_lost(n, &c.recorded_s3_key, change.new_object.as_ref())
     }
 
     /// Records that the S3 object with a file's unmodified bytes is gone, so that only the dirty
@@ -105,7 +106,7 @@ impl CommandContext<'_> {
         &mut self,
         mut n: LoadedInode,
         s3_key: &str,
-        object: Option<&ForeignObject>,
+        object: Option<&ForeignS3Object>,
     ) -> FsResult<()> {
         if n.flush_phase != FlushPhase::Dirty
             || n.nlink == 0
@@ -123,7 +124,7 @@ impl CommandContext<'_> {
         }
         // Check whether the file already has a name of the form `name.conflict-<id>`, from an
         // earlier clash with another S3 writer. It is then not renamed again.
-        let aside = has_conflict_suffix(&n.name, id)
+        let is_already_renamed = has_conflict_suffix(&n.name, id)
             && self.reader().s3_key_of_inode(&n)?.as_deref() != Some(s3_key);
         let mut state = self.reader().stored_or_derived_s3_key_state(s3_key)?;
         if state.in_flight_request.is_some() {
@@ -133,13 +134,13 @@ impl CommandContext<'_> {
             return Ok(());
         }
         let owned = self.reader().inode_backed_by_s3_key(s3_key)? == Some(id);
-        let here = self.reader().s3_key_of_inode(&n)?.as_deref() == Some(s3_key);
-        if owned && here && self.reader().find_hard_link_with_clean_copy(id)?.is_some() {
+        let is_path_at_key = self.reader().s3_key_of_inode(&n)?.as_deref() == Some(s3_key);
+        if owned && is_path_at_key && self.reader().find_hard_link_up_to_date_in_s3(id)?.is_some() {
             // Another hard link of the file has an intact S3 copy of the lost object. So the file
             // loses only this name, and no data.
             let (parent, name) = (n.parent, n.name.clone());
             self.clear_s3_key_owner(s3_key, id)?;
-            state.expected_object = ExpectedObject::Absent;
+            state.expected_s3_object = ExpectedObject::Absent;
             self.save_s3_key_state(s3_key, &state)?;
             self.delete_entry(parent, &name);
             self.update_dir_times_and_nlink(parent, 0)?;
@@ -150,10 +151,10 @@ impl CommandContext<'_> {
         self.save_inode(n)?;
         if owned {
             self.clear_s3_key_owner(s3_key, id)?;
-            state.expected_object = ExpectedObject::Absent;
+            state.expected_s3_object = ExpectedObject::Absent;
             self.save_s3_key_state(s3_key, &state)?;
         }
-        if !aside {
+        if !is_already_renamed {
             self.rename_for_conflict(id)?;
         }
         match object {
@@ -165,9 +166,9 @@ impl CommandContext<'_> {
     /// Saves what is left of a partly modified file whose S3 object, with the unmodified bytes, was
     /// lost. The modified ranges are already uploaded as separate objects. This replaces the file
     /// by a directory that has one file, named `<offset>-<length>`, for each range.
-    pub(crate) fn replace_file_with_rescued_ranges(
+    pub(crate) fn replace_file_with_rescue_dir(
         &mut self,
-        r: &RescuedDirtyRanges,
+        r: &DirtyRangeRescueReport,
     ) -> FsResult<()> {
         let Some(mut n) = self.reader().find_inode(r.inode)? else { return Ok(()) };
         let f = match &n.flush_phase {
@@ -190,11 +191,11 @@ impl CommandContext<'_> {
             uid: n.uid,
             gid: n.gid,
             mtime: n.mtime,
-            extra_attrs: ExtraObjectAttrs::new(None, self.reader().xattrs(&n)?, None),
+            optional_attrs: OptionalObjectAttrs::new(None, self.reader().xattrs(&n)?, None),
             is_from_head_request: true,
             has_foreign_metadata: false,
         };
-        let replaced = n.is_backing_object_replaced();
+        let replaced = n.is_backing_object_changed_outside();
         if named {
             // The inode is about to be removed, so later writes to it would be lost. Make the
             // handles that are still open fail with ESTALE: a handle is stale once the inode's
@@ -205,7 +206,7 @@ impl CommandContext<'_> {
         if !named {
             return Ok(());
         }
-        if r.ranges.is_empty() && replaced {
+        if r.uploaded_ranges.is_empty() && replaced {
             // There is nothing to rescue: no data node has any of the file's bytes, and its S3
             // object was replaced. Mark the file as lost, so that opening it fails instead of
             // showing zeros (I4).
@@ -214,12 +215,12 @@ impl CommandContext<'_> {
         self.detach_hard_links_of_lost_file(id)?;
         self.delete_entry(parent, &name);
         self.unlink_inode(id, None)?;
-        if r.ranges.is_empty() {
+        if r.uploaded_ranges.is_empty() {
             return self.update_dir_times_and_nlink(parent, 0);
         }
         let dir = self.create_inode(parent, &name, FileKind::Directory, owner, &[])?.id;
         let prefix = self.reader().s3_prefix_of_dir(dir)?;
-        for range in &r.ranges {
+        for range in &r.uploaded_ranges {
             let name = format!("{}-{}", range.file_offset, range.length);
             let key = format!("{prefix}{name}");
             let found = ListedS3Object { key, etag: range.object_etag.clone(), size: range.length };

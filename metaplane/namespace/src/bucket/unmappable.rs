@@ -12,8 +12,8 @@
 
 use crate::StateReader;
 use crate::state::tables::{
-    CommandContext, INODE_BY_S3_KEY_TABLE, S3_KEY_STATE_TABLE, UNMAPPABLE_S3_KEY_TABLE, corrupt,
-    key,
+    CommandContext, INODE_BY_S3_KEY_TABLE, S3_KEY_STATE_TABLE, UNMAPPABLE_S3_KEY_TABLE,
+    corrupt_record_error, key,
 };
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsResult;
@@ -21,7 +21,7 @@ use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 
 /// Maximum number of unmappable keys (S3 keys that are no valid path) to read when checking whether
 /// a directory may be removed or renamed. Usually the first key already blocks the operation.
-const UNMAPPABLE_S3_KEYS_SCANNED_MAX: usize = 1_000;
+const UNMAPPABLE_KEYS_SCANNED_PER_DIR_MAX: usize = 1_000;
 
 impl StateReader<'_> {
     /// Checks whether a rename or rmdir of `dir` would leave hidden objects behind in S3. An object
@@ -33,8 +33,8 @@ impl StateReader<'_> {
             return Ok(());
         }
         let below = key(UNMAPPABLE_S3_KEY_TABLE, &[self.s3_prefix_of_dir(dir)?.as_bytes()]);
-        for (k, _) in self.scan_prefix(&below, None, UNMAPPABLE_S3_KEYS_SCANNED_MAX) {
-            let s3_key = str::from_utf8(&k[1..]).map_err(|_| corrupt("key"))?;
+        for (k, _) in self.scan_prefix(&below, None, UNMAPPABLE_KEYS_SCANNED_PER_DIR_MAX) {
+            let s3_key = str::from_utf8(&k[1..]).map_err(|_| corrupt_record_error("key"))?;
             // This S3 key had no valid path when it was listed, but that may have changed. It no
             // longer blocks the rename or rmdir if it maps to an inode by now. Nor does it if this
             // cluster uses the key for an inode's data, or tracks an upload or a delete for it.

@@ -6,7 +6,7 @@
 //! limited by the number of running flushes.
 
 use crate::StateReader;
-use crate::state::tables::{CommandContext, UPLOAD_TABLE, corrupt, key};
+use crate::state::tables::{CommandContext, UPLOAD_TABLE, corrupt_record_error, key};
 use ebb_dataplane_protocol::codec;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::flush::MultipartUploadRef;
@@ -20,16 +20,19 @@ impl StateReader<'_> {
     /// nor aborted.
     pub fn unfinished_multipart_uploads(&self, limit: usize) -> FsResult<Vec<MultipartUploadRef>> {
         let records = self.scan_prefix(&[UPLOAD_TABLE], None, limit);
-        records.iter().map(|(_, v)| codec::decode(v).map_err(|_| corrupt("upload"))).collect()
+        records
+            .iter()
+            .map(|(_, v)| codec::decode(v).map_err(|_| corrupt_record_error("upload")))
+            .collect()
     }
 }
 
 impl CommandContext<'_> {
-    pub(crate) fn record_upload_start(&mut self, upload: &MultipartUploadRef) {
+    pub(crate) fn record_multipart_upload_start(&mut self, upload: &MultipartUploadRef) {
         self.kv.put(&upload_record_key(upload), &codec::encode(upload));
     }
 
-    pub(crate) fn record_upload_end(&mut self, upload: &MultipartUploadRef) {
+    pub(crate) fn record_multipart_upload_end(&mut self, upload: &MultipartUploadRef) {
         self.kv.delete(&upload_record_key(upload));
     }
 }

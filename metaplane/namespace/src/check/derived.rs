@@ -17,7 +17,7 @@ impl StateReader<'_> {
     /// missing record.
     pub(crate) fn missing_derived_records(&self, n: &Inode) -> FsResult<Vec<(Invariant, String)>> {
         let mut missing = Vec::new();
-        if let Some((since, stage)) = n.dirty_queue_entry() {
+        if let Some((since, stage)) = n.dirty_queue_time_and_phase() {
             let place =
                 key(DIRTY_QUEUE_TABLE, &[&time_to_sortable_bytes(since), &be_bytes(n.id.0)]);
             if self.0.get(&place).as_deref() != Some(&[stage]) {
@@ -30,7 +30,7 @@ impl StateReader<'_> {
             }
         }
         if let Some(b) = n.layout.backing_object.as_ref()
-            && self.must_be_in_key_owner_table(n)?
+            && self.must_be_indexed_by_s3_key(n)?
             && self.inode_backed_by_s3_key(&b.key)? != Some(n.id)
         {
             missing.push((Invariant::Owner, format!("it does not own its object at '{}'", b.key)));
@@ -58,7 +58,7 @@ impl StateReader<'_> {
     /// The table must list every inode that has an object, with two exceptions. One is an inode
     /// whose object is lost. The other is a renamed inode that awaits its flush: its object is
     /// still at the old key, where another program may have replaced it.
-    pub(crate) fn must_be_in_key_owner_table(&self, n: &Inode) -> FsResult<bool> {
+    pub(crate) fn must_be_indexed_by_s3_key(&self, n: &Inode) -> FsResult<bool> {
         let Some(b) = n.layout.backing_object.as_ref().filter(|_| !n.is_backing_object_lost) else {
             return Ok(false);
         };
@@ -67,7 +67,7 @@ impl StateReader<'_> {
 
     /// Checks a derived record (key `k`, value `v`) against the records that it is derived from.
     /// Returns the broken invariant and a description, or `None` if the record is right.
-    pub(crate) fn derived_record_defect(
+    pub(crate) fn find_defect_in_derived_record(
         &self,
         k: &[u8],
         v: &[u8],
@@ -97,8 +97,8 @@ impl StateReader<'_> {
                 }
             }
             DIRTY_QUEUE_TABLE => {
-                let (since, id) = (time_at(k, 1)?, InodeId(u64_at(k, 9)?));
-                let queued = self.find_inode(id)?.and_then(|n| n.dirty_queue_entry());
+                let (since, id) = (decode_sortable_time(k, 1)?, InodeId(u64_at(k, 9)?));
+                let queued = self.find_inode(id)?.and_then(|n| n.dirty_queue_time_and_phase());
                 let says = v.first().map(|&stage| (since, stage));
                 if queued.is_none() || queued != says {
                     return wrong(
@@ -123,16 +123,16 @@ impl StateReader<'_> {
                 // The inode may have moved to another metadata shard. Its old S3 key then stays in
                 // this shard's `INODE_BY_S3_KEY_TABLE`, until the new shard has uploaded the file
                 // under its new key.
-                let went = n.is_none()
+                let is_in_other_shard = n.is_none()
                     && (id == OTHER_SHARD_PLACEHOLDER_INODE
-                        || self.new_shard_of_moved_inode(id).is_some());
-                if !went && backing.is_none_or(|b| b.key.as_bytes() != &k[1..]) {
+                        || self.redirect_shard_for_moved_inode(id).is_some());
+                if !is_in_other_shard && backing.is_none_or(|b| b.key.as_bytes() != &k[1..]) {
                     let what =
                         format!("inode {id} has no object at {}", super::quoted_name(&k[1..]));
                     return wrong(Invariant::Owner, what);
                 }
             }
-            CLIENT_SESSION_TABLE => {
+            SESSION_BY_CLIENT_TABLE => {
                 let id = SessionId(u64_at(v, 0)?);
                 let client = self.session(id)?.map(|s| s.client_id.to_be_bytes());
                 if client.as_ref().map(<[u8; 16]>::as_slice) != Some(&k[1..]) {
@@ -142,7 +142,7 @@ impl StateReader<'_> {
                     );
                 }
             }
-            REPLY_TABLE => {
+            CACHED_REPLY_TABLE => {
                 let (id, sequence) = (SessionId(u64_at(k, 1)?), Sequence(u64_at(k, 9)?));
                 let live =
                     self.session(id)?.is_some_and(|s| s.lowest_unanswered_sequence <= sequence);
@@ -154,10 +154,10 @@ impl StateReader<'_> {
                 }
                 self.cached_reply(id, sequence)?;
             }
-            SESSION_HANDLE_TABLE => {
+            HANDLES_BY_SESSION_TABLE => {
                 let (session, inode) = (SessionId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
                 let id = HandleId(u64_at(k, 17)?);
-                let h = self.handle(session, id)?;
+                let h = self.find_open_handle(session, id)?;
                 if h.is_none_or(|h| h.inode != inode || v != [u8::from(h.was_granted_write_access)])
                 {
                     return wrong(
@@ -166,9 +166,9 @@ impl StateReader<'_> {
                     );
                 }
             }
-            INODE_HANDLE_TABLE => {
+            HANDLES_BY_INODE_TABLE => {
                 let (inode, id) = (InodeId(u64_at(k, 1)?), HandleId(u64_at(k, 9)?));
-                let h = self.handle(SessionId(u64_at(v, 0)?), id)?;
+                let h = self.find_open_handle(SessionId(u64_at(v, 0)?), id)?;
                 if h.is_none_or(|h| h.inode != inode) {
                     return wrong(
                         Invariant::Handle,
@@ -176,7 +176,7 @@ impl StateReader<'_> {
                     );
                 }
             }
-            OPEN_LEASE_SESSION_TABLE => {
+            SESSIONS_WITH_OPEN_LEASES_TABLE => {
                 let session = SessionId(u64_at(k, 1)?);
                 if self.session(session)?.is_none() {
                     let what = format!("open leases of session {session}, which doesn't exist");
@@ -191,7 +191,7 @@ impl StateReader<'_> {
                 }
             }
             JOB_TABLE => {
-                let job: JobRecord = codec::decode(v).map_err(|_| corrupt("job"))?;
+                let job: JobRecord = codec::decode(v).map_err(|_| corrupt_record_error("job"))?;
                 if self.find_inode(job.dir)?.is_none() {
                     return wrong(
                         Invariant::Job,
@@ -199,7 +199,7 @@ impl StateReader<'_> {
                     );
                 }
             }
-            SESSION_LOCK_TABLE => {
+            LOCKED_INODES_BY_SESSION_TABLE => {
                 let (session, inode) = (SessionId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
                 let held = self.locks(inode)?.iter().any(|h| h.session == session);
                 if !held || !self.is_open_by_session(session, inode) {
@@ -235,8 +235,8 @@ impl StateReader<'_> {
             }
             S3_REQUEST_NONCE_TABLE => {
                 let nonce = k.get(1..).and_then(|n| n.try_into().ok()).map(u128::from_be_bytes);
-                let s3_key = std::str::from_utf8(v).map_err(|_| corrupt("attempt"))?;
-                let attempt = self.s3_key_state(s3_key)?.and_then(|s| s.in_flight_request);
+                let s3_key = std::str::from_utf8(v).map_err(|_| corrupt_record_error("attempt"))?;
+                let attempt = self.stored_s3_key_state(s3_key)?.and_then(|s| s.in_flight_request);
                 if nonce.is_none() || attempt.map(|a| a.request_nonce) != nonce {
                     return wrong(
                         Invariant::Attempt,
@@ -245,13 +245,14 @@ impl StateReader<'_> {
                 }
             }
             TOMBSTONES_BY_AGE_TABLE => {
-                let s3_key = std::str::from_utf8(&k[9..]).map_err(|_| corrupt("tombstone"))?;
-                time_at(v, 0)?;
-                if self.last_delete_command_sequence(s3_key)? != Some(u64_at(k, 1)?) {
+                let s3_key =
+                    std::str::from_utf8(&k[9..]).map_err(|_| corrupt_record_error("tombstone"))?;
+                decode_sortable_time(v, 0)?;
+                if self.tombstone_command_sequence(s3_key)? != Some(u64_at(k, 1)?) {
                     return wrong(Invariant::Tombstone, format!("an old delete of '{s3_key}'"));
                 }
             }
-            DEDUP_WINDOW_TABLE => {
+            WRITE_DEDUP_WINDOW_TABLE => {
                 let (pg, session) = (PgId(u16_at(k, 1)?), SessionId(u64_at(k, 3)?));
                 if usize::from(pg.0) >= self.cluster_map()?.pgs.len() {
                     let what =

@@ -2,7 +2,7 @@
 
 use super::{FindingSink, NamespaceChecker, new_finding, quoted_name};
 use crate::StateReader;
-use crate::limits::KEY_BYTES_MAX;
+use crate::limits::S3_KEY_BYTES_MAX;
 use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
@@ -43,7 +43,7 @@ impl StateReader<'_> {
         let mut sum = SubtreeSummary::default();
         let mut from = Vec::new();
         loop {
-            let page = self.entries_nofollow_hard_links(dir, &from, super::RECORDS_PER_STEP)?;
+            let page = self.raw_dir_entries(dir, &from, super::RECORDS_PER_PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(sum) };
             from.clone_from(last);
             for (name, id) in page {
@@ -51,8 +51,8 @@ impl StateReader<'_> {
                 let mut length = name.len() as u32;
                 if let Some(d) = &n.dir {
                     sum.subdir_count += 1;
-                    sum.unlisted_dir_count += d.unlisted_dir_count;
-                    length += 1 + d.longest_key_suffix_bytes;
+                    sum.unlisted_dir_count += d.s3_unlisted_dir_count;
+                    length += 1 + d.longest_s3_key_suffix_bytes;
                 }
                 sum.longest_key_suffix_bytes = sum.longest_key_suffix_bytes.max(length);
             }
@@ -65,14 +65,14 @@ impl StateReader<'_> {
         }
         let dir = self.find_inode(n.parent)?;
         let is_dir = dir.as_ref().is_some_and(|d| d.is_dir() && d.nlink > 0);
-        if !is_dir || self.lookup_nofollow_hard_link(n.parent, &n.name)? != Some(n.id) {
+        if !is_dir || self.lookup_raw_dir_entry(n.parent, &n.name)? != Some(n.id) {
             return Ok(InodeReachability::Lost);
         }
         if !n.is_dir() {
             return Ok(InodeReachability::Named);
         }
         let mut at = n.parent;
-        for _ in 0..KEY_BYTES_MAX {
+        for _ in 0..S3_KEY_BYTES_MAX {
             if at == InodeId::ROOT {
                 return Ok(InodeReachability::Named);
             }
@@ -87,7 +87,7 @@ impl StateReader<'_> {
     /// Whether an inode must not be deleted yet. That is so if it has a name or an open handle. An
     /// unlinked file also stays while a client might have it open for reading under an open lease,
     /// which only the leader's memory records.
-    pub(crate) fn is_still_referenced(&self, n: &Inode) -> bool {
+    pub(crate) fn has_name_or_may_be_open(&self, n: &Inode) -> bool {
         n.nlink > 0 || self.is_open(n.id) || self.is_retained_for_open_leases(n.id)
     }
 
@@ -96,7 +96,7 @@ impl StateReader<'_> {
     /// if not. Inodes that are not clean always pass.
     ///
     /// While `has_pending_dir_renames` is set, the object may still be at its old key.
-    pub(crate) fn matches_s3_object_if_clean(
+    pub(crate) fn is_clean_state_consistent(
         &self,
         n: &Inode,
         has_pending_dir_renames: bool,
@@ -111,7 +111,7 @@ impl StateReader<'_> {
         }
         match (&n.layout.backing_object, self.s3_key_of_inode(n)?) {
             (Some(b), Some(key)) => {
-                Ok(n.is_up_to_date_at_s3_key(if has_pending_dir_renames { &b.key } else { &key }))
+                Ok(n.matches_s3_object_at(if has_pending_dir_renames { &b.key } else { &key }))
             }
             _ => Ok(false),
         }
@@ -119,9 +119,9 @@ impl StateReader<'_> {
 
     /// Returns `false` if the inode says that it is being uploaded, but the state of the target S3
     /// key has no matching request in flight. Inodes that are not being uploaded always pass.
-    pub(crate) fn has_s3_request_if_flushing(&self, n: &Inode) -> FsResult<bool> {
+    pub(crate) fn is_flushing_state_consistent(&self, n: &Inode) -> FsResult<bool> {
         let FlushPhase::Flushing(f) = &n.flush_phase else { return Ok(true) };
-        let state = self.s3_key_state(&f.s3_key)?;
+        let state = self.stored_s3_key_state(&f.s3_key)?;
         Ok(state
             .and_then(|k| k.in_flight_request)
             .is_some_and(|a| a.request_nonce == f.request_nonce))
@@ -130,7 +130,7 @@ impl StateReader<'_> {
 
 /// Whether hard links may point to this inode: it has a name, and is neither a directory nor a hard
 /// link itself.
-fn may_have_links(n: &Inode) -> bool {
+fn can_be_hard_link_target(n: &Inode) -> bool {
     !n.is_dir() && n.hard_link_target().is_none() && n.nlink > 0
 }
 
@@ -154,11 +154,11 @@ impl NamespaceChecker {
         found: FindingSink<'_>,
     ) -> FsResult<()> {
         let id = InodeId(u64_at(k, 1)?);
-        self.add_record_to_recount(k);
+        self.count_record_toward_table_total(k);
         self.checked_counts.inodes += 1;
-        let n = r.find_inode(id)?.ok_or_else(|| corrupt("inode"))?;
+        let n = r.find_inode(id)?.ok_or_else(|| corrupt_record_error("inode"))?;
         if n.id != id {
-            return Err(corrupt(&format!("inode: it says it is {}", n.id)));
+            return Err(corrupt_record_error(&format!("inode: it says it is {}", n.id)));
         }
         let incarnation = Incarnation(r.counter(StateCounter::Incarnation)? as u16);
         let shard = r.shard()?;
@@ -166,7 +166,7 @@ impl NamespaceChecker {
         if is_own
             && id
                 == InodeId::new(
-                    id.pool_and_shard(),
+                    id.pg_pool_and_shard_bits(),
                     incarnation,
                     id.0 & ((1 << InodeId::INODE_COUNTER_BITS) - 1),
                 )
@@ -177,21 +177,26 @@ impl NamespaceChecker {
             );
         }
         self.checked_counts.bytes += if n.is_file() { n.size } else { 0 };
-        let dirty = n.dirty_queue_entry().is_some();
+        let dirty = n.dirty_queue_time_and_phase().is_some();
         self.checked_counts.dirty += u64::from(dirty);
-        self.add_to_recount(StateCounter::DirtyInodes, i64::from(dirty));
-        self.add_to_recount(StateCounter::UsedBytes, if n.is_file() { n.size as i64 } else { 0 });
-        self.add_to_recount(StateCounter::LostFiles, i64::from(n.is_data_lost));
-        n.inline_data_charge()
-            .inline_byte_counter_amounts()
+        self.add_to_expected_counter_value(StateCounter::DirtyInodes, i64::from(dirty));
+        self.add_to_expected_counter_value(
+            StateCounter::UsedBytes,
+            if n.is_file() { n.size as i64 } else { 0 },
+        );
+        self.add_to_expected_counter_value(StateCounter::LostFiles, i64::from(n.is_data_lost));
+        n.inline_data_footprint()
+            .amounts_by_counter()
             .into_iter()
-            .for_each(|(counter, by)| self.add_to_recount(counter, by));
+            .for_each(|(counter, by)| self.add_to_expected_counter_value(counter, by));
         self.check_volume_id(r, &n, found)?;
         let name = quoted_name(&n.name);
         let derive = Repair::Derive(id);
 
         if n.is_dir() != n.dir.is_some() {
-            return Err(corrupt(&format!("inode {id}: its kind and its content differ")));
+            return Err(corrupt_record_error(&format!(
+                "inode {id}: its kind and its content differ"
+            )));
         }
         if n.nlink > 0 {
             match r.reachability_from_root(&n)? {
@@ -205,17 +210,17 @@ impl NamespaceChecker {
                     found(new_finding(Invariant::Loop, what, Repair::Orphan(id)));
                 }
             }
-        } else if !r.is_still_referenced(&n) {
+        } else if !r.has_name_or_may_be_open(&n) {
             let what = format!("inode {id} has no name and is not open");
             found(new_finding(Invariant::Unnamed, what, Repair::Orphan(id)));
         }
         if let Some(file) = n.hard_link_target()
-            && !r.find_inode(file)?.is_some_and(|f| may_have_links(&f))
+            && !r.find_inode(file)?.is_some_and(|f| can_be_hard_link_target(&f))
         {
             let what = format!("inode {id} {name} is a name of file {file}, which doesn't exist");
             found(new_finding(Invariant::Links, what, Repair::Orphan(id)));
         }
-        if may_have_links(&n) {
+        if can_be_hard_link_target(&n) {
             let links = r.count_file_names(&n)?;
             if n.nlink != links {
                 let what = format!("file {id} {name} has {} links and not {links}", n.nlink);
@@ -229,18 +234,19 @@ impl NamespaceChecker {
                 let what = format!("directory {id} {name} has {} links and not {links}", n.nlink);
                 found(new_finding(Invariant::Links, what, derive.clone()));
             }
-            let incomplete = below.unlisted_dir_count + u64::from(!d.is_fully_listed_from_s3());
-            if d.unlisted_dir_count != incomplete {
+            let unlisted_dir_count =
+                below.unlisted_dir_count + u64::from(!d.is_fully_listed_from_s3());
+            if d.s3_unlisted_dir_count != unlisted_dir_count {
                 let what = format!(
-                    "directory {id} {name}: {} unlisted, not {incomplete}",
-                    d.unlisted_dir_count
+                    "directory {id} {name}: {} unlisted, not {unlisted_dir_count}",
+                    d.s3_unlisted_dir_count
                 );
                 found(new_finding(Invariant::Listed, what, derive.clone()));
             }
-            if d.longest_key_suffix_bytes < below.longest_key_suffix_bytes {
+            if d.longest_s3_key_suffix_bytes < below.longest_key_suffix_bytes {
                 let what = format!(
                     "directory {id} {name}: the keys below have up to {} bytes, not {}",
-                    below.longest_key_suffix_bytes, d.longest_key_suffix_bytes
+                    below.longest_key_suffix_bytes, d.longest_s3_key_suffix_bytes
                 );
                 found(new_finding(Invariant::Depth, what, derive.clone()));
             }
@@ -255,16 +261,15 @@ impl NamespaceChecker {
             );
             found(new_finding(Invariant::Clean, what, None));
         }
-        if !r.matches_s3_object_if_clean(&n, self.has_pending_dir_renames)? {
+        if !r.is_clean_state_consistent(&n, self.has_pending_dir_renames)? {
             let what = format!("inode {id} {name} is clean, but S3 doesn't have it under its path");
             found(new_finding(Invariant::Clean, what, Repair::Dirty(id)));
         }
-        if !r.has_s3_request_if_flushing(&n)? {
+        if !r.is_flushing_state_consistent(&n)? {
             let what = format!("inode {id} {name} is being flushed without an attempt");
             found(new_finding(Invariant::Flush, what, Repair::Flush(id)));
         }
-        let told =
-            self.inodes_with_truncate_notification.as_ref().is_none_or(|told| told.contains(&id));
+        let told = self.inodes_with_queued_truncate.as_ref().is_none_or(|told| told.contains(&id));
         if !n.layout.truncates.is_empty() && !told {
             let what = format!("inode {id} {name} was truncated, but has no notice");
             found(new_finding(Invariant::Truncate, what, derive));
@@ -280,10 +285,9 @@ impl NamespaceChecker {
         found: FindingSink<'_>,
     ) -> FsResult<()> {
         self.checked_counts.names += 1;
-        let (dir, id) =
-            (InodeId(u64_at(k, 1)?), crate::tree::link::decode_entry_nofollow_hard_link(v)?);
+        let (dir, id) = (InodeId(u64_at(k, 1)?), crate::tree::link::decode_raw_dir_entry(v)?);
         let name = &k[9..];
-        if let Some(why) = r.dir_entry_defect(dir, name, id)? {
+        if let Some(why) = r.find_defect_in_dir_entry(dir, name, id)? {
             let what = format!("directory {dir} has {} for inode {id}: {why}", quoted_name(name));
             found(new_finding(Invariant::Name, what, Repair::Name(dir, name.to_vec())));
         }
@@ -294,7 +298,7 @@ impl NamespaceChecker {
 impl StateReader<'_> {
     /// Checks a directory entry against the inodes of the directory and the file. Returns what is
     /// wrong with the entry, if anything.
-    pub(crate) fn dir_entry_defect(
+    pub(crate) fn find_defect_in_dir_entry(
         &self,
         dir: InodeId,
         name: &[u8],
@@ -308,7 +312,7 @@ impl StateReader<'_> {
         if n.nlink == 0 || id == InodeId::ROOT {
             return Ok(Some("it has no name"));
         }
-        if self.entry(dir, name)? != Some(n.stat_inode_id()) {
+        if self.entry(dir, name)? != Some(n.client_visible_inode_id()) {
             return Ok(Some("it shows another file"));
         }
         let agrees = n.parent == dir && n.name == name;

@@ -28,11 +28,11 @@ use crate::state::counters::{COUNTERS_RECOUNTED_BY_FSCK, StateCounter};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, VolumeId};
 use ebb_metaplane_protocol::FsResult;
-use ebb_metaplane_protocol::check::{Finding, FsckScanCounts, Invariant, Repair};
+use ebb_metaplane_protocol::check::{FsckFinding, FsckScanCounts, Invariant, Repair};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of records that one call of [`NamespaceChecker::check_next_page`] reads.
-const RECORDS_PER_STEP: usize = 1_000;
+const RECORDS_PER_PAGE: usize = 1_000;
 /// Maximum number of truncated inodes that `ebb fsck` keeps in memory. It collects them to verify
 /// that each pending truncate has a notification queued for the data nodes. With more inodes than
 /// this, that test is skipped.
@@ -40,7 +40,7 @@ const TRACKED_TRUNCATED_INODES_MAX: usize = 1 << 20;
 
 /// All tables of the store, in the order in which `ebb fsck` checks them.
 const TABLES_IN_CHECK_ORDER: [u8; 47] = [
-    PRIMARY_NOTIFICATION_TABLE,
+    PG_PRIMARY_NOTIFICATION_TABLE,
     CLUSTER_MAP_TABLE,
     INODE_TABLE,
     DIR_ENTRY_TABLE,
@@ -48,16 +48,16 @@ const TABLES_IN_CHECK_ORDER: [u8; 47] = [
     INODE_BY_HARD_LINK_TAG_TABLE,
     DIRTY_QUEUE_TABLE,
     SESSION_TABLE,
-    CLIENT_SESSION_TABLE,
+    SESSION_BY_CLIENT_TABLE,
     ENDED_SESSION_TABLE,
     ENDED_SESSIONS_BY_USER_TABLE,
-    REPLY_TABLE,
+    CACHED_REPLY_TABLE,
     HANDLE_TABLE,
-    SESSION_HANDLE_TABLE,
-    INODE_HANDLE_TABLE,
-    OPEN_LEASE_SESSION_TABLE,
+    HANDLES_BY_SESSION_TABLE,
+    HANDLES_BY_INODE_TABLE,
+    SESSIONS_WITH_OPEN_LEASES_TABLE,
     UNLINKED_OPEN_INODE_TABLE,
-    SESSION_LOCK_TABLE,
+    LOCKED_INODES_BY_SESSION_TABLE,
     LOCK_TABLE,
     XATTR_TABLE,
     INLINE_DATA_TABLE,
@@ -65,14 +65,14 @@ const TABLES_IN_CHECK_ORDER: [u8; 47] = [
     S3_KEY_STATE_TABLE,
     S3_REQUEST_NONCE_TABLE,
     UPLOAD_TABLE,
-    TOMBSTONE_TABLE,
+    S3_KEY_TOMBSTONE_TABLE,
     TOMBSTONES_BY_AGE_TABLE,
     UNMAPPABLE_S3_KEY_TABLE,
     DIR_RENAME_TABLE,
     BOOT_ID_BY_NODE_TABLE,
     PG_DIRTY_INODE_TABLE,
-    ABANDONED_STORE_TABLE,
-    DEDUP_WINDOW_TABLE,
+    ABANDONED_NODE_BY_STORE_ID_TABLE,
+    WRITE_DEDUP_WINDOW_TABLE,
     USER_TABLE,
     VOLUME_PATH_TABLE,
     QUOTA_ACCOUNT_TABLE,
@@ -80,9 +80,9 @@ const TABLES_IN_CHECK_ORDER: [u8; 47] = [
     JOB_TABLE,
     PREPARED_TX_TABLE,
     COMMITTED_TX_TABLE,
-    NEW_SHARD_BY_INODE_TABLE,
-    NEW_SHARD_BY_HANDLE_TABLE,
-    SHARD_MOVES_BY_INODE_TABLE,
+    REDIRECT_SHARD_BY_INODE_TABLE,
+    REDIRECT_SHARD_BY_HANDLE_TABLE,
+    SHARD_HISTORY_BY_INODE_TABLE,
     OUTGOING_SHARD_MESSAGE_TABLE,
     LAST_MESSAGE_FROM_SHARD_TABLE,
     RAFT_GROUP_BY_SHARD_TABLE,
@@ -99,27 +99,27 @@ pub struct NamespaceChecker {
     /// The checker's own totals, from the records read so far, for the state machine's counters
     /// such as the number of inodes. The key is the `StateCounter` as a number. At the end, each
     /// total is compared with the stored counter.
-    recounts_by_counter: BTreeMap<u8, i64>,
+    expected_value_by_counter: BTreeMap<u8, i64>,
     /// For each counter that allocates ids, the highest id found in use, by the counter's number.
     highest_used_id_by_counter: BTreeMap<u8, u64>,
     /// The inodes for which the checker has found a queued notification that tells the data nodes
     /// about a truncate. Each inode with a pending truncate must be in this set. `None` if there
     /// are too many to remember.
-    inodes_with_truncate_notification: Option<BTreeSet<InodeId>>,
+    inodes_with_queued_truncate: Option<BTreeSet<InodeId>>,
     has_pending_dir_renames: bool,
     /// The usage (names and bytes) of each volume, recounted from the inodes read so far.
     recounted_volume_usage: BTreeMap<VolumeId, crate::state::inode_parts::QuotaUsage>,
 }
 
 /// A callback that receives each inconsistency that the check finds.
-type FindingSink<'f> = &'f mut dyn FnMut(Finding);
+type FindingSink<'f> = &'f mut dyn FnMut(FsckFinding);
 
 fn new_finding(
     invariant: Invariant,
     what: impl Into<String>,
     repair: impl Into<Option<Repair>>,
-) -> Finding {
-    Finding { invariant, description: what.into(), repair: repair.into() }
+) -> FsckFinding {
+    FsckFinding { invariant, description: what.into(), repair: repair.into() }
 }
 
 /// Formats a file name or key for a message: quoted, and with non-ASCII bytes escaped.
@@ -130,7 +130,7 @@ fn quoted_name(name: &[u8]) -> String {
 impl NamespaceChecker {
     /// Begins a check.
     pub fn new() -> Self {
-        Self { inodes_with_truncate_notification: Some(BTreeSet::new()), ..Self::default() }
+        Self { inodes_with_queued_truncate: Some(BTreeSet::new()), ..Self::default() }
     }
 
     /// Returns how many records, inodes and names the check has read so far.
@@ -159,7 +159,7 @@ impl NamespaceChecker {
             }
         }
         let from = self.last_checked_key.take().map(|k| successor_key(&k));
-        let page = r.scan_prefix(&[table], from.as_deref(), RECORDS_PER_STEP);
+        let page = r.scan_prefix(&[table], from.as_deref(), RECORDS_PER_PAGE);
         for (k, v) in &page {
             self.checked_counts.records += 1;
             if let Err(e) = self.check_record(r, k, v, found) {
@@ -213,25 +213,25 @@ impl NamespaceChecker {
             | DIRTY_QUEUE_TABLE
             | PG_DIRTY_INODE_TABLE
             | INODE_BY_S3_KEY_TABLE
-            | CLIENT_SESSION_TABLE
-            | REPLY_TABLE
-            | SESSION_HANDLE_TABLE
-            | INODE_HANDLE_TABLE
+            | SESSION_BY_CLIENT_TABLE
+            | CACHED_REPLY_TABLE
+            | HANDLES_BY_SESSION_TABLE
+            | HANDLES_BY_INODE_TABLE
             | S3_REQUEST_NONCE_TABLE
-            | DEDUP_WINDOW_TABLE
+            | WRITE_DEDUP_WINDOW_TABLE
             | TOMBSTONES_BY_AGE_TABLE
             | BOOT_ID_BY_NODE_TABLE
-            | SESSION_LOCK_TABLE
+            | LOCKED_INODES_BY_SESSION_TABLE
             | LOCK_TABLE
             | XATTR_TABLE
             | INLINE_DATA_TABLE
-            | OPEN_LEASE_SESSION_TABLE
+            | SESSIONS_WITH_OPEN_LEASES_TABLE
             | UNLINKED_OPEN_INODE_TABLE
             | JOB_TABLE => {
                 if k[0] == JOB_TABLE {
                     self.record_used_id(StateCounter::NextJob, u64_at(k, 1)?);
                 }
-                if let Some((rule, what)) = r.derived_record_defect(k, v)? {
+                if let Some((rule, what)) = r.find_defect_in_derived_record(k, v)? {
                     found(new_finding(rule, what, Repair::Record(k.to_vec())));
                 }
                 Ok(())
@@ -240,8 +240,8 @@ impl NamespaceChecker {
             SESSION_TABLE => self.check_session_record(r, k, v, found),
             HANDLE_TABLE => self.check_handle_record(r, k, v, found),
             S3_KEY_STATE_TABLE => self.check_s3_key_state_record(r, k, found),
-            TOMBSTONE_TABLE => self.check_tombstone_record(r, k, v, found),
-            PRIMARY_NOTIFICATION_TABLE => self.check_notification_record(k, v),
+            S3_KEY_TOMBSTONE_TABLE => self.check_tombstone_record(r, k, v, found),
+            PG_PRIMARY_NOTIFICATION_TABLE => self.check_notification_record(k, v),
             DIR_RENAME_TABLE => self.check_dir_rename_record(k, v),
             _ => Ok(()),
         }
@@ -250,20 +250,20 @@ impl NamespaceChecker {
     /// Adds one to the checker's own count of the records in the table that the key `k` belongs to.
     /// This is done only for tables of which the state machine stores a record count. At the end of
     /// the check, the checker's count is compared with the stored count.
-    fn add_record_to_recount(&mut self, k: &[u8]) {
+    fn count_record_toward_table_total(&mut self, k: &[u8]) {
         let counter = match k[0] {
             INODE_TABLE => StateCounter::Inodes,
             SESSION_TABLE => StateCounter::Sessions,
-            PRIMARY_NOTIFICATION_TABLE => StateCounter::Notices,
+            PG_PRIMARY_NOTIFICATION_TABLE => StateCounter::Notices,
             DIR_RENAME_TABLE => StateCounter::Moves,
-            TOMBSTONE_TABLE => StateCounter::Tombstones,
+            S3_KEY_TOMBSTONE_TABLE => StateCounter::Tombstones,
             _ => return,
         };
-        self.add_to_recount(counter, 1);
+        self.add_to_expected_counter_value(counter, 1);
     }
 
-    fn add_to_recount(&mut self, counter: StateCounter, by: i64) {
-        *self.recounts_by_counter.entry(counter as u8).or_default() += by;
+    fn add_to_expected_counter_value(&mut self, counter: StateCounter, by: i64) {
+        *self.expected_value_by_counter.entry(counter as u8).or_default() += by;
     }
 
     /// Notes that `used_id`, which `counter` has allocated, is in use. At the end, the check
@@ -276,20 +276,21 @@ impl NamespaceChecker {
 
     fn check_counters(&self, r: StateReader<'_>, found: FindingSink<'_>) -> FsResult<()> {
         for (&number, &highest) in &self.highest_used_id_by_counter {
-            let Some(counter) = StateCounter::from_id_if_checked_by_fsck(number) else { continue };
-            let is = r.counter(counter)?;
-            if is < highest {
-                let what = format!("{counter:?} is {is}, but {highest} is in use");
+            let Some(counter) = StateCounter::from_repairable_counter_id(number) else { continue };
+            let stored_value = r.counter(counter)?;
+            if stored_value < highest {
+                let what = format!("{counter:?} is {stored_value}, but {highest} is in use");
                 found(new_finding(Invariant::Numbers, what, Repair::AtLeast(number, highest)));
             }
         }
         let repairs = r.counter(StateCounter::Repairs)?;
         for counter in COUNTERS_RECOUNTED_BY_FSCK {
-            let is = r.counter(counter)?;
-            let right = self.recounts_by_counter.get(&(counter as u8)).copied().unwrap_or_default();
-            let by = right.wrapping_sub_unsigned(is);
+            let stored_value = r.counter(counter)?;
+            let right =
+                self.expected_value_by_counter.get(&(counter as u8)).copied().unwrap_or_default();
+            let by = right.wrapping_sub_unsigned(stored_value);
             if by != 0 {
-                let what = format!("{counter:?} is {is}, but should be {right}");
+                let what = format!("{counter:?} is {stored_value}, but should be {right}");
                 let repair = Repair::Count { counter: counter as u8, by, repairs };
                 found(new_finding(Invariant::Count, what, repair));
             }

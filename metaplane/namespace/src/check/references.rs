@@ -18,7 +18,7 @@ impl StateReader<'_> {
     fn count_records_with_prefix(&self, prefix: &[u8]) -> u64 {
         let (mut count, mut from) = (0, prefix.to_vec());
         loop {
-            let page = self.scan_prefix(prefix, Some(&from), super::RECORDS_PER_STEP);
+            let page = self.scan_prefix(prefix, Some(&from), super::RECORDS_PER_PAGE);
             let Some((last, _)) = page.last() else { return count };
             from = successor_key(last);
             count += page.len() as u64;
@@ -27,10 +27,11 @@ impl StateReader<'_> {
 
     /// Recounts a session's remembered replies and open handles, from their tables.
     pub(crate) fn count_session_replies_and_handles(&self, id: SessionId) -> (u64, u32) {
-        let replies = self.count_records_with_prefix(&key(REPLY_TABLE, &[&be_bytes(id.0)]));
+        let replies = self.count_records_with_prefix(&key(CACHED_REPLY_TABLE, &[&be_bytes(id.0)]));
         (
             replies,
-            self.count_records_with_prefix(&key(SESSION_HANDLE_TABLE, &[&be_bytes(id.0)])) as u32,
+            self.count_records_with_prefix(&key(HANDLES_BY_SESSION_TABLE, &[&be_bytes(id.0)]))
+                as u32,
         )
     }
 
@@ -47,7 +48,7 @@ impl StateReader<'_> {
             k.in_flight_request.is_none() && !k.needs_delete && k.dangling_s3_requests.is_empty();
         Ok(idle
             && !has_pending_dir_renames
-            && matches!(k.expected_object, ExpectedObject::Etag(_))
+            && matches!(k.expected_s3_object, ExpectedObject::Etag(_))
             && self.inode_backed_by_s3_key(s3_key)?.is_none()
             && !self.is_s3_key_needed_by_inode(s3_key)?)
     }
@@ -61,14 +62,14 @@ impl NamespaceChecker {
         v: &[u8],
         found: FindingSink<'_>,
     ) -> FsResult<()> {
-        self.add_record_to_recount(k);
+        self.count_record_toward_table_total(k);
         let id = SessionId(u64_at(k, 1)?);
         if r.shard()?.is_first_shard() {
             self.record_used_id(StateCounter::NextSession, id.number());
         }
-        let s: Session = codec::decode(v).map_err(|_| corrupt("session"))?;
+        let s: Session = codec::decode(v).map_err(|_| corrupt_record_error("session"))?;
         let (replies, handles) = r.count_session_replies_and_handles(id);
-        let known = r.0.get(&key(CLIENT_SESSION_TABLE, &[&s.client_id.to_be_bytes()]));
+        let known = r.0.get(&key(SESSION_BY_CLIENT_TABLE, &[&s.client_id.to_be_bytes()]));
         if (s.cached_reply_count, s.open_handle_count) != (replies, handles)
             || known.as_deref() != Some(&be_bytes(id.0))
         {
@@ -94,15 +95,16 @@ impl NamespaceChecker {
             self.record_used_id(StateCounter::NextHandle, id.0);
         }
         let h: crate::state::client_records::OpenFileHandle =
-            codec::decode(v).map_err(|_| corrupt("handle"))?;
+            codec::decode(v).map_err(|_| corrupt_record_error("handle"))?;
         let of_session = key(
-            SESSION_HANDLE_TABLE,
+            HANDLES_BY_SESSION_TABLE,
             &[&be_bytes(h.session.0), &be_bytes(h.inode.0), &be_bytes(id.0)],
         );
-        let open = key(INODE_HANDLE_TABLE, &[&be_bytes(h.inode.0), &be_bytes(id.0)]);
-        let told = r.0.get(&of_session).as_deref() == Some(&[u8::from(h.was_granted_write_access)])
+        let open = key(HANDLES_BY_INODE_TABLE, &[&be_bytes(h.inode.0), &be_bytes(id.0)]);
+        let is_indexed = r.0.get(&of_session).as_deref()
+            == Some(&[u8::from(h.was_granted_write_access)])
             && r.0.get(&open).as_deref() == Some(&be_bytes(h.session.0));
-        if !told || !r.session_exists(h.session)? || r.find_inode(h.inode)?.is_none() {
+        if !is_indexed || !r.session_exists(h.session)? || r.find_inode(h.inode)?.is_none() {
             let what = format!("handle {id} of session {} and inode {}", h.session, h.inode);
             found(new_finding(Invariant::Handle, what, Repair::Handle(id)));
         }
@@ -115,9 +117,14 @@ impl NamespaceChecker {
         k: &[u8],
         found: FindingSink<'_>,
     ) -> FsResult<()> {
-        let s3_key = std::str::from_utf8(&k[1..]).map_err(|_| corrupt("key"))?;
-        let Some(state) = r.s3_key_state(s3_key)? else { return Err(corrupt("key state")) };
-        self.add_to_recount(StateCounter::PendingKeys, i64::from(state.has_pending_leader_work()));
+        let s3_key = std::str::from_utf8(&k[1..]).map_err(|_| corrupt_record_error("key"))?;
+        let Some(state) = r.stored_s3_key_state(s3_key)? else {
+            return Err(corrupt_record_error("key state"));
+        };
+        self.add_to_expected_counter_value(
+            StateCounter::PendingKeys,
+            i64::from(state.needs_s3_delete_or_lookup()),
+        );
         let repair = Repair::Key(s3_key.to_owned());
         if let Some(a) = &state.in_flight_request
             && r.0.get(&key(S3_REQUEST_NONCE_TABLE, &[&a.request_nonce.to_be_bytes()])).as_deref()
@@ -140,8 +147,8 @@ impl NamespaceChecker {
         v: &[u8],
         found: FindingSink<'_>,
     ) -> FsResult<()> {
-        self.add_record_to_recount(k);
-        let s3_key = std::str::from_utf8(&k[1..]).map_err(|_| corrupt("key"))?;
+        self.count_record_toward_table_total(k);
+        let s3_key = std::str::from_utf8(&k[1..]).map_err(|_| corrupt_record_error("key"))?;
         let sequence = u64_at(v, 0)?;
         if r.0.get(&key(TOMBSTONES_BY_AGE_TABLE, &[&be_bytes(sequence), &k[1..]])).is_none() {
             let what = format!("the delete of '{s3_key}' has no record of its age");
@@ -151,24 +158,25 @@ impl NamespaceChecker {
     }
 
     pub(super) fn check_notification_record(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
-        self.add_record_to_recount(k);
+        self.count_record_toward_table_total(k);
         self.record_used_id(StateCounter::NextNotice, u64_at(k, 1)?);
-        let notice: NotificationToPrimary = codec::decode(v).map_err(|_| corrupt("notice"))?;
+        let notice: NotificationToPrimary =
+            codec::decode(v).map_err(|_| corrupt_record_error("notice"))?;
         if let (NotificationToPrimary::ApplyLayout { inode, .. }, Some(told)) =
-            (&notice, &mut self.inodes_with_truncate_notification)
+            (&notice, &mut self.inodes_with_queued_truncate)
         {
             told.insert(*inode);
             if told.len() > super::TRACKED_TRUNCATED_INODES_MAX {
-                self.inodes_with_truncate_notification = None;
+                self.inodes_with_queued_truncate = None;
             }
         }
         Ok(())
     }
 
     pub(super) fn check_dir_rename_record(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
-        self.add_record_to_recount(k);
+        self.count_record_toward_table_total(k);
         self.record_used_id(StateCounter::NextMove, u64_at(k, 1)?);
-        let _: PendingDirRename = codec::decode(v).map_err(|_| corrupt("move"))?;
+        let _: PendingDirRename = codec::decode(v).map_err(|_| corrupt_record_error("move"))?;
         Ok(())
     }
 

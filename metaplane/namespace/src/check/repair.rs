@@ -52,7 +52,7 @@ impl Repairer<'_, '_> {
                 Ok(())
             }
             Repair::Usage { volume, by, .. } => {
-                self.context.quota_editor().add_usage_deltas(*volume, *by)
+                self.context.quota_editor().add_usage_field_deltas(*volume, *by)
             }
             Repair::AtLeast(number, least) => self.raise_id_counter(*number, *least),
             Repair::Count { counter, by, repairs } => {
@@ -65,13 +65,13 @@ impl Repairer<'_, '_> {
         let Some(mut n) = self.context.reader().find_inode(id)? else { return Ok(()) };
         let in_job = self.context.reader().belongs_to_job(&n)?;
         if n.is_in_job_dir() != in_job {
-            n.set_in_job_dir(in_job);
+            n.set_is_in_job_dir(in_job);
             let now = self.context.now;
             n.mark_dirty(now);
             self.context.save_inode(n)?;
             return self.rebuild_derived_records(id);
         }
-        if let Some((since, stage)) = n.dirty_queue_entry() {
+        if let Some((since, stage)) = n.dirty_queue_time_and_phase() {
             self.put_if_different(
                 &key(DIRTY_QUEUE_TABLE, &[&time_to_sortable_bytes(since), &be_bytes(id.0)]),
                 &[stage],
@@ -94,7 +94,7 @@ impl Repairer<'_, '_> {
         if n.has_inline_data() && self.context.reader().layout_of(&n).is_err() {
             return self.context.mark_inline_data_lost(n);
         }
-        let own = self.context.reader().must_be_in_key_owner_table(&n)?;
+        let own = self.context.reader().must_be_indexed_by_s3_key(&n)?;
         if let Some(b) = n.layout.backing_object.as_ref().filter(|_| own) {
             let other = self.context.reader().inode_backed_by_s3_key(&b.key)?.filter(|o| *o != id);
             let theirs = other.map(|o| self.context.reader().find_inode(o)).transpose()?.flatten();
@@ -109,7 +109,7 @@ impl Repairer<'_, '_> {
                 .layout
                 .truncates
                 .iter()
-                .map(|c| c.last_affected_generation)
+                .map(|c| c.last_truncated_write_generation)
                 .max()
                 .unwrap_or_default();
             self.context.queue_notification_to_primaries(NotificationToPrimary::ApplyLayout {
@@ -131,13 +131,16 @@ impl Repairer<'_, '_> {
             let below = self.context.reader().summarize_subtree(at)?;
             let links = 2 + below.subdir_count;
             let Some(d) = &mut n.dir else { return Ok(()) };
-            let incomplete = below.unlisted_dir_count + u64::from(!d.is_fully_listed_from_s3());
-            let right = d.unlisted_dir_count == incomplete
-                && d.longest_key_suffix_bytes >= below.longest_key_suffix_bytes;
-            let above = (d.unlisted_dir_count, d.longest_key_suffix_bytes);
-            (d.unlisted_dir_count, d.longest_key_suffix_bytes) =
-                (incomplete, d.longest_key_suffix_bytes.max(below.longest_key_suffix_bytes));
-            let changed = above != (d.unlisted_dir_count, d.longest_key_suffix_bytes);
+            let unlisted_dir_count =
+                below.unlisted_dir_count + u64::from(!d.is_fully_listed_from_s3());
+            let right = d.s3_unlisted_dir_count == unlisted_dir_count
+                && d.longest_s3_key_suffix_bytes >= below.longest_key_suffix_bytes;
+            let before = (d.s3_unlisted_dir_count, d.longest_s3_key_suffix_bytes);
+            (d.s3_unlisted_dir_count, d.longest_s3_key_suffix_bytes) = (
+                unlisted_dir_count,
+                d.longest_s3_key_suffix_bytes.max(below.longest_key_suffix_bytes),
+            );
+            let changed = before != (d.s3_unlisted_dir_count, d.longest_s3_key_suffix_bytes);
             let links_right = n.nlink == links || n.nlink == 0;
             if right && links_right {
                 return Ok(());
@@ -179,10 +182,10 @@ impl Repairer<'_, '_> {
     }
 
     fn repair_name(&mut self, dir: InodeId, name: &[u8]) -> FsResult<()> {
-        let Some(id) = self.context.reader().lookup_nofollow_hard_link(dir, name)? else {
+        let Some(id) = self.context.reader().lookup_raw_dir_entry(dir, name)? else {
             return Ok(());
         };
-        if self.context.reader().dir_entry_defect(dir, name, id)?.is_none() {
+        if self.context.reader().find_defect_in_dir_entry(dir, name, id)?.is_none() {
             return Ok(());
         }
         let d = self.context.reader().find_inode(dir)?.filter(|d| d.is_dir() && d.nlink > 0);
@@ -219,14 +222,14 @@ impl Repairer<'_, '_> {
     fn repair_orphan(&mut self, id: InodeId) -> FsResult<()> {
         let Some(n) = self.context.reader().find_inode(id)? else { return Ok(()) };
         if n.nlink == 0 {
-            let stays = self.context.reader().is_still_referenced(&n);
+            let stays = self.context.reader().has_name_or_may_be_open(&n);
             return if stays { Ok(()) } else { self.context.remove_inode(n) };
         }
         if let Some(file) = n.hard_link_target()
             && self.context.reader().find_inode(file)?.is_none_or(|f| f.nlink == 0)
         {
             // The inode is a hard link to a file that no longer exists: remove the link.
-            if self.context.reader().lookup_nofollow_hard_link(n.parent, &n.name)? == Some(id) {
+            if self.context.reader().lookup_raw_dir_entry(n.parent, &n.name)? == Some(id) {
                 self.context.delete_entry(n.parent, &n.name);
             }
             let parent = n.parent;
@@ -246,7 +249,7 @@ impl Repairer<'_, '_> {
             self.context.put_dir_entry_for_inode(parent, &name, &n);
             return self.rebuild_derived_records(parent);
         }
-        if self.context.reader().lookup_nofollow_hard_link(parent, &name)? == Some(id) {
+        if self.context.reader().lookup_raw_dir_entry(parent, &name)? == Some(id) {
             self.context.delete_entry(parent, &name);
         }
         self.attach_to_root_dir(n)
@@ -259,7 +262,7 @@ impl Repairer<'_, '_> {
         if self
             .context
             .reader()
-            .lookup_nofollow_hard_link(InodeId::ROOT, &name)?
+            .lookup_raw_dir_entry(InodeId::ROOT, &name)?
             .is_some_and(|other| other != id)
         {
             return Ok(());
@@ -273,7 +276,7 @@ impl Repairer<'_, '_> {
         if is_dir {
             // The directory has a new path below the root now. As after a rename, start the
             // background walk that moves the S3 objects below it to the keys of their new paths.
-            self.context.queue_dir_rename_walk(id, String::new())?;
+            self.context.queue_walk_to_rekey_renamed_dir(id, String::new())?;
             self.rebuild_derived_records(id)?;
         }
         self.rebuild_derived_records(InodeId::ROOT)?;
@@ -284,18 +287,19 @@ impl Repairer<'_, '_> {
         let Some(bytes) = self.context.kv.get(&key(HANDLE_TABLE, &[&be_bytes(id.0)])) else {
             return Ok(());
         };
-        let h: OpenFileHandle = codec::decode(&bytes).map_err(|_| corrupt("handle"))?;
+        let h: OpenFileHandle =
+            codec::decode(&bytes).map_err(|_| corrupt_record_error("handle"))?;
         let lives = self.context.reader().session_exists(h.session)?;
         if !lives || self.context.reader().find_inode(h.inode)?.is_none() {
             self.context.close_handle(id, &h)?;
             return self.repair_session(h.session);
         }
         self.put_if_different(
-            &key(INODE_HANDLE_TABLE, &[&be_bytes(h.inode.0), &be_bytes(id.0)]),
+            &key(HANDLES_BY_INODE_TABLE, &[&be_bytes(h.inode.0), &be_bytes(id.0)]),
             &be_bytes(h.session.0),
         );
         let of_session = key(
-            SESSION_HANDLE_TABLE,
+            HANDLES_BY_SESSION_TABLE,
             &[&be_bytes(h.session.0), &be_bytes(h.inode.0), &be_bytes(id.0)],
         );
         self.put_if_different(&of_session, &[u8::from(h.was_granted_write_access)]);
@@ -305,7 +309,7 @@ impl Repairer<'_, '_> {
     fn repair_session(&mut self, id: SessionId) -> FsResult<()> {
         let (replies, handles) = self.context.reader().count_session_replies_and_handles(id);
         let Some(s) = self.context.reader().session(id)? else { return Ok(()) };
-        let place = key(CLIENT_SESSION_TABLE, &[&s.client_id.to_be_bytes()]);
+        let place = key(SESSION_BY_CLIENT_TABLE, &[&s.client_id.to_be_bytes()]);
         if let Some(v) = self.context.kv.get(&place) {
             let other = SessionId(u64_at(&v, 0)?);
             if other != id
@@ -337,7 +341,7 @@ impl Repairer<'_, '_> {
     fn mark_dirty_if_s3_object_differs(&mut self, id: InodeId) -> FsResult<()> {
         let Some(mut n) = self.context.reader().find_inode(id)? else { return Ok(()) };
         let has_pending_dir_renames = self.context.reader().pending_dir_rename_count()? > 0;
-        if self.context.reader().matches_s3_object_if_clean(&n, has_pending_dir_renames)? {
+        if self.context.reader().is_clean_state_consistent(&n, has_pending_dir_renames)? {
             return Ok(());
         }
         let now = self.context.now;
@@ -348,7 +352,7 @@ impl Repairer<'_, '_> {
     fn abort_flush_if_request_missing(&mut self, id: InodeId) -> FsResult<()> {
         let Some(n) = self.context.reader().find_inode(id)? else { return Ok(()) };
         let FlushPhase::Flushing(f) = n.flush_phase.clone() else { return Ok(()) };
-        if self.context.reader().has_s3_request_if_flushing(&n)? {
+        if self.context.reader().is_flushing_state_consistent(&n)? {
             Ok(())
         } else {
             self.context.abort_flush(n, f)
@@ -356,21 +360,26 @@ impl Repairer<'_, '_> {
     }
 
     fn repair_s3_key_state(&mut self, s3_key: &str) -> FsResult<()> {
-        let Some(mut state) = self.context.reader().s3_key_state(s3_key)? else { return Ok(()) };
+        let Some(mut state) = self.context.reader().stored_s3_key_state(s3_key)? else {
+            return Ok(());
+        };
         let Some(nonce) = state.in_flight_request.as_ref().map(|a| a.request_nonce) else {
-            return self.context.recompute_needs_delete(s3_key);
+            return self.context.reevaluate_s3_object_delete(s3_key);
         };
         let there = self.context.s3_key_of_request_nonce(nonce)?;
         if let Some(other) = there.filter(|other| other != s3_key) {
-            let theirs =
-                self.context.reader().s3_key_state(&other)?.and_then(|k| k.in_flight_request);
+            let theirs = self
+                .context
+                .reader()
+                .stored_s3_key_state(&other)?
+                .and_then(|k| k.in_flight_request);
             if theirs.is_some_and(|a| a.request_nonce == nonce) {
                 // Two S3 keys, `s3_key` and `other`, have a request in flight with the same nonce.
                 // That random id must be unique. The table that maps nonces to keys names `other`,
                 // so forget the request of `s3_key`.
                 state.in_flight_request = None;
                 self.context.save_s3_key_state(s3_key, &state)?;
-                return self.context.recompute_needs_delete(s3_key);
+                return self.context.reevaluate_s3_object_delete(s3_key);
             }
         }
         self.context.index_s3_request_by_nonce(nonce, s3_key);
@@ -379,13 +388,15 @@ impl Repairer<'_, '_> {
 
     fn repair_derived_record(&mut self, k: &[u8]) -> FsResult<()> {
         let Some(v) = self.context.kv.get(k).filter(|_| k.len() > 1) else { return Ok(()) };
-        if self.context.reader().derived_record_defect(k, &v)?.is_none() {
+        if self.context.reader().find_defect_in_derived_record(k, &v)?.is_none() {
             return Ok(());
         }
         match k[0] {
             // Remove only this session's locks: other sessions may have valid locks on the file.
-            SESSION_LOCK_TABLE => {
-                return self.context.drop_locks(SessionId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
+            LOCKED_INODES_BY_SESSION_TABLE => {
+                return self
+                    .context
+                    .release_locks_of_session(SessionId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
             }
             LOCK_TABLE => return self.context.repair_locks(InodeId(u64_at(k, 1)?)),
             XATTR_TABLE => return self.context.repair_xattrs(InodeId(u64_at(k, 1)?)),
@@ -397,7 +408,9 @@ impl Repairer<'_, '_> {
             // A wrong entry was just deleted from the queue of inodes to flush. If the inode is
             // dirty, it may have no entry there now, so rebuild its entry.
             DIRTY_QUEUE_TABLE => self.rebuild_derived_records(InodeId(u64_at(k, 9)?)),
-            SESSION_HANDLE_TABLE | REPLY_TABLE => self.repair_session(SessionId(u64_at(k, 1)?)),
+            HANDLES_BY_SESSION_TABLE | CACHED_REPLY_TABLE => {
+                self.repair_session(SessionId(u64_at(k, 1)?))
+            }
             INODE_BY_S3_KEY_TABLE => {
                 match self
                     .context
@@ -410,9 +423,9 @@ impl Repairer<'_, '_> {
             }
             // The record that was just deleted wrongly said that the inode is open. If the inode
             // has no name, and nothing else keeps it open, delete the inode too.
-            INODE_HANDLE_TABLE | UNLINKED_OPEN_INODE_TABLE => {
+            HANDLES_BY_INODE_TABLE | UNLINKED_OPEN_INODE_TABLE => {
                 match self.context.reader().find_inode(InodeId(u64_at(k, 1)?))? {
-                    Some(n) if !self.context.reader().is_still_referenced(&n) => {
+                    Some(n) if !self.context.reader().has_name_or_may_be_open(&n) => {
                         self.context.remove_inode(n)
                     }
                     _ => Ok(()),
@@ -423,7 +436,7 @@ impl Repairer<'_, '_> {
     }
 
     fn repair_tombstone(&mut self, s3_key: &str) -> FsResult<()> {
-        let Some(sequence) = self.context.reader().last_delete_command_sequence(s3_key)? else {
+        let Some(sequence) = self.context.reader().tombstone_command_sequence(s3_key)? else {
             return Ok(());
         };
         let age = key(TOMBSTONES_BY_AGE_TABLE, &[&be_bytes(sequence), s3_key.as_bytes()]);
@@ -434,7 +447,7 @@ impl Repairer<'_, '_> {
     }
 
     fn raise_id_counter(&mut self, counter_id: u8, least: u64) -> FsResult<()> {
-        let Some(counter) = StateCounter::from_id_if_checked_by_fsck(counter_id)
+        let Some(counter) = StateCounter::from_repairable_counter_id(counter_id)
             .filter(|c| ID_COUNTERS.contains(c))
         else {
             return Ok(());
@@ -448,7 +461,7 @@ impl Repairer<'_, '_> {
     /// Adds `by`, the error that `ebb fsck` found, to a counter. Commands that ran since the check
     /// have changed the stored count and the true count equally, so the error is still the same.
     fn correct_record_counter(&mut self, counter_id: u8, by: i64, repairs: u64) -> FsResult<()> {
-        let Some(counter) = StateCounter::from_id_if_checked_by_fsck(counter_id)
+        let Some(counter) = StateCounter::from_repairable_counter_id(counter_id)
             .filter(|c| COUNTERS_RECOUNTED_BY_FSCK.contains(c))
         else {
             return Ok(());

@@ -38,7 +38,7 @@ impl StateReader<'_> {
 /// volumes' paths, the table's version, the number of volumes, and the quota accounts with their
 /// limits.
 pub(super) fn check_user_table(r: StateReader<'_>, found: FindingSink<'_>) -> FsResult<()> {
-    let (user_table, due) = (r.user_table()?, r.expected_quota_accounts()?);
+    let (user_table, expected_accounts) = (r.user_table()?, r.expected_quota_accounts()?);
     let paths = r.scan_prefix(&[VOLUME_PATH_TABLE], None, usize::MAX);
     let has_limits = |(id, limits): (&VolumeId, &QuotaLimits)| {
         r.quota_account(*id).is_ok_and(|account| account.is_some_and(|a| a.limits == *limits))
@@ -48,8 +48,8 @@ pub(super) fn check_user_table(r: StateReader<'_>, found: FindingSink<'_>) -> Fs
         && r.counter(StateCounter::Volumes)? == user_table.volumes.len() as u64
         && r.volumes_with_quota_account()?
             .iter()
-            .all(|id| id.is_job_volume() || due.contains_key(id))
-        && due.iter().all(has_limits);
+            .all(|id| id.is_job_volume() || expected_accounts.contains_key(id))
+        && expected_accounts.iter().all(has_limits);
     if !is_right {
         let what = "the records of volumes differ from the user table and the jobs";
         found(new_finding(Invariant::Volume, what, Repair::Volumes));
@@ -66,10 +66,9 @@ impl NamespaceChecker {
         n: &Inode,
         found: FindingSink<'_>,
     ) -> FsResult<()> {
-        let by = n.quota_charge().usage.amount_deltas_since(QuotaUsage::default());
-        charged_quota_account_ids(n.volume).for_each(|id| {
-            self.recounted_volume_usage.entry(id).or_default().add_amount_deltas(by)
-        });
+        let by = n.quota_charge().usage.field_deltas_since(QuotaUsage::default());
+        charged_quota_account_ids(n.volume)
+            .for_each(|id| self.recounted_volume_usage.entry(id).or_default().add_field_deltas(by));
         // Compare the inode's stored volume id with the volume that follows from its parent
         // directory. Skip an inode whose path can't be resolved: `check_inode_record` reports that
         // inode as an orphan.
@@ -105,7 +104,7 @@ impl NamespaceChecker {
             };
             let what = format!("volume {volume}: {}, but has {}", text(account.used), text(right));
             let (by, repairs) =
-                (right.amount_deltas_since(account.used), r.counter(StateCounter::Repairs)?);
+                (right.field_deltas_since(account.used), r.counter(StateCounter::Repairs)?);
             found(new_finding(Invariant::Volume, what, Repair::Usage { volume, by, repairs }));
         }
         Ok(())
@@ -115,15 +114,16 @@ impl NamespaceChecker {
 impl CommandContext<'_> {
     pub(super) fn repair_volumes(&mut self) -> FsResult<()> {
         self.sync_with_user_table()?;
-        let due = self.reader().expected_quota_accounts()?;
+        let expected_accounts = self.reader().expected_quota_accounts()?;
         // Delete the quota accounts that no volume or user needs any more, except those of jobs. An
         // ended job's account must stay until the next periodic scan of the data nodes' usage has
         // billed and closed it.
-        let is_stray = |id: &VolumeId| !id.is_job_volume() && !due.contains_key(id);
+        let is_stray = |id: &VolumeId| !id.is_job_volume() && !expected_accounts.contains_key(id);
         for stray in self.reader().volumes_with_quota_account()?.into_iter().filter(is_stray) {
             self.quota_editor().delete_account(stray);
         }
-        due.into_iter()
+        expected_accounts
+            .into_iter()
             .for_each(|(volume, limits)| self.quota_editor().upsert_account_limits(volume, limits));
         self.begin_reassigning_inode_volumes();
         Ok(())

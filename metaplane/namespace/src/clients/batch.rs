@@ -7,20 +7,20 @@
 //! are dropped only if they are in the directory of a job that has ended, or if the client breaks a
 //! rule.
 
-use crate::clients::late::EndedSessionBatchState;
-use crate::limits::{KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
+use crate::clients::late::EndedSessionChangeBatchState;
+use crate::limits::{S3_KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
 use crate::state::client_records::DelegationState;
 use crate::state::counters::StateCounter;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::CommandContext;
 use crate::tree::directory::check_name;
-use crate::users::quota::volume_with_quota_limits;
+use crate::users::quota::limiting_quota_account_id;
 use ebb_dataplane_protocol::{Incarnation, InlineData, InodeId, LayoutVersion, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::batch::{
-    ALL_DELEGATED_DIRS_WILDCARD, BatchOutcome, CHANGE_BATCH_BYTES_MAX, CHANGES_PER_BATCH_MAX,
-    ChangeBatch, DelegatedChange, DelegatedChangeKind, DelegatedInodeAttrs,
-    TOKEN_USER_BATCH_BYTES_MAX, non_memory_pool_and_shard,
+    ALL_DELEGATED_DIRS_WILDCARD, BATCH_BYTES_WITH_TOKEN_AUTH_MAX, BatchOutcome,
+    CHANGE_BATCH_BYTES_MAX, CHANGES_PER_BATCH_MAX, ChangeBatch, DelegatedChange,
+    DelegatedChangeKind, DelegatedInodeAttrs, device_pg_pool_and_shard_bits,
 };
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::object::Etag;
@@ -37,18 +37,18 @@ const CLIENT_CLOCK_AHEAD_NS_MAX: i64 = 10_000_000_000;
 /// The limit in bytes is this number times the maximum size of one batch of changes. Further
 /// changes are dropped. A client's queue holds less than that, so a client that obeys the recall
 /// loses nothing.
-pub(crate) const CHANGE_BATCHES_AFTER_RECALL_MAX: usize = 4;
+pub(crate) const BATCHES_ACCEPTED_AFTER_RECALL_MAX: usize = 4;
 
 /// The working state while a batch's consecutive changes in one directory are applied. The
 /// directory's inode is saved once, after all of them.
 struct DirChangesInProgress<'t> {
     session: SessionId,
     delegation_state: &'t mut DelegationState,
-    ended_session_state: Option<&'t mut EndedSessionBatchState>,
+    ended_session_state: Option<&'t mut EndedSessionChangeBatchState>,
     dir: LoadedInode,
     s3_key_prefix: String,
     /// The client's time of the last create or removal in the directory; `None` if there was none.
-    names_changed_at: Option<UnixNanos>,
+    last_create_or_remove_at: Option<UnixNanos>,
     subdir_count_delta: i32,
     longest_name_bytes: usize,
 }
@@ -90,14 +90,14 @@ impl CommandContext<'_> {
                     .find_inode(id)?
                     .filter(|n| n.is_delegated_to(session, &delegation_state));
                 if !changes[0].is_delegation_return() {
-                    let is_whole = self.apply_batched_dir_changes(
+                    let are_all_applied = self.apply_batched_dir_changes(
                         session,
                         &mut delegation_state,
                         None,
                         dir,
                         changes,
                     )?;
-                    applied.dirs_with_dropped_changes.extend((!is_whole).then_some(id));
+                    applied.dirs_with_dropped_changes.extend((!are_all_applied).then_some(id));
                 } else if let Some(mut dir) = dir {
                     dir.set_delegation_holder_and_epoch(None);
                     self.save_inode(dir)?;
@@ -105,7 +105,7 @@ impl CommandContext<'_> {
                     (
                         delegation_state.delegation_epoch,
                         delegation_state.volumes_with_delegations,
-                        delegation_state.batch_bytes_since_recall,
+                        delegation_state.change_bytes_sent_since_recall,
                     ) = (delegation_state.delegation_epoch + 1, Vec::new(), None);
                 }
             }
@@ -114,8 +114,8 @@ impl CommandContext<'_> {
                 &delegation_state.quota_reservation(session),
             )?;
             if batch.must_recall_all_delegations {
-                delegation_state.recall();
-            } else if delegation_state.batch_bytes_since_recall.is_none() {
+                delegation_state.mark_recalled();
+            } else if delegation_state.change_bytes_sent_since_recall.is_none() {
                 applied.delegated_dirs = self.delegate_dirs_to_session(
                     session,
                     &mut delegation_state,
@@ -136,7 +136,7 @@ impl CommandContext<'_> {
             let mut count = wanted;
             for account in delegation_state.quota_reservation(session).charged_volumes {
                 count =
-                    count.min(self.reader().reservable_dir_entry_count(account)?.unwrap_or(count));
+                    count.min(self.reader().entry_quota_left_to_reserve(account)?.unwrap_or(count));
             }
             let numbers = self.reserve_inode_number_range(count)?;
             self.change_delegation_state(session, &mut delegation_state, |delegation_state| {
@@ -145,7 +145,7 @@ impl CommandContext<'_> {
         }
         (applied.reserved_inodes, applied.are_delegations_recalled) = (
             delegation_state.reserved_inodes.clone(),
-            delegation_state.batch_bytes_since_recall.is_some(),
+            delegation_state.change_bytes_sent_since_recall.is_some(),
         );
         self.update_session(session, |s| s.delegation_state = delegation_state)?;
         Ok(OpOutcome::Applied(applied))
@@ -160,52 +160,55 @@ impl CommandContext<'_> {
         &mut self,
         session: SessionId,
         delegation_state: &mut DelegationState,
-        ended_session_state: Option<&mut EndedSessionBatchState>,
+        ended_session_state: Option<&mut EndedSessionChangeBatchState>,
         dir: Option<LoadedInode>,
         all: &[DelegatedChange],
     ) -> FsResult<bool> {
         let id = all[0].dir;
-        if let Some(bytes) = &mut delegation_state.batch_bytes_since_recall {
+        if let Some(bytes) = &mut delegation_state.change_bytes_sent_since_recall {
             *bytes += all.iter().map(|change| change.encoded_bytes_max() as u64).sum::<u64>();
         }
         let r = self.reader();
-        let full = if session.is_token_authenticated() {
-            TOKEN_USER_BATCH_BYTES_MAX
+        let batch_bytes_max = if session.is_token_authenticated() {
+            BATCH_BYTES_WITH_TOKEN_AUTH_MAX
         } else {
             CHANGE_BATCH_BYTES_MAX
         };
-        let is_taken = delegation_state.batch_bytes_since_recall
-            <= Some((CHANGE_BATCHES_AFTER_RECALL_MAX * full) as u64);
-        let Some(dir) = dir.filter(|dir| is_taken && r.check_job_dir_accepts_changes(dir).is_ok())
+        let is_within_recall_limit = delegation_state.change_bytes_sent_since_recall
+            <= Some((BATCHES_ACCEPTED_AFTER_RECALL_MAX * batch_bytes_max) as u64);
+        let Some(dir) = dir
+            .filter(|dir| is_within_recall_limit && r.check_job_dir_accepts_changes(dir).is_ok())
         else {
             return Ok(false);
         };
-        let (s3_key_prefix, names_changed_at) = (r.s3_prefix_of_dir(id)?, None);
+        let (s3_key_prefix, last_create_or_remove_at) = (r.s3_prefix_of_dir(id)?, None);
         let mut pending = DirChangesInProgress {
             session,
             delegation_state,
             ended_session_state,
             dir,
             s3_key_prefix,
-            names_changed_at,
+            last_create_or_remove_at,
             subdir_count_delta: 0,
             longest_name_bytes: 0,
         };
-        let mut is_whole = true;
+        let mut are_all_applied = true;
         for change in all {
-            is_whole &= self.apply_batched_change(&mut pending, change)?;
-            if !is_whole && pending.ended_session_state.is_some() {
+            are_all_applied &= self.apply_batched_change(&mut pending, change)?;
+            if !are_all_applied && pending.ended_session_state.is_some() {
                 break;
             }
         }
-        if let Some(at) = pending.names_changed_at.map(|at| self.limit_future_ctime(at)) {
+        if let Some(at) =
+            pending.last_create_or_remove_at.map(|at| self.clamp_ctime_if_far_in_future(at))
+        {
             let now = self.now;
             self.update_inode(id, |dir| {
                 dir.nlink = dir.nlink.saturating_add_signed(pending.subdir_count_delta);
                 dir.record_delegated_change(at, now);
                 dir.mtime = dir.ctime;
             })?;
-            self.update_longest_key_suffix(id, pending.longest_name_bytes)?;
+            self.update_longest_s3_key_suffix(id, pending.longest_name_bytes)?;
         }
         // A client with a delegation creates files without asking, so the leader must be able to
         // accept them all. Recall the session's delegations if that is no longer certain for this
@@ -213,16 +216,16 @@ impl CommandContext<'_> {
         // is reserved for the session.
         let (r, volume) = (self.reader(), pending.dir.volume);
         let is_reserved = pending.delegation_state.has_quota_reserved_in_volume(volume)
-            || r.reservable_dir_entry_count(volume_with_quota_limits(volume))?.is_none();
-        if pending.delegation_state.batch_bytes_since_recall.is_none()
+            || r.entry_quota_left_to_reserve(limiting_quota_account_id(volume))?.is_none();
+        if pending.delegation_state.change_bytes_sent_since_recall.is_none()
             && !(is_reserved && r.may_stay_delegated(&pending.dir)?)
         {
-            pending.delegation_state.recall();
+            pending.delegation_state.mark_recalled();
         }
-        Ok(is_whole)
+        Ok(are_all_applied)
     }
 
-    fn limit_future_ctime(&self, at: UnixNanos) -> UnixNanos {
+    fn clamp_ctime_if_far_in_future(&self, at: UnixNanos) -> UnixNanos {
         if at.0 > self.now.0.saturating_add(CLIENT_CLOCK_AHEAD_NS_MAX) { self.now } else { at }
     }
 
@@ -236,7 +239,7 @@ impl CommandContext<'_> {
         let (dir, id) = (change.dir, change.inode);
         let lineage = match &change.kind {
             DelegatedChangeKind::Make { name, at, kind, stat, inline_data } => {
-                pending.names_changed_at = Some(*at);
+                pending.last_create_or_remove_at = Some(*at);
                 return self.apply_batched_create(
                     pending,
                     id,
@@ -250,10 +253,9 @@ impl CommandContext<'_> {
             | DelegatedChangeKind::Remove { lineage, .. } => *lineage,
             DelegatedChangeKind::Return { .. } => return Ok(false),
         };
-        let id = pending
-            .ended_session_state
-            .as_ref()
-            .map_or(id, |ended_session_state| ended_session_state.remap_replaced_inode(id));
+        let id = pending.ended_session_state.as_ref().map_or(id, |ended_session_state| {
+            ended_session_state.replacement_or_original_inode(id)
+        });
         let is_same = |n: &LoadedInode| {
             let is_covered = match &n.dir {
                 Some(_) => {
@@ -279,7 +281,7 @@ impl CommandContext<'_> {
                 // to another session, because the ended session's handles are closed.
                 Some(n)
                     if is_removal
-                        && (ended_session_state.was_used_since_session_end(n)
+                        && (ended_session_state.was_written_or_locked_since_end(n)
                             || self.reader().is_open(id)) =>
                 {
                     return Ok(true);
@@ -292,10 +294,10 @@ impl CommandContext<'_> {
                 }
                 Some(n)
                     if inline_data.is_some()
-                        && (ended_session_state.was_used_since_session_end(n)
-                            || !n.awaits_inline_data()) =>
+                        && (ended_session_state.was_written_or_locked_since_end(n)
+                            || !n.awaits_client_inline_data()) =>
                 {
-                    found = self.create_file_for_inline_data(ended_session_state, n)?;
+                    found = self.create_replacement_for_inline_data(ended_session_state, n)?;
                 }
                 _ => {}
             }
@@ -307,14 +309,14 @@ impl CommandContext<'_> {
             }
             (DelegatedChangeKind::Remove { name, at, .. }, Some(n))
                 if n.name == *name
-                    && (!n.is_dir() || r.check_empty(&n).is_ok())
+                    && (!n.is_dir() || r.check_dir_is_empty(&n).is_ok())
                     && r.check_not_volume_root_or_ancestor(&pending.dir, name).is_ok() =>
             {
                 let key = n
                     .has_s3_key()
                     .then(|| r.join_s3_key(&pending.s3_key_prefix, name, n.is_dir()))
                     .transpose()?;
-                (pending.names_changed_at, pending.subdir_count_delta) =
+                (pending.last_create_or_remove_at, pending.subdir_count_delta) =
                     (Some(*at), pending.subdir_count_delta - i32::from(n.is_dir()));
                 self.delete_entry(dir, name);
                 self.unlink_inode(id, key.as_deref())?;
@@ -323,7 +325,7 @@ impl CommandContext<'_> {
             // the bucket. That writer's change must not be overwritten (I13), so skip the client's
             // change. Recall the client's delegations, so that it drops its outdated view of the
             // directory.
-            _ => pending.delegation_state.recall(),
+            _ => pending.delegation_state.mark_recalled(),
         }
         Ok(inline_data.is_none())
     }
@@ -338,13 +340,13 @@ impl CommandContext<'_> {
         inline_data: Option<&InlineData>,
     ) -> FsResult<bool> {
         let (dir, is_dir) = (pending.dir.id, kind == FileKind::Directory);
-        let is_on_devices =
-            kind == FileKind::File && id.pool_and_shard() == non_memory_pool_and_shard(dir);
-        if id.pool_and_shard() != dir.pool_and_shard() && !is_on_devices
+        let is_on_devices = kind == FileKind::File
+            && id.pg_pool_and_shard_bits() == device_pg_pool_and_shard_bits(dir);
+        if id.pg_pool_and_shard_bits() != dir.pg_pool_and_shard_bits() && !is_on_devices
             || !pending
                 .delegation_state
                 .reserved_inodes
-                .try_take_number(id.with_pool_and_shard(0).0)
+                .try_consume_inode_number(id.with_pg_pool_and_shard_bits(0).0)
             || !is_valid_content(kind, inline_data)
             || check_name(dir, name).is_err()
         {
@@ -356,16 +358,16 @@ impl CommandContext<'_> {
             // has ended and another client created the name since. Keep both files, and name the
             // new one `name.conflict-<id>`.
             name = self.unused_conflict_name(dir, &name, id)?;
-            pending.delegation_state.recall();
+            pending.delegation_state.mark_recalled();
         }
         let length = name.len() + usize::from(is_dir);
-        if pending.s3_key_prefix.len() + length > KEY_BYTES_MAX {
+        if pending.s3_key_prefix.len() + length > S3_KEY_BYTES_MAX {
             return Ok(false);
         }
         let mut n = Inode::new(id, kind, dir, &name, Permissions::default(), self.now);
         n.copy_attrs_from(stat);
         (n.ctime, n.etag) = (
-            self.limit_future_ctime(stat.ctime),
+            self.clamp_ctime_if_far_in_future(stat.ctime),
             Etag::default().derive_after_write(id, stat.ctime),
         );
         n.mark_dirty(self.now);
@@ -375,7 +377,7 @@ impl CommandContext<'_> {
         )));
         if kind == FileKind::File {
             self.set_inline_data(&mut n, inline_data.unwrap_or(&InlineData::default()));
-            n.set_awaits_inline_data(inline_data.is_none());
+            n.set_awaits_client_inline_data(inline_data.is_none());
         } else if let Some(InlineData(target)) = inline_data {
             (n.size, n.kind_specific_data) = (target.len() as u64, target.clone());
         }
@@ -394,17 +396,17 @@ impl CommandContext<'_> {
         inline_data: Option<&InlineData>,
     ) -> FsResult<bool> {
         if let Some(inline_data) = inline_data {
-            if !n.awaits_inline_data() || !is_valid_content(n.kind, Some(inline_data)) {
+            if !n.awaits_client_inline_data() || !is_valid_content(n.kind, Some(inline_data)) {
                 return Ok(false);
             }
             self.set_inline_data(&mut n, inline_data);
-            n.set_awaits_inline_data(false);
+            n.set_awaits_client_inline_data(false);
             n.etag = Etag::default().derive_after_write(n.id, stat.ctime);
             n.layout.version = LayoutVersion(n.layout.version.0 + 1);
         }
         if *stat != DelegatedInodeAttrs::from(&n.attr()) {
             n.copy_attrs_from(stat);
-            n.record_delegated_change(self.limit_future_ctime(stat.ctime), self.now);
+            n.record_delegated_change(self.clamp_ctime_if_far_in_future(stat.ctime), self.now);
         }
         self.save_inode(n).map(|()| true)
     }
@@ -413,7 +415,7 @@ impl CommandContext<'_> {
     fn reserve_inode_number_range(&mut self, count: u64) -> FsResult<Option<(u64, u64)>> {
         let incarnation = Incarnation(self.reader().counter(StateCounter::Incarnation)? as u16);
         let first = self.reader().counter(StateCounter::NextInode)? + 1;
-        if count == 0 || first + count >= InodeId::inode_counter_limit(incarnation) {
+        if count == 0 || first + count >= InodeId::counter_limit_to_fit_st_ino(incarnation) {
             return Ok(None);
         }
         self.kv.add_to_counter(StateCounter::NextInode, count as i64)?;

@@ -8,17 +8,17 @@
 //! use a covered inode.
 
 use crate::StateReader;
-use crate::clients::batch::CHANGE_BATCHES_AFTER_RECALL_MAX;
+use crate::clients::batch::BATCHES_ACCEPTED_AFTER_RECALL_MAX;
 use crate::limits::DELEGATED_DIR_PREFIX_BYTES_MAX;
 use crate::state::client_records::DelegationState;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::CommandContext;
-use crate::users::quota::{ReservedQuota, SessionQuotaReservation, volume_with_quota_limits};
+use crate::users::quota::{ReservedQuota, SessionQuotaReservation, limiting_quota_account_id};
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::batch::{
-    ALL_DELEGATED_DIRS_WILDCARD, DELEGATED_ENTRIES_PER_BATCH_MAX, DELEGATION_REQUEST_DIRS_MAX,
-    DelegatedDirListing, DelegationRequest, TOKEN_USER_BATCH_BYTES_MAX,
+    ALL_DELEGATED_DIRS_WILDCARD, BATCH_BYTES_WITH_TOKEN_AUTH_MAX, DELEGATED_ENTRIES_PER_BATCH_MAX,
+    DELEGATION_REQUEST_DIRS_MAX, DelegatedDirListing, DelegationRequest,
 };
 use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
 use ebb_metaplane_protocol::shards::shard_of_inode;
@@ -31,17 +31,18 @@ const DELEGATED_VOLUMES_PER_SESSION_MAX: usize = 16;
 impl StateReader<'_> {
     /// Returns the session to which a directory is currently delegated, if any.
     pub(crate) fn delegation_holder(&self, dir: &Inode) -> FsResult<Option<SessionId>> {
-        let Some((holder, stamp)) = dir.dir.as_ref().and_then(|d| d.delegation_holder_and_epoch)
+        let Some((holder, delegation_epoch)) =
+            dir.dir.as_ref().and_then(|d| d.delegation_holder_and_epoch)
         else {
             return Ok(None);
         };
         Ok(self
             .session(holder)?
-            .filter(|s| s.delegation_state.delegation_epoch == stamp)
+            .filter(|s| s.delegation_state.delegation_epoch == delegation_epoch)
             .map(|_| holder))
     }
 
-    pub(crate) fn other_delegation_holder(
+    pub(crate) fn delegation_holder_except(
         &self,
         dir: &Inode,
         session: SessionId,
@@ -50,39 +51,39 @@ impl StateReader<'_> {
     }
 
     /// Returns the session to which a directory is delegated, unless that is `session` itself.
-    pub fn other_holder_of_dir_delegation(
+    pub fn delegation_holder_by_id_except(
         &self,
         dir: InodeId,
         session: SessionId,
     ) -> FsResult<Option<SessionId>> {
-        self.find_inode(dir)?.map_or(Ok(None), |n| self.other_delegation_holder(&n, session))
+        self.find_inode(dir)?.map_or(Ok(None), |n| self.delegation_holder_except(&n, session))
     }
 
     /// Returns the directory whose delegation to another session keeps `session` from using
     /// `inode`, if there is one. If `inode` is a directory, that can only be `inode` itself. If
     /// `inode` is a file with a single name, it can only be the file's parent.
-    pub fn conflicting_delegated_dir_by_id(
+    pub fn delegated_dir_blocking_inode_id(
         &self,
         inode: InodeId,
         session: SessionId,
     ) -> FsResult<Option<InodeId>> {
-        self.find_inode(inode)?.map_or(Ok(None), |n| self.conflicting_delegated_dir(&n, session))
+        self.find_inode(inode)?.map_or(Ok(None), |n| self.delegated_dir_blocking_inode(&n, session))
     }
 
-    pub(crate) fn conflicting_delegated_dir(
+    pub(crate) fn delegated_dir_blocking_inode(
         &self,
         n: &Inode,
         session: SessionId,
     ) -> FsResult<Option<InodeId>> {
         Ok(match n.nlink {
-            _ if n.is_dir() => self.other_delegation_holder(n, session)?.map(|_| n.id),
+            _ if n.is_dir() => self.delegation_holder_except(n, session)?.map(|_| n.id),
             1 if n.parent != InodeId::ROOT => {
                 // If `session` has the file open, it may use the file although the parent is
                 // delegated to another session. That is safe, because the delegation's holder
                 // doesn't change this file locally. The file must have been renamed into the
                 // directory after the delegation began: a directory is never delegated while
                 // another session has one of its files open.
-                let holder = self.other_holder_of_dir_delegation(n.parent, session)?;
+                let holder = self.delegation_holder_by_id_except(n.parent, session)?;
                 holder.filter(|_| !self.is_open_by_session(session, n.id)).map(|_| n.parent)
             }
             _ => None,
@@ -103,11 +104,12 @@ impl StateReader<'_> {
             let is_own = match self.find_inode(*id)? {
                 Some(n) if n.is_dir() => self.delegation_holder(&n)? == Some(session),
                 Some(n) => {
-                    self.other_holder_of_dir_delegation(n.parent, SessionId(0))? == Some(session)
+                    self.delegation_holder_by_id_except(n.parent, SessionId(0))? == Some(session)
                 }
-                None => {
-                    record.delegation_state.reserved_inodes.contains(id.with_pool_and_shard(0).0)
-                }
+                None => record
+                    .delegation_state
+                    .reserved_inodes
+                    .contains(id.with_pg_pool_and_shard_bits(0).0),
             };
             own.extend(is_own.then_some(*id));
         }
@@ -120,7 +122,7 @@ impl StateReader<'_> {
     pub fn shares_delegation_holder_with_parent(&self, dir: InodeId) -> FsResult<bool> {
         let n = self.inode(dir)?;
         Ok(self.delegation_holder(&n)?
-            == self.other_holder_of_dir_delegation(n.parent, SessionId(0))?)
+            == self.delegation_holder_by_id_except(n.parent, SessionId(0))?)
     }
 
     /// Returns the session's delegation epoch if `dir` is delegated to the session, and else
@@ -134,7 +136,7 @@ impl StateReader<'_> {
         dir: InodeId,
     ) -> FsResult<Option<u64>> {
         let holds = dir == ALL_DELEGATED_DIRS_WILDCARD
-            || self.other_holder_of_dir_delegation(dir, SessionId(0))? == Some(session);
+            || self.delegation_holder_by_id_except(dir, SessionId(0))? == Some(session);
         let delegation_state = self.session(session)?.map(|s| s.delegation_state);
         Ok(delegation_state
             .filter(|t| holds && !t.volumes_with_delegations.is_empty())
@@ -154,7 +156,7 @@ impl StateReader<'_> {
         volume: VolumeId,
     ) -> FsResult<Vec<(SessionId, u64)>> {
         let meets = |own: VolumeId| {
-            [own, volume_with_quota_limits(own)].contains(&volume)
+            [own, limiting_quota_account_id(own)].contains(&volume)
                 || [own, volume].contains(&VolumeId::NONE)
         };
         let all = self
@@ -176,9 +178,9 @@ impl StateReader<'_> {
     /// If the session itself holds the delegation, emptiness is checked first. So an rmdir of a
     /// non-empty directory fails with ENOTEMPTY, and the session keeps its delegation. That answer
     /// is up to date, because a client sends all of its queued changes before any request.
-    pub(crate) fn check_removable(&self, dir: &Inode, session: SessionId) -> FsResult<()> {
+    pub(crate) fn check_rmdir_allowed(&self, dir: &Inode, session: SessionId) -> FsResult<()> {
         self.check_not_delegated_to_other(dir, session)?;
-        self.check_empty(dir)?;
+        self.check_dir_is_empty(dir)?;
         self.check_undelegated(dir)
     }
 
@@ -188,7 +190,7 @@ impl StateReader<'_> {
         dir: &Inode,
         session: SessionId,
     ) -> FsResult<()> {
-        match self.other_delegation_holder(dir, session)? {
+        match self.delegation_holder_except(dir, session)? {
             Some(_) => Err(crate::retry_later_error(crate::why::RETRY_REASON_DIR_DELEGATED)),
             None => Ok(()),
         }
@@ -198,9 +200,9 @@ impl StateReader<'_> {
     /// may not if the leader would refuse a create there, because of a shutdown or a lack of space.
     /// Nor may it if the directory is write-through, where each change must wait for S3.
     pub(crate) fn may_stay_delegated(&self, dir: &Inode) -> FsResult<bool> {
-        Ok(self.refuse_in_shutdown().is_ok()
+        Ok(self.check_not_shutting_down().is_ok()
             && self.check_space_for_inline_data(1, dir).is_ok()
-            && !self.is_nearly_full(dir.volume)
+            && !self.is_volume_nearly_full(dir.volume)
             && !self.is_write_through(dir.id)?)
     }
 
@@ -213,7 +215,8 @@ impl StateReader<'_> {
         delegation_state: &DelegationState,
         volume: VolumeId,
     ) -> FsResult<bool> {
-        let Some(names_left) = self.reservable_dir_entry_count(volume_with_quota_limits(volume))?
+        let Some(names_left) =
+            self.entry_quota_left_to_reserve(limiting_quota_account_id(volume))?
         else {
             return Ok(true);
         };
@@ -227,7 +230,7 @@ impl StateReader<'_> {
     /// Whether a directory is eligible for delegation. Under a delegation, a client creates files
     /// locally and reports them later, in batches. So a directory is eligible only if the client's
     /// creates give the same result as the leader's would.
-    pub(crate) fn can_accept_change_batches(&self, dir: &Inode) -> FsResult<bool> {
+    pub(crate) fn is_dir_eligible_for_delegation(&self, dir: &Inode) -> FsResult<bool> {
         let shard = self.shard()?;
         Ok(dir.id != InodeId::ROOT
             && dir.nlink > 0
@@ -251,8 +254,8 @@ impl StateReader<'_> {
         names_max: u32,
     ) -> FsResult<Option<(LoadedInode, Vec<LoadedInode>)>> {
         let Ok(n) = self.dir_inode(dir) else { return Ok(None) };
-        let may_be = self.can_accept_change_batches(&n)?
-            && self.other_delegation_holder(&n, session)?.is_none()
+        let is_delegable = self.is_dir_eligible_for_delegation(&n)?
+            && self.delegation_holder_except(&n, session)?.is_none()
             && self.check_job_dir_accepts_changes(&n).is_ok()
             && self.may_stay_delegated(&n)?
             && self.s3_prefix_of_dir(dir)?.len() <= DELEGATED_DIR_PREFIX_BYTES_MAX
@@ -265,8 +268,9 @@ impl StateReader<'_> {
             && self.check_no_unmappable_s3_keys_below(dir).is_ok()
             && (self.volume_of(&n)? != VolumeId::NONE
                 || self.check_not_volume_root_or_ancestor(&*self.inode(n.parent)?, &n.name).is_ok());
-        let names = if may_be { self.entries(dir, b"", names_max as usize + 1)? } else { vec![] };
-        if !may_be || names.len() > names_max as usize {
+        let names =
+            if is_delegable { self.entries(dir, b"", names_max as usize + 1)? } else { vec![] };
+        if !is_delegable || names.len() > names_max as usize {
             return Ok(None);
         }
         let mut inodes = Vec::with_capacity(names.len());
@@ -313,7 +317,7 @@ impl StateReader<'_> {
         session: SessionId,
         dir: InodeId,
     ) -> FsResult<Option<DelegatedDirListing>> {
-        if self.other_holder_of_dir_delegation(dir, SessionId(0))? != Some(session) {
+        if self.delegation_holder_by_id_except(dir, SessionId(0))? != Some(session) {
             return Ok(None);
         }
         let mut listing =
@@ -371,8 +375,10 @@ impl CommandContext<'_> {
             // If this delegation is new, stop waiting for the bytes of files that an earlier holder
             // created.
             let is_new = !n.is_delegated_to(session, delegation_state);
-            for mut file in inodes.into_iter().filter(|file| is_new && file.awaits_inline_data()) {
-                file.set_awaits_inline_data(false);
+            for mut file in
+                inodes.into_iter().filter(|file| is_new && file.awaits_client_inline_data())
+            {
+                file.set_awaits_client_inline_data(false);
                 self.save_inode(file)?;
             }
             let volume = if delegation_state.volumes_with_delegations.len()
@@ -415,8 +421,8 @@ impl CommandContext<'_> {
     /// adding a name that the session doesn't know of, such as for an object found in S3. The
     /// session learns of the recall from the reply to its next change batch.
     pub(crate) fn recall_delegations_of_dir_holder(&mut self, dir: InodeId) -> FsResult<()> {
-        match self.reader().other_holder_of_dir_delegation(dir, SessionId(0))? {
-            Some(holder) => self.update_session(holder, |s| s.delegation_state.recall()),
+        match self.reader().delegation_holder_by_id_except(dir, SessionId(0))? {
+            Some(holder) => self.update_session(holder, |s| s.delegation_state.mark_recalled()),
             None => Ok(()),
         }
     }
@@ -433,12 +439,15 @@ impl DelegationState {
     pub(crate) fn quota_reservation(&self, session: SessionId) -> SessionQuotaReservation {
         let volumes =
             self.volumes_with_delegations.iter().filter(|volume| **volume != VolumeId::NONE);
-        let batches =
-            if session.is_token_authenticated() { CHANGE_BATCHES_AFTER_RECALL_MAX + 1 } else { 0 };
-        let inline_data_bytes = (batches * TOKEN_USER_BATCH_BYTES_MAX) as u64;
+        let batches = if session.is_token_authenticated() {
+            BATCHES_ACCEPTED_AFTER_RECALL_MAX + 1
+        } else {
+            0
+        };
+        let inline_data_bytes = (batches * BATCH_BYTES_WITH_TOKEN_AUTH_MAX) as u64;
         SessionQuotaReservation {
-            charged_volumes: volumes.copied().map(volume_with_quota_limits).collect(),
-            amount_per_account: ReservedQuota {
+            charged_volumes: volumes.copied().map(limiting_quota_account_id).collect(),
+            reserved_per_volume: ReservedQuota {
                 dir_entry_count: self.reserved_inodes.count(),
                 inline_data_bytes,
             },
@@ -448,12 +457,13 @@ impl DelegationState {
     pub(crate) fn has_quota_reserved_in_volume(&self, volume: VolumeId) -> bool {
         self.volumes_with_delegations
             .iter()
-            .any(|own| volume_with_quota_limits(*own) == volume_with_quota_limits(volume))
+            .any(|own| limiting_quota_account_id(*own) == limiting_quota_account_id(volume))
     }
 
-    pub(crate) fn recall(&mut self) {
-        self.batch_bytes_since_recall =
-            self.batch_bytes_since_recall.or(self.volumes_with_delegations.first().map(|_| 0));
+    pub(crate) fn mark_recalled(&mut self) {
+        self.change_bytes_sent_since_recall = self
+            .change_bytes_sent_since_recall
+            .or(self.volumes_with_delegations.first().map(|_| 0));
     }
 }
 

@@ -12,7 +12,7 @@ impl Inode {
     /// Checks whether a client can now be granted permission to write this file on the data nodes,
     /// up to the offset `write_end`. Changes nothing.
     pub(crate) fn check_write_grant_allowed(&self, write_end: u64) -> FsResult<()> {
-        self.check_not_sealing_for_flush()?;
+        self.refuse_while_flush_is_sealing()?;
         if !self.has_loaded_s3_attrs {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
         }
@@ -32,8 +32,8 @@ impl Inode {
         now: UnixNanos,
     ) -> FsResult<()> {
         self.check_write_grant_allowed(write_end)?;
-        self.raise_write_offset_limit(self.size.max(write_end))?;
-        self.advance_to_unsealed_generation();
+        self.raise_granted_write_offset_limit(self.size.max(write_end))?;
+        self.advance_to_writable_generation();
         // If the file's etag is the MD5 of its content, replace the etag before any write. Readers
         // may see new bytes before the writer reports its writes to the metadata plane, and the MD5
         // would then be wrong (R128).
@@ -50,7 +50,7 @@ impl StateReader<'_> {
         &self,
         n: &Inode,
         session: SessionId,
-        mode: GrantMode,
+        mode: AccessGrantMode,
     ) -> FsResult<FileAccessGrant> {
         Ok(FileAccessGrant {
             cluster: self.cluster_id()?,
@@ -60,7 +60,7 @@ impl StateReader<'_> {
             session,
             layout: n.layout.clone(),
             min_map_version: self.map_version()?,
-            write_offset_limit: n.write_offset_limit,
+            write_offset_limit: n.granted_write_offset_limit,
         })
     }
 
@@ -76,7 +76,7 @@ impl StateReader<'_> {
     ) -> FsResult<FileAccessGrant> {
         Ok(FileAccessGrant {
             layout: self.layout_of(n)?,
-            ..self.make_file_access_grant(n, session, GrantMode::Read)?
+            ..self.make_file_access_grant(n, session, AccessGrantMode::Read)?
         })
     }
 

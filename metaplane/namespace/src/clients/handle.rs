@@ -8,14 +8,16 @@ use crate::state::client_records::OpenFileHandle;
 use crate::state::counters::StateCounter;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
-use ebb_metaplane_protocol::query::{DIR_PAGE_ENTRIES_MAX, OpenHandle};
+use ebb_metaplane_protocol::query::{DIR_PAGE_ENTRIES_MAX, OpenHandleInfo};
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 /// Returns the key and value of a handle's two records: in the handle table, and in the index by
 /// session.
 fn encode_handle_records(id: HandleId, h: &OpenFileHandle) -> [(Vec<u8>, Vec<u8>); 2] {
-    let by_session =
-        key(SESSION_HANDLE_TABLE, &[&be_bytes(h.session.0), &be_bytes(h.inode.0), &be_bytes(id.0)]);
+    let by_session = key(
+        HANDLES_BY_SESSION_TABLE,
+        &[&be_bytes(h.session.0), &be_bytes(h.inode.0), &be_bytes(id.0)],
+    );
     [
         (key(HANDLE_TABLE, &[&be_bytes(id.0)]), codec::encode(h)),
         (by_session, vec![u8::from(h.was_granted_write_access)]),
@@ -24,7 +26,7 @@ fn encode_handle_records(id: HandleId, h: &OpenFileHandle) -> [(Vec<u8>, Vec<u8>
 
 impl StateReader<'_> {
     /// Returns the record of an open handle, if the handle exists and belongs to `session`.
-    pub(crate) fn handle(
+    pub(crate) fn find_open_handle(
         &self,
         session: SessionId,
         id: HandleId,
@@ -32,7 +34,8 @@ impl StateReader<'_> {
         let Some(bytes) = self.0.get(&key(HANDLE_TABLE, &[&be_bytes(id.0)])) else {
             return Ok(None);
         };
-        let handle: OpenFileHandle = codec::decode(&bytes).map_err(|_| corrupt("handle"))?;
+        let handle: OpenFileHandle =
+            codec::decode(&bytes).map_err(|_| corrupt_record_error("handle"))?;
         Ok((handle.session == session).then_some(handle))
     }
     /// Returns one page of a session's open handles, starting after the handle `last`.
@@ -40,19 +43,21 @@ impl StateReader<'_> {
         &self,
         session: SessionId,
         last: Option<(InodeId, HandleId)>,
-    ) -> FsResult<Vec<OpenHandle>> {
-        let prefix = key(SESSION_HANDLE_TABLE, &[&be_bytes(session.0)]);
+    ) -> FsResult<Vec<OpenHandleInfo>> {
+        let prefix = key(HANDLES_BY_SESSION_TABLE, &[&be_bytes(session.0)]);
         let from = last.map(|(inode, handle)| {
             successor_key(&key(
-                SESSION_HANDLE_TABLE,
+                HANDLES_BY_SESSION_TABLE,
                 &[&be_bytes(session.0), &be_bytes(inode.0), &be_bytes(handle.0)],
             ))
         });
         let page = self.scan_prefix(&prefix, from.as_deref(), DIR_PAGE_ENTRIES_MAX as usize);
         let open = |(k, _): &(Vec<u8>, Vec<u8>)| {
             let handle = HandleId(u64_at(k, 17)?);
-            let h = self.handle(session, handle)?.ok_or_else(|| corrupt("handle"))?;
-            Ok(OpenHandle {
+            let h = self
+                .find_open_handle(session, handle)?
+                .ok_or_else(|| corrupt_record_error("handle"))?;
+            Ok(OpenHandleInfo {
                 inode: h.inode,
                 handle,
                 object_lineage: h.object_lineage_at_open,
@@ -63,14 +68,14 @@ impl StateReader<'_> {
     }
     /// Whether any session has the inode open.
     pub(crate) fn is_open(&self, inode: InodeId) -> bool {
-        self.has_key_with_prefix(&key(INODE_HANDLE_TABLE, &[&be_bytes(inode.0)]))
+        self.has_key_with_prefix(&key(HANDLES_BY_INODE_TABLE, &[&be_bytes(inode.0)]))
     }
     /// Whether a session other than `session` has the inode open. Reads only a limited number of
     /// handles, and returns `true` to be safe if the inode has that many or more.
     pub(crate) fn is_open_by_other_session(&self, inode: InodeId, session: SessionId) -> bool {
         const HANDLES_SCANNED_MAX: usize = 64;
         let some = self.scan_prefix(
-            &key(INODE_HANDLE_TABLE, &[&be_bytes(inode.0)]),
+            &key(HANDLES_BY_INODE_TABLE, &[&be_bytes(inode.0)]),
             None,
             HANDLES_SCANNED_MAX,
         );
@@ -80,7 +85,7 @@ impl StateReader<'_> {
     /// Whether this session has the inode open.
     pub(crate) fn is_open_by_session(&self, session: SessionId, inode: InodeId) -> bool {
         self.has_key_with_prefix(&key(
-            SESSION_HANDLE_TABLE,
+            HANDLES_BY_SESSION_TABLE,
             &[&be_bytes(session.0), &be_bytes(inode.0)],
         ))
     }
@@ -98,7 +103,7 @@ impl StateReader<'_> {
         session: SessionId,
     ) -> FsResult<bool> {
         let Some(n) = self.find_inode(inode)? else { return Ok(false) };
-        Ok(n.may_have_unfenced_primaries() || self.has_write_handle(inode, Some(session))?)
+        Ok(n.may_have_incomplete_write_fence() || self.has_write_handle(inode, Some(session))?)
     }
     /// Whether the inode has an open handle through which a client was granted permission to write.
     pub fn is_open_for_writing(&self, inode: InodeId) -> FsResult<bool> {
@@ -109,7 +114,7 @@ impl StateReader<'_> {
         inode: InodeId,
         ignored_session: Option<SessionId>,
     ) -> FsResult<bool> {
-        let prefix = key(INODE_HANDLE_TABLE, &[&be_bytes(inode.0)]);
+        let prefix = key(HANDLES_BY_INODE_TABLE, &[&be_bytes(inode.0)]);
         let mut from = prefix.clone();
         loop {
             let page = self.scan_prefix(&prefix, Some(&from), 256);
@@ -118,7 +123,7 @@ impl StateReader<'_> {
             for (k, v) in page {
                 let (handle, holder) = (u64_at(&k, 9)?, u64_at(&v, 0)?);
                 let mode = key(
-                    SESSION_HANDLE_TABLE,
+                    HANDLES_BY_SESSION_TABLE,
                     &[&be_bytes(holder), &be_bytes(inode.0), &be_bytes(handle)],
                 );
                 if ignored_session != Some(SessionId(holder))
@@ -147,7 +152,7 @@ impl CommandContext<'_> {
             self.kv.put_new(&place, &row);
         }
         self.kv.put_new(
-            &key(INODE_HANDLE_TABLE, &[&be_bytes(h.inode.0), &be_bytes(id.0)]),
+            &key(HANDLES_BY_INODE_TABLE, &[&be_bytes(h.inode.0), &be_bytes(id.0)]),
             &be_bytes(h.session.0),
         );
         self.update_session(h.session, |s| s.open_handle_count += 1)?;
@@ -164,20 +169,20 @@ impl CommandContext<'_> {
     pub(crate) fn close_handle(&mut self, id: HandleId, h: &OpenFileHandle) -> FsResult<()> {
         self.kv.delete(&key(HANDLE_TABLE, &[&be_bytes(id.0)]));
         self.kv.delete(&key(
-            SESSION_HANDLE_TABLE,
+            HANDLES_BY_SESSION_TABLE,
             &[&be_bytes(h.session.0), &be_bytes(h.inode.0), &be_bytes(id.0)],
         ));
-        self.kv.delete(&key(INODE_HANDLE_TABLE, &[&be_bytes(h.inode.0), &be_bytes(id.0)]));
+        self.kv.delete(&key(HANDLES_BY_INODE_TABLE, &[&be_bytes(h.inode.0), &be_bytes(id.0)]));
         self.update_session(h.session, |s| {
             s.open_handle_count = s.open_handle_count.saturating_sub(1)
         })?;
         if self.reader().has_locks(h.session, h.inode)
             && !self.reader().is_open_by_session(h.session, h.inode)
         {
-            self.drop_locks(h.session, h.inode)?;
+            self.release_locks_of_session(h.session, h.inode)?;
         }
         match self.reader().find_inode(h.inode)? {
-            Some(n) if !self.reader().is_still_referenced(&n) => self.remove_inode(n),
+            Some(n) if !self.reader().has_name_or_may_be_open(&n) => self.remove_inode(n),
             _ => Ok(()),
         }
     }

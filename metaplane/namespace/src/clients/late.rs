@@ -8,9 +8,9 @@
 //!
 //! Other clients may have used the directories since the session ended. A late batch leaves alone
 //! what they have changed or have open. No clock is needed to recognise their work, because
-//! commands in the Raft log are numbered ([`LastCommandSequences`]). The queued changes all get the
-//! number of the command that ended the session and its delegations. Any use by another client has
-//! a higher number.
+//! commands in the Raft log are numbered ([`InodeCommandSequences`]). The queued changes all get
+//! the number of the command that ended the session and its delegations. Any use by another client
+//! has a higher number.
 
 use crate::StateReader;
 use crate::state::client_records::{DelegationState, Session};
@@ -22,7 +22,9 @@ use ebb_metaplane_protocol::batch::{
     BatchOutcome, CHANGES_PER_BATCH_MAX, ChangeBatch, DelegatedChange, DelegatedChangeKind,
 };
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::op::{NewFileContentSource, PublishFileRequest, ReplaceCondition};
+use ebb_metaplane_protocol::op::{
+    AtomicFilePublishRequest, FileReplaceCondition, NewFileContentSource,
+};
 use ebb_metaplane_protocol::rights::SessionTokenInfo;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -31,21 +33,21 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// changes from a session that has ended. These can be applied only while that session is
 /// remembered.
 const ENDED_SESSIONS_PER_USER_MAX: u64 = 16_384;
-/// Maximum length of [`EndedSessionBatchState::replaced_inode_id_pairs`].
+/// Maximum length of [`EndedSessionChangeBatchState::original_and_replacement_inodes`].
 ///
 /// A client may send a small file's bytes after its session has ended. If the still empty file was
 /// flushed or opened meanwhile, it can't take the bytes, and a new file replaces it. This limits
 /// the number of such new files per ended session.
-const REPLACED_FILES_PER_SESSION_MAX: usize = 64;
+const INODE_REMAPS_PER_ENDED_SESSION_MAX: usize = 64;
 
 /// What the state machine remembers about a session that has ended. The session's client may still
 /// have queued changes to delegated directories, and send them in its next session. This state is
 /// needed to apply those changes safely.
 #[derive(Clone, Debug, Archive, Serialize, Deserialize)]
-pub(crate) struct EndedSessionBatchState {
-    token_info: Option<SessionTokenInfo>,
+pub(crate) struct EndedSessionChangeBatchState {
+    auth_token_info: Option<SessionTokenInfo>,
     /// The sequence number of the command that ended the session.
-    ended_at_command_sequence: u64,
+    session_end_command_sequence: u64,
     /// Whether one of the changes that arrived after the session's end could not be applied. All
     /// further changes of that session are then dropped too, because they may depend on the dropped
     /// change.
@@ -56,21 +58,21 @@ pub(crate) struct EndedSessionBatchState {
     /// Pairs of (original file, replacement file). A client may create a small file first, and send
     /// its bytes later. If the empty original was flushed to S3 or opened in between, it can't take
     /// the bytes any more. A replacement file is then created for them.
-    replaced_inode_id_pairs: Vec<(InodeId, InodeId)>,
+    original_and_replacement_inodes: Vec<(InodeId, InodeId)>,
 }
 
 #[derive(Archive, Serialize, Deserialize)]
 struct EndedSession {
     delegation_state: DelegationState,
-    batch_state: EndedSessionBatchState,
+    batch_state: EndedSessionChangeBatchState,
 }
 
-impl EndedSessionBatchState {
+impl EndedSessionChangeBatchState {
     /// Returns the id of the file that has replaced `original_id`, or else `original_id` itself. A
     /// new file is replaced if its bytes arrive after the client's session has ended, and the empty
     /// file was flushed or opened meanwhile.
-    pub(crate) fn remap_replaced_inode(&self, original_id: InodeId) -> InodeId {
-        self.replaced_inode_id_pairs
+    pub(crate) fn replacement_or_original_inode(&self, original_id: InodeId) -> InodeId {
+        self.original_and_replacement_inodes
             .iter()
             .find(|(old, _)| *old == original_id)
             .map_or(original_id, |(_, new)| *new)
@@ -79,14 +81,14 @@ impl EndedSessionBatchState {
     /// Whether another client has changed the inode since this session ended. The ended session's
     /// unsent changes, which arrive late, must not undo the other client's change.
     pub(crate) fn was_changed_since_session_end(&self, n: &Inode) -> bool {
-        n.last_command_sequences.modified_sequence > self.ended_at_command_sequence
+        n.command_sequences.last_modification_sequence > self.session_end_command_sequence
     }
 
     /// Whether another client has changed the inode, opened it for writing, or locked it, since
     /// this session ended. If so, the ended session's unsent changes, which arrive late, must not
     /// remove or overwrite the inode.
-    pub(crate) fn was_used_since_session_end(&self, n: &Inode) -> bool {
-        n.last_command_sequences.written_or_locked_sequence > self.ended_at_command_sequence
+    pub(crate) fn was_written_or_locked_since_end(&self, n: &Inode) -> bool {
+        n.command_sequences.last_write_or_lock_sequence > self.session_end_command_sequence
     }
 }
 
@@ -126,11 +128,11 @@ impl StateReader<'_> {
             .filter_map(DelegatedChange::inline_data)
             .map(|inline_data| inline_data.0.len() as u64)
             .sum();
-        self.check_quota_for_adding(dir, count_creates(changes), bytes)
+        self.check_quota_for_adding_to_dir(dir, count_creates(changes), bytes)
             != Err(FsError::QuotaExceeded)
             && (!ended_session_id.is_token_authenticated()
                 || self
-                    .has_inline_space_for_ended_session(total_charged_inline_bytes(changes), dir)
+                    .can_store_ended_session_inline_data(total_charged_inline_bytes(changes), dir)
                     == Ok(true))
     }
 
@@ -141,30 +143,30 @@ impl StateReader<'_> {
     /// Returns `None` if the tokens differ, if no state is saved, or if an earlier change of the
     /// ended session was dropped. Fails with `Again` if this metadata shard has not ended the old
     /// session yet.
-    fn ended_session_of_batch(
+    fn load_ended_session_for_batch(
         &self,
         sender: SessionId,
         batch: &ChangeBatch,
     ) -> FsResult<Option<EndedSession>> {
         let own = self.session_token_info(sender)?.map(|h| h.token_identity_hash);
         let is_own =
-            |holder: Option<SessionTokenInfo>| holder.map(|h| h.token_identity_hash) == own;
+            |token_info: Option<SessionTokenInfo>| token_info.map(|h| h.token_identity_hash) == own;
         if self.session(batch.session)?.is_some_and(|s| is_own(s.token_info)) {
             return Err(crate::retry_later_error("the session of the batch is about to end"));
         }
         let record = self.0.get(&key(ENDED_SESSION_TABLE, &[&be_bytes(batch.session.0)]));
         let decode = |bytes: Vec<u8>| {
-            codec::decode::<EndedSession>(&bytes).map_err(|_| corrupt("ended session"))
+            codec::decode::<EndedSession>(&bytes).map_err(|_| corrupt_record_error("ended session"))
         };
         Ok(record.map(decode).transpose()?.filter(|ended| {
-            is_own(ended.batch_state.token_info) && !ended.batch_state.has_dropped_a_change
+            is_own(ended.batch_state.auth_token_info) && !ended.batch_state.has_dropped_a_change
         }))
     }
 
     /// Returns the inode of directory `id`, if changes that were queued in an ended session may be
     /// applied there. The session must have held at least one delegation, and its user must still
     /// be allowed to write the directory. The directory must also still be eligible for delegation.
-    fn dir_for_ended_session_batch(
+    fn load_dir_if_ended_session_may_write(
         &self,
         ended_session_id: SessionId,
         ended: &EndedSession,
@@ -183,17 +185,18 @@ impl StateReader<'_> {
         //   since.
         let may_write = match ended
             .batch_state
-            .token_info
+            .auth_token_info
             .filter(|_| !n.is_delegated_to(ended_session_id, &ended.delegation_state))
         {
-            Some(holder) => {
+            Some(token_info) => {
                 let volume = self.volume_of(&n)?;
                 let is_same = volume != VolumeId::NONE && volumes.contains(&volume);
-                is_same && !self.user_table()?.has_user_lost_rights_since(&holder)
+                is_same && !self.user_table()?.has_session_user_lost_rights(&token_info)
             }
             None => true,
         };
-        Ok((may_write && !n.is_moving_shards() && self.can_accept_change_batches(&n)?).then_some(n))
+        Ok((may_write && !n.is_moving_shards() && self.is_dir_eligible_for_delegation(&n)?)
+            .then_some(n))
     }
 
     /// Returns the directories whose delegations the leader must recall before it applies `batch`.
@@ -210,20 +213,22 @@ impl StateReader<'_> {
         let is_new = |ended: &EndedSession| {
             batch.batch_number > ended.delegation_state.last_applied_batch_number
         };
-        let Some(ended) = self.ended_session_of_batch(sender, batch)?.filter(is_new) else {
+        let Some(ended) = self.load_ended_session_for_batch(sender, batch)?.filter(is_new) else {
             return Ok(None);
         };
-        self.refuse_in_shutdown()?;
+        self.check_not_shutting_down()?;
         let (mut dirs, mut made) = (Vec::new(), 0);
         for changes in changes_grouped_by_dir(batch) {
             made += count_creates(changes);
             if let Some(dir) =
-                self.dir_for_ended_session_batch(batch.session, &ended, changes[0].dir)?
+                self.load_dir_if_ended_session_may_write(batch.session, &ended, changes[0].dir)?
             {
-                self.check_quota_after_reservations(dir.volume, made)?;
+                self.check_unreserved_entry_quota(dir.volume, made)?;
             }
             for id in changes.iter().map(|change| change.inode).chain([changes[0].dir]) {
-                if let Some(dir) = self.dir_for_ended_session_batch(batch.session, &ended, id)? {
+                if let Some(dir) =
+                    self.load_dir_if_ended_session_may_write(batch.session, &ended, id)?
+                {
                     dirs.extend(self.delegation_holder(&dir)?.map(|_| id));
                 }
             }
@@ -258,7 +263,8 @@ impl CommandContext<'_> {
         if s.delegation_state.last_applied_batch_number == 0 {
             return Ok(());
         }
-        let user = be_bytes(s.token_info.map_or(UserId::OPERATOR, |holder| holder.user).0.into());
+        let user =
+            be_bytes(s.token_info.map_or(UserId::OPERATOR, |token_info| token_info.user).0.into());
         let counter = key(ENDED_SESSIONS_BY_USER_TABLE, &[&user]);
         let count = self.kv.get(&counter).map_or(Ok(0), |bytes| u64_at(&bytes, 0))?;
         self.kv.put(&counter, &be_bytes(count + 1));
@@ -270,15 +276,15 @@ impl CommandContext<'_> {
             self.kv.delete(&key(ENDED_SESSION_TABLE, &[&oldest]));
         }
         self.kv.put(&slot, &be_bytes(id.0));
-        let batch_state = EndedSessionBatchState {
-            token_info: s.token_info,
-            ended_at_command_sequence: self.command_sequence,
+        let batch_state = EndedSessionChangeBatchState {
+            auth_token_info: s.token_info,
+            session_end_command_sequence: self.command_sequence,
             has_dropped_a_change: false,
             first_dir_with_dropped_changes: None,
-            replaced_inode_id_pairs: Vec::new(),
+            original_and_replacement_inodes: Vec::new(),
         };
         let mut ended = EndedSession { delegation_state: s.delegation_state, batch_state };
-        ended.delegation_state.recall();
+        ended.delegation_state.mark_recalled();
         self.kv.put(&key(ENDED_SESSION_TABLE, &[&be_bytes(id.0)]), &codec::encode(&ended));
         Ok(())
     }
@@ -289,7 +295,7 @@ impl CommandContext<'_> {
         batch: &ChangeBatch,
     ) -> FsResult<BatchOutcome> {
         let (ended_session_id, mut applied) = (batch.session, BatchOutcome::default());
-        let Some(mut ended) = self.reader().ended_session_of_batch(sender, batch)? else {
+        let Some(mut ended) = self.reader().load_ended_session_for_batch(sender, batch)? else {
             applied
                 .dirs_with_dropped_changes
                 .extend(changes_grouped_by_dir(batch).map(|changes| changes[0].dir));
@@ -311,9 +317,9 @@ impl CommandContext<'_> {
                 return Err(crate::retry_later_error(crate::why::RETRY_REASON_DIR_DELEGATED));
             }
         }
-        self.effective_command_sequence = ended.batch_state.ended_at_command_sequence;
+        self.change_order_sequence = ended.batch_state.session_end_command_sequence;
         for changes in changes_grouped_by_dir(batch) {
-            let dir = self.reader().dir_for_ended_session_batch(
+            let dir = self.reader().load_dir_if_ended_session_may_write(
                 ended_session_id,
                 &ended,
                 changes[0].dir,
@@ -358,26 +364,27 @@ impl CommandContext<'_> {
     ///
     /// The new file replaces `old`. But if another client has changed `old`, opened it for writing
     /// or locked it, both files are kept. The new file is then named `name.conflict-<id>`.
-    pub(crate) fn create_file_for_inline_data(
+    pub(crate) fn create_replacement_for_inline_data(
         &mut self,
-        ended_session_state: &mut EndedSessionBatchState,
+        ended_session_state: &mut EndedSessionChangeBatchState,
         old: &Inode,
     ) -> FsResult<Option<LoadedInode>> {
         if old.kind != FileKind::File
-            || ended_session_state.replaced_inode_id_pairs.len() >= REPLACED_FILES_PER_SESSION_MAX
+            || ended_session_state.original_and_replacement_inodes.len()
+                >= INODE_REMAPS_PER_ENDED_SESSION_MAX
         {
             return Ok(None);
         }
         let is_unchanged =
-            old.is_never_written() && !ended_session_state.was_used_since_session_end(old);
+            old.is_never_written() && !ended_session_state.was_written_or_locked_since_end(old);
         let name = match is_unchanged {
             true => old.name.clone(),
             false => self.unused_conflict_name(old.parent, &old.name, old.id)?,
         };
         let (parent_dir, content_source) =
             (old.parent, NewFileContentSource::InlineData(InlineData::default()));
-        let file = PublishFileRequest {
-            replace_condition: ReplaceCondition::Any,
+        let file = AtomicFilePublishRequest {
+            replace_condition: FileReplaceCondition::Any,
             parent_dir,
             name,
             mode: 0,
@@ -386,19 +393,19 @@ impl CommandContext<'_> {
             content_source,
         };
         let before = self.reader().inode(parent_dir)?;
-        let Ok(OpOutcome::Attr(made)) = self.publish_file_atomically(SessionId(0), &file) else {
+        let Ok(OpOutcome::Attr(made)) = self.publish_complete_file(SessionId(0), &file) else {
             return Ok(None);
         };
         // Creating the new file in place of `old` has updated the directory's mtime and ctime. Undo
         // that: to programs on the client it is the file that they created earlier, so the
         // directory must not change again.
         self.update_inode(parent_dir, |dir| (dir.mtime, dir.ctime) = (before.mtime, before.ctime))?;
-        ended_session_state.replaced_inode_id_pairs.push((old.id, made.inode));
+        ended_session_state.original_and_replacement_inodes.push((old.id, made.inode));
         let mut new = self.reader().inode(made.inode)?;
         // A ctime can only advance. Reset it to 0, so that `apply_batched_setattr` can then set the
         // earlier ctime that programs on the client have already seen.
         new.ctime = UnixNanos(0);
-        new.set_awaits_inline_data(true);
+        new.set_awaits_client_inline_data(true);
         Ok(Some(new))
     }
 }

@@ -20,7 +20,7 @@ use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::lock::{
-    APPEND_LOCK_DUMMY_FILE_ID, APPEND_LOCK_OWNER, ConflictingLock, LockMode, RangeLockRequest,
+    APPEND_LOCK_OPEN_FILE_ID, APPEND_LOCK_OWNER, ConflictingLock, LockMode, RangeLockRequest,
     new_append_lock_request,
 };
 use ebb_metaplane_protocol::op::OpenMode;
@@ -50,7 +50,7 @@ impl LockedRange {
 }
 
 /// Returns the locks in `held` that conflict with the session's requested `lock`.
-fn all_conflicts(
+fn conflicting_locks(
     held: &[LockedRange],
     session: SessionId,
     lock: RangeLockRequest,
@@ -67,12 +67,12 @@ fn all_conflicts(
 }
 
 /// Returns the first lock in `held` that conflicts with the session's requested `lock`.
-fn first_conflict<'h>(
+fn first_conflicting_lock<'h>(
     held: &'h [LockedRange],
     session: SessionId,
     lock: &RangeLockRequest,
 ) -> Option<&'h LockedRange> {
-    all_conflicts(held, session, *lock).next()
+    conflicting_locks(held, session, *lock).next()
 }
 
 /// Extends a locked range over the adjacent ranges that have the same owner and mode, because
@@ -154,20 +154,22 @@ impl StateReader<'_> {
     pub(crate) fn locks(&self, inode: InodeId) -> FsResult<Vec<LockedRange>> {
         match self.0.get(&key(LOCK_TABLE, &[&be_bytes(inode.0)])) {
             None => Ok(Vec::new()),
-            Some(bytes) => codec::decode(&bytes).map_err(|_| corrupt("locks")),
+            Some(bytes) => codec::decode(&bytes).map_err(|_| corrupt_record_error("locks")),
         }
     }
 
     /// Whether a session has locks on a file.
     pub(crate) fn has_locks(&self, session: SessionId, inode: InodeId) -> bool {
-        self.0.get(&key(SESSION_LOCK_TABLE, &[&be_bytes(session.0), &be_bytes(inode.0)])).is_some()
+        self.0
+            .get(&key(LOCKED_INODES_BY_SESSION_TABLE, &[&be_bytes(session.0), &be_bytes(inode.0)]))
+            .is_some()
     }
 
     /// Fails with the retryable error `Again` if another session holds the file's append lock.
     /// While a session holds that lock, other sessions must wait before they append to the file,
     /// open it for writing or set its size (R71).
     pub(crate) fn check_append_lock(&self, session: SessionId, inode: InodeId) -> FsResult<()> {
-        match first_conflict(
+        match first_conflicting_lock(
             &self.locks(inode)?,
             session,
             &new_append_lock_request(LockMode::Exclusive),
@@ -185,7 +187,7 @@ impl StateReader<'_> {
         lock: &RangeLockRequest,
     ) -> FsResult<Vec<(SessionId, u64)>> {
         let held = self.locks(inode)?;
-        Ok(all_conflicts(&held, session, *lock).map(|h| (h.session, h.owner)).collect())
+        Ok(conflicting_locks(&held, session, *lock).map(|h| (h.session, h.owner)).collect())
     }
 
     /// The first lock that conflicts with `lock`.
@@ -196,26 +198,26 @@ impl StateReader<'_> {
         lock: &RangeLockRequest,
     ) -> FsResult<Option<ConflictingLock>> {
         let held = self.locks(inode)?;
-        Ok(first_conflict(&held, session, lock).map(|h| merge_adjacent_ranges(&held, *h)).map(
-            |h| ConflictingLock {
+        Ok(first_conflicting_lock(&held, session, lock)
+            .map(|h| merge_adjacent_ranges(&held, *h))
+            .map(|h| ConflictingLock {
                 first_byte: h.start,
                 last_byte: h.end_inclusive,
                 is_exclusive: h.is_exclusive,
                 // Report the process id only for a lock of the caller's own session: an id from
                 // another host means nothing to the caller.
                 holder_pid: if h.session == session { h.pid } else { 0 },
-            },
-        ))
+            }))
     }
 }
 
 impl CommandContext<'_> {
     /// Locks or unlocks a range of a file that the session has open.
-    pub(crate) fn lock(
+    pub(crate) fn lock_or_unlock_range(
         &mut self,
         session: SessionId,
         inode: InodeId,
-        file: u64,
+        open_file_id: u64,
         lock: &RangeLockRequest,
         wait: bool,
     ) -> FsResult<()> {
@@ -226,14 +228,14 @@ impl CommandContext<'_> {
             return Err(FsError::Stale);
         }
         let mut held = self.reader().locks(inode)?;
-        if first_conflict(&held, session, lock).is_some() {
+        if first_conflicting_lock(&held, session, lock).is_some() {
             return Err(match wait {
                 true => crate::retry_later_error(crate::why::RETRY_REASON_LOCKED),
                 false => FsError::Locked,
             });
         }
         let before = held.len();
-        apply_lock_request(&mut held, session, file, lock);
+        apply_lock_request(&mut held, session, open_file_id, lock);
         // The limit also applies to an unlock in the middle of a range, because that splits the
         // range in two.
         let adds = lock.mode != LockMode::Unlock || held.len() > before;
@@ -242,21 +244,23 @@ impl CommandContext<'_> {
             return Err(FsError::NoLocks);
         }
         if lock.mode != LockMode::Unlock && lock.owner != APPEND_LOCK_OWNER {
-            let made_at = self.effective_command_sequence;
-            self.update_inode(inode, |n| n.last_command_sequences.record_write_or_lock(made_at))?;
+            let made_at = self.change_order_sequence;
+            self.update_inode(inode, |n| {
+                n.command_sequences.advance_write_or_lock_sequence(made_at)
+            })?;
         }
         self.save_locks_changed_by_session(session, inode, &held)
     }
 
     /// Unlocks the ranges that were locked through an open file of a session.
-    pub(crate) fn release_locks(
+    pub(crate) fn release_locks_of_open_file(
         &mut self,
         session: SessionId,
         inode: InodeId,
-        file: u64,
+        open_file_id: u64,
     ) -> FsResult<()> {
         let mut held = self.reader().locks(inode)?;
-        held.retain(|h| h.session != session || h.open_file_id != file);
+        held.retain(|h| h.session != session || h.open_file_id != open_file_id);
         self.save_locks_changed_by_session(session, inode, &held)
     }
 
@@ -269,7 +273,8 @@ impl CommandContext<'_> {
         held: &[LockedRange],
     ) -> FsResult<()> {
         self.put_locks(inode, held)?;
-        let place = key(SESSION_LOCK_TABLE, &[&be_bytes(session.0), &be_bytes(inode.0)]);
+        let place =
+            key(LOCKED_INODES_BY_SESSION_TABLE, &[&be_bytes(session.0), &be_bytes(inode.0)]);
         match held.iter().any(|h| h.session == session) {
             true => self.kv.put(&place, &[]),
             false => self.kv.delete(&place),
@@ -289,18 +294,18 @@ impl CommandContext<'_> {
         self.reader().check_append_lock(session, inode)?;
         if let Some(handle) = handle {
             self.reader().check_handle_in_this_shard(session, handle)?;
-            if self.reader().handle(session, handle)?.is_none_or(|h| h.inode != inode) {
+            if self.reader().find_open_handle(session, handle)?.is_none_or(|h| h.inode != inode) {
                 return Err(FsError::Stale);
             }
         }
         let opened = match handle {
             None => self.open_file(session, inode, OpenMode { write: true, truncate: false })?,
-            Some(handle) => self.renew_handle_grant(session, handle, true, 0)?,
+            Some(handle) => self.renew_access_grant_for_handle(session, handle, true, 0)?,
         };
-        self.lock(
+        self.lock_or_unlock_range(
             session,
             inode,
-            APPEND_LOCK_DUMMY_FILE_ID,
+            APPEND_LOCK_OPEN_FILE_ID,
             &new_append_lock_request(LockMode::Exclusive),
             false,
         )?;
@@ -329,8 +334,15 @@ impl CommandContext<'_> {
     }
 
     /// Ends a session's locks on a file.
-    pub(crate) fn drop_locks(&mut self, session: SessionId, inode: InodeId) -> FsResult<()> {
-        self.kv.delete(&key(SESSION_LOCK_TABLE, &[&be_bytes(session.0), &be_bytes(inode.0)]));
+    pub(crate) fn release_locks_of_session(
+        &mut self,
+        session: SessionId,
+        inode: InodeId,
+    ) -> FsResult<()> {
+        self.kv.delete(&key(
+            LOCKED_INODES_BY_SESSION_TABLE,
+            &[&be_bytes(session.0), &be_bytes(inode.0)],
+        ));
         let mut held = self.reader().locks(inode)?;
         held.retain(|h| h.session != session);
         self.put_locks(inode, &held)
@@ -383,13 +395,13 @@ mod tests {
                         .iter()
                         .flatten()
                         .any(|(s, o, x)| (*s, *o) != (session, owner) && (*x || exclusive));
-                let found = first_conflict(&held, SessionId(session), &lock);
+                let found = first_conflicting_lock(&held, SessionId(session), &lock);
                 assert_eq!(found.is_some(), clash, "seed {seed}: {lock:?}, {held:?}");
                 if clash {
                     continue;
                 }
-                let file = rng.random_range(1..3);
-                apply_lock_request(&mut held, SessionId(session), file, &lock);
+                let open_file_id = rng.random_range(1..3);
+                apply_lock_request(&mut held, SessionId(session), open_file_id, &lock);
                 for byte in covered {
                     byte.retain(|(s, o, _)| (*s, *o) != (session, owner));
                     if mode != LockMode::Unlock {

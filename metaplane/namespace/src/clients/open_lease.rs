@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 impl Inode {
     /// Returns the S3 key that this inode occupies in the bucket: the key of its object, or else
     /// the key to which it is being uploaded. Temporary keys below `.ebb/` are ignored.
-    fn occupied_s3_key(&self) -> Option<&str> {
+    fn stored_or_uploading_s3_key(&self) -> Option<&str> {
         let stored = self
             .layout
             .backing_object
@@ -36,13 +36,13 @@ impl StateReader<'_> {
     /// Whether the session is registered for open leases, which let a client open files for reading
     /// without a Raft log entry. Only a registered session can get or hold such leases.
     pub fn may_have_open_leases(&self, session: SessionId) -> bool {
-        self.0.get(&key(OPEN_LEASE_SESSION_TABLE, &[&be_bytes(session.0)])).is_some()
+        self.0.get(&key(SESSIONS_WITH_OPEN_LEASES_TABLE, &[&be_bytes(session.0)])).is_some()
     }
 
     /// Returns the sessions that may open files for reading without a Raft log entry. The leader
     /// records such an open only in its memory, as an "open lease".
     pub fn open_lease_sessions(&self) -> FsResult<Vec<SessionId>> {
-        let all = self.scan_prefix(&[OPEN_LEASE_SESSION_TABLE], None, usize::MAX);
+        let all = self.scan_prefix(&[SESSIONS_WITH_OPEN_LEASES_TABLE], None, usize::MAX);
         all.into_iter().map(|(k, _)| Ok(SessionId(u64_at(&k, 1)?))).collect()
     }
 
@@ -67,7 +67,7 @@ impl StateReader<'_> {
     /// bucket.
     pub fn sessions_with_unlinked_files(&self) -> FsResult<Vec<SessionId>> {
         let mut holders = BTreeSet::new();
-        self.for_each_unlinked_file(INODE_HANDLE_TABLE, |n, holder| {
+        self.for_each_unlinked_file(HANDLES_BY_INODE_TABLE, |n, holder| {
             if n.layout.backing_object.is_some() {
                 holders.insert(SessionId(u64_at(holder, 0)?));
             }
@@ -81,9 +81,9 @@ impl StateReader<'_> {
     /// open for reading.
     pub fn s3_keys_of_unlinked_open_files(&self) -> FsResult<BTreeMap<InodeId, String>> {
         let mut found = BTreeMap::new();
-        for table in [INODE_HANDLE_TABLE, UNLINKED_OPEN_INODE_TABLE] {
+        for table in [HANDLES_BY_INODE_TABLE, UNLINKED_OPEN_INODE_TABLE] {
             self.for_each_unlinked_file(table, |n, _| {
-                found.extend(n.occupied_s3_key().map(|key| (n.id, key.to_owned())));
+                found.extend(n.stored_or_uploading_s3_key().map(|key| (n.id, key.to_owned())));
                 Ok(())
             })?;
         }
@@ -92,8 +92,8 @@ impl StateReader<'_> {
 
     /// Whether an unlinked but open file still has an object at the S3 key of its former name, or
     /// an upload to that key in flight.
-    pub fn still_occupies_s3_key(&self, inode: InodeId) -> FsResult<bool> {
-        Ok(self.find_inode(inode)?.is_some_and(|n| n.occupied_s3_key().is_some()))
+    pub fn has_s3_object_or_upload(&self, inode: InodeId) -> FsResult<bool> {
+        Ok(self.find_inode(inode)?.is_some_and(|n| n.stored_or_uploading_s3_key().is_some()))
     }
 
     /// Calls `visit` for each record of `table` that belongs to an unlinked file. The table's keys
@@ -136,7 +136,7 @@ impl StateReader<'_> {
         if n.nlink == 0
             || n.is_data_lost
             || !self.may_have_open_leases(session)
-            || self.conflicting_delegated_dir(&n, session)?.is_some()
+            || self.delegated_dir_blocking_inode(&n, session)?.is_some()
         {
             return Ok(None);
         }
@@ -152,7 +152,7 @@ impl CommandContext<'_> {
         if self.reader().session(session)?.is_none() {
             return Err(FsError::SessionExpired);
         }
-        self.kv.put(&key(OPEN_LEASE_SESSION_TABLE, &[&be_bytes(session.0)]), &[]);
+        self.kv.put(&key(SESSIONS_WITH_OPEN_LEASES_TABLE, &[&be_bytes(session.0)]), &[]);
         Ok(())
     }
 
@@ -164,8 +164,8 @@ impl CommandContext<'_> {
     /// leader to decide.
     pub(crate) fn retain_unlinked_file_if_open(&mut self, inode: InodeId) -> FsResult<bool> {
         let r = self.reader();
-        if !r.has_key_with_prefix(&[OPEN_LEASE_SESSION_TABLE])
-            && r.previous_shards_of_inode(inode)?.is_empty()
+        if !r.has_key_with_prefix(&[SESSIONS_WITH_OPEN_LEASES_TABLE])
+            && r.former_owner_shards_of_inode(inode)?.is_empty()
         {
             return Ok(r.is_open(inode));
         }
@@ -184,7 +184,7 @@ impl CommandContext<'_> {
             }
             self.kv.delete(&place);
             match self.reader().find_inode(inode)? {
-                Some(n) if !self.reader().is_still_referenced(&n) => self.remove_inode(n)?,
+                Some(n) if !self.reader().has_name_or_may_be_open(&n) => self.remove_inode(n)?,
                 _ => {}
             }
         }

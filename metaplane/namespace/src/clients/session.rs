@@ -8,10 +8,10 @@ use crate::state::client_records::{DelegationState, OpenFileHandle, Session};
 use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::auth::LiveSessions;
+use ebb_dataplane_protocol::auth::LiveTokenSessions;
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Sequence, SessionId, codec};
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::flush::{InodeSealResult, NotificationToPrimary};
+use ebb_metaplane_protocol::flush::{NotificationToPrimary, WriteGenerationSealResult};
 use ebb_metaplane_protocol::rights::SessionTokenInfo;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 /// The state machine deletes a session's remembered replies once the client has acknowledged them.
 /// If the client acknowledges at most this many at once, each is looked up by its key. For more, a
 /// range scan finds them.
-const REPLIES_DELETED_WITHOUT_SCAN_MAX: u64 = 8;
+const CACHED_REPLY_POINT_DELETES_MAX: u64 = 8;
 
 /// Number of handles that are read and closed in one step when a session ends.
 const HANDLES_CLOSED_PER_STEP: usize = 1_024;
@@ -62,16 +62,17 @@ fn sanitize_label(label: &str) -> String {
 
 impl StateReader<'_> {
     pub(crate) fn session(&self, id: SessionId) -> FsResult<Option<Session>> {
-        let memo = self.0.record_cache();
+        let memo = self.0.decoded_record_cache();
         if let Some(known) = memo.and_then(|m| m.session(id)) {
             return Ok(Some(known));
         }
         let Some(bytes) = self.0.get(&key(SESSION_TABLE, &[&be_bytes(id.0)])) else {
             return Ok(None);
         };
-        let session: Session = codec::decode(&bytes).map_err(|_| corrupt("session"))?;
+        let session: Session =
+            codec::decode(&bytes).map_err(|_| corrupt_record_error("session"))?;
         if let Some(memo) = memo {
-            memo.cache_session(id, session.clone());
+            memo.insert_session(id, session.clone());
         }
         Ok(Some(session))
     }
@@ -98,7 +99,7 @@ impl StateReader<'_> {
 
     pub(crate) fn all_sessions(&self) -> FsResult<Vec<(SessionId, Session)>> {
         let all = self.scan_prefix(&[SESSION_TABLE], None, SESSIONS_MAX as usize);
-        let session = |v: &[u8]| codec::decode(v).map_err(|_| corrupt("session"));
+        let session = |v: &[u8]| codec::decode(v).map_err(|_| corrupt_record_error("session"));
         all.iter().map(|(k, v)| Ok((SessionId(u64_at(k, 1)?), session(v)?))).collect()
     }
 
@@ -109,7 +110,7 @@ impl StateReader<'_> {
 
     /// Returns the session labels that begin with `label_prefix`. Only sessions that authenticated
     /// with the cluster key count.
-    pub fn non_token_session_labels(&self, label_prefix: &str) -> FsResult<Vec<String>> {
+    pub fn cluster_key_session_labels(&self, label_prefix: &str) -> FsResult<Vec<String>> {
         let all = self.all_sessions()?.into_iter().map(|(_, session)| session);
         let wanted =
             all.filter(|s| s.token_info.is_none() && s.session_label.starts_with(label_prefix));
@@ -143,20 +144,24 @@ impl StateReader<'_> {
     pub fn live_sessions_if_changed(
         &self,
         known_version: Option<u64>,
-    ) -> FsResult<Option<LiveSessions>> {
+    ) -> FsResult<Option<LiveTokenSessions>> {
         let changes = self.counter(StateCounter::SessionsEnded)? + self.user_table_version()?;
         let list_version = self.counter(StateCounter::Incarnation)? << 48 ^ changes;
         if known_version == Some(list_version) {
             return Ok(None);
         }
-        let (user_table, newest_session_number) =
+        let (user_table, highest_issued_session_number) =
             (self.user_table()?, self.counter(StateCounter::NextSession)?);
         let all = self.token_authenticated_sessions()?.into_iter();
-        let live = all
-            .filter(|(_, holder, _)| !user_table.has_user_lost_rights_since(holder))
+        let live_session_ids = all
+            .filter(|(_, holder, _)| !user_table.has_session_user_lost_rights(holder))
             .map(|(id, ..)| id)
             .collect();
-        Ok(Some(LiveSessions { list_version, newest_session_number, live }))
+        Ok(Some(LiveTokenSessions {
+            list_version,
+            highest_issued_session_number,
+            live_session_ids,
+        }))
     }
 
     /// Whether any file that a session has open is in the middle of a move to another metadata
@@ -177,9 +182,9 @@ impl StateReader<'_> {
         session: SessionId,
         sequence: Sequence,
     ) -> FsResult<Option<FsResult<OpOutcome>>> {
-        match self.0.get(&key(REPLY_TABLE, &[&be_bytes(session.0), &be_bytes(sequence.0)])) {
+        match self.0.get(&key(CACHED_REPLY_TABLE, &[&be_bytes(session.0), &be_bytes(sequence.0)])) {
             None => Ok(None),
-            Some(b) => Ok(Some(codec::decode(&b).map_err(|_| corrupt("reply"))?)),
+            Some(b) => Ok(Some(codec::decode(&b).map_err(|_| corrupt_record_error("reply"))?)),
         }
     }
 }
@@ -187,8 +192,8 @@ impl StateReader<'_> {
 impl CommandContext<'_> {
     fn put_session(&mut self, id: SessionId, s: &Session) {
         self.kv.put(&key(SESSION_TABLE, &[&be_bytes(id.0)]), &codec::encode(s));
-        if let Some(memo) = self.kv.record_cache() {
-            memo.cache_session(id, s.clone());
+        if let Some(memo) = self.kv.decoded_record_cache() {
+            memo.insert_session(id, s.clone());
         }
     }
 
@@ -212,12 +217,14 @@ impl CommandContext<'_> {
         label: &str,
         holder: Option<SessionTokenInfo>,
     ) -> FsResult<SessionId> {
-        let client_key = key(CLIENT_SESSION_TABLE, &[&client.to_be_bytes()]);
+        let client_key = key(SESSION_BY_CLIENT_TABLE, &[&client.to_be_bytes()]);
         if let Some(v) = self.kv.get(&client_key) {
             let id = SessionId(u64_at(&v, 0)?);
-            let principal =
+            let token_identity_hash_of =
                 |holder: Option<SessionTokenInfo>| holder.map(|h| h.token_identity_hash);
-            if principal(self.reader().session_token_info(id)?) != principal(holder) {
+            if token_identity_hash_of(self.reader().session_token_info(id)?)
+                != token_identity_hash_of(holder)
+            {
                 return Err(FsError::Denied("this client has a session of another token".into()));
             }
             self.update_session(id, |s| s.session_label = sanitize_label(label))?;
@@ -236,11 +243,11 @@ impl CommandContext<'_> {
         } else {
             SessionId(number)
         };
-        self.begin_session(id, client, label, holder)?;
+        self.insert_new_session(id, client, label, holder)?;
         Ok(id)
     }
 
-    pub(crate) fn begin_session(
+    pub(crate) fn insert_new_session(
         &mut self,
         id: SessionId,
         client_id: u128,
@@ -258,7 +265,7 @@ impl CommandContext<'_> {
             delegation_state: DelegationState::default(),
         };
         self.put_session(id, &session);
-        self.kv.put(&key(CLIENT_SESSION_TABLE, &[&client_id.to_be_bytes()]), &be_bytes(id.0));
+        self.kv.put(&key(SESSION_BY_CLIENT_TABLE, &[&client_id.to_be_bytes()]), &be_bytes(id.0));
         self.kv.add_to_counter(StateCounter::Sessions, 1)?;
         Ok(())
     }
@@ -266,7 +273,7 @@ impl CommandContext<'_> {
     /// Applies a client's operation exactly once: a repeated request gets the remembered reply. A
     /// reply that asks for a retry isn't remembered, because nothing has changed and the retry has
     /// the same sequence number.
-    pub(crate) fn apply_client_op_once(
+    pub(crate) fn apply_client_op_exactly_once(
         &mut self,
         session: SessionId,
         sequence: Sequence,
@@ -276,8 +283,8 @@ impl CommandContext<'_> {
         let Some(mut s) = self.reader().session(session)? else {
             return Err(FsError::SessionExpired);
         };
-        let has_moved = lowest_unanswered_sequence > s.lowest_unanswered_sequence;
-        if has_moved {
+        let has_acknowledged_more = lowest_unanswered_sequence > s.lowest_unanswered_sequence;
+        if has_acknowledged_more {
             s.cached_reply_count -=
                 self.delete_acknowledged_replies(session, &s, lowest_unanswered_sequence);
             s.lowest_unanswered_sequence = lowest_unanswered_sequence;
@@ -294,12 +301,12 @@ impl CommandContext<'_> {
             // Too many replies are stored for this session's retries, so make the client wait until
             // it has acknowledged some. The client acknowledges replies in order, and can't get
             // past its oldest unanswered request. So the limit is higher by one for that request.
-            Some(Err(crate::retry_later_error(crate::why::RETRY_REASON_TOO_MANY_REPLIES)))
+            Some(Err(crate::retry_later_error(crate::why::RETRY_REASON_REPLY_CACHE_FULL)))
         } else {
             None
         };
         if let Some(reply) = known {
-            if has_moved {
+            if has_acknowledged_more {
                 self.put_session(session, &s);
             }
             return reply;
@@ -307,10 +314,10 @@ impl CommandContext<'_> {
         let reply = op(self);
         let is_final = !matches!(reply, Err(FsError::Again { .. } | FsError::ShuttingDown));
         if is_final {
-            let place = key(REPLY_TABLE, &[&be_bytes(session.0), &be_bytes(sequence.0)]);
+            let place = key(CACHED_REPLY_TABLE, &[&be_bytes(session.0), &be_bytes(sequence.0)]);
             self.kv.put_new(&place, &codec::encode(&reply));
         }
-        if is_final || has_moved {
+        if is_final || has_acknowledged_more {
             self.update_session(session, |stored| {
                 stored.lowest_unanswered_sequence = s.lowest_unanswered_sequence;
                 stored.cached_reply_count = s.cached_reply_count + u64::from(is_final);
@@ -331,12 +338,12 @@ impl CommandContext<'_> {
             return 0;
         }
         let place =
-            |sequence: Sequence| key(REPLY_TABLE, &[&be_bytes(id.0), &be_bytes(sequence.0)]);
+            |sequence: Sequence| key(CACHED_REPLY_TABLE, &[&be_bytes(id.0), &be_bytes(sequence.0)]);
         // Find the keys of the stored replies to delete. Usually the client acknowledges only a few
         // replies at a time, and looking up each key is then cheaper than a range scan.
         let forgotten: Vec<Vec<u8>> = if lowest_unanswered_sequence.0
             - s.lowest_unanswered_sequence.0
-            <= REPLIES_DELETED_WITHOUT_SCAN_MAX
+            <= CACHED_REPLY_POINT_DELETES_MAX
         {
             let few = (s.lowest_unanswered_sequence.0..lowest_unanswered_sequence.0)
                 .map(|n| place(Sequence(n)));
@@ -357,7 +364,7 @@ impl CommandContext<'_> {
     pub(crate) fn end_sessions(&mut self, ids: &[SessionId]) -> FsResult<()> {
         for &id in ids {
             let Some(s) = self.reader().session(id)? else { continue };
-            let prefix = key(SESSION_HANDLE_TABLE, &[&be_bytes(id.0)]);
+            let prefix = key(HANDLES_BY_SESSION_TABLE, &[&be_bytes(id.0)]);
             if self.reader().has_key_with_prefix(&[PREPARED_TX_TABLE])
                 && self.reader().has_open_inode_moving_shards(&prefix)?
             {
@@ -369,7 +376,7 @@ impl CommandContext<'_> {
             // If a token user's session has many open handles, this command closes only some of
             // them. The leader repeats the command until the session has ended, and other clients
             // are served in between.
-            let is_step =
+            let closes_one_page_only =
                 s.token_info.is_some() && s.open_handle_count as usize > HANDLES_CLOSED_PER_STEP;
             let mut written = BTreeSet::new();
             loop {
@@ -392,17 +399,17 @@ impl CommandContext<'_> {
                     };
                     self.close_handle(handle, &h)?;
                 }
-                if is_step {
+                if closes_one_page_only {
                     break;
                 }
             }
             for inode in written {
                 self.fence_current_writers(inode)?;
             }
-            if is_step {
+            if closes_one_page_only {
                 continue;
             }
-            let replies = key(REPLY_TABLE, &[&be_bytes(id.0)]);
+            let replies = key(CACHED_REPLY_TABLE, &[&be_bytes(id.0)]);
             loop {
                 let page = self.reader().scan_prefix(&replies, None, 1024);
                 if page.is_empty() {
@@ -413,14 +420,14 @@ impl CommandContext<'_> {
                 }
             }
             for (k, _) in self.reader().scan_prefix(
-                &key(NEW_SHARD_BY_HANDLE_TABLE, &[&be_bytes(id.0)]),
+                &key(REDIRECT_SHARD_BY_HANDLE_TABLE, &[&be_bytes(id.0)]),
                 None,
                 usize::MAX,
             ) {
                 self.kv.delete(&k);
             }
-            self.kv.delete(&key(CLIENT_SESSION_TABLE, &[&s.client_id.to_be_bytes()]));
-            self.kv.delete(&key(OPEN_LEASE_SESSION_TABLE, &[&be_bytes(id.0)]));
+            self.kv.delete(&key(SESSION_BY_CLIENT_TABLE, &[&s.client_id.to_be_bytes()]));
+            self.kv.delete(&key(SESSIONS_WITH_OPEN_LEASES_TABLE, &[&be_bytes(id.0)]));
             self.kv.delete(&key(SESSION_TABLE, &[&be_bytes(id.0)]));
             self.kv.add_to_counter(StateCounter::Sessions, -1)?;
             self.kv.add_to_counter(StateCounter::SessionsEnded, s.token_info.is_some().into())?;
@@ -448,13 +455,13 @@ impl CommandContext<'_> {
             f.must_fence_writers_if_aborted = true;
             return self.save_inode(n);
         }
-        if n.write_generation <= n.last_sealed_or_fenced_generation() {
+        if n.write_generation <= n.highest_unwritable_generation() {
             return Ok(());
         }
         let generation = n.write_generation;
         n.highest_fenced_generation = generation;
         n.write_generation = generation.next();
-        let write_offset_limit = n.write_offset_limit;
+        let write_offset_limit = n.granted_write_offset_limit;
         self.save_inode(n)?;
         self.queue_notification_to_primaries(NotificationToPrimary::Fence {
             inode,
@@ -466,14 +473,14 @@ impl CommandContext<'_> {
     /// Grows each file to its highest written offset, because the client of an ended session may
     /// never have reported its last writes. The primaries report these offsets (`seals`) when they
     /// begin to refuse that session's writes.
-    pub(crate) fn apply_fenced_write_end_offsets(
+    pub(crate) fn grow_files_after_writer_fence(
         &mut self,
-        seals: &[InodeSealResult],
+        seals: &[WriteGenerationSealResult],
     ) -> FsResult<()> {
         for s in seals {
             let Some(mut n) = self.reader().find_inode(s.inode)? else { continue };
             let before = n.size;
-            n.grow_size_to_written_end_offset(s.sealed_generation, s.written_end_offset);
+            n.extend_size_for_write(s.sealed_generation, s.written_end_offset);
             if n.size != before {
                 n.mtime = self.now;
                 n.record_attr_change(self.now);
@@ -484,7 +491,7 @@ impl CommandContext<'_> {
                 }
                 _ => true,
             };
-            let write_offset_limit = n.write_offset_limit;
+            let write_offset_limit = n.granted_write_offset_limit;
             self.save_inode(n)?;
             if should_unpin && s.sealed_generation > Generation(0) {
                 self.queue_notification_to_primaries(NotificationToPrimary::FlushAborted {

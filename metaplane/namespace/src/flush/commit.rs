@@ -11,7 +11,7 @@ use crate::state::tables::CommandContext;
 use ebb_dataplane_protocol::{BackingObject, InodeId, LayoutVersion};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::flush::{
-    FlushOutcome, NotificationToPrimary, OutsideS3Change, S3MutationResult,
+    FlushOutcome, NotificationToPrimary, OutsideChangeToS3Object, S3MutationResult,
 };
 
 impl CommandContext<'_> {
@@ -46,7 +46,7 @@ impl CommandContext<'_> {
         };
         match result {
             S3MutationResult::Stored { etag, length } => {
-                state.expected_object = ExpectedObject::Etag(etag.clone());
+                state.expected_s3_object = ExpectedObject::Etag(etag.clone());
                 self.save_s3_key_state(s3_key, &state)?;
                 match flush {
                     // An earlier request whose reply was lost may still overwrite the new object.
@@ -57,7 +57,7 @@ impl CommandContext<'_> {
                 }
             }
             S3MutationResult::Missing | S3MutationResult::Deleted => {
-                state.expected_object = ExpectedObject::Absent;
+                state.expected_s3_object = ExpectedObject::Absent;
                 self.save_s3_key_state(s3_key, &state)?;
                 self.requeue_flush(flush)
             }
@@ -68,13 +68,13 @@ impl CommandContext<'_> {
                 // directory, even if another program wrote it.
                 let marker = s3_key.ends_with('/');
                 let overwrite = marker || s3_key.starts_with(".ebb/");
-                state.expected_object = if overwrite {
+                state.expected_s3_object = if overwrite {
                     ExpectedObject::Etag(object.etag.clone())
                 } else {
                     ExpectedObject::Absent
                 };
                 self.save_s3_key_state(s3_key, &state)?;
-                let named = flush.is_some();
+                let is_flush_waiting = flush.is_some();
                 // Another program has written an object at this file's key. If this flush only
                 // rewrote attributes, the file has no dirty bytes that must be kept. Then that
                 // program's object simply becomes the file's content, and the local file need not
@@ -82,7 +82,7 @@ impl CommandContext<'_> {
                 let outside = flush.as_ref().and_then(|(f, n)| {
                     let base = n.layout.backing_object.as_ref().filter(|b| b.key == s3_key)?;
                     (f.is_server_side_copy && n.write_generation == f.sealed_generation).then(
-                        || OutsideS3Change {
+                        || OutsideChangeToS3Object {
                             inode,
                             object_lineage: n.layout.object_lineage,
                             old_etag: Some(base.etag.clone()),
@@ -91,18 +91,18 @@ impl CommandContext<'_> {
                     )
                 });
                 self.requeue_flush(flush)?;
-                if marker && named {
+                if marker && is_flush_waiting {
                     return self.adopt_foreign_dir_marker(inode, s3_key, &object.etag);
                 }
                 if overwrite {
                     return Ok(());
                 }
                 if let Some(change) = outside
-                    && self.try_apply_outside_change(&change)?
+                    && self.try_apply_outside_s3_change(&change)?
                 {
                     return Ok(());
                 }
-                if named {
+                if is_flush_waiting {
                     self.resolve_key_conflict(inode, s3_key, object)
                 } else {
                     self.import_foreign_object(s3_key, object)
@@ -111,7 +111,7 @@ impl CommandContext<'_> {
             S3MutationResult::LateObject(found) => {
                 self.save_s3_key_state(s3_key, &state)?;
                 self.requeue_flush(flush)?;
-                self.record_late_s3_object(s3_key, found)
+                self.record_late_uploaded_s3_object(s3_key, found)
             }
             S3MutationResult::Failed(_) | S3MutationResult::Ambiguous => {
                 self.save_s3_key_state(s3_key, &state)?;
@@ -148,13 +148,13 @@ impl CommandContext<'_> {
             length: 0,
             truncated_to_bytes: 0,
         });
-        n.set_foreign_metadata(true);
+        n.set_has_foreign_s3_metadata(true);
         // Another program wrote the directory marker object `dir/`, so the object lacks this
         // directory's attributes. Mark the attributes as not in S3, so that the next flush uploads
         // them.
         n.attr_version_in_s3 = 0;
         if let Some(old) = old.filter(|old| old.key != s3_key) {
-            self.release_s3_key(&old.key, dir)?;
+            self.release_s3_key_for_delete(&old.key, dir)?;
         }
         self.save_inode(n)?;
         self.set_s3_key_owner(s3_key, dir);
@@ -186,22 +186,22 @@ impl CommandContext<'_> {
             truncated_to_bytes,
         });
         n.is_backing_object_lost = false;
-        n.set_backing_object_replaced(false);
+        n.set_backing_object_changed_outside(false);
         let links_since = n.has_hard_links().then_some(n.dirtied_at);
         n.attr_version_in_s3 = f.attr_version;
         n.revalidated_at = self.now;
-        let settled = n.write_generation == f.sealed_generation
-            && self.reader().s3_key_of_inode(&n)?.is_none_or(|k| n.is_up_to_date_at_s3_key(&k));
-        n.flush_phase = if settled { FlushPhase::Clean } else { FlushPhase::Dirty };
+        let is_clean = n.write_generation == f.sealed_generation
+            && self.reader().s3_key_of_inode(&n)?.is_none_or(|k| n.matches_s3_object_at(&k));
+        n.flush_phase = if is_clean { FlushPhase::Clean } else { FlushPhase::Dirty };
         n.dirtied_at = self.now;
-        let (id, file) = (n.id, n.is_file());
+        let (id, is_file) = (n.id, n.is_file());
         let notice = NotificationToPrimary::FlushDone {
             inode: id,
             generation: f.sealed_generation,
             content: n.layout.content_id,
             old_content,
             valid_bytes: truncated_to_bytes,
-            old_valid_bytes: f.old_object_valid_bytes,
+            old_valid_bytes: f.backing_object_valid_bytes,
             write_offset_limit: n.end_offset_on_data_nodes(),
         };
         // If the object has moved to a new key, schedule the old object's delete before saving the
@@ -209,14 +209,14 @@ impl CommandContext<'_> {
         // from the inode's record as it is still stored.
         let moved_from = old.filter(|b| b.key != f.s3_key);
         if let Some(b) = &moved_from {
-            self.release_s3_key(&b.key, id)?;
+            self.release_s3_key_for_delete(&b.key, id)?;
         }
         self.save_inode(n)?;
         self.set_s3_key_owner(&f.s3_key, id);
         if let Some(since) = links_since {
             self.mark_hard_links_dirty(id, since)?;
         }
-        if file {
+        if is_file {
             self.queue_notification_to_primaries(notice)?;
         }
         Ok(())

@@ -4,7 +4,9 @@
 //! or the flush is aborted.
 
 use crate::StateReader;
-use crate::bucket::dangling::{PlannedUpload, UploadPartMode, backing_object_in_use_at_key};
+use crate::bucket::dangling::{
+    MultipartUploadPolicy, PlannedUpload, backing_object_overwritten_at_key,
+};
 use crate::bucket::key_state::{InFlightS3Request, S3ObjectMutation};
 use crate::bucket::lost_base::depends_on_lost_backing_object;
 use crate::state::dirtiness::{FlushPhase, RunningFlush};
@@ -37,7 +39,7 @@ pub(crate) struct ObjectContent {
     /// Set for a file with several hard links. Each name has its own object in S3, and all of these
     /// objects get this value in their metadata. The value identifies the file and its current
     /// version. So a cluster that later lists the bucket can recognise the objects as one file.
-    pub(crate) hard_link_version: Option<HardLinkVersion>,
+    pub(crate) hard_link_version: Option<HardLinkedFileVersion>,
     /// Whether the existing backing object has headers or metadata from other programs, which the
     /// new object must keep (R76).
     pub(crate) has_foreign_metadata: bool,
@@ -53,19 +55,19 @@ impl ObjectContent {
         // The leader itself uploads empty files, symbolic links and directory marker objects. The
         // data nodes upload a non-empty file if it has dirty data, or if it was truncated or
         // extended since its S3 object was written. Any other file is copied within S3.
-        let whole_base = n
+        let is_backing_object_whole = n
             .layout
             .backing_object
             .as_ref()
             .is_some_and(|b| b.length == n.size && b.truncated_to_bytes >= b.length);
         let is_nonempty_file = n.is_file() && n.size > 0;
-        let is_uploaded_by_nodes = is_nonempty_file && (has_data || !whole_base);
-        let has_foreign_metadata = n.has_foreign_metadata() && n.layout.backing_object.is_some();
+        let is_uploaded_by_nodes = is_nonempty_file && (has_data || !is_backing_object_whole);
+        let has_foreign_metadata = n.has_foreign_s3_metadata() && n.layout.backing_object.is_some();
         Self {
             attr: n.attr(),
             xattrs,
             hard_link_version: (n.is_file() && n.has_hard_links())
-                .then(|| n.hard_link_version(n.next_content_id(), n.attr_version)),
+                .then(|| n.make_hard_link_version(n.next_content_id(), n.attr_version)),
             layout: n.layout.clone(),
             inline_body: n.kind.has_content_in_inode().then(|| n.kind_specific_data.clone()),
             object_bytes,
@@ -118,7 +120,7 @@ impl StateReader<'_> {
                 (content.attr.size, content.object_bytes, content.is_server_side_copy) =
                     (b.length, b.length, b.length > 0);
                 content.hard_link_version =
-                    Some(n.hard_link_version(n.layout.content_id, n.attr_version_in_s3));
+                    Some(n.make_hard_link_version(n.layout.content_id, n.attr_version_in_s3));
                 Ok(HardLinkContentSource::Stored(Box::new(content)))
             }
             _ => Ok(HardLinkContentSource::Unstored(file)),
@@ -141,7 +143,7 @@ impl CommandContext<'_> {
         inodes: &[InodeId],
         via_temporary: bool,
     ) -> FsResult<Vec<StartedFlush>> {
-        let mut tickets = Vec::new();
+        let mut started_flushes = Vec::new();
         for &id in inodes {
             let Some(mut n) = self.reader().find_inode(id)? else { continue };
             // Unlinked files and a job's temporary files have no S3 key of their own, and are
@@ -150,7 +152,7 @@ impl CommandContext<'_> {
             // space on the data nodes (R89).
             let wanted = match n.flush_phase {
                 _ if n.is_in_job_dir() && !n.may_hold_dirty_data() => false,
-                FlushPhase::Dirty => n.dirty_queue_entry().is_some() || via_temporary,
+                FlushPhase::Dirty => n.dirty_queue_time_and_phase().is_some() || via_temporary,
                 FlushPhase::Clean => {
                     n.nlink == 0 && via_temporary && n.layout.backing_object.is_some()
                 }
@@ -164,38 +166,38 @@ impl CommandContext<'_> {
                 // The client that created this file in a delegated directory may still send the
                 // file's bytes, in a later change batch. Flushing now would upload an empty object
                 // instead.
-                || n.awaits_inline_data() && self.reader().conflicting_delegated_dir(&n, Default::default())?.is_some()
+                || n.awaits_client_inline_data() && self.reader().delegated_dir_blocking_inode(&n, Default::default())?.is_some()
             {
                 continue;
             }
-            n.set_awaits_inline_data(false);
-            let has_pinned_blocks = n.may_hold_dirty_data();
+            n.set_awaits_client_inline_data(false);
+            let has_pinned_blocks_on_nodes = n.may_hold_dirty_data();
             let sealed_generation = n.write_generation;
-            if has_pinned_blocks {
+            if has_pinned_blocks_on_nodes {
                 n.highest_fenced_generation = n.highest_fenced_generation.max(sealed_generation);
             }
             n.flush_phase = FlushPhase::Sealing(RunningFlush {
                 sealed_generation,
                 uses_temporary_s3_key: via_temporary || n.is_in_job_dir(),
-                has_pinned_blocks,
+                has_pinned_blocks_on_nodes,
                 must_fence_writers_if_aborted: false,
                 smallest_truncated_size: u64::MAX,
                 request_nonce: 0,
                 s3_key: String::new(),
                 attr_version: 0,
-                old_object_valid_bytes: 0,
+                backing_object_valid_bytes: 0,
                 is_server_side_copy: false,
             });
-            tickets.push(StartedFlush {
+            started_flushes.push(StartedFlush {
                 inode: id,
                 kind: n.kind,
                 write_generation: sealed_generation,
-                may_have_dirty_data: has_pinned_blocks,
-                write_offset_limit: n.write_offset_limit,
+                may_have_dirty_data: has_pinned_blocks_on_nodes,
+                write_offset_limit: n.granted_write_offset_limit,
             });
             self.save_inode(n)?;
         }
-        Ok(tickets)
+        Ok(started_flushes)
     }
 
     /// Plans the S3 upload of each inode. By now all primaries have stopped accepting writes for
@@ -204,25 +206,25 @@ impl CommandContext<'_> {
     /// This command also records each request's nonce, a random number that goes into the object's
     /// metadata. The nonce must be in the Raft log before the request is sent, so that any later
     /// leader recognises the object as this cluster's.
-    pub(crate) fn plan_uploads_of_sealed_inodes(
+    pub(crate) fn plan_uploads_after_flush_seal(
         &mut self,
-        seals: &[InodeSealResult],
+        seals: &[WriteGenerationSealResult],
     ) -> FsResult<Vec<FlushPlan>> {
         seals.iter().map(|s| self.plan_upload(s)).collect()
     }
 
-    fn plan_upload(&mut self, s: &InodeSealResult) -> FsResult<FlushPlan> {
+    fn plan_upload(&mut self, s: &WriteGenerationSealResult) -> FsResult<FlushPlan> {
         let Some(mut n) = self.reader().find_inode(s.inode)? else { return Ok(FlushPlan::Gone) };
         let mut f = match &n.flush_phase {
             FlushPhase::Sealing(f) if f.sealed_generation == s.sealed_generation => f.clone(),
             _ => return Ok(FlushPlan::Gone),
         };
-        if f.has_pinned_blocks {
+        if f.has_pinned_blocks_on_nodes {
             // The data nodes may have acknowledged writes past the file's recorded size, because a
             // client reports the new size only later. Grow the file to include these writes.
             // Otherwise the object would end before them, and the data nodes would drop them after
             // the flush.
-            n.grow_size_to_written_end_offset(s.sealed_generation, s.written_end_offset);
+            n.extend_size_for_write(s.sealed_generation, s.written_end_offset);
         }
         f.must_fence_writers_if_aborted = false;
         let target = match f.uses_temporary_s3_key {
@@ -233,9 +235,10 @@ impl CommandContext<'_> {
             self.abort_flush(n, f)?;
             return Ok(FlushPlan::Gone);
         };
-        let has_data = f.has_pinned_blocks && (s.has_dirty_data || n.is_backing_object_replaced());
-        if !has_data && !f.uses_temporary_s3_key && n.is_up_to_date_at_s3_key(&target) {
-            self.queue_unpin_notification(&n, &f)?;
+        let has_data = f.has_pinned_blocks_on_nodes
+            && (s.has_dirty_data || n.is_backing_object_changed_outside());
+        if !has_data && !f.uses_temporary_s3_key && n.matches_s3_object_at(&target) {
+            self.queue_unpin_blocks_notification(&n, &f)?;
             n.layout.last_flushed_generation = f.sealed_generation;
             n.flush_phase = FlushPhase::Clean;
             self.save_inode(n)?;
@@ -260,7 +263,7 @@ impl CommandContext<'_> {
                 hard_link_version: None,
                 has_foreign_metadata: false,
                 forces_multipart: false,
-                signature_expires_at_unix_s: None,
+                put_signature_expires_at_unix_s: None,
             };
             n.flush_phase = FlushPhase::Sealing(f);
             self.save_inode(n)?;
@@ -273,8 +276,9 @@ impl CommandContext<'_> {
                 // This small file was created with its bytes stored in the metadata plane (inline
                 // data). Unless it was opened for writing or truncated since, these bytes are its
                 // whole content, and the leader uploads them without the data nodes (R142).
-                all.is_uploaded_by_nodes = f.has_pinned_blocks;
-                all.inline_body = (!f.has_pinned_blocks).then(|| all.layout.inline_data.0.clone());
+                all.is_uploaded_by_nodes = f.has_pinned_blocks_on_nodes;
+                all.inline_body =
+                    (!f.has_pinned_blocks_on_nodes).then(|| all.layout.inline_data.0.clone());
                 all
             }
             None => ObjectContent::from_inode(&n, has_data, self.reader().xattrs(&n)?),
@@ -305,20 +309,20 @@ impl CommandContext<'_> {
             mutation: &upload,
             object_bytes: content.object_bytes,
             copy_source_etag: copied.map(|b| b.etag.as_str()),
-            backing_object_inode_and_etag: if content.is_uploaded_by_nodes {
-                backing_object_in_use_at_key(&n, &target)
+            overwritten_backing_inode_and_etag: if content.is_uploaded_by_nodes {
+                backing_object_overwritten_at_key(&n, &target)
             } else {
                 None
             },
         };
-        let form = state
-            .choose_safe_upload_part_mode(&intent)
+        let multipart_policy = state
+            .choose_etag_safe_multipart_policy(&intent)
             .filter(|_| state.in_flight_request.is_none());
         let free = blocker.is_none() && self.s3_key_of_request_nonce(s.request_nonce)?.is_none();
-        let Some(form) = form.filter(|_| free) else {
+        let Some(multipart_policy) = multipart_policy.filter(|_| free) else {
             self.abort_flush(n, f)?;
             if let Some(b) = blocker {
-                self.mark_s3_key_occupant_dirty(b)?;
+                self.mark_dirty_to_free_old_s3_key(b)?;
             }
             return Ok(FlushPlan::Blocked { blocker });
         };
@@ -327,13 +331,13 @@ impl CommandContext<'_> {
         f.s3_key.clone_from(&target);
         f.attr_version = n.attr_version;
         f.is_server_side_copy = content.is_server_side_copy;
-        f.old_object_valid_bytes = n.layout.object_or_inline_valid_bytes();
+        f.backing_object_valid_bytes = n.layout.object_or_inline_valid_bytes();
         let mut plan = ObjectUploadPlan {
             inode: n.id,
             write_generation: f.sealed_generation,
             attr: content.attr,
             key: target,
-            precondition: state.expected_object.precondition(),
+            precondition: state.expected_s3_object.precondition(),
             request_nonce: s.request_nonce,
             layout_before_flush: content.layout,
             has_changed_data: content.is_uploaded_by_nodes,
@@ -341,19 +345,22 @@ impl CommandContext<'_> {
             xattrs: content.xattrs,
             hard_link_version: content.hard_link_version,
             has_foreign_metadata: content.has_foreign_metadata,
-            forces_multipart: form == UploadPartMode::Parts,
-            signature_expires_at_unix_s: None,
+            forces_multipart: multipart_policy == MultipartUploadPolicy::Parts,
+            put_signature_expires_at_unix_s: None,
         };
         // If the upload is a single PUT, give its signature a short lifetime. If the PUT's reply is
         // lost, S3 may execute the PUT until the signature expires. Deletes and some uploads of the
         // same key must wait that long (R33).
-        plan.signature_expires_at_unix_s = s.signature_expires_at_unix_s.filter(|_| {
+        plan.put_signature_expires_at_unix_s = s.put_signature_expires_at_unix_s.filter(|_| {
             matches!(plan.upload_method(), UploadMethod::LeaderPut | UploadMethod::Put)
         });
-        let has_short_lived_signature = plan.signature_expires_at_unix_s.is_some()
-            && content.object_bytes <= SHORT_LIVED_PUT_BYTES_MAX;
+        let has_short_lived_signature = plan.put_signature_expires_at_unix_s.is_some()
+            && content.object_bytes <= SHORT_LIVED_SIGNATURE_PUT_BYTES_MAX;
         state.needs_delete = false;
-        let attempt = InFlightS3Request::begin(s.request_nonce, upload.with_upload_part_mode(form));
+        let attempt = InFlightS3Request::begin(
+            s.request_nonce,
+            upload.with_multipart_policy(multipart_policy),
+        );
         state.in_flight_request = Some(InFlightS3Request {
             upload_method: Some(plan.upload_method()),
             has_short_lived_signature,
@@ -369,7 +376,7 @@ impl CommandContext<'_> {
     /// another file now needs. The object goes to the key of the inode's current path. Without
     /// this, the other file could wait long: the inodes below a renamed directory are marked as
     /// dirty only gradually, in the background.
-    fn mark_s3_key_occupant_dirty(&mut self, id: InodeId) -> FsResult<()> {
+    fn mark_dirty_to_free_old_s3_key(&mut self, id: InodeId) -> FsResult<()> {
         let now = self.now;
         let Some(mut n) = self.reader().find_inode(id)? else { return Ok(()) };
         if n.nlink > 0 {
@@ -398,34 +405,34 @@ impl CommandContext<'_> {
     /// may already refuse writes with this flush's number.
     pub(crate) fn abort_flush(&mut self, mut n: LoadedInode, f: RunningFlush) -> FsResult<()> {
         n.flush_phase = FlushPhase::Dirty;
-        if f.has_pinned_blocks {
+        if f.has_pinned_blocks_on_nodes {
             n.write_generation = n.write_generation.max(f.sealed_generation.next());
             if f.must_fence_writers_if_aborted {
                 let notice = NotificationToPrimary::Fence {
                     inode: n.id,
                     generation: f.sealed_generation,
-                    write_offset_limit: n.write_offset_limit,
+                    write_offset_limit: n.granted_write_offset_limit,
                 };
                 self.queue_notification_to_primaries(notice)?;
             } else {
-                self.queue_unpin_notification(&n, &f)?;
+                self.queue_unpin_blocks_notification(&n, &f)?;
             }
         }
         self.save_inode(n)
     }
 
-    pub(crate) fn queue_unpin_notification(
+    pub(crate) fn queue_unpin_blocks_notification(
         &mut self,
         n: &LoadedInode,
         f: &RunningFlush,
     ) -> FsResult<()> {
-        if !f.has_pinned_blocks {
+        if !f.has_pinned_blocks_on_nodes {
             return Ok(());
         }
         self.queue_notification_to_primaries(NotificationToPrimary::FlushAborted {
             inode: n.id,
             generation: f.sealed_generation,
-            write_offset_limit: n.write_offset_limit,
+            write_offset_limit: n.granted_write_offset_limit,
         })
     }
 }

@@ -10,7 +10,7 @@ use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
 use crate::state::tables::CommandContext;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::flush::OutsideS3Change;
+use ebb_metaplane_protocol::flush::OutsideChangeToS3Object;
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
 
 /// Describes the unflushed change of a dirty inode, for reporting or reverting a flush that keeps
@@ -28,7 +28,7 @@ pub struct UnflushedInodeChange {
     pub can_revert: bool,
 }
 
-fn can_revert_without_data_loss(n: &Inode) -> bool {
+fn can_revert_change_without_loss(n: &Inode) -> bool {
     let is_whole = n
         .layout
         .backing_object
@@ -48,7 +48,7 @@ impl StateReader<'_> {
             dirtied_at: n.dirtied_at,
             ctime: n.ctime,
             target_s3_key,
-            can_revert: can_revert_without_data_loss(&n),
+            can_revert: can_revert_change_without_loss(&n),
         }))
     }
 }
@@ -65,7 +65,7 @@ impl CommandContext<'_> {
 
     fn revert_unflushed_inode_change(&mut self, inode: InodeId) -> FsResult<()> {
         let Some(mut n) = self.reader().find_inode(inode)? else { return Ok(()) };
-        if n.flush_phase != FlushPhase::Dirty || !can_revert_without_data_loss(&n) {
+        if n.flush_phase != FlushPhase::Dirty || !can_revert_change_without_loss(&n) {
             return Ok(());
         }
         let wanted = self.reader().s3_key_of_inode(&n)?;
@@ -86,7 +86,7 @@ impl CommandContext<'_> {
             // Handle the file as if another program had deleted its object: the name is removed,
             // and no delete is sent to S3.
             let old_etag = old.as_ref().map(|b| b.etag.clone());
-            self.try_apply_outside_change(&OutsideS3Change {
+            self.try_apply_outside_s3_change(&OutsideChangeToS3Object {
                 inode,
                 object_lineage: n.layout.object_lineage,
                 old_etag,
@@ -106,13 +106,13 @@ impl CommandContext<'_> {
     /// delete of the object, and forgets its etag. Does nothing if the object backs an inode, or if
     /// a request for the key is in flight.
     fn forget_unreferenced_s3_object(&mut self, s3_key: &str) -> FsResult<()> {
-        let Some(mut state) = self.reader().s3_key_state(s3_key)? else { return Ok(()) };
+        let Some(mut state) = self.reader().stored_s3_key_state(s3_key)? else { return Ok(()) };
         if state.in_flight_request.is_some()
             || self.reader().inode_backed_by_s3_key(s3_key)?.is_some()
         {
             return Ok(());
         }
-        (state.expected_object, state.needs_delete) = (ExpectedObject::Absent, false);
+        (state.expected_s3_object, state.needs_delete) = (ExpectedObject::Absent, false);
         self.save_s3_key_state(s3_key, &state)
     }
 }

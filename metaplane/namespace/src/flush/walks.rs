@@ -53,7 +53,7 @@ impl StateReader<'_> {
         let mut seen = Vec::new();
         while seen.len() < limit {
             let Some((dir, last)) = walk.0.last_mut() else { break };
-            let page = self.entries_nofollow_hard_links(*dir, last, limit - seen.len())?;
+            let page = self.raw_dir_entries(*dir, last, limit - seen.len())?;
             if page.is_empty() {
                 walk.0.pop();
                 continue;
@@ -97,7 +97,7 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    pub(crate) fn queue_dir_rename_walk(
+    pub(crate) fn queue_walk_to_rekey_renamed_dir(
         &mut self,
         dir: InodeId,
         old_prefix: String,
@@ -119,11 +119,12 @@ impl CommandContext<'_> {
     ///
     /// 1. Schedule the deletes of unused objects below the old path.
     /// 2. Mark each inode as dirty if its object must move to a new key.
-    pub(crate) fn advance_dir_rename_walk(&mut self, limit: u32) -> FsResult<()> {
+    pub(crate) fn advance_walk_to_rekey_renamed_dir(&mut self, limit: u32) -> FsResult<()> {
         let Some((k, v)) = self.reader().scan_prefix(&[DIR_RENAME_TABLE], None, 1).pop() else {
             return Ok(());
         };
-        let mut m: PendingDirRename = codec::decode(&v).map_err(|_| corrupt("move"))?;
+        let mut m: PendingDirRename =
+            codec::decode(&v).map_err(|_| corrupt_record_error("move"))?;
         let limit = limit.clamp(1, 10_000) as usize;
         if let Some(after_key) = m.last_scanned_key_in_old_prefix.take() {
             // First phase: go through the known S3 keys below the directory's former path. Schedule
@@ -134,8 +135,9 @@ impl CommandContext<'_> {
             let from = if after_key.is_empty() { from } else { successor_key(&from) };
             let page = self.reader().scan_prefix(&prefix, Some(&from), limit);
             for (k, _) in &page {
-                let s3_key = String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt("key"))?;
-                self.recompute_needs_delete(&s3_key)?;
+                let s3_key =
+                    String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt_record_error("key"))?;
+                self.reevaluate_s3_object_delete(&s3_key)?;
                 m.last_scanned_key_in_old_prefix = Some(s3_key[m.old_prefix.len()..].to_owned());
             }
             if page.len() < limit {

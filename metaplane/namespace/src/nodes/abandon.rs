@@ -27,7 +27,7 @@ use ebb_dataplane_protocol::{
 };
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::flush::{
-    AttrsFromS3Object, ExtraObjectAttrs, ListedS3Object, NotificationToPrimary,
+    AttrsFromS3Object, ListedS3Object, NotificationToPrimary, OptionalObjectAttrs,
 };
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 
@@ -76,12 +76,12 @@ impl StateReader<'_> {
         }))
     }
 
-    /// Checks whether the device with the id `store` belonged to a data node that was removed with
-    /// `ebb node abandon`. Returns `None` if not. Otherwise returns whether that node was the only
-    /// in-sync member of any placement group when it was removed.
-    pub(crate) fn abandoned_store_had_only_copy(&self, store: u128) -> Option<bool> {
+    /// Checks whether the device with the id `store_id` belonged to a data node that was removed
+    /// with `ebb node abandon`. Returns `None` if not. Otherwise returns whether that node was the
+    /// only in-sync member of any placement group when it was removed.
+    pub(crate) fn was_abandoned_store_sole_replica(&self, store_id: u128) -> Option<bool> {
         self.0
-            .get(&key(ABANDONED_STORE_TABLE, &[&store.to_be_bytes()]))
+            .get(&key(ABANDONED_NODE_BY_STORE_ID_TABLE, &[&store_id.to_be_bytes()]))
             .map(|groups| *groups != be_bytes(0))
     }
 
@@ -143,14 +143,14 @@ impl CommandContext<'_> {
         let owner = Permissions { mode: n.mode(), uid: n.uid, gid: n.gid };
         let (size, atime, mtime) = (n.size, n.atime, n.mtime);
         let xattrs = self.reader().xattrs(&n)?;
-        let base = object_to_revert_to(&n).cloned();
+        let object_to_restore = object_to_revert_to(&n).cloned();
         let inline_layout =
             can_revert_to_inline_data(&n).then(|| self.reader().layout_of(&n).ok()).flatten();
         let write_offset_limit = n.end_offset_on_data_nodes();
         let linked = n.has_hard_links();
-        let elsewhere = self.take_s3_object_in_other_shard(id)?;
+        let elsewhere = self.detach_other_shard_s3_object(id)?;
         match n.layout.backing_object.take() {
-            Some(b) if n.is_in_job_dir() => self.release_s3_key(&b.key, id)?,
+            Some(b) if n.is_in_job_dir() => self.release_s3_key_for_delete(&b.key, id)?,
             // Detach the S3 object from the abandoned inode, but don't delete the object. Either
             // the replacement inode, which is created below, takes the object over, or the object
             // at that key is another program's by now.
@@ -162,7 +162,7 @@ impl CommandContext<'_> {
             inode: id,
             write_offset_limit,
         })?;
-        let new = match base {
+        let new = match object_to_restore {
             Some(b) => {
                 let attrs = AttrsFromS3Object {
                     kind: FileKind::File,
@@ -170,7 +170,7 @@ impl CommandContext<'_> {
                     uid: owner.uid,
                     gid: owner.gid,
                     mtime,
-                    extra_attrs: ExtraObjectAttrs::None,
+                    optional_attrs: OptionalObjectAttrs::None,
                     // Mark these attributes as provisional, as for a file that is known only from
                     // an S3 listing. A later HEAD request then loads the attributes that were
                     // uploaded with the object.
@@ -203,7 +203,7 @@ impl CommandContext<'_> {
             }
         };
         if let Some(object) = elsewhere {
-            self.inherit_s3_object_in_other_shard(new, object)?;
+            self.attach_other_shard_s3_object(new, object)?;
         }
         if linked {
             self.retarget_hard_links(id, new)?;
@@ -219,7 +219,7 @@ impl CommandContext<'_> {
 
     /// Ends all handles of an inode, of all sessions.
     fn close_all_handles(&mut self, inode: InodeId) -> FsResult<()> {
-        let prefix = key(INODE_HANDLE_TABLE, &[&be_bytes(inode.0)]);
+        let prefix = key(HANDLES_BY_INODE_TABLE, &[&be_bytes(inode.0)]);
         loop {
             let page = self.reader().scan_prefix(&prefix, None, 1024);
             if page.is_empty() {
@@ -243,7 +243,7 @@ impl CommandContext<'_> {
     /// data. Placement groups that were only on this node are left without a member.
     ///
     /// Fails while the node may still have the only copy of any file's data.
-    pub(crate) fn remove_abandoned_node(
+    pub(crate) fn remove_lost_node_from_map(
         &mut self,
         node: NodeId,
         lease_end_command_sequence: u64,
@@ -258,7 +258,7 @@ impl CommandContext<'_> {
                 )));
             }
         }
-        let store = map.nodes.remove(at).store;
+        let store_id = map.nodes.remove(at).store;
         map.version = MapVersion(map.version.0 + 1);
         let version = map.version;
         for pg in &groups {
@@ -275,7 +275,7 @@ impl CommandContext<'_> {
         }
         self.cluster_map_editor().put_map(&map);
         self.kv.put(
-            &key(ABANDONED_STORE_TABLE, &[&store.to_be_bytes()]),
+            &key(ABANDONED_NODE_BY_STORE_ID_TABLE, &[&store_id.to_be_bytes()]),
             &be_bytes(groups.len() as u64),
         );
         self.kv.delete(&key(BOOT_ID_BY_NODE_TABLE, &[&be_bytes(u64::from(node.0))]));

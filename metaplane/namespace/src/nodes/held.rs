@@ -5,8 +5,8 @@
 //! An inode, even an unlinked one, is in the index exactly while it may have unflushed writes. It
 //! is added when a client is granted write access, so before any data node has the data (I2). It is
 //! listed for each placement group that holds a part of the file's writable range, from 0 to
-//! `write_offset_limit`. [`CommandContext::save_inode`] maintains the index, so no change of an
-//! inode can bypass it.
+//! `granted_write_offset_limit`. [`CommandContext::save_inode`] maintains the index, so no change
+//! of an inode can bypass it.
 //!
 //! Each entry has the sequence number of the command that added it. A node accepts no writes after
 //! its lease has ended, so entries that were added later don't count for that node. Only the leader
@@ -29,7 +29,7 @@ impl Inode {
     /// Returns the end offset of the range in which data nodes may have dirty data of the file.
     /// `None`: they have no dirty data.
     pub(crate) fn dirty_end_offset(&self) -> Option<u64> {
-        self.may_hold_dirty_data().then_some(self.write_offset_limit)
+        self.may_hold_dirty_data().then_some(self.granted_write_offset_limit)
     }
 }
 
@@ -62,7 +62,7 @@ impl StateReader<'_> {
     /// also says whether the cluster supports more than one pool.
     pub(crate) fn pg_count(&self) -> FsResult<PgCount> {
         let raw = u16::try_from(self.counter(StateCounter::PgCount)?).ok();
-        raw.and_then(PgCount::of_raw).ok_or_else(|| corrupt("group count"))
+        raw.and_then(PgCount::from_encoded).ok_or_else(|| corrupt_record_error("group count"))
     }
 
     /// Returns up to `limit` inodes, with ids above `after_inode`, that may have dirty data on the
@@ -165,7 +165,7 @@ impl CommandContext<'_> {
     /// Updates an inode's entries in the index that says which placement groups may have its dirty
     /// data. That data lies between offset 0 and an end offset. Call this whenever the end changes,
     /// from `old_end_offset` to `new_end_offset`. `None` means that the inode has no dirty data.
-    pub(crate) fn update_pg_dirty_inode_table(
+    pub(crate) fn reindex_dirty_inode_by_pg(
         &mut self,
         inode: InodeId,
         old_end_offset: Option<u64>,

@@ -18,7 +18,7 @@ use ebb_metaplane_protocol::{FsError, FsResult, NodeCall};
 /// The counter `ShuttingDown` holds a state: 0 if the cluster is running, 1 during a shutdown, and
 /// this value once `ebb down` has made the shutdown final. The leader undoes a shutdown that is not
 /// final if `ebb down` goes silent (R102).
-pub(crate) const CLUSTER_SHUTDOWN_CONFIRMED: u64 = 2;
+pub(crate) const SHUTDOWN_STATE_FINAL: u64 = 2;
 
 /// The cluster map as it is stored; its encoding is part of the on-disk format. It omits the number
 /// of placement groups per pool, which is stored in a counter.
@@ -56,7 +56,7 @@ impl StateReader<'_> {
         match self.0.get(&[CLUSTER_MAP_TABLE]) {
             None => Ok(ClusterMap::default()),
             Some(b) => {
-                let record = codec::decode(&b).map_err(|_| corrupt("cluster map"))?;
+                let record = codec::decode(&b).map_err(|_| corrupt_record_error("cluster map"))?;
                 Ok(ClusterMapRecord::into_cluster_map(record, self.pg_count()?))
             }
         }
@@ -77,7 +77,7 @@ impl StateReader<'_> {
         else {
             return Ok(None);
         };
-        let bytes = v.first_chunk().ok_or_else(|| corrupt("boot id"))?;
+        let bytes = v.first_chunk().ok_or_else(|| corrupt_record_error("boot id"))?;
         Ok(Some(u128::from_be_bytes(*bytes)))
     }
 
@@ -99,7 +99,7 @@ pub(crate) fn invalid_request_error<T>(why: impl Into<String>) -> FsResult<T> {
 /// hold only the groups that are reserved for the temporary files of latency-sensitive jobs (R92).
 pub(crate) fn check_core_can_host_pg(map: &ClusterMap, core: CoreRef, pg: PgId) -> FsResult<()> {
     match map.address(core) {
-        Some(_) if map.is_memory_node(core.node) && !map.is_memory_pool_pg(pg) => {
+        Some(_) if map.is_memory_node(core.node) && !map.is_pg_for_memory_nodes(pg) => {
             invalid_request_error(format!(
                 "node {} is a memory node: it can't hold group {pg}",
                 core.node
@@ -122,8 +122,8 @@ impl ClusterMapEditor<'_> {
         else {
             return invalid_request_error("not a registration");
         };
-        if let Some(had_groups) = self.reader().abandoned_store_had_only_copy(*store) {
-            if !had_groups {
+        if let Some(was_sole_replica) = self.reader().was_abandoned_store_sole_replica(*store) {
+            if !was_sole_replica {
                 return Err(FsError::Stale);
             }
             return Err(FsError::NotPermitted(
@@ -227,13 +227,13 @@ impl ClusterMapEditor<'_> {
         Ok(())
     }
 
-    pub(crate) fn confirm_cluster_shutdown(&mut self) -> FsResult<()> {
+    pub(crate) fn finalize_cluster_shutdown(&mut self) -> FsResult<()> {
         if self.reader().counter(StateCounter::ShuttingDown)? == 0 {
             return invalid_request_error(
                 "the shutdown was undone meanwhile: run `ebb down` again",
             );
         }
-        self.kv.set_counter(StateCounter::ShuttingDown, CLUSTER_SHUTDOWN_CONFIRMED);
+        self.kv.set_counter(StateCounter::ShuttingDown, SHUTDOWN_STATE_FINAL);
         Ok(())
     }
 
@@ -278,15 +278,15 @@ impl ClusterMapEditor<'_> {
     /// Sets the members of a placement group, and starts a new epoch. Fails unless the group is
     /// still at epoch `from`.
     ///
-    /// `unknown_windows` says that the new members didn't receive the group's records of applied
-    /// writes, so they can't recognise a retry. The cluster map then tells clients not to retry
-    /// writes from older epochs (R27).
+    /// `are_dedup_entries_lost` says that the new members didn't receive the group's records of
+    /// applied writes, so they can't recognise a retry. The cluster map then tells clients not to
+    /// retry writes from older epochs (R27).
     pub(crate) fn set_pg_members_in_new_epoch(
         &mut self,
         pg: PgId,
         from: PgEpoch,
         members: &[CoreRef],
-        unknown_windows: bool,
+        are_dedup_entries_lost: bool,
     ) -> FsResult<()> {
         let mut map = self.reader().cluster_map()?;
         for m in members {
@@ -307,7 +307,7 @@ impl ClusterMapEditor<'_> {
         entry.syncing.clear();
         entry.since_map_version = version;
         entry.moving = false;
-        if unknown_windows {
+        if are_dedup_entries_lost {
             entry.windows_since = entry.epoch;
         }
         map.version = version;

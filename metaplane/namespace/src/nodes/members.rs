@@ -216,7 +216,7 @@ impl ClusterMapEditor<'_> {
         let map = self.reader().cluster_map()?;
         let leads = |e: &PgEntry| e.has_backups() && e.primary().is_some_and(|p| p.node == node);
         if map.pgs.iter().any(leads) {
-            self.begin_primary_terms_where(map, leads);
+            self.begin_primary_term_in_matching_pgs(map, leads);
         }
         Ok(())
     }
@@ -230,7 +230,7 @@ impl ClusterMapEditor<'_> {
     ///
     /// Raises the cluster map's version even if the core is the primary of no group, because the
     /// core waits for a new map before it forgets anything.
-    pub(crate) fn begin_primary_terms_on_core(
+    pub(crate) fn restart_primary_terms_of_core(
         &mut self,
         core: CoreRef,
         from: MapVersion,
@@ -242,11 +242,11 @@ impl ClusterMapEditor<'_> {
                 map.version
             ));
         }
-        self.begin_primary_terms_where(map, |e| e.primary() == Some(core));
+        self.begin_primary_term_in_matching_pgs(map, |e| e.primary() == Some(core));
         Ok(())
     }
 
-    fn begin_primary_terms_where(
+    fn begin_primary_term_in_matching_pgs(
         &mut self,
         mut map: ClusterMap,
         is_selected: impl Fn(&PgEntry) -> bool,

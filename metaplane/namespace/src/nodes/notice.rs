@@ -17,20 +17,20 @@ impl StateReader<'_> {
     /// Holds back a `Fence` notification while its file has pending truncates. The primaries answer
     /// a `Fence` with the highest offset written, and that answer would still include the truncated
     /// bytes.
-    pub fn queued_primary_notifications(
+    pub fn queued_notifications_to_primaries(
         &self,
         after_id: u64,
         limit: usize,
     ) -> FsResult<Vec<(u64, NotificationToPrimary)>> {
-        let mut from = successor_key(&key(PRIMARY_NOTIFICATION_TABLE, &[&be_bytes(after_id)]));
+        let mut from = successor_key(&key(PG_PRIMARY_NOTIFICATION_TABLE, &[&be_bytes(after_id)]));
         let mut found = Vec::new();
         while found.len() < limit {
-            let page = self.scan_prefix(&[PRIMARY_NOTIFICATION_TABLE], Some(&from), limit);
+            let page = self.scan_prefix(&[PG_PRIMARY_NOTIFICATION_TABLE], Some(&from), limit);
             let Some((last, _)) = page.last() else { break };
             from = successor_key(last);
             for (k, v) in page {
                 let notice: NotificationToPrimary =
-                    codec::decode(&v).map_err(|_| corrupt("notice"))?;
+                    codec::decode(&v).map_err(|_| corrupt_record_error("notice"))?;
                 if let NotificationToPrimary::Fence { inode, .. } = &notice
                     && self.find_inode(*inode)?.is_some_and(|n| !n.layout.truncates.is_empty())
                 {
@@ -53,19 +53,21 @@ impl CommandContext<'_> {
         &mut self,
         notice: NotificationToPrimary,
     ) -> FsResult<()> {
-        let reach = match &notice {
-            NotificationToPrimary::FlushDone { write_offset_limit: alloc_limit, .. }
-            | NotificationToPrimary::FlushAborted { write_offset_limit: alloc_limit, .. }
-            | NotificationToPrimary::ApplyLayout { write_offset_limit: alloc_limit, .. }
-            | NotificationToPrimary::Drop { write_offset_limit: alloc_limit, .. }
-            | NotificationToPrimary::Fence { write_offset_limit: alloc_limit, .. } => *alloc_limit,
+        let write_offset_limit = match &notice {
+            NotificationToPrimary::FlushDone { write_offset_limit: limit, .. }
+            | NotificationToPrimary::FlushAborted { write_offset_limit: limit, .. }
+            | NotificationToPrimary::ApplyLayout { write_offset_limit: limit, .. }
+            | NotificationToPrimary::Drop { write_offset_limit: limit, .. }
+            | NotificationToPrimary::Fence { write_offset_limit: limit, .. } => *limit,
         };
-        if reach == 0 {
+        if write_offset_limit == 0 {
             return Ok(());
         }
         let id = self.kv.increment_counter(StateCounter::NextNotice)?;
-        self.kv
-            .put_new(&key(PRIMARY_NOTIFICATION_TABLE, &[&be_bytes(id)]), &codec::encode(&notice));
+        self.kv.put_new(
+            &key(PG_PRIMARY_NOTIFICATION_TABLE, &[&be_bytes(id)]),
+            &codec::encode(&notice),
+        );
         self.kv.add_to_counter(StateCounter::Notices, 1)?;
         Ok(())
     }
@@ -75,15 +77,16 @@ impl CommandContext<'_> {
     /// the file's pending truncates.
     pub(crate) fn delete_acknowledged_notifications(&mut self, ids: &[u64]) -> FsResult<()> {
         for &id in ids {
-            let k = key(PRIMARY_NOTIFICATION_TABLE, &[&be_bytes(id)]);
+            let k = key(PG_PRIMARY_NOTIFICATION_TABLE, &[&be_bytes(id)]);
             let Some(v) = self.kv.get(&k) else { continue };
             self.kv.delete(&k);
             self.kv.add_to_counter(StateCounter::Notices, -1)?;
-            let notice: NotificationToPrimary = codec::decode(&v).map_err(|_| corrupt("notice"))?;
+            let notice: NotificationToPrimary =
+                codec::decode(&v).map_err(|_| corrupt_record_error("notice"))?;
             if let NotificationToPrimary::ApplyLayout { inode, generation, .. } = notice
                 && let Some(mut n) = self.reader().find_inode(inode)?
             {
-                n.layout.truncates.retain(|c| c.last_affected_generation > generation);
+                n.layout.truncates.retain(|c| c.last_truncated_write_generation > generation);
                 self.save_inode(n)?;
             }
         }

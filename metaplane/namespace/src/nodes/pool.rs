@@ -91,17 +91,21 @@ impl StateReader<'_> {
 }
 
 impl ClusterMapEditor<'_> {
-    /// Returns the number of a pool of placement groups. If `is_wanted`, that is the pool on memory
-    /// nodes, which holds the files of latency-sensitive jobs; its placement groups are created if
-    /// they don't exist yet.
+    /// Returns the number of a pool of placement groups. If `wants_memory_pool`, that is the pool
+    /// on memory nodes, which holds the files of latency-sensitive jobs; its placement groups are
+    /// created if they don't exist yet.
     ///
-    /// Returns 0, the default pool, if `is_wanted` is false or the cluster supports only one pool.
-    pub(crate) fn ensure_memory_pg_pool_if_wanted(&mut self, is_wanted: bool) -> FsResult<u16> {
-        if !is_wanted || !self.reader().pg_count()?.has_multiple_pg_pools() {
+    /// Returns 0, the default pool, if `wants_memory_pool` is false or the cluster supports only
+    /// one pool.
+    pub(crate) fn ensure_memory_or_default_pg_pool(
+        &mut self,
+        wants_memory_pool: bool,
+    ) -> FsResult<u16> {
+        if !wants_memory_pool || !self.reader().pg_count()?.has_multiple_pg_pools() {
             return Ok(0);
         }
-        self.create_pgs_of_pool(PgCount::MEMORY_POOL_INDEX)?;
-        Ok(PgCount::MEMORY_POOL_INDEX)
+        self.create_pgs_of_pool(PgCount::MEMORY_NODE_PG_POOL_INDEX)?;
+        Ok(PgCount::MEMORY_NODE_PG_POOL_INDEX)
     }
 
     /// Adds the placement groups of a pool (a set of groups with one replica count) to the cluster
@@ -111,8 +115,8 @@ impl ClusterMapEditor<'_> {
     /// the new group can serve requests at once. The leader adds the other members later.
     pub(crate) fn create_pgs_of_pool(&mut self, pool: u16) -> FsResult<()> {
         let count = self.reader().pg_count()?;
-        let Some(copies) =
-            ReplicationPolicy::of_pool(pool).filter(|_| count.has_multiple_pg_pools())
+        let Some(policy) =
+            ReplicationPolicy::from_pg_pool_index(pool).filter(|_| count.has_multiple_pg_pools())
         else {
             return Ok(());
         };
@@ -144,7 +148,7 @@ impl ClusterMapEditor<'_> {
                 epoch: PgEpoch(u64::from(!members.is_empty())),
                 since_map_version: map.version,
                 members,
-                min_in_sync: copies.min_in_sync,
+                min_in_sync: policy.min_in_sync,
                 ..PgEntry::default()
             };
         }
@@ -161,8 +165,8 @@ impl CommandContext<'_> {
         parent: InodeId,
         kind: FileKind,
     ) -> FsResult<u16> {
-        let inherited = self.cluster_map_editor().ensure_memory_pg_pool_if_wanted(
-            parent.pg_pool_index() == PgCount::MEMORY_POOL_INDEX,
+        let inherited = self.cluster_map_editor().ensure_memory_or_default_pg_pool(
+            parent.pg_pool_index() == PgCount::MEMORY_NODE_PG_POOL_INDEX,
         )?;
         if kind != FileKind::File {
             return Ok(inherited);
@@ -171,7 +175,7 @@ impl CommandContext<'_> {
         let pool = match self
             .reader()
             .replication_policy(&parent)?
-            .and_then(ReplicationPolicy::pg_pool_index)
+            .and_then(ReplicationPolicy::to_pg_pool_index)
         {
             Some(pool) => pool,
             None if parent.is_in_job_dir() => inherited,

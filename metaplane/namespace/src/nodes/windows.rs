@@ -14,7 +14,10 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeMap;
 
 fn dedup_entry_key(pg: PgId, session: SessionId, sequence: Sequence) -> Vec<u8> {
-    key(DEDUP_WINDOW_TABLE, &[&pg.0.to_be_bytes(), &be_bytes(session.0), &be_bytes(sequence.0)])
+    key(
+        WRITE_DEDUP_WINDOW_TABLE,
+        &[&pg.0.to_be_bytes(), &be_bytes(session.0), &be_bytes(sequence.0)],
+    )
 }
 
 impl StateReader<'_> {
@@ -28,7 +31,7 @@ impl StateReader<'_> {
         after_entry: Option<(SessionId, Sequence)>,
         limit: usize,
     ) -> FsResult<Vec<DedupEntry>> {
-        let prefix = key(DEDUP_WINDOW_TABLE, &[&pg.0.to_be_bytes()]);
+        let prefix = key(WRITE_DEDUP_WINDOW_TABLE, &[&pg.0.to_be_bytes()]);
         let from = after_entry
             .map(|(session, sequence)| successor_key(&dedup_entry_key(pg, session, sequence)));
         let found = self.scan_prefix(&prefix, from.as_deref(), limit);
@@ -95,7 +98,7 @@ impl ClusterMapEditor<'_> {
     /// the group was on no data node. Call this once the group has a member again; the leader has
     /// sent the entries to that member.
     pub(crate) fn delete_pg_dedup_entries(&mut self, pg: PgId) {
-        let prefix = key(DEDUP_WINDOW_TABLE, &[&pg.0.to_be_bytes()]);
+        let prefix = key(WRITE_DEDUP_WINDOW_TABLE, &[&pg.0.to_be_bytes()]);
         for (k, _) in self.reader().scan_prefix(&prefix, None, usize::MAX) {
             self.kv.delete(&k);
         }

@@ -4,7 +4,7 @@
 //!
 //! Every shard has its own root directory with its own entries. The first shard keeps the
 //! cluster-wide state, such as the cluster map. The other shards copy that state
-//! ([`CommandContext::copy_state_from_first_shard`]).
+//! ([`CommandContext::copy_map_and_node_counts`]).
 //!
 //! An outdated copy of the map is safe, and only delays writers. A shard puts its map version into
 //! each signed permission to write (access grant). If that version is too old, the data node
@@ -20,7 +20,7 @@ use ebb_metaplane_protocol::command::{CommandReply, ShardCommand};
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::rights::SessionTokenInfo;
 use ebb_metaplane_protocol::shards::{
-    HANDLE_SHARD_SHIFT, SHARDS_MAX, ShardIdentity, shard_of_inode, shard_of_root_name,
+    HANDLE_SHARD_SHIFT, SHARDS_MAX, ShardIdentity, shard_of_inode, shard_of_root_dir_entry,
 };
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
@@ -52,26 +52,31 @@ impl StateReader<'_> {
         Ok(match kind {
             _ if shard.has_other_shards() => u16::from(shard.index),
             FileKind::Directory => (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u16,
-            _ => parent.pool_and_shard() & 0xff,
+            _ => parent.pg_pool_and_shard_bits() & 0xff,
         })
     }
 
     /// Returns the metadata shard that is responsible for a name in the root directory. `None`:
     /// this shard is responsible, or `dir` isn't the root directory.
-    pub(crate) fn other_shard_for_name(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<u8>> {
+    pub(crate) fn redirect_shard_for_name(
+        &self,
+        dir: InodeId,
+        name: &[u8],
+    ) -> FsResult<Option<u8>> {
         if dir != InodeId::ROOT {
             return Ok(None);
         }
         let shard = self.shard()?;
-        Ok(Some(shard_of_root_name(name, shard.shard_count)).filter(|has| *has != shard.index))
+        Ok(Some(shard_of_root_dir_entry(name, shard.shard_count))
+            .filter(|owner_shard| *owner_shard != shard.index))
     }
 
     /// Fails with `Elsewhere`, which redirects the client, if another metadata shard is responsible
     /// for the name.
     pub(crate) fn check_name_in_this_shard(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
-        match self.other_shard_for_name(dir, name)? {
+        match self.redirect_shard_for_name(dir, name)? {
             None => Ok(()),
-            Some(has) => Err(self.shard()?.redirect_error(has)),
+            Some(owner_shard) => Err(self.shard()?.redirect_error(owner_shard)),
         }
     }
 
@@ -80,8 +85,8 @@ impl StateReader<'_> {
     pub(crate) fn missing_inode_error(&self, inode: InodeId) -> FsError {
         match self.shard() {
             Ok(shard) if !shard.has_other_shards() => FsError::Stale,
-            Ok(shard) if self.new_shard_of_moved_inode(inode).is_some() => {
-                shard.redirect_error(self.new_shard_of_moved_inode(inode).unwrap_or_default())
+            Ok(shard) if self.redirect_shard_for_moved_inode(inode).is_some() => {
+                shard.redirect_error(self.redirect_shard_for_moved_inode(inode).unwrap_or_default())
             }
             Ok(shard) if shard_of_inode(inode, shard.shard_count) != shard.index => {
                 shard.redirect_error(shard_of_inode(inode, shard.shard_count))
@@ -93,9 +98,9 @@ impl StateReader<'_> {
 
     /// Fails with `Elsewhere` if another metadata shard is responsible for the name, and with
     /// `Again` while the name's inode is moving to another shard.
-    pub(crate) fn check_name_here_and_not_moving(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
+    pub(crate) fn check_shard_serves_name(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
         self.check_name_in_this_shard(dir, name)?;
-        self.lookup_nofollow_hard_link(dir, name)?
+        self.lookup_raw_dir_entry(dir, name)?
             .map_or(Ok(()), |inode| self.check_inode_not_moving_shards(inode))
     }
 
@@ -122,15 +127,15 @@ impl StateReader<'_> {
         match (touches.removed_name, touches.added_name, touches.target_inode) {
             (None, None, _) => Ok(()),
             (Some(place), None, _) | (None, Some(place), None) => {
-                self.check_name_here_and_not_moving(place.dir, place.name)
+                self.check_shard_serves_name(place.dir, place.name)
             }
             (None, Some(place), Some(inode)) => {
-                self.check_name_here_and_not_moving(place.dir, place.name)?;
+                self.check_shard_serves_name(place.dir, place.name)?;
                 self.check_same_shard(place.dir, inode)
             }
             (Some(from), Some(to), _) => {
-                self.check_name_here_and_not_moving(to.dir, to.name)?;
-                let same_shard_check = match self.other_shard_for_name(from.dir, from.name)? {
+                self.check_shard_serves_name(to.dir, to.name)?;
+                let same_shard_check = match self.redirect_shard_for_name(from.dir, from.name)? {
                     Some(_) => Err(FsError::CrossDevice),
                     None => self.check_same_shard(to.dir, from.dir),
                 };
@@ -138,7 +143,7 @@ impl StateReader<'_> {
                     // The source has just moved to another shard. The retry is handled as a rename
                     // between shards.
                     Err(FsError::CrossDevice) if !touches.exchanges_names => {
-                        Err(crate::retry_later_error(crate::why::RETRY_REASON_MOVED_SHARDS))
+                        Err(crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVED_SHARDS))
                     }
                     same_shard_check => same_shard_check,
                 }
@@ -164,7 +169,7 @@ impl CommandContext<'_> {
         command_reply_from_result(match command {
             ShardCommand::SetShardIdentity(shard) => self.set_shard_identity(*shard),
             ShardCommand::CopyClusterState { map, nodes: (desired, wake) } => {
-                self.copy_state_from_first_shard(map.as_ref(), *desired, *wake)
+                self.copy_map_and_node_counts(map.as_ref(), *desired, *wake)
             }
             ShardCommand::AdmitSession { session, client, label, holder } => {
                 self.copy_session_from_first_shard(*session, *client, label, *holder)
@@ -193,7 +198,7 @@ impl CommandContext<'_> {
                     committed = outcome.is_ok();
                     outcome
                 };
-                let outcome = self.apply_client_op_once(
+                let outcome = self.apply_client_op_exactly_once(
                     *session,
                     *sequence,
                     *lowest_unanswered_sequence,
@@ -203,7 +208,7 @@ impl CommandContext<'_> {
             }
             ShardCommand::Refuse { session, sequence, lowest_unanswered_sequence, error } => {
                 let refuse = |_: &mut Self| Err(error.clone());
-                let outcome = self.apply_client_op_once(
+                let outcome = self.apply_client_op_exactly_once(
                     *session,
                     *sequence,
                     *lowest_unanswered_sequence,
@@ -267,7 +272,7 @@ impl CommandContext<'_> {
 
     /// Copies the cluster map and the desired number of data nodes from the first metadata shard
     /// into this one.
-    fn copy_state_from_first_shard(
+    fn copy_map_and_node_counts(
         &mut self,
         map: Option<&ClusterMap>,
         desired: u32,
@@ -299,6 +304,6 @@ impl CommandContext<'_> {
         if self.reader().session_exists(session)? {
             return Ok(());
         }
-        self.begin_session(session, client, label, holder)
+        self.insert_new_session(session, client, label, holder)
     }
 }

@@ -35,7 +35,7 @@ use ebb_dataplane_protocol::{BackingObject, HandleId, InodeId, MapVersion, Sessi
 use ebb_metaplane_protocol::command::{OpOutcome, PrepareCrossShardRename};
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
 use ebb_metaplane_protocol::rights::SessionTokenInfo;
-use ebb_metaplane_protocol::shards::{ShardMessage, ShardMessageEvent, shard_of_s3_key};
+use ebb_metaplane_protocol::shards::{ShardMessage, ShardMessageBody, shard_of_s3_key};
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
@@ -49,7 +49,7 @@ const CROSS_SHARD_RENAME_INODES_MAX: usize = 10_000;
 const CROSS_SHARD_RENAME_BYTES_MAX: usize = 2 << 20;
 /// Maximum bytes of inline data in a rename between metadata shards. With more, the files are
 /// flushed to S3 first.
-const CROSS_SHARD_INLINE_BYTES_MAX: u64 = 256 << 10;
+const CROSS_SHARD_INLINE_DATA_BYTES_MAX: u64 = 256 << 10;
 
 /// A dummy inode id for restoring a namespace dump. A file can be in one metadata shard while
 /// another shard manages its S3 key. The key's shard doesn't know the file's inode id, and records
@@ -70,10 +70,10 @@ pub struct OutgoingCrossShardRename {
 /// The history of an inode that renames have moved between metadata shards. It lists the inode's
 /// previous shards, and says whether one of them still manages the inode's S3 object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct InodeShardMoves {
+pub(crate) struct InodeShardHistory {
     /// The metadata shards that stored this inode earlier. Each of them still redirects requests
     /// for the inode.
-    pub(crate) previous_shards: Vec<u8>,
+    pub(crate) former_owner_shards: Vec<u8>,
     /// The inode's S3 object, while that object is still at an old path that another metadata shard
     /// is responsible for.
     pub(crate) s3_object_in_other_shard: Option<S3ObjectInOtherShard>,
@@ -86,18 +86,18 @@ pub(crate) struct S3ObjectInOtherShard {
     s3_key: String,
     /// The id of the inode that this object belongs to, as recorded by the metadata shard of the
     /// file's old path.
-    owner_inode: InodeId,
+    inode_in_key_shard: InodeId,
     /// The transaction id of the rename that moved the file out of the metadata shard of its old
     /// path.
-    rename_transaction_id: u128,
+    move_transaction_id: u128,
 }
 
 impl S3ObjectInOtherShard {
-    fn into_release_message(self) -> ShardMessageEvent {
-        ShardMessageEvent::Released {
+    fn into_s3_key_released_event(self) -> ShardMessageBody {
+        ShardMessageBody::Released {
             key: self.s3_key,
-            inode: self.owner_inode,
-            tx: self.rename_transaction_id,
+            inode: self.inode_in_key_shard,
+            tx: self.move_transaction_id,
         }
     }
 }
@@ -110,7 +110,7 @@ struct MovedInode {
     xattrs: Xattrs,
     handles: Vec<(HandleId, OpenFileHandle)>,
     locks: Vec<LockedRange>,
-    shard_moves: InodeShardMoves,
+    shard_history: InodeShardHistory,
 }
 
 /// The data that a rename sends to the destination metadata shard: the moved inodes (directories
@@ -122,7 +122,7 @@ struct CrossShardRenamePayload {
     /// version, or its flushes would ask the wrong data nodes for the files' dirty data (R67).
     cluster_map_version: MapVersion,
     moved_inodes: Vec<MovedInode>,
-    sessions_to_copy: Vec<(SessionId, u128, String, Option<SessionTokenInfo>)>,
+    sessions_with_open_handles: Vec<(SessionId, u128, String, Option<SessionTokenInfo>)>,
 }
 
 impl StateReader<'_> {
@@ -131,7 +131,9 @@ impl StateReader<'_> {
     /// finished it yet.
     pub(crate) fn prepared_rename(&self, tx: u128) -> FsResult<Option<OutgoingCrossShardRename>> {
         let record = self.0.get(&key(PREPARED_TX_TABLE, &[&tx.to_be_bytes()]));
-        record.map(|v| codec::decode(&v).map_err(|_| corrupt("transaction"))).transpose()
+        record
+            .map(|v| codec::decode(&v).map_err(|_| corrupt_record_error("transaction")))
+            .transpose()
     }
 
     /// Returns up to `limit` renames to other metadata shards that have been waiting for their
@@ -145,7 +147,7 @@ impl StateReader<'_> {
         let mut found = Vec::new();
         for (k, v) in self.scan_prefix(&[PREPARED_TX_TABLE], None, usize::MAX) {
             let p: OutgoingCrossShardRename =
-                codec::decode(&v).map_err(|_| corrupt("transaction"))?;
+                codec::decode(&v).map_err(|_| corrupt_record_error("transaction"))?;
             if p.prepared_at <= since && found.len() < limit {
                 found.push((u128_at(&k, 1)?, p));
             }
@@ -159,7 +161,7 @@ impl StateReader<'_> {
         if self.has_key_with_prefix(&[PREPARED_TX_TABLE]) {
             let mut after = Vec::new();
             loop {
-                let page = self.entries_nofollow_hard_links(dir, &after, 100)?;
+                let page = self.raw_dir_entries(dir, &after, 100)?;
                 let Some((last, _)) = page.last() else { break };
                 after.clone_from(last);
                 for (_, id) in page {
@@ -168,13 +170,13 @@ impl StateReader<'_> {
                     }
                 }
             }
-            return Ok(crate::retry_later_error(crate::why::RETRY_REASON_MOVING_SHARDS));
+            return Ok(crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVING_SHARDS));
         }
         Ok(FsError::NotEmpty)
     }
 
     /// Fails with `Elsewhere` if another shard is responsible for a name.
-    pub fn check_name_and_dir_in_this_shard(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
+    pub fn check_shard_owns_dir_entry(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
         self.check_name_in_this_shard(dir, name)?;
         self.inode(dir).map(drop)
     }
@@ -200,24 +202,27 @@ impl StateReader<'_> {
 
     /// Returns up to `limit` renames that this metadata shard has committed, as pairs of
     /// transaction id and source shard. The source shard may not have learned of the commit yet.
-    pub fn committed_cross_shard_renames(&self, limit: usize) -> FsResult<Vec<(u128, u8)>> {
+    pub fn committed_rename_ids_and_sources(&self, limit: usize) -> FsResult<Vec<(u128, u8)>> {
         let all = self.scan_prefix(&[COMMITTED_TX_TABLE], None, limit);
         all.iter().map(|(k, v)| Ok((u128_at(k, 1)?, v.first().copied().unwrap_or(0)))).collect()
     }
 
     /// Returns the metadata shard to which an inode has moved from this shard, if any.
-    pub(crate) fn new_shard_of_moved_inode(&self, inode: InodeId) -> Option<u8> {
-        self.0.get(&key(NEW_SHARD_BY_INODE_TABLE, &[&be_bytes(inode.0)]))?.first().copied()
+    pub(crate) fn redirect_shard_for_moved_inode(&self, inode: InodeId) -> Option<u8> {
+        self.0.get(&key(REDIRECT_SHARD_BY_INODE_TABLE, &[&be_bytes(inode.0)]))?.first().copied()
     }
 
     /// The shard that a handle's file moved to.
-    pub(crate) fn new_shard_of_moved_handle(
+    pub(crate) fn redirect_shard_for_handle(
         &self,
         session: SessionId,
         handle: HandleId,
     ) -> Option<u8> {
         self.0
-            .get(&key(NEW_SHARD_BY_HANDLE_TABLE, &[&be_bytes(session.0), &be_bytes(handle.0)]))?
+            .get(&key(
+                REDIRECT_SHARD_BY_HANDLE_TABLE,
+                &[&be_bytes(session.0), &be_bytes(handle.0)],
+            ))?
             .first()
             .copied()
     }
@@ -233,20 +238,20 @@ impl StateReader<'_> {
         if !shard.has_other_shards() {
             return Ok(());
         }
-        match self.new_shard_of_moved_handle(session, handle) {
+        match self.redirect_shard_for_handle(session, handle) {
             Some(to) => Err(shard.redirect_error(to)),
-            None => self.check_open_file_not_moving_shards(session, handle),
+            None => self.check_handle_not_moving_shards(session, handle),
         }
     }
 
     /// Fails with the retryable error `Again` while the file that is open through `handle` is
     /// moving to another metadata shard.
-    pub(crate) fn check_open_file_not_moving_shards(
+    pub(crate) fn check_handle_not_moving_shards(
         &self,
         session: SessionId,
         handle: HandleId,
     ) -> FsResult<()> {
-        match self.handle(session, handle)? {
+        match self.find_open_handle(session, handle)? {
             Some(h) => self.check_inode_not_moving_shards(h.inode),
             None => Ok(()),
         }
@@ -256,7 +261,7 @@ impl StateReader<'_> {
     pub(crate) fn check_inode_not_moving_shards(&self, inode: InodeId) -> FsResult<()> {
         match self.find_inode(inode)? {
             Some(n) if n.is_moving_shards() => {
-                Err(crate::retry_later_error(crate::why::RETRY_REASON_MOVING_SHARDS))
+                Err(crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVING_SHARDS))
             }
             _ => Ok(()),
         }
@@ -271,25 +276,30 @@ impl StateReader<'_> {
         }
     }
 
-    pub(crate) fn shard_moves_of_inode(&self, inode: InodeId) -> FsResult<Option<InodeShardMoves>> {
-        let record = self.0.get(&key(SHARD_MOVES_BY_INODE_TABLE, &[&be_bytes(inode.0)]));
-        record.map(|v| codec::decode(&v).map_err(|_| corrupt("provenance"))).transpose()
+    pub(crate) fn shard_history_of_inode(
+        &self,
+        inode: InodeId,
+    ) -> FsResult<Option<InodeShardHistory>> {
+        let record = self.0.get(&key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]));
+        record
+            .map(|v| codec::decode(&v).map_err(|_| corrupt_record_error("provenance")))
+            .transpose()
     }
 
     /// Returns the metadata shards that stored an inode before renames moved it to this shard.
     /// Clients may still have the file open for reading under a lease from those shards' leaders
     /// (R95).
-    pub fn previous_shards_of_inode(&self, inode: InodeId) -> FsResult<Vec<u8>> {
+    pub fn former_owner_shards_of_inode(&self, inode: InodeId) -> FsResult<Vec<u8>> {
         if !self.shard()?.has_other_shards() {
             return Ok(Vec::new());
         }
-        Ok(self.shard_moves_of_inode(inode)?.unwrap_or_default().previous_shards)
+        Ok(self.shard_history_of_inode(inode)?.unwrap_or_default().former_owner_shards)
     }
 
     /// Returns all directories of the subtree at a name, which a rename of that name would move.
     pub fn directories_in_subtree(&self, dir: InodeId, name: &[u8]) -> FsResult<Vec<InodeId>> {
         let mut dirs = Vec::new();
-        if let Some(root) = self.lookup_nofollow_hard_link(dir, name)?
+        if let Some(root) = self.lookup_raw_dir_entry(dir, name)?
             && let Some(root) = self.find_inode(root)?
         {
             for id in self.subtree_inodes(&root)? {
@@ -313,7 +323,9 @@ impl StateReader<'_> {
     /// first.
     pub fn outgoing_shard_messages(&self, limit: usize) -> FsResult<Vec<ShardMessage>> {
         let all = self.scan_prefix(&[OUTGOING_SHARD_MESSAGE_TABLE], None, limit);
-        all.iter().map(|(_, v)| codec::decode(v).map_err(|_| corrupt("message"))).collect()
+        all.iter()
+            .map(|(_, v)| codec::decode(v).map_err(|_| corrupt_record_error("message")))
+            .collect()
     }
 
     /// Returns the serial number of the last message queued for another metadata shard.
@@ -322,13 +334,17 @@ impl StateReader<'_> {
     }
 
     /// Returns the S3 keys that this metadata shard is asking other shards to delete, in messages
-    /// that aren't delivered yet. Considers only messages with serial numbers up to `last`.
-    pub fn s3_keys_to_delete_in_other_shards(&self, last: u64) -> FsResult<Vec<String>> {
+    /// that aren't delivered yet. Considers only messages with serial numbers up to
+    /// `last_message_sequence`.
+    pub fn pending_cross_shard_key_deletes(
+        &self,
+        last_message_sequence: u64,
+    ) -> FsResult<Vec<String>> {
         let untaken = self
             .outgoing_shard_messages(usize::MAX)?
             .into_iter()
-            .filter(|m| m.message_sequence <= last);
-        Ok(untaken.filter_map(|m| m.event.unneeded_s3_key().map(str::to_owned)).collect())
+            .filter(|m| m.message_sequence <= last_message_sequence);
+        Ok(untaken.filter_map(|m| m.body.released_s3_key().map(str::to_owned)).collect())
     }
 
     /// Number of renames from other shards so far.
@@ -368,16 +384,16 @@ impl StateReader<'_> {
     /// Encodes the inodes that a rename transaction moves, to send them to the destination metadata
     /// shard. Returns `Again` while notifications about these inodes are queued for data nodes,
     /// because only one shard's leader at a time may notify the nodes about a file.
-    pub fn encode_cross_shard_rename(&self, rename_transaction_id: u128) -> FsResult<Vec<u8>> {
+    pub fn encode_cross_shard_rename(&self, move_transaction_id: u128) -> FsResult<Vec<u8>> {
         // The transaction was aborted meanwhile; the rename begins again.
-        let gone = || crate::retry_later_error(crate::why::RETRY_REASON_MOVING_SHARDS);
-        let root = self.prepared_rename(rename_transaction_id)?.ok_or_else(gone)?.subtree_root;
+        let gone = || crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVING_SHARDS);
+        let root = self.prepared_rename(move_transaction_id)?.ok_or_else(gone)?.subtree_root;
         let root = self.find_inode(root)?.ok_or_else(gone)?;
         let all = self.subtree_inodes(&root)?;
         let moving: BTreeSet<InodeId> = all.iter().copied().collect();
         let mut after_id = 0;
         loop {
-            let page = self.queued_primary_notifications(after_id, 1_000)?;
+            let page = self.queued_notifications_to_primaries(after_id, 1_000)?;
             let Some((last, _)) = page.last() else { break };
             after_id = *last;
             if page.iter().any(|(_, notice)| moving.contains(&notice.inode())) {
@@ -390,38 +406,39 @@ impl StateReader<'_> {
             source_shard,
             cluster_map_version,
             moved_inodes: Vec::new(),
-            sessions_to_copy: Vec::new(),
+            sessions_with_open_handles: Vec::new(),
         };
         for id in all {
-            let n = self.find_inode(id)?.ok_or_else(|| corrupt("inode"))?;
+            let n = self.find_inode(id)?.ok_or_else(|| corrupt_record_error("inode"))?;
             if !n.layout.truncates.is_empty() {
                 return Err(crate::retry_later_error(crate::why::RETRY_REASON_TOO_MANY_TRUNCATES));
             }
-            let mut shard_moves = self.shard_moves_of_inode(id)?.unwrap_or_default();
-            if shard_moves.s3_object_in_other_shard.is_none() {
+            let mut shard_history = self.shard_history_of_inode(id)?.unwrap_or_default();
+            if shard_history.s3_object_in_other_shard.is_none() {
                 let remote = |b: &BackingObject| S3ObjectInOtherShard {
                     s3_key: b.key.clone(),
-                    owner_inode: id,
-                    rename_transaction_id,
+                    inode_in_key_shard: id,
+                    move_transaction_id,
                 };
-                shard_moves.s3_object_in_other_shard = n.layout.backing_object.as_ref().map(remote);
+                shard_history.s3_object_in_other_shard =
+                    n.layout.backing_object.as_ref().map(remote);
             }
             let mut handles = Vec::new();
             for (k, v) in
-                self.scan_prefix(&key(INODE_HANDLE_TABLE, &[&be_bytes(id.0)]), None, usize::MAX)
+                self.scan_prefix(&key(HANDLES_BY_INODE_TABLE, &[&be_bytes(id.0)]), None, usize::MAX)
             {
                 let (handle, session) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
-                handles.extend(self.handle(session, handle)?.map(|h| (handle, h)));
-                if payload.sessions_to_copy.iter().all(|(s, ..)| *s != session)
+                handles.extend(self.find_open_handle(session, handle)?.map(|h| (handle, h)));
+                if payload.sessions_with_open_handles.iter().all(|(s, ..)| *s != session)
                     && let Some((client, label, holder)) = self.session_client_info(session)?
                 {
-                    payload.sessions_to_copy.push((session, client, label, holder));
+                    payload.sessions_with_open_handles.push((session, client, label, holder));
                 }
             }
             let (xattrs, locks) = (self.xattrs(&n)?, self.locks(id)?);
             let mut inode = (*n).clone();
             inode.layout = self.layout_of(&n)?;
-            payload.moved_inodes.push(MovedInode { inode, xattrs, handles, locks, shard_moves });
+            payload.moved_inodes.push(MovedInode { inode, xattrs, handles, locks, shard_history });
         }
         let payload = codec::encode(&payload);
         if payload.len() > CROSS_SHARD_RENAME_BYTES_MAX {
@@ -451,13 +468,13 @@ impl CommandContext<'_> {
             self.reader().find_inode(prepared.subtree_root)?;
             return Ok(OpOutcome::Done);
         }
-        self.reader().refuse_in_shutdown()?;
+        self.reader().check_not_shutting_down()?;
         self.reader().check_name_in_this_shard(p.source_dir, &p.source_name)?;
         let dir = self.reader().dir_inode(p.source_dir)?;
         self.reader().check_not_delegated_to_other(&dir, SessionId(0))?;
-        let root = self.reader().load_entry_nofollow_hard_link(p.source_dir, &p.source_name)?;
-        self.reader().check_name_outside_all_volumes(&dir, &p.source_name)?;
-        if root.dir.as_ref().is_some_and(|d| d.unlisted_dir_count > 0) {
+        let root = self.reader().load_inode_of_raw_dir_entry(p.source_dir, &p.source_name)?;
+        self.reader().refuse_name_in_or_above_volume(&dir, &p.source_name)?;
+        if root.dir.as_ref().is_some_and(|d| d.s3_unlisted_dir_count > 0) {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_LISTING));
         }
         if root.is_in_job_dir() {
@@ -479,7 +496,7 @@ impl CommandContext<'_> {
             }
             self.reader().check_undelegated(&n)?;
         }
-        if inline_bytes > CROSS_SHARD_INLINE_BYTES_MAX {
+        if inline_bytes > CROSS_SHARD_INLINE_DATA_BYTES_MAX {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_EXCESS_INLINE_DATA));
         }
         // Recall the source directory and all moving inodes from clients' caches. Otherwise a
@@ -488,7 +505,7 @@ impl CommandContext<'_> {
         self.kv.recall_from_client_caches(p.source_dir);
         for id in all {
             self.kv.recall_from_client_caches(id);
-            self.set_inode_moving_shards(id, true)?;
+            self.save_moving_shards_flag(id, true)?;
         }
         let prepared = OutgoingCrossShardRename {
             destination_shard: p.destination_shard,
@@ -502,10 +519,10 @@ impl CommandContext<'_> {
         Ok(OpOutcome::Done)
     }
 
-    fn set_inode_moving_shards(&mut self, id: InodeId, moving: bool) -> FsResult<()> {
+    fn save_moving_shards_flag(&mut self, id: InodeId, moving: bool) -> FsResult<()> {
         match self.reader().find_inode(id)? {
             Some(mut n) => {
-                n.set_moving_shards(moving);
+                n.set_is_moving_shards(moving);
                 self.save_inode(n)
             }
             None => Ok(()),
@@ -521,7 +538,7 @@ impl CommandContext<'_> {
         let Some(root) = self.reader().find_inode(p.subtree_root)? else { return Ok(()) };
         let all = self.reader().subtree_inodes(&root)?;
         if !committed {
-            return all.into_iter().try_for_each(|id| self.set_inode_moving_shards(id, false));
+            return all.into_iter().try_for_each(|id| self.save_moving_shards_flag(id, false));
         }
         let (parent, is_dir) = (root.parent, root.is_dir());
         let mut named = Vec::with_capacity(all.len());
@@ -533,7 +550,7 @@ impl CommandContext<'_> {
             self.delete_moved_inode(id, p.destination_shard, tx)?;
         }
         self.update_dir_times_and_nlink(parent, -i32::from(is_dir))?;
-        named.iter().try_for_each(|s3_key| self.recompute_needs_delete(s3_key))
+        named.iter().try_for_each(|s3_key| self.reevaluate_s3_object_delete(s3_key))
     }
 
     /// Deletes this shard's copy of an inode that has moved to the metadata shard `to`. Records the
@@ -542,20 +559,23 @@ impl CommandContext<'_> {
     fn delete_moved_inode(&mut self, id: InodeId, to: u8, tx: u128) -> FsResult<()> {
         let Some(n) = self.reader().find_inode(id)? else { return Ok(()) };
         for (k, v) in self.reader().scan_prefix(
-            &key(INODE_HANDLE_TABLE, &[&be_bytes(id.0)]),
+            &key(HANDLES_BY_INODE_TABLE, &[&be_bytes(id.0)]),
             None,
             usize::MAX,
         ) {
             let (handle, session) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
             self.kv.delete(&key(HANDLE_TABLE, &[&be_bytes(handle.0)]));
             self.kv.delete(&key(
-                SESSION_HANDLE_TABLE,
+                HANDLES_BY_SESSION_TABLE,
                 &[&be_bytes(session.0), &be_bytes(id.0), &be_bytes(handle.0)],
             ));
-            self.kv.delete(&key(SESSION_LOCK_TABLE, &[&be_bytes(session.0), &be_bytes(id.0)]));
+            self.kv.delete(&key(
+                LOCKED_INODES_BY_SESSION_TABLE,
+                &[&be_bytes(session.0), &be_bytes(id.0)],
+            ));
             self.kv.delete(&k);
             self.kv.put(
-                &key(NEW_SHARD_BY_HANDLE_TABLE, &[&be_bytes(session.0), &be_bytes(handle.0)]),
+                &key(REDIRECT_SHARD_BY_HANDLE_TABLE, &[&be_bytes(session.0), &be_bytes(handle.0)]),
                 &[to],
             );
             self.update_session(session, |s| {
@@ -573,7 +593,7 @@ impl CommandContext<'_> {
             state = Some((self.reader().stored_or_derived_s3_key_state(&at)?, at));
         }
         self.delete_entry(n.parent, &n.name);
-        self.kv.delete(&key(SHARD_MOVES_BY_INODE_TABLE, &[&be_bytes(id.0)]));
+        self.kv.delete(&key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(id.0)]));
         self.delete_inode_records(n)?;
         if let Some((state, at)) = state {
             self.save_s3_key_state(&at, &state)?;
@@ -582,7 +602,7 @@ impl CommandContext<'_> {
                 &[&be_bytes(id.0)[..], &tx.to_be_bytes()].concat(),
             );
         }
-        self.kv.put(&key(NEW_SHARD_BY_INODE_TABLE, &[&be_bytes(id.0)]), &[to]);
+        self.kv.put(&key(REDIRECT_SHARD_BY_INODE_TABLE, &[&be_bytes(id.0)]), &[to]);
         Ok(())
     }
 
@@ -617,7 +637,7 @@ impl CommandContext<'_> {
     ) -> FsResult<OpOutcome> {
         let NameInDir { dir, name } = to;
         if begun < self.reader().counter(StateCounter::OldestTransaction)? {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_MOVING_SHARDS));
+            return Err(crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVING_SHARDS));
         }
         let payload: CrossShardRenamePayload = codec::decode(payload)
             .map_err(|_| FsError::Invalid("unreadable transaction".into()))?;
@@ -625,10 +645,10 @@ impl CommandContext<'_> {
             return invalid_request_error("an empty transaction");
         };
         if self.reader().map_version()? < payload.cluster_map_version {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_MOVING_SHARDS));
+            return Err(crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVING_SHARDS));
         }
-        self.reader().refuse_in_shutdown()?;
-        self.reader().check_name_here_and_not_moving(dir, name)?;
+        self.reader().check_not_shutting_down()?;
+        self.reader().check_shard_serves_name(dir, name)?;
         let parent = self.reader().dir_inode(dir)?;
         if parent.nlink == 0 {
             return Err(FsError::NotFound);
@@ -636,10 +656,10 @@ impl CommandContext<'_> {
         if parent.is_in_job_dir() {
             return Err(FsError::CrossDevice);
         }
-        self.reader().check_name_outside_all_volumes(&parent, name)?;
+        self.reader().refuse_name_in_or_above_volume(&parent, name)?;
         self.reader().check_not_delegated_to_other(&parent, session)?;
         check_name(dir, name)?;
-        let target = match self.reader().lookup_nofollow_hard_link(dir, name)? {
+        let target = match self.reader().lookup_raw_dir_entry(dir, name)? {
             Some(_) if flags & RENAME_NOREPLACE != 0 => return Err(FsError::Exists),
             Some(id) => Some(self.reader().inode(id)?),
             None => None,
@@ -652,10 +672,11 @@ impl CommandContext<'_> {
                 // An earlier rename has moved this inode out of this shard, but hasn't deleted the
                 // local copy yet. Wait for that cleanup, which would otherwise delete the returning
                 // inode.
-                return Err(crate::retry_later_error(crate::why::RETRY_REASON_MOVING_SHARDS));
+                return Err(crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVING_SHARDS));
             }
         }
-        let below = first.inode.dir.as_ref().map_or(0, |d| 1 + d.longest_key_suffix_bytes as usize);
+        let below =
+            first.inode.dir.as_ref().map_or(0, |d| 1 + d.longest_s3_key_suffix_bytes as usize);
         self.reader().check_s3_key_length(dir, name.len() + below)?;
 
         let (is_dir, root) = (first.inode.is_dir(), first.inode.id);
@@ -663,9 +684,14 @@ impl CommandContext<'_> {
             self.reader().join_s3_key(&self.reader().s3_prefix_of_dir(dir)?, name, is_dir)?;
         for t in payload.moved_inodes {
             let place = if t.inode.id == root { Some(to) } else { None };
-            self.install_moved_inode(payload.source_shard, t, place, &payload.sessions_to_copy)?;
+            self.install_moved_inode(
+                payload.source_shard,
+                t,
+                place,
+                &payload.sessions_with_open_handles,
+            )?;
         }
-        self.update_longest_key_suffix(dir, name.len() + below)?;
+        self.update_longest_s3_key_suffix(dir, name.len() + below)?;
         self.update_dir_times_and_nlink(dir, i32::from(is_dir))?;
         if let Some(t) = target {
             self.unlink_inode(t.id, Some(&new_key))?;
@@ -673,7 +699,7 @@ impl CommandContext<'_> {
                 self.update_inode(dir, |d| d.nlink = d.nlink.saturating_sub(1))?;
             }
         }
-        self.recompute_needs_delete(&new_key)?;
+        self.reevaluate_s3_object_delete(&new_key)?;
         self.kv.put(&key(COMMITTED_TX_TABLE, &[&tx.to_be_bytes()]), &[payload.source_shard]);
         self.kv.increment_counter(StateCounter::Renames)?;
         Ok(OpOutcome::Done)
@@ -691,7 +717,7 @@ impl CommandContext<'_> {
     ) -> FsResult<()> {
         let (mut n, own) = (t.inode, self.reader().shard()?);
         let id = n.id;
-        n.set_moving_shards(false);
+        n.set_is_moving_shards(false);
         n.set_has_xattrs(false);
         if let Some(NameInDir { dir, name }) = place {
             (n.parent, n.name) = (dir, name.to_vec());
@@ -716,34 +742,35 @@ impl CommandContext<'_> {
         self.command_sequence = sequence;
         saved?;
 
-        let mut origin = t.shard_moves;
-        origin.previous_shards.retain(|shard| *shard != own.index);
-        if !origin.previous_shards.contains(&from) {
-            origin.previous_shards.push(from);
+        let mut history = t.shard_history;
+        history.former_owner_shards.retain(|shard| *shard != own.index);
+        if !history.former_owner_shards.contains(&from) {
+            history.former_owner_shards.push(from);
         }
-        if origin
+        if history
             .s3_object_in_other_shard
             .as_ref()
             .is_some_and(|o| shard_of_s3_key(&o.s3_key, own.shard_count) == own.index)
         {
             // The inode has moved back to the metadata shard that is responsible for its S3
             // object's key. So no other shard is involved in deleting that object.
-            origin.s3_object_in_other_shard = None;
+            history.s3_object_in_other_shard = None;
         }
-        self.kv.put(&key(SHARD_MOVES_BY_INODE_TABLE, &[&be_bytes(id.0)]), &codec::encode(&origin));
-        self.kv.delete(&key(NEW_SHARD_BY_INODE_TABLE, &[&be_bytes(id.0)]));
+        self.kv
+            .put(&key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(id.0)]), &codec::encode(&history));
+        self.kv.delete(&key(REDIRECT_SHARD_BY_INODE_TABLE, &[&be_bytes(id.0)]));
 
         let mut writers_ended = false;
         for (handle, h) in t.handles {
             self.kv.delete(&key(
-                NEW_SHARD_BY_HANDLE_TABLE,
+                REDIRECT_SHARD_BY_HANDLE_TABLE,
                 &[&be_bytes(h.session.0), &be_bytes(handle.0)],
             ));
             if !self.reader().session_exists(h.session)? {
                 let known = sessions.iter().find(|(session, ..)| *session == h.session);
                 match known.filter(|_| !own.is_first_shard()) {
                     Some((session, client, label, holder)) => {
-                        self.begin_session(*session, *client, label, *holder)?
+                        self.insert_new_session(*session, *client, label, *holder)?
                     }
                     None => {
                         writers_ended |= h.was_granted_write_access;
@@ -753,7 +780,7 @@ impl CommandContext<'_> {
             }
             self.put_handle(handle, &h);
             self.kv.put(
-                &key(INODE_HANDLE_TABLE, &[&be_bytes(id.0), &be_bytes(handle.0)]),
+                &key(HANDLES_BY_INODE_TABLE, &[&be_bytes(id.0), &be_bytes(handle.0)]),
                 &be_bytes(h.session.0),
             );
             self.update_session(h.session, |s| s.open_handle_count += 1)?;
@@ -764,8 +791,10 @@ impl CommandContext<'_> {
             .filter(|l| self.reader().is_open_by_session(l.session, id))
             .collect();
         for lock in &locks {
-            self.kv
-                .put(&key(SESSION_LOCK_TABLE, &[&be_bytes(lock.session.0), &be_bytes(id.0)]), &[]);
+            self.kv.put(
+                &key(LOCKED_INODES_BY_SESSION_TABLE, &[&be_bytes(lock.session.0), &be_bytes(id.0)]),
+                &[],
+            );
         }
         self.put_locks(id, &locks)?;
         if writers_ended { self.fence_current_writers(id) } else { Ok(()) }
@@ -782,32 +811,34 @@ impl CommandContext<'_> {
         if !shard.has_other_shards() {
             return Ok(());
         }
-        let Some(mut origin) = self.reader().shard_moves_of_inode(inode)? else { return Ok(()) };
-        let Some(object) = origin.s3_object_in_other_shard.take_if(|o| o.s3_key == s3_key) else {
+        let Some(mut history) = self.reader().shard_history_of_inode(inode)? else { return Ok(()) };
+        let Some(object) = history.s3_object_in_other_shard.take_if(|o| o.s3_key == s3_key) else {
             return Ok(());
         };
-        self.kv
-            .put(&key(SHARD_MOVES_BY_INODE_TABLE, &[&be_bytes(inode.0)]), &codec::encode(&origin));
+        self.kv.put(
+            &key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]),
+            &codec::encode(&history),
+        );
         self.queue_message_to_shard(
             shard_of_s3_key(&object.s3_key, shard.shard_count),
-            object.into_release_message(),
+            object.into_s3_key_released_event(),
         )
     }
 
     /// Removes and returns the record which says that another metadata shard still manages an
     /// inode's S3 object. When a file has lost its dirty data, a new inode replaces the old one.
     /// The caller uses this function to carry the record over to the new inode.
-    pub(crate) fn take_s3_object_in_other_shard(
+    pub(crate) fn detach_other_shard_s3_object(
         &mut self,
         inode: InodeId,
     ) -> FsResult<Option<S3ObjectInOtherShard>> {
-        let Some(mut provenance) = self.reader().shard_moves_of_inode(inode)? else {
+        let Some(mut history) = self.reader().shard_history_of_inode(inode)? else {
             return Ok(None);
         };
-        let object = provenance.s3_object_in_other_shard.take();
+        let object = history.s3_object_in_other_shard.take();
         self.kv.put(
-            &key(SHARD_MOVES_BY_INODE_TABLE, &[&be_bytes(inode.0)]),
-            &codec::encode(&provenance),
+            &key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]),
+            &codec::encode(&history),
         );
         Ok(object)
     }
@@ -816,8 +847,8 @@ impl CommandContext<'_> {
     /// doesn't use the object, asks that shard to delete the object instead.
     ///
     /// `inode` replaces the inode of a file that has lost its dirty data. `object` was taken from
-    /// the old inode with [`Self::take_s3_object_in_other_shard`].
-    pub(crate) fn inherit_s3_object_in_other_shard(
+    /// the old inode with [`Self::detach_other_shard_s3_object`].
+    pub(crate) fn attach_other_shard_s3_object(
         &mut self,
         inode: InodeId,
         object: S3ObjectInOtherShard,
@@ -825,14 +856,16 @@ impl CommandContext<'_> {
         let n = self.reader().inode(inode)?;
         if n.layout.backing_object.as_ref().is_none_or(|b| b.key != object.s3_key) {
             let to = shard_of_s3_key(&object.s3_key, self.reader().shard()?.shard_count);
-            return self.queue_message_to_shard(to, object.into_release_message());
+            return self.queue_message_to_shard(to, object.into_s3_key_released_event());
         }
         self.kv.delete(&key(INODE_BY_S3_KEY_TABLE, &[object.s3_key.as_bytes()]));
-        let provenance =
-            InodeShardMoves { previous_shards: Vec::new(), s3_object_in_other_shard: Some(object) };
+        let history = InodeShardHistory {
+            former_owner_shards: Vec::new(),
+            s3_object_in_other_shard: Some(object),
+        };
         self.kv.put(
-            &key(SHARD_MOVES_BY_INODE_TABLE, &[&be_bytes(inode.0)]),
-            &codec::encode(&provenance),
+            &key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]),
+            &codec::encode(&history),
         );
         Ok(())
     }
@@ -854,13 +887,14 @@ impl CommandContext<'_> {
         }
         let s3_object_in_other_shard = Some(S3ObjectInOtherShard {
             s3_key: s3_key.to_owned(),
-            owner_inode: OTHER_SHARD_PLACEHOLDER_INODE,
-            rename_transaction_id: 0,
+            inode_in_key_shard: OTHER_SHARD_PLACEHOLDER_INODE,
+            move_transaction_id: 0,
         });
-        let provenance = InodeShardMoves { previous_shards: Vec::new(), s3_object_in_other_shard };
+        let history =
+            InodeShardHistory { former_owner_shards: Vec::new(), s3_object_in_other_shard };
         self.kv.put(
-            &key(SHARD_MOVES_BY_INODE_TABLE, &[&be_bytes(inode.0)]),
-            &codec::encode(&provenance),
+            &key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]),
+            &codec::encode(&history),
         );
         Ok(())
     }
@@ -882,30 +916,30 @@ impl CommandContext<'_> {
         self.set_s3_key_owner(s3_key, OTHER_SHARD_PLACEHOLDER_INODE);
         self.save_s3_key_state(
             s3_key,
-            &S3KeyState { expected_object: ExpectedObject::Etag(etag.to_owned()), ..state },
+            &S3KeyState { expected_s3_object: ExpectedObject::Etag(etag.to_owned()), ..state },
         )
     }
 
     /// Announces an inode's deletion to the metadata shards that stored the inode earlier, so that
     /// they stop redirecting requests for it.
-    pub(crate) fn announce_delete_to_previous_shards(&mut self, inode: InodeId) -> FsResult<()> {
+    pub(crate) fn notify_former_shards_of_delete(&mut self, inode: InodeId) -> FsResult<()> {
         if !self.reader().shard()?.has_other_shards() {
             return Ok(());
         }
-        let Some(origin) = self.reader().shard_moves_of_inode(inode)? else { return Ok(()) };
-        self.kv.delete(&key(SHARD_MOVES_BY_INODE_TABLE, &[&be_bytes(inode.0)]));
-        origin.previous_shards.iter().try_for_each(|shard| {
-            self.queue_message_to_shard(*shard, ShardMessageEvent::Ended(inode))
+        let Some(history) = self.reader().shard_history_of_inode(inode)? else { return Ok(()) };
+        self.kv.delete(&key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]));
+        history.former_owner_shards.iter().try_for_each(|shard| {
+            self.queue_message_to_shard(*shard, ShardMessageBody::Ended(inode))
         })
     }
 
     pub(crate) fn queue_message_to_shard(
         &mut self,
         destination_shard: u8,
-        event: ShardMessageEvent,
+        body: ShardMessageBody,
     ) -> FsResult<()> {
         let message_sequence = self.kv.increment_counter(StateCounter::NextMessage)?;
-        let message = ShardMessage { message_sequence, destination_shard, event };
+        let message = ShardMessage { message_sequence, destination_shard, body };
         self.kv.put(
             &key(OUTGOING_SHARD_MESSAGE_TABLE, &[&be_bytes(message_sequence)]),
             &codec::encode(&message),
@@ -923,14 +957,14 @@ impl CommandContext<'_> {
             // Refuse all the messages if one concerns an inode that is moving to another shard,
             // because the local copy of that inode may be outdated. The sending shard retries after
             // the move.
-            match &message.event {
-                ShardMessageEvent::Released { inode, .. } => {
+            match &message.body {
+                ShardMessageBody::Released { inode, .. } => {
                     self.reader().check_inode_not_moving_shards(*inode)?
                 }
-                ShardMessageEvent::Closed(session, handle) => {
-                    self.reader().check_open_file_not_moving_shards(*session, *handle)?;
+                ShardMessageBody::Closed(session, handle) => {
+                    self.reader().check_handle_not_moving_shards(*session, *handle)?;
                 }
-                ShardMessageEvent::Ended(_) => {}
+                ShardMessageBody::Ended(_) => {}
             }
         }
         let place = key(LAST_MESSAGE_FROM_SHARD_TABLE, &[&[from]]);
@@ -940,14 +974,14 @@ impl CommandContext<'_> {
                 continue;
             }
             last = message.message_sequence;
-            match &message.event {
-                ShardMessageEvent::Ended(inode) => {
-                    self.kv.delete(&key(NEW_SHARD_BY_INODE_TABLE, &[&be_bytes(inode.0)]))
+            match &message.body {
+                ShardMessageBody::Ended(inode) => {
+                    self.kv.delete(&key(REDIRECT_SHARD_BY_INODE_TABLE, &[&be_bytes(inode.0)]))
                 }
-                ShardMessageEvent::Closed(session, handle) => {
+                ShardMessageBody::Closed(session, handle) => {
                     self.close_handle_in_owning_shard(*session, *handle)?
                 }
-                ShardMessageEvent::Released { key: s3_key, inode, tx } => {
+                ShardMessageBody::Released { key: s3_key, inode, tx } => {
                     if self.reader().move_transaction_of_s3_key(s3_key)? != *tx {
                         continue;
                     }
@@ -956,7 +990,7 @@ impl CommandContext<'_> {
                         .find_inode(*inode)?
                         .and_then(|n| n.layout.backing_object.clone());
                     if backing.is_none_or(|b| b.key != *s3_key) {
-                        self.release_s3_key(s3_key, *inode)?;
+                        self.release_s3_key_for_delete(s3_key, *inode)?;
                     }
                 }
             }

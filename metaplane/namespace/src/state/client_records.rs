@@ -40,7 +40,7 @@ pub(crate) struct DelegationState {
     pub(crate) volumes_with_delegations: Vec<VolumeId>,
     /// Bytes of queued changes that the client has sent since its delegations were recalled.
     /// Changes beyond a limit are refused. `None`: no recall is in progress.
-    pub(crate) batch_bytes_since_recall: Option<u64>,
+    pub(crate) change_bytes_sent_since_recall: Option<u64>,
     /// The serial number of the last applied batch of the client's changes in delegated
     /// directories. A batch with this number or a lower one is a retry.
     pub(crate) last_applied_batch_number: u64,

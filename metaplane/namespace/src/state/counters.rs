@@ -2,7 +2,7 @@
 
 use crate::StateReader;
 use crate::state::kv::Kv;
-use crate::state::tables::{COUNTER_TABLE, corrupt};
+use crate::state::tables::{COUNTER_TABLE, corrupt_record_error};
 use ebb_metaplane_protocol::FsResult;
 
 /// Names one of the 64-bit values, counters as well as settings, that the state machine keeps in
@@ -129,7 +129,7 @@ pub(crate) const ID_COUNTERS: [StateCounter; 7] = [
 
 impl StateCounter {
     /// Returns the counter with this number, if it is one that `ebb fsck` checks and repairs.
-    pub(crate) fn from_id_if_checked_by_fsck(number: u8) -> Option<Self> {
+    pub(crate) fn from_repairable_counter_id(number: u8) -> Option<Self> {
         let known = COUNTERS_RECOUNTED_BY_FSCK.into_iter().chain(ID_COUNTERS);
         known.into_iter().find(|c| *c as u8 == number)
     }
@@ -137,16 +137,18 @@ impl StateCounter {
 
 impl StateReader<'_> {
     pub(crate) fn counter(&self, c: StateCounter) -> FsResult<u64> {
-        let memo = self.0.record_cache();
-        if let Some(known) = memo.and_then(|m| m.cached_counter(c as u8)) {
+        let memo = self.0.decoded_record_cache();
+        if let Some(known) = memo.and_then(|m| m.counter_value(c as u8)) {
             return Ok(known);
         }
         let value = match self.0.get(&[COUNTER_TABLE, c as u8]) {
             None => 0,
-            Some(v) => u64::from_le_bytes(v.as_slice().try_into().map_err(|_| corrupt("counter"))?),
+            Some(v) => u64::from_le_bytes(
+                v.as_slice().try_into().map_err(|_| corrupt_record_error("counter"))?,
+            ),
         };
         if let Some(memo) = memo {
-            memo.cache_counter(c as u8, value);
+            memo.insert_counter_value(c as u8, value);
         }
         Ok(value)
     }

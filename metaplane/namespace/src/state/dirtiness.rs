@@ -36,7 +36,7 @@ pub(crate) struct RunningFlush {
     pub(crate) uses_temporary_s3_key: bool,
     /// Whether the flush has asked the data nodes to keep the file's blocks unchanged for the
     /// upload. If so, the nodes must be told how the flush ended, so that they release the blocks.
-    pub(crate) has_pinned_blocks: bool,
+    pub(crate) has_pinned_blocks_on_nodes: bool,
     /// Whether a writer's session ended while the flush was still telling the primaries to stop
     /// accepting writes (`Sealing`). If the flush is then aborted, the primaries must still be told
     /// to refuse that writer's late writes.
@@ -55,7 +55,7 @@ pub(crate) struct RunningFlush {
     pub(crate) is_server_side_copy: bool,
     /// How many leading bytes of the file's previous S3 object were still part of the file, and not
     /// truncated away, when the upload was planned.
-    pub(crate) old_object_valid_bytes: u64,
+    pub(crate) backing_object_valid_bytes: u64,
 }
 
 impl FlushPhase {
@@ -90,21 +90,25 @@ impl Inode {
     /// Records a change of attributes: advances the ctime and the attribute version, and makes the
     /// inode dirty.
     pub(crate) fn record_attr_change(&mut self, now: UnixNanos) {
-        self.record_attr_change_with_ctime(now, now);
+        self.record_attr_change_at_client_time(now, now);
     }
 
-    /// Like [`Self::record_attr_change`], but uses the client's time `at` as the ctime, because the
-    /// client's programs have already seen that time.
-    pub(crate) fn record_attr_change_with_ctime(&mut self, at: UnixNanos, now: UnixNanos) {
+    /// Like [`Self::record_attr_change`], but uses the client's time `client_time` as the ctime,
+    /// because the client's programs have already seen that time.
+    pub(crate) fn record_attr_change_at_client_time(
+        &mut self,
+        client_time: UnixNanos,
+        now: UnixNanos,
+    ) {
         self.attr_version += 1;
-        self.advance_ctime(at.min(now));
+        self.advance_ctime(client_time.min(now));
         self.mark_dirty(now);
     }
 
     /// Returns the highest write generation in which no more writes are allowed. A write generation
     /// is the number of the flush that a write belongs to. It is closed when that flush begins, or
     /// when its writers are fenced. New writes must use a higher number.
-    pub(crate) fn last_sealed_or_fenced_generation(&self) -> Generation {
+    pub(crate) fn highest_unwritable_generation(&self) -> Generation {
         let flushing = match &self.flush_phase {
             FlushPhase::Sealing(f) | FlushPhase::Flushing(f) => f.sealed_generation,
             _ => Generation(0),
@@ -116,22 +120,22 @@ impl Inode {
     /// `write_generation`, the number of that flush, if writes with the current number are no
     /// longer allowed. A running flush then sees that the file has changed again, and leaves the
     /// file dirty.
-    pub(crate) fn advance_to_unsealed_generation(&mut self) {
+    pub(crate) fn advance_to_writable_generation(&mut self) {
         self.write_generation =
-            self.write_generation.max(self.last_sealed_or_fenced_generation().next());
+            self.write_generation.max(self.highest_unwritable_generation().next());
     }
 
     /// Whether data nodes may have bytes of the file that S3 doesn't have.
     pub(crate) fn may_hold_dirty_data(&self) -> bool {
         self.is_file()
-            && self.write_offset_limit > 0
+            && self.granted_write_offset_limit > 0
             && self.write_generation > self.layout.last_flushed_generation
     }
 
     /// Whether some primaries may still accept writes under permissions that the metadata plane has
     /// withdrawn. This can happen after the file's writers were fenced, or after a flush was
     /// aborted, because not every primary may have been told yet.
-    pub(crate) fn may_have_unfenced_primaries(&self) -> bool {
+    pub(crate) fn may_have_incomplete_write_fence(&self) -> bool {
         let sealed = match &self.flush_phase {
             // Ignore the writes that belong to a running flush, because they can't race with a
             // truncate. Either every primary already refuses them, or truncates must wait until
@@ -144,14 +148,14 @@ impl Inode {
 
     /// Whether the inode's backing object is at `key`, and has the inode's current size and
     /// attributes.
-    pub(crate) fn is_up_to_date_at_s3_key(&self, key: &str) -> bool {
+    pub(crate) fn matches_s3_object_at(&self, key: &str) -> bool {
         let Some(b) = &self.layout.backing_object else { return false };
         b.key == key
             && self.attr_version == self.attr_version_in_s3
             && (!self.is_file() || (b.length == self.size && b.truncated_to_bytes >= b.length))
     }
 
-    pub(crate) fn check_not_sealing_for_flush(&self) -> Result<(), FsError> {
+    pub(crate) fn refuse_while_flush_is_sealing(&self) -> Result<(), FsError> {
         match self.flush_phase {
             FlushPhase::Sealing(_) => {
                 Err(crate::retry_later_error(crate::why::RETRY_REASON_FLUSH_SEALING))

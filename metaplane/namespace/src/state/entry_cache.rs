@@ -18,7 +18,7 @@ use std::cell::RefCell;
 
 /// Number of slots in the cache of counters. A counter's id is the index of its slot, so each id
 /// must be below this.
-const CACHED_COUNTERS_MAX: usize = 64;
+const CACHED_STATE_COUNTERS_MAX: usize = 64;
 /// Maximum number of decoded inodes that are cached while one command is applied. Four are enough
 /// even for a rename, which touches two files and their two directories.
 const CACHED_INODES_MAX: usize = 4;
@@ -36,22 +36,22 @@ enum CachedCounter {
 
 /// Caches counters, a few decoded inodes, and the most recently used client session, while a Raft
 /// log entry is applied.
-pub struct RecordCache {
-    counter_values_by_id: RefCell<[CachedCounter; CACHED_COUNTERS_MAX]>,
+pub struct DecodedRecordCache {
+    counter_values_by_id: RefCell<[CachedCounter; CACHED_STATE_COUNTERS_MAX]>,
     /// The most recently used inodes, oldest first.
     inodes: RefCell<Vec<Inode>>,
     session: RefCell<Option<(SessionId, Session)>>,
 }
 
-impl RecordCache {
-    pub(crate) fn cached_counter(&self, counter_id: u8) -> Option<u64> {
+impl DecodedRecordCache {
+    pub(crate) fn counter_value(&self, counter_id: u8) -> Option<u64> {
         match self.counter_values_by_id.borrow().get(usize::from(counter_id)) {
             Some(CachedCounter::Known(value) | CachedCounter::Changed(value)) => Some(*value),
             _ => None,
         }
     }
 
-    pub(crate) fn cache_counter(&self, counter_id: u8, value: u64) {
+    pub(crate) fn insert_counter_value(&self, counter_id: u8, value: u64) {
         if let Some(known) = self.counter_values_by_id.borrow_mut().get_mut(usize::from(counter_id))
         {
             *known = CachedCounter::Known(value);
@@ -62,7 +62,7 @@ impl RecordCache {
         self.inodes.borrow().iter().find(|n| n.id == id).cloned()
     }
 
-    pub(crate) fn cache_inode(&self, inode: Inode) {
+    pub(crate) fn insert_inode(&self, inode: Inode) {
         let mut inodes = self.inodes.borrow_mut();
         match inodes.iter().position(|n| n.id == inode.id) {
             Some(at) => drop(inodes.remove(at)),
@@ -76,7 +76,7 @@ impl RecordCache {
         self.session.borrow().as_ref().filter(|(known, _)| *known == id).map(|(_, s)| s.clone())
     }
 
-    pub(crate) fn cache_session(&self, id: SessionId, session: Session) {
+    pub(crate) fn insert_session(&self, id: SessionId, session: Session) {
         *self.session.borrow_mut() = Some((id, session));
     }
 
@@ -95,7 +95,7 @@ impl RecordCache {
 /// Returns the id of the counter that is stored under this key, or `None` for any other record.
 fn counter_id_from_key(key: &[u8]) -> Option<usize> {
     match key {
-        [COUNTER_TABLE, number] if usize::from(*number) < CACHED_COUNTERS_MAX => {
+        [COUNTER_TABLE, number] if usize::from(*number) < CACHED_STATE_COUNTERS_MAX => {
             Some(usize::from(*number))
         }
         _ => None,
@@ -110,24 +110,25 @@ fn decode_counter(value: &[u8]) -> Option<u64> {
 /// log entry.
 pub(crate) struct CachingKv<'k> {
     kv: &'k mut dyn Kv,
-    record_cache: RecordCache,
+    decoded_record_cache: DecodedRecordCache,
 }
 
 impl<'k> CachingKv<'k> {
     pub(crate) fn new(kv: &'k mut dyn Kv) -> Self {
-        let counter_values_by_id = RefCell::new([CachedCounter::Unknown; CACHED_COUNTERS_MAX]);
-        let record_cache = RecordCache {
+        let counter_values_by_id =
+            RefCell::new([CachedCounter::Unknown; CACHED_STATE_COUNTERS_MAX]);
+        let decoded_record_cache = DecodedRecordCache {
             counter_values_by_id,
             inodes: RefCell::default(),
             session: RefCell::default(),
         };
-        Self { kv, record_cache }
+        Self { kv, decoded_record_cache }
     }
 
     /// Writes the changed counters to the store. Call this after the last command of the log entry.
     pub(crate) fn write_back_counters(self) {
         for (at, number) in
-            self.record_cache.counter_values_by_id.into_inner().into_iter().enumerate()
+            self.decoded_record_cache.counter_values_by_id.into_inner().into_iter().enumerate()
         {
             if let CachedCounter::Changed(value) = number {
                 self.kv.put(&[COUNTER_TABLE, at as u8], &value.to_le_bytes());
@@ -138,7 +139,8 @@ impl<'k> CachingKv<'k> {
 
 impl KvRead for CachingKv<'_> {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
-        match counter_id_from_key(key).map(|at| self.record_cache.counter_values_by_id.borrow()[at])
+        match counter_id_from_key(key)
+            .map(|at| self.decoded_record_cache.counter_values_by_id.borrow()[at])
         {
             Some(CachedCounter::Changed(value)) => Some(value.to_le_bytes().to_vec()),
             _ => self.kv.get(key),
@@ -151,8 +153,8 @@ impl KvRead for CachingKv<'_> {
         );
         self.kv.scan(start, end, limit, reverse)
     }
-    fn record_cache(&self) -> Option<&RecordCache> {
-        Some(&self.record_cache)
+    fn decoded_record_cache(&self) -> Option<&DecodedRecordCache> {
+        Some(&self.decoded_record_cache)
     }
 }
 
@@ -160,38 +162,39 @@ impl Kv for CachingKv<'_> {
     fn put(&mut self, key: &[u8], value: &[u8]) {
         match (counter_id_from_key(key), decode_counter(value)) {
             (Some(at), Some(value)) => {
-                self.record_cache.counter_values_by_id.get_mut()[at] = CachedCounter::Changed(value)
+                self.decoded_record_cache.counter_values_by_id.get_mut()[at] =
+                    CachedCounter::Changed(value)
             }
             _ => {
-                self.record_cache.evict_record(key);
+                self.decoded_record_cache.evict_record(key);
                 self.kv.put(key, value);
             }
         }
     }
     fn put_new(&mut self, key: &[u8], value: &[u8]) {
         debug_assert!(counter_id_from_key(key).is_none(), "a counter isn't a new record");
-        self.record_cache.evict_record(key);
+        self.decoded_record_cache.evict_record(key);
         self.kv.put_new(key, value);
     }
     fn delete(&mut self, key: &[u8]) {
         if let Some(at) = counter_id_from_key(key) {
-            self.record_cache.counter_values_by_id.get_mut()[at] = CachedCounter::Unknown;
+            self.decoded_record_cache.counter_values_by_id.get_mut()[at] = CachedCounter::Unknown;
         }
-        self.record_cache.evict_record(key);
+        self.decoded_record_cache.evict_record(key);
         self.kv.delete(key);
     }
     fn recall_from_client_caches(&mut self, inode: InodeId) {
         self.kv.recall_from_client_caches(inode);
     }
-    fn isolate_recalls_of_shared_dir(&mut self, dir: InodeId) {
-        self.kv.isolate_recalls_of_shared_dir(dir);
+    fn scope_recall_wait_to_shared_dir(&mut self, dir: InodeId) {
+        self.kv.scope_recall_wait_to_shared_dir(dir);
     }
     fn mark_end_of_command(&mut self) {
         // Empty the record cache, so that the next command's reads reach the underlying store. The
         // store tracks these reads, and the leader uses them to decide which recalls of client
         // caches a reply must wait for.
-        self.record_cache.inodes.get_mut().clear();
-        *self.record_cache.session.get_mut() = None;
+        self.decoded_record_cache.inodes.get_mut().clear();
+        *self.decoded_record_cache.session.get_mut() = None;
         self.kv.mark_end_of_command();
     }
 }

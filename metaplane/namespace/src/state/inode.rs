@@ -11,7 +11,7 @@ use crate::StateReader;
 use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode_parts::{
-    DirInodeState, InlineDataCharge, InodeQuotaCharge, LastCommandSequences,
+    DirInodeState, InlineDataFootprint, InodeCommandSequences, InodeQuotaCharge,
 };
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{codec, *};
@@ -26,21 +26,21 @@ use std::ops::{Deref, DerefMut};
 /// ([`crate::tree::xattr`]).
 const FLAG_HAS_XATTRS: u32 = 1 << 31;
 /// Flag: the inode is on its way to another metadata shard ([`crate::shards::transfer`]).
-const FLAG_MOVING_SHARDS: u32 = 1 << 30;
+const FLAG_IS_MOVING_SHARDS: u32 = 1 << 30;
 /// Flag: the inode's S3 object has headers or metadata that another tool has set. The next upload
 /// must preserve them (PROTOCOL R76).
-const FLAG_HAS_FOREIGN_METADATA: u32 = 1 << 29;
+const FLAG_HAS_FOREIGN_S3_METADATA: u32 = 1 << 29;
 /// Flag: after the file was renamed, another writer replaced or deleted the file's S3 object at the
 /// old key. The flush can't copy that object, so it tries to upload the bytes that data nodes still
 /// have cached (PROTOCOL R36).
-const FLAG_BACKING_OBJECT_REPLACED: u32 = 1 << 28;
+const FLAG_BACKING_OBJECT_CHANGED_OUTSIDE: u32 = 1 << 28;
 /// Flag: the inode is in the temporary directories of jobs, below `.ebb`. Its path has no key in S3
 /// ([`crate::users::job`]).
 const FLAG_IN_JOB_DIR: u32 = 1 << 27;
 /// Flag: a client has created the file in a delegated directory, but may not have sent the content
 /// yet. A small file's content can follow with the client's later changes, to be stored in the
 /// metadata plane (PROTOCOL R142).
-const FLAG_AWAITS_INLINE_DATA: u32 = 1 << 26;
+const FLAG_AWAITS_CLIENT_INLINE_DATA: u32 = 1 << 26;
 
 /// The stored record of a file, directory, symbolic link, special file or hard link.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -60,7 +60,7 @@ pub(crate) struct Inode {
     /// When the inode was last changed, and when it was last used by a writer or locked, as command
     /// sequence numbers. A client's queued changes may arrive after its session has ended. These
     /// numbers stop them from overwriting newer changes.
-    pub(crate) last_command_sequences: LastCommandSequences,
+    pub(crate) command_sequences: InodeCommandSequences,
     pub(crate) etag: Etag,
     /// The inode's parent directory. An unlinked inode keeps its last parent.
     pub(crate) parent: InodeId,
@@ -88,11 +88,11 @@ pub(crate) struct Inode {
     pub(crate) layout: FileLayout,
     /// The end offset in bytes up to which clients have been permitted to write the file. 0: the
     /// file was never opened for writing, so no data node has dirty data of it.
-    pub(crate) write_offset_limit: u64,
+    pub(crate) granted_write_offset_limit: u64,
     /// The file's past truncates, including completed ones. A client's report of a write can arrive
     /// after a later truncate. The history caps that write's end offset, so that the file doesn't
     /// grow again.
-    pub(crate) truncate_history: Vec<PendingTruncate>,
+    pub(crate) past_truncates: Vec<PendingTruncate>,
     /// When the inode was last compared with S3.
     pub(crate) revalidated_at: UnixNanos,
     /// Whether the file's S3 object (`layout.backing_object`) is gone from the bucket, although the
@@ -136,7 +136,7 @@ impl Inode {
             atime: now,
             mtime: now,
             ctime: now,
-            last_command_sequences: LastCommandSequences::default(),
+            command_sequences: InodeCommandSequences::default(),
             etag: Etag::default().derive_after_write(id, now),
             parent,
             name: name.to_vec(),
@@ -153,8 +153,8 @@ impl Inode {
                 object_lineage: Lineage(1),
                 ..FileLayout::default()
             },
-            write_offset_limit: 0,
-            truncate_history: Vec::new(),
+            granted_write_offset_limit: 0,
+            past_truncates: Vec::new(),
             revalidated_at: now,
             is_backing_object_lost: false,
             is_data_lost: false,
@@ -213,46 +213,46 @@ impl Inode {
     }
 
     pub(crate) fn is_moving_shards(&self) -> bool {
-        self.mode_and_flags & FLAG_MOVING_SHARDS != 0
+        self.mode_and_flags & FLAG_IS_MOVING_SHARDS != 0
     }
-    pub(crate) fn set_moving_shards(&mut self, moving: bool) {
-        self.set_flag(FLAG_MOVING_SHARDS, moving);
-    }
-
-    pub(crate) fn has_foreign_metadata(&self) -> bool {
-        self.mode_and_flags & FLAG_HAS_FOREIGN_METADATA != 0
-    }
-    pub(crate) fn set_foreign_metadata(&mut self, foreign: bool) {
-        self.set_flag(FLAG_HAS_FOREIGN_METADATA, foreign);
+    pub(crate) fn set_is_moving_shards(&mut self, moving: bool) {
+        self.set_flag(FLAG_IS_MOVING_SHARDS, moving);
     }
 
-    pub(crate) fn is_backing_object_replaced(&self) -> bool {
-        self.mode_and_flags & FLAG_BACKING_OBJECT_REPLACED != 0
+    pub(crate) fn has_foreign_s3_metadata(&self) -> bool {
+        self.mode_and_flags & FLAG_HAS_FOREIGN_S3_METADATA != 0
     }
-    pub(crate) fn set_backing_object_replaced(&mut self, replaced: bool) {
-        self.set_flag(FLAG_BACKING_OBJECT_REPLACED, replaced);
+    pub(crate) fn set_has_foreign_s3_metadata(&mut self, foreign: bool) {
+        self.set_flag(FLAG_HAS_FOREIGN_S3_METADATA, foreign);
+    }
+
+    pub(crate) fn is_backing_object_changed_outside(&self) -> bool {
+        self.mode_and_flags & FLAG_BACKING_OBJECT_CHANGED_OUTSIDE != 0
+    }
+    pub(crate) fn set_backing_object_changed_outside(&mut self, replaced: bool) {
+        self.set_flag(FLAG_BACKING_OBJECT_CHANGED_OUTSIDE, replaced);
     }
 
     pub(crate) fn is_in_job_dir(&self) -> bool {
         self.mode_and_flags & FLAG_IN_JOB_DIR != 0
     }
-    pub(crate) fn set_in_job_dir(&mut self, in_job: bool) {
+    pub(crate) fn set_is_in_job_dir(&mut self, in_job: bool) {
         self.set_flag(FLAG_IN_JOB_DIR, in_job);
     }
 
     /// Whether the client that created this file in a delegated directory may still send its
     /// content as inline data. That is no longer possible once the file is opened, written,
     /// truncated, hard-linked or flushed.
-    pub(crate) fn awaits_inline_data(&self) -> bool {
-        self.mode_and_flags & FLAG_AWAITS_INLINE_DATA != 0 && self.is_never_written()
+    pub(crate) fn awaits_client_inline_data(&self) -> bool {
+        self.mode_and_flags & FLAG_AWAITS_CLIENT_INLINE_DATA != 0 && self.is_never_written()
     }
     /// Whether the file has exactly one name, is empty, and no client was ever given permission to
     /// write it on the data nodes.
     pub(crate) fn is_never_written(&self) -> bool {
         self.write_generation == Generation(0) && self.size == 0 && self.nlink == 1
     }
-    pub(crate) fn set_awaits_inline_data(&mut self, awaits: bool) {
-        self.set_flag(FLAG_AWAITS_INLINE_DATA, awaits);
+    pub(crate) fn set_awaits_client_inline_data(&mut self, awaits: bool) {
+        self.set_flag(FLAG_AWAITS_CLIENT_INLINE_DATA, awaits);
     }
 
     fn set_flag(&mut self, flag: u32, on: bool) {
@@ -277,7 +277,7 @@ impl Inode {
             write_generation: self.write_generation,
             content_id: self.layout.content_id,
             object_lineage: self.layout.object_lineage,
-            is_dirty: self.dirty_queue_entry().is_some() || self.is_in_job_dir(),
+            is_dirty: self.dirty_queue_time_and_phase().is_some() || self.is_in_job_dir(),
             has_xattrs: self.has_xattrs(),
             is_in_job_dir: self.is_in_job_dir(),
             volume: self.volume,
@@ -292,7 +292,7 @@ impl Inode {
     /// Returns the inode's entry in the queue of inodes to flush to S3: the time when the inode
     /// became dirty, and its `flush_phase` as a byte. `None`: the inode doesn't belong in the
     /// queue.
-    pub(crate) fn dirty_queue_entry(&self) -> Option<(UnixNanos, u8)> {
+    pub(crate) fn dirty_queue_time_and_phase(&self) -> Option<(UnixNanos, u8)> {
         let flushing = matches!(self.flush_phase, FlushPhase::Sealing(_) | FlushPhase::Flushing(_));
         // A job's temporary file is normally not flushed. But once the file has an S3 object,
         // because its data nodes couldn't keep it, its later writes are flushed too. The reason is
@@ -308,7 +308,7 @@ impl Inode {
     /// News of a flush, truncate or delete must go to each primary that serves a part of the file
     /// below this offset.
     pub(crate) fn end_offset_on_data_nodes(&self) -> u64 {
-        self.write_offset_limit.max(
+        self.granted_write_offset_limit.max(
             self.layout
                 .backing_object
                 .as_ref()
@@ -329,38 +329,38 @@ impl Inode {
 #[derive(Clone, Debug)]
 pub(crate) struct LoadedInode {
     inode: Inode,
-    old_dirty_queue_entry: Option<(UnixNanos, u8)>,
-    old_used_bytes: u64,
-    old_dirty_end_offset: Option<u64>,
-    old_is_data_lost: bool,
-    old_quota_charge: InodeQuotaCharge,
-    old_inline_data_charge: InlineDataCharge,
+    dirty_time_and_phase_at_load: Option<(UnixNanos, u8)>,
+    used_bytes_at_load: u64,
+    dirty_end_offset_at_load: Option<u64>,
+    was_data_lost_at_load: bool,
+    quota_charge_at_load: InodeQuotaCharge,
+    inline_data_footprint_at_load: InlineDataFootprint,
     /// The inode's parent directory when it was loaded; `None` if it was new or unlinked.
-    old_parent: Option<InodeId>,
-    old_ctime: UnixNanos,
+    parent_at_load: Option<InodeId>,
+    ctime_at_load: UnixNanos,
     is_new: bool,
 }
 
 impl LoadedInode {
     pub(crate) fn from_new_inode(inode: Inode) -> Self {
-        let (old_quota_charge, old_parent) = (InodeQuotaCharge::ZERO, None);
+        let (quota_charge_at_load, parent_at_load) = (InodeQuotaCharge::ZERO, None);
         Self {
-            old_ctime: inode.ctime,
+            ctime_at_load: inode.ctime,
             inode,
-            old_dirty_queue_entry: None,
-            old_used_bytes: 0,
-            old_dirty_end_offset: None,
-            old_is_data_lost: false,
-            old_quota_charge,
-            old_inline_data_charge: InlineDataCharge::default(),
-            old_parent,
+            dirty_time_and_phase_at_load: None,
+            used_bytes_at_load: 0,
+            dirty_end_offset_at_load: None,
+            was_data_lost_at_load: false,
+            quota_charge_at_load,
+            inline_data_footprint_at_load: InlineDataFootprint::default(),
+            parent_at_load,
             is_new: true,
         }
     }
 
     /// Returns how much the inode counted toward its volume's quota before the current changes.
-    pub(crate) fn old_quota_charge(&self) -> InodeQuotaCharge {
-        self.old_quota_charge
+    pub(crate) fn quota_charge_at_load(&self) -> InodeQuotaCharge {
+        self.quota_charge_at_load
     }
 }
 impl Deref for LoadedInode {
@@ -377,29 +377,30 @@ impl DerefMut for LoadedInode {
 
 impl StateReader<'_> {
     pub(crate) fn find_inode(&self, id: InodeId) -> FsResult<Option<LoadedInode>> {
-        let memo = self.0.record_cache();
+        let memo = self.0.decoded_record_cache();
         let inode = match memo.and_then(|m| m.inode(id)) {
             Some(known) => known,
             None => {
                 let Some(bytes) = self.0.get(&key(INODE_TABLE, &[&be_bytes(id.0)])) else {
                     return Ok(None);
                 };
-                let inode: Inode = codec::decode(&bytes).map_err(|_| corrupt("inode"))?;
+                let inode: Inode =
+                    codec::decode(&bytes).map_err(|_| corrupt_record_error("inode"))?;
                 if let Some(memo) = memo {
-                    memo.cache_inode(inode.clone());
+                    memo.insert_inode(inode.clone());
                 }
                 inode
             }
         };
         Ok(Some(LoadedInode {
-            old_dirty_queue_entry: inode.dirty_queue_entry(),
-            old_used_bytes: inode.used_bytes(),
-            old_dirty_end_offset: inode.dirty_end_offset(),
-            old_is_data_lost: inode.is_data_lost,
-            old_quota_charge: inode.quota_charge(),
-            old_inline_data_charge: inode.inline_data_charge(),
-            old_parent: (inode.nlink > 0).then_some(inode.parent),
-            old_ctime: inode.ctime,
+            dirty_time_and_phase_at_load: inode.dirty_queue_time_and_phase(),
+            used_bytes_at_load: inode.used_bytes(),
+            dirty_end_offset_at_load: inode.dirty_end_offset(),
+            was_data_lost_at_load: inode.is_data_lost,
+            quota_charge_at_load: inode.quota_charge(),
+            inline_data_footprint_at_load: inode.inline_data_footprint(),
+            parent_at_load: (inode.nlink > 0).then_some(inode.parent),
+            ctime_at_load: inode.ctime,
             is_new: false,
             inode,
         }))
@@ -409,7 +410,7 @@ impl StateReader<'_> {
     pub(crate) fn inode(&self, id: InodeId) -> FsResult<LoadedInode> {
         match self.find_inode(id)? {
             Some(n) if n.is_moving_shards() => {
-                Err(crate::retry_later_error(crate::why::RETRY_REASON_MOVING_SHARDS))
+                Err(crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVING_SHARDS))
             }
             Some(n) => Ok(n),
             None => Err(self.missing_inode_error(id)),
@@ -461,7 +462,7 @@ impl CommandContext<'_> {
     ) -> FsResult<InodeId> {
         let n = self.kv.increment_counter(StateCounter::NextInode)?;
         let incarnation = Incarnation(self.reader().counter(StateCounter::Incarnation)? as u16);
-        if n >= InodeId::inode_counter_limit(incarnation) {
+        if n >= InodeId::counter_limit_to_fit_st_ino(incarnation) {
             return Err(FsError::NoSpace);
         }
         let shard = self.reader().shard_bits_for_new_inode_id(n, parent, kind)?;
@@ -471,42 +472,42 @@ impl CommandContext<'_> {
     pub(crate) fn save_inode(&mut self, mut n: LoadedInode) -> FsResult<()> {
         if n.is_new {
             let in_job = self.reader().belongs_to_job(&n)?;
-            n.set_in_job_dir(in_job);
+            n.set_is_in_job_dir(in_job);
             // Forget which commands last changed or locked the inode. If the inode has moved here
             // from another metadata shard, these sequence numbers are the other shard's, and mean
             // nothing here.
-            n.last_command_sequences = LastCommandSequences::default();
+            n.command_sequences = InodeCommandSequences::default();
         }
         // Every change that clients can see advances the ctime, so a different ctime reliably
         // detects a change.
-        if n.is_new || n.ctime != n.old_ctime {
-            n.last_command_sequences.record_modification(self.effective_command_sequence);
+        if n.is_new || n.ctime != n.ctime_at_load {
+            n.command_sequences.advance_modification_sequence(self.change_order_sequence);
         }
-        if n.old_parent != Some(n.parent) {
+        if n.parent_at_load != Some(n.parent) {
             n.volume = self.reader().derive_volume_from_parent(&n)?;
             // The directory now belongs to another volume. No client operation can cause this, only
             // a repair by `ebb fsck`. Start the background pass that corrects the volume ids of the
             // inodes below the directory.
-            if n.is_dir() && !n.is_new && n.volume != n.old_quota_charge.volume {
+            if n.is_dir() && !n.is_new && n.volume != n.quota_charge_at_load.volume {
                 self.begin_reassigning_inode_volumes();
             }
         }
         let LoadedInode {
             inode,
-            old_dirty_queue_entry,
-            old_used_bytes,
-            old_dirty_end_offset,
-            old_is_data_lost,
-            old_quota_charge,
-            old_inline_data_charge,
+            dirty_time_and_phase_at_load,
+            used_bytes_at_load,
+            dirty_end_offset_at_load,
+            was_data_lost_at_load,
+            quota_charge_at_load,
+            inline_data_footprint_at_load,
             is_new,
             ..
         } = n;
         debug_assert!(inode.write_generation >= inode.layout.last_flushed_generation);
         let id = be_bytes(inode.id.0);
-        let now_queued = inode.dirty_queue_entry();
-        if old_dirty_queue_entry != now_queued {
-            if let Some((since, _)) = old_dirty_queue_entry {
+        let now_queued = inode.dirty_queue_time_and_phase();
+        if dirty_time_and_phase_at_load != now_queued {
+            if let Some((since, _)) = dirty_time_and_phase_at_load {
                 self.kv.delete(&key(DIRTY_QUEUE_TABLE, &[&time_to_sortable_bytes(since), &id]));
             }
             if let Some((since, stage)) = now_queued {
@@ -517,32 +518,37 @@ impl CommandContext<'_> {
             }
             self.kv.add_to_counter(
                 StateCounter::DirtyInodes,
-                i64::from(now_queued.is_some()) - i64::from(old_dirty_queue_entry.is_some()),
+                i64::from(now_queued.is_some()) - i64::from(dirty_time_and_phase_at_load.is_some()),
             )?;
         }
-        self.update_pg_dirty_inode_table(inode.id, old_dirty_end_offset, inode.dirty_end_offset())?;
+        self.reindex_dirty_inode_by_pg(
+            inode.id,
+            dirty_end_offset_at_load,
+            inode.dirty_end_offset(),
+        )?;
         debug_assert!(
             inode.layout.inline_data.0.is_empty()
                 && !(inode.has_inline_data() && inode.layout.backing_object.is_some())
         );
         self.update_inline_data_table(
             inode.id,
-            old_inline_data_charge,
-            inode.inline_data_charge(),
+            inline_data_footprint_at_load,
+            inode.inline_data_footprint(),
         )?;
-        if inode.is_data_lost != old_is_data_lost {
+        if inode.is_data_lost != was_data_lost_at_load {
             self.kv.add_to_counter(
                 StateCounter::LostFiles,
-                i64::from(inode.is_data_lost) - i64::from(old_is_data_lost),
+                i64::from(inode.is_data_lost) - i64::from(was_data_lost_at_load),
             )?;
         }
-        if inode.used_bytes() != old_used_bytes {
+        if inode.used_bytes() != used_bytes_at_load {
             self.kv.add_to_counter(
                 StateCounter::UsedBytes,
-                (inode.used_bytes() as i64).wrapping_sub(old_used_bytes as i64),
+                (inode.used_bytes() as i64).wrapping_sub(used_bytes_at_load as i64),
             )?;
         }
-        self.quota_editor().replace_inode_quota_charge(old_quota_charge, inode.quota_charge())?;
+        self.quota_editor()
+            .replace_inode_quota_charge(quota_charge_at_load, inode.quota_charge())?;
         let (place, record) = (key(INODE_TABLE, &[&id]), codec::encode(&inode));
         if is_new {
             self.kv.add_to_counter(StateCounter::Inodes, 1)?;
@@ -550,8 +556,8 @@ impl CommandContext<'_> {
         } else {
             self.kv.put(&place, &record);
         }
-        if let Some(memo) = self.kv.record_cache() {
-            memo.cache_inode(inode);
+        if let Some(memo) = self.kv.decoded_record_cache() {
+            memo.insert_inode(inode);
         }
         Ok(())
     }
@@ -560,21 +566,23 @@ impl CommandContext<'_> {
     /// updates counters and quotas.
     pub(crate) fn delete_inode_records(&mut self, mut n: LoadedInode) -> FsResult<()> {
         let id = be_bytes(n.id.0);
-        if let Some((since, _)) = n.old_dirty_queue_entry {
+        if let Some((since, _)) = n.dirty_time_and_phase_at_load {
             self.kv.delete(&key(DIRTY_QUEUE_TABLE, &[&time_to_sortable_bytes(since), &id]));
             self.kv.add_to_counter(StateCounter::DirtyInodes, -1)?;
         }
-        self.update_pg_dirty_inode_table(n.inode.id, n.old_dirty_end_offset, None)?;
+        self.reindex_dirty_inode_by_pg(n.inode.id, n.dirty_end_offset_at_load, None)?;
         self.update_inline_data_table(
             n.inode.id,
-            n.old_inline_data_charge,
-            InlineDataCharge::default(),
+            n.inline_data_footprint_at_load,
+            InlineDataFootprint::default(),
         )?;
-        self.kv.add_to_counter(StateCounter::LostFiles, -i64::from(n.old_is_data_lost))?;
+        self.kv.add_to_counter(StateCounter::LostFiles, -i64::from(n.was_data_lost_at_load))?;
         self.quota_editor()
-            .replace_inode_quota_charge(n.old_quota_charge, InodeQuotaCharge::ZERO)?;
-        self.kv
-            .add_to_counter(StateCounter::UsedBytes, (n.old_used_bytes as i64).wrapping_neg())?;
+            .replace_inode_quota_charge(n.quota_charge_at_load, InodeQuotaCharge::ZERO)?;
+        self.kv.add_to_counter(
+            StateCounter::UsedBytes,
+            (n.used_bytes_at_load as i64).wrapping_neg(),
+        )?;
         self.kv.add_to_counter(StateCounter::Inodes, -1)?;
         if let Some(file) = n.inode.hard_link_target() {
             self.kv.delete(&key(HARD_LINK_TABLE, &[&be_bytes(file.0), &id]));
@@ -586,7 +594,7 @@ impl CommandContext<'_> {
         if n.nlink == 0 {
             self.kv.delete(&key(UNLINKED_OPEN_INODE_TABLE, &[&id]));
         }
-        self.announce_delete_to_previous_shards(n.id)?;
+        self.notify_former_shards_of_delete(n.id)?;
         self.kv.delete(&key(INODE_TABLE, &[&id]));
         Ok(())
     }

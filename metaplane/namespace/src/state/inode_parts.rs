@@ -28,11 +28,11 @@ pub(crate) struct DirInodeState {
     pub(crate) s3_listing_completed_at: UnixNanos,
     /// Number of directories in this subtree, including this one, that aren't completely listed
     /// from S3. The directory can be renamed only at zero.
-    pub(crate) unlisted_dir_count: u64,
+    pub(crate) s3_unlisted_dir_count: u64,
     /// Length in bytes of the longest S3 key that has been below this directory, not counting the
     /// directory's prefix. A rename of the directory uses this to check that no key becomes too
     /// long.
-    pub(crate) longest_key_suffix_bytes: u32,
+    pub(crate) longest_s3_key_suffix_bytes: u32,
     /// The session to which the directory was delegated, and that session's `delegation_epoch` at
     /// the time. The delegation is valid while the session still has that epoch
     /// ([`crate::clients::delegation`]).
@@ -40,7 +40,7 @@ pub(crate) struct DirInodeState {
     /// Whether the directory must have no marker object (the empty object `dir/`) in S3. A leftover
     /// object at that key is then deleted. The flag has no effect while the directory is dirty, or
     /// has a marker of its own in `layout.backing_object` ([`crate::tree::object`]).
-    pub(crate) is_s3_marker_suppressed: bool,
+    pub(crate) is_s3_dir_marker_suppressed: bool,
 }
 
 impl DirInodeState {
@@ -48,10 +48,10 @@ impl DirInodeState {
         Self {
             s3_listing_state: S3ListingState::Complete,
             s3_listing_completed_at: now,
-            unlisted_dir_count: 0,
-            longest_key_suffix_bytes: 0,
+            s3_unlisted_dir_count: 0,
+            longest_s3_key_suffix_bytes: 0,
             delegation_holder_and_epoch: None,
-            is_s3_marker_suppressed: false,
+            is_s3_dir_marker_suppressed: false,
         }
     }
     pub(crate) fn is_fully_listed_from_s3(&self) -> bool {
@@ -62,10 +62,10 @@ impl DirInodeState {
         Self {
             s3_listing_state,
             s3_listing_completed_at: UnixNanos(0),
-            unlisted_dir_count: 1,
-            longest_key_suffix_bytes: 0,
+            s3_unlisted_dir_count: 1,
+            longest_s3_key_suffix_bytes: 0,
             delegation_holder_and_epoch: None,
-            is_s3_marker_suppressed: false,
+            is_s3_dir_marker_suppressed: false,
         }
     }
 }
@@ -73,22 +73,22 @@ impl DirInodeState {
 /// The sequence numbers of the last commands that changed an inode, opened it for writing, or
 /// locked it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct LastCommandSequences {
+pub(crate) struct InodeCommandSequences {
     /// Sequence number of the last command that changed the inode's content, attributes or names.
-    pub(crate) modified_sequence: u64,
+    pub(crate) last_modification_sequence: u64,
     /// Sequence number of the last command that changed the inode, opened it for writing, or locked
     /// it.
-    pub(crate) written_or_locked_sequence: u64,
+    pub(crate) last_write_or_lock_sequence: u64,
 }
 
-impl LastCommandSequences {
-    pub(crate) fn record_modification(&mut self, sequence: u64) {
-        self.modified_sequence = self.modified_sequence.max(sequence);
-        self.record_write_or_lock(sequence);
+impl InodeCommandSequences {
+    pub(crate) fn advance_modification_sequence(&mut self, sequence: u64) {
+        self.last_modification_sequence = self.last_modification_sequence.max(sequence);
+        self.advance_write_or_lock_sequence(sequence);
     }
 
-    pub(crate) fn record_write_or_lock(&mut self, sequence: u64) {
-        self.written_or_locked_sequence = self.written_or_locked_sequence.max(sequence);
+    pub(crate) fn advance_write_or_lock_sequence(&mut self, sequence: u64) {
+        self.last_write_or_lock_sequence = self.last_write_or_lock_sequence.max(sequence);
     }
 }
 
@@ -106,15 +106,15 @@ pub(crate) fn charged_inline_data_bytes(bytes: usize) -> u64 {
 /// All files count toward the limit on total inline data. Files in a job's temporary directory also
 /// count toward a second, lower limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct InlineDataCharge {
+pub(crate) struct InlineDataFootprint {
     pub(crate) size_bytes: u32,
     pub(crate) is_in_job_dir: bool,
 }
 
-impl InlineDataCharge {
+impl InlineDataFootprint {
     /// Returns what this file adds to two counters: the bytes of all inline data, and the bytes of
     /// inline data in temporary job directories.
-    pub(crate) fn inline_byte_counter_amounts(self) -> [(StateCounter, i64); 2] {
+    pub(crate) fn amounts_by_counter(self) -> [(StateCounter, i64); 2] {
         let weight = charged_inline_data_bytes(self.size_bytes as usize) as i64;
         [
             (StateCounter::InlineBytes, weight),

@@ -4,7 +4,7 @@
 //! as if the key were absent. The code that applies log entries checks for that error before it
 //! commits. So nothing applied after a failed read ever becomes durable.
 
-use crate::state::entry_cache::RecordCache;
+use crate::state::entry_cache::DecodedRecordCache;
 use ebb_dataplane_protocol::InodeId;
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -24,7 +24,7 @@ pub trait KvRead {
     /// Returns the cache of counters and decoded records, if this store has one. Only `CachingKv`
     /// does, which wraps the store while a Raft log entry is applied.
     #[doc(hidden)]
-    fn record_cache(&self) -> Option<&RecordCache> {
+    fn decoded_record_cache(&self) -> Option<&DecodedRecordCache> {
         None
     }
 }
@@ -48,8 +48,8 @@ pub trait Kv: KvRead {
     ///
     /// A reply about this directory then waits only until clients have dropped the directory itself
     /// from their caches, not other changed inodes. So one user's slow client can't delay all
-    /// users. See `CacheLeaseTable::isolate_recalls_of_shared_dir`.
-    fn isolate_recalls_of_shared_dir(&mut self, _dir: InodeId) {}
+    /// users. See `CacheLeaseTable::scope_recall_wait_to_shared_dir`.
+    fn scope_recall_wait_to_shared_dir(&mut self, _dir: InodeId) {}
     /// Signals that a command has ended. The leader's store uses this to track which inodes each
     /// command has read and written.
     fn mark_end_of_command(&mut self) {}

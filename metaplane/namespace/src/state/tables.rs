@@ -68,32 +68,32 @@ pub(crate) const HARD_LINK_TABLE: u8 = b'N';
 pub(crate) const INODE_BY_HARD_LINK_TAG_TABLE: u8 = b'J';
 pub(crate) const DIRTY_QUEUE_TABLE: u8 = b'D';
 pub(crate) const SESSION_TABLE: u8 = b'S';
-pub(crate) const CLIENT_SESSION_TABLE: u8 = b'C';
+pub(crate) const SESSION_BY_CLIENT_TABLE: u8 = b'C';
 pub(crate) const ENDED_SESSION_TABLE: u8 = b'e';
 pub(crate) const ENDED_SESSIONS_BY_USER_TABLE: u8 = b's';
-pub(crate) const REPLY_TABLE: u8 = b'R';
+pub(crate) const CACHED_REPLY_TABLE: u8 = b'R';
 pub(crate) const HANDLE_TABLE: u8 = b'H';
-pub(crate) const SESSION_HANDLE_TABLE: u8 = b'h';
-pub(crate) const INODE_HANDLE_TABLE: u8 = b'O';
+pub(crate) const HANDLES_BY_SESSION_TABLE: u8 = b'h';
+pub(crate) const HANDLES_BY_INODE_TABLE: u8 = b'O';
 pub(crate) const LOCK_TABLE: u8 = b'L';
-pub(crate) const SESSION_LOCK_TABLE: u8 = b'l';
+pub(crate) const LOCKED_INODES_BY_SESSION_TABLE: u8 = b'l';
 pub(crate) const XATTR_TABLE: u8 = b'x';
 pub(crate) const INLINE_DATA_TABLE: u8 = b'y';
-pub(crate) const OPEN_LEASE_SESSION_TABLE: u8 = b'Y';
+pub(crate) const SESSIONS_WITH_OPEN_LEASES_TABLE: u8 = b'Y';
 pub(crate) const UNLINKED_OPEN_INODE_TABLE: u8 = b'U';
 pub(crate) const INODE_BY_S3_KEY_TABLE: u8 = b'B';
 pub(crate) const S3_KEY_STATE_TABLE: u8 = b'K';
 pub(crate) const S3_REQUEST_NONCE_TABLE: u8 = b'A';
 pub(crate) const UPLOAD_TABLE: u8 = b'm';
-pub(crate) const TOMBSTONE_TABLE: u8 = b'T';
+pub(crate) const S3_KEY_TOMBSTONE_TABLE: u8 = b'T';
 pub(crate) const TOMBSTONES_BY_AGE_TABLE: u8 = b't';
 pub(crate) const UNMAPPABLE_S3_KEY_TABLE: u8 = b'u';
-pub(crate) const PRIMARY_NOTIFICATION_TABLE: u8 = b'Z';
+pub(crate) const PG_PRIMARY_NOTIFICATION_TABLE: u8 = b'Z';
 pub(crate) const DIR_RENAME_TABLE: u8 = b'V';
 pub(crate) const BOOT_ID_BY_NODE_TABLE: u8 = b'n';
-pub(crate) const DEDUP_WINDOW_TABLE: u8 = b'W';
+pub(crate) const WRITE_DEDUP_WINDOW_TABLE: u8 = b'W';
 pub(crate) const PG_DIRTY_INODE_TABLE: u8 = b'G';
-pub(crate) const ABANDONED_STORE_TABLE: u8 = b'X';
+pub(crate) const ABANDONED_NODE_BY_STORE_ID_TABLE: u8 = b'X';
 pub(crate) const USER_TABLE: u8 = b'r';
 pub(crate) const VOLUME_PATH_TABLE: u8 = b'v';
 pub(crate) const QUOTA_ACCOUNT_TABLE: u8 = b'Q';
@@ -101,9 +101,9 @@ pub(crate) const BILL_LINE_TABLE: u8 = b'b';
 pub(crate) const JOB_TABLE: u8 = b'j';
 pub(crate) const PREPARED_TX_TABLE: u8 = b'p';
 pub(crate) const COMMITTED_TX_TABLE: u8 = b'c';
-pub(crate) const NEW_SHARD_BY_INODE_TABLE: u8 = b'g';
-pub(crate) const NEW_SHARD_BY_HANDLE_TABLE: u8 = b'q';
-pub(crate) const SHARD_MOVES_BY_INODE_TABLE: u8 = b'o';
+pub(crate) const REDIRECT_SHARD_BY_INODE_TABLE: u8 = b'g';
+pub(crate) const REDIRECT_SHARD_BY_HANDLE_TABLE: u8 = b'q';
+pub(crate) const SHARD_HISTORY_BY_INODE_TABLE: u8 = b'o';
 pub(crate) const OUTGOING_SHARD_MESSAGE_TABLE: u8 = b'z';
 pub(crate) const LAST_MESSAGE_FROM_SHARD_TABLE: u8 = b'w';
 pub(crate) const RAFT_GROUP_BY_SHARD_TABLE: u8 = b'f';
@@ -122,10 +122,10 @@ pub(crate) fn be_bytes(v: u64) -> [u8; 8] {
     v.to_be_bytes()
 }
 
-/// The u16 at byte `at` of a key.
-pub(crate) fn u16_at(bytes: &[u8], at: usize) -> FsResult<u16> {
-    let two = bytes.get(at..at + 2).and_then(|s| s.try_into().ok());
-    two.map(u16::from_be_bytes).ok_or_else(|| corrupt("group"))
+/// The u16 at byte `offset` of a key.
+pub(crate) fn u16_at(bytes: &[u8], offset: usize) -> FsResult<u16> {
+    let two = bytes.get(offset..offset + 2).and_then(|s| s.try_into().ok());
+    two.map(u16::from_be_bytes).ok_or_else(|| corrupt_record_error("group"))
 }
 
 /// A time as bytes that sort in order (the sign bit flipped).
@@ -133,17 +133,17 @@ pub(crate) fn time_to_sortable_bytes(t: UnixNanos) -> [u8; 8] {
     ((t.0 as u64) ^ (1 << 63)).to_be_bytes()
 }
 
-/// The u64 at byte `at` of a key or value.
-pub(crate) fn u64_at(bytes: &[u8], at: usize) -> FsResult<u64> {
+/// The u64 at byte `offset` of a key or value.
+pub(crate) fn u64_at(bytes: &[u8], offset: usize) -> FsResult<u64> {
     bytes
-        .get(at..at + 8)
+        .get(offset..offset + 8)
         .and_then(|s| s.try_into().ok())
         .map(u64::from_be_bytes)
-        .ok_or_else(|| corrupt("id"))
+        .ok_or_else(|| corrupt_record_error("id"))
 }
 
-pub(crate) fn time_at(bytes: &[u8], at: usize) -> FsResult<UnixNanos> {
-    Ok(UnixNanos((u64_at(bytes, at)? ^ (1 << 63)) as i64))
+pub(crate) fn decode_sortable_time(bytes: &[u8], offset: usize) -> FsResult<UnixNanos> {
+    Ok(UnixNanos((u64_at(bytes, offset)? ^ (1 << 63)) as i64))
 }
 
 /// The first key after all keys that start with `prefix`.
@@ -166,7 +166,7 @@ pub(crate) fn successor_key(key: &[u8]) -> Vec<u8> {
 }
 
 /// The error for a record of the store that can't be decoded.
-pub(crate) fn corrupt(what: &str) -> FsError {
+pub(crate) fn corrupt_record_error(what: &str) -> FsError {
     FsError::Io(format!("the metadata store holds an unreadable {what}"))
 }
 
@@ -202,7 +202,7 @@ pub(crate) struct CommandContext<'a> {
     ///
     /// Normally it equals `command_sequence`. But if a client's queued changes arrive after its
     /// session has ended, it is the position of the session's end ([`crate::clients::late`]).
-    pub(crate) effective_command_sequence: u64,
+    pub(crate) change_order_sequence: u64,
 }
 
 impl CommandContext<'_> {

@@ -6,7 +6,7 @@ use crate::StateReader;
 use crate::state::counters::StateCounter;
 use crate::state::tables::{INODE_BY_S3_KEY_TABLE, S3_KEY_STATE_TABLE, key};
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::job::TmpfileDestination;
+use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
 use ebb_metaplane_protocol::touches::OpEffects;
 use ebb_metaplane_protocol::{FsError, FsResult, Op};
 
@@ -32,13 +32,13 @@ impl StateReader<'_> {
         let touches = op.effects();
         let changed: Vec<InodeId> = match op {
             Op::BeginJob { .. } => Vec::new(),
-            Op::CreateTmpfile { purpose: TmpfileDestination::Bucket, .. } => return Ok(true),
+            Op::CreateTmpfile { purpose: TmpfileTargetDirKind::Bucket, .. } => return Ok(true),
             // A mkdir of an existing name must get EEXIST and not EROFS, as in Linux: `mkdir -p`
             // relies on that.
             Op::Mkdir { parent, name, .. } if self.entry(*parent, name)?.is_some() => Vec::new(),
             Op::Append { inode, .. } => vec![*inode],
             Op::Regrant { handle, write: true, .. } => {
-                Vec::from_iter(self.handle(session, *handle)?.map(|handle| handle.inode))
+                Vec::from_iter(self.find_open_handle(session, *handle)?.map(|handle| handle.inode))
             }
             _ => {
                 let inode = touches.target_inode.filter(|_| touches.may_change_attrs);
@@ -61,19 +61,19 @@ impl StateReader<'_> {
     pub fn would_op_delete_s3_object(&self, touches: &OpEffects<'_>) -> bool {
         let named = touches
             .removed_name
-            .map(|place| self.load_entry_nofollow_hard_link(place.dir, place.name));
+            .map(|place| self.load_inode_of_raw_dir_entry(place.dir, place.name));
         let Some(Ok(n)) = named else { return false };
         // Even if the inode has no backing object, an S3 object may exist at its key: from an
         // upload in progress, or from a file that this inode replaced. In both cases the key has an
         // `S3KeyState` record.
-        let has_record = |s3_key: String| matches!(self.s3_key_state(&s3_key), Ok(Some(_)));
+        let has_record = |s3_key: String| matches!(self.stored_s3_key_state(&s3_key), Ok(Some(_)));
         let is_stored = n.layout.backing_object.is_some()
             || self.s3_key_of_inode(&n).is_ok_and(|s3_key| s3_key.is_some_and(has_record));
         let has_objects_below = || {
             let Some(dir) = &n.dir else { return false };
             let Ok(prefix) = self.s3_prefix_of_dir(n.id) else { return false };
             let has = |table| self.has_key_with_prefix(&key(table, &[prefix.as_bytes()]));
-            dir.unlisted_dir_count > 0 || has(INODE_BY_S3_KEY_TABLE) || has(S3_KEY_STATE_TABLE)
+            dir.s3_unlisted_dir_count > 0 || has(INODE_BY_S3_KEY_TABLE) || has(S3_KEY_STATE_TABLE)
         };
         !n.is_in_job_dir() && (is_stored || touches.is_rename() && has_objects_below())
     }

@@ -5,19 +5,19 @@
 //! ([`S3ListingState`]). A directory made by mkdir has nothing to import.
 
 use crate::StateReader;
-use crate::limits::KEY_BYTES_MAX;
+use crate::limits::S3_KEY_BYTES_MAX;
 use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::{DirInodeState, S3ListingState};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX, SessionId};
-use ebb_metaplane_protocol::job::{RESERVED_DIR_NAME, SPILL_S3_KEY_PREFIX};
+use ebb_metaplane_protocol::job::{JOB_FILE_SPILL_S3_KEY_PREFIX, RESERVED_DIR_NAME};
 use ebb_metaplane_protocol::{Attr, FsError, FsResult, UnixNanos};
 
 /// The result of looking up a name in the state machine alone, without asking S3.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LocalLookupResult {
+pub enum LookupWithoutS3Result {
     /// The name exists.
     Found {
         /// The inode's attributes. If `needs_attrs` is true, mode and owner are placeholders,
@@ -53,7 +53,7 @@ pub(crate) fn check_name(dir: InodeId, name: &[u8]) -> FsResult<()> {
         return Err(FsError::Invalid("names are UTF-8 without '/' and NUL".into()));
     }
     if dir == InodeId::ROOT && name == RESERVED_DIR_NAME {
-        return Err(crate::users::job::reserved_dir_error());
+        return Err(crate::users::job::reserved_ebb_dir_error());
     }
     Ok(())
 }
@@ -66,7 +66,7 @@ impl StateReader<'_> {
         let key = match n.is_in_job_dir() {
             true => {
                 format!(
-                    "{SPILL_S3_KEY_PREFIX}{}/{:016x}",
+                    "{JOB_FILE_SPILL_S3_KEY_PREFIX}{}/{:016x}",
                     self.counter(StateCounter::Incarnation)?,
                     n.id.0
                 )
@@ -110,18 +110,13 @@ impl StateReader<'_> {
     /// Returns up to `limit` entries of a directory after `after_name`, as they are stored. Unlike
     /// [`Self::entries`], this includes `.ebb`, and doesn't follow hard links. Each additional name
     /// of a file is stored as a small inode of its own, whose id is returned.
-    pub fn entries_nofollow_hard_links(
+    pub fn raw_dir_entries(
         &self,
         dir: InodeId,
         after_name: &[u8],
         limit: usize,
     ) -> FsResult<Vec<(Vec<u8>, InodeId)>> {
-        self.scan_dir_entries(
-            dir,
-            after_name,
-            limit,
-            crate::tree::link::decode_entry_nofollow_hard_link,
-        )
+        self.scan_dir_entries(dir, after_name, limit, crate::tree::link::decode_raw_dir_entry)
     }
 
     fn scan_dir_entries(
@@ -152,8 +147,8 @@ impl StateReader<'_> {
             let n = self.find_inode(at)?.ok_or_else(|| self.missing_inode_error(at))?;
             path.push(n.name.clone());
             at = n.parent;
-            if path.len() > KEY_BYTES_MAX {
-                return Err(corrupt("path: a cycle of directories"));
+            if path.len() > S3_KEY_BYTES_MAX {
+                return Err(corrupt_record_error("path: a cycle of directories"));
             }
         }
         path.reverse();
@@ -163,13 +158,13 @@ impl StateReader<'_> {
     /// Returns the top-level directory (a child of the root directory) that is `dir` or contains
     /// it. For the root directory, returns the root directory.
     pub fn top_level_directory(&self, mut dir: InodeId) -> FsResult<InodeId> {
-        for _ in 0..KEY_BYTES_MAX {
+        for _ in 0..S3_KEY_BYTES_MAX {
             match self.find_inode(dir)? {
                 Some(n) if dir != InodeId::ROOT && n.parent != InodeId::ROOT => dir = n.parent,
                 _ => return Ok(dir),
             }
         }
-        Err(corrupt("path: a cycle of directories"))
+        Err(corrupt_record_error("path: a cycle of directories"))
     }
 
     /// Returns the S3 key prefix of a directory: empty for the root directory, otherwise its path
@@ -177,14 +172,14 @@ impl StateReader<'_> {
     pub fn s3_prefix_of_dir(&self, dir: InodeId) -> FsResult<String> {
         let mut prefix = String::new();
         for name in self.path_of(dir)? {
-            prefix.push_str(std::str::from_utf8(&name).map_err(|_| corrupt("name"))?);
+            prefix.push_str(std::str::from_utf8(&name).map_err(|_| corrupt_record_error("name"))?);
             prefix.push('/');
         }
         Ok(prefix)
     }
 
     pub(crate) fn join_s3_key(&self, prefix: &str, name: &[u8], is_dir: bool) -> FsResult<String> {
-        let name = std::str::from_utf8(name).map_err(|_| corrupt("name"))?;
+        let name = std::str::from_utf8(name).map_err(|_| corrupt_record_error("name"))?;
         Ok(format!("{prefix}{name}{}", if is_dir { "/" } else { "" }))
     }
 
@@ -214,7 +209,7 @@ impl StateReader<'_> {
         };
         let mut at = InodeId::ROOT;
         for name in path.split('/') {
-            match self.lookup_nofollow_hard_link(at, name.as_bytes())? {
+            match self.lookup_raw_dir_entry(at, name.as_bytes())? {
                 Some(next) => at = next,
                 None => return Ok(None),
             }
@@ -242,7 +237,7 @@ impl StateReader<'_> {
             {
                 return Ok(None);
             }
-            match self.lookup_nofollow_hard_link(dir, name)? {
+            match self.lookup_raw_dir_entry(dir, name)? {
                 Some(file) if end == s3_key.len() => {
                     return Ok(self.is_replaceable_empty_dir(file)?.then_some((dir, end)));
                 }
@@ -272,7 +267,7 @@ impl StateReader<'_> {
     /// Fails with ENAMETOOLONG if the S3 key prefix of `dir`, plus `suffix_bytes` more bytes,
     /// exceeds S3's limit on key length.
     pub(crate) fn check_s3_key_length(&self, dir: InodeId, suffix_bytes: usize) -> FsResult<()> {
-        if self.s3_prefix_of_dir(dir)?.len() + suffix_bytes > KEY_BYTES_MAX {
+        if self.s3_prefix_of_dir(dir)?.len() + suffix_bytes > S3_KEY_BYTES_MAX {
             return Err(FsError::NameTooLong);
         }
         Ok(())
@@ -282,9 +277,9 @@ impl StateReader<'_> {
     /// from S3.
     pub fn s3_prefix_and_listing_state(&self, dir: InodeId) -> FsResult<(String, S3ListingState)> {
         let n = self.dir_inode(dir)?;
-        let origin =
+        let listing_state =
             n.dir.as_ref().map_or(S3ListingState::Complete, |d| d.s3_listing_state.clone());
-        Ok((self.s3_prefix_of_dir(dir)?, origin))
+        Ok((self.s3_prefix_of_dir(dir)?, listing_state))
     }
 
     /// Returns the time at which a directory was last fully listed from S3. `None`: the listing is
@@ -307,7 +302,11 @@ impl StateReader<'_> {
 
     /// Looks up a name without asking S3. The result says that the name exists, is absent, or must
     /// be looked up in S3.
-    pub fn lookup_without_s3(&self, parent: InodeId, name: &[u8]) -> FsResult<LocalLookupResult> {
+    pub fn lookup_without_s3(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+    ) -> FsResult<LookupWithoutS3Result> {
         let dir = self.dir_inode(parent)?;
         self.lookup_in_dir_without_s3(&dir, name)
     }
@@ -319,15 +318,19 @@ impl StateReader<'_> {
         session: SessionId,
         parent: InodeId,
         name: &[u8],
-    ) -> FsResult<(LocalLookupResult, Option<SessionId>)> {
+    ) -> FsResult<(LookupWithoutS3Result, Option<SessionId>)> {
         let dir = self.dir_inode(parent)?;
         Ok((
             self.lookup_in_dir_without_s3(&dir, name)?,
-            self.other_delegation_holder(&dir, session)?,
+            self.delegation_holder_except(&dir, session)?,
         ))
     }
 
-    fn lookup_in_dir_without_s3(&self, dir: &Inode, name: &[u8]) -> FsResult<LocalLookupResult> {
+    fn lookup_in_dir_without_s3(
+        &self,
+        dir: &Inode,
+        name: &[u8],
+    ) -> FsResult<LookupWithoutS3Result> {
         let parent = dir.id;
         if name.len() > NAME_BYTES_MAX {
             return Err(FsError::NameTooLong);
@@ -335,7 +338,7 @@ impl StateReader<'_> {
         self.check_name_in_this_shard(parent, name)?;
         if let Some(id) = self.entry(parent, name)? {
             let n = self.inode(id)?;
-            return Ok(LocalLookupResult::Found {
+            return Ok(LookupWithoutS3Result::Found {
                 attr: n.attr(),
                 needs_attrs: !n.has_loaded_s3_attrs,
             });
@@ -348,10 +351,10 @@ impl StateReader<'_> {
             S3ListingState::Listing { .. } => false,
         });
         if listed || check_name(parent, name).is_err() {
-            return Ok(LocalLookupResult::Absent);
+            return Ok(LookupWithoutS3Result::Absent);
         }
         let (file_key, dir_key) = self.file_and_dir_s3_keys(parent, name)?;
-        Ok(LocalLookupResult::AskS3 { file_key, dir_key })
+        Ok(LookupWithoutS3Result::AskS3 { file_key, dir_key })
     }
 
     /// Returns up to `limit` directories, at or below `root`, whose entries aren't all imported
@@ -362,7 +365,7 @@ impl StateReader<'_> {
         while let Some(at) = stack.pop() {
             let Some(n) = self.find_inode(at)? else { continue };
             let Some(d) = &n.dir else { continue };
-            if d.unlisted_dir_count == 0 {
+            if d.s3_unlisted_dir_count == 0 {
                 continue;
             }
             if d.s3_listing_state != S3ListingState::Complete {
@@ -419,11 +422,11 @@ impl CommandContext<'_> {
         })
     }
 
-    /// Adds `by` to `unlisted_dir_count`, the number of directories not fully listed from S3, in
+    /// Adds `by` to `s3_unlisted_dir_count`, the number of directories not fully listed from S3, in
     /// `dir` and all its ancestors.
-    pub(crate) fn adjust_unlisted_dir_count(&mut self, dir: InodeId, by: i64) -> FsResult<()> {
+    pub(crate) fn adjust_s3_unlisted_dir_count(&mut self, dir: InodeId, by: i64) -> FsResult<()> {
         self.apply_to_dir_and_ancestors(dir, |d| {
-            d.unlisted_dir_count = d.unlisted_dir_count.saturating_add_signed(by);
+            d.s3_unlisted_dir_count = d.s3_unlisted_dir_count.saturating_add_signed(by);
             by != 0
         })
     }
@@ -431,7 +434,7 @@ impl CommandContext<'_> {
     /// Updates the length of the longest S3 key below `dir`, and below each of its ancestors, after
     /// a name was added. Renames need these lengths to check that no key becomes too long.
     /// `suffix_bytes` is the length of the new S3 key, without the prefix of `dir`.
-    pub(crate) fn update_longest_key_suffix(
+    pub(crate) fn update_longest_s3_key_suffix(
         &mut self,
         dir: InodeId,
         suffix_bytes: usize,
@@ -442,10 +445,10 @@ impl CommandContext<'_> {
             let mut n = self.reader().inode(at)?;
             let (name, parent) = (n.name.len() as u32, n.parent);
             let Some(d) = &mut n.dir else { return Ok(()) };
-            if d.longest_key_suffix_bytes >= suffix_len {
+            if d.longest_s3_key_suffix_bytes >= suffix_len {
                 return Ok(());
             }
-            d.longest_key_suffix_bytes = suffix_len;
+            d.longest_s3_key_suffix_bytes = suffix_len;
             self.save_inode(n)?;
             if at == InodeId::ROOT {
                 return Ok(());

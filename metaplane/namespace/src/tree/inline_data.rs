@@ -12,10 +12,10 @@ use crate::StateReader;
 use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
-use crate::state::inode_parts::{InlineDataCharge, charged_inline_data_bytes};
+use crate::state::inode_parts::{InlineDataFootprint, charged_inline_data_bytes};
 use crate::state::tables::*;
 use crate::users::quota::QuotaAccount;
-use ebb_dataplane_protocol::share::fair_share_allows_entry;
+use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use ebb_dataplane_protocol::{
     ContentId, FileLayout, InlineData, InodeId, Lineage, UserId, VolumeId,
 };
@@ -30,13 +30,13 @@ const INLINE_TABLE_BYTES_MAX: u64 = 256 << 20;
 /// Describes the table of inline data when it is so full that some new files can't store their data
 /// inline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct InlineDataFullReport {
+pub struct InlineDataSpaceWarning {
     /// Total bytes of small files' content that this metadata shard stores. The first 2 KiB of each
     /// file don't count, because the file's other records take that much space anyway.
     pub used_bytes: u64,
     /// The user who has the most file content stored in this metadata shard, and how many bytes
     /// that is. Only small files are stored there.
-    pub top_user_and_bytes: Option<(UserId, u64)>,
+    pub largest_user_and_bytes: Option<(UserId, u64)>,
 }
 
 /// How much space for inline data (small files' content in the metadata plane) some volumes use,
@@ -50,7 +50,7 @@ struct InlineDataUsage {
 }
 
 impl InlineDataUsage {
-    fn plus_account(self, account: Option<QuotaAccount>) -> Self {
+    fn add_quota_account_usage(self, account: Option<QuotaAccount>) -> Self {
         let QuotaAccount { used, reserved_for_delegations: reserved, .. } =
             account.unwrap_or_default();
         Self {
@@ -60,21 +60,26 @@ impl InlineDataUsage {
     }
 
     /// Whether a user may add `more` bytes of inline data without exceeding a fair share of the
-    /// space. `self` is that user's current usage. `size` is the space for all users together, and
-    /// `used` is how much of it is taken, both in bytes.
-    fn can_add_within_fair_share(self, more: u64, used: u64, size: u64) -> bool {
+    /// space. `self` is that user's current usage. `capacity_bytes` is the space for all users
+    /// together, and `total_used_bytes` is how much of it is taken, both in bytes.
+    fn can_add_within_fair_share(
+        self,
+        more: u64,
+        total_used_bytes: u64,
+        capacity_bytes: u64,
+    ) -> bool {
         let more = more + self.reserved_bytes;
-        fair_share_allows_entry(
-            size as usize,
-            (used + more) as usize,
+        is_user_within_table_fair_share(
+            capacity_bytes as usize,
+            (total_used_bytes + more) as usize,
             (self.stored_bytes + more) as usize,
         )
     }
 }
 
 impl Inode {
-    pub(crate) fn inline_data_charge(&self) -> InlineDataCharge {
-        InlineDataCharge {
+    pub(crate) fn inline_data_footprint(&self) -> InlineDataFootprint {
+        InlineDataFootprint {
             size_bytes: self.layout.inline_data_bytes,
             is_in_job_dir: self.has_inline_data() && self.is_in_job_dir(),
         }
@@ -105,14 +110,18 @@ impl StateReader<'_> {
     pub(crate) fn layout_of(&self, n: &Inode) -> FsResult<FileLayout> {
         let mut layout = n.layout.clone();
         self.load_inline_data_into_layout(n.id, &mut layout);
-        if layout.is_inline_data_omitted() { Err(corrupt("inline data")) } else { Ok(layout) }
+        if layout.is_inline_data_omitted() {
+            Err(corrupt_record_error("inline data"))
+        } else {
+            Ok(layout)
+        }
     }
 
     /// Returns how much space for small files' content (inline data) all jobs of a user take in
     /// this metadata shard. This includes space reserved for files that clients haven't sent yet.
     fn inline_data_usage_in_jobs(&self, user: UserId) -> FsResult<InlineDataUsage> {
         Ok(InlineDataUsage::default()
-            .plus_account(self.quota_account(VolumeId::all_jobs_pseudo_volume(user))?))
+            .add_quota_account_usage(self.quota_account(VolumeId::all_jobs_pseudo_volume(user))?))
     }
 
     /// Returns how many bytes of inline data are stored in, or set aside for, all volumes and
@@ -124,7 +133,7 @@ impl StateReader<'_> {
     ) -> FsResult<InlineDataUsage> {
         let mut own = user_table.volumes.iter().filter(|volume| volume.owner == user);
         own.try_fold(self.inline_data_usage_in_jobs(user)?, |sum, v| {
-            Ok(sum.plus_account(self.quota_account(v.id)?))
+            Ok(sum.add_quota_account_usage(self.quota_account(v.id)?))
         })
     }
 
@@ -191,7 +200,7 @@ impl StateReader<'_> {
     /// Programs were already told that these writes succeeded, so the limit is looser than usual.
     /// The volume's owner may fill up to 7/8 of the space, whatever other users have stored. Only
     /// sessions that used a token are checked.
-    pub(crate) fn has_inline_space_for_ended_session(
+    pub(crate) fn can_store_ended_session_inline_data(
         &self,
         charged_bytes: u64,
         dir: &Inode,
@@ -217,7 +226,7 @@ impl StateReader<'_> {
     /// Returns a report if this metadata shard is running out of space for small files' content
     /// (inline data), and else `None`. The space counts as running out if at least one user
     /// couldn't store another file of the maximum inline size.
-    pub fn inline_data_full_report(&self) -> FsResult<Option<InlineDataFullReport>> {
+    pub fn inline_data_space_warning(&self) -> FsResult<Option<InlineDataSpaceWarning>> {
         let (more, size) =
             (charged_inline_data_bytes(InlineData::BYTES_MAX), INLINE_TABLE_BYTES_MAX);
         let bytes = self.counter(StateCounter::InlineBytes)?;
@@ -238,8 +247,10 @@ impl StateReader<'_> {
             largest = largest.max((own.stored_bytes, user));
         }
         let largest = (largest.0 > 0).then_some((largest.1, largest.0));
-        Ok(is_crowded
-            .then_some(InlineDataFullReport { used_bytes: bytes, top_user_and_bytes: largest }))
+        Ok(is_crowded.then_some(InlineDataSpaceWarning {
+            used_bytes: bytes,
+            largest_user_and_bytes: largest,
+        }))
     }
 }
 
@@ -277,8 +288,8 @@ impl CommandContext<'_> {
     pub(crate) fn update_inline_data_table(
         &mut self,
         inode: InodeId,
-        was: InlineDataCharge,
-        is: InlineDataCharge,
+        was: InlineDataFootprint,
+        is: InlineDataFootprint,
     ) -> FsResult<()> {
         if was == is {
             return Ok(());
@@ -293,7 +304,7 @@ impl CommandContext<'_> {
             self.kv.put(&place, &inline_data);
         }
         for ((counter, was), (_, is)) in
-            was.inline_byte_counter_amounts().into_iter().zip(is.inline_byte_counter_amounts())
+            was.amounts_by_counter().into_iter().zip(is.amounts_by_counter())
         {
             self.kv.add_to_counter(counter, is - was)?;
         }

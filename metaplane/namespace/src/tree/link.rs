@@ -16,9 +16,9 @@ use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{BackingObject, ContentId, InodeId, LayoutVersion, NAME_BYTES_MAX};
-use ebb_metaplane_protocol::attr::{LINKS_MAX, Permissions};
+use ebb_metaplane_protocol::attr::{HARD_LINKS_PER_INODE_MAX, Permissions};
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::flush::{HardLinkTag, HardLinkVersion};
+use ebb_metaplane_protocol::flush::{HardLinkTag, HardLinkedFileVersion};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
 impl Inode {
@@ -33,19 +33,19 @@ impl Inode {
 
     /// Returns the inode id that `stat` reports: the linked file's id if this inode is a hard link,
     /// otherwise its own id.
-    pub(crate) fn stat_inode_id(&self) -> InodeId {
+    pub(crate) fn client_visible_inode_id(&self) -> InodeId {
         self.hard_link_target().unwrap_or(self.id)
     }
 
     /// Combines this file's inode id with a version of its content and a version of its attributes.
     /// Each name of a hard-linked file has its own S3 object. All these objects carry the returned
     /// value in their metadata, which shows that they are one file.
-    pub(crate) fn hard_link_version(
+    pub(crate) fn make_hard_link_version(
         &self,
         content: ContentId,
         attr_version: u64,
-    ) -> HardLinkVersion {
-        HardLinkVersion { inode_id: self.id.0, content_id: content.0, attr_version }
+    ) -> HardLinkedFileVersion {
+        HardLinkedFileVersion { inode_id: self.id.0, content_id: content.0, attr_version }
     }
 
     /// Whether this is a file with more than one name.
@@ -60,7 +60,7 @@ impl Inode {
     pub(crate) fn is_s3_object_up_to_date(&self) -> bool {
         let at = self.layout.backing_object.as_ref().map(|b| b.key.as_str());
         self.flush_phase == FlushPhase::Clean
-            && at.is_some_and(|key| self.is_up_to_date_at_s3_key(key))
+            && at.is_some_and(|key| self.matches_s3_object_at(key))
     }
 }
 
@@ -68,21 +68,17 @@ impl StateReader<'_> {
     /// Looks up a name in a directory, without following a hard link. Each additional name of a
     /// file is stored as a small inode of its own. For such a name, this returns that inode's id
     /// instead of the file's.
-    pub fn lookup_nofollow_hard_link(
-        &self,
-        dir: InodeId,
-        name: &[u8],
-    ) -> FsResult<Option<InodeId>> {
+    pub fn lookup_raw_dir_entry(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<InodeId>> {
         match self.0.get(&key(DIR_ENTRY_TABLE, &[&be_bytes(dir.0), name])) {
             None => Ok(None),
-            Some(v) => Ok(Some(decode_entry_nofollow_hard_link(&v)?)),
+            Some(v) => Ok(Some(decode_raw_dir_entry(&v)?)),
         }
     }
 
     /// Loads the inode for a name that an unlink, rmdir or rename is about to remove. For a hard
     /// link, loads the link's own internal inode, not the linked file. Fails with ENOENT if the
     /// name doesn't exist.
-    pub(crate) fn load_entry_nofollow_hard_link(
+    pub(crate) fn load_inode_of_raw_dir_entry(
         &self,
         parent: InodeId,
         name: &[u8],
@@ -91,7 +87,7 @@ impl StateReader<'_> {
         if name.len() > NAME_BYTES_MAX {
             return Err(FsError::NameTooLong);
         }
-        match self.lookup_nofollow_hard_link(parent, name)? {
+        match self.lookup_raw_dir_entry(parent, name)? {
             Some(id) => self.inode(id),
             None => Err(FsError::NotFound),
         }
@@ -101,22 +97,26 @@ impl StateReader<'_> {
     /// name of a file is stored as a small inode that points to the file, and that clients never
     /// see.
     pub fn resolve_hard_link(&self, id: InodeId) -> FsResult<InodeId> {
-        Ok(self.find_inode(id)?.map_or(id, |n| n.stat_inode_id()))
+        Ok(self.find_inode(id)?.map_or(id, |n| n.client_visible_inode_id()))
     }
 
     /// Returns the ids of the internal inodes that represent a file's additional names, one for
     /// each hard link.
     pub fn hard_links_of_file(&self, file: InodeId) -> FsResult<Vec<InodeId>> {
-        self.scan_prefix(&key(HARD_LINK_TABLE, &[&be_bytes(file.0)]), None, LINKS_MAX as usize)
-            .iter()
-            .map(|(k, _)| Ok(InodeId(u64_at(k, 9)?)))
-            .collect()
+        self.scan_prefix(
+            &key(HARD_LINK_TABLE, &[&be_bytes(file.0)]),
+            None,
+            HARD_LINKS_PER_INODE_MAX as usize,
+        )
+        .iter()
+        .map(|(k, _)| Ok(InodeId(u64_at(k, 9)?)))
+        .collect()
     }
 
     /// Finds a hard link to `file` whose S3 object is up to date. S3 has no hard links, so each
     /// additional name has its own copy of the file's object. That copy is made again after each
     /// upload of the file.
-    pub(crate) fn find_hard_link_with_clean_copy(
+    pub(crate) fn find_hard_link_up_to_date_in_s3(
         &self,
         file: InodeId,
     ) -> FsResult<Option<InodeId>> {
@@ -132,7 +132,7 @@ impl StateReader<'_> {
 /// Decodes the inode id from a stored directory entry. A hard link's entry has two ids: the linked
 /// file, and a small inode that stands for this additional name. This function then returns the
 /// second id.
-pub(crate) fn decode_entry_nofollow_hard_link(entry: &[u8]) -> FsResult<InodeId> {
+pub(crate) fn decode_raw_dir_entry(entry: &[u8]) -> FsResult<InodeId> {
     u64_at(entry, if entry.len() > 8 { 8 } else { 0 }).map(InodeId)
 }
 
@@ -171,14 +171,14 @@ impl CommandContext<'_> {
         if n.is_in_job_dir() {
             return Err(FsError::NotPermitted("a file in a job has one name".into()));
         }
-        if n.nlink >= LINKS_MAX {
+        if n.nlink >= HARD_LINKS_PER_INODE_MAX {
             return Err(FsError::TooManyLinks);
         }
         if !n.has_loaded_s3_attrs {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
         }
         n.check_data_not_lost()?;
-        self.reader().check_quota_for_adding(&dir, 0, n.used_bytes())?;
+        self.reader().check_quota_for_adding_to_dir(&dir, 0, n.used_bytes())?;
         let id = self.new_inode_id(parent, FileKind::HardLink)?;
         let mut link =
             Inode::new(id, FileKind::HardLink, parent, name, Permissions::default(), self.now);
@@ -196,7 +196,7 @@ impl CommandContext<'_> {
         self.save_inode(n)?;
         self.save_hard_link_inode(LoadedInode::from_new_inode(link))?;
         self.update_dir_times_and_nlink(parent, 0)?;
-        self.update_longest_key_suffix(parent, name.len())?;
+        self.update_longest_s3_key_suffix(parent, name.len())?;
         Ok(OpOutcome::Attr(attr))
     }
 
@@ -205,7 +205,10 @@ impl CommandContext<'_> {
     pub(crate) fn save_hard_link_inode(&mut self, link: LoadedInode) -> FsResult<()> {
         let (parent, name) = (link.parent, link.name.clone());
         self.kv.put(
-            &key(HARD_LINK_TABLE, &[&be_bytes(link.stat_inode_id().0), &be_bytes(link.id.0)]),
+            &key(
+                HARD_LINK_TABLE,
+                &[&be_bytes(link.client_visible_inode_id().0), &be_bytes(link.id.0)],
+            ),
             &[],
         );
         self.put_dir_entry_for_inode(parent, &name, &link);
@@ -244,11 +247,11 @@ impl CommandContext<'_> {
     ///
     /// Prefers a link whose S3 object is up to date, and makes that object the file's backing
     /// object. Returns `false` if the file has no hard link.
-    pub(crate) fn try_rename_file_to_its_hard_link(
+    pub(crate) fn try_promote_link_to_primary_name(
         &mut self,
         mut n: LoadedInode,
     ) -> FsResult<bool> {
-        let first = match self.reader().find_hard_link_with_clean_copy(n.id)? {
+        let first = match self.reader().find_hard_link_up_to_date_in_s3(n.id)? {
             None => self.reader().hard_links_of_file(n.id)?.first().copied(),
             Some(link) => Some(link),
         };
@@ -261,13 +264,13 @@ impl CommandContext<'_> {
         self.put_entry(parent, &name, n.id);
         let idle = matches!(n.flush_phase, FlushPhase::Clean | FlushPhase::Dirty)
             && !n.is_backing_object_lost;
-        let same =
+        let clean_link_object =
             link.layout.backing_object.clone().filter(|_| idle && link.is_s3_object_up_to_date());
-        match (same, n.layout.backing_object.clone()) {
+        match (clean_link_object, n.layout.backing_object.clone()) {
             (Some(theirs), Some(mine)) => {
                 // Schedule the delete of the old S3 object before saving the inode. The delete's
                 // precondition needs the old etag, which is read from the stored inode.
-                self.release_s3_key(&mine.key, n.id)?;
+                self.release_s3_key_for_delete(&mine.key, n.id)?;
                 let truncated_to_bytes = mine.truncated_to_bytes.min(theirs.length);
                 let at = theirs.key.clone();
                 n.layout.backing_object = Some(BackingObject { truncated_to_bytes, ..theirs });
@@ -331,8 +334,9 @@ impl CommandContext<'_> {
             content = u64_at(&v, 8)?;
             first = self.reader().find_inode(InodeId(u64_at(&v, 0)?))?;
         }
-        let can_link_to =
-            |f: &LoadedInode| f.is_file() && f.id != id && (1..LINKS_MAX).contains(&f.nlink);
+        let can_link_to = |f: &LoadedInode| {
+            f.is_file() && f.id != id && (1..HARD_LINKS_PER_INODE_MAX).contains(&f.nlink)
+        };
         // Never link files of different volumes, even if their S3 objects have the same hard link
         // tag. The link would give access to another volume's file (R114).
         if let Some(file) = &first
@@ -427,7 +431,7 @@ impl CommandContext<'_> {
                     self.remove_inode(link)?;
                     self.update_dir_times_and_nlink(parent, 0)?;
                     if let Some(key) = key {
-                        self.recompute_needs_delete(&key)?;
+                        self.reevaluate_s3_object_delete(&key)?;
                     }
                 }
             }

@@ -26,10 +26,10 @@ impl Inode {
         self.etag = self.etag.derive_after_write(self.id, self.ctime);
     }
 
-    fn suppress_s3_marker(&mut self) {
+    fn suppress_s3_dir_marker(&mut self) {
         (self.flush_phase, self.attr_version_in_s3) = (FlushPhase::Clean, self.attr_version);
         if let Some(dir) = &mut self.dir {
-            dir.is_s3_marker_suppressed = true;
+            dir.is_s3_dir_marker_suppressed = true;
         }
     }
 }
@@ -42,7 +42,7 @@ impl StateReader<'_> {
         let Some(id) = self.inode_at_key(s3_key)? else { return Ok(false) };
         let wants_none = |n: LoadedInode| {
             n.is_dir_without_s3_marker()
-                && n.dir.as_ref().is_some_and(|d| d.is_s3_marker_suppressed)
+                && n.dir.as_ref().is_some_and(|d| d.is_s3_dir_marker_suppressed)
         };
         Ok(!s3_key.ends_with('/') || !self.find_inode(id)?.is_some_and(wants_none))
     }
@@ -64,23 +64,23 @@ impl CommandContext<'_> {
     }
 
     /// Creates a directory without writing the usual empty object `dir/` to S3, so the directory
-    /// needs no flush. `owner` gives its mode, user and group.
+    /// needs no flush. `permissions` gives its mode, user and group.
     pub(crate) fn mkdir_without_s3_marker(
         &mut self,
         parent: InodeId,
         name: &[u8],
-        owner: Permissions,
+        permissions: Permissions,
     ) -> FsResult<OpOutcome> {
         self.reader().check_new_name(parent, name, true)?;
-        let mut n = self.new_inode(parent, name, FileKind::Directory, owner)?;
-        n.suppress_s3_marker();
+        let mut n = self.new_inode(parent, name, FileKind::Directory, permissions)?;
+        n.suppress_s3_dir_marker();
         let inherited = self.reader().inherited_xattrs(parent)?;
         self.put_xattrs(&mut n, &inherited);
         let attr = n.attr();
         self.put_entry(parent, name, n.id);
         self.save_inode(LoadedInode::from_new_inode(n))?;
         self.touch_dir_without_dirtying(parent, 1)?;
-        self.update_longest_key_suffix(parent, name.len() + 1)?;
+        self.update_longest_s3_key_suffix(parent, name.len() + 1)?;
         Ok(OpOutcome::Attr(attr))
     }
 
@@ -91,7 +91,7 @@ impl CommandContext<'_> {
         name: &[u8],
         what: DeleteTarget,
     ) -> FsResult<OpOutcome> {
-        let n = self.reader().load_entry_nofollow_hard_link(parent, name)?;
+        let n = self.reader().load_inode_of_raw_dir_entry(parent, name)?;
         match (what, n.is_dir()) {
             (DeleteTarget::File(_), true) => return Err(FsError::IsDirectory),
             (DeleteTarget::File(None), false) => {}
@@ -107,7 +107,7 @@ impl CommandContext<'_> {
             (DeleteTarget::Implied, true) if !n.is_dir_without_s3_marker() => {
                 return Err(FsError::NotEmpty);
             }
-            (_, true) => self.reader().check_removable(&n, session)?,
+            (_, true) => self.reader().check_rmdir_allowed(&n, session)?,
         }
         let key = self.reader().s3_key_of_inode(&n)?;
         self.delete_entry(parent, name);
@@ -118,7 +118,7 @@ impl CommandContext<'_> {
 
     /// Deletes the marker object of a directory that has entries. The directory itself stays.
     fn delete_dir_marker(&mut self, mut n: LoadedInode) -> FsResult<OpOutcome> {
-        self.reader().refuse_in_shutdown()?;
+        self.reader().check_not_shutting_down()?;
         if !n.has_loaded_s3_attrs {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
         }
@@ -137,12 +137,12 @@ impl CommandContext<'_> {
         // inode.
         let old = n.layout.backing_object.take();
         if let Some(old) = &old {
-            self.release_s3_key(&old.key, id)?;
+            self.release_s3_key_for_delete(&old.key, id)?;
         }
-        n.suppress_s3_marker();
+        n.suppress_s3_dir_marker();
         n.advance_ctime(self.now);
         self.save_inode(n)?;
-        key.map_or(Ok(()), |key| self.recompute_needs_delete(&key))?;
+        key.map_or(Ok(()), |key| self.reevaluate_s3_object_delete(&key))?;
         Ok(OpOutcome::Done)
     }
 }

@@ -7,20 +7,20 @@ use crate::state::client_records::OpenFileHandle;
 use crate::state::counters::StateCounter;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::round_up_to_stripes;
-use crate::state::tables::{CommandContext, NEW_SHARD_BY_HANDLE_TABLE, be_bytes, key};
+use crate::state::tables::{CommandContext, REDIRECT_SHARD_BY_HANDLE_TABLE, be_bytes, key};
 use crate::tree::directory::check_name;
 use crate::users::job::JobCommandHandler;
-use ebb_dataplane_protocol::{GrantMode, HandleId, InodeId, SessionId};
+use ebb_dataplane_protocol::{AccessGrantMode, HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::{Permissions, SetAttr, TimeChange};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 use ebb_metaplane_protocol::op::{HANDLES_PER_RELEASE_MAX, Op, OpenMode, WriteCommitRequest};
-use ebb_metaplane_protocol::shards::ShardMessageEvent;
+use ebb_metaplane_protocol::shards::ShardMessageBody;
 use ebb_metaplane_protocol::touches::{NameInDir, OpEffects};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
 impl StateReader<'_> {
-    pub(crate) fn refuse_in_shutdown(&self) -> FsResult<()> {
+    pub(crate) fn check_not_shutting_down(&self) -> FsResult<()> {
         match self.counter(StateCounter::ShuttingDown)? {
             0 => Ok(()),
             _ => Err(FsError::ShuttingDown),
@@ -41,10 +41,10 @@ impl StateReader<'_> {
             .removed_name
             .is_some_and(|p| p.dir == InodeId::ROOT && p.name == RESERVED_DIR_NAME)
         {
-            return Err(crate::users::job::reserved_dir_error());
+            return Err(crate::users::job::reserved_ebb_dir_error());
         }
         if let Some(inode) = touches.target_inode
-            && self.conflicting_delegated_dir_by_id(inode, session)?.is_some()
+            && self.delegated_dir_blocking_inode_id(inode, session)?.is_some()
         {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_DIR_DELEGATED));
         }
@@ -93,8 +93,8 @@ impl StateReader<'_> {
             return Err(FsError::NotFound);
         }
         self.check_s3_key_length(dir.id, name.len() + usize::from(is_dir))?;
-        self.check_quota_for_adding(dir, 1, 0)?;
-        self.refuse_in_shutdown()
+        self.check_quota_for_adding_to_dir(dir, 1, 0)?;
+        self.check_not_shutting_down()
     }
 
     /// Looks up a name that must exist, and loads the inode that clients see. For a hard link, that
@@ -126,23 +126,23 @@ impl CommandContext<'_> {
                     None => {
                         self.reader().check_can_add_name(&dir, name, false)?;
                         if open.write {
-                            self.reader().check_quota_for_adding(&dir, 0, 1)?;
+                            self.reader().check_quota_for_adding_to_dir(&dir, 0, 1)?;
                         }
-                        let owner = Permissions { mode: *mode, uid: *uid, gid: *gid };
-                        self.create(session, *parent, name, owner, *open)
+                        let permissions = Permissions { mode: *mode, uid: *uid, gid: *gid };
+                        self.create(session, *parent, name, permissions, *open)
                     }
                 }
             }
             Op::Open { inode, open } => self.open_file(session, *inode, *open),
             Op::Regrant { handle, write, write_end } => {
-                self.renew_handle_grant(session, *handle, *write, *write_end)
+                self.renew_access_grant_for_handle(session, *handle, *write, *write_end)
             }
             Op::Release { handles } => {
                 if handles.len() > HANDLES_PER_RELEASE_MAX {
                     return Err(FsError::Invalid("too many handles in one request".into()));
                 }
                 for handle in handles {
-                    self.reader().check_open_file_not_moving_shards(session, *handle)?;
+                    self.reader().check_handle_not_moving_shards(session, *handle)?;
                 }
                 for handle in handles {
                     self.close_handle_in_owning_shard(session, *handle)?;
@@ -152,13 +152,13 @@ impl CommandContext<'_> {
             Op::Commit(c) => self.commit_write(session, c).map(OpOutcome::Attr),
             Op::CreateTmpfile { purpose, dir, .. } => self.create_tmpfile(session, *purpose, *dir),
             Op::Cancel { .. } => Err(FsError::Invalid("the operation was cancelled".into())),
-            Op::Publish(p) => self.publish_file_atomically(session, p),
+            Op::Publish(p) => self.publish_complete_file(session, p),
             Op::Batch(batch) => self.apply_change_batch(session, batch),
-            Op::Lock { inode, file, lock, wait } => {
-                self.lock(session, *inode, *file, lock, *wait).map(|()| OpOutcome::Done)
-            }
+            Op::Lock { inode, file, lock, wait } => self
+                .lock_or_unlock_range(session, *inode, *file, lock, *wait)
+                .map(|()| OpOutcome::Done),
             Op::ReleaseLocks { inode, file } => {
-                self.release_locks(session, *inode, *file).map(|()| OpOutcome::Done)
+                self.release_locks_of_open_file(session, *inode, *file).map(|()| OpOutcome::Done)
             }
             Op::Append { inode, handle } => self.lock_and_open_for_append(session, *inode, *handle),
             Op::BeginJob { label, hints, hold_ms } => {
@@ -176,13 +176,13 @@ impl CommandContext<'_> {
             Op::Mkdir { parent, name, mode, uid, gid } => {
                 self.reader().check_new_name(*parent, name, true)?;
                 let kind = FileKind::Directory;
-                let owner = Permissions { mode: *mode, uid: *uid, gid: *gid };
-                let n = self.create_inode(*parent, name, kind, owner, &[])?;
+                let permissions = Permissions { mode: *mode, uid: *uid, gid: *gid };
+                let n = self.create_inode(*parent, name, kind, permissions, &[])?;
                 Ok(OpOutcome::Attr(n.attr()))
             }
             Op::MkdirWithoutMarker { parent, name, mode, uid, gid } => {
-                let owner = Permissions { mode: *mode, uid: *uid, gid: *gid };
-                self.mkdir_without_s3_marker(*parent, name, owner)
+                let permissions = Permissions { mode: *mode, uid: *uid, gid: *gid };
+                self.mkdir_without_s3_marker(*parent, name, permissions)
             }
             Op::Delete { parent, name, what } => {
                 self.delete_with_s3_semantics(session, *parent, name, *what)
@@ -196,28 +196,28 @@ impl CommandContext<'_> {
                     return Err(FsError::NameTooLong);
                 }
                 let mode = if *kind == FileKind::Symlink { 0o777 } else { *mode };
-                let owner = Permissions { mode, uid: *uid, gid: *gid };
-                let n = self.create_inode(*parent, name, *kind, owner, content)?;
+                let permissions = Permissions { mode, uid: *uid, gid: *gid };
+                let n = self.create_inode(*parent, name, *kind, permissions, content)?;
                 Ok(OpOutcome::Attr(n.attr()))
             }
             Op::Link { inode, parent, name } => self.link(*inode, *parent, name),
             Op::Unlink { parent, name } => {
-                let n = self.reader().load_entry_nofollow_hard_link(*parent, name)?;
+                let n = self.reader().load_inode_of_raw_dir_entry(*parent, name)?;
                 if n.is_dir() {
                     return Err(FsError::IsDirectory);
                 }
-                self.remove_name(&n)
+                self.remove_dir_entry_and_unlink(&n)
             }
             Op::Rmdir { parent, name } => {
                 if name == b"." {
                     return Err(FsError::Invalid("rmdir of '.'".into()));
                 }
-                let n = self.reader().load_entry_nofollow_hard_link(*parent, name)?;
+                let n = self.reader().load_inode_of_raw_dir_entry(*parent, name)?;
                 if !n.is_dir() {
                     return Err(FsError::NotDirectory);
                 }
-                self.reader().check_removable(&n, session)?;
-                self.remove_name(&n)
+                self.reader().check_rmdir_allowed(&n, session)?;
+                self.remove_dir_entry_and_unlink(&n)
             }
             Op::Rename { parent, name, new_parent, new_name, flags } => {
                 let from = NameInDir { dir: *parent, name };
@@ -233,12 +233,12 @@ impl CommandContext<'_> {
         parent: InodeId,
         name: &[u8],
         kind: FileKind,
-        owner: Permissions,
+        permissions: Permissions,
         target: &[u8],
     ) -> FsResult<Inode> {
-        let mut n = self.new_inode(parent, name, kind, owner)?;
+        let mut n = self.new_inode(parent, name, kind, permissions)?;
         n.kind_specific_data = target.to_vec();
-        n.size = kind.stat_size_from_content(target);
+        n.size = kind.st_size_for_content(target);
         if n.is_dir() {
             let inherited = self.reader().inherited_xattrs(parent)?;
             self.put_xattrs(&mut n, &inherited);
@@ -254,13 +254,19 @@ impl CommandContext<'_> {
         parent: InodeId,
         name: &[u8],
         kind: FileKind,
-        owner: Permissions,
+        permissions: Permissions,
     ) -> FsResult<Inode> {
         let id = self.new_inode_id(parent, kind)?;
         let dir = self.reader().inode(parent)?;
-        let mut n =
-            Inode::new(id, kind, parent, name, dir.permissions_for_child(kind, owner), self.now);
-        n.set_in_job_dir(dir.is_in_job_dir());
+        let mut n = Inode::new(
+            id,
+            kind,
+            parent,
+            name,
+            dir.permissions_for_child(kind, permissions),
+            self.now,
+        );
+        n.set_is_in_job_dir(dir.is_in_job_dir());
         n.volume = self.reader().derive_volume_from_parent(&n)?;
         n.mark_dirty(self.now);
         Ok(n)
@@ -272,7 +278,7 @@ impl CommandContext<'_> {
         self.put_entry(parent, &n.name, n.id);
         self.save_inode(LoadedInode::from_new_inode(n))?;
         self.update_dir_times_and_nlink(parent, i32::from(is_dir))?;
-        self.update_longest_key_suffix(parent, below + usize::from(is_dir))
+        self.update_longest_s3_key_suffix(parent, below + usize::from(is_dir))
     }
 
     /// Makes a file and opens it. The caller has checked the name.
@@ -281,16 +287,16 @@ impl CommandContext<'_> {
         session: SessionId,
         parent: InodeId,
         name: &[u8],
-        owner: Permissions,
+        permissions: Permissions,
         open: OpenMode,
     ) -> FsResult<OpOutcome> {
         self.reader().check_handle_limit(session)?;
-        let mut n = self.new_inode(parent, name, FileKind::File, owner)?;
+        let mut n = self.new_inode(parent, name, FileKind::File, permissions)?;
         let id = n.id;
         if open.write {
             n.prepare_for_write_grant(0, self.now)?;
         }
-        let mode = if open.write { GrantMode::Write } else { GrantMode::Read };
+        let mode = if open.write { AccessGrantMode::Write } else { AccessGrantMode::Read };
         let grant = self.reader().make_file_access_grant(&n, session, mode)?;
         let (object_lineage_at_open, attr) = (n.layout.object_lineage, n.attr());
         self.insert_new_inode(n)?;
@@ -319,7 +325,7 @@ impl CommandContext<'_> {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
         }
         if open.write || open.truncate {
-            self.reader().refuse_in_shutdown()?;
+            self.reader().check_not_shutting_down()?;
             self.reader().check_append_lock(session, inode)?;
         }
         if open.truncate {
@@ -338,7 +344,7 @@ impl CommandContext<'_> {
             })?;
         }
         let mut notice = None;
-        n.set_awaits_inline_data(false);
+        n.set_awaits_client_inline_data(false);
         if open.truncate {
             notice = n.resize(0, self.now)?;
             n.mtime = self.now;
@@ -346,9 +352,9 @@ impl CommandContext<'_> {
         }
         if open.write {
             n.prepare_for_write_grant(0, self.now)?;
-            n.last_command_sequences.record_write_or_lock(self.effective_command_sequence);
+            n.command_sequences.advance_write_or_lock_sequence(self.change_order_sequence);
         }
-        let mode = if open.write { GrantMode::Write } else { GrantMode::Read };
+        let mode = if open.write { AccessGrantMode::Write } else { AccessGrantMode::Read };
         let grant = self.reader().make_access_grant_within_quota(&n, session, mode, 0)?;
         let object_lineage_at_open = n.layout.object_lineage;
         let attr = n.attr();
@@ -365,7 +371,7 @@ impl CommandContext<'_> {
         Ok(OpOutcome::Opened { attr, handle, grant, created: false })
     }
 
-    pub(crate) fn renew_handle_grant(
+    pub(crate) fn renew_access_grant_for_handle(
         &mut self,
         session: SessionId,
         handle: HandleId,
@@ -373,28 +379,29 @@ impl CommandContext<'_> {
         write_end: u64,
     ) -> FsResult<OpOutcome> {
         self.reader().check_handle_in_this_shard(session, handle)?;
-        let mut h = self.reader().handle(session, handle)?.ok_or(FsError::Stale)?;
+        let mut h = self.reader().find_open_handle(session, handle)?.ok_or(FsError::Stale)?;
         let mut n = self.reader().file_inode(h.inode)?;
         if n.layout.object_lineage != h.object_lineage_at_open {
             return Err(FsError::Stale);
         }
         if write {
-            self.reader().refuse_in_shutdown()?;
-            let reserved = n.write_offset_limit;
+            self.reader().check_not_shutting_down()?;
+            let reserved = n.granted_write_offset_limit;
             self.reader().check_quota_for_write(&n, write_end)?;
             n.prepare_for_write_grant(write_end, self.now)?;
             if self.reader().has_byte_quota(n.volume) {
-                // `prepare_for_write_grant` may have doubled `write_offset_limit`, to leave room
-                // for later writes. But the quota was checked only up to `write_end`. So lower the
-                // limit to what this write needs.
-                n.write_offset_limit = reserved.max(round_up_to_stripes(n.size.max(write_end)));
+                // `prepare_for_write_grant` may have doubled `granted_write_offset_limit`, to leave
+                // room for later writes. But the quota was checked only up to `write_end`. So lower
+                // the limit to what this write needs.
+                n.granted_write_offset_limit =
+                    reserved.max(round_up_to_stripes(n.size.max(write_end)));
             }
             if !h.was_granted_write_access {
                 h.was_granted_write_access = true;
                 self.put_handle(handle, &h);
             }
         }
-        let mode = if write { GrantMode::Write } else { GrantMode::Read };
+        let mode = if write { AccessGrantMode::Write } else { AccessGrantMode::Read };
         let grant = self.reader().make_access_grant_within_quota(&n, session, mode, write_end)?;
         let attr = n.attr();
         self.save_inode(n)?;
@@ -407,15 +414,15 @@ impl CommandContext<'_> {
         session: SessionId,
         handle: HandleId,
     ) -> FsResult<()> {
-        match self.reader().handle(session, handle)? {
+        match self.reader().find_open_handle(session, handle)? {
             Some(h) => self.close_handle(handle, &h),
-            None => match self.reader().new_shard_of_moved_handle(session, handle) {
+            None => match self.reader().redirect_shard_for_handle(session, handle) {
                 Some(to) => {
                     self.kv.delete(&key(
-                        NEW_SHARD_BY_HANDLE_TABLE,
+                        REDIRECT_SHARD_BY_HANDLE_TABLE,
                         &[&be_bytes(session.0), &be_bytes(handle.0)],
                     ));
-                    self.queue_message_to_shard(to, ShardMessageEvent::Closed(session, handle))
+                    self.queue_message_to_shard(to, ShardMessageBody::Closed(session, handle))
                 }
                 None => Ok(()),
             },
@@ -432,15 +439,15 @@ impl CommandContext<'_> {
             return Err(FsError::Stale);
         }
         let before = n.size;
-        if n.merge_commit(c, self.now)? {
-            n.record_attr_change_with_ctime(c.mtime.unwrap_or(self.now), self.now);
+        if n.apply_write_commit(c, self.now)? {
+            n.record_attr_change_at_client_time(c.mtime.unwrap_or(self.now), self.now);
         }
         // Check the quota again before the file grows. Each permission to write was checked against
         // the quota on its own, but many of them together may far exceed it (R123).
         if n.size > before
             && self
                 .reader()
-                .would_be_far_over_quota(n.volume, (n.size - before) * n.times_charged_to_quota())
+                .would_be_far_over_quota(n.volume, (n.size - before) * n.quota_size_multiplier())
         {
             return Err(FsError::QuotaExceeded);
         }
@@ -459,7 +466,7 @@ impl CommandContext<'_> {
         if n.hard_link_target().is_some() {
             return Err(FsError::Stale);
         }
-        self.reader().refuse_in_shutdown()?;
+        self.reader().check_not_shutting_down()?;
         if !n.has_loaded_s3_attrs {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
         }
@@ -510,7 +517,7 @@ impl CommandContext<'_> {
     ) -> FsResult<OpOutcome> {
         let mut n = self.reader().file_inode(inode)?;
         if size > n.size {
-            self.reader().refuse_in_shutdown()?;
+            self.reader().check_not_shutting_down()?;
             self.reader().check_append_lock(session, inode)?;
             self.reader().check_quota_for_write(&n, size)?;
             n.check_data_not_lost()?;
@@ -527,7 +534,7 @@ impl CommandContext<'_> {
     /// Removes an inode's directory entry, and deletes the inode if nothing else refers to it. Also
     /// schedules the deletion of the inode's S3 object and of its data on the data nodes,
     /// atomically with the removal of the name (I6).
-    pub(crate) fn remove_name(&mut self, n: &LoadedInode) -> FsResult<OpOutcome> {
+    pub(crate) fn remove_dir_entry_and_unlink(&mut self, n: &LoadedInode) -> FsResult<OpOutcome> {
         let key = self.reader().s3_key_of_inode(n)?;
         self.delete_entry(n.parent, &n.name);
         self.update_dir_times_and_nlink(n.parent, -i32::from(n.is_dir()))?;
@@ -542,14 +549,14 @@ impl Inode {
     /// a later truncate has cut the write off.
     ///
     /// Returns whether anything changed. After an error the inode is unchanged.
-    pub(crate) fn merge_commit(
+    pub(crate) fn apply_write_commit(
         &mut self,
         c: &WriteCommitRequest,
         now: UnixNanos,
     ) -> FsResult<bool> {
         if c.end_offsets_by_generation
             .iter()
-            .any(|&(g, end)| end > self.write_offset_limit || g > self.write_generation)
+            .any(|&(g, end)| end > self.granted_write_offset_limit || g > self.write_generation)
         {
             return Err(FsError::Invalid("no grant covers these writes".into()));
         }
@@ -558,7 +565,7 @@ impl Inode {
         }
         let before = self.size;
         for &(generation, end) in &c.end_offsets_by_generation {
-            self.grow_size_to_written_end_offset(generation, end);
+            self.extend_size_for_write(generation, end);
         }
         if !c.end_offsets_by_generation.is_empty() {
             self.renew_etag();

@@ -12,15 +12,16 @@ use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::charged_inline_data_bytes;
 use crate::state::tables::CommandContext;
 use crate::tree::directory::check_name;
-use ebb_dataplane_protocol::{GrantMode, HandleId, InlineData, InodeId, SessionId};
+use ebb_dataplane_protocol::{AccessGrantMode, HandleId, InlineData, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::job::TmpfileDestination;
+use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
 use ebb_metaplane_protocol::object::HEADERS_XATTR;
 use ebb_metaplane_protocol::op::{
-    EntryName, NewFileContentSource, PublishFileRequest, ReplaceCondition, WriteCommitRequest,
+    AtomicFilePublishRequest, EntryName, FileReplaceCondition, NewFileContentSource,
+    WriteCommitRequest,
 };
-use ebb_metaplane_protocol::xattr::{self, XattrMode};
+use ebb_metaplane_protocol::xattr::{self, SetXattrCondition};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, UnixNanos};
 
 impl StateReader<'_> {
@@ -31,7 +32,7 @@ impl StateReader<'_> {
         handle: HandleId,
         commit: &WriteCommitRequest,
     ) -> FsResult<LoadedInode> {
-        let handle = self.handle(session, handle)?.filter(|h| h.inode == commit.inode);
+        let handle = self.find_open_handle(session, handle)?.filter(|h| h.inode == commit.inode);
         let n = self.file_inode(handle.ok_or(FsError::Stale)?.inode)?;
         // Only a file that never had a name may get one. Naming an unlinked file would be unsafe,
         // because the S3 key of its old name may still have an object, or a request in flight.
@@ -50,7 +51,7 @@ impl StateReader<'_> {
         // placement groups for that policy. The pool is part of the inode id, so it can't change.
         let needs_other_pool = self
             .replication_policy(dir)?
-            .is_some_and(|copies| copies.pg_pool_index() != Some(file.id.pg_pool_index()));
+            .is_some_and(|copies| copies.to_pg_pool_index() != Some(file.id.pg_pool_index()));
         if needs_other_pool || file.is_in_job_dir() && !dir.is_in_job_dir() {
             return Err(FsError::CrossDevice);
         }
@@ -63,24 +64,24 @@ impl StateReader<'_> {
         &self,
         dir: &Inode,
         name: &[u8],
-        replace: ReplaceCondition,
+        replace: FileReplaceCondition,
     ) -> FsResult<Option<LoadedInode>> {
-        self.refuse_in_shutdown()?;
-        let Some(old) = self.lookup_nofollow_hard_link(dir.id, name)? else {
-            if let ReplaceCondition::Version(..) = replace {
+        self.check_not_shutting_down()?;
+        let Some(old) = self.lookup_raw_dir_entry(dir.id, name)? else {
+            if let FileReplaceCondition::Version(..) = replace {
                 return Err(FsError::NotFound);
             }
             return self.check_can_add_name(dir, name, false).map(|()| None);
         };
         let n = self.inode(old)?;
-        // `ReplaceCondition::Version` names the inode id and ctime that the client saw under this
-        // name. So look the name up as a client would. `n` won't do, because for a hard link it is
-        // only the record of the link, not the linked file.
+        // `FileReplaceCondition::Version` names the inode id and ctime that the client saw under
+        // this name. So look the name up as a client would. `n` won't do, because for a hard link
+        // it is only the record of the link, not the linked file.
         let shown = || self.lookup_existing(dir.id, name).map(|file| (file.id, file.ctime));
         match replace {
-            ReplaceCondition::Any => {}
-            ReplaceCondition::Version(inode, ctime) if shown()? == (inode, ctime) => {}
-            ReplaceCondition::Nothing | ReplaceCondition::Version(..) => {
+            FileReplaceCondition::Any => {}
+            FileReplaceCondition::Version(inode, ctime) if shown()? == (inode, ctime) => {}
+            FileReplaceCondition::Nothing | FileReplaceCondition::Version(..) => {
                 return Err(FsError::Exists);
             }
         }
@@ -96,26 +97,26 @@ impl CommandContext<'_> {
     pub(crate) fn create_tmpfile(
         &mut self,
         session: SessionId,
-        purpose: TmpfileDestination,
+        purpose: TmpfileTargetDirKind,
         dir: InodeId,
     ) -> FsResult<OpOutcome> {
-        self.reader().refuse_in_shutdown()?;
+        self.reader().check_not_shutting_down()?;
         self.reader().check_handle_limit(session)?;
         let dir = self.reader().dir_inode(dir)?;
-        self.reader().check_quota_for_adding(&dir, 0, 1)?;
+        self.reader().check_quota_for_adding_to_dir(&dir, 0, 1)?;
         let pool = match self.reader().replication_policy(&dir)? {
             Some(_) => self.choose_pg_pool_for_new_inode(dir.id, FileKind::File)?,
             None => self
                 .cluster_map_editor()
-                .ensure_memory_pg_pool_if_wanted(purpose == TmpfileDestination::JobInMemory)?,
+                .ensure_memory_or_default_pg_pool(purpose == TmpfileTargetDirKind::JobInMemory)?,
         };
         let id = self.new_inode_id_in_pool(pool, InodeId::ROOT, FileKind::File)?;
         let mut n =
             Inode::new(id, FileKind::File, InodeId::ROOT, b"", Permissions::default(), self.now);
         (n.nlink, n.volume) = (0, self.reader().volume_of(&dir)?);
-        n.set_in_job_dir(purpose != TmpfileDestination::Bucket);
+        n.set_is_in_job_dir(purpose != TmpfileTargetDirKind::Bucket);
         n.prepare_for_write_grant(0, self.now)?;
-        let grant = self.reader().make_file_access_grant(&n, session, GrantMode::Write)?;
+        let grant = self.reader().make_file_access_grant(&n, session, AccessGrantMode::Write)?;
         let (attr, object_lineage_at_open) = (n.attr(), n.layout.object_lineage);
         self.save_inode(LoadedInode::from_new_inode(n))?;
         let handle = self.open_handle(&OpenFileHandle {
@@ -130,19 +131,20 @@ impl CommandContext<'_> {
     /// Creates a file with its complete content in one step. The content is either in the request,
     /// or in a nameless tmpfile that the client has already written. All checks come before the
     /// first change, so a failure changes nothing.
-    pub(crate) fn publish_file_atomically(
+    pub(crate) fn publish_complete_file(
         &mut self,
         session: SessionId,
-        p: &PublishFileRequest,
+        p: &AtomicFilePublishRequest,
     ) -> FsResult<OpOutcome> {
-        let (r, owner) = (self.reader(), Permissions { mode: p.mode, uid: p.uid, gid: p.gid });
-        let is_object =
+        let (r, permissions) =
+            (self.reader(), Permissions { mode: p.mode, uid: p.uid, gid: p.gid });
+        let is_from_gateway =
             matches!(p.content_source, NewFileContentSource::Reserved { object: Some(_), .. });
         let dir = match r.dir_inode(p.parent_dir) {
             // The target directory was deleted, but the tmpfile with the S3 gateway's upload is
             // intact. Return ENOENT instead of ESTALE, so that the gateway creates the directory
             // again and retries (R127).
-            Err(FsError::Stale) if is_object => return Err(FsError::NotFound),
+            Err(FsError::Stale) if is_from_gateway => return Err(FsError::NotFound),
             dir => dir?,
         };
         check_name(p.parent_dir, &p.name)?;
@@ -156,12 +158,12 @@ impl CommandContext<'_> {
                 return Err(FsError::TooLarge);
             }
             NewFileContentSource::InlineData(inline_data) => {
-                r.check_quota_for_adding(&dir, 0, inline_data.0.len() as u64)?;
+                r.check_quota_for_adding_to_dir(&dir, 0, inline_data.0.len() as u64)?;
                 r.check_space_for_inline_data(
                     charged_inline_data_bytes(inline_data.0.len()),
                     &dir,
                 )?;
-                let mut n = self.new_inode(p.parent_dir, &p.name, FileKind::File, owner)?;
+                let mut n = self.new_inode(p.parent_dir, &p.name, FileKind::File, permissions)?;
                 self.set_inline_data(&mut n, inline_data);
                 let attr = n.attr();
                 self.insert_new_inode(n)?;
@@ -170,10 +172,10 @@ impl CommandContext<'_> {
             NewFileContentSource::Reserved { handle, commit, object } => {
                 let mut n = r.tmpfile_of_handle(session, *handle, commit)?;
                 let Permissions { mode, uid, gid } =
-                    dir.permissions_for_child(FileKind::File, owner);
+                    dir.permissions_for_child(FileKind::File, permissions);
                 n.set_mode(mode);
                 (n.uid, n.gid, n.atime, n.mtime) = (uid, gid, self.now, self.now);
-                n.merge_commit(commit, self.now)?;
+                n.apply_write_commit(commit, self.now)?;
                 r.check_tmpfile_can_be_linked(&dir, &n)?;
                 if let Some(object) = object {
                     let mut xattrs = Vec::new();
@@ -182,14 +184,14 @@ impl CommandContext<'_> {
                             &mut xattrs,
                             HEADERS_XATTR,
                             Some(headers),
-                            XattrMode::Any,
+                            SetXattrCondition::Any,
                         )?;
                     }
                     n.etag = object.etag;
                     self.put_xattrs(&mut n, &xattrs);
                 }
                 let at = commit.mtime.unwrap_or(self.now);
-                self.link_tmpfile(n, p.parent_dir, p.name.clone(), at, is_object)?
+                self.link_tmpfile(n, p.parent_dir, p.name.clone(), at, is_from_gateway)?
             }
         };
         if let Some(old) = replaced {
@@ -201,30 +203,30 @@ impl CommandContext<'_> {
     /// Gives a tmpfile its first name. The caller has checked the file and the name. `at` is the
     /// client's time of the change.
     ///
-    /// `is_object` means that the file comes from the S3 gateway. The parent directory then doesn't
-    /// become dirty, so that no `dir/` object is written to the bucket.
+    /// `is_from_gateway` means that the file comes from the S3 gateway. The parent directory then
+    /// doesn't become dirty, so that no `dir/` object is written to the bucket.
     pub(crate) fn link_tmpfile(
         &mut self,
         mut n: LoadedInode,
         parent: InodeId,
         name: EntryName,
         at: UnixNanos,
-        is_object: bool,
+        is_from_gateway: bool,
     ) -> FsResult<Attr> {
         (n.parent, n.name, n.nlink) = (parent, name.clone(), 1);
         n.volume = self.reader().derive_volume_from_parent(&n)?;
         let in_job = self.reader().belongs_to_job(&n)?;
-        n.set_in_job_dir(in_job);
-        n.record_attr_change_with_ctime(at, self.now);
+        n.set_is_in_job_dir(in_job);
+        n.record_attr_change_at_client_time(at, self.now);
         n.dirtied_at = self.now;
         let (id, attr, backed) = (n.id, n.attr(), n.layout.backing_object.is_some());
         self.save_inode(n)?;
         self.put_entry(parent, &name, id);
-        match is_object {
+        match is_from_gateway {
             true => self.touch_dir_without_dirtying(parent, 0)?,
             false => self.update_dir_times_and_nlink(parent, 0)?,
         }
-        self.update_longest_key_suffix(parent, name.len())?;
+        self.update_longest_s3_key_suffix(parent, name.len())?;
         if backed {
             // The tmpfile was already uploaded to a temporary S3 key, because its data node was
             // leaving the cluster. The object will be moved to the key of the new name, so cancel
@@ -234,7 +236,7 @@ impl CommandContext<'_> {
                 &name,
                 false,
             )?;
-            self.recompute_needs_delete(&s3_key)?;
+            self.reevaluate_s3_object_delete(&s3_key)?;
         }
         Ok(attr)
     }

@@ -19,7 +19,7 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 
 impl StateReader<'_> {
     /// Checks that a directory is empty, in S3 too.
-    pub(crate) fn check_empty(&self, n: &Inode) -> FsResult<()> {
+    pub(crate) fn check_dir_is_empty(&self, n: &Inode) -> FsResult<()> {
         if self.has_entries(n.id) {
             return Err(self.dir_not_empty_error(n.id)?);
         }
@@ -43,7 +43,7 @@ impl StateReader<'_> {
             (true, false) => Err(FsError::NotDirectory),
             (false, true) => Err(FsError::IsDirectory),
             (false, false) => Ok(()),
-            (true, true) => self.check_removable(target, session),
+            (true, true) => self.check_rmdir_allowed(target, session),
         }
     }
 
@@ -64,11 +64,11 @@ impl StateReader<'_> {
     /// to move to a new key.
     fn check_rename_into_dir(&self, n: &Inode, to: InodeId, name: &[u8]) -> FsResult<()> {
         let Some(d) = &n.dir else { return self.check_s3_key_length(to, name.len()) };
-        if d.unlisted_dir_count > 0 {
+        if d.s3_unlisted_dir_count > 0 {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_LISTING));
         }
         self.check_no_unmappable_s3_keys_below(n.id)?;
-        let below = name.len() + 1 + d.longest_key_suffix_bytes as usize;
+        let below = name.len() + 1 + d.longest_s3_key_suffix_bytes as usize;
         self.check_s3_key_length(to, below)?;
         // A client may have created files in a delegated directory without telling this server yet.
         // The rename could make the S3 keys of these files too long. So if the new keys come near
@@ -94,15 +94,15 @@ impl CommandContext<'_> {
         if flags & !(RENAME_EXCHANGE | RENAME_NOREPLACE) != 0 || (exchange && no_replace) {
             return Err(FsError::Invalid("rename flags".into()));
         }
-        self.reader().refuse_in_shutdown()?;
-        let source = self.reader().load_entry_nofollow_hard_link(from.dir, from.name)?;
+        self.reader().check_not_shutting_down()?;
+        let source = self.reader().load_inode_of_raw_dir_entry(from.dir, from.name)?;
         let dir = self.reader().dir_inode(to.dir)?;
         if dir.nlink == 0 {
             return Err(FsError::NotFound);
         }
         self.reader().check_same_volume(&source, &dir)?;
         check_name(to.dir, to.name)?;
-        let target = match self.reader().lookup_nofollow_hard_link(to.dir, to.name)? {
+        let target = match self.reader().lookup_raw_dir_entry(to.dir, to.name)? {
             Some(id) => Some(self.reader().inode(id)?),
             None => None,
         };
@@ -120,7 +120,7 @@ impl CommandContext<'_> {
                 return Err(if exchange { cycle() } else { FsError::NotEmpty });
             }
             // A rename between two names of one file does nothing.
-            if t.stat_inode_id() == source.stat_inode_id() {
+            if t.client_visible_inode_id() == source.client_visible_inode_id() {
                 return Ok(OpOutcome::Done);
             }
             if !exchange {
@@ -146,7 +146,7 @@ impl CommandContext<'_> {
             self.update_dir_times_and_nlink(from.dir, t - s)?;
             self.update_dir_times_and_nlink(to.dir, s - t)?;
             if let Some(k) = target_key {
-                self.recompute_needs_delete(&k)?;
+                self.reevaluate_s3_object_delete(&k)?;
             }
         } else {
             self.delete_entry(from.dir, from.name);
@@ -165,9 +165,9 @@ impl CommandContext<'_> {
         // The rename has changed which inodes are at the source and target paths. For each of the
         // two S3 keys, decide again whether its object must be deleted.
         if let Some(k) = old_key {
-            self.recompute_needs_delete(&k)?;
+            self.reevaluate_s3_object_delete(&k)?;
         }
-        self.recompute_needs_delete(&new_key)?;
+        self.reevaluate_s3_object_delete(&new_key)?;
         Ok(OpOutcome::Done)
     }
 
@@ -191,12 +191,14 @@ impl CommandContext<'_> {
             self.update_inode(file, |n| n.advance_ctime(now))?;
         }
         let below = match &n.dir {
-            Some(d) => to.name.len() + 1 + d.longest_key_suffix_bytes as usize,
+            Some(d) => to.name.len() + 1 + d.longest_s3_key_suffix_bytes as usize,
             None => to.name.len(),
         };
-        self.update_longest_key_suffix(to.dir, below)?;
+        self.update_longest_s3_key_suffix(to.dir, below)?;
         match old_key {
-            Some(prefix) if n.is_dir() => self.queue_dir_rename_walk(n.id, prefix.to_owned()),
+            Some(prefix) if n.is_dir() => {
+                self.queue_walk_to_rekey_renamed_dir(n.id, prefix.to_owned())
+            }
             _ => Ok(()),
         }
     }

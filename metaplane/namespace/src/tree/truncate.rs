@@ -10,7 +10,7 @@
 //!
 //! A truncate is *pending* until all primaries have written it to their journals.
 
-use crate::limits::REMEMBERED_TRUNCATES_MAX;
+use crate::limits::PAST_TRUNCATES_PER_INODE_MAX;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
 use crate::state::inode_parts::round_up_to_stripes;
@@ -27,7 +27,7 @@ impl Inode {
     /// its writes. Also asks for a retry while the data nodes have yet to apply too many earlier
     /// truncates.
     pub(crate) fn check_resize(&self, size: u64) -> FsResult<()> {
-        self.check_not_sealing_for_flush()?;
+        self.refuse_while_flush_is_sealing()?;
         if size > FILE_BYTES_MAX {
             return Err(FsError::TooLarge);
         }
@@ -54,14 +54,15 @@ impl Inode {
             return Ok(None);
         }
         let truncate = PendingTruncate {
-            last_affected_generation: self.write_generation,
+            last_truncated_write_generation: self.write_generation,
             new_size_bytes: size,
         };
         // Advance the write generation, a counter that each write carries, so that writes after the
         // truncate can be told from writes before it. The new value must also be higher than the
         // generation that a running flush uploads.
-        self.advance_to_unsealed_generation();
-        self.write_generation = self.write_generation.max(truncate.last_affected_generation.next());
+        self.advance_to_writable_generation();
+        self.write_generation =
+            self.write_generation.max(truncate.last_truncated_write_generation.next());
         if size < self.size || dirty_data {
             if let Some(b) = &mut self.layout.backing_object {
                 b.truncated_to_bytes = b.truncated_to_bytes.min(size);
@@ -73,34 +74,35 @@ impl Inode {
             }
             self.layout.version = LayoutVersion(self.layout.version.0 + 1);
         }
-        let notice = dirty_data || (size < self.size && self.write_offset_limit > 0);
+        let needs_notification =
+            dirty_data || (size < self.size && self.granted_write_offset_limit > 0);
         self.size = size;
         self.renew_etag();
         self.mark_dirty(now);
-        self.raise_write_offset_limit(size)?;
-        if !notice {
+        self.raise_granted_write_offset_limit(size)?;
+        if !needs_notification {
             return Ok(None);
         }
         self.remember_truncate(truncate);
         self.layout.truncates.push(truncate);
         Ok(Some(NotificationToPrimary::ApplyLayout {
             inode: self.id,
-            generation: truncate.last_affected_generation,
-            write_offset_limit: self.write_offset_limit,
+            generation: truncate.last_truncated_write_generation,
+            write_offset_limit: self.granted_write_offset_limit,
         }))
     }
 
     /// Raises `write_offset_limit`, the offset up to which clients may write the file, to at least
     /// `end`. The limit is a multiple of the 16 MiB stripe size, and at least doubles when it
     /// rises.
-    pub(crate) fn raise_write_offset_limit(&mut self, end: u64) -> FsResult<()> {
+    pub(crate) fn raise_granted_write_offset_limit(&mut self, end: u64) -> FsResult<()> {
         if end > FILE_BYTES_MAX {
             return Err(FsError::TooLarge);
         }
         let need = round_up_to_stripes(end);
-        if self.write_offset_limit < need {
-            self.write_offset_limit =
-                need.max(self.write_offset_limit.saturating_mul(2)).min(FILE_BYTES_MAX);
+        if self.granted_write_offset_limit < need {
+            self.granted_write_offset_limit =
+                need.max(self.granted_write_offset_limit.saturating_mul(2)).min(FILE_BYTES_MAX);
         }
         Ok(())
     }
@@ -111,21 +113,21 @@ impl Inode {
     /// Removes older truncates to the same or a larger size, which are now redundant. So the
     /// history stays sorted by write generation and by size.
     fn remember_truncate(&mut self, truncate: PendingTruncate) {
-        self.truncate_history.retain(|c| c.new_size_bytes < truncate.new_size_bytes);
-        self.truncate_history.push(truncate);
-        if self.truncate_history.len() > REMEMBERED_TRUNCATES_MAX {
+        self.past_truncates.retain(|c| c.new_size_bytes < truncate.new_size_bytes);
+        self.past_truncates.push(truncate);
+        if self.past_truncates.len() > PAST_TRUNCATES_PER_INODE_MAX {
             // The list of remembered truncates is full, so forget the oldest. At worst, a client
             // later reports a write that this truncate had cut off. The file's size then grows to
             // that write's end, and the added part reads as zeros. No acknowledged bytes are lost.
-            self.truncate_history.remove(0);
+            self.past_truncates.remove(0);
         }
     }
 
     /// Ensures that no write made so far can grow the file beyond `new_size_bytes`, even if a
     /// client or data node reports that write only later.
-    pub(crate) fn cap_past_writes_at_offset(&mut self, new_size_bytes: u64) {
+    pub(crate) fn cap_size_from_earlier_writes(&mut self, new_size_bytes: u64) {
         self.remember_truncate(PendingTruncate {
-            last_affected_generation: self.write_generation,
+            last_truncated_write_generation: self.write_generation,
             new_size_bytes,
         });
     }
@@ -134,15 +136,15 @@ impl Inode {
     /// truncated to after the write. `generation` is the write's generation number, which tells
     /// which truncates came later.
     pub(crate) fn end_offset_after_truncates(&self, generation: Generation, end: u64) -> u64 {
-        self.truncate_history
+        self.past_truncates
             .iter()
-            .filter(|c| c.last_affected_generation >= generation)
+            .filter(|c| c.last_truncated_write_generation >= generation)
             .fold(end, |e, c| e.min(c.new_size_bytes))
     }
 
     /// Grows the file to `end`, the end offset of writes that a client has reported, or that a
     /// flush has found on the primaries. A truncate that came after these writes caps the new size.
-    pub(crate) fn grow_size_to_written_end_offset(&mut self, generation: Generation, end: u64) {
+    pub(crate) fn extend_size_for_write(&mut self, generation: Generation, end: u64) {
         let end = self.end_offset_after_truncates(generation, end);
         if end > self.size {
             self.size = end;
@@ -172,14 +174,14 @@ mod tests {
     fn a_late_end_is_clipped_by_every_later_truncate_and_by_none_before() {
         let mut n = file();
         let truncate = |generation, new_size_bytes| PendingTruncate {
-            last_affected_generation: Generation(generation),
+            last_truncated_write_generation: Generation(generation),
             new_size_bytes,
         };
         for c in [truncate(1, 50), truncate(3, 20), truncate(5, 30)] {
             n.remember_truncate(c);
         }
         // The truncate at 20 makes the one at 50 redundant.
-        assert_eq!(n.truncate_history, [truncate(3, 20), truncate(5, 30)]);
+        assert_eq!(n.past_truncates, [truncate(3, 20), truncate(5, 30)]);
         assert_eq!(n.end_offset_after_truncates(Generation(1), 100), 20);
         assert_eq!(n.end_offset_after_truncates(Generation(3), 100), 20);
         assert_eq!(n.end_offset_after_truncates(Generation(4), 100), 30);
@@ -192,14 +194,13 @@ mod tests {
         let mut n = file();
         for i in 0..1000 {
             n.remember_truncate(PendingTruncate {
-                last_affected_generation: Generation(i),
+                last_truncated_write_generation: Generation(i),
                 new_size_bytes: i,
             });
         }
-        assert_eq!(n.truncate_history.len(), REMEMBERED_TRUNCATES_MAX);
+        assert_eq!(n.past_truncates.len(), PAST_TRUNCATES_PER_INODE_MAX);
         assert!(
-            n.end_offset_after_truncates(Generation(0), 5000)
-                >= n.truncate_history[0].new_size_bytes
+            n.end_offset_after_truncates(Generation(0), 5000) >= n.past_truncates[0].new_size_bytes
         );
     }
 
@@ -208,15 +209,16 @@ mod tests {
         let mut n = file();
         n.prepare_for_write_grant(100, UnixNanos(1)).expect("a grant");
         let (g, v) = (n.write_generation, n.layout.version);
-        n.grow_size_to_written_end_offset(g, 100);
-        let notice = n.resize(10, UnixNanos(2)).expect("a truncate").expect("nodes must know");
+        n.extend_size_for_write(g, 100);
+        let needs_notification =
+            n.resize(10, UnixNanos(2)).expect("a truncate").expect("nodes must know");
         assert!(
-            matches!(notice, NotificationToPrimary::ApplyLayout { generation, .. } if generation == g)
+            matches!(needs_notification, NotificationToPrimary::ApplyLayout { generation, .. } if generation == g)
         );
         assert!(n.write_generation > g && n.layout.version > v);
-        n.grow_size_to_written_end_offset(g, 100);
+        n.extend_size_for_write(g, 100);
         assert_eq!(n.size, 10, "the close came late");
-        n.grow_size_to_written_end_offset(n.write_generation, 100);
+        n.extend_size_for_write(n.write_generation, 100);
         assert_eq!(n.size, 100, "written after the truncate");
     }
 }

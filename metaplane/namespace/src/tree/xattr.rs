@@ -3,13 +3,13 @@
 //!
 //! They are treated like other attributes: a change makes the inode dirty, and the next flush
 //! writes them into the S3 object's metadata. A HEAD request reads them back. So their total size
-//! must fit into an object's metadata ([`xattr::XATTRS_TEXT_BYTES_MAX`]).
+//! must fit into an object's metadata ([`xattr::ENCODED_XATTRS_BYTES_MAX`]).
 
 use crate::StateReader;
 use crate::state::inode::Inode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, ReplicationPolicy, codec};
-use ebb_metaplane_protocol::xattr::{self, XattrMode, Xattrs};
+use ebb_metaplane_protocol::xattr::{self, SetXattrCondition, Xattrs};
 use ebb_metaplane_protocol::{Attr, FsResult};
 
 impl StateReader<'_> {
@@ -19,7 +19,7 @@ impl StateReader<'_> {
             return Ok(Xattrs::new());
         }
         let record = self.xattr_record(n.id)?;
-        record.ok_or_else(|| corrupt("inode: its extended attributes are missing"))
+        record.ok_or_else(|| corrupt_record_error("inode: its extended attributes are missing"))
     }
 
     /// Reads and validates the stored record of an inode's extended attributes. `None`: there is no
@@ -28,13 +28,14 @@ impl StateReader<'_> {
         let Some(bytes) = self.0.get(&key(XATTR_TABLE, &[&be_bytes(inode.0)])) else {
             return Ok(None);
         };
-        let xattrs: Xattrs = codec::decode(&bytes).map_err(|_| corrupt("extended attributes"))?;
+        let xattrs: Xattrs =
+            codec::decode(&bytes).map_err(|_| corrupt_record_error("extended attributes"))?;
         // A valid list of extended attributes isn't empty, is sorted by name, and fits into an S3
         // object's metadata. Encoding and decoding the list checks the last two conditions.
         let text = xattr::encode_xattrs(&xattrs);
         match !xattrs.is_empty() && xattr::decode_xattrs(&text).as_ref() == Some(&xattrs) {
             true => Ok(Some(xattrs)),
-            false => Err(corrupt("extended attributes")),
+            false => Err(corrupt_record_error("extended attributes")),
         }
     }
 }
@@ -46,10 +47,10 @@ impl CommandContext<'_> {
         inode: InodeId,
         name: &[u8],
         value: Option<&[u8]>,
-        how: XattrMode,
+        how: SetXattrCondition,
     ) -> FsResult<Attr> {
         let mut n = self.reader().inode(inode)?;
-        self.reader().refuse_in_shutdown()?;
+        self.reader().check_not_shutting_down()?;
         if !n.has_loaded_s3_attrs {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
         }
@@ -60,7 +61,7 @@ impl CommandContext<'_> {
         if name == xattr::REPLICAS_XATTR && copies != before {
             self.reader().check_replication_policy_change(&n, copies)?;
             self.cluster_map_editor().create_pgs_of_pool(
-                copies.and_then(ReplicationPolicy::pg_pool_index).unwrap_or(0),
+                copies.and_then(ReplicationPolicy::to_pg_pool_index).unwrap_or(0),
             )?;
         }
         // Only directories other than the root can have `user.ebb.durability`. The root has no S3

@@ -14,7 +14,7 @@ use crate::state::tables::*;
 use crate::users::quota::QuotaAccount;
 use ebb_dataplane_protocol::{UserId, VolumeId, codec};
 use ebb_metaplane_protocol::bill::{
-    BILL_LINES_MAX, BillLine, BillLinesByHour, ByteMillisUsage, CachedBytesByVolume,
+    BILL_LINES_MAX, BillLine, BillLinesByHour, CachedBytesByVolume, StorageByteMillis,
     VolumeCachedBytes, hours_since_epoch,
 };
 use ebb_metaplane_protocol::rights::JOBS_PATH;
@@ -31,16 +31,16 @@ pub(crate) struct UsageMeter {
     /// The time up to which `total_usage` has accumulated the usage, in milliseconds since the Unix
     /// epoch.
     accumulated_until_unix_ms: i64,
-    total_usage: ByteMillisUsage,
+    total_usage: StorageByteMillis,
     /// The part of `total_usage` that was already added to the hourly billing lines.
-    billed_usage: ByteMillisUsage,
+    billed_usage: StorageByteMillis,
     /// The highest total size that the volume's files have ever had, in bytes.
     pub(crate) peak_bytes: u64,
 }
 
 impl QuotaAccount {
     /// Returns the volume's accumulated usage up to `now`, in byte-milliseconds.
-    pub(crate) fn accumulated_usage_at(&self, now: UnixNanos) -> ByteMillisUsage {
+    pub(crate) fn accumulated_usage_at(&self, now: UnixNanos) -> StorageByteMillis {
         let UsageMeter { bytes_on_data_nodes, accumulated_until_unix_ms, total_usage, .. } =
             self.billing_meter;
         let ms = (now.0 / 1_000_000).saturating_sub(accumulated_until_unix_ms).max(0) as u128;
@@ -50,7 +50,7 @@ impl QuotaAccount {
             bytes_on_data_nodes.memory_bytes,
         ]
         .map(|bytes| u128::from(bytes) * ms);
-        total_usage.plus(ByteMillisUsage { stored, device, memory })
+        total_usage.plus(StorageByteMillis { stored, device, memory })
     }
 
     /// Accumulates the volume's usage up to `now`. Call this before each change of the volume's
@@ -65,7 +65,7 @@ fn make_bill_line(
     user_table: &UserTable,
     owner: UserId,
     path: String,
-    used: ByteMillisUsage,
+    used: StorageByteMillis,
 ) -> BillLine {
     let user = user_table.user_by_id(owner).map_or(String::new(), |user| user.name.clone());
     BillLine { owner, user, path, used }
@@ -101,7 +101,7 @@ impl StateReader<'_> {
     pub fn bill_lines_by_hour(&self, now: UnixNanos) -> FsResult<BillLinesByHour> {
         let mut hours: BTreeMap<u64, Vec<BillLine>> = BTreeMap::new();
         for (k, v) in self.scan_prefix(&[BILL_LINE_TABLE], None, usize::MAX) {
-            let line = codec::decode(&v).map_err(|_| corrupt("line of the bill"))?;
+            let line = codec::decode(&v).map_err(|_| corrupt_record_error("line of the bill"))?;
             hours.entry(u64_at(&k, 1)?).or_default().push(line);
         }
         let user_table = self.user_table()?;
@@ -110,7 +110,7 @@ impl StateReader<'_> {
             let used = account
                 .accumulated_usage_at(now)
                 .increase_since(account.billing_meter.billed_usage);
-            if used != ByteMillisUsage::default() {
+            if used != StorageByteMillis::default() {
                 hours.entry(hours_since_epoch(now)).or_default().push(make_bill_line(
                     &user_table,
                     owner,
@@ -123,7 +123,7 @@ impl StateReader<'_> {
     }
 
     /// Returns the earliest hour that has billing lines, provided that this hour has ended.
-    pub fn oldest_finished_bill_hour(&self) -> FsResult<Option<u64>> {
+    pub fn oldest_completed_billing_hour(&self) -> FsResult<Option<u64>> {
         let first = self.scan_prefix(&[BILL_LINE_TABLE], None, 1).pop().map(|(k, _)| u64_at(&k, 1));
         let now = hours_since_epoch(self.latest_log_entry_time()?);
         Ok(first.transpose()?.filter(|hour| *hour < now))
@@ -131,7 +131,7 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    fn has_space_for_bill_lines(&self) -> FsResult<bool> {
+    fn has_space_in_bill_line_table(&self) -> FsResult<bool> {
         Ok(self.reader().counter(StateCounter::Lines)? < BILL_LINES_MAX as u64)
     }
 
@@ -163,13 +163,13 @@ impl CommandContext<'_> {
         account.accumulate_usage_until(self.now);
         let used =
             account.billing_meter.total_usage.increase_since(account.billing_meter.billed_usage);
-        if used == ByteMillisUsage::default() {
+        if used == StorageByteMillis::default() {
             return Ok(());
         }
         account.billing_meter.billed_usage = account.billing_meter.total_usage;
         self.quota_editor().put_account(volume, &account);
         if volume.is_job_volume()
-            && (path[1..] == *JOBS_PATH || !self.has_space_for_bill_lines()?)
+            && (path[1..] == *JOBS_PATH || !self.has_space_in_bill_line_table()?)
         {
             let all_jobs = make_bill_line(user_table, owner, format!("/{JOBS_PATH}"), used);
             return self.add_to_bill_line(VolumeId::all_jobs_pseudo_volume(owner), all_jobs);
@@ -180,7 +180,7 @@ impl CommandContext<'_> {
     /// Bills the remaining storage use of an ended job (a directory of temporary files). Then
     /// deletes the job's quota record, unless unlinked files of the job are still open. Returns
     /// whether the record was deleted.
-    pub(crate) fn close_account(
+    pub(crate) fn try_close_job_account(
         &mut self,
         user_table: &UserTable,
         job: VolumeId,
@@ -202,20 +202,22 @@ impl CommandContext<'_> {
 
     /// Applies a usage scan, which reports each volume's bytes on the data nodes, and updates the
     /// billing lines. A volume that the scan omits has no bytes there.
-    pub(crate) fn record_volume_usage_on_nodes(
+    pub(crate) fn apply_volume_usage_scan(
         &mut self,
         usage_scan: &CachedBytesByVolume,
     ) -> FsResult<()> {
         let (user_table, usage_scan) =
             (self.reader().user_table()?, BTreeMap::from_iter(usage_scan.iter().copied()));
         for (volume, owner, path) in self.reader().billable_volumes(&user_table)? {
-            if path[1..] == *JOBS_PATH && self.close_account(&user_table, volume, path.clone())? {
+            if path[1..] == *JOBS_PATH
+                && self.try_close_job_account(&user_table, volume, path.clone())?
+            {
                 continue;
             }
             // The table of billing lines fills up if the leader can't write the lines to the
             // bucket. While the table is full, the usage stays in each volume's meter, and is
             // billed later.
-            if self.has_space_for_bill_lines()? {
+            if self.has_space_in_bill_line_table()? {
                 self.bill_volume_usage(&user_table, volume, owner, path)?;
             }
             let cached = usage_scan.get(&volume).copied().unwrap_or_default();

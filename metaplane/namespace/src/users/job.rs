@@ -16,13 +16,13 @@ use crate::StateReader;
 use crate::state::counters::StateCounter;
 use crate::state::inode::Inode;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::share::fair_share_allows_entry;
+use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId, codec};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::{
-    JOB_HOLD_MS_MAX, JOB_LABEL_BYTES_MAX, JOBS_DIR_NAME, JOBS_MAX, JobHints, JobInfo, JobTotals,
-    RESERVED_DIR_NAME,
+    JOB_HOLD_DURATION_MS_MAX, JOB_LABEL_BYTES_MAX, JOBS_DIR_NAME, JOBS_MAX, JobHints, JobInfo,
+    JobTotals, RESERVED_DIR_NAME,
 };
 use ebb_metaplane_protocol::user_table::QuotaLimits;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
@@ -52,14 +52,14 @@ pub(crate) struct JobRecord {
 }
 
 impl JobRecord {
-    /// Returns the path of the job's directory, as shown in [`JobInfo::path`].
+    /// Returns the path of the job's directory, as shown in [`JobInfo::dir_path`].
     pub(crate) fn dir_path(&self, number: u64) -> String {
         format!("/.ebb/jobs/{}-{number}", self.label)
     }
 }
 
 /// Returns the error for an attempt to create, remove or change the reserved directory `.ebb`.
-pub(crate) fn reserved_dir_error() -> FsError {
+pub(crate) fn reserved_ebb_dir_error() -> FsError {
     FsError::NotPermitted(".ebb is reserved: `ebb job begin` makes a directory there".into())
 }
 
@@ -76,12 +76,12 @@ fn check_job_label(label: &str) -> FsResult<()> {
 impl StateReader<'_> {
     fn job(&self, number: u64) -> FsResult<Option<JobRecord>> {
         let record = self.0.get(&key(JOB_TABLE, &[&be_bytes(number)]));
-        record.map(|v| codec::decode(&v).map_err(|_| corrupt("job"))).transpose()
+        record.map(|v| codec::decode(&v).map_err(|_| corrupt_record_error("job"))).transpose()
     }
 
     pub(crate) fn all_jobs(&self) -> FsResult<Vec<(u64, JobRecord)>> {
         let all = self.scan_prefix(&[JOB_TABLE], None, JOBS_MAX);
-        let job = |v: &[u8]| codec::decode(v).map_err(|_| corrupt("job"));
+        let job = |v: &[u8]| codec::decode(v).map_err(|_| corrupt_record_error("job"));
         all.iter().map(|(k, v)| Ok((u64_at(k, 1)?, job(v)?))).collect()
     }
 
@@ -101,7 +101,7 @@ impl StateReader<'_> {
             label: job.label,
             dir: job.dir,
             volume: job.volume,
-            holding_session_label: self
+            job_holder_session_label: self
                 .session_client_info(job.holder_session)?
                 .map(|(_, label, _)| label),
             hold_expires_at: job.hold_expires_at,
@@ -195,7 +195,7 @@ impl StateReader<'_> {
         match self.path_of(dir.id)?.as_slice() {
             [_, _, job, ..] if job.contains(&ENDED_JOB_NAME_SEPARATOR) => Err(FsError::NotFound),
             [_, _, _, ..] => Ok(()),
-            _ => Err(reserved_dir_error()),
+            _ => Err(reserved_ebb_dir_error()),
         }
     }
 }
@@ -211,9 +211,9 @@ impl JobCommandHandler<'_, '_> {
         self.context.kv.put(&key(JOB_TABLE, &[&be_bytes(number)]), &codec::encode(job));
     }
 
-    fn hold_expiry_after(&self, hold_ms: u64) -> FsResult<UnixNanos> {
-        if hold_ms > JOB_HOLD_MS_MAX {
-            let days = JOB_HOLD_MS_MAX / (24 * 3_600 * 1_000);
+    fn job_hold_expiry_from_now(&self, hold_ms: u64) -> FsResult<UnixNanos> {
+        if hold_ms > JOB_HOLD_DURATION_MS_MAX {
+            let days = JOB_HOLD_DURATION_MS_MAX / (24 * 3_600 * 1_000);
             return Err(FsError::Invalid(format!("a job can be held for {days} days at most")));
         }
         Ok(UnixNanos(self.context.now.0.saturating_add(hold_ms as i64 * 1_000_000)))
@@ -235,8 +235,8 @@ impl JobCommandHandler<'_, '_> {
         hold_ms: u64,
     ) -> FsResult<OpOutcome> {
         check_job_label(label)?;
-        let hold_expires_at = self.hold_expiry_after(hold_ms)?;
-        self.context.reader().refuse_in_shutdown()?;
+        let hold_expires_at = self.job_hold_expiry_from_now(hold_ms)?;
+        self.context.reader().check_not_shutting_down()?;
         let user =
             self.context.reader().session_token_info(session)?.map_or(UserId::OPERATOR, |h| h.user);
         let all = self.context.reader().all_jobs()?;
@@ -244,7 +244,7 @@ impl JobCommandHandler<'_, '_> {
             user != UserId::OPERATOR && job.volume.owner_if_job_volume() == Some(user)
         };
         let (jobs, own) = (all.len(), all.iter().filter(|(_, job)| is_own(job)).count());
-        if jobs >= JOBS_MAX || !fair_share_allows_entry(JOBS_MAX, jobs, own) {
+        if jobs >= JOBS_MAX || !is_user_within_table_fair_share(JOBS_MAX, jobs, own) {
             return Err(FsError::NotPermitted(format!(
                 "there are {jobs} jobs already: `ebb job end` ends one"
             )));
@@ -252,29 +252,35 @@ impl JobCommandHandler<'_, '_> {
         let pool = self
             .context
             .cluster_map_editor()
-            .ensure_memory_pg_pool_if_wanted(resource_hints.latency_sensitive)?;
+            .ensure_memory_or_default_pg_pool(resource_hints.latency_sensitive)?;
         let mut jobs = InodeId::ROOT;
         for name in [RESERVED_DIR_NAME, JOBS_DIR_NAME] {
             jobs = match self.context.reader().entry(jobs, name)? {
                 Some(there) => there,
                 None => {
-                    let owner = Permissions { mode: 0o755, uid: 0, gid: 0 };
-                    self.context.create_inode(jobs, name, FileKind::Directory, owner, &[])?.id
+                    let permissions = Permissions { mode: 0o755, uid: 0, gid: 0 };
+                    self.context.create_inode(jobs, name, FileKind::Directory, permissions, &[])?.id
                 }
             };
         }
-        self.context.kv.isolate_recalls_of_shared_dir(jobs);
+        self.context.kv.scope_recall_wait_to_shared_dir(jobs);
         let number = self.context.kv.increment_counter(StateCounter::NextJob)?;
         let name = format!("{label}-{number}");
         // Use the mode of /tmp, so that processes with any uid can create files in the job's
         // directory.
-        let owner = Permissions { mode: 0o1777, uid: 0, gid: 0 };
+        let permissions = Permissions { mode: 0o1777, uid: 0, gid: 0 };
         let dir = self.context.new_inode_id_in_pool(pool, jobs, FileKind::Directory)?;
-        let mut n =
-            Inode::new(dir, FileKind::Directory, jobs, name.as_bytes(), owner, self.context.now);
+        let mut n = Inode::new(
+            dir,
+            FileKind::Directory,
+            jobs,
+            name.as_bytes(),
+            permissions,
+            self.context.now,
+        );
         let inherited = self.context.reader().inherited_xattrs(jobs)?;
         self.context.put_xattrs(&mut n, &inherited);
-        n.set_in_job_dir(true);
+        n.set_is_in_job_dir(true);
         let volume = VolumeId::for_job(user, number);
         n.volume = volume;
         self.context.quota_editor().upsert_account_limits(volume, QuotaLimits::default());
@@ -302,15 +308,18 @@ impl JobCommandHandler<'_, '_> {
         hold_ms: u64,
     ) -> FsResult<OpOutcome> {
         let mut job = self.live_job(number)?;
-        (job.holder_session, job.hold_expires_at) = (session, self.hold_expiry_after(hold_ms)?);
+        (job.holder_session, job.hold_expires_at) =
+            (session, self.job_hold_expiry_from_now(hold_ms)?);
         self.put_job(number, &job);
         Ok(OpOutcome::Job(self.context.reader().job_info(number, job, self.context.now)?))
     }
 
-    pub(crate) fn extend_all_job_holds(&mut self, ms: u64) -> FsResult<()> {
+    pub(crate) fn postpone_expiry_of_all_jobs(&mut self, ms: u64) -> FsResult<()> {
         for (number, mut job) in self.context.reader().all_jobs()? {
-            job.hold_expires_at.0 =
-                job.hold_expires_at.0.saturating_add(ms.min(JOB_HOLD_MS_MAX) as i64 * 1_000_000);
+            job.hold_expires_at.0 = job
+                .hold_expires_at
+                .0
+                .saturating_add(ms.min(JOB_HOLD_DURATION_MS_MAX) as i64 * 1_000_000);
             self.put_job(number, &job);
         }
         Ok(())
@@ -330,7 +339,7 @@ impl JobCommandHandler<'_, '_> {
             if let Some(at) = name.iter().rposition(|b| *b == b'-') {
                 name[at] = ENDED_JOB_NAME_SEPARATOR;
             }
-            self.context.kv.isolate_recalls_of_shared_dir(n.parent);
+            self.context.kv.scope_recall_wait_to_shared_dir(n.parent);
             self.context.delete_entry(n.parent, &n.name);
             self.context.put_entry(n.parent, &name, n.id);
             self.context.update_dir_times_and_nlink(n.parent, 0)?;
@@ -344,7 +353,7 @@ impl JobCommandHandler<'_, '_> {
     /// Ends the jobs that have expired, and removes up to `removals_max` files and directories of
     /// ended jobs.
     pub(crate) fn clean_up_ended_jobs(&mut self, removals_max: u32) -> FsResult<()> {
-        let mut left = removals_max.clamp(1, 10_000) as usize;
+        let mut removals_left = removals_max.clamp(1, 10_000) as usize;
         for (number, job) in self.context.reader().all_jobs()? {
             if self.context.reader().is_job_alive(&job, self.context.now)? {
                 continue;
@@ -353,31 +362,35 @@ impl JobCommandHandler<'_, '_> {
             if !job.has_ended {
                 self.mark_job_ended(number, job)?;
             }
-            if left > 0 && self.try_empty_dir_within_budget(dir, &mut left)? {
+            if removals_left > 0 && self.try_delete_dir_contents(dir, &mut removals_left)? {
                 if let Some(n) = self.context.reader().find_inode(dir)? {
-                    self.context.kv.isolate_recalls_of_shared_dir(n.parent);
-                    self.context.remove_name(&n)?;
+                    self.context.kv.scope_recall_wait_to_shared_dir(n.parent);
+                    self.context.remove_dir_entry_and_unlink(&n)?;
                 }
                 self.context.kv.delete(&key(JOB_TABLE, &[&be_bytes(number)]));
                 let user_table = self.context.reader().user_table()?;
-                self.context.close_account(&user_table, volume, path)?;
+                self.context.try_close_job_account(&user_table, volume, path)?;
             }
         }
         Ok(())
     }
 
-    /// Removes up to `left` files and directories below `top`, and lowers `left` accordingly.
-    /// Returns whether `top` is empty now. Doesn't recall delegations in the subtree.
-    fn try_empty_dir_within_budget(&mut self, top: InodeId, left: &mut usize) -> FsResult<bool> {
+    /// Removes up to `removals_left` files and directories below `top`, and lowers `removals_left`
+    /// accordingly. Returns whether `top` is empty now. Doesn't recall delegations in the subtree.
+    fn try_delete_dir_contents(
+        &mut self,
+        top: InodeId,
+        removals_left: &mut usize,
+    ) -> FsResult<bool> {
         let mut dirs = vec![top];
         while let Some(&dir) = dirs.last() {
-            if *left == 0 {
+            if *removals_left == 0 {
                 return Ok(false);
             }
-            let page = self.context.reader().entries_nofollow_hard_links(
+            let page = self.context.reader().raw_dir_entries(
                 dir,
                 b"",
-                JOB_CLEANUP_READDIR_BATCH_SIZE.min(*left),
+                JOB_CLEANUP_READDIR_BATCH_SIZE.min(*removals_left),
             )?;
             if page.is_empty() {
                 dirs.pop();
@@ -388,10 +401,10 @@ impl JobCommandHandler<'_, '_> {
                         dirs.push(id);
                         break;
                     }
-                    Some(n) => drop(self.context.remove_name(&n)?),
+                    Some(n) => drop(self.context.remove_dir_entry_and_unlink(&n)?),
                     None => self.context.delete_entry(dir, &name),
                 }
-                *left -= 1;
+                *removals_left -= 1;
             }
         }
         Ok(true)

@@ -18,7 +18,7 @@ use crate::state::counters::StateCounter;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::{InodeQuotaCharge, QuotaUsage, charged_inline_data_bytes};
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{FileAccessGrant, GrantMode, SessionId, VolumeId, codec};
+use ebb_dataplane_protocol::{AccessGrantMode, FileAccessGrant, SessionId, VolumeId, codec};
 use ebb_metaplane_protocol::user_table::QuotaLimits;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -31,7 +31,7 @@ const NEARLY_FULL_HEADROOM: QuotaLimits = QuotaLimits { bytes: 256 << 20, names:
 
 /// A volume may have only a limited number of unlinked files that are still open. The limit is this
 /// number or the volume's quota of directory entries, whichever is larger.
-const UNLINKED_FILES_LIMIT_MIN: u64 = 16_384;
+const OPEN_UNLINKED_FILES_ALLOWANCE_MIN: u64 = 16_384;
 
 /// When a volume exceeds its quota by more than this many bytes, clients lose their permission to
 /// write the volume's files on the data nodes.
@@ -47,15 +47,15 @@ pub(crate) struct ReservedQuota {
 
 /// The quota that is reserved for one session, because its client creates files in delegated
 /// directories without asking the leader. Each of the `charged_volumes` reserves the full
-/// `amount_per_account` in its own quota.
+/// `reserved_per_volume` in its own quota.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SessionQuotaReservation {
     pub(crate) charged_volumes: BTreeSet<VolumeId>,
-    pub(crate) amount_per_account: ReservedQuota,
+    pub(crate) reserved_per_volume: ReservedQuota,
 }
 
 impl QuotaUsage {
-    pub(crate) fn to_amounts(self) -> [u64; 5] {
+    pub(crate) fn to_field_array(self) -> [u64; 5] {
         [
             self.dir_entry_count,
             self.file_bytes,
@@ -67,12 +67,15 @@ impl QuotaUsage {
 
     /// Returns `self` minus `before`, for each of the five usage fields: directory entries, file
     /// bytes, unlinked bytes, unlinked files, and bytes of inline data.
-    pub(crate) fn amount_deltas_since(self, before: Self) -> [i64; 5] {
-        std::array::from_fn(|i| self.to_amounts()[i].wrapping_sub(before.to_amounts()[i]) as i64)
+    pub(crate) fn field_deltas_since(self, before: Self) -> [i64; 5] {
+        std::array::from_fn(|i| {
+            self.to_field_array()[i].wrapping_sub(before.to_field_array()[i]) as i64
+        })
     }
 
-    pub(crate) fn add_amount_deltas(&mut self, by: [i64; 5]) {
-        let sums = std::array::from_fn(|i| self.to_amounts()[i].saturating_add_signed(by[i]));
+    pub(crate) fn add_field_deltas(&mut self, deltas: [i64; 5]) {
+        let sums =
+            std::array::from_fn(|i| self.to_field_array()[i].saturating_add_signed(deltas[i]));
         [
             self.dir_entry_count,
             self.file_bytes,
@@ -96,7 +99,7 @@ pub(crate) struct QuotaAccount {
 /// Returns the volume id under which the quota limits for `volume` are stored. Normally that is
 /// `volume` itself. But all jobs (temporary directories) of one user share one quota, which has an
 /// id of its own.
-pub fn volume_with_quota_limits(volume: VolumeId) -> VolumeId {
+pub fn limiting_quota_account_id(volume: VolumeId) -> VolumeId {
     volume.owner_if_job_volume().map_or(volume, VolumeId::all_jobs_pseudo_volume)
 }
 
@@ -111,13 +114,13 @@ pub(crate) fn charged_quota_account_ids(volume: VolumeId) -> impl Iterator<Item 
 impl Inode {
     /// Returns how often the file's size counts toward the quota: once per name, because each hard
     /// link is a full copy in the bucket.
-    pub(crate) fn times_charged_to_quota(&self) -> u64 {
+    pub(crate) fn quota_size_multiplier(&self) -> u64 {
         u64::from(self.nlink.max(1))
     }
 
     pub(crate) fn quota_charge(&self) -> InodeQuotaCharge {
         let (file_bytes, is_named) =
-            (self.used_bytes() * self.times_charged_to_quota(), self.nlink > 0);
+            (self.used_bytes() * self.quota_size_multiplier(), self.nlink > 0);
         let unlinked_bytes = if is_named { 0 } else { file_bytes };
         InodeQuotaCharge {
             volume: self.volume,
@@ -137,7 +140,7 @@ impl Inode {
 impl StateReader<'_> {
     pub(crate) fn quota_account(&self, volume: VolumeId) -> FsResult<Option<QuotaAccount>> {
         let record = self.0.get(&key(QUOTA_ACCOUNT_TABLE, &[&be_bytes(volume.0)]));
-        record.map(|v| codec::decode(&v).map_err(|_| corrupt("account"))).transpose()
+        record.map(|v| codec::decode(&v).map_err(|_| corrupt_record_error("account"))).transpose()
     }
 
     fn charged_quota_accounts(
@@ -177,7 +180,7 @@ impl StateReader<'_> {
             }
             if !fits(used.file_bytes, bytes, limits.bytes) {
                 answer =
-                    Err(crate::retry_later_error(crate::why::RETRY_REASON_UNLINKED_FILE_QUOTA));
+                    Err(crate::retry_later_error(crate::why::RETRY_REASON_QUOTA_HELD_BY_UNLINKED));
             }
         }
         answer
@@ -185,7 +188,7 @@ impl StateReader<'_> {
 
     /// Whether a volume is close to its quota. Its directories must then not be delegated to
     /// clients, so that the leader checks each create against the quota.
-    pub fn is_nearly_full(&self, volume: VolumeId) -> bool {
+    pub fn is_volume_nearly_full(&self, volume: VolumeId) -> bool {
         self.check_quota_headroom(volume, NEARLY_FULL_HEADROOM.names, NEARLY_FULL_HEADROOM.bytes, 0)
             .is_err()
             || self.is_at_unlinked_file_limit(volume) != Ok(false)
@@ -204,16 +207,16 @@ impl StateReader<'_> {
     }
 
     /// Checks that the quota of a directory's volume has room for more `names` and `bytes`.
-    pub(crate) fn check_quota_for_adding(
+    pub(crate) fn check_quota_for_adding_to_dir(
         &self,
         dir: &Inode,
         names: u64,
         bytes: u64,
     ) -> FsResult<()> {
         self.check_quota_headroom(dir.volume, names, bytes, 0)?;
-        self.check_quota_after_reservations(dir.volume, names)?;
+        self.check_unreserved_entry_quota(dir.volume, names)?;
         match self.is_at_unlinked_file_limit(dir.volume)? {
-            true => Err(crate::retry_later_error(crate::why::RETRY_REASON_UNLINKED_FILE_QUOTA)),
+            true => Err(crate::retry_later_error(crate::why::RETRY_REASON_QUOTA_HELD_BY_UNLINKED)),
             false => Ok(()),
         }
     }
@@ -222,9 +225,9 @@ impl StateReader<'_> {
     /// is limited because even an empty file takes space in the metadata store.
     fn is_at_unlinked_file_limit(&self, volume: VolumeId) -> FsResult<bool> {
         let is_full = |a: QuotaAccount| {
-            a.used.unlinked_file_count >= a.limits.names.max(UNLINKED_FILES_LIMIT_MIN)
+            a.used.unlinked_file_count >= a.limits.names.max(OPEN_UNLINKED_FILES_ALLOWANCE_MIN)
         };
-        Ok(self.quota_account(volume_with_quota_limits(volume))?.is_some_and(is_full))
+        Ok(self.quota_account(limiting_quota_account_id(volume))?.is_some_and(is_full))
     }
 
     /// Checks that `names` new directory entries don't need quota that is reserved for clients with
@@ -233,12 +236,12 @@ impl StateReader<'_> {
     ///
     /// If the entries exceed the quota even without reservations, this check passes. The caller
     /// must check that separately.
-    pub(crate) fn check_quota_after_reservations(
+    pub(crate) fn check_unreserved_entry_quota(
         &self,
         volume: VolumeId,
         names: u64,
     ) -> FsResult<()> {
-        let id = volume_with_quota_limits(volume);
+        let id = limiting_quota_account_id(volume);
         let Some(QuotaAccount { limits, used, reserved_for_delegations, .. }) =
             self.quota_account(id)?
         else {
@@ -253,7 +256,7 @@ impl StateReader<'_> {
         match is_in_the_way && !self.delegation_holders_and_epochs(id)?.is_empty() {
             true => Err(crate::retry_later_error(&format!(
                 "{}{}",
-                crate::why::RETRY_REASON_QUOTA_RESERVED,
+                crate::why::RETRY_REASON_QUOTA_HELD_BY_DELEGATION,
                 id.0
             ))),
             false => Ok(()),
@@ -264,7 +267,7 @@ impl StateReader<'_> {
     /// clients create in delegated directories. The quota's last 4,096 entries are never reserved,
     /// so that ordinary creates rarely wait for a recall. `None`: the quota doesn't limit the
     /// number of entries.
-    pub(crate) fn reservable_dir_entry_count(&self, account: VolumeId) -> FsResult<Option<u64>> {
+    pub(crate) fn entry_quota_left_to_reserve(&self, account: VolumeId) -> FsResult<Option<u64>> {
         let limited = self.quota_account(account)?.filter(|a| a.limits.names != u64::MAX);
         let taken = |a: &QuotaAccount| {
             a.used.dir_entry_count
@@ -282,7 +285,7 @@ impl StateReader<'_> {
         self.check_quota_headroom(
             n.volume,
             0,
-            more.saturating_mul(n.times_charged_to_quota()),
+            more.saturating_mul(n.quota_size_multiplier()),
             if n.nlink == 0 { n.size } else { 0 },
         )
     }
@@ -293,7 +296,7 @@ impl StateReader<'_> {
         n: &LoadedInode,
         dir: &Inode,
     ) -> FsResult<()> {
-        let InodeQuotaCharge { volume, usage } = n.old_quota_charge();
+        let InodeQuotaCharge { volume, usage } = n.quota_charge_at_load();
         let counted = if volume == dir.volume { usage.file_bytes } else { 0 };
         self.check_quota_headroom(dir.volume, 0, n.size.saturating_sub(counted), counted)
     }
@@ -322,11 +325,11 @@ impl StateReader<'_> {
         &self,
         n: &Inode,
         session: SessionId,
-        mode: GrantMode,
+        mode: AccessGrantMode,
         end: u64,
     ) -> FsResult<FileAccessGrant> {
         let mut grant = self.make_file_access_grant(n, session, mode)?;
-        if mode == GrantMode::Write && self.has_byte_quota(n.volume) {
+        if mode == AccessGrantMode::Write && self.has_byte_quota(n.volume) {
             grant.write_offset_limit = grant
                 .write_offset_limit
                 .min(crate::state::inode_parts::round_up_to_stripes(n.size.max(end)));
@@ -352,13 +355,17 @@ impl QuotaAccountEditor<'_> {
         self.kv.delete(&key(QUOTA_ACCOUNT_TABLE, &[&be_bytes(volume.0)]));
     }
 
-    /// Adds signed changes to the usage in a volume's quota account, if the account exists. `by`
-    /// has one change for each field of [`QuotaUsage`], as returned by
-    /// [`QuotaUsage::amount_deltas_since`].
-    pub(crate) fn add_usage_deltas(&mut self, volume: VolumeId, by: [i64; 5]) -> FsResult<()> {
+    /// Adds signed changes to the usage in a volume's quota account, if the account exists.
+    /// `deltas` has one change for each field of [`QuotaUsage`], as returned by
+    /// [`QuotaUsage::field_deltas_since`].
+    pub(crate) fn add_usage_field_deltas(
+        &mut self,
+        volume: VolumeId,
+        deltas: [i64; 5],
+    ) -> FsResult<()> {
         if let Some(mut account) = self.reader().quota_account(volume)? {
             account.accumulate_usage_until(self.now);
-            account.used.add_amount_deltas(by);
+            account.used.add_field_deltas(deltas);
             account.billing_meter.peak_bytes =
                 account.billing_meter.peak_bytes.max(account.used.file_bytes);
             self.put_account(volume, &account);
@@ -376,7 +383,7 @@ impl QuotaAccountEditor<'_> {
     ) -> FsResult<()> {
         for id in old.charged_volumes.union(&new.charged_volumes) {
             let part = |r: &SessionQuotaReservation| {
-                r.charged_volumes.contains(id).then_some(r.amount_per_account)
+                r.charged_volumes.contains(id).then_some(r.reserved_per_volume)
             };
             let (old, new) = (part(old).unwrap_or_default(), part(new).unwrap_or_default());
             if old != new
@@ -392,7 +399,7 @@ impl QuotaAccountEditor<'_> {
             }
         }
         let sum = |r: &SessionQuotaReservation| {
-            (r.amount_per_account.inline_data_bytes * r.charged_volumes.len() as u64) as i64
+            (r.reserved_per_volume.inline_data_bytes * r.charged_volumes.len() as u64) as i64
         };
         self.kv.add_to_counter(StateCounter::ReservedInlineBytes, sum(new) - sum(old)).map(drop)
     }
@@ -405,13 +412,13 @@ impl QuotaAccountEditor<'_> {
     ) -> FsResult<()> {
         let mut before = old.usage;
         if old.volume != new.volume {
-            let by = QuotaUsage::default().amount_deltas_since(std::mem::take(&mut before));
+            let deltas = QuotaUsage::default().field_deltas_since(std::mem::take(&mut before));
             charged_quota_account_ids(old.volume)
-                .try_for_each(|id| self.add_usage_deltas(id, by))?;
+                .try_for_each(|id| self.add_usage_field_deltas(id, deltas))?;
         }
         if new.usage != before {
             charged_quota_account_ids(new.volume).try_for_each(|id| {
-                self.add_usage_deltas(id, new.usage.amount_deltas_since(before))
+                self.add_usage_field_deltas(id, new.usage.field_deltas_since(before))
             })?;
         }
         Ok(())

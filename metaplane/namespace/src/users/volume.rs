@@ -42,7 +42,7 @@ impl StateReader<'_> {
     /// All users and volumes.
     pub fn user_table(&self) -> FsResult<UserTable> {
         let Some(record) = self.0.get(&[USER_TABLE]) else { return Ok(UserTable::default()) };
-        codec::decode(&record).map_err(|_| corrupt("user table"))
+        codec::decode(&record).map_err(|_| corrupt_record_error("user table"))
     }
 
     /// The user table's version, without reading the user table.
@@ -62,7 +62,7 @@ impl StateReader<'_> {
 
     /// Returns the volume that contains the path of `dir`, or the path `dir/name` if `name` is
     /// given. Looks at the path itself, not at the volume ids stored in inodes.
-    fn volume_containing_dir(&self, dir: InodeId, name: Option<&[u8]>) -> FsResult<VolumeId> {
+    fn volume_by_path_lookup(&self, dir: InodeId, name: Option<&[u8]>) -> FsResult<VolumeId> {
         let mut prefix = Vec::new();
         for name in self.path_of(dir)?.iter().map(Vec::as_slice).chain(name) {
             prefix.extend(name.iter().chain(b"/"));
@@ -78,7 +78,7 @@ impl StateReader<'_> {
         if !n.has_s3_key() || !self.is_reassigning_inode_volumes()? {
             return Ok(n.volume);
         }
-        self.volume_containing_dir(n.parent, n.is_dir().then_some(&n.name))
+        self.volume_by_path_lookup(n.parent, n.is_dir().then_some(&n.name))
     }
 
     /// Returns the volume id that an inode should have, according to its parent directory and its
@@ -91,7 +91,7 @@ impl StateReader<'_> {
         match self.volume_of(&dir)? {
             VolumeId::NONE if dir.is_in_job_dir() => Ok(n.volume),
             VolumeId::NONE if n.is_dir() && self.has_volumes()? => {
-                self.volume_containing_dir(dir.id, Some(&n.name))
+                self.volume_by_path_lookup(dir.id, Some(&n.name))
             }
             volume => Ok(volume),
         }
@@ -106,7 +106,7 @@ impl StateReader<'_> {
     /// The volume of the file that a session's handle has open.
     pub fn volume_of_handle(&self, session: SessionId, handle: HandleId) -> FsResult<VolumeId> {
         self.check_handle_in_this_shard(session, handle)?;
-        self.volume_of_inode(self.handle(session, handle)?.ok_or(FsError::Stale)?.inode)
+        self.volume_of_inode(self.find_open_handle(session, handle)?.ok_or(FsError::Stale)?.inode)
     }
 
     /// Returns the file that a session has open through `handle`, if the handle has only been used
@@ -116,7 +116,10 @@ impl StateReader<'_> {
         session: SessionId,
         handle: HandleId,
     ) -> FsResult<Option<InodeId>> {
-        Ok(self.handle(session, handle)?.filter(|h| !h.was_granted_write_access).map(|h| h.inode))
+        Ok(self
+            .find_open_handle(session, handle)?
+            .filter(|h| !h.was_granted_write_access)
+            .map(|h| h.inode))
     }
 
     /// Scans up to `limit` open handles from the cursor `from`, and returns the files that are open
@@ -126,7 +129,7 @@ impl StateReader<'_> {
         from: &mut Option<Vec<u8>>,
         limit: usize,
     ) -> FsResult<Vec<(InodeId, VolumeId)>> {
-        let page = self.scan_prefix(&[SESSION_HANDLE_TABLE], from.as_deref(), limit);
+        let page = self.scan_prefix(&[HANDLES_BY_SESSION_TABLE], from.as_deref(), limit);
         *from = page.last().map(|(k, _)| successor_key(k));
         let mut files = Vec::new();
         for (k, _) in page.iter().filter(|(_, write)| write.first() == Some(&1)) {
@@ -140,7 +143,7 @@ impl StateReader<'_> {
     pub fn was_inode_deleted_in_this_shard(&self, inode: InodeId) -> FsResult<bool> {
         let incarnation = Incarnation(self.counter(StateCounter::Incarnation)? as u16);
         let number = inode.0 & ((1 << InodeId::INODE_COUNTER_BITS) - 1);
-        Ok(inode == InodeId::new(inode.pool_and_shard(), incarnation, number)
+        Ok(inode == InodeId::new(inode.pg_pool_and_shard_bits(), incarnation, number)
             && number <= self.counter(StateCounter::NextInode)?
             && self.inode(inode).err() == Some(FsError::Stale))
     }
@@ -177,7 +180,7 @@ impl StateReader<'_> {
     /// Checks that a name may take part in a rename between metadata shards. Volumes, the directory
     /// trees with an owner and a quota, can't take part. Fails with EXDEV for a name inside a
     /// volume, and with EBUSY for a volume's top directory or an ancestor of it.
-    pub(crate) fn check_name_outside_all_volumes(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
+    pub(crate) fn refuse_name_in_or_above_volume(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
         self.check_not_volume_root_or_ancestor(dir, name)?;
         match self.volume_of(dir)? {
             VolumeId::NONE => Ok(()),
@@ -186,7 +189,7 @@ impl StateReader<'_> {
     }
 
     /// Returns the directory at a path, if this metadata shard has its inode. Doesn't ask S3.
-    fn find_local_dir_by_path(&self, path: &str) -> FsResult<Option<LoadedInode>> {
+    fn find_dir_by_path_in_shard(&self, path: &str) -> FsResult<Option<LoadedInode>> {
         let mut at = InodeId::ROOT;
         for name in path.split('/') {
             let Some(next) = self.entry(at, name.as_bytes())? else { return Ok(None) };
@@ -225,10 +228,10 @@ impl StateReader<'_> {
     pub fn usage_of_all_volumes(&self) -> FsResult<Vec<VolumeUsageInShard>> {
         let (is_volume_pass_running, mut uses) = (self.is_reassigning_inode_volumes()?, Vec::new());
         for volume in self.user_table()?.volumes {
-            let Some(dir) = self.find_local_dir_by_path(&volume.path)? else { continue };
+            let Some(dir) = self.find_dir_by_path_in_shard(&volume.path)? else { continue };
             let used = self.quota_account(volume.id)?.unwrap_or_default().used;
             let is_usage_count_complete = !is_volume_pass_running
-                && dir.dir.as_ref().is_some_and(|d| d.unlisted_dir_count == 0);
+                && dir.dir.as_ref().is_some_and(|d| d.s3_unlisted_dir_count == 0);
             uses.push(VolumeUsageInShard {
                 id: volume.id,
                 used_bytes: used.file_bytes,
@@ -242,15 +245,15 @@ impl StateReader<'_> {
 
 impl CommandContext<'_> {
     /// Stores a new table of users and volumes, if its version is higher than the stored one. If
-    /// `after` is given, works as a compare-and-swap: fails unless the stored table has the version
-    /// `after`.
+    /// `expected_version` is given, works as a compare-and-swap: fails unless the stored table has
+    /// the version `expected_version`.
     pub(crate) fn set_user_table(
         &mut self,
         user_table: &UserTable,
-        after: Option<u64>,
+        expected_version: Option<u64>,
     ) -> FsResult<()> {
         let version = self.reader().user_table_version()?;
-        if after.is_some_and(|after| after != version) {
+        if expected_version.is_some_and(|expected_version| expected_version != version) {
             return crate::nodes::map::invalid_request_error(
                 "the users and volumes have just changed: try again",
             );
@@ -298,7 +301,8 @@ impl CommandContext<'_> {
         }
         for k in changed {
             let path = String::from_utf8_lossy(&k[1..]);
-            let Some(mut dir) = self.reader().find_local_dir_by_path(path.trim_end_matches('/'))?
+            let Some(mut dir) =
+                self.reader().find_dir_by_path_in_shard(path.trim_end_matches('/'))?
             else {
                 continue;
             };
@@ -339,7 +343,7 @@ impl CommandContext<'_> {
 
     /// Recomputes the stored volume id of the next `limit` inodes. This is one step of a background
     /// pass over all inodes, which runs after volumes were added or removed.
-    pub(crate) fn continue_reassigning_inode_volumes(&mut self, limit: u32) -> FsResult<()> {
+    pub(crate) fn reassign_next_inode_volumes(&mut self, limit: u32) -> FsResult<()> {
         let from = self.reader().counter(StateCounter::StampFrom)?;
         if from == 0 {
             return Ok(());

@@ -107,7 +107,7 @@ impl Sim {
     pub(super) fn check_log(&mut self, has_new_stamps: bool) {
         for (inode, node) in self.model.0.clone() {
             let attr =
-                self.w.read().attr_and_needs_s3_head(inode).expect("the log lacks an inode").0;
+                self.w.read().attr_and_is_incomplete(inode).expect("the log lacks an inode").0;
             if node.kind == FileKind::Directory {
                 let names = self.w.read().entries(inode, b"", 1_000).expect("readable");
                 let names = BTreeMap::from_iter(names.iter().map(|(name, i)| (text(name), *i)));

@@ -2,7 +2,7 @@
 
 use super::*;
 use ebb_client::delegated::{
-    ChangeBatchQueue, ClockReadings, DelegationTable, NewInodeSpec, QueueChangeOutcome,
+    ChangeBatchQueue, DelegationTable, MonotonicAndWallTime, NewInodeSpec, QueueChangeOutcome,
 };
 use ebb_metaplane_protocol::batch::{CHANGE_BATCH_BYTES_MAX, DelegatedInodeAttrs};
 
@@ -103,7 +103,7 @@ impl Client {
 
     pub(super) fn is_drained(&self) -> bool {
         self.core.batch_queue.last_created_batch_number()
-            == self.core.batch_queue.last_finished_batch_number()
+            == self.core.batch_queue.last_answered_or_failed_batch()
     }
 
     /// Whether an open file has no handle. Then it will get one.
@@ -116,7 +116,9 @@ impl Client {
     }
 
     pub(super) fn close(&mut self, file: InodeId) -> Option<HandleId> {
-        self.made_in.remove(&file).inspect(|dir| self.core.untrack_handleless_file(*dir, file));
+        self.made_in
+            .remove(&file)
+            .inspect(|dir| self.core.untrack_open_unknown_to_leader(*dir, file));
         self.files.remove(&file).flatten()
     }
 }
@@ -134,9 +136,9 @@ impl Sim {
         }
         match self.rng.random_range(0..20) {
             0 if client.core.needs_periodic_maintenance() => {
-                for (dir, file) in client.core.return_due_delegations(now) {
+                for (dir, file) in client.core.return_due_and_list_blocking_opens(now) {
                     if self.broken == Some(Break::Handles) || !client.wants_handle(file) {
-                        client.core.untrack_handleless_file(dir, file);
+                        client.core.untrack_open_unknown_to_leader(dir, file);
                     }
                 }
             }
@@ -172,7 +174,7 @@ impl Sim {
         let (now, client) = (self.instant(), &mut self.clients[c]);
         let (program, core) = (&mut client.programs[p], &mut client.core);
         let (mut after, follows) = (program.after, program.follows);
-        if after > core.batch_queue.last_finished_batch_number() {
+        if after > core.batch_queue.last_answered_or_failed_batch() {
             return;
         }
         let stage = match std::mem::take(&mut program.stage) {
@@ -184,9 +186,9 @@ impl Sim {
                         (0..p.pow(4)).find_map(|_| core.request_delegation_if_busy_dir(at.0, now))
                     }
                     Call::Lookup(at) if core.is_dir_delegated(at.0) => {
-                        core.prefetch_delegations_for_rm_tree(at.0, now)
+                        core.request_delegations_ahead_of_rm(at.0, now)
                     }
-                    Call::List(dir, _) => core.prefetch_delegations_for_rm_tree(*dir, now),
+                    Call::List(dir, _) => core.request_delegations_ahead_of_rm(*dir, now),
                     Call::Sync if self.broken != Some(Break::Sync) => {
                         Some(core.batch_queue.last_created_batch_number())
                     }
@@ -201,13 +203,13 @@ impl Sim {
                 Stage::New
             }
             Stage::Deciding => match self.decide(c, &call) {
-                QueueChangeOutcome::Made(_) => Stage::New,
-                QueueChangeOutcome::After(batch) => {
+                QueueChangeOutcome::Queued(_) => Stage::New,
+                QueueChangeOutcome::RetryAfterBatch(batch) => {
                     after = batch;
                     Stage::Deciding
                 }
-                QueueChangeOutcome::Ask if self.knows(c, &call).is_some() => Stage::New,
-                QueueChangeOutcome::Ask => {
+                QueueChangeOutcome::SendToLeader if self.knows(c, &call).is_some() => Stage::New,
+                QueueChangeOutcome::SendToLeader => {
                     let (op, core) = (leader::op_of(&call), &mut self.clients[c].core);
                     let mut touches = op.as_ref().map(Op::effects).unwrap_or_default();
                     if self.broken == Some(Break::FirstContent) && matches!(call, Call::Write(..)) {
@@ -259,10 +261,11 @@ impl Sim {
     /// Tries to make a change without a request.
     fn decide(&mut self, c: usize, call: &Call) -> QueueChangeOutcome {
         let (monotonic, subject, client) = (self.instant(), call.subject(), &mut self.clients[c]);
-        let now = ClockReadings { monotonic, wall_clock: UnixNanos(self.w.now + client.skew_ns) };
+        let now =
+            MonotonicAndWallTime { monotonic, wall_clock: UnixNanos(self.w.now + client.skew_ns) };
         let (is_cached, core) = (client.is_drained(), &mut client.core);
         core.refresh_dir_attr_if_stale(subject, || {
-            Some(self.w.read().attr_and_needs_s3_head(subject).ok().filter(|_| is_cached)?.0)
+            Some(self.w.read().attr_and_is_incomplete(subject).ok().filter(|_| is_cached)?.0)
         });
         let has_handle = matches!(client.files.get(&subject), Some(Some(_)));
         let decided = match call {
@@ -296,9 +299,9 @@ impl Sim {
                 }
                 core.try_queue_inline_data(*file, stat, || Some(InlineData(bytes.clone())), now)
             }
-            _ => QueueChangeOutcome::Ask,
+            _ => QueueChangeOutcome::SendToLeader,
         };
-        let QueueChangeOutcome::Made(attr) = &decided else { return decided };
+        let QueueChangeOutcome::Queued(attr) = &decided else { return decided };
         let shown = (attr.clone(), core.attr(subject, monotonic).map(stamps));
         let change = Queued {
             batch: core.batch_queue.last_created_batch_number(),
@@ -340,7 +343,7 @@ impl Sim {
             _ => return None,
         };
         if self.rng.random_bool(0.1) {
-            core.allow_kernel_cache(call.subject(), now);
+            core.try_register_kernel_caching(call.subject(), now);
         }
         if !self.clients[c].is_misled && !self.has_ended(call.subject()) {
             self.note("local answers", (c, call));

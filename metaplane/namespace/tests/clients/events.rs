@@ -3,7 +3,7 @@
 use super::*;
 use crate::common::{Fate, attrs_of, making};
 use ebb_metaplane_protocol::flush::{
-    DirEntryFromS3, FlushPlan, ForeignObject, ListedS3Object, OutsideS3Change,
+    DirEntryFromS3, FlushPlan, ForeignS3Object, ListedS3Object, OutsideChangeToS3Object,
 };
 
 impl Sim {
@@ -120,17 +120,17 @@ impl Sim {
             (is_plain && self.w.read().inode_backed_by_s3_key(&key) == Ok(Some(inode)))
                 .then_some(())?;
             let old_etag = Some(self.w.bucket.objects[&key].etag.clone());
-            let new_object = Some(ForeignObject { etag, size, attrs });
-            self.w.done(Command::Adopt(vec![OutsideS3Change {
+            let new_object = Some(ForeignS3Object { etag, size, attrs });
+            self.w.done(Command::Adopt(vec![OutsideChangeToS3Object {
                 inode,
                 object_lineage,
                 old_etag,
                 new_object,
             }]));
         } else {
-            let object = Some(ListedS3Object { key, etag, size });
-            let entries = vec![DirEntryFromS3 { name: at.1.clone().into(), object, attrs }];
-            let listed_at = self.w.read().command_sequence().expect("readable");
+            let s3_object = Some(ListedS3Object { key, etag, size });
+            let entries = vec![DirEntryFromS3 { name: at.1.clone().into(), s3_object, attrs }];
+            let listed_at = self.w.read().last_applied_command_sequence().expect("readable");
             self.w.done(Command::Ingest {
                 dir,
                 command_sequence_at_listing: listed_at,
@@ -164,13 +164,13 @@ impl Sim {
             let remove =
                 DelegatedChangeKind::Remove { name: name.into(), at: UnixNanos(i64::MAX), lineage };
             changes.extend([set, remove].map(|kind| DelegatedChange { dir, inode, kind }));
-            changes.push(making(inode.with_pool_and_shard(0).0, own, "stolen", None));
+            changes.push(making(inode.with_pg_pool_and_shard_bits(0).0, own, "stolen", None));
             changes.extend([
                 making(number, theirs, "planted", None),
-                DelegatedChange::delegation_return(theirs),
+                DelegatedChange::new_delegation_return(theirs),
             ]);
         }
-        changes.push(DelegatedChange::delegation_return(ALL_DELEGATED_DIRS_WILDCARD));
+        changes.push(DelegatedChange::new_delegation_return(ALL_DELEGATED_DIRS_WILDCARD));
         self.w.batch(session, changes, &[]);
     }
 }

@@ -3,7 +3,9 @@
 use super::*;
 use crate::common::{READ, WRITE};
 use ebb_metaplane_protocol::command::{CommandReply, LogEntry, OpOutcome};
-use ebb_metaplane_protocol::op::{NewFileContentSource, PublishFileRequest, ReplaceCondition};
+use ebb_metaplane_protocol::op::{
+    AtomicFilePublishRequest, FileReplaceCondition, NewFileContentSource,
+};
 use ebb_namespace::{NamespaceStateMachine, why};
 
 /// The key of the counter of all inline data, and its limit.
@@ -25,10 +27,10 @@ pub(super) fn op_of(call: &Call) -> Option<Op> {
                 }
                 (_, Some(bytes)) => {
                     let (replace_condition, content_source) = (
-                        ReplaceCondition::Nothing,
+                        FileReplaceCondition::Nothing,
                         NewFileContentSource::InlineData(InlineData(bytes)),
                     );
-                    Op::Publish(PublishFileRequest {
+                    Op::Publish(AtomicFilePublishRequest {
                         replace_condition,
                         parent_dir: parent,
                         name,
@@ -59,7 +61,7 @@ impl Sim {
     /// The client that has a directory.
     pub(super) fn holder(&self, dir: InodeId) -> Option<usize> {
         let holder =
-            self.w.read().other_holder_of_dir_delegation(dir, SessionId(0)).expect("readable")?;
+            self.w.read().delegation_holder_by_id_except(dir, SessionId(0)).expect("readable")?;
         self.clients.iter().position(|client| client.session == holder)
     }
 
@@ -148,7 +150,7 @@ impl Sim {
         {
             batch
                 .changes
-                .insert(0, DelegatedChange::delegation_return(ALL_DELEGATED_DIRS_WILDCARD));
+                .insert(0, DelegatedChange::new_delegation_return(ALL_DELEGATED_DIRS_WILDCARD));
         }
         for DelegatedChange { inode, kind, .. } in &mut batch.changes {
             match (self.broken, kind) {
@@ -244,7 +246,7 @@ impl Sim {
     fn covering(&self, c: usize, inode: InodeId) -> InodeId {
         self.w
             .read()
-            .conflicting_delegated_dir_by_id(inode, self.clients[c].session)
+            .delegated_dir_blocking_inode_id(inode, self.clients[c].session)
             .expect("readable")
             .unwrap_or(inode)
     }
@@ -290,7 +292,7 @@ impl Sim {
             {
                 self.recall(dir, None);
             }
-        } else if let Some(account) = why.strip_prefix(why::RETRY_REASON_QUOTA_RESERVED) {
+        } else if let Some(account) = why.strip_prefix(why::RETRY_REASON_QUOTA_HELD_BY_DELEGATION) {
             self.recall_all(VolumeId(account.parse().expect("a number")));
         } else if let Some(at) =
             touches.added_name.filter(|_| why == why::RETRY_REASON_SUBTREE_DELEGATED)
@@ -335,7 +337,7 @@ impl Sim {
                 }
             }
             (Call::Make(_, FileKind::Directory, _), _) => {
-                client.core.inherit_parent_change_streak(subject, inode, now)
+                client.core.inherit_consecutive_change_count(subject, inode, now)
             }
             _ => {}
         }

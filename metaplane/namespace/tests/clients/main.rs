@@ -14,7 +14,7 @@ mod model;
 
 use crate::common::{OpenFile, World, seeds_by_form};
 use client::Client;
-use ebb_client::delegated::IDLE_TIMER_PAUSE_MAX;
+use ebb_client::delegated::DELEGATION_IDLE_TIMER_PAUSE_MAX;
 use ebb_dataplane_protocol::{
     BackingObject, HandleId, InlineData, InodeId, Sequence, SessionId, VolumeId,
 };
@@ -22,7 +22,7 @@ use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::batch::{
     ALL_DELEGATED_DIRS_WILDCARD, BatchReply, ChangeBatch, DelegatedChange, DelegatedChangeKind,
 };
-use ebb_metaplane_protocol::job::JOB_HOLD_MS_MAX;
+use ebb_metaplane_protocol::job::JOB_HOLD_DURATION_MS_MAX;
 use ebb_metaplane_protocol::query::AttrCompleteness;
 use ebb_metaplane_protocol::{
     Attr, Command, FileKind, FsError, FsResult, Op, Query, QueryReply, UnixNanos, user_table,
@@ -111,7 +111,7 @@ impl Sim {
             top = (0..2).fold(top, |above, _| mkdir(above, &"t".repeat(200)));
         }
         w.volume("v", u64::MAX, u64::MAX).expect("made");
-        let job = crate::jobs::begin(&mut w, s, "job", JOB_HOLD_MS_MAX).expect("begun");
+        let job = crate::jobs::begin(&mut w, s, "job", JOB_HOLD_DURATION_MS_MAX).expect("begun");
         for dir in [top, volume, job.dir] {
             model
                 .apply(&Call::Make((InodeId::ROOT, String::new()), FileKind::Directory, None), dir);
@@ -195,7 +195,8 @@ impl Sim {
         self.is_ending = true;
         let is_idle = |c: &Client| c.is_drained() && c.programs.iter().all(|p| p.calls.is_empty());
         // A file that stays open keeps its directory delegated for this time.
-        let wait = IDLE_TIMER_PAUSE_MAX.as_nanos() as usize / (self.pace_ns as usize / 2);
+        let wait =
+            DELEGATION_IDLE_TIMER_PAUSE_MAX.as_nanos() as usize / (self.pace_ns as usize / 2);
         let rests = (0..5 * STEPS + wait).any(|_| {
             self.step();
             self.clients.iter().all(|c| is_idle(c) && !c.core.needs_periodic_maintenance())

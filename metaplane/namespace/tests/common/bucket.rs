@@ -3,7 +3,7 @@
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_metaplane_protocol::flush::{
-    AttrsFromS3Object, ExtraObjectAttrs, HardLinkTag, HardLinkVersion,
+    AttrsFromS3Object, HardLinkTag, HardLinkedFileVersion, OptionalObjectAttrs,
 };
 use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{FileKind, Query, QueryReply, UnixNanos};
@@ -85,7 +85,7 @@ impl super::World {
 }
 
 /// The tag that a leader finds in the mark of this version.
-pub fn tag_of(version: HardLinkVersion) -> HardLinkTag {
+pub fn tag_of(version: HardLinkedFileVersion) -> HardLinkTag {
     let numbers = [version.inode_id, version.content_id, version.attr_version, 0];
     HardLinkTag(numbers.map(u64::to_be_bytes).concat().try_into().expect("32 bytes"))
 }
@@ -97,7 +97,7 @@ pub fn attrs_of(o: &Object) -> AttrsFromS3Object {
         uid: 0,
         gid: 0,
         mtime: o.mtime,
-        extra_attrs: ExtraObjectAttrs::new(
+        optional_attrs: OptionalObjectAttrs::new(
             o.kind.has_content_in_inode().then(|| o.body.clone()),
             o.xattrs.clone(),
             o.link.as_ref().map(|(tag, _)| *tag),

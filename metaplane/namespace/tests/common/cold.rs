@@ -59,20 +59,20 @@ impl World {
             let (etag, size) = (o.etag.clone(), o.body.len() as u64);
             entries.push(DirEntryFromS3 {
                 name: name.into(),
-                object: (!is_dir).then(|| ListedS3Object { key: key.clone(), etag, size }),
+                s3_object: (!is_dir).then(|| ListedS3Object { key: key.clone(), etag, size }),
                 attrs: AttrsFromS3Object {
                     kind: if is_dir { FileKind::Directory } else { FileKind::File },
                     mode: 0o644,
                     uid: 0,
                     gid: 0,
                     mtime: o.mtime,
-                    extra_attrs: ExtraObjectAttrs::None,
+                    optional_attrs: OptionalObjectAttrs::None,
                     is_from_head_request: false,
                     has_foreign_metadata: false,
                 },
             });
         }
-        let listed_at = self.read().command_sequence().expect("readable");
+        let listed_at = self.read().last_applied_command_sequence().expect("readable");
         let page = Some(S3ListingPageRange { start_cursor: String::new(), next_cursor: None });
         self.done(Command::Ingest { dir, command_sequence_at_listing: listed_at, entries, page });
         for name in names {

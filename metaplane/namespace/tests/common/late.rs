@@ -33,13 +33,13 @@ impl World {
             };
             self.bucket.put(&key, &PutPrecondition::None, object);
             let object_etag = self.bucket.objects[&key].etag.clone();
-            rescued.push(RescuedDirtyRange { file_offset: offset, length, object_etag });
+            rescued.push(RescuedDirtyRangeObject { file_offset: offset, length, object_etag });
         }
         let (inode, sealed_generation) = (plan.inode, plan.write_generation);
-        self.done(Command::Rescued(RescuedDirtyRanges {
+        self.done(Command::Rescued(DirtyRangeRescueReport {
             inode,
             sealed_generation,
-            ranges: rescued,
+            uploaded_ranges: rescued,
         }));
     }
     /// Whether the object comes from a request of ours that was given up.
@@ -60,7 +60,7 @@ impl World {
     }
     pub(super) fn doubt(&mut self, request_nonce: u128) {
         if self.doubts {
-            self.done(Command::RecordLostReplies(vec![LostS3ReplyRecord {
+            self.done(Command::RecordLostReplies(vec![UnansweredS3RequestTtl {
                 request_nonce,
                 remaining_signature_ttl_ms: VALID_MS,
             }]));
@@ -72,12 +72,12 @@ impl World {
     pub fn check_base(&mut self, plan: &ObjectUploadPlan) {
         let inode = plan.inode;
         let Some(b) = plan.layout_before_flush.backing_object.clone() else { return };
-        let actual_content = match self.bucket.objects.get(&b.key) {
+        let found_in_s3 = match self.bucket.objects.get(&b.key) {
             Some(o) if o.etag == b.etag => return,
             Some(o) if self.is_dangling_request(&b.key, o) => {
                 UnexpectedS3KeyContent::LateObject(left_over(o))
             }
-            Some(o) => UnexpectedS3KeyContent::Foreign(ForeignObject {
+            Some(o) => UnexpectedS3KeyContent::Foreign(ForeignS3Object {
                 etag: o.etag.clone(),
                 size: o.body.len() as u64,
                 attrs: attrs_of(o),
@@ -86,9 +86,9 @@ impl World {
         };
         self.done(Command::BaseChanged(vec![BackingObjectChange {
             inode,
-            expected_key: b.key,
-            expected_etag: b.etag,
-            actual_content,
+            recorded_s3_key: b.key,
+            recorded_etag: b.etag,
+            found_in_s3,
         }]));
     }
     pub fn zombie_acts(&mut self, i: usize, arrives: bool) {
@@ -119,7 +119,7 @@ impl World {
         if let Some(owner) = r.inode_backed_by_s3_key(&key).expect("readable") {
             // Without a name the file isn't stored any more.
             let queued = r.begin_dirty_subtree_walk(owner).is_ok_and(|(_, own)| own.is_some());
-            let dirty = queued || r.attr_and_needs_s3_head(owner).is_ok_and(|(a, _)| a.nlink == 0);
+            let dirty = queued || r.attr_and_is_incomplete(owner).is_ok_and(|(a, _)| a.nlink == 0);
             assert!(dirty, "a late request changed the confirmed object at {key}");
         }
     }
@@ -147,8 +147,8 @@ impl World {
     }
 }
 
-pub(super) fn left_over(o: &Object) -> LateS3Object {
-    LateS3Object {
+pub(super) fn left_over(o: &Object) -> LateWrittenS3Object {
+    LateWrittenS3Object {
         request_nonce: o.nonce.expect("ours"),
         etag: o.etag.clone(),
         size: o.body.len() as u64,

@@ -19,7 +19,7 @@ pub use states::{check, dump, load};
 use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::check::Finding;
+use ebb_metaplane_protocol::check::FsckFinding;
 use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry, OpOutcome};
 use ebb_metaplane_protocol::dump::{DumpLoadStep, DumpRecord};
 use ebb_metaplane_protocol::flush::*;
@@ -211,7 +211,7 @@ impl World {
         }
     }
     pub fn attr(&self, inode: InodeId) -> Attr {
-        self.read().attr_and_needs_s3_head(inode).expect("it lives").0
+        self.read().attr_and_is_incomplete(inode).expect("it lives").0
     }
     pub fn names(&self, dir: InodeId) -> Vec<String> {
         let q = Query::ReadDir { inode: dir, after: Vec::new(), limit: 1000 };
@@ -307,7 +307,7 @@ impl World {
             .map_or(Vec::new(), |g| g.layout.truncates);
         let end = truncates
             .iter()
-            .filter(|c| c.last_affected_generation >= f.grant.write_generation)
+            .filter(|c| c.last_truncated_write_generation >= f.grant.write_generation)
             .fold(end, |e, c| e.min(c.new_size_bytes));
         if end <= at {
             return Ok(());
@@ -351,7 +351,7 @@ impl World {
         self.op(f.session, Op::Release { handles: vec![f.handle] })?;
         // An abandoned file has lost its handles.
         committed.map(drop).or_else(|e| if e == FsError::Stale { Ok(()) } else { Err(e) })?;
-        if self.read().attr_and_needs_s3_head(f.inode).is_err() {
+        if self.read().attr_and_is_incomplete(f.inode).is_err() {
             self.expected.remove(&f.inode);
         }
         Ok(())
@@ -402,8 +402,8 @@ impl World {
             false => (false, 0),
         };
         let request_nonce = self.nonce();
-        let seal = InodeSealResult {
-            signature_expires_at_unix_s: None,
+        let seal = WriteGenerationSealResult {
+            put_signature_expires_at_unix_s: None,
             inode: ticket.inode,
             sealed_generation: ticket.write_generation,
             has_dirty_data,
@@ -527,7 +527,7 @@ impl World {
             Some(o) if self.is_dangling_request(key, o) => {
                 S3MutationResult::LateObject(left_over(o))
             }
-            Some(o) => S3MutationResult::Foreign(ForeignObject {
+            Some(o) => S3MutationResult::Foreign(ForeignS3Object {
                 etag: o.etag.clone(),
                 size: o.body.len() as u64,
                 attrs: attrs_of(o),
@@ -676,8 +676,8 @@ impl World {
             NotificationToPrimary::Fence { inode, generation, .. } => {
                 let (has_dirty_data, written_end_offset) =
                     self.node.entry(*inode).or_default().seal(generation.0);
-                self.done(Command::Fenced(vec![InodeSealResult {
-                    signature_expires_at_unix_s: None,
+                self.done(Command::Fenced(vec![WriteGenerationSealResult {
+                    put_signature_expires_at_unix_s: None,
                     inode: *inode,
                     sealed_generation: *generation,
                     has_dirty_data,
@@ -690,7 +690,8 @@ impl World {
     }
     pub fn deliver_all(&mut self) {
         for _ in 0..1_000 {
-            let notices = self.read().queued_primary_notifications(0, 1_000).expect("readable");
+            let notices =
+                self.read().queued_notifications_to_primaries(0, 1_000).expect("readable");
             if notices.is_empty() {
                 return;
             }
@@ -747,7 +748,7 @@ impl World {
             }
             self.begin_deletes(10_000);
             let counts = self.read().namespace_status().expect("readable");
-            let notices = self.read().queued_primary_notifications(0, 10).expect("readable");
+            let notices = self.read().queued_notifications_to_primaries(0, 10).expect("readable");
             if counts.dirty_inode_count == 0
                 && counts.pending_s3_key_op_count == 0
                 && counts.pending_dir_rename_count == 0

@@ -8,20 +8,20 @@ use ebb_metaplane_protocol::batch::{
     DelegatedChangeKind, DelegatedInodeAttrs, DelegationRequest,
 };
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::job::TmpfileDestination;
+use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
 use ebb_metaplane_protocol::object::GatewayPutMetadata;
 use ebb_metaplane_protocol::op::{
-    NewFileContentSource, Op, PublishFileRequest, ReplaceCondition, WriteCommitRequest,
+    AtomicFilePublishRequest, FileReplaceCondition, NewFileContentSource, Op, WriteCommitRequest,
 };
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, UnixNanos};
 
 fn publishing(
     parent_dir: InodeId,
     name: &str,
-    replace_condition: ReplaceCondition,
+    replace_condition: FileReplaceCondition,
     content_source: NewFileContentSource,
 ) -> Op {
-    Op::Publish(PublishFileRequest {
+    Op::Publish(AtomicFilePublishRequest {
         replace_condition,
         parent_dir,
         name: name.into(),
@@ -62,7 +62,7 @@ pub fn making(
     };
     DelegatedChange {
         dir,
-        inode: InodeId(number).with_pool_and_shard(dir.pool_and_shard()),
+        inode: InodeId(number).with_pg_pool_and_shard_bits(dir.pg_pool_and_shard_bits()),
         kind: act,
     }
 }
@@ -75,7 +75,7 @@ impl World {
         parent: InodeId,
         name: &str,
         bytes: &[u8],
-        replace: ReplaceCondition,
+        replace: FileReplaceCondition,
     ) -> FsResult<Attr> {
         match self.op(
             s,
@@ -113,7 +113,7 @@ impl World {
         self.batch(s, vec![change], &[]).dirs_with_dropped_changes.is_empty()
     }
     pub fn give_back(&mut self, s: SessionId, dir: InodeId) {
-        assert!(self.queue(s, DelegatedChange::delegation_return(dir)));
+        assert!(self.queue(s, DelegatedChange::new_delegation_return(dir)));
     }
     /// Makes a file by a batch. `None`: it was dropped.
     pub fn make(
@@ -148,9 +148,13 @@ impl World {
         is_taken
     }
     pub fn reserve(&mut self, s: SessionId) -> FsResult<OpenFile> {
-        self.reserve_for(s, TmpfileDestination::Bucket)
+        self.reserve_for(s, TmpfileTargetDirKind::Bucket)
     }
-    pub fn reserve_for(&mut self, s: SessionId, purpose: TmpfileDestination) -> FsResult<OpenFile> {
+    pub fn reserve_for(
+        &mut self,
+        s: SessionId,
+        purpose: TmpfileTargetDirKind,
+    ) -> FsResult<OpenFile> {
         match self.op(s, Op::CreateTmpfile { purpose, shard: 0, dir: InodeId::ROOT })? {
             OpOutcome::Opened { attr, handle, grant, .. } => {
                 self.expected.insert(attr.inode, Vec::new());
@@ -161,7 +165,7 @@ impl World {
     }
     /// Gives a reserved file a new name, and commits its writes.
     pub fn publish(&mut self, f: &mut OpenFile, parent: InodeId, name: &str) -> FsResult<Attr> {
-        self.add(f, parent, name, ReplaceCondition::Nothing)
+        self.add(f, parent, name, FileReplaceCondition::Nothing)
     }
     /// The same over an existing file, if `replace` allows it.
     pub fn add(
@@ -169,7 +173,7 @@ impl World {
         f: &mut OpenFile,
         parent: InodeId,
         name: &str,
-        replace: ReplaceCondition,
+        replace: FileReplaceCondition,
     ) -> FsResult<Attr> {
         self.name(f, parent, name, replace, None)
     }
@@ -181,14 +185,14 @@ impl World {
         name: &str,
         object: GatewayPutMetadata,
     ) -> FsResult<Attr> {
-        self.name(f, parent, name, ReplaceCondition::Any, Some(Box::new(object)))
+        self.name(f, parent, name, FileReplaceCondition::Any, Some(Box::new(object)))
     }
     fn name(
         &mut self,
         f: &mut OpenFile,
         parent: InodeId,
         name: &str,
-        replace: ReplaceCondition,
+        replace: FileReplaceCondition,
         object: Option<Box<GatewayPutMetadata>>,
     ) -> FsResult<Attr> {
         let source = NewFileContentSource::Reserved {

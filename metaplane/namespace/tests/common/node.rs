@@ -22,7 +22,7 @@ impl Held {
         }
         for c in &layout.truncates {
             for (g, start, bytes) in &mut self.extents {
-                if *g <= c.last_affected_generation.0 {
+                if *g <= c.last_truncated_write_generation.0 {
                     bytes.truncate(c.new_size_bytes.saturating_sub(*start) as usize);
                 }
             }

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Findings of a check of a state.
-pub fn check(kv: &MemKv) -> Vec<Finding> {
+pub fn check(kv: &MemKv) -> Vec<FsckFinding> {
     let (mut check, mut findings) = (NamespaceChecker::new(), Vec::new());
     while check.check_next_page(StateReader(kv), &mut |f| findings.push(f)).expect("readable") {}
     findings

@@ -299,7 +299,7 @@ fn abandoning_a_node_loses_only_the_data_that_it_alone_had() {
             r.w.close(f).expect("a release never fails");
         }
         for (i, id) in std::mem::take(&mut r.lost).into_iter().enumerate() {
-            let Ok((attr, _)) = r.w.read().attr_and_needs_s3_head(id) else { continue };
+            let Ok((attr, _)) = r.w.read().attr_and_is_incomplete(id) else { continue };
             if r.w.expected.contains_key(&id) || attr.nlink == 0 {
                 continue;
             }

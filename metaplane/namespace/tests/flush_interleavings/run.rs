@@ -5,9 +5,9 @@ use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::batch::ALL_DELEGATED_DIRS_WILDCARD;
 use ebb_metaplane_protocol::command::{Command, CommandReply};
-use ebb_metaplane_protocol::flush::{ForeignObject, OutsideS3Change};
-use ebb_metaplane_protocol::op::{Op, RENAME_EXCHANGE, ReplaceCondition};
-use ebb_metaplane_protocol::xattr::XattrMode;
+use ebb_metaplane_protocol::flush::{ForeignS3Object, OutsideChangeToS3Object};
+use ebb_metaplane_protocol::op::{FileReplaceCondition, Op, RENAME_EXCHANGE};
+use ebb_metaplane_protocol::xattr::SetXattrCondition;
 use ebb_metaplane_protocol::{FsError, NodeCall, UnixNanos};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -124,7 +124,7 @@ impl Run {
             .expected
             .keys()
             .copied()
-            .filter(|&i| w.read().attr_and_needs_s3_head(i).is_err())
+            .filter(|&i| w.read().attr_and_is_incomplete(i).is_err())
             .collect();
         for i in gone {
             w.expected.remove(&i);
@@ -184,7 +184,7 @@ impl Run {
         if self.few {
             bytes = b"one".to_vec();
         }
-        if let Ok(attr) = self.w.put(s, d, n, &bytes, ReplaceCondition::Any) {
+        if let Ok(attr) = self.w.put(s, d, n, &bytes, FileReplaceCondition::Any) {
             if self.rng.random_bool(0.2) {
                 self.w.begin_flush(vec![attr.inode], false);
             }
@@ -305,7 +305,7 @@ impl Run {
         let Some((inode, _)) = self.w.tree().choose(&mut self.rng).cloned() else { return };
         let name = [&b"user.a"[..], b"trusted.b"].choose(&mut self.rng).expect("names").to_vec();
         let value = self.rng.random_bool(0.7).then(|| self.bytes());
-        let _ = self.w.op(s, Op::SetXattr { inode, name, value, how: XattrMode::Any });
+        let _ = self.w.op(s, Op::SetXattr { inode, name, value, how: SetXattrCondition::Any });
     }
 
     /// Steps of files that get their names later (R50).
@@ -339,14 +339,14 @@ impl Run {
                 let mut f = self.unnamed.swap_remove(i);
                 let before = self.w.lookup(d, n).ok();
                 let replace = match (self.rng.random_range(0..4), &before) {
-                    (0, _) => ReplaceCondition::Nothing,
-                    (1, Some(old)) => ReplaceCondition::Version(old.inode, old.ctime),
-                    _ => ReplaceCondition::Any,
+                    (0, _) => FileReplaceCondition::Nothing,
+                    (1, Some(old)) => FileReplaceCondition::Version(old.inode, old.ctime),
+                    _ => FileReplaceCondition::Any,
                 };
                 match self.w.add(&mut f, d, n, replace) {
                     Ok(attr) => {
                         assert!(
-                            replace != ReplaceCondition::Nothing || before.is_none(),
+                            replace != FileReplaceCondition::Nothing || before.is_none(),
                             "replaced"
                         );
                         let found = self.w.lookup(d, n).expect("it has the name").inode;
@@ -372,7 +372,7 @@ impl Run {
         }
         self.w.delegate(s, d);
         let before =
-            self.w.read().other_holder_of_dir_delegation(d, SessionId(0)).expect("readable");
+            self.w.read().delegation_holder_by_id_except(d, SessionId(0)).expect("readable");
         let inline_data = self.rng.random_bool(0.3).then_some(&bytes[..]);
         let Some(inode) = self.w.make(s, d, n, inline_data) else { return };
         assert_eq!(before, Some(s), "another session has the delegation");
@@ -437,7 +437,8 @@ impl Run {
                 self.w.flight_done(i, fate, ambiguous);
             }
             9 => {
-                let notices = self.w.read().queued_primary_notifications(0, 20).expect("readable");
+                let notices =
+                    self.w.read().queued_notifications_to_primaries(0, 20).expect("readable");
                 if let Some((id, n)) = notices.choose(&mut self.rng).cloned() {
                     self.w.deliver(id, &n);
                 }
@@ -482,12 +483,12 @@ impl Run {
         self.unnamed = live;
         for f in &dead_too {
             assert!(
-                self.w.read().attr_and_needs_s3_head(f.inode).is_err(),
+                self.w.read().attr_and_is_incomplete(f.inode).is_err(),
                 "it is deleted with its session"
             );
         }
         for f in &mut gone {
-            if !self.foreign && self.w.read().attr_and_needs_s3_head(f.inode).is_ok() {
+            if !self.foreign && self.w.read().attr_and_is_incomplete(f.inode).is_ok() {
                 let bytes = self.bytes();
                 let _ = self.w.write_once(f, 0, &bytes);
             }
@@ -560,7 +561,7 @@ impl Run {
         self.end_delegations();
         let node = self.node.expect("registered");
         let w = &mut self.w;
-        let cut_off = w.read().command_sequence().expect("readable");
+        let cut_off = w.read().last_applied_command_sequence().expect("readable");
         let held = |w: &World| -> BTreeSet<InodeId> {
             let of = |pg| {
                 w.read()
@@ -604,7 +605,7 @@ impl Run {
         while !w.zombies.is_empty() {
             w.zombie_acts(0, false);
         }
-        given_up.retain(|id, _| w.read().attr_and_needs_s3_head(*id).is_err());
+        given_up.retain(|id, _| w.read().attr_and_is_incomplete(*id).is_err());
         for (id, (base, inline_data)) in given_up {
             w.expected.remove(&id);
             let Some(key) = names.get(&id) else { continue };
@@ -621,11 +622,12 @@ impl Run {
                             w.read().is_dangling_s3_request(&b.key, o.nonce.expect("ours")).is_ok()
                         );
                         let object_lineage =
-                            w.read().attr_and_needs_s3_head(new).expect("there").0.object_lineage;
+                            w.read().attr_and_is_incomplete(new).expect("there").0.object_lineage;
                         let (attrs, size) = (attrs_of(&o), o.body.len() as u64);
-                        let new_object = Some(ForeignObject { etag: o.etag.clone(), size, attrs });
+                        let new_object =
+                            Some(ForeignS3Object { etag: o.etag.clone(), size, attrs });
                         let (inode, old_etag) = (new, Some(b.etag));
-                        w.done(Command::Adopt(vec![OutsideS3Change {
+                        w.done(Command::Adopt(vec![OutsideChangeToS3Object {
                             inode,
                             object_lineage,
                             old_etag,
@@ -653,7 +655,7 @@ impl Run {
         assert!(map.nodes.is_empty() && map.pgs.iter().all(|g| g.members.is_empty()));
         let again = w.apply(register(store));
         assert!(matches!(again, CommandReply::Node(Err(FsError::NotPermitted(_)))), "{again:?}");
-        self.open.retain(|f| w.read().attr_and_needs_s3_head(f.inode).is_ok());
+        self.open.retain(|f| w.read().attr_and_is_incomplete(f.inode).is_ok());
         self.register(store + 1);
     }
 
@@ -687,7 +689,7 @@ impl Run {
         if self.w.attr(inode).nlink == 1 && self.rng.random_bool(0.2) {
             self.w.bucket.objects.remove(&key);
             let (object_lineage, old_etag) = (r.object_lineage, Some(r.expected_etag));
-            self.w.done(Command::Adopt(vec![OutsideS3Change {
+            self.w.done(Command::Adopt(vec![OutsideChangeToS3Object {
                 inode,
                 object_lineage,
                 old_etag,
@@ -705,8 +707,8 @@ impl Run {
         if self.rng.random_bool(0.5) {
             // The change is found at once, or else by the next flush, if there is one.
             let attrs = attrs_of(&self.w.bucket.objects[&key]);
-            let new_object = Some(ForeignObject { etag, size: 12, attrs });
-            self.w.done(Command::Adopt(vec![OutsideS3Change {
+            let new_object = Some(ForeignS3Object { etag, size: 12, attrs });
+            self.w.done(Command::Adopt(vec![OutsideChangeToS3Object {
                 inode,
                 object_lineage: r.object_lineage,
                 old_etag: Some(r.expected_etag),

@@ -3,7 +3,7 @@
 use super::run::Run;
 use crate::common::*;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::job::SPILL_S3_KEY_PREFIX;
+use ebb_metaplane_protocol::job::JOB_FILE_SPILL_S3_KEY_PREFIX;
 use ebb_metaplane_protocol::{Command, FileKind, FsError, Op};
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -11,7 +11,7 @@ use rand::seq::IndexedRandom;
 /// The files of all jobs, with their paths.
 fn files(w: &World) -> Vec<(InodeId, String)> {
     let jobs = w.read().jobs().expect("readable");
-    let all = jobs.iter().flat_map(|job| w.tree_below(job.dir, &job.name()));
+    let all = jobs.iter().flat_map(|job| w.tree_below(job.dir, &job.dir_name()));
     all.filter(|(id, _)| w.attr(*id).kind == FileKind::File).collect()
 }
 
@@ -28,7 +28,7 @@ fn lose(r: &mut Run, file: InodeId, path: &str) -> bool {
         command_sequence_at_lease_end: u64::MAX,
         inodes: vec![file],
     });
-    if w.read().attr_and_needs_s3_head(file).is_ok() {
+    if w.read().attr_and_is_incomplete(file).is_ok() {
         return false;
     }
     let (lost, _) = files(w).into_iter().find(|(_, p)| p == path).expect("the name stays");
@@ -67,7 +67,11 @@ fn a_spilled_file_is_complete_or_lost_and_its_object_goes_with_its_job() {
             }
         }
         objects +=
-            r.w.bucket.objects.keys().filter(|key| key.starts_with(SPILL_S3_KEY_PREFIX)).count();
+            r.w.bucket
+                .objects
+                .keys()
+                .filter(|key| key.starts_with(JOB_FILE_SPILL_S3_KEY_PREFIX))
+                .count();
         for job in r.w.read().jobs().expect("readable") {
             // Those that have ended already are refused.
             let _ = r.w.op(r.sessions[0], Op::EndJob { job: job.id });

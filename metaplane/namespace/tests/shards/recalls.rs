@@ -30,7 +30,7 @@ impl Kv for Recalls {
 #[test]
 fn leases_are_recalled_before_a_tree_goes_to_another_shard() {
     let mut w = World::new(1);
-    let own = shard_of_root_name(b"a", SHARDS);
+    let own = shard_of_root_dir_entry(b"a", SHARDS);
     let mut at = InodeId::ROOT;
     let mut all = Vec::new();
     for name in ["a", "x", "y", "z"] {

@@ -34,7 +34,12 @@ impl KernelCacheGracePeriods {
         self.deadlines_by_inode.contains_key(&inode)
     }
 
-    pub(super) fn start_or_extend(&mut self, session: SessionId, inode: InodeId, end: Instant) {
+    pub(super) fn start_or_extend_for_inode(
+        &mut self,
+        session: SessionId,
+        inode: InodeId,
+        end: Instant,
+    ) {
         let periods = self.deadlines_by_inode.entry(inode).or_default();
         match periods.iter_mut().find(|(holder, _)| *holder == session) {
             Some((_, earlier)) => *earlier = end.max(*earlier),

@@ -19,12 +19,13 @@ mod open_leases;
 mod table;
 
 pub use open_leases::OpenLeaseTable;
-pub use table::{CacheLeaseTable, RecallExemption};
+pub use table::{CacheLeaseTable, SenderRecallExemption};
 
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::lease::{
-    CacheLease, WATCH_REPLY_DELAY_MAX, WatchReply, WatchRequest, issuing_shard_of,
+    CacheLease, RecallWatchReply, RecallWatchRequest, WATCH_REPLY_DELAY_MAX,
+    shard_of_lease_or_cache_epoch,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -82,7 +83,7 @@ struct LeaseTables {
     ///
     /// Each directory comes with the client's cache epoch. The exemption is void if the client has
     /// reset its cache since, which starts a new epoch.
-    recall_exemptions_by_command: HashMap<CommandId, (SessionId, Vec<(InodeId, u64)>)>,
+    sender_exemptions_by_command: HashMap<CommandId, (SessionId, Vec<(InodeId, u64)>)>,
 }
 
 impl LeaseTables {
@@ -95,18 +96,18 @@ impl LeaseTables {
 /// While this guard exists, a command doesn't recall the directories that it changes from its own
 /// sender's cache. The sender updates these directories in its cache itself. Returned by
 /// [`SharedCacheLeases::exempt_dirs_from_recall`].
-pub struct RecallExemptionGuard<'a>(&'a SharedCacheLeases, CommandId);
+pub struct SenderRecallExemptionGuard<'a>(&'a SharedCacheLeases, CommandId);
 
-impl Drop for RecallExemptionGuard<'_> {
+impl Drop for SenderRecallExemptionGuard<'_> {
     fn drop(&mut self) {
-        self.0.lock_tables().recall_exemptions_by_command.remove(&self.1);
+        self.0.tables_guard().sender_exemptions_by_command.remove(&self.1);
     }
 }
 
 impl std::fmt::Debug for SharedCacheLeases {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SharedLeases")
-            .field("held", &self.lock_tables().cache_leases.lease_count())
+            .field("held", &self.tables_guard().cache_leases.lease_count())
             .finish()
     }
 }
@@ -116,14 +117,14 @@ impl SharedCacheLeases {
         Self { has_no_leases_or_waiters: AtomicBool::new(true), ..Self::default() }
     }
 
-    fn lock_tables(&self) -> MutexGuard<'_, LeaseTables> {
+    fn tables_guard(&self) -> MutexGuard<'_, LeaseTables> {
         self.lease_tables.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs `f` on the locked lease tables, and then updates the lock-free flags. If `f` has
     /// completed a cache invalidation, wakes the replies that wait for invalidations.
     fn with_locked_tables<T>(&self, f: impl FnOnce(&mut LeaseTables) -> T) -> T {
-        let mut state = self.lock_tables();
+        let mut state = self.tables_guard();
         let (before, timer) = (
             state.cache_leases.pending_invalidation_count(),
             state.cache_leases.earliest_kernel_cache_expiry(),
@@ -170,7 +171,7 @@ impl SharedCacheLeases {
 
     /// Whether any client has a lease on the inode.
     pub fn is_cached_by_any_client(&self, inode: InodeId) -> bool {
-        self.lock_tables().cache_leases.is_cached_by_any_client(inode)
+        self.tables_guard().cache_leases.is_cached_by_any_client(inode)
     }
 
     /// Whether some client may still cache the old version of a changed inode, or a session has a
@@ -187,14 +188,14 @@ impl SharedCacheLeases {
         command: CommandId,
         session: SessionId,
         dirs_with_cache_epoch: Vec<(InodeId, u64)>,
-    ) -> Option<RecallExemptionGuard<'_>> {
+    ) -> Option<SenderRecallExemptionGuard<'_>> {
         if dirs_with_cache_epoch.is_empty() {
             return None;
         }
-        self.lock_tables()
-            .recall_exemptions_by_command
+        self.tables_guard()
+            .sender_exemptions_by_command
             .insert(command, (session, dirs_with_cache_epoch));
-        Some(RecallExemptionGuard(self, command))
+        Some(SenderRecallExemptionGuard(self, command))
     }
 
     /// Returns the cache epoch that a client sent for metadata shard `shard`, with the request that
@@ -202,15 +203,15 @@ impl SharedCacheLeases {
     ///
     /// A cache epoch is the number of a client's cache at one shard. It changes whenever the client
     /// resets that cache.
-    pub fn client_cache_epoch_of_request(&self, command: CommandId, shard: u8) -> u64 {
-        let state = self.lock_tables();
+    pub fn sender_cache_epoch_for_shard(&self, command: CommandId, shard: u8) -> u64 {
+        let state = self.tables_guard();
         let epochs = state
-            .recall_exemptions_by_command
+            .sender_exemptions_by_command
             .get(&command)
             .into_iter()
             .flat_map(|(_, dirs)| dirs)
             .map(|d| d.1);
-        epochs.filter(|epoch| issuing_shard_of(*epoch) == shard).max().unwrap_or(0)
+        epochs.filter(|epoch| shard_of_lease_or_cache_epoch(*epoch) == shard).max().unwrap_or(0)
     }
 
     /// Notes that the session's kernel may cache these inodes for a short grace period, in which
@@ -225,15 +226,15 @@ impl SharedCacheLeases {
     }
 
     /// Returns the inodes that the session's kernel may still cache although the session has no
-    /// lease on them. See [`CacheLeaseTable::inodes_in_kernel_cache_grace`].
-    pub fn inodes_in_kernel_cache_grace(&self, session: SessionId) -> Vec<InodeId> {
-        self.lock_tables().cache_leases.inodes_in_kernel_cache_grace(session)
+    /// lease on them. See [`CacheLeaseTable::unleased_kernel_cached_inodes`].
+    pub fn unleased_kernel_cached_inodes(&self, session: SessionId) -> Vec<InodeId> {
+        self.tables_guard().cache_leases.unleased_kernel_cached_inodes(session)
     }
 
     /// Returns how many cache invalidations had to wait for a client's kernel cache to expire, in
-    /// this Raft term. See [`CacheLeaseTable::kernel_cache_expiry_wait_count`].
-    pub fn kernel_cache_expiry_wait_count(&self) -> u64 {
-        self.lock_tables().cache_leases.kernel_cache_expiry_wait_count()
+    /// this Raft term. See [`CacheLeaseTable::kernel_cache_wait_count`].
+    pub fn kernel_cache_wait_count(&self) -> u64 {
+        self.tables_guard().cache_leases.kernel_cache_wait_count()
     }
 
     /// Marks `dir` as the parent of all jobs' temporary directories, which every user changes by
@@ -241,9 +242,9 @@ impl SharedCacheLeases {
     ///
     /// A reply that contains `dir` then waits only until clients have dropped `dir` itself from
     /// their caches, not other changed inodes. So one user's slow client can't delay everybody. See
-    /// [`CacheLeaseTable::isolate_recalls_of_shared_dir`].
-    pub fn isolate_recalls_of_shared_dir(&self, dir: InodeId) {
-        self.lock_tables().cache_leases.isolate_recalls_of_shared_dir(dir);
+    /// [`CacheLeaseTable::scope_recall_wait_to_shared_dir`].
+    pub fn scope_recall_wait_to_shared_dir(&self, dir: InodeId) {
+        self.tables_guard().cache_leases.scope_recall_wait_to_shared_dir(dir);
     }
 
     /// Tells clients to drop from their caches the inodes that an applied command has changed.
@@ -259,16 +260,15 @@ impl SharedCacheLeases {
     ) -> PendingInvalidationIds {
         self.with_locked_tables(|s| {
             let exemption =
-                command_id.and_then(|command_id| s.recall_exemptions_by_command.get(&command_id));
-            let exemption = exemption.map(|(session, dirs_with_cache_epoch)| RecallExemption {
-                session: *session,
-                dirs_with_cache_epoch,
+                command_id.and_then(|command_id| s.sender_exemptions_by_command.get(&command_id));
+            let exemption = exemption.map(|(session, exempt_dirs_with_cache_epoch)| {
+                SenderRecallExemption { session: *session, exempt_dirs_with_cache_epoch }
             });
             let now = Instant::now();
             let mut waits =
                 s.cache_leases.invalidate_caches_for_command(read, written, exemption, now);
             if let Some(CommandId::Request(session, _)) = command_id {
-                waits.extend(s.cache_leases.delay_read_until_grace_ends(session, read, now));
+                waits.extend(s.cache_leases.delay_read_for_kernel_caches(session, read, now));
             }
             for session in s.cache_leases.sessions_with_unconfirmed_recalls() {
                 if let Some(call) = s.watch_call_wakers.get(&session) {
@@ -285,7 +285,7 @@ impl SharedCacheLeases {
     ///
     /// If the reply goes to a session, pass that as `reader`. The reply then also waits for the
     /// kernel cache grace periods of other sessions.
-    pub fn invalidations_blocking_read(
+    pub fn invalidation_ids_blocking_read(
         &self,
         reader: Option<SessionId>,
         seen: &[InodeId],
@@ -294,11 +294,11 @@ impl SharedCacheLeases {
             return PendingInvalidationIds::new();
         }
         self.with_locked_tables(|s| {
-            let mut waits = s.cache_leases.invalidations_blocking_read(seen);
+            let mut waits = s.cache_leases.invalidation_ids_blocking_read(seen);
             let now = Instant::now();
             waits.extend(
                 reader.and_then(|reader| {
-                    s.cache_leases.delay_read_until_grace_ends(reader, seen, now)
+                    s.cache_leases.delay_read_for_kernel_caches(reader, seen, now)
                 }),
             );
             waits
@@ -309,7 +309,7 @@ impl SharedCacheLeases {
     /// older cached version. No command may be applied between reading the inode and this call.
     pub fn has_no_pending_invalidation(&self, inode: InodeId) -> bool {
         !self.has_pending_invalidations()
-            || self.lock_tables().cache_leases.has_no_pending_invalidation(inode)
+            || self.tables_guard().cache_leases.has_no_pending_invalidation(inode)
     }
 
     /// Grants a session a lease to cache these inodes. No command may be applied between reading
@@ -324,7 +324,7 @@ impl SharedCacheLeases {
     ///
     /// A limit may allow fewer open leases. Returns the cache lease and the number of open leases
     /// granted. Returns `None` if not even one open lease could be granted.
-    pub fn grant_cache_and_open_leases(
+    pub fn grant_leases_for_file_open(
         &self,
         session: SessionId,
         inodes: &[InodeId],
@@ -332,9 +332,8 @@ impl SharedCacheLeases {
     ) -> Option<(CacheLease, usize)> {
         self.with_locked_tables(|s| {
             let lease = s.grant(session, inodes)?;
-            let give_open_lease = |file: &&InodeId| {
-                s.open_leases.try_grant_open_lease(session, **file, lease.lease_number)
-            };
+            let give_open_lease =
+                |file: &&InodeId| s.open_leases.try_grant(session, **file, lease.lease_number);
             Some((lease, inodes.iter().take(file_count).take_while(give_open_lease).count()))
                 .filter(|(_, n)| *n > 0)
         })
@@ -343,34 +342,34 @@ impl SharedCacheLeases {
     /// Whether this leader doesn't know yet which sessions may still have files open under leases
     /// from earlier leaders. Until [`Self::set_prior_term_lease_holders`] is called, no unlinked
     /// file may be deleted.
-    pub fn are_prior_term_holders_unknown(&self) -> bool {
-        self.lock_tables().open_leases.are_prior_term_holders_unknown()
+    pub fn needs_prior_term_lease_holders(&self) -> bool {
+        self.tables_guard().open_leases.needs_prior_term_lease_holders()
     }
 
     /// Records the sessions that may have opened files for reading at a leader before `term`. Such
     /// opens (*open leases*) were only in that leader's memory, so these sessions may have any file
     /// open.
     pub fn set_prior_term_lease_holders(&self, term: u64, sessions: Vec<SessionId>) {
-        self.lock_tables().open_leases.set_prior_term_lease_holders(term, sessions);
+        self.tables_guard().open_leases.set_prior_term_lease_holders(term, sessions);
     }
 
     /// The sessions that may have files open under a lease.
     pub fn sessions_with_open_leases(&self) -> HashSet<SessionId> {
-        self.lock_tables().open_leases.sessions()
+        self.tables_guard().open_leases.sessions()
     }
 
     /// Returns the sessions that may still have one of these unlinked files open for reading,
     /// without a handle in the Raft log.
     pub fn sessions_with_open_leases_on(&self, files: &[InodeId]) -> HashSet<SessionId> {
-        self.lock_tables().open_leases.holders(files)
+        self.tables_guard().open_leases.holders(files)
     }
 
     /// Returns those of the unlinked `files` that no client has open, and that may therefore be
     /// deleted. This checks only *open leases*: opens for reading that have no Raft log entry.
     ///
     /// For each remaining file, asks the clients to return their open leases.
-    pub fn recall_open_leases(&self, files: &[InodeId]) -> Vec<InodeId> {
-        let mut state = self.lock_tables();
+    pub fn recall_and_list_deletable_files(&self, files: &[InodeId]) -> Vec<InodeId> {
+        let mut state = self.tables_guard();
         let LeaseTables { open_leases, watch_call_wakers, .. } = &mut *state;
         let mut wake = |session| {
             if let Some(call) = watch_call_wakers.get(&session) {
@@ -380,14 +379,14 @@ impl SharedCacheLeases {
         files
             .iter()
             .copied()
-            .filter(|file| open_leases.is_deletable_else_recall_leases(*file, &mut wake))
+            .filter(|file| open_leases.recall_leases_and_check_deletable(*file, &mut wake))
             .collect()
     }
 
     /// Whether a client has so few leases that it may also get leases on prefetched inodes, which
     /// it didn't ask for.
     pub fn has_room_for_prefetch_leases(&self, session: SessionId) -> bool {
-        self.lock_tables().cache_leases.has_room_for_prefetch_leases(session)
+        self.tables_guard().cache_leases.has_room_for_prefetch_leases(session)
     }
 
     /// Records that a client has dropped these inodes from its cache without a recall.
@@ -415,25 +414,29 @@ impl SharedCacheLeases {
 
     /// Whether a session caches metadata.
     pub fn has_client(&self, session: SessionId) -> bool {
-        !self.has_no_leases_or_waiters() && self.lock_tables().cache_leases.has_client(session)
+        !self.has_no_leases_or_waiters() && self.tables_guard().cache_leases.has_client(session)
     }
 
     /// Begins a watch call, the long poll with which a client renews its cache lease and confirms
-    /// recalls. Returns the reply so far, without waiting; [`Self::finish_watch_call`] then waits
-    /// for new recalls. The session must be live, and the caller must have confirmed this voter's
-    /// leadership after the call arrived.
-    pub fn begin_watch_call(&self, session: SessionId, request: &WatchRequest) -> WatchReply {
+    /// recalls. Returns the reply so far, without waiting; [`Self::wait_for_watch_reply`] then
+    /// waits for new recalls. The session must be live, and the caller must have confirmed this
+    /// voter's leadership after the call arrived.
+    pub fn begin_watch_call(
+        &self,
+        session: SessionId,
+        request: &RecallWatchRequest,
+    ) -> RecallWatchReply {
         self.with_locked_tables(|s| {
             s.open_leases.release_returned_leases(session, &request.returned_open_leases);
             let answer = s.cache_leases.handle_watch_call(session, request, Instant::now());
             // A client gets a new cache epoch when its cache is reset, for example by a new leader.
-            // With `cache_epoch_of_open_leases` it reports that it has given up all open leases
+            // With `open_leases_granted_in_epoch` it reports that it has given up all open leases
             // from before that epoch.
             //
             // Accept the report only if it names the client's current epoch at this leader. Any
             // other epoch comes from another leader, or from a cache lease that has expired.
-            if request.cache_epoch_of_open_leases != 0
-                && request.cache_epoch_of_open_leases == answer.cache_epoch
+            if request.open_leases_granted_in_epoch != 0
+                && request.open_leases_granted_in_epoch == answer.cache_epoch
             {
                 s.open_leases.release_leases_older_than(session, answer.cache_epoch);
             }
@@ -452,7 +455,7 @@ impl SharedCacheLeases {
     ) {
         let mut users = std::collections::BTreeMap::<_, Vec<_>>::new();
         sessions.iter().for_each(|(session, user)| users.entry(user).or_default().push(*session));
-        let mut s = self.lock_tables();
+        let mut s = self.tables_guard();
         users.retain(|_, own| {
             !s.cache_leases.can_grant_more_leases_to(own)
                 || !s.open_leases.can_grant_more_leases_to(own)
@@ -463,7 +466,7 @@ impl SharedCacheLeases {
     /// Asks a session to return its delegation of `dir` (R49). Returns whether the client's cache
     /// lease is still valid. If it isn't, the client can't be making changes in the directory now.
     pub fn recall_delegation(&self, session: SessionId, dir: InodeId) -> bool {
-        let mut state = self.lock_tables();
+        let mut state = self.tables_guard();
         if state.cache_leases.has_client(session) {
             state.delegation_recalls_by_session.entry(session).or_default().insert(dir);
             if let Some(call) = state.watch_call_wakers.get(&session) {
@@ -476,14 +479,22 @@ impl SharedCacheLeases {
     /// Completes a client's watch call (its long poll) that [`Self::begin_watch_call`] has begun.
     /// Waits until there is a recall for the client or the poll's time is up, and adds the recalls
     /// to `answer`.
-    pub async fn finish_watch_call(&self, session: SessionId, answer: WatchReply) -> WatchReply {
+    pub async fn wait_for_watch_reply(
+        &self,
+        session: SessionId,
+        answer: RecallWatchReply,
+    ) -> RecallWatchReply {
         let mut answer = self.wait_for_recalls(session, answer).await;
-        let recalled_dirs = self.lock_tables().delegation_recalls_by_session.remove(&session);
+        let recalled_dirs = self.tables_guard().delegation_recalls_by_session.remove(&session);
         answer.recalled_delegations = recalled_dirs.into_iter().flatten().collect();
         answer
     }
 
-    async fn wait_for_recalls(&self, session: SessionId, mut answer: WatchReply) -> WatchReply {
+    async fn wait_for_recalls(
+        &self,
+        session: SessionId,
+        mut answer: RecallWatchReply,
+    ) -> RecallWatchReply {
         if answer.cache_epoch == 0
             || !answer.recalled_inodes.is_empty()
             || answer.cache_lease_ms == 0
@@ -494,12 +505,12 @@ impl SharedCacheLeases {
         // A session may have an older watch call (long poll) still waiting here. Only the latest
         // call gets the recalls, so the older one is woken and returns.
         if let Some(before) =
-            self.lock_tables().watch_call_wakers.insert(session, Arc::clone(&call))
+            self.tables_guard().watch_call_wakers.insert(session, Arc::clone(&call))
         {
             before.notify_one();
         }
         let (recalled, through) = self.with_locked_tables(|s| {
-            s.cache_leases.next_recalls_to_send(session, answer.cache_epoch)
+            s.cache_leases.next_recalls_and_last_number(session, answer.cache_epoch)
         });
         (answer.recalled_inodes, answer.last_recall_number) =
             (recalled, through.max(answer.last_recall_number));
@@ -510,13 +521,13 @@ impl SharedCacheLeases {
                 if s.watch_call_wakers.get(&session).is_some_and(|c| Arc::ptr_eq(c, &call)) {
                     s.watch_call_wakers.remove(&session);
                     let (recalled, through) =
-                        s.cache_leases.next_recalls_to_send(session, answer.cache_epoch);
+                        s.cache_leases.next_recalls_and_last_number(session, answer.cache_epoch);
                     (answer.recalled_inodes, answer.last_recall_number) =
                         (recalled, through.max(answer.last_recall_number));
                 }
             });
         }
-        answer.recalled_open_leases = self.lock_tables().open_leases.next_recalls_to_send(session);
+        answer.recalled_open_leases = self.tables_guard().open_leases.next_recalls_to_send(session);
         answer
     }
 
@@ -524,7 +535,7 @@ impl SharedCacheLeases {
     /// An open lease records that the client has a file open for reading. Recalls of cached inodes
     /// don't count here.
     fn has_open_lease_or_delegation_recalls(&self, session: SessionId) -> bool {
-        let state = self.lock_tables();
+        let state = self.tables_guard();
         state.open_leases.has_unsent_recalls(session)
             || state.delegation_recalls_by_session.contains_key(&session)
     }
@@ -537,7 +548,7 @@ impl SharedCacheLeases {
             tokio::pin!(settled);
             settled.as_mut().enable();
             let end = {
-                let state = self.lock_tables();
+                let state = self.tables_guard();
                 if !state.cache_leases.is_any_invalidation_pending(invalidation_ids) {
                     return;
                 }

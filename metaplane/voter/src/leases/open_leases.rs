@@ -21,7 +21,7 @@ struct SessionOpenLeases {
     lowest_valid_lease_number: u64,
     /// The open files whose leases the session must return. The value is the lease's number, and
     /// whether the recall was already sent to the client.
-    recalls_by_inode: BTreeMap<InodeId, (u64, bool)>,
+    recall_state_by_inode: BTreeMap<InodeId, (u64, bool)>,
 }
 
 /// The table of open leases. An open lease records in the leader's memory that a session has a file
@@ -33,7 +33,7 @@ struct SessionOpenLeases {
 #[derive(Default)]
 pub struct OpenLeaseTable {
     term: u64,
-    holders_and_lease_numbers_by_inode: HashMap<InodeId, Vec<(SessionId, u64)>>,
+    holders_by_inode: HashMap<InodeId, Vec<(SessionId, u64)>>,
     sessions: HashMap<SessionId, SessionOpenLeases>,
     open_lease_count: usize,
     /// The sessions that may still have files open for reading under leases from an earlier leader.
@@ -68,7 +68,7 @@ impl OpenLeaseTable {
 
     /// Whether this leader doesn't know yet which sessions may have files open under leases from
     /// earlier leaders. It learns that through [`Self::set_prior_term_lease_holders`].
-    pub fn are_prior_term_holders_unknown(&self) -> bool {
+    pub fn needs_prior_term_lease_holders(&self) -> bool {
         self.prior_term_lease_holders.is_none()
     }
 
@@ -78,18 +78,13 @@ impl OpenLeaseTable {
     ///
     /// The caller must have checked that the file still has a name, and no command may be applied
     /// between that check and this call.
-    pub fn try_grant_open_lease(
-        &mut self,
-        session: SessionId,
-        inode: InodeId,
-        lease_number: u64,
-    ) -> bool {
+    pub fn try_grant(&mut self, session: SessionId, inode: InodeId, lease_number: u64) -> bool {
         let has = self.sessions.get(&session).map_or(0, |b| b.files.len());
         if has >= OPEN_LEASES_PER_SESSION_MAX || self.open_lease_count >= OPEN_LEASES_MAX {
             return false;
         }
         let leases = self.sessions.entry(session).or_default();
-        let holders = self.holders_and_lease_numbers_by_inode.entry(inode).or_default();
+        let holders = self.holders_by_inode.entry(inode).or_default();
         if leases.files.insert(inode) {
             self.open_lease_count += 1;
             holders.push((session, lease_number));
@@ -103,7 +98,7 @@ impl OpenLeaseTable {
     /// get leases on more open files (R122).
     pub fn can_grant_more_leases_to(&self, sessions: &[SessionId]) -> bool {
         let own = sessions.iter().filter_map(|s| self.sessions.get(s)).map(|b| b.files.len()).sum();
-        ebb_dataplane_protocol::share::fair_share_allows_entry(
+        ebb_dataplane_protocol::share::is_user_within_table_fair_share(
             OPEN_LEASES_MAX,
             self.open_lease_count,
             own,
@@ -122,7 +117,7 @@ impl OpenLeaseTable {
         files_with_lease_number: &[(InodeId, u64)],
     ) {
         for &(inode, number) in files_with_lease_number {
-            let holders = self.holders_and_lease_numbers_by_inode.get(&inode).into_iter().flatten();
+            let holders = self.holders_by_inode.get(&inode).into_iter().flatten();
             if holders.into_iter().any(|h| h.0 == session && h.1 <= number) {
                 self.remove(session, inode);
             }
@@ -136,8 +131,8 @@ impl OpenLeaseTable {
         session: SessionId,
         lowest_valid_lease_number: u64,
     ) {
-        if let Some(unsettled) = &mut self.prior_term_lease_holders {
-            unsettled.remove(&session);
+        if let Some(prior_term_holders) = &mut self.prior_term_lease_holders {
+            prior_term_holders.remove(&session);
         }
         let Some(leases) = self.sessions.get_mut(&session) else { return };
         // Nothing to do if `lowest_valid_lease_number` is unchanged. That is the usual case,
@@ -148,7 +143,7 @@ impl OpenLeaseTable {
             return;
         }
         let old = |inode: &&InodeId| {
-            let holders = self.holders_and_lease_numbers_by_inode.get(inode).into_iter().flatten();
+            let holders = self.holders_by_inode.get(inode).into_iter().flatten();
             holders.into_iter().any(|h| h.0 == session && h.1 < lowest_valid_lease_number)
         };
         for inode in leases.files.iter().filter(old).copied().collect::<Vec<_>>() {
@@ -159,23 +154,23 @@ impl OpenLeaseTable {
     fn remove(&mut self, session: SessionId, inode: InodeId) {
         if let Some(leases) = self.sessions.get_mut(&session) {
             self.open_lease_count -= usize::from(leases.files.remove(&inode));
-            leases.recalls_by_inode.remove(&inode);
+            leases.recall_state_by_inode.remove(&inode);
             if leases.files.is_empty() {
                 self.sessions.remove(&session);
             }
         }
-        if let Some(holders) = self.holders_and_lease_numbers_by_inode.get_mut(&inode) {
+        if let Some(holders) = self.holders_by_inode.get_mut(&inode) {
             holders.retain(|h| h.0 != session);
             if holders.is_empty() {
-                self.holders_and_lease_numbers_by_inode.remove(&inode);
+                self.holders_by_inode.remove(&inode);
             }
         }
     }
 
     /// Forgets which files a session has open for reading, because the session has ended.
     pub fn remove_session(&mut self, session: SessionId) {
-        if let Some(unsettled) = &mut self.prior_term_lease_holders {
-            unsettled.remove(&session);
+        if let Some(prior_term_holders) = &mut self.prior_term_lease_holders {
+            prior_term_holders.remove(&session);
         }
         let files = self.sessions.get(&session).map(|b| b.files.clone()).unwrap_or_default();
         for inode in files {
@@ -186,10 +181,7 @@ impl OpenLeaseTable {
     /// Returns the sessions that may have one of these files open for reading under a lease. This
     /// includes every session that may still have leases from an earlier leader.
     pub fn holders(&self, files: &[InodeId]) -> HashSet<SessionId> {
-        let holders = files
-            .iter()
-            .filter_map(|file| self.holders_and_lease_numbers_by_inode.get(file))
-            .flatten();
+        let holders = files.iter().filter_map(|file| self.holders_by_inode.get(file)).flatten();
         holders
             .map(|h| &h.0)
             .chain(self.prior_term_lease_holders.iter().flatten())
@@ -212,18 +204,18 @@ impl OpenLeaseTable {
     ///
     /// If the file has such leases, queues their recalls, and calls `wake` for each session whose
     /// recall is new.
-    pub fn is_deletable_else_recall_leases(
+    pub fn recall_leases_and_check_deletable(
         &mut self,
         inode: InodeId,
         mut wake: impl FnMut(SessionId),
     ) -> bool {
-        let Some(holders) = self.holders_and_lease_numbers_by_inode.get(&inode) else {
+        let Some(holders) = self.holders_by_inode.get(&inode) else {
             return self.prior_term_lease_holders.as_ref().is_some_and(HashSet::is_empty);
         };
         for &(session, number) in holders {
             let Some(leases) = self.sessions.get_mut(&session) else { continue };
-            if leases.recalls_by_inode.get(&inode).is_none_or(|w| w.0 != number) {
-                leases.recalls_by_inode.insert(inode, (number, false));
+            if leases.recall_state_by_inode.get(&inode).is_none_or(|w| w.0 != number) {
+                leases.recall_state_by_inode.insert(inode, (number, false));
                 wake(session);
             }
         }
@@ -235,7 +227,7 @@ impl OpenLeaseTable {
     /// as a Raft command, which keeps the file from being deleted.
     pub fn next_recalls_to_send(&mut self, session: SessionId) -> Vec<(InodeId, u64)> {
         let Some(leases) = self.sessions.get_mut(&session) else { return Vec::new() };
-        let first = leases.recalls_by_inode.iter_mut().take(RECALLS_PER_REPLY_MAX);
+        let first = leases.recall_state_by_inode.iter_mut().take(RECALLS_PER_REPLY_MAX);
         first
             .map(|(inode, (number, told))| {
                 *told = true;
@@ -247,7 +239,7 @@ impl OpenLeaseTable {
     /// Whether the leader wants a lease on an open file back from this session, and hasn't told the
     /// client yet.
     pub fn has_unsent_recalls(&self, session: SessionId) -> bool {
-        let wanted = self.sessions.get(&session).map(|b| &b.recalls_by_inode);
+        let wanted = self.sessions.get(&session).map(|b| &b.recall_state_by_inode);
         wanted.is_some_and(|w| w.values().take(RECALLS_PER_REPLY_MAX).any(|(_, told)| !told))
     }
 }

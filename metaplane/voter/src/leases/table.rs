@@ -7,7 +7,8 @@ use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::{
     CACHE_LEASE_DURATION, CacheLease, KERNEL_CACHE_GRACE_PERIOD_MAX, LEASE_NUMBER_RAFT_TERM_SHIFT,
-    LEASE_NUMBER_SHARD_SHIFT, RECALLS_PER_REPLY_MAX, WatchReply, WatchRequest, issuing_shard_of,
+    LEASE_NUMBER_SHARD_SHIFT, RECALLS_PER_REPLY_MAX, RecallWatchReply, RecallWatchRequest,
+    shard_of_lease_or_cache_epoch,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -55,21 +56,22 @@ struct PendingCacheInvalidation {
     ///
     /// A later command that changes one of these inodes is held back, too. Otherwise its reply
     /// could overtake a reply that shows the inode's older state.
-    inodes_read_by_blocked_requests: HashSet<InodeId>,
+    inodes_in_delayed_replies: HashSet<InodeId>,
     /// The number of events that this cache invalidation still waits for; at zero it is complete.
     /// Each recall that a client hasn't confirmed counts as one. A wait for kernel caches to expire
     /// (`kernel_cache_expires_at`) also counts as one.
-    unconfirmed_recall_count: usize,
+    remaining_wait_count: usize,
     /// If set, a client's kernel may cache the old metadata until this time, and the invalidation
-    /// can't complete earlier. The same time is in [`CacheLeaseTable::invalidation_timers`].
+    /// can't complete earlier. The same time is in
+    /// [`CacheLeaseTable::invalidation_ids_by_deadline`].
     kernel_cache_expires_at: Option<Instant>,
     /// The session of the client that sent the command, if that client is still waiting for the
     /// reply.
-    command_sender_session: Option<SessionId>,
+    sender_awaiting_reply: Option<SessionId>,
     /// The inodes that only the client `command_sender_session` has changed since this cache
     /// invalidation began. That client's kernel requested the changes, so what it caches of these
     /// inodes is current. There is no need to wait for that kernel cache to expire (R171).
-    inodes_changed_only_by_sender: HashSet<InodeId>,
+    inodes_changed_by_no_other_client: HashSet<InodeId>,
 }
 
 /// Exempts the client that sent a command from the recalls that its own command causes. The client
@@ -79,38 +81,40 @@ struct PendingCacheInvalidation {
 /// command. It caches nothing new of these inodes until the reply (see the client's
 /// `LeasedMetadataCache::begin_local_mutation`).
 #[derive(Clone, Copy, Debug)]
-pub struct RecallExemption<'a> {
+pub struct SenderRecallExemption<'a> {
     /// The exempt client: the session whose request is changing the inodes. All other sessions get
     /// recalls as usual.
     pub session: SessionId,
     /// The inodes, normally directories, on which `session` keeps its lease although its request
     /// changes them. Each comes with the client's cache epoch at the time of the request. The
     /// exemption is void if the client has since reset its cache, which starts a new epoch.
-    pub dirs_with_cache_epoch: &'a [(InodeId, u64)],
+    pub exempt_dirs_with_cache_epoch: &'a [(InodeId, u64)],
 }
 
-impl RecallExemption<'_> {
+impl SenderRecallExemption<'_> {
     /// A wildcard for the list of exempt inodes: the client that sent a command keeps all its
     /// leases.
     ///
     /// Used when a client sends a batch of queued changes. The client already dropped each affected
     /// inode from its cache when it queued the change (R143).
-    pub const ALL_INODES: (InodeId, u64) = (InodeId(0), 0);
+    pub const ALL_INODES_WILDCARD_ENTRY: (InodeId, u64) = (InodeId(0), 0);
 
     /// Returns a placeholder for the list of exempt inodes, which carries only the client's cache
     /// epoch. Returns `None` if `epoch` is 0.
     ///
     /// With this entry, the client gets all recalls as usual. But the entry lets the leader check
     /// that the client hasn't reset its cache, and so still waits for the command's reply.
-    pub fn entry_exempting_no_inode(epoch: u64) -> Option<(InodeId, u64)> {
+    pub fn cache_epoch_only_entry(epoch: u64) -> Option<(InodeId, u64)> {
         (epoch != 0).then_some((InodeId(0), epoch))
     }
 
     /// Whether this exemption spares `session` the recall of `inode`. `epoch` is the session's
     /// current cache epoch, which changes whenever the client's cache is reset.
-    fn covers_inode(&self, session: SessionId, inode: InodeId, epoch: u64) -> bool {
-        let keeps = |entry: &(InodeId, u64)| *entry == Self::ALL_INODES || *entry == (inode, epoch);
-        self.session == session && self.dirs_with_cache_epoch.iter().any(keeps)
+    fn exempts_inode_in_cache_epoch(&self, session: SessionId, inode: InodeId, epoch: u64) -> bool {
+        let keeps = |entry: &(InodeId, u64)| {
+            *entry == Self::ALL_INODES_WILDCARD_ENTRY || *entry == (inode, epoch)
+        };
+        self.session == session && self.exempt_dirs_with_cache_epoch.iter().any(keeps)
     }
 }
 
@@ -123,23 +127,23 @@ fn inodes_except(left_out: Option<InodeId>, inodes: &[InodeId]) -> impl Iterator
 pub struct CacheLeaseTable {
     term: u64,
     clients: HashMap<SessionId, ClientCacheState>,
-    holders: HashMap<InodeId, Vec<SessionId>>,
+    holders_by_inode: HashMap<InodeId, Vec<SessionId>>,
     lease_count: usize,
     pending_invalidations_by_id: BTreeMap<u64, PendingCacheInvalidation>,
     kernel_cache_grace_periods: KernelCacheGracePeriods,
     /// The invalidations that wait for a client's kernel cache to expire, as pairs of expiry time
     /// and invalidation id. The earliest expiry sorts first.
-    invalidation_timers: BTreeSet<(Instant, u64)>,
-    kernel_cache_expiry_wait_count: u64,
+    invalidation_ids_by_deadline: BTreeSet<(Instant, u64)>,
+    kernel_cache_wait_count: u64,
     /// The last id that was handed out. This one counter supplies lease numbers, invalidation ids
     /// and cache epochs. A client gets a new cache epoch each time that it starts over with an
     /// empty cache.
-    last_allocated_id: u64,
+    last_lease_or_invalidation_id: u64,
     /// The directory that holds all jobs' temporary directories. Every user changes it by starting
     /// a job. So it gets cache invalidations of its own, which don't wait for other inodes, and one
     /// user's slow client can't delay all users. See
-    /// [`CacheLeaseTable::isolate_recalls_of_shared_dir`].
-    shared_dir_with_isolated_recalls: Option<InodeId>,
+    /// [`CacheLeaseTable::scope_recall_wait_to_shared_dir`].
+    shared_jobs_dir: Option<InodeId>,
 }
 
 impl CacheLeaseTable {
@@ -148,12 +152,12 @@ impl CacheLeaseTable {
     /// granted leases, the new leader must not serve before [`CACHE_LEASE_DURATION`] has passed.
     pub fn reset_if_new_leader_term(&mut self, shard: u8, term: u64) {
         if self.term != term {
-            // Each lease gets a unique number from the counter `last_allocated_id`. Start the
-            // counter with the shard's number and the Raft term in its high bits. Then the numbers
-            // differ from those of earlier leaders and of other metadata shards.
-            let last_allocated_id = u64::from(shard) << LEASE_NUMBER_SHARD_SHIFT
+            // Each lease gets a unique number from the counter `last_lease_or_invalidation_id`.
+            // Start the counter with the shard's number and the Raft term in its high bits. Then
+            // the numbers differ from those of earlier leaders and of other metadata shards.
+            let last_lease_or_invalidation_id = u64::from(shard) << LEASE_NUMBER_SHARD_SHIFT
                 | term << LEASE_NUMBER_RAFT_TERM_SHIFT & !(0xff << LEASE_NUMBER_SHARD_SHIFT);
-            *self = Self { term, last_allocated_id, ..Self::default() };
+            *self = Self { term, last_lease_or_invalidation_id, ..Self::default() };
         }
     }
 
@@ -168,13 +172,14 @@ impl CacheLeaseTable {
     /// Whether any client may cache the inode. This includes a client that has just returned its
     /// lease, but whose kernel cache hasn't expired yet.
     pub fn is_cached_by_any_client(&self, inode: InodeId) -> bool {
-        self.holders.contains_key(&inode) || self.kernel_cache_grace_periods.contains_inode(inode)
+        self.holders_by_inode.contains_key(&inode)
+            || self.kernel_cache_grace_periods.contains_inode(inode)
     }
 
     /// Returns how many cache invalidations had to wait for a client's kernel cache to expire, in
     /// this Raft term.
-    pub fn kernel_cache_expiry_wait_count(&self) -> u64 {
-        self.kernel_cache_expiry_wait_count
+    pub fn kernel_cache_wait_count(&self) -> u64 {
+        self.kernel_cache_wait_count
     }
 
     /// Returns the number of cache invalidations that aren't complete yet.
@@ -207,7 +212,7 @@ impl CacheLeaseTable {
             .filter_map(|s| self.clients.get(s))
             .map(|c| c.lease_numbers_by_inode.len())
             .sum();
-        ebb_dataplane_protocol::share::fair_share_allows_entry(
+        ebb_dataplane_protocol::share::is_user_within_table_fair_share(
             LEASED_INODES_TOTAL_MAX,
             self.lease_count,
             own,
@@ -215,8 +220,8 @@ impl CacheLeaseTable {
     }
 
     fn allocate_id(&mut self) -> u64 {
-        self.last_allocated_id += 1;
-        self.last_allocated_id
+        self.last_lease_or_invalidation_id += 1;
+        self.last_lease_or_invalidation_id
     }
 
     /// Handles a watch call (a client's long poll) of a live session. Processes the client's
@@ -227,19 +232,19 @@ impl CacheLeaseTable {
     pub fn handle_watch_call(
         &mut self,
         session: SessionId,
-        request: &WatchRequest,
+        request: &RecallWatchRequest,
         now: Instant,
-    ) -> WatchReply {
+    ) -> RecallWatchReply {
         self.expire(now);
         let known = self.clients.get(&session).map(|c| (c.cache_epoch, c.last_watch_call_number));
         match known {
             // This long poll was delayed: a later one from the same client has already arrived. The
             // client no longer waits for this reply, so change nothing.
             Some((cache_epoch, call)) if request.watch_call_number < call => {
-                return WatchReply {
+                return RecallWatchReply {
                     cache_epoch,
                     last_recall_number: request.completed_recall_number,
-                    ..WatchReply::default()
+                    ..RecallWatchReply::default()
                 };
             }
             // The cache epoch is a number that changes whenever the client's cache is reset. The
@@ -251,7 +256,7 @@ impl CacheLeaseTable {
             _ => {
                 self.remove_session(session);
                 if self.clients.len() >= CACHING_CLIENTS_MAX {
-                    return WatchReply::default();
+                    return RecallWatchReply::default();
                 }
                 let client = ClientCacheState {
                     cache_epoch: self.allocate_id(),
@@ -265,16 +270,18 @@ impl CacheLeaseTable {
                 self.clients.insert(session, client);
             }
         }
-        let Some(client) = self.clients.get_mut(&session) else { return WatchReply::default() };
+        let Some(client) = self.clients.get_mut(&session) else {
+            return RecallWatchReply::default();
+        };
         client.last_watch_call_number = request.watch_call_number;
-        let forgotten = if client.cache_epoch == request.cache_epoch {
+        let confirmed_recall_number = if client.cache_epoch == request.cache_epoch {
             request.completed_recall_number
         } else {
             0
         };
         let mut done = Vec::new();
         while let Some(recall) =
-            client.unconfirmed_recalls.pop_front_if(|r| r.recall_number <= forgotten)
+            client.unconfirmed_recalls.pop_front_if(|r| r.recall_number <= confirmed_recall_number)
         {
             done.push(recall);
         }
@@ -287,7 +294,7 @@ impl CacheLeaseTable {
             .unconfirmed_recalls
             .front()
             .is_some_and(|r| r.queued_at + CACHE_LEASE_DURATION < now);
-        let lease = if forgotten >= client.last_sent_recall_number && !is_slow {
+        let lease = if confirmed_recall_number >= client.last_sent_recall_number && !is_slow {
             CACHE_LEASE_DURATION
         } else {
             Duration::ZERO
@@ -298,18 +305,19 @@ impl CacheLeaseTable {
             .min(KERNEL_CACHE_GRACE_PERIOD_MAX);
         for recall in done {
             if !grace.is_zero() {
-                self.handle_early_recall_confirmation(session, &recall, now + grace);
+                self.handle_recall_ack_with_grace(session, &recall, now + grace);
             }
-            self.decrement_unconfirmed_recalls(recall.invalidation_id);
+            self.decrement_remaining_waits(recall.invalidation_id);
         }
         let cache_lease_ms = u32::try_from(lease.as_millis()).unwrap_or(0);
-        let (recalled_inodes, last_recall_number) = self.next_recalls_to_send(session, cache_epoch);
-        WatchReply {
+        let (recalled_inodes, last_recall_number) =
+            self.next_recalls_and_last_number(session, cache_epoch);
+        RecallWatchReply {
             cache_epoch,
             cache_lease_ms,
             recalled_inodes,
             last_recall_number,
-            ..WatchReply::default()
+            ..RecallWatchReply::default()
         }
     }
 
@@ -320,7 +328,7 @@ impl CacheLeaseTable {
     ///   pending until `end`.
     /// - If this client made the change itself, the kernel's copy is current, and the invalidation
     ///   needn't wait. Only later reads and changes by other clients must wait until `end`.
-    fn handle_early_recall_confirmation(
+    fn handle_recall_ack_with_grace(
         &mut self,
         session: SessionId,
         recall: &UnconfirmedRecall,
@@ -329,10 +337,10 @@ impl CacheLeaseTable {
         let Some(change) = self.pending_invalidations_by_id.get_mut(&recall.invalidation_id) else {
             return;
         };
-        if change.command_sender_session == Some(session)
-            && change.inodes_changed_only_by_sender.contains(&recall.inode)
+        if change.sender_awaiting_reply == Some(session)
+            && change.inodes_changed_by_no_other_client.contains(&recall.inode)
         {
-            self.kernel_cache_grace_periods.start_or_extend(session, recall.inode, end);
+            self.kernel_cache_grace_periods.start_or_extend_for_inode(session, recall.inode, end);
         } else {
             self.delay_invalidation_until(recall.invalidation_id, end);
         }
@@ -346,20 +354,22 @@ impl CacheLeaseTable {
         };
         match change.kernel_cache_expires_at {
             Some(earlier) if end <= earlier => return,
-            Some(earlier) => _ = self.invalidation_timers.remove(&(earlier, invalidation_id)),
+            Some(earlier) => {
+                _ = self.invalidation_ids_by_deadline.remove(&(earlier, invalidation_id))
+            }
             None => {
-                change.unconfirmed_recall_count += 1;
-                self.kernel_cache_expiry_wait_count += 1;
+                change.remaining_wait_count += 1;
+                self.kernel_cache_wait_count += 1;
             }
         }
         change.kernel_cache_expires_at = Some(end);
-        self.invalidation_timers.insert((end, invalidation_id));
+        self.invalidation_ids_by_deadline.insert((end, invalidation_id));
     }
 
     /// Some cache invalidations are waiting for a client's kernel cache to expire. Returns the
     /// earliest of these expiry times.
     pub fn earliest_kernel_cache_expiry(&self) -> Option<Instant> {
-        self.invalidation_timers.first().map(|(end, _)| *end)
+        self.invalidation_ids_by_deadline.first().map(|(end, _)| *end)
     }
 
     /// Notes that the session's kernel may still cache these inodes without a lease. For a short
@@ -371,9 +381,9 @@ impl CacheLeaseTable {
         inodes: &[InodeId],
         now: Instant,
     ) {
-        self.expire_kernel_cache_timers(now);
+        self.expire_client_kernel_cache_waits(now);
         inodes.iter().for_each(|inode| {
-            self.kernel_cache_grace_periods.start_or_extend(
+            self.kernel_cache_grace_periods.start_or_extend_for_inode(
                 session,
                 *inode,
                 now + KERNEL_CACHE_GRACE_PERIOD_MAX,
@@ -393,7 +403,7 @@ impl CacheLeaseTable {
     ///
     /// The other session's kernel may still show an older state of the inode, because the leader
     /// changes delegated inodes by itself, and tells their holder nothing.
-    pub fn delay_read_until_grace_ends(
+    pub fn delay_read_for_kernel_caches(
         &mut self,
         session: SessionId,
         inodes: &[InodeId],
@@ -403,19 +413,12 @@ impl CacheLeaseTable {
             self.kernel_cache_grace_periods.latest_grace_deadline(*inode, Some(session))
         });
         let grace_end = ends.max().filter(|end| now < *end)?;
-        self.begin_invalidation(
-            0,
-            Some(grace_end),
-            None,
-            inodes,
-            &[],
-            self.shared_dir_with_isolated_recalls,
-        )
+        self.begin_invalidation(0, Some(grace_end), None, inodes, &[], self.shared_jobs_dir)
     }
 
     /// Returns the inodes that the session's kernel may still cache for a short grace period,
     /// although the session has no lease on them.
-    pub fn inodes_in_kernel_cache_grace(&self, session: SessionId) -> Vec<InodeId> {
+    pub fn unleased_kernel_cached_inodes(&self, session: SessionId) -> Vec<InodeId> {
         self.kernel_cache_grace_periods.inodes_of(session).collect()
     }
 
@@ -424,19 +427,28 @@ impl CacheLeaseTable {
     /// A client that gives up on a request resets its cache, and gets a new cache epoch number
     /// (R84). Its kernel never learns of the change, and so must be treated like any other client's
     /// kernel. Therefore returns `None` if the request carries an outdated epoch.
-    fn command_sender_session(&self, exemption: Option<RecallExemption<'_>>) -> Option<SessionId> {
-        let RecallExemption { session, dirs_with_cache_epoch } = exemption?;
+    fn sender_if_awaiting_reply(
+        &self,
+        exemption: Option<SenderRecallExemption<'_>>,
+    ) -> Option<SessionId> {
+        let SenderRecallExemption { session, exempt_dirs_with_cache_epoch } = exemption?;
         let epoch = self.clients.get(&session).map(|client| client.cache_epoch);
-        let is_current =
-            |dir: &(InodeId, u64)| *dir == RecallExemption::ALL_INODES || Some(dir.1) == epoch;
-        dirs_with_cache_epoch.iter().any(is_current).then_some(session)
+        let is_current = |dir: &(InodeId, u64)| {
+            *dir == SenderRecallExemption::ALL_INODES_WILDCARD_ENTRY || Some(dir.1) == epoch
+        };
+        exempt_dirs_with_cache_epoch.iter().any(is_current).then_some(session)
     }
 
     /// Returns the inodes that `session` must still drop from its cache, and marks these recalls as
     /// sent. Also returns the serial number of the last recall that was sent, which the client uses
     /// to confirm them all.
-    pub fn next_recalls_to_send(&mut self, session: SessionId, epoch: u64) -> (Vec<InodeId>, u64) {
-        let Some(client) = self.clients.get_mut(&session).filter(|c| c.cache_epoch == epoch) else {
+    pub fn next_recalls_and_last_number(
+        &mut self,
+        session: SessionId,
+        cache_epoch: u64,
+    ) -> (Vec<InodeId>, u64) {
+        let Some(client) = self.clients.get_mut(&session).filter(|c| c.cache_epoch == cache_epoch)
+        else {
             return (Vec::new(), 0);
         };
         let first = client.unconfirmed_recalls.iter().take(RECALLS_PER_REPLY_MAX);
@@ -470,7 +482,7 @@ impl CacheLeaseTable {
         inodes: &[InodeId],
         now: Instant,
     ) -> Option<CacheLease> {
-        let lease_number = self.last_allocated_id + 1;
+        let lease_number = self.last_lease_or_invalidation_id + 1;
         let client = self.clients.get_mut(&session).filter(|c| now < c.lease_expires_at)?;
         if client.lease_numbers_by_inode.len() + inodes.len() > LEASED_INODES_PER_CLIENT_MAX
             || self.lease_count + inodes.len() > LEASED_INODES_TOTAL_MAX
@@ -480,10 +492,10 @@ impl CacheLeaseTable {
         for &inode in inodes {
             if client.lease_numbers_by_inode.insert(inode, lease_number).is_none() {
                 self.lease_count += 1;
-                self.holders.entry(inode).or_default().push(session);
+                self.holders_by_inode.entry(inode).or_default().push(session);
             }
         }
-        self.last_allocated_id = lease_number;
+        self.last_lease_or_invalidation_id = lease_number;
         Some(CacheLease { cache_epoch: client.cache_epoch, lease_number })
     }
 
@@ -501,7 +513,8 @@ impl CacheLeaseTable {
             // come from the same metadata shard. The inode may have moved here from another shard,
             // and lease numbers of different shards can't be compared.
             let is_ours = |latest: &u64| {
-                issuing_shard_of(*latest) == issuing_shard_of(number) && *latest <= number
+                shard_of_lease_or_cache_epoch(*latest) == shard_of_lease_or_cache_epoch(number)
+                    && *latest <= number
             };
             if client.lease_numbers_by_inode.get(&inode).is_some_and(is_ours) {
                 client.lease_numbers_by_inode.remove(&inode);
@@ -511,12 +524,12 @@ impl CacheLeaseTable {
     }
 
     fn remove_holder(&mut self, inode: InodeId, session: SessionId) {
-        if let Some(holders) = self.holders.get_mut(&inode) {
+        if let Some(holders) = self.holders_by_inode.get_mut(&inode) {
             let before = holders.len();
             holders.retain(|s| *s != session);
             self.lease_count -= before - holders.len();
             if holders.is_empty() {
-                self.holders.remove(&inode);
+                self.holders_by_inode.remove(&inode);
             }
         }
     }
@@ -528,11 +541,11 @@ impl CacheLeaseTable {
     /// recalls of other inodes that were changed together with it. `dir` is left out of these
     /// chains. A reply that contains `dir` waits only for the recalls of `dir` itself. So one
     /// user's slow client can't delay all users.
-    pub fn isolate_recalls_of_shared_dir(&mut self, dir: InodeId) {
-        if self.shared_dir_with_isolated_recalls.replace(dir) != Some(dir) {
+    pub fn scope_recall_wait_to_shared_dir(&mut self, dir: InodeId) {
+        if self.shared_jobs_dir.replace(dir) != Some(dir) {
             self.pending_invalidations_by_id
                 .values_mut()
-                .for_each(|change| _ = change.inodes_read_by_blocked_requests.remove(&dir));
+                .for_each(|change| _ = change.inodes_in_delayed_replies.remove(&dir));
         }
     }
 
@@ -549,36 +562,33 @@ impl CacheLeaseTable {
         &mut self,
         read: &[InodeId],
         written: &[InodeId],
-        exemption: Option<RecallExemption<'_>>,
+        exemption: Option<SenderRecallExemption<'_>>,
         now: Instant,
     ) -> Vec<u64> {
-        self.expire_kernel_cache_timers(now);
-        let (mut waits, apart, author) = (
-            Vec::new(),
-            self.shared_dir_with_isolated_recalls,
-            self.command_sender_session(exemption),
-        );
+        self.expire_client_kernel_cache_waits(now);
+        let (mut waits, jobs_dir, author) =
+            (Vec::new(), self.shared_jobs_dir, self.sender_if_awaiting_reply(exemption));
         for (id, change) in &mut self.pending_invalidations_by_id {
-            if change.command_sender_session != author
-                && !change.inodes_changed_only_by_sender.is_empty()
+            if change.sender_awaiting_reply != author
+                && !change.inodes_changed_by_no_other_client.is_empty()
             {
                 written
                     .iter()
-                    .for_each(|inode| _ = change.inodes_changed_only_by_sender.remove(inode));
+                    .for_each(|inode| _ = change.inodes_changed_by_no_other_client.remove(inode));
             }
             let after = read.iter().chain(written).any(|i| change.changed_inodes.contains(i))
-                || written.iter().any(|i| change.inodes_read_by_blocked_requests.contains(i));
+                || written.iter().any(|i| change.inodes_in_delayed_replies.contains(i));
             if after {
-                change.changed_inodes.extend(inodes_except(apart, written));
-                change.inodes_read_by_blocked_requests.extend(inodes_except(apart, read));
+                change.changed_inodes.extend(inodes_except(jobs_dir, written));
+                change.inodes_in_delayed_replies.extend(inodes_except(jobs_dir, read));
                 waits.push(*id);
             }
         }
         let (recalls, grace_end) =
-            self.queue_lease_recalls(inodes_except(apart, written), exemption, now);
-        waits.extend(self.begin_invalidation(recalls, grace_end, author, read, written, apart));
+            self.queue_lease_recalls(inodes_except(jobs_dir, written), exemption, now);
+        waits.extend(self.begin_invalidation(recalls, grace_end, author, read, written, jobs_dir));
         let (recalls, grace_end) = self.queue_lease_recalls(
-            apart.into_iter().filter(|dir| written.contains(dir)),
+            jobs_dir.into_iter().filter(|dir| written.contains(dir)),
             exemption,
             now,
         );
@@ -595,16 +605,16 @@ impl CacheLeaseTable {
     fn queue_lease_recalls(
         &mut self,
         inodes: impl Iterator<Item = InodeId>,
-        exemption: Option<RecallExemption<'_>>,
+        exemption: Option<SenderRecallExemption<'_>>,
         now: Instant,
     ) -> (usize, Option<Instant>) {
-        let number = self.last_allocated_id + 1;
+        let invalidation_id = self.last_lease_or_invalidation_id + 1;
         let (mut recalls, mut grace_end, author) =
-            (0, None, self.command_sender_session(exemption));
+            (0, None, self.sender_if_awaiting_reply(exemption));
         for inode in inodes {
             grace_end =
                 grace_end.max(self.kernel_cache_grace_periods.latest_grace_deadline(inode, author));
-            let Some(holders) = self.holders.remove(&inode) else { continue };
+            let Some(holders) = self.holders_by_inode.remove(&inode) else { continue };
             self.lease_count -= holders.len();
             for session in holders {
                 let Some(client) = self.clients.get_mut(&session) else { continue };
@@ -612,10 +622,10 @@ impl CacheLeaseTable {
                     continue;
                 };
                 if exemption.is_some_and(|exemption| {
-                    exemption.covers_inode(session, inode, client.cache_epoch)
+                    exemption.exempts_inode_in_cache_epoch(session, inode, client.cache_epoch)
                 }) {
                     client.lease_numbers_by_inode.insert(inode, lease_number);
-                    self.holders.insert(inode, vec![session]);
+                    self.holders_by_inode.insert(inode, vec![session]);
                     self.lease_count += 1;
                     continue;
                 }
@@ -623,7 +633,7 @@ impl CacheLeaseTable {
                     client.unconfirmed_recalls.push_back(UnconfirmedRecall {
                         recall_number: client.next_recall_number,
                         inode,
-                        invalidation_id: number,
+                        invalidation_id: invalidation_id,
                         queued_at: now,
                     });
                     client.next_recall_number += 1;
@@ -639,32 +649,32 @@ impl CacheLeaseTable {
     /// expire.
     fn begin_invalidation(
         &mut self,
-        unconfirmed_recall_count: usize,
+        remaining_wait_count: usize,
         grace_end: Option<Instant>,
-        command_sender_session: Option<SessionId>,
+        sender_awaiting_reply: Option<SessionId>,
         read: &[InodeId],
         written: &[InodeId],
         left_out: Option<InodeId>,
     ) -> Option<u64> {
-        let number =
-            (unconfirmed_recall_count > 0 || grace_end.is_some()).then(|| self.allocate_id())?;
+        let invalidation_id =
+            (remaining_wait_count > 0 || grace_end.is_some()).then(|| self.allocate_id())?;
         let [inodes, read] =
             [written, read].map(|inodes| inodes_except(left_out, inodes).collect());
-        let inodes_changed_only_by_sender =
-            command_sender_session.map_or_else(HashSet::default, |_| HashSet::clone(&inodes));
+        let inodes_changed_by_no_other_client =
+            sender_awaiting_reply.map_or_else(HashSet::default, |_| HashSet::clone(&inodes));
         let change = PendingCacheInvalidation {
             changed_inodes: inodes,
-            inodes_read_by_blocked_requests: read,
-            unconfirmed_recall_count,
+            inodes_in_delayed_replies: read,
+            remaining_wait_count,
             kernel_cache_expires_at: None,
-            command_sender_session,
-            inodes_changed_only_by_sender,
+            sender_awaiting_reply,
+            inodes_changed_by_no_other_client,
         };
-        self.pending_invalidations_by_id.insert(number, change);
+        self.pending_invalidations_by_id.insert(invalidation_id, change);
         if let Some(end) = grace_end {
-            self.delay_invalidation_until(number, end);
+            self.delay_invalidation_until(invalidation_id, end);
         }
-        Some(number)
+        Some(invalidation_id)
     }
 
     /// Returns the sessions that must drop inodes from their caches, and haven't confirmed that
@@ -677,13 +687,13 @@ impl CacheLeaseTable {
     /// invalidations. The query's reply must wait for these, or it would reveal a change while
     /// another client still uses the old version. No command may be applied between the read and
     /// this call.
-    pub fn invalidations_blocking_read(&mut self, inodes: &[InodeId]) -> Vec<u64> {
+    pub fn invalidation_ids_blocking_read(&mut self, inodes: &[InodeId]) -> Vec<u64> {
         let mut waits = Vec::new();
         for (id, change) in &mut self.pending_invalidations_by_id {
             if inodes.iter().any(|i| change.changed_inodes.contains(i)) {
                 change
-                    .inodes_read_by_blocked_requests
-                    .extend(inodes_except(self.shared_dir_with_isolated_recalls, inodes));
+                    .inodes_in_delayed_replies
+                    .extend(inodes_except(self.shared_jobs_dir, inodes));
                 waits.push(*id);
             }
         }
@@ -726,23 +736,23 @@ impl CacheLeaseTable {
         leases.chain(self.earliest_kernel_cache_expiry()).min()
     }
 
-    fn expire_kernel_cache_timers(&mut self, now: Instant) {
+    fn expire_client_kernel_cache_waits(&mut self, now: Instant) {
         self.kernel_cache_grace_periods.expire(now);
         while let Some(&(_, change)) =
-            self.invalidation_timers.first().filter(|(end, _)| *end <= now)
+            self.invalidation_ids_by_deadline.first().filter(|(end, _)| *end <= now)
         {
-            self.invalidation_timers.pop_first();
+            self.invalidation_ids_by_deadline.pop_first();
             self.pending_invalidations_by_id
                 .entry(change)
                 .and_modify(|change| change.kernel_cache_expires_at = None);
-            self.decrement_unconfirmed_recalls(change);
+            self.decrement_remaining_waits(change);
         }
     }
 
     /// Handles the deadlines that have passed by `now`. Ends the waits for clients' kernel caches
     /// that have expired by then. Also removes the clients whose cache leases have expired.
     pub fn expire(&mut self, now: Instant) {
-        self.expire_kernel_cache_timers(now);
+        self.expire_client_kernel_cache_waits(now);
         let ended = self.clients.iter().filter(|(_, c)| c.lease_expires_at <= now);
         for session in ended.map(|(s, _)| *s).collect::<Vec<_>>() {
             self.remove_session(session);
@@ -758,14 +768,14 @@ impl CacheLeaseTable {
             self.remove_holder(inode, session);
         }
         for recall in client.unconfirmed_recalls {
-            self.decrement_unconfirmed_recalls(recall.invalidation_id);
+            self.decrement_remaining_waits(recall.invalidation_id);
         }
     }
 
-    fn decrement_unconfirmed_recalls(&mut self, invalidation_id: u64) {
+    fn decrement_remaining_waits(&mut self, invalidation_id: u64) {
         if let Some(c) = self.pending_invalidations_by_id.get_mut(&invalidation_id) {
-            c.unconfirmed_recall_count -= 1;
-            if c.unconfirmed_recall_count == 0 {
+            c.remaining_wait_count -= 1;
+            if c.remaining_wait_count == 0 {
                 self.pending_invalidations_by_id.remove(&invalidation_id);
             }
         }

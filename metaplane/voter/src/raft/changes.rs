@@ -17,14 +17,14 @@ pub(super) type Key = SmallVec<[u8; 23]>;
 /// A key as stored in the B-tree of changed keys. Its first 16 bytes are compared as one number,
 /// which decides most comparisons.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct KeyWithSortPrefix {
+pub(super) struct FastComparableKey {
     /// The key's first 16 bytes, padded with zeros. If this field is equal in two keys, `full_key`
     /// decides their order.
     first_16_key_bytes: u128,
     pub(super) full_key: Key,
 }
 
-impl KeyWithSortPrefix {
+impl FastComparableKey {
     fn new(key: &[u8]) -> Self {
         let mut head = [0; 16];
         let length = key.len().min(head.len());
@@ -46,7 +46,7 @@ struct KeyChange {
 #[derive(Default)]
 pub(super) struct Memtable {
     rows: RandomlySeededHashMap<Key, KeyChange>,
-    sorted_keys: BTreeSet<KeyWithSortPrefix>,
+    sorted_keys: BTreeSet<FastComparableKey>,
     /// Bytes of all keys and values.
     key_and_value_bytes: usize,
 }
@@ -115,7 +115,7 @@ impl Memtable {
             return;
         }
         self.key_and_value_bytes += key.len() + length(value);
-        let sorted = KeyWithSortPrefix::new(key);
+        let sorted = FastComparableKey::new(key);
         self.rows.insert(
             sorted.full_key.clone(),
             KeyChange { value: value.map(<[u8]>::to_vec), is_key_new },
@@ -127,7 +127,7 @@ impl Memtable {
     /// the disk aren't affected.
     pub(super) fn remove_without_tombstone(&mut self, key: &[u8]) {
         if let Some(old) = self.rows.remove(key) {
-            self.sorted_keys.remove(&KeyWithSortPrefix::new(key));
+            self.sorted_keys.remove(&FastComparableKey::new(key));
             self.key_and_value_bytes -= key.len() + old.value.map_or(0, |value| value.len());
         }
     }
@@ -144,10 +144,10 @@ impl Memtable {
         &self,
         start: &[u8],
         end: &[u8],
-    ) -> btree_set::Range<'_, KeyWithSortPrefix> {
+    ) -> btree_set::Range<'_, FastComparableKey> {
         self.sorted_keys.range((
-            Bound::Included(KeyWithSortPrefix::new(start)),
-            Bound::Excluded(KeyWithSortPrefix::new(end)),
+            Bound::Included(FastComparableKey::new(start)),
+            Bound::Excluded(FastComparableKey::new(end)),
         ))
     }
 }

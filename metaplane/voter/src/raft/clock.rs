@@ -31,7 +31,7 @@ struct SteadyClock {
     uptime_at_last_tick: Duration,
     /// The monotonic time at which the wall clock got more than [`IMMEDIATE_CLOCK_STEP_MAX_NS`]
     /// ahead of this clock. `None` while the wall clock isn't that far ahead.
-    uptime_when_wall_clock_got_ahead: Option<Duration>,
+    wall_clock_ahead_since_uptime: Option<Duration>,
 }
 
 impl SteadyClock {
@@ -45,7 +45,7 @@ impl SteadyClock {
         let steady = self.last_returned_ns.saturating_add(passed);
         let ahead = wall_clock_ns.saturating_sub(steady);
         if ahead <= IMMEDIATE_CLOCK_STEP_MAX_NS {
-            self.uptime_when_wall_clock_got_ahead = None;
+            self.wall_clock_ahead_since_uptime = None;
             self.last_returned_ns = if ahead < 0 {
                 wall_clock_ns.max(self.last_returned_ns + passed / 2)
             } else {
@@ -53,7 +53,7 @@ impl SteadyClock {
             };
             return self.last_returned_ns;
         }
-        let since = *self.uptime_when_wall_clock_got_ahead.get_or_insert(uptime);
+        let since = *self.wall_clock_ahead_since_uptime.get_or_insert(uptime);
         let lasts = uptime.saturating_sub(since) >= DELAY_BEFORE_LARGE_CLOCK_STEP;
         self.last_returned_ns = if lasts { wall_clock_ns } else { steady };
         self.last_returned_ns
@@ -64,7 +64,7 @@ static CLOCK: LazyLock<(Instant, Mutex<SteadyClock>)> = LazyLock::new(|| {
     let steady = SteadyClock {
         last_returned_ns: wall_clock().0,
         uptime_at_last_tick: Duration::ZERO,
-        uptime_when_wall_clock_got_ahead: None,
+        wall_clock_ahead_since_uptime: None,
     };
     (Instant::now(), Mutex::new(steady))
 });
@@ -83,10 +83,10 @@ pub fn now() -> UnixNanos {
 }
 
 /// Sets the clock of a new leader to at least the latest time in the log.
-pub fn advance_leader_clock_to_at_least(stamped: UnixNanos) {
+pub fn raise_leader_clock_to(latest_log_time: UnixNanos) {
     let _ = now();
     let mut steady = CLOCK.1.lock().unwrap_or_else(PoisonError::into_inner);
-    steady.last_returned_ns = steady.last_returned_ns.max(stamped.0);
+    steady.last_returned_ns = steady.last_returned_ns.max(latest_log_time.0);
 }
 
 #[cfg(test)]
@@ -101,7 +101,7 @@ mod tests {
         let mut clock = SteadyClock {
             last_returned_ns: begin,
             uptime_at_last_tick: Duration::ZERO,
-            uptime_when_wall_clock_got_ahead: None,
+            wall_clock_ahead_since_uptime: None,
         };
         let advance =
             |s: i64| clock.tick_and_get_unix_ns(s * S + off(s), Duration::from_secs(s as u64)) / S;

@@ -36,17 +36,17 @@ const LOG_BYTES_BETWEEN_SNAPSHOTS_MAX: u64 = 2 << 30;
 const LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX: u64 = 1_000_000;
 /// Maximum amount of Raft log that a leader keeps for a lagging follower, as a multiple of the log
 /// between two snapshots.
-pub(crate) const FOLLOWER_LAG_SNAPSHOT_INTERVALS_MAX: u64 = 2;
+pub(crate) const FOLLOWER_LOG_RETENTION_INTERVALS: u64 = 2;
 /// Determines how much Raft log every voter keeps after a snapshot:
 /// `log_bytes_between_snapshots_min` divided by this number. With that tail of the log, a newly
 /// elected leader can catch up a slightly lagging follower without sending a snapshot.
-const SNAPSHOT_INTERVAL_TO_RETAINED_LOG_RATIO: u64 = 4;
+const RETAINED_LOG_DIVISOR: u64 = 4;
 /// Maximum pause between two checks whether a snapshot or a purge is due. While the Raft log grows,
 /// checks are more frequent.
 const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Limits how often the state's size is measured, because a measurement reads the whole state. The
 /// pause before the next measurement is this many times as long as the last measurement took.
-const SIZE_SCAN_IDLE_TO_BUSY_RATIO: u32 = 10;
+const STATE_SIZE_SCAN_PAUSE_FACTOR: u32 = 10;
 /// Pause between two checks whether the disk has space for a snapshot.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -86,22 +86,22 @@ fn should_compact_state_db_file(
 #[derive(Clone, Copy, Debug)]
 struct DiskSpace {
     free_bytes: u64,
-    reserve_bytes: u64,
+    bytes_to_keep_free: u64,
 }
 
 impl DiskSpace {
     /// Whether the disk is low on space. The leader refuses new files when the free space falls to
-    /// `reserve_bytes`. This threshold is a quarter higher, so that compaction can free space
+    /// `bytes_to_keep_free`. This threshold is a quarter higher, so that compaction can free space
     /// before that happens.
     fn is_low(self) -> bool {
-        self.free_bytes < self.reserve_bytes + self.reserve_bytes / 4
+        self.free_bytes < self.bytes_to_keep_free + self.bytes_to_keep_free / 4
     }
 
     /// Whether the disk has room for a new snapshot or database file of this size, plus a safety
     /// margin. The margin is for the Raft log, which keeps growing while the file is written. A
     /// voter that runs out of disk space stops.
     fn has_room_for_file(self, bytes: u64) -> bool {
-        self.free_bytes >= bytes + bytes / 8 + bytes.min(self.reserve_bytes / 4)
+        self.free_bytes >= bytes + bytes / 8 + bytes.min(self.bytes_to_keep_free / 4)
     }
 }
 
@@ -133,7 +133,7 @@ pub(crate) struct Compaction {
     next_state_size_scan_at: Instant,
     /// The sizes of the state machine's database right after its file was last compacted. `None`
     /// before the first compaction.
-    state_size_after_db_compaction: Option<StateSize>,
+    last_compacted_state_size: Option<StateSize>,
 }
 
 impl Compaction {
@@ -144,7 +144,7 @@ impl Compaction {
         log: LogStore,
         state: StateStoreHandle,
         interval_bytes_min: u64,
-        pace: RaftTuning,
+        tuning: RaftTuning,
     ) -> Self {
         let (requested, measured, measure_at, rewritten) = (0, None, Instant::now(), None);
         Self {
@@ -152,11 +152,11 @@ impl Compaction {
             log,
             state,
             log_bytes_between_snapshots_min: interval_bytes_min,
-            tuning: pace,
+            tuning: tuning,
             applied_index_at_snapshot_request: requested,
             last_state_size_with_log_index: measured,
             next_state_size_scan_at: measure_at,
-            state_size_after_db_compaction: rewritten,
+            last_compacted_state_size: rewritten,
         }
     }
 
@@ -193,7 +193,7 @@ impl Compaction {
     /// Returns how many bytes at the end of the Raft log are never purged, even if a snapshot
     /// already includes these entries.
     fn retained_log_bytes(&self) -> u64 {
-        self.log_bytes_between_snapshots_min / SNAPSHOT_INTERVAL_TO_RETAINED_LOG_RATIO
+        self.log_bytes_between_snapshots_min / RETAINED_LOG_DIVISOR
     }
 
     /// Returns by how many bytes the Raft log must grow before [`Self::run`] checks again whether a
@@ -218,8 +218,9 @@ impl Compaction {
 
     async fn compact_if_due(&mut self) -> io::Result<()> {
         let (free, total) = self.state.disk_free_and_total_bytes()?;
-        let space = DiskSpace { free_bytes: free, reserve_bytes: disk_bytes_to_keep_free(total) };
-        let (snapshot_bytes, is_building) = self.state.snapshot_bytes_and_is_building();
+        let space =
+            DiskSpace { free_bytes: free, bytes_to_keep_free: disk_bytes_to_keep_free(total) };
+        let (snapshot_bytes, is_building) = self.state.snapshot_size_and_is_building();
         let progress = self.progress();
         let interval_bytes = clamp_log_bytes_between_snapshots(
             snapshot_bytes * self.tuning.snapshot_at_log_growth_percent / 100,
@@ -228,7 +229,7 @@ impl Compaction {
         let follower_lag_bytes = if space.is_low() {
             0
         } else {
-            interval_bytes * self.tuning.follower_lag_snapshot_intervals
+            interval_bytes * self.tuning.follower_log_retention_intervals
         };
         self.purge_snapshotted_log(&progress, follower_lag_bytes).await?;
         if is_building {
@@ -248,14 +249,14 @@ impl Compaction {
         let size = self.measure_state_size(&progress).await?;
         if should_compact_state_db_file(
             size,
-            self.state_size_after_db_compaction,
+            self.last_compacted_state_size,
             self.retained_log_bytes(),
         ) && space.has_room_for_file(2 * size.used_page_bytes)
         {
             self.last_state_size_with_log_index = None;
-            if let Some(bytes) = self.state.compact_db_file().await? {
+            if let Some(bytes) = self.state.compact_db_file_and_get_size().await? {
                 tracing::info!(before = size.file_bytes, bytes, "the state file was rewritten");
-                self.state_size_after_db_compaction = Some(StateSize { file_bytes: bytes, ..size });
+                self.last_compacted_state_size = Some(StateSize { file_bytes: bytes, ..size });
                 return Ok(());
             }
         }
@@ -289,8 +290,7 @@ impl Compaction {
         let start_of_newest = |bytes| {
             self.log.first_index_of_newest_entries(LogSize {
                 bytes,
-                entry_count: FOLLOWER_LAG_SNAPSHOT_INTERVALS_MAX
-                    * LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX,
+                entry_count: FOLLOWER_LOG_RETENTION_INTERVALS * LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX,
             })
         };
         let wanted =
@@ -326,7 +326,7 @@ impl Compaction {
         };
         self.last_state_size_with_log_index = Some((progress.first_unapplied_index, size));
         self.next_state_size_scan_at = Instant::now()
-            + (begun.elapsed() * SIZE_SCAN_IDLE_TO_BUSY_RATIO).max(COMPACTION_CHECK_INTERVAL / 2);
+            + (begun.elapsed() * STATE_SIZE_SCAN_PAUSE_FACTOR).max(COMPACTION_CHECK_INTERVAL / 2);
         Ok(size)
     }
 }

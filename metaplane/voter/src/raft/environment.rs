@@ -27,7 +27,7 @@ pub struct RaftTuning {
     /// Limits the Raft log that a leader keeps for a lagging follower. The unit is one snapshot
     /// interval: the amount by which the log grows between two snapshots. A follower that lags
     /// further gets a snapshot.
-    pub follower_lag_snapshot_intervals: u64,
+    pub follower_log_retention_intervals: u64,
     /// How long a voter waits for another voter's reply to a small message, such as a heartbeat, in
     /// ms. After this timeout the connection is replaced.
     pub reply_timeout_ms: u64,
@@ -44,8 +44,8 @@ impl Default for RaftTuning {
             election_timeout_range_ms: (400, 800),
             state_db_persist_interval_ms: 5_000,
             snapshot_at_log_growth_percent: 100,
-            follower_lag_snapshot_intervals:
-                crate::raft::compaction::FOLLOWER_LAG_SNAPSHOT_INTERVALS_MAX,
+            follower_log_retention_intervals:
+                crate::raft::compaction::FOLLOWER_LOG_RETENTION_INTERVALS,
             reply_timeout_ms: VOTER_REPLY_TIMEOUT_MS,
             message_fragment_bytes_min: crate::raft::pieces::MESSAGE_FRAGMENT_BYTES_MIN,
             log_segment_bytes: crate::raft::log::LogOptions::default().segment_bytes,

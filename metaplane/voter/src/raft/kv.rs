@@ -6,7 +6,7 @@
 //! [`StateKvReader::take_storage_error`] or [`StateKvWriter::finish`].
 
 use super::layers::{KeyValuePair, LayeredKvStore};
-use super::state::store_error;
+use super::state::redb_to_io_error;
 use crate::leases::{CommandId, PendingInvalidationIds, SharedCacheLeases};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::{PrepareCrossShardRename, ShardCommand};
@@ -29,11 +29,11 @@ struct FirstStorageError(RefCell<Option<io::Error>>);
 impl FirstStorageError {
     fn unwrap_or_record_error<T: Default>(&self, result: Result<T, StorageError>) -> T {
         result.unwrap_or_else(|e| {
-            self.0.borrow_mut().get_or_insert(store_error(e));
+            self.0.borrow_mut().get_or_insert(redb_to_io_error(e));
             T::default()
         })
     }
-    fn take(&self) -> io::Result<()> {
+    fn take_error_as_result(&self) -> io::Result<()> {
         self.0.borrow_mut().take().map_or(Ok(()), Err)
     }
 }
@@ -59,18 +59,18 @@ impl<'s> StateKvReader<'s> {
     }
 
     /// Makes this view record the inodes that are read.
-    pub(super) fn recording_reads(mut self) -> Self {
+    pub(super) fn with_read_tracking(mut self) -> Self {
         self.inodes_read = Some(RefCell::default());
         self
     }
 
     /// Returns the inodes that were read through this reader. The list is empty unless recording
-    /// was turned on with `recording_reads`.
+    /// was turned on with `with_read_tracking`.
     pub(crate) fn inodes_read(&self) -> Vec<InodeId> {
         self.inodes_read.as_ref().map(|seen| seen.borrow().clone()).unwrap_or_default()
     }
 
-    fn record_read(&self, key: &[u8]) {
+    fn track_key_read(&self, key: &[u8]) {
         if let (Some(seen), Some(inode)) = (&self.inodes_read, footprint::inode_of_record_key(key))
         {
             seen.borrow_mut().push(inode);
@@ -80,7 +80,7 @@ impl<'s> StateKvReader<'s> {
     /// Returns the first storage error that a read through this view met. After an error, the
     /// results of the reads are invalid.
     pub fn take_storage_error(&self) -> io::Result<()> {
-        self.first_error.take()
+        self.first_error.take_error_as_result()
     }
 }
 
@@ -89,12 +89,12 @@ impl<'s> StateKvReader<'s> {
 pub struct PointInTimeStateView {
     kv_store: LayeredKvStore,
     /// A reference count that keeps the database file from being rewritten while this view exists.
-    _db_file_compaction_blocker: Arc<()>,
+    _db_file_pin: Arc<()>,
 }
 
 impl PointInTimeStateView {
-    pub(super) fn new(base: DiskTable, reader: Arc<()>) -> Self {
-        Self { kv_store: LayeredKvStore::new(base), _db_file_compaction_blocker: reader }
+    pub(super) fn new(base: DiskTable, db_file_pin: Arc<()>) -> Self {
+        Self { kv_store: LayeredKvStore::new(base), _db_file_pin: db_file_pin }
     }
 
     /// Returns a reader for the state as it was when this point-in-time view was taken.
@@ -105,11 +105,11 @@ impl PointInTimeStateView {
 
 impl KvRead for StateKvReader<'_> {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
-        self.record_read(key);
+        self.track_key_read(key);
         self.first_error.unwrap_or_record_error(self.kv_store.get(key))
     }
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<KeyValuePair> {
-        self.record_read(start);
+        self.track_key_read(start);
         self.first_error.unwrap_or_record_error(self.kv_store.scan(start, end, limit, reverse))
     }
 }
@@ -122,7 +122,7 @@ struct InodesAccessedByCommand {
 }
 
 impl InodesAccessedByCommand {
-    fn record_read(&self, key: &[u8]) {
+    fn track_key_read(&self, key: &[u8]) {
         self.inodes_read.borrow_mut().extend(footprint::inode_of_record_key(key));
     }
 }
@@ -187,20 +187,20 @@ impl<'s> StateKvWriter<'s> {
     /// Returns the first storage error that occurred while entries were applied. After an error,
     /// the changed state must not be used.
     pub(super) fn finish(self) -> io::Result<()> {
-        self.first_error.take()
+        self.first_error.take_error_as_result()
     }
 }
 
 impl KvRead for StateKvWriter<'_> {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
         if let Some(footprint) = &self.accessed_inodes {
-            footprint.record_read(key);
+            footprint.track_key_read(key);
         }
         self.first_error.unwrap_or_record_error(self.kv_store.get(key))
     }
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<KeyValuePair> {
         if let Some(footprint) = &self.accessed_inodes {
-            footprint.record_read(start);
+            footprint.track_key_read(start);
         }
         self.first_error.unwrap_or_record_error(self.kv_store.scan(start, end, limit, reverse))
     }
@@ -209,7 +209,7 @@ impl KvRead for StateKvWriter<'_> {
 impl StateKvWriter<'_> {
     /// Notes that the current command changes the inode to which the record `key` belongs, so that
     /// the inode is recalled from clients' caches. Call this before the record is written.
-    fn record_write(&mut self, key: &[u8], value: &[u8], is_new: bool) {
+    fn track_key_write(&mut self, key: &[u8], value: &[u8], is_new: bool) {
         let Some(footprint) = &mut self.accessed_inodes else { return };
         let Some(inode) = footprint::inode_of_record_key(key) else { return };
         // Clients may keep an inode cached if a write changes nothing that they can see. Finding
@@ -236,11 +236,11 @@ impl StateKvWriter<'_> {
 
 impl Kv for StateKvWriter<'_> {
     fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.record_write(key, value, false);
+        self.track_key_write(key, value, false);
         self.kv_store.put(key, value);
     }
     fn put_new(&mut self, key: &[u8], value: &[u8]) {
-        self.record_write(key, value, true);
+        self.track_key_write(key, value, true);
         self.kv_store.put_known_absent_key(key, value);
     }
     fn delete(&mut self, key: &[u8]) {
@@ -257,8 +257,8 @@ impl Kv for StateKvWriter<'_> {
             footprint.inodes_written.push(inode);
         }
     }
-    fn isolate_recalls_of_shared_dir(&mut self, dir: InodeId) {
-        self.leases.isolate_recalls_of_shared_dir(dir);
+    fn scope_recall_wait_to_shared_dir(&mut self, dir: InodeId) {
+        self.leases.scope_recall_wait_to_shared_dir(dir);
     }
     fn mark_end_of_command(&mut self) {
         if let Some(footprint) = self.accessed_inodes.take() {

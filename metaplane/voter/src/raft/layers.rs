@@ -6,7 +6,7 @@
 //! fresh memtable. Reads look in the active memtable, then in the immutable one, then on disk. A
 //! removed key is kept as a tombstone until the removal is on disk.
 
-use super::changes::{Key, KeyWithSortPrefix, Memtable, MemtableEntryState};
+use super::changes::{FastComparableKey, Key, Memtable, MemtableEntryState};
 use super::kv::DiskTable;
 use super::rows::RowCache;
 use super::skips::TombstoneRanges;
@@ -48,7 +48,7 @@ impl DiskTableWithRowCache {
 struct MemtableCursor<'a> {
     /// The memtable, and an iterator over the keys that this cursor has yet to visit. `None` if
     /// there is no such memtable, which makes the cursor empty.
-    memtable_and_remaining_keys: Option<(&'a Memtable, btree_set::Range<'a, KeyWithSortPrefix>)>,
+    memtable_and_remaining_keys: Option<(&'a Memtable, btree_set::Range<'a, FastComparableKey>)>,
     is_reverse: bool,
     next_key: Option<&'a Key>,
 }
@@ -62,7 +62,7 @@ impl<'a> MemtableCursor<'a> {
     }
 
     fn advance_to_next_key(&mut self) {
-        let next = |(_, range): &mut (_, btree_set::Range<'a, KeyWithSortPrefix>)| {
+        let next = |(_, range): &mut (_, btree_set::Range<'a, FastComparableKey>)| {
             let next = if self.is_reverse { range.next_back() } else { range.next() };
             next.map(|sorted| &sorted.full_key)
         };
@@ -100,7 +100,7 @@ impl LayeredKvStore {
 
     /// Returns two sizes of the active memtable, in bytes: the keys and values that it holds now,
     /// and all that was ever written to it, including overwritten values.
-    pub(super) fn memtable_live_and_written_bytes(&self) -> (usize, usize) {
+    pub(super) fn memtable_size_and_bytes_written(&self) -> (usize, usize) {
         (self.active_memtable.key_and_value_bytes(), self.bytes_written_since_freeze)
     }
 
@@ -134,7 +134,7 @@ impl LayeredKvStore {
         self.bytes_written_since_freeze += key.len();
         let leaves_nothing = match self.active_memtable.entry_state(key) {
             MemtableEntryState::New => true,
-            MemtableEntryState::Value => self.get_below_active_memtable(key)?.is_none(),
+            MemtableEntryState::Value => self.get_from_older_layers(key)?.is_none(),
             MemtableEntryState::Nothing => false,
         };
         match leaves_nothing {
@@ -166,13 +166,13 @@ impl LayeredKvStore {
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         match self.active_memtable.get(key) {
             Some(change) => Ok(change.map(<[u8]>::to_vec)),
-            None => self.get_below_active_memtable(key),
+            None => self.get_from_older_layers(key),
         }
     }
 
     /// Returns the value that a key has in the immutable memtable or else on disk, ignoring the
     /// active memtable.
-    fn get_below_active_memtable(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+    fn get_from_older_layers(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         match (self.immutable_memtable.as_ref().and_then(|f| f.get(key)), &self.on_disk_table) {
             (Some(change), _) => Ok(change.map(<[u8]>::to_vec)),
             (None, Some(table)) => table.get(key),

@@ -39,7 +39,7 @@ pub mod write_gate;
 pub use state::Raft;
 
 use bytes::Bytes;
-use ebb_dataplane_protocol::codec::{self, Malformed};
+use ebb_dataplane_protocol::codec::{self, DecodeError};
 use ebb_metaplane_protocol::{CommandReply, LogEntry};
 use openraft::raft::responder::Responder;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
@@ -60,7 +60,7 @@ impl Proposal {
         Self { entry: Arc::new(entry), encoded }
     }
     /// Checks and decodes bytes from a disk or a peer.
-    pub fn decode(encoded: Bytes) -> Result<Self, Malformed> {
+    pub fn decode(encoded: Bytes) -> Result<Self, DecodeError> {
         let entry = Arc::new(codec::decode(&encoded)?);
         Ok(Self { entry, encoded })
     }
@@ -103,7 +103,7 @@ pub struct AppliedEntry {
     /// For each item of `replies`, the invalidations of clients' caches that must complete before
     /// that reply is sent. Empty if no reply has to wait. This field is local to the leader and
     /// isn't serialized.
-    pub invalidation_ids_per_reply: Vec<crate::leases::PendingInvalidationIds>,
+    pub invalidation_ids_per_command: Vec<crate::leases::PendingInvalidationIds>,
 }
 
 impl Serialize for AppliedEntry {
@@ -118,7 +118,7 @@ impl<'de> Deserialize<'de> for AppliedEntry {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         let bytes = Vec::<u8>::deserialize(d)?;
         let replies = codec::decode(&bytes).map_err(de::Error::custom)?;
-        Ok(Self { replies, invalidation_ids_per_reply: Vec::new() })
+        Ok(Self { replies, invalidation_ids_per_command: Vec::new() })
     }
 }
 

@@ -12,7 +12,7 @@
 use super::dial::{Dialer, VoterLink};
 use super::identity::VoterIdentity;
 use super::log::LogStore;
-use super::pieces::{AdaptiveFragmentSize, transfer_time_allowance};
+use super::pieces::{AdaptiveMessageFragmentSize, transfer_time_allowance};
 use super::snapshot::SnapshotFile;
 use super::wire::{self, IdentityHandshakeReply, Message, MessageFragmentHeader};
 use super::{Raft, SnapshotMeta, TypeConfig, Vote, VoterNode};
@@ -65,7 +65,7 @@ fn network_error(why: impl ToString) -> RaftRpcError {
     RPCError::Network(NetworkError::from_string(why.to_string()))
 }
 
-fn parse<T: DeserializeOwned>(reply: &Frame) -> Result<T, RaftRpcError> {
+fn parse_json_reply<T: DeserializeOwned>(reply: &Frame) -> Result<T, RaftRpcError> {
     serde_json::from_slice(&reply.body).map_err(network_error)
 }
 
@@ -144,10 +144,10 @@ impl Network {
     ) -> Result<Arc<VoterConnection>, RaftRpcError> {
         let other = |why: String| RPCError::Unreachable(Unreachable::from_string(why));
         let address = &node.addr;
-        let line =
+        let link =
             self.dialer.connect(address, timeout * 2).await.map_err(|e| to_raft_rpc_error(&e))?;
         let begun = Instant::now();
-        let there = self.exchange_identities_over_link(&*line, timeout).await.map_err(other)?;
+        let there = self.exchange_identities_over_link(&*link, timeout).await.map_err(other)?;
         if there.id != target {
             return Err(other(format!("voter {} is at {address}, not {target}", there.id)));
         }
@@ -157,7 +157,7 @@ impl Network {
             return Err(other(why));
         }
         let (round_trip, heard) = (begun.elapsed(), Mutex::new(Instant::now()));
-        Ok(Arc::new(VoterConnection { link: line, round_trip, last_reply_at: heard }))
+        Ok(Arc::new(VoterConnection { link: link, round_trip, last_reply_at: heard }))
     }
 }
 
@@ -195,9 +195,9 @@ pub(crate) struct PeerClientFactory {
 }
 
 impl PeerClientFactory {
-    pub(crate) fn new(network: Network, log: LogStore, pace: &RaftTuning) -> Self {
+    pub(crate) fn new(network: Network, log: LogStore, tuning: &RaftTuning) -> Self {
         let (timeout, fragment_bytes_min) =
-            (Duration::from_millis(pace.reply_timeout_ms), pace.message_fragment_bytes_min);
+            (Duration::from_millis(tuning.reply_timeout_ms), tuning.message_fragment_bytes_min);
         Self {
             network,
             log,
@@ -254,7 +254,7 @@ pub(crate) async fn send_heartbeats(raft: Raft, interval: Duration) {
 /// A connection to a voter for large messages: log entries or a snapshot.
 struct BulkConnection {
     connection: Arc<VoterConnection>,
-    fragment_size: AdaptiveFragmentSize,
+    fragment_size: AdaptiveMessageFragmentSize,
 }
 
 impl BulkConnection {
@@ -353,7 +353,7 @@ impl PeerClient {
         // At `hard_ttl`, openraft would drop this future and cancel `call` with it. This timeout
         // fires slightly earlier, which leaves the chance to move `call` to a background task.
         match tokio::time::timeout(option.hard_ttl() * 15 / 16, &mut call).await {
-            Ok(reply) => parse(&reply?),
+            Ok(reply) => parse_json_reply(&reply?),
             Err(late) => {
                 tokio::spawn(call);
                 Err(network_error(late))
@@ -369,7 +369,7 @@ impl PeerClient {
             return Ok(bulk);
         }
         let connection = self.connect().await?;
-        let size = AdaptiveFragmentSize::new(
+        let size = AdaptiveMessageFragmentSize::new(
             self.client_factory.fragment_bytes_min,
             connection.round_trip,
         );
@@ -386,7 +386,7 @@ impl PeerClient {
             .await;
         let reply = reply.map_err(|e| to_raft_rpc_error(&e))?;
         self.bulk_connection = Some(bulk);
-        parse(&reply)
+        parse_json_reply(&reply)
     }
 
     async fn send_snapshot(
@@ -420,7 +420,7 @@ impl PeerClient {
                 }
                 to_raft_rpc_error(&e)
             })?;
-            if let Some(answer) = parse(&reply)? {
+            if let Some(answer) = parse_json_reply(&reply)? {
                 return Ok(answer);
             }
             offset += bytes;
@@ -448,7 +448,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let log = self.client_factory.log.clone();
         tokio::select! {
             biased;
-            () = log.wait_until_purged(first.log_id.index) => {
+            () = log.wait_until_purge_announced(first.log_id.index) => {
                 Err(network_error("the voter lacks more entries than the log keeps"))
             }
             reply = self.send_append(&rpc) => reply,

@@ -2,9 +2,10 @@
 //! R144). Does no I/O.
 //!
 //! The purpose is to keep heartbeats on time. Heartbeats have their own connection, but on the
-//! network link they queue behind all bytes that were sent earlier. So [`AdaptiveFragmentSize`]
-//! limits a fragment to what the link can send in [`FRAGMENT_SEND_TIME_TARGET`]. At the receiver,
-//! [`MessageReassembler`] joins the fragments of an AppendEntries request.
+//! network link they queue behind all bytes that were sent earlier. So
+//! [`AdaptiveMessageFragmentSize`] limits a fragment to what the link can send in
+//! [`FRAGMENT_SEND_TIME_TARGET`]. At the receiver, [`MessageReassembler`] joins the fragments of an
+//! AppendEntries request.
 
 use super::wire::MessageFragmentHeader;
 use ebb_dataplane_protocol::crc32c;
@@ -35,7 +36,7 @@ pub(super) fn transfer_time_allowance(bytes: usize) -> Duration {
 
 /// Adapts the size of message pieces to the measured speed of one connection.
 #[derive(Debug)]
-pub(super) struct AdaptiveFragmentSize {
+pub(super) struct AdaptiveMessageFragmentSize {
     current_bytes: usize,
     bytes_min: usize,
     /// The duration of the shortest call so far, which serves as the estimate of the round-trip
@@ -43,7 +44,7 @@ pub(super) struct AdaptiveFragmentSize {
     round_trip_time_estimate: Duration,
 }
 
-impl AdaptiveFragmentSize {
+impl AdaptiveMessageFragmentSize {
     pub(super) fn new(bytes_min: usize, round_trip_time_estimate: Duration) -> Self {
         Self { current_bytes: bytes_min, bytes_min, round_trip_time_estimate }
     }
@@ -115,7 +116,7 @@ mod tests {
 
     /// Sends full pieces over a link. Returns the time that the last one spent in the queue.
     fn send(
-        size: &mut AdaptiveFragmentSize,
+        size: &mut AdaptiveMessageFragmentSize,
         round_trip: Duration,
         bytes_per_ms: usize,
     ) -> Duration {
@@ -132,7 +133,7 @@ mod tests {
     #[test]
     fn the_size_of_a_piece_follows_the_bandwidth_and_not_the_distance() {
         for round_trip in [0, 30, 200].map(Duration::from_millis) {
-            let mut size = AdaptiveFragmentSize::new(MESSAGE_FRAGMENT_BYTES_MIN, round_trip);
+            let mut size = AdaptiveMessageFragmentSize::new(MESSAGE_FRAGMENT_BYTES_MIN, round_trip);
             send(&mut size, round_trip, 125_000);
             assert_eq!(
                 size.current_bytes(),

@@ -71,11 +71,11 @@ pub type Clock = Arc<dyn Fn() -> UnixNanos + Send + Sync>;
 ///   before the reply is sent.
 /// - `Err` returns the command for a retry. Raft didn't append it, because no majority has replied
 ///   to this leader lately.
-pub type ProposalOutcome = Result<(CommandReply, PendingInvalidationIds), Box<Command>>;
+pub type CommandReplyOrRetry = Result<(CommandReply, PendingInvalidationIds), Box<Command>>;
 
 /// The channel for a command's reply.
 struct ReplyChannel {
-    caller: oneshot::Sender<Result<ProposalOutcome, ProposeError>>,
+    outcome_sender: oneshot::Sender<Result<CommandReplyOrRetry, ProposeError>>,
     /// The memory used by pending large commands is limited. This permit keeps the command counted
     /// against that limit until Raft has an outcome, even if the caller is gone.
     _large_command_permit: Option<LargeCommandPermit>,
@@ -87,38 +87,38 @@ struct ReplyChannel {
 ///
 /// A command that imports an S3 listing has only the second guard, so it may wait but is never
 /// refused.
-type LargeCommandPermit = (Option<BacklogBytesGuard>, OwnedSemaphorePermit);
+type LargeCommandPermit = (Option<LargeCommandBacklogGuard>, OwnedSemaphorePermit);
 
-/// Counts one large command's bytes in `backlog_bytes`, the total size of all pending large
+/// Counts one large command's bytes in `total_backlog_bytes`, the total size of all pending large
 /// commands. Dropping the guard subtracts them again.
-struct BacklogBytesGuard {
-    backlog_bytes: Arc<AtomicUsize>,
-    this_command_bytes: usize,
+struct LargeCommandBacklogGuard {
+    total_backlog_bytes: Arc<AtomicUsize>,
+    command_bytes: usize,
 }
 
-impl Drop for BacklogBytesGuard {
+impl Drop for LargeCommandBacklogGuard {
     fn drop(&mut self) {
-        self.backlog_bytes.fetch_sub(self.this_command_bytes, Ordering::Relaxed);
+        self.total_backlog_bytes.fetch_sub(self.command_bytes, Ordering::Relaxed);
     }
 }
 
 impl ReplyChannel {
     /// Sends the outcome to the caller. It is fine if the caller is gone: a client repeats its
     /// request with the same sequence number.
-    fn send(self, outcome: Result<ProposalOutcome, ProposeError>) {
-        drop(self.caller.send(outcome));
+    fn send(self, outcome: Result<CommandReplyOrRetry, ProposeError>) {
+        drop(self.outcome_sender.send(outcome));
     }
 }
 
 /// Whether a command has more than `SMALL_COMMAND_BYTES_MAX` bytes. The total size of such commands
 /// is limited, so `Proposer::submit` may delay or refuse them.
-pub fn is_large(command: &Command) -> bool {
-    command_bytes_for_admission(command) > SMALL_COMMAND_BYTES_MAX
+pub fn is_large_command(command: &Command) -> bool {
+    variable_payload_bytes(command) > SMALL_COMMAND_BYTES_MAX
 }
 
 /// Returns the size in bytes of a command whose size depends on clients: file data, S3 listings,
 /// and subtrees that move between metadata shards. Other commands count as 0.
-fn command_bytes_for_admission(command: &Command) -> usize {
+fn variable_payload_bytes(command: &Command) -> usize {
     match command {
         Command::Client { op: Op::Batch(batch), .. } => {
             batch.changes.iter().map(DelegatedChange::encoded_bytes_max).sum()
@@ -145,7 +145,7 @@ struct RaftEntrySubmitter {
 /// Proposes commands. Cheap to clone.
 #[derive(Clone)]
 pub struct Proposer {
-    sender: RaftEntrySubmitter,
+    entry_submitter: RaftEntrySubmitter,
     queue: mpsc::Sender<(Command, ReplyChannel)>,
     /// The total bytes of all commands above [`SMALL_COMMAND_BYTES_MAX`] that were submitted and
     /// have no outcome yet.
@@ -156,7 +156,7 @@ pub struct Proposer {
     /// A second semaphore, also with one permit per byte, for large commands that import S3
     /// listings. With a budget of their own, listings don't wait behind the large commands of
     /// clients.
-    s3_listing_byte_permits: Arc<Semaphore>,
+    s3_import_command_byte_permits: Arc<Semaphore>,
 }
 
 impl Proposer {
@@ -168,17 +168,17 @@ impl Proposer {
     pub fn start(raft: Raft, clock: Clock, slow_disk_throttle: SlowDiskThrottle) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUED_COMMANDS_MAX);
         let slots = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT_MAX));
-        let sender =
+        let entry_submitter =
             RaftEntrySubmitter { raft, clock, in_flight_permits: slots, slow_disk_throttle };
-        tokio::spawn(sender.clone().run_batching_loop(waiting));
+        tokio::spawn(entry_submitter.clone().run_batching_loop(waiting));
         let [large_bytes, listing_bytes] =
             [(); 2].map(|()| Arc::new(Semaphore::new(LARGE_COMMAND_BYTES_IN_FLIGHT_MAX)));
         Self {
-            sender,
+            entry_submitter,
             queue,
             large_command_backlog_bytes: Arc::default(),
             large_command_byte_permits: large_bytes,
-            s3_listing_byte_permits: listing_bytes,
+            s3_import_command_byte_permits: listing_bytes,
         }
     }
 
@@ -188,20 +188,22 @@ impl Proposer {
     async fn admit_large_command(
         &self,
         command: &Command,
-        this_command_bytes: usize,
+        command_bytes: usize,
     ) -> Option<LargeCommandPermit> {
-        let permits = this_command_bytes.min(LARGE_COMMAND_BYTES_IN_FLIGHT_MAX) as u32;
+        let permits = command_bytes.min(LARGE_COMMAND_BYTES_IN_FLIGHT_MAX) as u32;
         if matches!(command, Command::Ingest { .. }) {
             return Some((
                 None,
-                Arc::clone(&self.s3_listing_byte_permits).acquire_many_owned(permits).await.ok()?,
+                Arc::clone(&self.s3_import_command_byte_permits)
+                    .acquire_many_owned(permits)
+                    .await
+                    .ok()?,
             ));
         }
-        let before =
-            self.large_command_backlog_bytes.fetch_add(this_command_bytes, Ordering::Relaxed);
-        let counted = BacklogBytesGuard {
-            backlog_bytes: Arc::clone(&self.large_command_backlog_bytes),
-            this_command_bytes,
+        let before = self.large_command_backlog_bytes.fetch_add(command_bytes, Ordering::Relaxed);
+        let counted = LargeCommandBacklogGuard {
+            total_backlog_bytes: Arc::clone(&self.large_command_backlog_bytes),
+            command_bytes,
         };
         // The check ignores this command's own size. Otherwise a steady stream of smaller commands
         // could keep the backlog so full that a big command would never fit.
@@ -216,8 +218,8 @@ impl Proposer {
 
     /// Executes a command. Returns its reply after the command was committed and applied. Dropping
     /// the future cancels the command only if it isn't in the queue yet.
-    pub async fn submit(&self, command: Command) -> Result<ProposalOutcome, ProposeError> {
-        let bytes = match command_bytes_for_admission(&command) {
+    pub async fn submit(&self, command: Command) -> Result<CommandReplyOrRetry, ProposeError> {
+        let bytes = match variable_payload_bytes(&command) {
             ..=SMALL_COMMAND_BYTES_MAX => None,
             bytes => Some(
                 Box::pin(self.admit_large_command(&command, bytes))
@@ -225,17 +227,19 @@ impl Proposer {
                     .ok_or(ProposeError::Busy)?,
             ),
         };
-        let (caller, reply) = oneshot::channel();
-        let answer = ReplyChannel { caller, _large_command_permit: bytes };
+        let (outcome_sender, reply) = oneshot::channel();
+        let answer = ReplyChannel { outcome_sender, _large_command_permit: bytes };
         let stopped = || ProposeError::Stopped("shutting down".into());
         // Fast path: if no command is queued and Raft has room for another entry in flight, the
         // command is proposed at once as an entry of its own.
         let slot = (self.queue.capacity() == QUEUED_COMMANDS_MAX)
-            .then(|| self.sender.try_acquire_entry_permits())
+            .then(|| self.entry_submitter.try_acquire_entry_permits())
             .flatten();
         match slot {
             Some(slot) => {
-                self.sender.propose_commands_as_one_entry(slot, vec![command], vec![answer]).await
+                self.entry_submitter
+                    .propose_commands_as_one_entry(slot, vec![command], vec![answer])
+                    .await
             }
             None => self.queue.send((command, answer)).await.map_err(|_| stopped())?,
         }
@@ -246,10 +250,10 @@ impl Proposer {
 /// The two permits that a Raft log entry needs to be proposed, and keeps until it is applied or
 /// refused. The first is one of the [`ENTRIES_IN_FLIGHT_MAX`] slots. The second allows only one
 /// unwritten entry at a time while the disk is slow.
-type LogEntryInFlightPermits = (OwnedSemaphorePermit, LogWritePermit);
+type EntryProposalPermits = (OwnedSemaphorePermit, LogWritePermit);
 
 impl RaftEntrySubmitter {
-    fn try_acquire_entry_permits(&self) -> Option<LogEntryInFlightPermits> {
+    fn try_acquire_entry_permits(&self) -> Option<EntryProposalPermits> {
         Some((
             Arc::clone(&self.in_flight_permits).try_acquire_owned().ok()?,
             self.slow_disk_throttle.try_acquire_write_permit()?,
@@ -267,7 +271,7 @@ impl RaftEntrySubmitter {
             let Ok(slot) = Arc::clone(&self.in_flight_permits).acquire_owned().await else {
                 return;
             };
-            let gate = self.slow_disk_throttle.acquire_write_permit().await;
+            let write_permit = self.slow_disk_throttle.acquire_write_permit().await;
             let mut commands = Vec::with_capacity(1);
             let mut reply_channels = Vec::with_capacity(1);
             let (mut next, mut bytes) = (Some(first), 0);
@@ -283,7 +287,8 @@ impl RaftEntrySubmitter {
                     next = waiting.try_recv().ok();
                 }
             }
-            self.propose_commands_as_one_entry((slot, gate), commands, reply_channels).await;
+            self.propose_commands_as_one_entry((slot, write_permit), commands, reply_channels)
+                .await;
         }
     }
 
@@ -292,7 +297,7 @@ impl RaftEntrySubmitter {
     /// channels are dropped, and the waiting callers get an error.
     async fn propose_commands_as_one_entry(
         &self,
-        entry_permits: LogEntryInFlightPermits,
+        entry_permits: EntryProposalPermits,
         commands: Vec<Command>,
         reply_channels: Vec<ReplyChannel>,
     ) {
@@ -321,7 +326,7 @@ impl RaftEntrySubmitter {
 
 fn send_replies(reply_channels: Vec<ReplyChannel>, applied: AppliedEntry) {
     let mut replies = applied.replies.into_iter();
-    let mut waits = applied.invalidation_ids_per_reply.into_iter();
+    let mut waits = applied.invalidation_ids_per_command.into_iter();
     for answer in reply_channels {
         let reply = replies.next().map(|reply| (reply, waits.next().unwrap_or_default()));
         let reply = reply.ok_or_else(|| {

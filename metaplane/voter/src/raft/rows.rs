@@ -20,7 +20,7 @@ const ROW_OVERHEAD_BYTES: usize = 96;
 struct RowCacheState {
     /// The cached rows by key. A value of `None` records that the table has no such row.
     rows: RandomlySeededHashMap<Box<[u8]>, Option<Box<[u8]>>>,
-    bytes: usize,
+    used_bytes: usize,
     /// Fingerprints of the keys that recently missed the cache, one per hash slot. A key that finds
     /// its own fingerprint here is being read for the second time, and is admitted to the cache.
     recently_missed_key_hashes: Vec<u32>,
@@ -34,7 +34,7 @@ impl Default for RowCache {
     fn default() -> Self {
         Self(Mutex::new(RowCacheState {
             rows: RandomlySeededHashMap::default(),
-            bytes: 0,
+            used_bytes: 0,
             recently_missed_key_hashes: vec![0; RECENT_KEY_HASH_SLOT_COUNT],
         }))
     }
@@ -44,7 +44,7 @@ impl RowCacheState {
     /// Records a cache miss for `key`. Returns whether the same key has missed recently, in which
     /// case its row is worth caching. Keys are remembered only by a hash, so the answer is
     /// approximate.
-    fn record_miss_and_check_seen_before(&mut self, key: &[u8]) -> bool {
+    fn record_miss_and_should_admit(&mut self, key: &[u8]) -> bool {
         let hash = self.rows.hasher().hash_one(key);
         let (place, fingerprint) =
             ((hash as usize) % RECENT_KEY_HASH_SLOT_COUNT, (hash >> 32) as u32 | 1);
@@ -53,14 +53,14 @@ impl RowCacheState {
 
     fn insert_row(&mut self, key: &[u8], value: Option<&[u8]>) {
         let bytes = ROW_OVERHEAD_BYTES + key.len() + value.map_or(0, <[u8]>::len);
-        if self.bytes + bytes > ROW_CACHE_BYTES_MAX {
+        if self.used_bytes + bytes > ROW_CACHE_BYTES_MAX {
             self.rows.clear();
-            self.bytes = 0;
+            self.used_bytes = 0;
         }
         if bytes <= ROW_CACHE_BYTES_MAX
             && self.rows.insert(key.into(), value.map(Into::into)).is_none()
         {
-            self.bytes += bytes;
+            self.used_bytes += bytes;
         }
     }
 }
@@ -79,7 +79,7 @@ impl RowCache {
             if let Some(row) = inner.rows.get(key) {
                 return Ok(row.as_deref().map(<[u8]>::to_vec));
             }
-            inner.record_miss_and_check_seen_before(key)
+            inner.record_miss_and_should_admit(key)
         };
         let found = read()?;
         if second {
@@ -130,7 +130,8 @@ mod tests {
         }
         let inner = rows.0.lock().expect("whole");
         assert!(
-            inner.bytes <= ROW_CACHE_BYTES_MAX && inner.rows.len() * 1000 <= ROW_CACHE_BYTES_MAX
+            inner.used_bytes <= ROW_CACHE_BYTES_MAX
+                && inner.rows.len() * 1000 <= ROW_CACHE_BYTES_MAX
         );
         assert!(inner.rows.len() > 1000);
         drop(inner);

@@ -14,7 +14,7 @@ use std::sync::{Mutex, PoisonError};
 /// there are only a few queues.
 const TOMBSTONE_RANGES_MAX: usize = 16;
 /// Minimum number of tombstones that a scan must step over before their key range is remembered.
-const TOMBSTONES_PER_CACHED_RANGE_MIN: usize = if cfg!(test) { 2 } else { 32 };
+const TOMBSTONES_PER_RANGE_MIN: usize = if cfg!(test) { 2 } else { 32 };
 
 /// A range of keys that holds only tombstones: no key `k` with `start <= k < end` exists.
 struct TombstoneRange {
@@ -35,34 +35,35 @@ impl TombstoneRanges {
         skips.iter().find(over).map(|s| s.end.clone())
     }
 
-    /// Remembers that a forward scan found no live key from `start` up to `first`, so that later
-    /// scans can skip this range.
+    /// Remembers that a forward scan found no live key from `start` up to `first_live_key`, so that
+    /// later scans can skip this range.
     ///
-    /// - `first` is the first live key, or the scan's end if there was none.
-    /// - `dead` is the number of tombstones that the scan stepped over. A few aren't worth a new
-    ///   range.
-    /// - `jumped` is the end of the known range that the scan skipped at its start, if any. That
-    ///   range is extended, and no new range is added.
+    /// - `first_live_key` is the first live key, or the scan's end if there was none.
+    /// - `tombstone_count` is the number of tombstones that the scan stepped over. A few aren't
+    ///   worth a new range.
+    /// - `skipped_range_end` is the end of the known range that the scan skipped at its start, if
+    ///   any. That range is extended, and no new range is added.
     pub(super) fn record_scan(
         &self,
         start: &[u8],
-        jumped: Option<&[u8]>,
-        dead: usize,
-        first: &[u8],
+        skipped_range_end: Option<&[u8]>,
+        tombstone_count: usize,
+        first_live_key: &[u8],
     ) {
-        if dead < if jumped.is_some() { 1 } else { TOMBSTONES_PER_CACHED_RANGE_MIN } {
+        if tombstone_count < if skipped_range_end.is_some() { 1 } else { TOMBSTONES_PER_RANGE_MIN }
+        {
             return;
         }
         let mut skips = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = jumped.and_then(|j| skips.iter_mut().find(|s| s.end == j)) {
-            known.end = first.to_vec();
+        if let Some(known) = skipped_range_end.and_then(|j| skips.iter_mut().find(|s| s.end == j)) {
+            known.end = first_live_key.to_vec();
             return;
         }
         // Drops the oldest range.
         if skips.len() == TOMBSTONE_RANGES_MAX {
             skips.remove(0);
         }
-        skips.push(TombstoneRange { start: start.to_vec(), end: first.to_vec() });
+        skips.push(TombstoneRange { start: start.to_vec(), end: first_live_key.to_vec() });
     }
 
     /// Notes that `key` now exists. If the key lies in a remembered range of tombstones, cuts the

@@ -212,7 +212,7 @@ impl SnapshotWriter {
         self.out.write_all(&self.key_value_pair_count.to_le_bytes())?;
         let file = self.out.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.file.sync()?;
-        make_current_snapshot(
+        rename_to_current_snapshot(
             &self.disk,
             &self.dir,
             &temporary_path(&self.dir),
@@ -226,7 +226,7 @@ fn snapshot_file_name(meta: &SnapshotMeta) -> String {
     format!("{index:016x}-{term:016x}.snapshot")
 }
 
-fn make_current_snapshot(
+fn rename_to_current_snapshot(
     disk: &Arc<dyn Disk>,
     dir: &Path,
     from: &Path,
@@ -261,7 +261,7 @@ pub(super) fn adopt_received_file(
         return Ok(());
     }
     from.file.sync()?;
-    make_current_snapshot(&from.disk, dir, from.path(), &snapshot_file_name(meta)).map(drop)
+    rename_to_current_snapshot(&from.disk, dir, from.path(), &snapshot_file_name(meta)).map(drop)
 }
 
 /// The snapshots of a directory, the newest last.

@@ -80,7 +80,7 @@ struct AppliedPosition {
 
 /// Converts a redb error to the I/O error that openraft expects. openraft stops this voter when it
 /// gets such an error.
-pub(super) fn store_error(e: impl Into<redb::Error>) -> io::Error {
+pub(super) fn redb_to_io_error(e: impl Into<redb::Error>) -> io::Error {
     io::Error::other(format!("metadata store: {}", e.into()))
 }
 
@@ -105,7 +105,7 @@ impl AppliedState {
     }
 }
 
-struct SharedStore {
+struct SharedStateMachineStore {
     disk: Arc<dyn Disk>,
     state: RwLock<AppliedState>,
     /// The redb database, or `None` after it is closed. The mutex is held while changes are written
@@ -114,14 +114,14 @@ struct SharedStore {
     /// Counts the running scans of the whole state, such as snapshot builds. Each scan clones this
     /// `Arc` while it holds the lock on `database`. The database file isn't rewritten while a clone
     /// exists.
-    full_scan_refcount: Arc<()>,
+    db_file_pins: Arc<()>,
     dir: PathBuf,
     cache_bytes_max: usize,
     /// Whether a background write of the in-memory changes to disk is scheduled or running.
     is_persist_scheduled: AtomicBool,
     snapshot_dir: PathBuf,
     /// Bytes of the last snapshot. 0: there is none.
-    snapshot_bytes: AtomicU64,
+    last_snapshot_size_bytes: AtomicU64,
     /// A snapshot is being built.
     is_building_snapshot: AtomicBool,
     /// Wakes the leader's tasks after entries were applied.
@@ -131,11 +131,11 @@ struct SharedStore {
     leases: SharedCacheLeases,
 }
 
-impl SharedStore {
-    fn read_lock_state(&self) -> RwLockReadGuard<'_, AppliedState> {
+impl SharedStateMachineStore {
+    fn state_read_guard(&self) -> RwLockReadGuard<'_, AppliedState> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
-    fn write_lock_state(&self) -> RwLockWriteGuard<'_, AppliedState> {
+    fn state_write_guard(&self) -> RwLockWriteGuard<'_, AppliedState> {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
     fn database(&self) -> MutexGuard<'_, Option<Database>> {
@@ -149,7 +149,7 @@ impl SharedStore {
 
     fn persist_into(&self, database: &Database) -> io::Result<()> {
         let (changes, position) = {
-            let mut state = self.write_lock_state();
+            let mut state = self.state_write_guard();
             state.check_usable()?;
             if state.unpersisted_entries == 0 {
                 return Ok(());
@@ -160,23 +160,23 @@ impl SharedStore {
         let written = (|| {
             let txn = begin_durable_write(database)?;
             {
-                let mut pairs = txn.open_table(NAMESPACE_TABLE).map_err(store_error)?;
+                let mut pairs = txn.open_table(NAMESPACE_TABLE).map_err(redb_to_io_error)?;
                 for (key, value) in changes.iter_in_key_order() {
                     match value {
                         Some(value) => {
-                            pairs.insert(key.as_slice(), value).map_err(store_error)?;
+                            pairs.insert(key.as_slice(), value).map_err(redb_to_io_error)?;
                         }
                         None => {
-                            pairs.remove(key.as_slice()).map_err(store_error)?;
+                            pairs.remove(key.as_slice()).map_err(redb_to_io_error)?;
                         }
                     }
                 }
             }
             store_applied_log_position(&txn, &position)?;
-            txn.commit().map_err(store_error)?;
+            txn.commit().map_err(redb_to_io_error)?;
             open_disk_table(database)
         })();
-        let mut state = self.write_lock_state();
+        let mut state = self.state_write_guard();
         match written {
             Ok(base) => state.kv_store.install_flushed_disk_table(base),
             Err(e) => {
@@ -197,7 +197,7 @@ impl SharedStore {
         let database = self.database();
         let database = database.as_ref().ok_or_else(store_closed_error)?;
         self.persist_into(database)?;
-        Ok((database.begin_read().map_err(store_error)?, Arc::clone(&self.full_scan_refcount)))
+        Ok((database.begin_read().map_err(redb_to_io_error)?, Arc::clone(&self.db_file_pins)))
     }
 
     fn file_bytes(&self) -> io::Result<u64> {
@@ -207,10 +207,10 @@ impl SharedStore {
     /// Measures the state's sizes on disk. Reads the whole state, with blocking disk I/O.
     fn measure_state_size(&self) -> io::Result<StateSize> {
         let (txn, _reader) = self.persist_and_begin_full_scan()?;
-        let pairs = txn.open_table(NAMESPACE_TABLE).map_err(store_error)?;
-        let stats = pairs.stats().map_err(store_error)?;
+        let pairs = txn.open_table(NAMESPACE_TABLE).map_err(redb_to_io_error)?;
+        let stats = pairs.stats().map_err(redb_to_io_error)?;
         Ok(StateSize {
-            snapshot_bytes: stats.stored_bytes() + 8 * pairs.len().map_err(store_error)?,
+            snapshot_bytes: stats.stored_bytes() + 8 * pairs.len().map_err(redb_to_io_error)?,
             used_page_bytes: stats.stored_bytes()
                 + stats.metadata_bytes()
                 + stats.fragmented_bytes(),
@@ -223,22 +223,25 @@ impl SharedStore {
     ///
     /// Reads and commands continue during the copy. redb's own compaction isn't used, because it
     /// would block them.
-    fn compact_db_file(&self) -> io::Result<Option<u64>> {
+    fn compact_db_file_and_get_size(&self) -> io::Result<Option<u64>> {
         let mut database = self.database();
         let old = database.as_ref().ok_or_else(store_closed_error)?;
-        self.read_lock_state().check_usable()?;
-        if Arc::strong_count(&self.full_scan_refcount) > 1 {
+        self.state_read_guard().check_usable()?;
+        if Arc::strong_count(&self.db_file_pins) > 1 {
             return Ok(None);
         }
         let temporary = self.dir.join(STATE_TEMP_FILE_NAME);
         let copied = (|| {
             disk::remove_if_exists(&*self.disk, &temporary)?;
-            let new =
-                self.disk.open_database(&temporary, self.cache_bytes_max).map_err(store_error)?;
-            let (from, to) = (old.begin_read().map_err(store_error)?, begin_durable_write(&new)?);
+            let new = self
+                .disk
+                .open_database(&temporary, self.cache_bytes_max)
+                .map_err(redb_to_io_error)?;
+            let (from, to) =
+                (old.begin_read().map_err(redb_to_io_error)?, begin_durable_write(&new)?);
             copy_table(&from, &to, NAMESPACE_TABLE)?;
             copy_table(&from, &to, RAFT_TABLE)?;
-            to.commit().map_err(store_error)?;
+            to.commit().map_err(redb_to_io_error)?;
             let base = open_disk_table(&new)?;
             self.disk.rename(&temporary, &self.dir.join(STATE_FILE_NAME)).map(|()| (new, base))
         })();
@@ -248,11 +251,11 @@ impl SharedStore {
         // crash before this sync is harmless: it may bring back the old file, but the old and the
         // compacted file have the same content.
         if let Err(e) = self.disk.sync_dir(&self.dir) {
-            self.write_lock_state().fatal_error = Some(e.to_string());
+            self.state_write_guard().fatal_error = Some(e.to_string());
             self.store_failed.notify_one();
             return Err(e);
         }
-        self.write_lock_state().kv_store.install_flushed_disk_table(base);
+        self.state_write_guard().kv_store.install_flushed_disk_table(base);
         *database = Some(new);
         self.file_bytes().map(Some)
     }
@@ -275,10 +278,12 @@ fn copy_table<K: redb::Key + 'static>(
     to: &WriteTransaction,
     table: TableDefinition<'_, K, &'static [u8]>,
 ) -> io::Result<()> {
-    let mut to = to.open_table(table).map_err(store_error)?;
-    for pair in from.open_table(table).map_err(store_error)?.iter().map_err(store_error)? {
-        let (key, value) = pair.map_err(store_error)?;
-        to.insert(key.value(), value.value()).map_err(store_error)?;
+    let mut to = to.open_table(table).map_err(redb_to_io_error)?;
+    for pair in
+        from.open_table(table).map_err(redb_to_io_error)?.iter().map_err(redb_to_io_error)?
+    {
+        let (key, value) = pair.map_err(redb_to_io_error)?;
+        to.insert(key.value(), value.value()).map_err(redb_to_io_error)?;
     }
     Ok(())
 }
@@ -286,8 +291,8 @@ fn copy_table<K: redb::Key + 'static>(
 /// Begins a durable transaction that also saves redb's allocator state. Without that, opening the
 /// file after a crash would read all of it: minutes for ten million inodes.
 fn begin_durable_write(database: &Database) -> io::Result<WriteTransaction> {
-    let mut txn = database.begin_write().map_err(store_error)?;
-    txn.set_durability(Durability::Immediate).map_err(store_error)?;
+    let mut txn = database.begin_write().map_err(redb_to_io_error)?;
+    txn.set_durability(Durability::Immediate).map_err(redb_to_io_error)?;
     txn.set_quick_repair(true);
     Ok(txn)
 }
@@ -296,13 +301,17 @@ fn begin_durable_write(database: &Database) -> io::Result<WriteTransaction> {
 /// then renamed, because a crash could otherwise leave a partial file that redb can't open.
 fn create_database(disk: &dyn Disk, dir: &Path, path: &Path) -> io::Result<()> {
     let temporary = dir.join(STATE_TEMP_FILE_NAME);
-    drop(disk.open_database(&temporary, 1 << 20).map_err(store_error)?);
+    drop(disk.open_database(&temporary, 1 << 20).map_err(redb_to_io_error)?);
     disk.rename(&temporary, path)?;
     disk.sync_dir(dir)
 }
 
 fn open_disk_table(database: &Database) -> io::Result<DiskTable> {
-    database.begin_read().map_err(store_error)?.open_table(NAMESPACE_TABLE).map_err(store_error)
+    database
+        .begin_read()
+        .map_err(redb_to_io_error)?
+        .open_table(NAMESPACE_TABLE)
+        .map_err(redb_to_io_error)
 }
 
 fn store_applied_log_position(
@@ -310,8 +319,8 @@ fn store_applied_log_position(
     position: &AppliedPosition,
 ) -> io::Result<()> {
     let json = serde_json::to_vec(position).map_err(io::Error::other)?;
-    let mut raft = txn.open_table(RAFT_TABLE).map_err(store_error)?;
-    raft.insert(APPLIED_POSITION_KEY, json.as_slice()).map_err(store_error)?;
+    let mut raft = txn.open_table(RAFT_TABLE).map_err(redb_to_io_error)?;
+    raft.insert(APPLIED_POSITION_KEY, json.as_slice()).map_err(redb_to_io_error)?;
     Ok(())
 }
 
@@ -335,12 +344,12 @@ pub type Raft = openraft::Raft<TypeConfig, StateStore>;
 /// The Raft state machine, stored in redb. Clones share the same state.
 #[derive(Clone)]
 pub struct StateStore {
-    shared: Arc<SharedStore>,
+    shared: Arc<SharedStateMachineStore>,
 }
 
 impl std::fmt::Debug for StateStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let position = self.shared.read_lock_state().position.clone();
+        let position = self.shared.state_read_guard().position.clone();
         f.debug_struct("StateStore").field("position", &position).finish_non_exhaustive()
     }
 }
@@ -349,7 +358,7 @@ impl std::fmt::Debug for StateStore {
 /// tasks use this handle to read and to persist the state.
 #[derive(Clone)]
 pub struct StateStoreHandle {
-    shared: Arc<SharedStore>,
+    shared: Arc<SharedStateMachineStore>,
 }
 
 /// A read lock on the Raft state machine, which dereferences to its key-value store.
@@ -365,11 +374,11 @@ impl StateStoreHandle {
     /// Returns a consistent view of the last applied state. No entry is applied while the view is
     /// held. The same task must not request a second view meanwhile, which could deadlock.
     pub fn read_applied_state(&self) -> io::Result<StateKvReader<'_>> {
-        let state = self.shared.read_lock_state();
+        let state = self.shared.state_read_guard();
         state.check_usable()?;
         let reader = StateKvReader::new(KvStoreReadGuard(state));
         Ok(if self.shared.leases.has_pending_invalidations() {
-            reader.recording_reads()
+            reader.with_read_tracking()
         } else {
             reader
         })
@@ -383,13 +392,16 @@ impl StateStoreHandle {
     /// Returns a point-in-time view of the last applied state, which doesn't change while further
     /// commands are applied. Does blocking disk I/O.
     pub fn point_in_time_view(&self) -> io::Result<PointInTimeStateView> {
-        let (txn, reader) = self.shared.persist_and_begin_full_scan()?;
-        Ok(PointInTimeStateView::new(txn.open_table(NAMESPACE_TABLE).map_err(store_error)?, reader))
+        let (txn, db_file_pin) = self.shared.persist_and_begin_full_scan()?;
+        Ok(PointInTimeStateView::new(
+            txn.open_table(NAMESPACE_TABLE).map_err(redb_to_io_error)?,
+            db_file_pin,
+        ))
     }
 
     /// Bytes of the last snapshot, and whether one is being built.
-    pub(crate) fn snapshot_bytes_and_is_building(&self) -> (u64, bool) {
-        let bytes = self.shared.snapshot_bytes.load(Ordering::Relaxed);
+    pub(crate) fn snapshot_size_and_is_building(&self) -> (u64, bool) {
+        let bytes = self.shared.last_snapshot_size_bytes.load(Ordering::Relaxed);
         (bytes, self.shared.is_building_snapshot.load(Ordering::Acquire))
     }
 
@@ -411,9 +423,10 @@ impl StateStoreHandle {
 
     /// Shrinks the database file by rewriting it without its free pages, and returns its new size.
     /// Returns `None`, and does nothing, if a long scan still reads the file.
-    pub(crate) async fn compact_db_file(&self) -> io::Result<Option<u64>> {
+    pub(crate) async fn compact_db_file_and_get_size(&self) -> io::Result<Option<u64>> {
         let shared = Arc::clone(&self.shared);
-        disk::run_blocking(&*self.shared.disk, move || shared.compact_db_file()).await?
+        disk::run_blocking(&*self.shared.disk, move || shared.compact_db_file_and_get_size())
+            .await?
     }
 
     /// Returns the notification that is signalled after Raft entries were applied.
@@ -425,7 +438,7 @@ impl StateStoreHandle {
     /// Only one task may wait here.
     pub(crate) async fn wait_for_fatal_error(&self) -> String {
         self.shared.store_failed.notified().await;
-        self.shared.read_lock_state().fatal_error.clone().unwrap_or_default()
+        self.shared.state_read_guard().fatal_error.clone().unwrap_or_default()
     }
 
     /// Makes all applied changes durable. Blocks on disk.
@@ -442,7 +455,7 @@ impl StateStoreHandle {
         };
         // `kv_store` holds a redb read transaction, which would keep the database file open. So it
         // is replaced by an empty store before the database is dropped.
-        self.shared.write_lock_state().kv_store = LayeredKvStore::default();
+        self.shared.state_write_guard().kv_store = LayeredKvStore::default();
         drop(database.take());
         self.shared.entries_applied.notify_waiters();
         persisted
@@ -450,7 +463,7 @@ impl StateStoreHandle {
 
     /// Whether [`StateStoreHandle::close`] was called.
     pub fn is_closed(&self) -> bool {
-        !self.shared.read_lock_state().kv_store.is_disk_table_open()
+        !self.shared.state_read_guard().kv_store.is_disk_table_open()
     }
 }
 
@@ -465,46 +478,46 @@ impl StateStore {
         if disk.open(&path, OpenMode::Read).is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
             create_database(&**disk, dir, &path)?;
         }
-        let database = disk.open_database(&path, cache_bytes_max).map_err(store_error)?;
+        let database = disk.open_database(&path, cache_bytes_max).map_err(redb_to_io_error)?;
         // Deleting incomplete snapshots is safe now: redb has locked the database, so no other
         // process is writing snapshots in this directory.
         snapshot::discard_incomplete(&**disk, &snapshots)?;
         let txn = begin_durable_write(&database)?;
         let position = {
-            txn.open_table(NAMESPACE_TABLE).map_err(store_error)?;
-            let mut raft = txn.open_table(RAFT_TABLE).map_err(store_error)?;
+            txn.open_table(NAMESPACE_TABLE).map_err(redb_to_io_error)?;
+            let mut raft = txn.open_table(RAFT_TABLE).map_err(redb_to_io_error)?;
             let known = raft
                 .get(APPLIED_POSITION_KEY)
-                .map_err(store_error)?
+                .map_err(redb_to_io_error)?
                 .map(|json| json.value().to_vec());
             let format =
-                raft.get(FORMAT_VERSION_KEY).map_err(store_error)?.map(|f| f.value().to_vec());
+                raft.get(FORMAT_VERSION_KEY).map_err(redb_to_io_error)?.map(|f| f.value().to_vec());
             let current = FORMAT_VERSION.to_le_bytes();
             if format.as_deref().is_some_and(|f| f != current)
                 || known.is_some() && format.is_none()
             {
                 return Err(wrong_format_error(dir));
             }
-            raft.insert(FORMAT_VERSION_KEY, current.as_slice()).map_err(store_error)?;
+            raft.insert(FORMAT_VERSION_KEY, current.as_slice()).map_err(redb_to_io_error)?;
             match known {
                 Some(json) => serde_json::from_slice(&json).map_err(io::Error::other)?,
                 None => AppliedPosition::default(),
             }
         };
-        txn.commit().map_err(store_error)?;
+        txn.commit().map_err(redb_to_io_error)?;
         let kv_store = LayeredKvStore::new(open_disk_table(&database)?);
         let state = AppliedState { kv_store, position, unpersisted_entries: 0, fatal_error: None };
         let snapshot = snapshot::open_newest(disk, &snapshots)?.map_or(0, |file| file.size_bytes());
-        let shared = SharedStore {
+        let shared = SharedStateMachineStore {
             disk: Arc::clone(disk),
             state: RwLock::new(state),
             database: Mutex::new(Some(database)),
-            full_scan_refcount: Arc::default(),
+            db_file_pins: Arc::default(),
             dir: dir.to_owned(),
             cache_bytes_max,
             is_persist_scheduled: AtomicBool::new(false),
             snapshot_dir: snapshots,
-            snapshot_bytes: AtomicU64::new(snapshot),
+            last_snapshot_size_bytes: AtomicU64::new(snapshot),
             is_building_snapshot: AtomicBool::new(false),
             entries_applied: Notify::new(),
             store_failed: Notify::new(),
@@ -529,7 +542,7 @@ impl StateStore {
     /// - A snapshot from the leader is installed in the state before its file becomes the current
     ///   snapshot.
     pub fn build_snapshot_if_ahead_of_log(&self, last_log_id: Option<LogId>) -> io::Result<()> {
-        let applied = self.shared.read_lock_state().position.last;
+        let applied = self.shared.state_read_guard().position.last;
         if last_log_id >= applied {
             return Ok(());
         }
@@ -550,7 +563,7 @@ impl StateStore {
     async fn apply_batch(&self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let mut answers = Vec::with_capacity(batch.len());
         let ((bytes, replay_bytes), entries) = {
-            let mut guard = self.shared.write_lock_state();
+            let mut guard = self.shared.state_write_guard();
             let state = &mut *guard;
             state.check_usable()?;
             let mut writer = StateKvWriter::new(&mut state.kv_store, &self.shared.leases);
@@ -564,7 +577,7 @@ impl StateStore {
                     }
                     EntryPayload::Normal(p) => {
                         let (replies, waits) = writer.apply(p.entry());
-                        AppliedEntry { replies, invalidation_ids_per_reply: waits }
+                        AppliedEntry { replies, invalidation_ids_per_command: waits }
                     }
                 };
                 state.position.last = Some(log_id);
@@ -575,7 +588,7 @@ impl StateStore {
                 state.fatal_error = Some(e.to_string());
                 return Err(e);
             }
-            (state.kv_store.memtable_live_and_written_bytes(), state.unpersisted_entries)
+            (state.kv_store.memtable_size_and_bytes_written(), state.unpersisted_entries)
         };
         for (responder, applied) in answers {
             if let Some(responder) = responder {
@@ -617,26 +630,26 @@ impl StateStore {
         Ok(())
     }
 
-    fn install(&self, meta: &SnapshotMeta, file: &SnapshotFile) -> io::Result<()> {
+    fn install_snapshot_file(&self, meta: &SnapshotMeta, file: &SnapshotFile) -> io::Result<()> {
         let position =
             AppliedPosition { last: meta.last_log_id, membership: meta.last_membership.clone() };
         let guard = self.shared.database();
         let database = guard.as_ref().ok_or_else(store_closed_error)?;
         let txn = begin_durable_write(database)?;
-        txn.delete_table(NAMESPACE_TABLE).map_err(store_error)?;
+        txn.delete_table(NAMESPACE_TABLE).map_err(redb_to_io_error)?;
         {
-            let mut pairs = txn.open_table(NAMESPACE_TABLE).map_err(store_error)?;
+            let mut pairs = txn.open_table(NAMESPACE_TABLE).map_err(redb_to_io_error)?;
             file.for_each_key_value(|key, value| {
-                pairs.insert(key, value).map(drop).map_err(store_error)
+                pairs.insert(key, value).map(drop).map_err(redb_to_io_error)
             })?;
         }
         store_applied_log_position(&txn, &position)?;
-        txn.commit().map_err(store_error)?;
+        txn.commit().map_err(redb_to_io_error)?;
         let kv_store = LayeredKvStore::new(open_disk_table(database)?);
-        *self.shared.write_lock_state() =
+        *self.shared.state_write_guard() =
             AppliedState { kv_store, position, unpersisted_entries: 0, fatal_error: None };
         snapshot::adopt_received_file(&self.shared.snapshot_dir, file, meta)?;
-        self.shared.snapshot_bytes.store(file.size_bytes(), Ordering::Relaxed);
+        self.shared.last_snapshot_size_bytes.store(file.size_bytes(), Ordering::Relaxed);
         self.shared.entries_applied.notify_waiters();
         Ok(())
     }
@@ -644,7 +657,7 @@ impl StateStore {
 
 /// Builds a snapshot from a read transaction, outside of the task that applies entries.
 pub struct SnapshotBuilder {
-    shared: Arc<SharedStore>,
+    shared: Arc<SharedStateMachineStore>,
 }
 
 impl SnapshotBuilder {
@@ -653,8 +666,8 @@ impl SnapshotBuilder {
         // Raft log up to this point may be deleted as soon as the snapshot is reported.
         let (txn, _reader) = self.shared.persist_and_begin_full_scan()?;
         let position: AppliedPosition = {
-            let raft = txn.open_table(RAFT_TABLE).map_err(store_error)?;
-            match raft.get(APPLIED_POSITION_KEY).map_err(store_error)? {
+            let raft = txn.open_table(RAFT_TABLE).map_err(redb_to_io_error)?;
+            match raft.get(APPLIED_POSITION_KEY).map_err(redb_to_io_error)? {
                 Some(json) => serde_json::from_slice(json.value()).map_err(io::Error::other)?,
                 None => AppliedPosition::default(),
             }
@@ -662,13 +675,13 @@ impl SnapshotBuilder {
         let meta =
             SnapshotMeta { last_log_id: position.last, last_membership: position.membership };
         let mut out = SnapshotWriter::create(&self.shared.disk, &self.shared.snapshot_dir, &meta)?;
-        let pairs = txn.open_table(NAMESPACE_TABLE).map_err(store_error)?;
-        for pair in pairs.iter().map_err(store_error)? {
-            let (key, value) = pair.map_err(store_error)?;
+        let pairs = txn.open_table(NAMESPACE_TABLE).map_err(redb_to_io_error)?;
+        for pair in pairs.iter().map_err(redb_to_io_error)? {
+            let (key, value) = pair.map_err(redb_to_io_error)?;
             out.write_pair(key.value(), value.value())?;
         }
         let file = out.finish()?;
-        self.shared.snapshot_bytes.store(file.size_bytes(), Ordering::Relaxed);
+        self.shared.last_snapshot_size_bytes.store(file.size_bytes(), Ordering::Relaxed);
         Ok(Snapshot { meta, snapshot: file })
     }
 }
@@ -692,7 +705,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let state = self.shared.read_lock_state();
+        let state = self.shared.state_read_guard();
         Ok((state.position.last, state.position.membership.clone()))
     }
 
@@ -727,7 +740,10 @@ impl RaftStateMachine<TypeConfig> for StateStore {
         // The installation runs on a blocking thread, because it takes long for a large state, and
         // heartbeats need replies meanwhile.
         let (store, meta) = (Self { shared: Arc::clone(&self.shared) }, meta.clone());
-        disk::run_blocking(&*self.shared.disk, move || store.install(&meta, &snapshot)).await?
+        disk::run_blocking(&*self.shared.disk, move || {
+            store.install_snapshot_file(&meta, &snapshot)
+        })
+        .await?
     }
 
     async fn get_current_snapshot(

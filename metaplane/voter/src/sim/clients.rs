@@ -45,7 +45,7 @@ fn entry(number: u64) -> Vec<u8> {
 fn seen_of(r: &StateReader<'_>, dir: InodeId, from: u64) -> (u64, u64) {
     let page = r.entries(dir, &entry(from.saturating_sub(1)), PAGE).unwrap_or_default();
     let there = (from.max(1)..).zip(&page).take_while(|(n, (name, _))| *name == entry(*n));
-    (r.command_sequence().unwrap_or(0), there.last().map_or(0, |(n, _)| n))
+    (r.last_applied_command_sequence().unwrap_or(0), there.last().map_or(0, |(n, _)| n))
 }
 
 /// The result of [`seen_of`] for a client's directory, read at a voter.

@@ -9,7 +9,9 @@ use crate::raft::propose::ProposeError;
 use ebb_dataplane_protocol::seeds::seeds_by_form;
 use ebb_dataplane_protocol::{ClusterId, Incarnation, InlineData, InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
-use ebb_metaplane_protocol::op::{NewFileContentSource, PublishFileRequest, ReplaceCondition};
+use ebb_metaplane_protocol::op::{
+    AtomicFilePublishRequest, FileReplaceCondition, NewFileContentSource,
+};
 use ebb_metaplane_protocol::{Command, CommandReply, Op};
 use futures::future::join_all;
 use std::collections::BTreeMap;
@@ -83,8 +85,8 @@ async fn open_session(leader: &Process, client: u128) -> SessionId {
 
 /// A client's put of its one file.
 fn put(session: SessionId, sequence: u64) -> Command {
-    let op = Op::Publish(PublishFileRequest {
-        replace_condition: ReplaceCondition::Any,
+    let op = Op::Publish(AtomicFilePublishRequest {
+        replace_condition: FileReplaceCondition::Any,
         parent_dir: InodeId::ROOT,
         name: session.0.to_string().into_bytes(),
         mode: 0o644,

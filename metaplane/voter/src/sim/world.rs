@@ -63,7 +63,9 @@ impl Process {
     }
     /// The number of commands that it has applied.
     pub(super) fn sequence(&self) -> u64 {
-        self.voter.read_local_state(|_, r| r.command_sequence().unwrap_or(0)).unwrap_or(0)
+        self.voter
+            .read_local_state(|_, r| r.last_applied_command_sequence().unwrap_or(0))
+            .unwrap_or(0)
     }
     /// The number of commands that the voter has applied, and a hash of its whole state.
     fn digest(&self) -> Option<(u64, u64)> {
@@ -74,7 +76,7 @@ impl Process {
                     hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
                 }
             }
-            (r.command_sequence().unwrap_or(0), hash)
+            (r.last_applied_command_sequence().unwrap_or(0), hash)
         };
         self.voter.read_local_state(all).ok()
     }
@@ -212,7 +214,7 @@ impl World {
             state_db_persist_interval_ms: 2 * speed,
             // Makes many snapshots, for any size of the state.
             snapshot_at_log_growth_percent: 0,
-            follower_lag_snapshot_intervals: self.lag_intervals,
+            follower_log_retention_intervals: self.lag_intervals,
             // Messages are lost here, which TCP would send again. So the timeout is short.
             reply_timeout_ms: 2 * speed,
             message_fragment_bytes_min: self.piece_bytes,

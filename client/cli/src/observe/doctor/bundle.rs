@@ -4,7 +4,7 @@
 //! trail. The secrets that this machine knows are removed from each text, and so are all words that
 //! look like a secret.
 
-use super::DeploymentToCheck;
+use super::DoctorCheckTargets;
 use ebb_cli::find;
 use ebb_cli::target::GlobalOptions;
 use ebb_metaplane_protocol::ClusterStatus;
@@ -27,10 +27,10 @@ const SECRET_NAME_KEYWORDS: [&str; 6] =
 const SECRET_PREFIXES: [&str; 5] = ["ebb1.", "EBB1", "eyJ", "AKIA", "ASIA"];
 /// Minimum length of a hexadecimal string that is redacted, because it may be the key of a cluster,
 /// a gateway, or the embedded S3 server.
-const REDACTED_HEX_STRING_DIGITS_MIN: usize = 40;
+const SECRET_HEX_DIGITS_MIN: usize = 40;
 /// Minimum length of a value that is treated as a secret. Shorter values are harmless whatever
 /// their variable is called, as in `TOKENIZERS_PARALLELISM=false`.
-const REDACTED_SECRET_BYTES_MIN: usize = 8;
+const SECRET_VALUE_BYTES_MIN: usize = 8;
 /// The file with the environment variables of the servers' systemd units (docs/run/OPERATIONS.md).
 const SYSTEMD_ENVIRONMENT_FILE: &str = "/etc/ebb/environment";
 
@@ -79,7 +79,7 @@ fn find_secret_value_ranges(text: &str) -> Vec<Range<usize>> {
 
 /// Collects the secrets to redact: those in this process's environment, in the AWS credential
 /// files, and in the servers' settings.
-fn collect_local_secrets(installation: &DeploymentToCheck) -> Vec<String> {
+fn collect_local_secrets(targets: &DoctorCheckTargets) -> Vec<String> {
     let variables =
         std::env::vars_os().filter(|(name, _)| is_name_of_secret(&name.to_string_lossy()));
     let mut secrets = Vec::from_iter(variables.map(|(_, v)| v.to_string_lossy().into_owned()));
@@ -88,11 +88,11 @@ fn collect_local_secrets(installation: &DeploymentToCheck) -> Vec<String> {
     let default_files =
         [home.join(".aws/credentials"), home.join(".aws/config"), SYSTEMD_ENVIRONMENT_FILE.into()];
     let files = named.into_iter().flatten().map(PathBuf::from).chain(default_files);
-    for file in files.chain(installation.config_files.iter().cloned()) {
+    for file in files.chain(targets.config_files.iter().cloned()) {
         let text = std::fs::read_to_string(file).unwrap_or_default();
         secrets.extend(find_secret_value_ranges(&text).into_iter().map(|at| text[at].to_owned()));
     }
-    secrets.retain(|secret| secret.len() >= REDACTED_SECRET_BYTES_MIN);
+    secrets.retain(|secret| secret.len() >= SECRET_VALUE_BYTES_MIN);
     secrets
 }
 
@@ -109,7 +109,7 @@ fn redact_secrets(text: &str, secrets: &[String]) -> String {
     let mut text = String::with_capacity(redacted.len());
     for part in redacted.split_inclusive(|c: char| !c.is_ascii_hexdigit()) {
         let end = part.trim_start_matches(|c: char| c.is_ascii_hexdigit());
-        text.extend(if part.len() - end.len() < REDACTED_HEX_STRING_DIGITS_MIN {
+        text.extend(if part.len() - end.len() < SECRET_HEX_DIGITS_MIN {
             [part, ""]
         } else {
             [REDACTION_PLACEHOLDER, end]
@@ -152,17 +152,17 @@ fn read_log_tail(log: &Path) -> std::io::Result<String> {
 pub(super) fn write_support_bundle(
     file: &Path,
     cli: &GlobalOptions,
-    installation: &DeploymentToCheck,
+    targets: &DoctorCheckTargets,
     findings: &str,
     status: Option<&ClusterStatus>,
 ) -> std::io::Result<()> {
-    let mut secrets = collect_local_secrets(installation);
+    let mut secrets = collect_local_secrets(targets);
     let version = ebb_cli::target::version();
     let mut texts = vec![("doctor.txt".to_owned(), format!("ebb {version}\n\n{findings}\n"))];
     let status = status.and_then(|status| serde_json::to_string_pretty(status).ok());
     texts.extend(status.map(|text| ("status.json".into(), text)));
     let name_of = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    for path in &installation.config_files {
+    for path in &targets.config_files {
         // Leave out a settings file that can't be parsed, because its secrets can't be found
         // reliably.
         let table = std::fs::read_to_string(path).ok().and_then(|text| text.parse().ok());
@@ -181,7 +181,7 @@ pub(super) fn write_support_bundle(
         let text = read_log_tail(log).unwrap_or_else(|e| format!("can't be read: {e}\n"));
         texts.push((format!("log/{}", name_of(log)), text));
     }
-    if !installation.meta_addresses.is_empty() {
+    if !targets.meta_addresses.is_empty() {
         let units = ["--no-pager", "--quiet", "--lines=10000", "--unit=ebb*"];
         let journal = std::process::Command::new("journalctl").args(units).output().ok();
         texts.extend(

@@ -1,8 +1,8 @@
 //! The checks of `ebb doctor` for the S3 bucket and for the running cluster.
 
-use super::{DeploymentToCheck, Findings, Severity};
+use super::{DoctorCheckTargets, Findings, Severity};
 use crate::cluster::local::{cluster_dir_if_local, dead_controller_warning};
-use crate::observe::watch::{self, ClusterWatcher, DataSafety};
+use crate::observe::watch::{self, ClusterWatcher, DataSafetyReport};
 use ebb_bucket::{Bucket, ErrorKind};
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::{CliError, EXIT_CODE_DENIED};
@@ -23,12 +23,12 @@ const BUCKET_CHECKS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum difference in seconds between this machine's clock and S3's clock that causes no
 /// warning. S3 reports its time in whole seconds, and refuses a request that is 15 minutes off.
 const CLOCK_SKEW_S_MAX: u64 = 5;
-const ADVICE_SET_CLOCK: &str = "set the clock: `timedatectl set-ntp true`";
-const ADVICE_SEE_TROUBLESHOOTING: &str =
+const CLOCK_SKEW_ADVICE: &str = "set the clock: `timedatectl set-ntp true`";
+const TROUBLESHOOTING_DOC_ADVICE: &str =
     "docs/run/TROUBLESHOOTING.md has more, if this doesn't say what to do";
-const ADVICE_SEE_OPERATIONS: &str =
+const ADD_META_SERVERS_ADVICE: &str =
     "docs/run/OPERATIONS.md says how to add metadata servers on other machines";
-const ADVICE_SEE_BUCKETS: &str =
+const BUCKET_REQUIREMENTS_ADVICE: &str =
     "docs/run/BUCKETS.md has the policy, and what each S3 server supports";
 
 /// Classifies the warnings in the cluster's status. Each row has the prefix of a warning's text,
@@ -41,10 +41,10 @@ const ADVICE_BY_WARNING_PREFIX: [(&str, &str, Severity, &str); 7] = [
         Severity::Error,
         "check the S3 server, and the rights of the servers' key",
     ),
-    ("the S3 server lacks", "bucket", Severity::Warning, ADVICE_SEE_BUCKETS),
-    ("the credentials lack", "bucket", Severity::Warning, ADVICE_SEE_BUCKETS),
-    ("there is only one metadata server", "copies", Severity::Warning, ADVICE_SEE_OPERATIONS),
-    ("the clock of", "clocks", Severity::Warning, ADVICE_SET_CLOCK),
+    ("the S3 server lacks", "bucket", Severity::Warning, BUCKET_REQUIREMENTS_ADVICE),
+    ("the credentials lack", "bucket", Severity::Warning, BUCKET_REQUIREMENTS_ADVICE),
+    ("there is only one metadata server", "copies", Severity::Warning, ADD_META_SERVERS_ADVICE),
+    ("the clock of", "clocks", Severity::Warning, CLOCK_SKEW_ADVICE),
     (
         "the disk of the metadata has",
         "disk",
@@ -56,15 +56,12 @@ const ADVICE_BY_WARNING_PREFIX: [(&str, &str, Severity, &str); 7] = [
 
 /// Checks the S3 bucket: credentials, permissions, conditional requests and clock skew. Returns
 /// false if this shell has no credentials that S3 accepts.
-pub(super) async fn check_bucket(
-    installation: &DeploymentToCheck,
-    findings: &mut Findings,
-) -> bool {
-    let Some(config) = &installation.bucket else {
-        findings.add_ok("bucket", format!("not checked: {}", installation.bucket_skip_reason));
+pub(super) async fn check_bucket(targets: &DoctorCheckTargets, findings: &mut Findings) -> bool {
+    let Some(config) = &targets.bucket else {
+        findings.add_ok("bucket", format!("not checked: {}", targets.bucket_skip_reason));
         return true;
     };
-    let is_gateway_key = |key: String| ebb_gateway::is_gateway_key(&key);
+    let is_gateway_key = |key: String| ebb_gateway::is_gateway_access_key(&key);
     if config.credentials.is_none() && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(is_gateway_key)
     {
         let found = "the AWS_ variables are those of `ebb env`, not those of the bucket";
@@ -99,9 +96,9 @@ pub(super) async fn check_bucket(
             Ok(lacks) if lacks.is_empty() => {
                 findings.add_ok("bucket", "all rights are there, and all conditions hold");
             }
-            Ok(lacks) => {
-                lacks.iter().for_each(|l| findings.add_warning("bucket", l, ADVICE_SEE_BUCKETS))
-            }
+            Ok(lacks) => lacks
+                .iter()
+                .for_each(|l| findings.add_warning("bucket", l, BUCKET_REQUIREMENTS_ADVICE)),
             Err(e) => {
                 findings.add_error("bucket", e, "docs/run/BUCKETS.md has the policy for the key")
             }
@@ -126,7 +123,7 @@ pub(super) async fn check_bucket(
             output::format_duration_ms(off * 1000)
         );
         match off > CLOCK_SKEW_S_MAX {
-            true => findings.add_warning("clocks", found, ADVICE_SET_CLOCK),
+            true => findings.add_warning("clocks", found, CLOCK_SKEW_ADVICE),
             false => findings.add_ok("clocks", "this machine and S3 agree"),
         }
     }
@@ -137,10 +134,10 @@ pub(super) async fn check_bucket(
 /// configuration file names. If a token is used, also returns the token's user.
 fn meta_client_and_user(
     cli: &GlobalOptions,
-    installation: &DeploymentToCheck,
+    targets: &DoctorCheckTargets,
 ) -> Result<(MetaClient, Option<String>), CliError> {
-    let file = installation.key_files.last().filter(|_| cli.cluster.is_none());
-    let Some(file) = file.filter(|_| !installation.meta_addresses.is_empty()) else {
+    let file = targets.cluster_key_files.last().filter(|_| cli.cluster.is_none());
+    let Some(file) = file.filter(|_| !targets.meta_addresses.is_empty()) else {
         let user = find::read_user_token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
         return Ok((find::admin_meta_client(cli)?, user));
     };
@@ -149,7 +146,7 @@ fn meta_client_and_user(
     let key = key.map_err(|e| CliError::new(format!("{}: {e}", file.display())))?;
     Ok((
         MetaClient::new(
-            installation.meta_addresses.clone(),
+            targets.meta_addresses.clone(),
             CallerIdentity::new(key, CallerRole::Client),
         ),
         None,
@@ -160,30 +157,28 @@ fn meta_client_and_user(
 /// the caller may not see the status.
 pub(super) async fn check_cluster(
     cli: &GlobalOptions,
-    installation: &DeploymentToCheck,
+    targets: &DoctorCheckTargets,
     findings: &mut Findings,
 ) -> Option<ClusterStatus> {
-    if let Some(dir) = installation.stopped_cluster_dir.as_ref().map(|dir| dir.display()) {
+    if let Some(dir) = targets.stopped_cluster_dir.as_ref().map(|dir| dir.display()) {
         let found = format!("the cluster in {dir} has stopped, and may have files that S3 lacks");
         let advice = format!("`ebb up --dir {dir}` stores them. Don't delete that directory");
         findings.add_warning("cluster", found, &advice);
         return None;
     }
-    if !installation.is_cluster_running {
+    if !targets.expects_running_cluster {
         findings.add_ok("cluster", "none runs here; `ebb up` starts one");
         return None;
     }
-    let (meta, user) = meta_client_and_user(cli, installation)
+    let (meta, user) = meta_client_and_user(cli, targets)
         .map_err(|e| {
             findings.add_error("cluster", e, "check --dir or --cluster, and the key or the token")
         })
         .ok()?;
-    if let Some(dead) =
-        dead_controller_warning(cli).filter(|_| installation.meta_addresses.is_empty())
-    {
+    if let Some(dead) = dead_controller_warning(cli).filter(|_| targets.meta_addresses.is_empty()) {
         findings.add_error("cluster", dead, "run that command");
     }
-    let local = cluster_dir_if_local(cli).filter(|_| installation.meta_addresses.is_empty());
+    let local = cluster_dir_if_local(cli).filter(|_| targets.meta_addresses.is_empty());
     check_cluster_status(meta, user.as_deref(), local.as_ref(), findings).await.unwrap_or_else(|e| {
         let advice = match e.code() {
             EXIT_CODE_DENIED => "ask an admin for a new token (docs/run/USERS.md)",
@@ -215,7 +210,7 @@ async fn check_cluster_status(
         .unwrap_or_default();
     check_data_node_ports(&status.map, &status.cut_off, findings).await;
     // Report the same verdict on data safety as the web page and `ebb status`.
-    let mut safety = DataSafety::from_status(&status, &voters);
+    let mut safety = DataSafetyReport::from_status(&status, &voters);
     safety.disk_loss += &watch::embedded_s3_disk_loss_warning(local);
     let verdict = format!("{}. {} {}", safety.headline, safety.detail, safety.disk_loss);
     match safety.level {
@@ -228,7 +223,7 @@ async fn check_cluster_status(
     for warning in safety.warnings.iter().chain(&safety.notes) {
         match ADVICE_BY_WARNING_PREFIX.iter().find(|(begins, ..)| warning.starts_with(begins)) {
             Some((_, check, level, advice)) => findings.add(*level, check, warning, advice),
-            None => findings.add_warning("cluster", warning, ADVICE_SEE_TROUBLESHOOTING),
+            None => findings.add_warning("cluster", warning, TROUBLESHOOTING_DOC_ADVICE),
         }
     }
     Ok(Some(status))

@@ -1,6 +1,6 @@
 //! The doctor's checks of this machine: kernel, io_uring, FUSE, mounts, limits, disks and ports.
 
-use super::{DeploymentToCheck, Findings, Severity};
+use super::{DoctorCheckTargets, Findings, Severity};
 use ebb_cli::output::format_bytes;
 use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
 use ebb_ring::{DeviceFile, OpenMode};
@@ -214,12 +214,12 @@ fn measure_median_fsync_time(dir: &Path) -> Result<Duration, ebb_ring::FileError
 
 /// Checks that the ports of the configured servers are free. Called only when the cluster's status
 /// is not available, since a running cluster occupies its ports.
-pub(super) fn check_ports_are_free(installation: &DeploymentToCheck, findings: &mut Findings) {
-    for address in installation.listen_addresses.iter().filter(|address| !address.ends_with(":0")) {
+pub(super) fn check_ports_are_free(targets: &DoctorCheckTargets, findings: &mut Findings) {
+    for address in targets.listen_addresses.iter().filter(|address| !address.ends_with(":0")) {
         match std::net::TcpListener::bind(address) {
             Ok(_) => findings.add_ok("ports", format!("{address} is free")),
             Err(e) if e.kind() == ErrorKind::AddrInUse => findings.add(
-                if installation.is_cluster_running { Severity::Warning } else { Severity::Error },
+                if targets.expects_running_cluster { Severity::Warning } else { Severity::Error },
                 "ports",
                 format!("{address} is taken"),
                 "`ss -ltnp` shows by which program: stop it, unless it is this cluster's server",

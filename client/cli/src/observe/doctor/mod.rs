@@ -1,8 +1,9 @@
 //! `ebb doctor`: checks this machine, the bucket and the cluster, and says what to do about each
 //! finding. It changes nothing but a test file on each disk, and test objects below `.ebb/probe/`.
 //!
-//! [`DeploymentToCheck::discover`] reads the settings on this machine, to learn which directories,
-//! ports, bucket and cluster to check. Then three checks run at the same time, and each adds
+//! [`DoctorCheckTargets::from_args_and_config_files`] reads the settings on this machine, to learn
+//! which directories, ports, bucket and cluster to check. Then three checks run at the same time,
+//! and each adds
 //! [`Findings`]: `machine.rs` checks the kernel, limits, FUSE and disks; `cluster.rs` checks the
 //! bucket, and the running cluster. [`doctor_command`] prints the findings. With `--bundle`,
 //! `bundle.rs` also packs the findings, the status, the settings and the logs into an archive
@@ -101,7 +102,7 @@ impl Findings {
 /// The directories, ports, bucket and servers that `ebb doctor` checks, as found in the
 /// configuration files on this machine.
 #[derive(Default)]
-struct DeploymentToCheck {
+struct DoctorCheckTargets {
     /// Directories for data or metadata. They need not exist yet.
     storage_dirs: Vec<PathBuf>,
     /// The addresses on which the configured servers listen when they run. If the cluster doesn't
@@ -113,17 +114,17 @@ struct DeploymentToCheck {
     /// The paths of the configuration files that were found.
     config_files: Vec<PathBuf>,
     /// Files with the cluster's key.
-    key_files: Vec<PathBuf>,
+    cluster_key_files: Vec<PathBuf>,
     /// The addresses of the metadata servers, from the servers' configuration files.
     meta_addresses: Vec<String>,
     /// Whether a cluster is expected to answer.
-    is_cluster_running: bool,
+    expects_running_cluster: bool,
     /// The directory of a cluster that has stopped, and still has its metadata.
     stopped_cluster_dir: Option<PathBuf>,
 }
 
-impl DeploymentToCheck {
-    fn discover(
+impl DoctorCheckTargets {
+    fn from_args_and_config_files(
         cli: &GlobalOptions,
         args: &DoctorArgs,
         findings: &mut Findings,
@@ -131,14 +132,14 @@ impl DeploymentToCheck {
         let bucket_skip_reason = "none is known here; --bucket checks one";
         let mut found = Self {
             bucket_skip_reason,
-            is_cluster_running: cli.cluster.is_some(),
+            expects_running_cluster: cli.cluster.is_some(),
             ..Self::default()
         };
-        found.key_files.extend(cli.key_file.clone());
-        let layout = find::local_cluster_dir(cli)?;
+        found.cluster_key_files.extend(cli.key_file.clone());
+        let cluster_dir = find::local_cluster_dir(cli)?;
         let is_local =
-            cli.cluster.is_none() && args.config.is_empty() && layout.has_cluster_config();
-        let mut dirs = vec![layout.dir().to_owned()];
+            cli.cluster.is_none() && args.config.is_empty() && cluster_dir.has_cluster_config();
+        let mut dirs = vec![cluster_dir.dir().to_owned()];
         let default_files =
             DEFAULT_CONFIG_FILES.map(PathBuf::from).into_iter().filter(|file| file.exists());
         let default_files = default_files.filter(|_| !is_local && args.config.is_empty());
@@ -151,23 +152,26 @@ impl DeploymentToCheck {
             found.config_files.push(file);
         }
         if is_local {
-            found.config_files.push(layout.config_path());
-            found.key_files.push(layout.cluster_key_path());
-            match layout.load_config() {
+            found.config_files.push(cluster_dir.config_path());
+            found.cluster_key_files.push(cluster_dir.cluster_key_path());
+            match cluster_dir.load_config() {
                 Ok(config) => {
                     // Check each server's directory separately, because each may be a symbolic link
                     // to another disk.
-                    dirs.extend(config.voters().iter().map(|voter| layout.voter_dir(voter.id)));
-                    dirs.extend([layout.data_nodes_dir(), layout.embedded_s3_dir()]);
+                    dirs.extend(
+                        config.voters().iter().map(|voter| cluster_dir.voter_dir(voter.id)),
+                    );
+                    dirs.extend([cluster_dir.data_nodes_dir(), cluster_dir.embedded_s3_dir()]);
                     let mut servers = config.voters().into_iter();
                     let name = ebb_controller::voters::process_name;
-                    found.is_cluster_running = process::running_pid(&layout, "controller")
-                        .is_some()
-                        || servers
-                            .any(|voter| process::running_pid(&layout, &name(voter.id)).is_some());
-                    if !found.is_cluster_running {
+                    found.expects_running_cluster =
+                        process::running_pid(&cluster_dir, "controller").is_some()
+                            || servers.any(|voter| {
+                                process::running_pid(&cluster_dir, &name(voter.id)).is_some()
+                            });
+                    if !found.expects_running_cluster {
                         found.stopped_cluster_dir =
-                            layout.has_metadata().then(|| layout.dir().to_owned());
+                            cluster_dir.has_metadata().then(|| cluster_dir.dir().to_owned());
                         found.listen_addresses = config.meta_addresses();
                         let gateway = config.tuning.gateway_address(config.gateway_port);
                         let page = config.tuning.web_page_address(config.page_port);
@@ -179,7 +183,7 @@ impl DeploymentToCheck {
                             .extend(http_addresses.iter().flatten().map(ToString::to_string));
                         found.listen_addresses.push(format!("{}:{}", config.host, config.s3_port));
                     }
-                    match config.embedded_s3 && !found.is_cluster_running {
+                    match config.embedded_s3 && !found.expects_running_cluster {
                         true => {
                             found.bucket_skip_reason = "the embedded S3 server starts with `ebb up`"
                         }
@@ -192,12 +196,12 @@ impl DeploymentToCheck {
             }
         }
         if found.meta_addresses.is_empty() && cli.cluster.is_none() {
-            match layout.config_path().try_exists() {
+            match cluster_dir.config_path().try_exists() {
                 Ok(_) => found.storage_dirs.extend(dirs),
                 // The cluster directory can't be read, probably because it belongs to another user.
                 // Assume that a cluster is running there. `check_cluster` then tries to connect,
                 // and tells the user how to get access.
-                Err(_) => found.is_cluster_running = true,
+                Err(_) => found.expects_running_cluster = true,
             }
         }
         if let Some(url) = &args.bucket {
@@ -225,13 +229,13 @@ impl DeploymentToCheck {
                 toml::from_str(&text).map_err(message_only)?;
             self.listen_addresses.push(gateway.listen.to_string());
             self.meta_addresses.extend(gateway.meta);
-            self.key_files.push(gateway.key_file);
+            self.cluster_key_files.push(gateway.key_file);
         } else if table.contains_key("bucket") {
             let meta: ebb_metaplane::MetaConfig = toml::from_str(&text).map_err(message_only)?;
             self.meta_addresses.extend(meta.members.into_values().chain([meta.listen.clone()]));
             self.listen_addresses.push(meta.listen);
             self.storage_dirs.push(meta.dir);
-            self.key_files.push(meta.key_file);
+            self.cluster_key_files.push(meta.key_file);
             self.bucket = Some(meta.bucket);
         } else {
             let node: ebb_dataplane::NodeConfig = toml::from_str(&text).map_err(message_only)?;
@@ -242,9 +246,9 @@ impl DeploymentToCheck {
             // Skip the disk check for a memory node (a data node without a disk), whose directory
             // is in memory on purpose.
             self.storage_dirs.extend((!node.memory).then_some(node.dir));
-            self.key_files.push(node.key_file);
+            self.cluster_key_files.push(node.key_file);
         }
-        self.is_cluster_running = true;
+        self.expects_running_cluster = true;
         Ok(())
     }
 }
@@ -252,14 +256,14 @@ impl DeploymentToCheck {
 /// Runs the command `ebb doctor`. Exits with 1 if any check has found an error.
 pub(crate) async fn doctor_command(cli: &GlobalOptions, args: &DoctorArgs) -> Result<(), CliError> {
     let mut findings = Findings::default();
-    let installation = DeploymentToCheck::discover(cli, args, &mut findings)?;
+    let targets = DoctorCheckTargets::from_args_and_config_files(cli, args, &mut findings)?;
     let spinner = output::spinner("checking", cli.json);
-    let (dirs, mut bucket_findings) = (installation.storage_dirs.clone(), Findings::default());
+    let (dirs, mut bucket_findings) = (targets.storage_dirs.clone(), Findings::default());
     let machine = tokio::task::spawn_blocking(move || machine::check_machine(&dirs));
     let mut cluster_findings = Findings::default();
     let (status, has_credentials) = tokio::join!(
-        Box::pin(cluster::check_cluster(cli, &installation, &mut cluster_findings)),
-        Box::pin(cluster::check_bucket(&installation, &mut bucket_findings))
+        Box::pin(cluster::check_cluster(cli, &targets, &mut cluster_findings)),
+        Box::pin(cluster::check_bucket(&targets, &mut bucket_findings))
     );
     if !has_credentials && status.is_some() && args.bucket.is_none() {
         // This shell lacks S3 credentials, which is no fault: the running servers have their own,
@@ -270,7 +274,7 @@ pub(crate) async fn doctor_command(cli: &GlobalOptions, args: &DoctorArgs) -> Re
     }
     findings.0.extend(machine.await.map_err(|e| CliError::new(e.to_string()))?.0);
     if status.is_none() {
-        machine::check_ports_are_free(&installation, &mut findings);
+        machine::check_ports_are_free(&targets, &mut findings);
     }
     findings.0.extend(bucket_findings.0);
     let is_new = |new: &Finding| !findings.0.iter().any(|old| old.found == new.found);
@@ -283,7 +287,7 @@ pub(crate) async fn doctor_command(cli: &GlobalOptions, args: &DoctorArgs) -> Re
         match bundle::write_support_bundle(
             file,
             cli,
-            &installation,
+            &targets,
             &findings.to_text(),
             status.as_ref(),
         ) {

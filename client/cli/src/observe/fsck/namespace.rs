@@ -2,14 +2,14 @@
 //! on the data nodes with the namespace.
 
 use crate::cluster::meta::{
-    fetch_shard_and_rename_counts, send_admin_call_to_first_shard, send_admin_call_to_shard,
+    fetch_sharding_stats, send_admin_call_to_first_shard, send_admin_call_to_shard,
 };
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_metaplane_protocol::check::{
-    CheckProgress, FINDINGS_PER_CALL_MAX, Finding, FsckScanCounts, Repair, StrayDataReport,
-    StrayDirtyData,
+    FINDINGS_PER_CALL_MAX, FsckFinding, FsckProgress, FsckScanCounts, Repair, StrayDirtyData,
+    StrayDirtyDataReport,
 };
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
@@ -35,7 +35,7 @@ const STRAY_DATA_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Default)]
 struct NamespaceCheckResult {
     checked_counts: FsckScanCounts,
-    findings: Vec<Finding>,
+    findings: Vec<FsckFinding>,
     /// The repairs for each metadata shard, in the order of the shards.
     repairs_by_shard: Vec<Vec<Repair>>,
     /// Number of further findings that the metadata leaders counted but didn't describe.
@@ -64,7 +64,7 @@ pub(crate) async fn fsck_namespace(cli: &GlobalOptions, repair: bool) -> Result<
         }
         outcome = check_all_shards(cli, &meta).await?;
     }
-    let strays = find_stray_dirty_data(cli, &meta).await?;
+    let strays = find_stray_data_on_nodes(cli, &meta).await?;
     let remaining = outcome.findings.len() as u64 + outcome.omitted_finding_count;
     if cli.json {
         output::print_json(&json!({
@@ -81,7 +81,7 @@ pub(crate) async fn fsck_namespace(cli: &GlobalOptions, repair: bool) -> Result<
             output::print_line(&format!("{repairs} repairs were made"))?;
             print_check_result(&outcome)?;
         }
-        print_stray_dirty_data(&strays)?;
+        print_stray_data_on_nodes(&strays)?;
         if remaining == 0 && strays.strays.is_empty() {
             output::print_line("sound")?;
         }
@@ -112,7 +112,7 @@ async fn fetch_check_progress(
     meta: &MetaClient,
     shard: u8,
     check: Option<u64>,
-) -> Result<CheckProgress, CliError> {
+) -> Result<FsckProgress, CliError> {
     match send_admin_call_to_shard(meta, shard, AdminCall::Check(check), LEADER_CALL_TIMEOUT)
         .await?
     {
@@ -127,7 +127,7 @@ async fn check_all_shards(
 ) -> Result<NamespaceCheckResult, CliError> {
     let bar = output::item_progress_bar("checking the namespace", cli.json);
     let mut all = NamespaceCheckResult::default();
-    for shard in 0..fetch_shard_and_rename_counts(meta).await?.0 {
+    for shard in 0..fetch_sharding_stats(meta).await?.0 {
         let (mut repairs, mut next) = (Vec::new(), None);
         loop {
             let p = fetch_check_progress(meta, shard, next).await?;
@@ -153,12 +153,12 @@ async fn check_all_shards(
 /// Finds strays: dirty data on the nodes that the namespace doesn't list as dirty. Repeats the
 /// scan, and keeps only the strays that every scan has found, because a node may be about to drop
 /// the others.
-async fn find_stray_dirty_data(
+async fn find_stray_data_on_nodes(
     cli: &GlobalOptions,
     meta: &MetaClient,
-) -> Result<StrayDataReport, CliError> {
+) -> Result<StrayDirtyDataReport, CliError> {
     let spinner = output::spinner("comparing with the data nodes", cli.json);
-    let mut last: Option<StrayDataReport> = None;
+    let mut last: Option<StrayDirtyDataReport> = None;
     for _ in 0..STRAY_DATA_SCANS_MAX {
         let AdminReply::StrayData(mut now) =
             send_admin_call_to_first_shard(meta, AdminCall::StrayData, LEADER_CALL_TIMEOUT).await?
@@ -188,12 +188,12 @@ fn count_findings_by_rule(o: &NamespaceCheckResult) -> BTreeMap<String, u64> {
     rules
 }
 
-fn violated_rule_name(f: &Finding) -> String {
+fn violated_rule_name(f: &FsckFinding) -> String {
     let name = serde_json::to_value(f.invariant).ok().and_then(|v| v.as_str().map(str::to_owned));
     name.unwrap_or_default()
 }
 
-fn finding_json(f: &Finding) -> serde_json::Value {
+fn finding_json(f: &FsckFinding) -> serde_json::Value {
     json!({ "rule": f.invariant, "what": f.description, "can_be_repaired": f.repair.is_some() })
 }
 
@@ -219,7 +219,7 @@ fn print_check_result(o: &NamespaceCheckResult) -> Result<(), CliError> {
     Ok(())
 }
 
-fn print_stray_dirty_data(s: &StrayDataReport) -> Result<(), CliError> {
+fn print_stray_data_on_nodes(s: &StrayDirtyDataReport) -> Result<(), CliError> {
     output::print_line(&format!("{} dirty files on the data nodes compared", s.compared))?;
     for why in &s.silent {
         output::print_line(&format!("  NOT COMPARED: {why}"))?;

@@ -5,7 +5,7 @@ use super::text::{Style, StyledText};
 use super::{details, tide};
 use crate::cluster::meta::ShardSummary;
 use crate::observe::watch::{
-    ClusterOverview, DataSafety, DataSafetyLevel, OperatorOverview, TrafficSummary,
+    ClusterOverview, DataSafetyLevel, DataSafetyReport, OperatorOverview, TrafficSummary,
 };
 use ebb_cli::output::{format_bytes, format_count, format_duration_ms};
 use ebb_metaplane_protocol::ClusterStatus;
@@ -50,7 +50,7 @@ impl StatusScreen {
 }
 
 /// Writes the headline that answers "is my data safe?", and all warnings.
-fn render_safety_verdict(text: &mut StyledText, safety: &DataSafety) {
+fn render_safety_verdict(text: &mut StyledText, safety: &DataSafetyReport) {
     let (mark, style) = match safety.level {
         DataSafetyLevel::Safe => ("✓ ", Style::Green),
         DataSafetyLevel::Flushing => ("↑ ", Style::Cyan),
@@ -128,7 +128,7 @@ fn describe_replication(status: &ClusterStatus) -> Option<String> {
     let ClusterStatus { map, replicas, min_in_sync, groups, .. } = status;
     let has_pools = map
         .pgs_in_use()
-        .any(|(pg, _)| map.replication_policy(pg).is_some() && !map.is_memory_pool_pg(pg));
+        .any(|(pg, _)| map.replication_policy(pg).is_some() && !map.is_pg_for_memory_nodes(pg));
     let pools = if has_pools { ", others by directory" } else { "" };
     (*replicas > 1 || has_pools).then(|| {
         format!(
@@ -180,7 +180,7 @@ fn render_node_usage_bars(text: &mut StyledText, cluster: &OperatorOverview, ver
             }
         }
     }
-    let width = text.width_columns().saturating_sub(NODE_TEXT_COLUMNS).clamp(8, 40);
+    let width = text.width_in_chars().saturating_sub(NODE_TEXT_COLUMNS).clamp(8, 40);
     for node in &cluster.nodes {
         let cells = |part: u64| (part * width as u64).div_ceil(node.capacity_bytes.max(1)) as usize;
         let dirty_cells = cells(node.dirty_bytes).min(width);

@@ -91,16 +91,16 @@ pub(crate) async fn top_command(cli: &GlobalOptions, args: &TopArgs) -> Result<(
             ClusterWatcher::new(meta.clone(), user.as_deref()).await?.fetch_overview().await?;
         Ok(build_status_screen(cli, &meta, overview, args.status.verbose).await)
     };
-    let frame: StatusScreen = fetch().await?;
+    let screen: StatusScreen = fetch().await?;
     if cli.json {
-        return output::print_json(&frame.cluster_overview);
+        return output::print_json(&screen.cluster_overview);
     }
     if args.once || terminal::size().is_none() {
-        return print_screen_once(&frame);
+        return print_screen_once(&screen);
     }
     tokio::select! {
         () = signals::wait_for_stop_signal()? => Ok(()),
-        failed = poll_and_redraw_forever(frame, fetch) => failed,
+        failed = poll_and_redraw_forever(screen, fetch) => failed,
     }
 }
 
@@ -108,7 +108,7 @@ pub(crate) async fn top_command(cli: &GlobalOptions, args: &TopArgs) -> Result<(
 /// data stays on the screen. Returns only with an error: the token is no longer valid, or the
 /// terminal can't be written.
 async fn poll_and_redraw_forever(
-    mut frame: StatusScreen,
+    mut screen: StatusScreen,
     fetch: impl AsyncFn() -> Result<StatusScreen, CliError>,
 ) -> Result<(), CliError> {
     let mut failure = None;
@@ -116,7 +116,7 @@ async fn poll_and_redraw_forever(
         let size = terminal::size().unwrap_or_default();
         let (mut text, mut footer) =
             (StyledText::with_line_wrap(size.columns), StyledText::with_line_wrap(size.columns));
-        frame.render(&mut text);
+        screen.render(&mut text);
         if let Some(why) = &failure {
             let notice = format!("The cluster doesn't answer, so this is old. Trying again: {why}");
             footer.add_paragraph("", &notice, Style::Red);
@@ -124,18 +124,18 @@ async fn poll_and_redraw_forever(
         terminal::redraw(text, footer, size)?;
         tokio::time::sleep(REFRESH_INTERVAL).await;
         match fetch().await {
-            Ok(next) => (frame, failure) = (next, None),
+            Ok(next) => (screen, failure) = (next, None),
             Err(error) if error.code() == EXIT_CODE_DENIED => return Err(error),
             Err(error) => failure = Some(error),
         }
     }
 }
 
-fn print_screen_once(frame: &StatusScreen) -> Result<(), CliError> {
+fn print_screen_once(screen: &StatusScreen) -> Result<(), CliError> {
     let mut text = terminal::size().map_or_else(StyledText::without_line_wrap, |size| {
         StyledText::with_line_wrap(size.columns)
     });
-    frame.render(&mut text);
+    screen.render(&mut text);
     terminal::print(&text)
 }
 

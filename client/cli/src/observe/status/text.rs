@@ -2,7 +2,7 @@
 //! no escape sequences.
 
 /// The width in columns of separator lines and charts, if the output is not for a terminal.
-const NON_TERMINAL_WIDTH_COLUMNS: usize = 100;
+const NON_TERMINAL_WIDTH_CHARS: usize = 100;
 /// Minimum number of columns for the text of a wrapped line, not counting its prefix, however
 /// narrow the terminal is.
 const WRAP_COLUMNS_MIN: usize = 10;
@@ -40,8 +40,8 @@ impl StyledText {
     }
 
     /// Returns the width in columns that separator lines, bars and charts should fill.
-    pub(super) fn width_columns(&self) -> usize {
-        self.wrap_columns.unwrap_or(NON_TERMINAL_WIDTH_COLUMNS)
+    pub(super) fn width_in_chars(&self) -> usize {
+        self.wrap_columns.unwrap_or(NON_TERMINAL_WIDTH_CHARS)
     }
 
     pub(super) fn lines(&self) -> &[StyledLine] {
@@ -85,7 +85,7 @@ impl StyledText {
     pub(super) fn add_heading(&mut self, title: &str, note: &str) {
         let note = if note.is_empty() { " ".to_owned() } else { format!(": {note} ") };
         let rule =
-            "─".repeat(self.width_columns().saturating_sub(title.len() + note.chars().count()));
+            "─".repeat(self.width_in_chars().saturating_sub(title.len() + note.chars().count()));
         self.add_empty_line();
         self.add_line([(Style::Bold, title.to_owned()), (Style::Dim, note + &rule)]);
     }

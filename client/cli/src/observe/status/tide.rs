@@ -19,7 +19,7 @@ const CHART_SPAN_MINUTES_MIN: u64 = 2;
 struct TimeAxis {
     now_ms: u64,
     span_ms: u64,
-    width_columns: usize,
+    width_in_chars: usize,
 }
 
 /// The values of one chart, such as dirty bytes over time.
@@ -32,12 +32,12 @@ struct ChartSeries {
 
 impl TimeAxis {
     fn column_of_time(&self, at_ms: u64) -> usize {
-        let back = self.now_ms.saturating_sub(at_ms) * self.width_columns as u64 / self.span_ms;
-        (self.width_columns - 1).saturating_sub(back as usize)
+        let back = self.now_ms.saturating_sub(at_ms) * self.width_in_chars as u64 / self.span_ms;
+        (self.width_in_chars - 1).saturating_sub(back as usize)
     }
 
     fn build_series(&self, points: &[ChartPoint], value: fn(&ChartPoint) -> u64) -> ChartSeries {
-        let mut columns = vec![None; self.width_columns];
+        let mut columns = vec![None; self.width_in_chars];
         // Fill all columns since the previous point, because a point's value covers that whole
         // interval.
         for (before, point) in points.iter().take(1).chain(points).zip(points) {
@@ -48,7 +48,7 @@ impl TimeAxis {
             }
         }
         let latest_value = points.last().map_or(0, value);
-        columns[self.width_columns - 1].get_or_insert(latest_value);
+        columns[self.width_in_chars - 1].get_or_insert(latest_value);
         ChartSeries {
             latest_value,
             max_value: columns.iter().flatten().copied().max().unwrap_or(0),
@@ -59,14 +59,14 @@ impl TimeAxis {
 
 /// Draws `series` as a bar chart, with one text row for each of the `labels`.
 fn render_bar_chart(text: &mut StyledText, labels: &[String], series: &ChartSeries, style: Style) {
-    const BLOCKS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+    const BAR_CHARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let (rows, peak) = (labels.len(), u128::from(series.max_value.max(1)));
     for (row, label) in labels.iter().enumerate() {
         let block = |value: &Option<u64>| {
             let eighths = (u128::from(value.unwrap_or(0)) * 8 * rows as u128).div_ceil(peak);
             match (eighths as usize).saturating_sub(8 * (rows - 1 - row)).min(8) {
                 0 if row + 1 == rows && value.is_some() => '_',
-                in_this_row => BLOCKS[in_this_row],
+                in_this_row => BAR_CHARS[in_this_row],
             }
         };
         let label_style = if row == 0 { Style::Plain } else { Style::Dim };
@@ -81,8 +81,8 @@ pub(super) fn render_history_charts(text: &mut StyledText, cluster: &OperatorOve
     let OperatorOverview { now_ms, points, .. } = cluster;
     let history_ms = points.first().map_or(0, |first| now_ms.saturating_sub(first.at_ms));
     let minutes = history_ms.div_ceil(60_000).clamp(CHART_SPAN_MINUTES_MIN, 60);
-    let width_columns = text.width_columns().saturating_sub(LABEL_COLUMNS).max(1);
-    let axis = TimeAxis { now_ms: *now_ms, span_ms: minutes * 60_000, width_columns };
+    let width_in_chars = text.width_in_chars().saturating_sub(LABEL_COLUMNS).max(1);
+    let axis = TimeAxis { now_ms: *now_ms, span_ms: minutes * 60_000, width_in_chars };
     text.add_heading("The tide", &format!("last {minutes} minutes"));
 
     let load = axis.build_series(points, |point| point.read_bytes_per_s + point.write_bytes_per_s);
@@ -115,7 +115,7 @@ pub(super) fn render_history_charts(text: &mut StyledText, cluster: &OperatorOve
 /// Writes a row that marks each change of the node count below the charts, and then the reasons for
 /// the newest changes.
 fn render_autoscale_decisions(text: &mut StyledText, cluster: &OperatorOverview, axis: &TimeAxis) {
-    let mut marks = vec![' '; axis.width_columns];
+    let mut marks = vec![' '; axis.width_in_chars];
     for decision in &cluster.decisions {
         marks[axis.column_of_time(decision.at_ms)] =
             if decision.to > decision.from { '▲' } else { '▼' };

@@ -36,13 +36,13 @@ pub(crate) fn describe_disk_loss_risk(status: &ClusterStatus, voters: &[VoterSta
 
 /// Returns a sentence that warns that the bucket itself is on a local disk, if the cluster uses the
 /// embedded S3 server. Otherwise returns an empty string.
-pub(crate) fn embedded_s3_disk_loss_warning(layout: Option<&ClusterDir>) -> String {
-    let layout =
-        layout.filter(|layout| layout.load_config().is_ok_and(|config| config.embedded_s3));
-    layout.map_or_else(String::new, |layout| {
+pub(crate) fn embedded_s3_disk_loss_warning(cluster_dir: Option<&ClusterDir>) -> String {
+    let cluster_dir = cluster_dir
+        .filter(|cluster_dir| cluster_dir.load_config().is_ok_and(|config| config.embedded_s3));
+    cluster_dir.map_or_else(String::new, |cluster_dir| {
         format!(
             " Exception: the bucket itself is in {}, and all files are lost with that disk.",
-            layout.embedded_s3_dir().display()
+            cluster_dir.embedded_s3_dir().display()
         )
     })
 }

@@ -5,7 +5,7 @@
 //! the cache ("warm"), and evict clean data from the cache.
 
 use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, query_meta_leader};
-use crate::files::commands::file_json;
+use crate::files::commands::file_attrs_json;
 use crate::files::flush::{flush_subtrees, send_admin_call_per_subtree};
 use ebb_cli::admin::unexpected_reply_error;
 use ebb_cli::exit::CliError;
@@ -54,7 +54,7 @@ impl FileBrowserEntry {
     }
 
     /// Where the file's data is: as a word for scripts, and as text for people.
-    fn storage_state(&self) -> (&'static str, String) {
+    fn storage_state_and_label(&self) -> (&'static str, String) {
         let Some(attr) = &self.attr else { return ("none", String::new()) };
         match self.cached_bytes {
             _ if self.is_directory() => ("none", String::new()),
@@ -78,7 +78,7 @@ impl FileBrowserEntry {
             return serde_json::json!({ "name": self.name, "kind": "directory", "state": "none" });
         };
         let (mut row, (state, text)) =
-            (file_json(self.name.as_bytes(), attr), self.storage_state());
+            (file_attrs_json(self.name.as_bytes(), attr), self.storage_state_and_label());
         // Also send the inode id as a string, because a JavaScript number can't hold all 64 bits.
         row["id_text"] = attr.inode.0.to_string().into();
         row["cached_bytes"] = self.cached_bytes.into();
@@ -101,11 +101,13 @@ impl ClusterWatcher {
     ///
     /// The user may not read such a directory, so the file browser makes up its listing from those
     /// paths.
-    fn token_rights_if_synthetic_dir(&self, path: &str) -> Option<&TokenRights> {
+    fn token_rights_if_above_volumes(&self, path: &str) -> Option<&TokenRights> {
         let is_above_volumes = |rights: &&TokenRights| {
             path.is_empty() || !rights.visible_names_in_dir(path).is_empty()
         };
-        self.rights().filter(|rights| rights.cluster_wide_right.is_none()).filter(is_above_volumes)
+        self.token_rights()
+            .filter(|rights| rights.cluster_wide_right.is_none())
+            .filter(is_above_volumes)
     }
 
     async fn resolve_path(&self, path: &str) -> Result<InodeId, CliError> {
@@ -157,7 +159,7 @@ impl ClusterWatcher {
         after: &str,
     ) -> Result<Vec<FileBrowserEntry>, CliError> {
         let (_, text) = split_path(path)?;
-        if let Some(rights) = self.token_rights_if_synthetic_dir(&text) {
+        if let Some(rights) = self.token_rights_if_above_volumes(&text) {
             let names = rights.visible_names_in_dir(&text).into_iter().filter(|name| *name > after);
             let synthetic_dir =
                 |name: &str| FileBrowserEntry { name: name.into(), attr: None, cached_bytes: None };
@@ -190,7 +192,7 @@ impl ClusterWatcher {
     /// token may access, returns the root inodes of the volumes below `path` instead.
     async fn resolve_subtree_roots(&self, path: &str) -> Result<Vec<InodeId>, CliError> {
         let (_, text) = split_path(path)?;
-        let Some(rights) = self.token_rights_if_synthetic_dir(&text) else {
+        let Some(rights) = self.token_rights_if_above_volumes(&text) else {
             return Ok(vec![self.resolve_path(path).await?]);
         };
         let mut found = Vec::new();
@@ -202,7 +204,7 @@ impl ClusterWatcher {
 
     /// Does the same as `ebb flush --wait`, `ebb warm` or `ebb evict`. Returns a sentence about the
     /// outcome.
-    pub(crate) async fn flush_warm_or_evict(
+    pub(crate) async fn run_cache_operation(
         &self,
         action: CacheOperation,
         path: &str,

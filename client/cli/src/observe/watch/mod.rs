@@ -27,7 +27,7 @@ pub(crate) use overview::{
     ChartPoint, ClusterOverview, OperatorOverview, TrafficSummary, TruncatedJsonList,
     node_state_label,
 };
-pub(crate) use safety::{DataSafety, DataSafetyLevel};
+pub(crate) use safety::{DataSafetyLevel, DataSafetyReport};
 
 use crate::cluster::local::check_machine_capacity_if_local;
 use crate::cluster::scale::admin_call_for_node_count;
@@ -100,12 +100,12 @@ impl ClusterWatcher {
         }
     }
 
-    fn rights(&self) -> Option<&TokenRights> {
+    fn token_rights(&self) -> Option<&TokenRights> {
         self.user_and_rights.as_ref().map(|(_, rights)| rights)
     }
 
     pub(crate) fn is_operator(&self) -> bool {
-        self.rights().is_none_or(TokenRights::is_operator)
+        self.token_rights().is_none_or(TokenRights::is_operator)
     }
 
     /// Fetches the cluster map, which every user may see. Returns `None` if the cluster has no map

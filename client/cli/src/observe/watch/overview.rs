@@ -1,7 +1,7 @@
 //! Collects the overview: everything that the web page, `ebb status` and `ebb top` show, apart from
 //! the file browser. The overview is also the output of `ebb top --json`.
 
-use super::safety::DataSafety;
+use super::safety::DataSafetyReport;
 use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, query_meta_leader};
 use crate::users::user::user_json;
 use crate::users::volume::volume_json;
@@ -52,12 +52,12 @@ pub(crate) struct ChartPoint {
 impl ChartPoint {
     fn from_consecutive_samples(before: &ClusterLoadSample, sample: &ClusterLoadSample) -> Self {
         let growth = sample.request_totals.combine_with(before.request_totals, u64::saturating_sub);
-        let ms = sample.sampled_at_ms.saturating_sub(before.sampled_at_ms).max(1);
+        let ms = sample.sampled_at_unix_ms.saturating_sub(before.sampled_at_unix_ms).max(1);
         let per_s = |n: u64| n.saturating_mul(1_000).div_ceil(ms);
         Self {
-            at_ms: sample.sampled_at_ms,
+            at_ms: sample.sampled_at_unix_ms,
             nodes: sample.data_node_count,
-            dirty_bytes: sample.dirty_bytes,
+            dirty_bytes: sample.peak_dirty_bytes,
             read_bytes_per_s: per_s(growth.read_bytes),
             write_bytes_per_s: per_s(growth.write_bytes),
             requests_per_s: per_s(growth.reads.saturating_add(growth.writes)),
@@ -121,7 +121,8 @@ impl TrafficSummary {
     fn from_history(history: &ClusterLoadHistory) -> Self {
         let kinds = RequestTotals::default().s3.by_kind().into_iter().enumerate();
         let of_kind = |(at, (kind, _)): (usize, (&'static str, u64))| {
-            let requests = history.total_counter_increase(|totals| totals.s3.by_kind()[at].1);
+            let requests =
+                history.counter_increase_over_history(|totals| totals.s3.by_kind()[at].1);
             S3RequestCost {
                 kind,
                 requests,
@@ -130,15 +131,16 @@ impl TrafficSummary {
         };
         let s3: Vec<S3RequestCost> = kinds.map(of_kind).collect();
         let ends = history.samples.first().zip(history.samples.last());
-        let span_ms =
-            ends.map_or(0, |(first, last)| last.sampled_at_ms.saturating_sub(first.sampled_at_ms));
+        let span_ms = ends.map_or(0, |(first, last)| {
+            last.sampled_at_unix_ms.saturating_sub(first.sampled_at_unix_ms)
+        });
         let usd = s3.iter().map(|kind| kind.usd).sum();
         Self {
             span_ms,
-            hits: history.total_counter_increase(|totals| totals.hits),
-            misses: history.total_counter_increase(|totals| totals.misses),
+            hits: history.counter_increase_over_history(|totals| totals.hits),
+            misses: history.counter_increase_over_history(|totals| totals.misses),
             s3,
-            s3_errors: history.total_counter_increase(|totals| totals.s3.errors),
+            s3_errors: history.counter_increase_over_history(|totals| totals.s3.errors),
             usd,
             usd_per_month: (span_ms >= COST_ESTIMATE_WINDOW_MS_MIN)
                 .then(|| usd * MONTH_MS / span_ms as f64),
@@ -155,7 +157,7 @@ pub(crate) struct OperatorOverview {
     pub(crate) now_ms: u64,
     pub(crate) leader: Option<u64>,
     pub(crate) voters: usize,
-    pub(crate) safety: DataSafety,
+    pub(crate) safety: DataSafetyReport,
     pub(crate) points: Vec<ChartPoint>,
     pub(crate) decisions: Vec<AutoscaleDecision>,
     pub(crate) desired_nodes: u32,
@@ -181,10 +183,10 @@ impl OperatorOverview {
         let samples = &history.samples;
         let before = samples.iter().take(1).chain(samples);
         Self {
-            now_ms: history.now_ms,
+            now_ms: history.now_unix_ms,
             leader: voters.iter().find(|v| v.role == VoterRole::Leader).map(|v| v.id),
             voters: voters.len(),
-            safety: DataSafety::from_status(&status, &voters),
+            safety: DataSafetyReport::from_status(&status, &voters),
             points: before
                 .zip(samples)
                 .map(|(a, b)| ChartPoint::from_consecutive_samples(a, b))
@@ -236,7 +238,7 @@ pub(crate) struct ClusterOverview {
 
 fn job_row(job: &JobInfo) -> Value {
     let mut row = crate::jobs::commands::job_json(job);
-    row["state_text"] = crate::jobs::commands::describe_job_hold(job).into();
+    row["state_text"] = crate::jobs::commands::describe_job_age_and_holder(job).into();
     row
 }
 

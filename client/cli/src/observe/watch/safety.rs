@@ -14,7 +14,7 @@ const VOTER_SILENCE_WARNING_MS: u64 = 3_000;
 /// Maximum number of S3 errors that are shown, the newest first.
 const SHOWN_S3_ERRORS_MAX: usize = 3;
 /// Maximum age in milliseconds of an S3 error that is still shown.
-const SHOWN_S3_ERROR_AGE_MS_MAX: u64 = 3_600_000;
+const RECENT_S3_ERROR_WINDOW_MS: u64 = 3_600_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -31,14 +31,14 @@ pub(crate) enum DataSafetyLevel {
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct S3Error {
+pub(crate) struct RecentS3Error {
     pub(crate) server: String,
     pub(crate) error: String,
     pub(crate) age_ms: u64,
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct DataSafety {
+pub(crate) struct DataSafetyReport {
     pub(crate) level: DataSafetyLevel,
     pub(crate) headline: String,
     pub(crate) detail: String,
@@ -50,17 +50,14 @@ pub(crate) struct DataSafety {
     pub(crate) dirty_inodes: u64,
     pub(crate) dirty_oldest_ms: u64,
     pub(crate) s3_failing: bool,
-    pub(crate) s3_errors: Vec<S3Error>,
+    pub(crate) s3_errors: Vec<RecentS3Error>,
     pub(crate) warnings: Vec<String>,
     /// Warnings that an operator can't resolve: features that the S3 server lacks.
     pub(crate) notes: Vec<String>,
 }
 
 /// Judges how safe the data is. Returns the severity, a headline, and a sentence of detail.
-fn safety_level_headline_and_detail(
-    s: &ClusterStatus,
-    dirty_bytes: u64,
-) -> (DataSafetyLevel, String, String) {
+fn assess_data_safety(s: &ClusterStatus, dirty_bytes: u64) -> (DataSafetyLevel, String, String) {
     let changes = s.dirty_inodes.max(s.pending_keys);
     let is_stuck = s.s3_failing
         || s.unstored.is_refused_by_s3
@@ -106,7 +103,7 @@ fn safety_level_headline_and_detail(
     }
 }
 
-impl DataSafety {
+impl DataSafetyReport {
     /// Adds warnings, and raises the severity to at least [`DataSafetyLevel::Warning`] if there are
     /// any.
     pub(crate) fn add_warnings(&mut self, warnings: impl IntoIterator<Item = String>) {
@@ -117,20 +114,20 @@ impl DataSafety {
     }
 
     /// Adds two warnings that only this machine can detect, for the local cluster in the directory
-    /// `layout`:
+    /// `cluster_dir`:
     ///
     /// - The cluster's controller process is not running.
     /// - The bucket is stored on a local disk, by the embedded S3 server.
     ///
-    /// Does nothing if `layout` is `None`.
-    pub(crate) fn add_local_cluster_warnings(&mut self, layout: Option<&ClusterDir>) {
-        self.add_warnings(layout.and_then(dead_controller_warning_for_dir));
-        self.disk_loss += &embedded_s3_disk_loss_warning(layout);
+    /// Does nothing if `cluster_dir` is `None`.
+    pub(crate) fn add_local_cluster_warnings(&mut self, cluster_dir: Option<&ClusterDir>) {
+        self.add_warnings(cluster_dir.and_then(dead_controller_warning_for_dir));
+        self.disk_loss += &embedded_s3_disk_loss_warning(cluster_dir);
     }
 
     pub(crate) fn from_status(s: &ClusterStatus, voters: &[VoterStatus]) -> Self {
         let dirty_bytes = s.nodes.iter().flat_map(|n| &n.cores).map(|c| c.dirty_bytes).sum();
-        let (level, headline, detail) = safety_level_headline_and_detail(s, dirty_bytes);
+        let (level, headline, detail) = assess_data_safety(s, dirty_bytes);
         let is_permanent = |text: &String| text.starts_with("the S3 server lacks");
         let (notes, mut warnings): (Vec<_>, Vec<_>) =
             s.warnings.iter().cloned().partition(is_permanent);
@@ -145,11 +142,11 @@ impl DataSafety {
         warnings.extend(s.shutting_down.then(|| "the cluster is shutting down".into()));
         let node_errors = s.nodes.iter().map(|n| (format!("node {}", n.node), &n.s3_error));
         let errors = node_errors.chain([("metadata server".into(), &s.s3_error)]);
-        let mut s3_errors: Vec<S3Error> = errors
+        let mut s3_errors: Vec<RecentS3Error> = errors
             .filter_map(|(server, last)| {
-                last.clone().map(|(error, age_ms)| S3Error { server, error, age_ms })
+                last.clone().map(|(error, age_ms)| RecentS3Error { server, error, age_ms })
             })
-            .filter(|error| error.age_ms < SHOWN_S3_ERROR_AGE_MS_MAX)
+            .filter(|error| error.age_ms < RECENT_S3_ERROR_WINDOW_MS)
             .collect();
         s3_errors.sort_by_key(|error| error.age_ms);
         s3_errors.truncate(SHOWN_S3_ERRORS_MAX);

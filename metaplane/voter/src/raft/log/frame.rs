@@ -123,7 +123,7 @@ impl SegmentHeader {
 
 /// The position and length of one encoded log operation within a frame's payload.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct EncodedOpSpan {
+pub(super) struct OpByteRangeInPayload {
     /// The byte offset at which the log operation's header begins, counted from the start of the
     /// frame's payload.
     pub(super) offset_in_frame_payload: usize,
@@ -132,7 +132,7 @@ pub(super) struct EncodedOpSpan {
 }
 
 /// Encodes a log operation, appends it to the frame payload `into`, and returns its position there.
-pub(super) fn encode_op(op: &LogOp, into: &mut Vec<u8>) -> EncodedOpSpan {
+pub(super) fn encode_op(op: &LogOp, into: &mut Vec<u8>) -> OpByteRangeInPayload {
     let membership;
     let (kind, id, data): (u8, [u64; 3], &[u8]) = match op {
         LogOp::Append(entry) => {
@@ -159,7 +159,7 @@ pub(super) fn encode_op(op: &LogOp, into: &mut Vec<u8>) -> EncodedOpSpan {
         into.extend_from_slice(&v.to_le_bytes());
     }
     into.extend_from_slice(data);
-    EncodedOpSpan { offset_in_frame_payload, length_bytes: OP_HEADER_BYTES + data.len() }
+    OpByteRangeInPayload { offset_in_frame_payload, length_bytes: OP_HEADER_BYTES + data.len() }
 }
 
 /// Reads one operation at the start of `b`. Also returns its length in bytes.
@@ -199,16 +199,21 @@ pub(super) fn decode_op(b: &[u8]) -> Result<(LogOp, usize), LogDecodeError> {
 }
 
 /// Builds a log frame, the unit of one disk write: a checksummed header, the payload, and padding.
-pub(super) fn encode_frame(segment: u64, sequence: u64, ops: u32, payload: &[u8]) -> Vec<u8> {
+pub(super) fn encode_frame(
+    segment_number: u64,
+    frame_sequence: u64,
+    op_count: u32,
+    payload: &[u8],
+) -> Vec<u8> {
     let bytes = frame_bytes_for_payload_len(payload.len());
     let mut b = Vec::with_capacity(bytes);
     b.extend_from_slice(&FRAME_MAGIC.to_le_bytes());
     b.extend_from_slice(&[0; 4]);
-    b.extend_from_slice(&sequence.to_le_bytes());
+    b.extend_from_slice(&frame_sequence.to_le_bytes());
     let length = u32::try_from(payload.len()).expect("frames are bounded below 4 GiB");
     b.extend_from_slice(&length.to_le_bytes());
-    b.extend_from_slice(&ops.to_le_bytes());
-    b.extend_from_slice(&segment.to_le_bytes());
+    b.extend_from_slice(&op_count.to_le_bytes());
+    b.extend_from_slice(&segment_number.to_le_bytes());
     b.extend_from_slice(payload);
     b.resize(bytes, 0);
     let crc = crc32c(&b[8..]);
@@ -217,8 +222,8 @@ pub(super) fn encode_frame(segment: u64, sequence: u64, ops: u32, payload: &[u8]
 }
 
 /// Bytes of a frame with a payload of this length.
-pub(super) fn frame_bytes_for_payload_len(payload: usize) -> usize {
-    (FRAME_HEADER_BYTES + payload).next_multiple_of(8)
+pub(super) fn frame_bytes_for_payload_len(payload_len: usize) -> usize {
+    (FRAME_HEADER_BYTES + payload_len).next_multiple_of(8)
 }
 
 /// A valid frame (the unit of one disk write) that was read from a segment file of the Raft log.

@@ -24,7 +24,7 @@ struct IndexedLogEntry {
     log_id: LogId,
     /// The total bytes of all entries that were appended before this entry
     /// ([`RaftLogIndex::bytes_appended_since_open`] at that time).
-    log_bytes_before: u64,
+    cumulative_start_byte_offset: u64,
     location: Option<EntryLocation>,
     cached_entry: Option<Entry>,
 }
@@ -84,7 +84,7 @@ impl RaftLogIndex {
     pub(super) fn last_purged(&self) -> Option<LogId> {
         self.last_purged
     }
-    pub(super) fn set_purged(&mut self, purged: Option<LogId>) {
+    pub(super) fn set_last_purged(&mut self, purged: Option<LogId>) {
         self.last_purged = purged;
     }
     /// The bytes of all entries since the log was opened, including purged ones.
@@ -103,8 +103,10 @@ impl RaftLogIndex {
     fn position_of_log_index(&self, index: u64) -> usize {
         index.saturating_sub(self.first_index()).min(self.entries.len() as u64) as usize
     }
-    fn log_bytes_before_position(&self, position: usize) -> u64 {
-        self.entries.get(position).map_or(self.bytes_appended_since_open, |s| s.log_bytes_before)
+    fn cumulative_byte_offset_at(&self, position: usize) -> u64 {
+        self.entries
+            .get(position)
+            .map_or(self.bytes_appended_since_open, |s| s.cumulative_start_byte_offset)
     }
 
     /// Returns the total bytes and the number of the log's entries with an index in `[start, end)`.
@@ -112,7 +114,7 @@ impl RaftLogIndex {
         let (from, to) =
             (self.position_of_log_index(start.min(end)), self.position_of_log_index(end));
         LogSize {
-            bytes: self.log_bytes_before_position(to) - self.log_bytes_before_position(from),
+            bytes: self.cumulative_byte_offset_at(to) - self.cumulative_byte_offset_at(from),
             entry_count: (to - from) as u64,
         }
     }
@@ -121,7 +123,7 @@ impl RaftLogIndex {
     /// bytes and in number of entries.
     pub(super) fn first_index_of_newest_entries(&self, size_max: LogSize) -> u64 {
         let by_bytes = self.entries.partition_point(|s| {
-            self.bytes_appended_since_open - s.log_bytes_before > size_max.bytes
+            self.bytes_appended_since_open - s.cumulative_start_byte_offset > size_max.bytes
         });
         let by_entries = (self.entries.len() as u64).saturating_sub(size_max.entry_count);
         self.first_index() + by_entries.max(by_bytes as u64)
@@ -130,8 +132,9 @@ impl RaftLogIndex {
     /// Returns the log index at which a read from the index `start` must stop (exclusive) in order
     /// to read about `bytes` bytes. The entry that crosses this limit is still included.
     pub(super) fn end_log_index_for_byte_limit(&self, start: u64, bytes: u64) -> u64 {
-        let limit = self.log_bytes_before_position(self.position_of_log_index(start)) + bytes;
-        self.first_index() + self.entries.partition_point(|s| s.log_bytes_before < limit) as u64
+        let limit = self.cumulative_byte_offset_at(self.position_of_log_index(start)) + bytes;
+        self.first_index()
+            + self.entries.partition_point(|s| s.cumulative_start_byte_offset < limit) as u64
     }
 
     /// Appends an entry. Fails if entries before it are missing.
@@ -153,7 +156,7 @@ impl RaftLogIndex {
         self.cache_used_bytes += cached_entry.as_ref().map_or(0, cache_cost_bytes);
         self.entries.push_back(IndexedLogEntry {
             log_id,
-            log_bytes_before: offset,
+            cumulative_start_byte_offset: offset,
             location,
             cached_entry,
         });
@@ -185,7 +188,7 @@ impl RaftLogIndex {
     pub(super) fn truncate_after(&mut self, keep: Option<LogId>) {
         while self.entries.back().is_some_and(|s| keep.is_none_or(|k| s.log_id.index > k.index)) {
             if let Some(slot) = self.entries.pop_back() {
-                self.bytes_appended_since_open = slot.log_bytes_before;
+                self.bytes_appended_since_open = slot.cumulative_start_byte_offset;
                 self.cache_used_bytes -= slot.cached_entry.as_ref().map_or(0, cache_cost_bytes);
             }
         }
@@ -206,7 +209,7 @@ impl RaftLogIndex {
     }
 
     /// Records that an entry is on disk.
-    pub(super) fn record_on_disk(&mut self, log_id: &LogId, location: EntryLocation) {
+    pub(super) fn set_entry_disk_location(&mut self, log_id: &LogId, location: EntryLocation) {
         let at = log_id.index.checked_sub(self.first_index());
         let slot = at.and_then(|at| self.entries.get_mut(at as usize));
         if let Some(slot) = slot.filter(|s| s.log_id == *log_id) {

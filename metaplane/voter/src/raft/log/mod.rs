@@ -145,10 +145,10 @@ pub struct LogStore {
     dir: PathBuf,
     index: Arc<Mutex<RaftLogIndex>>,
     vote: Arc<Mutex<Option<Vote>>>,
-    jobs: LogWriterJobSender,
+    job_sender: LogWriterJobSender,
     writer: Arc<Mutex<LogWriter>>,
     /// The number of jobs that were sent to the log's writer thread and aren't finished.
-    unfinished_jobs: Arc<AtomicUsize>,
+    unfinished_job_count: Arc<AtomicUsize>,
     client_requests_in_progress: Option<Arc<AtomicUsize>>,
     slow_disk_throttle: SlowDiskThrottle,
     sync_stats: Arc<SyncStats>,
@@ -174,20 +174,20 @@ impl LogStore {
                     file: segment::create(&**disk, dir, &header, options.segment_bytes)?,
                     segment_number: header.segment_number,
                     next_frame_sequence: header.first_frame_sequence,
-                    older_segments_with_last_index: Vec::new(),
-                    last_index: 0,
+                    last_log_index_by_older_segment: Vec::new(),
+                    last_log_index_in_segment: 0,
                 }
             }
         };
         let vote = vote::load(&**disk, dir)?;
         let index = Arc::new(Mutex::new(index));
-        let gate = SlowDiskThrottle::default();
+        let throttle = SlowDiskThrottle::default();
         let syncs = Arc::new(SyncStats::new());
         let writer = LogWriter {
             sync_stats: Arc::clone(&syncs),
             disk: Arc::clone(disk),
             dir: dir.to_owned(),
-            slow_disk_throttle: gate.clone(),
+            slow_disk_throttle: throttle.clone(),
             segment_bytes: options.segment_bytes,
             tail,
             index: Arc::clone(&index),
@@ -218,11 +218,11 @@ impl LogStore {
             dir,
             index,
             vote,
-            jobs,
+            job_sender: jobs,
             writer,
-            unfinished_jobs: outstanding,
+            unfinished_job_count: outstanding,
             client_requests_in_progress,
-            slow_disk_throttle: gate,
+            slow_disk_throttle: throttle,
             sync_stats: syncs,
             first_kept_index,
         })
@@ -230,13 +230,14 @@ impl LogStore {
 
     /// The number of the log's syncs, and their summed time in ms.
     pub fn sync_count_and_total_ms(&self) -> (u64, u64) {
-        self.sync_stats.with_locked_sync_times(|times, _| (times.count, times.total_ms))
+        self.sync_stats.with_locked_sync_latency(|times, _| (times.count, times.total_ms))
     }
 
     /// Returns the median duration of the Raft log's recent syncs to disk, in ms. If a sync is
     /// stuck and has already taken longer, returns that sync's age.
     pub fn recent_sync_latency_ms(&self) -> u64 {
-        self.sync_stats.with_locked_sync_times(|times, now_ms| times.recent_sync_latency_ms(now_ms))
+        self.sync_stats
+            .with_locked_sync_latency(|times, now_ms| times.recent_sync_latency_ms(now_ms))
     }
 
     fn index(&self) -> MutexGuard<'_, RaftLogIndex> {
@@ -244,8 +245,8 @@ impl LogStore {
     }
 
     fn send_to_writer(&self, job: LogWriterJob) -> io::Result<()> {
-        self.unfinished_jobs.fetch_add(1, Ordering::AcqRel);
-        if self.jobs.send(job) { Ok(()) } else { Err(writer_ended_error()) }
+        self.unfinished_job_count.fetch_add(1, Ordering::AcqRel);
+        if self.job_sender.send(job) { Ok(()) } else { Err(writer_ended_error()) }
     }
 
     async fn run_writer_job_and_wait(
@@ -304,7 +305,7 @@ impl LogStore {
     /// Waits until [`Self::set_first_kept_index`] has announced the purge of the log entry at
     /// `index`. The purge itself may come later, so the entry may still be on disk when this
     /// returns.
-    pub(crate) async fn wait_until_purged(&self, index: u64) {
+    pub(crate) async fn wait_until_purge_announced(&self, index: u64) {
         // `wait_for` fails only if the channel's sender is dropped. That can't happen, because
         // `self` owns the sender.
         let _ = self.first_kept_index.subscribe().wait_for(|from| index < *from).await;
@@ -463,7 +464,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             && !self.slow_disk_throttle.is_disk_slow();
         // A direct write must not overtake queued jobs. Only openraft's core task calls `append`,
         // so no job can be queued between this check and the write.
-        if alone && self.unfinished_jobs.load(Ordering::Acquire) == 0 {
+        if alone && self.unfinished_job_count.load(Ordering::Acquire) == 0 {
             self.writer
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)

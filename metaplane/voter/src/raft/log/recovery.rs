@@ -24,9 +24,9 @@ pub(super) struct LogTail {
     /// The segment files before the current one, oldest first. Each pair has the segment's number
     /// and the highest Raft log index in the segment. A file is deleted once the log is purged up
     /// to that index.
-    pub(super) older_segments_with_last_index: Vec<(u64, u64)>,
+    pub(super) last_log_index_by_older_segment: Vec<(u64, u64)>,
     /// Highest entry index in the current segment.
-    pub(super) last_index: u64,
+    pub(super) last_log_index_in_segment: u64,
 }
 
 fn damaged_log_error(dir: &Path, number: u64, what: impl std::fmt::Display) -> io::Error {
@@ -80,7 +80,7 @@ pub(super) fn recover(
             return Err(damaged_log_error(dir, number, "frames before it are missing"));
         }
         if i == 0 {
-            index.set_purged(header.last_purged);
+            index.set_last_purged(header.last_purged);
         }
         let replayed = replay_segment_into_index(dir, &header, &bytes, index)?;
         expected = Some(replayed.next_frame_sequence);
@@ -88,7 +88,7 @@ pub(super) fn recover(
             // If frames are missing at the end of this segment, the next iteration detects that.
             // The next segment's header names its first frame's sequence number, which then differs
             // from `expected`.
-            older.push((number, replayed.last_index));
+            older.push((number, replayed.last_log_index));
             continue;
         }
         let file = disk.open(&segment::path(dir, number), OpenMode::Write)?;
@@ -97,8 +97,8 @@ pub(super) fn recover(
             file: Appender::open(disk, &segment::path(dir, number), replayed.end_offset)?,
             segment_number: number,
             next_frame_sequence: replayed.next_frame_sequence,
-            older_segments_with_last_index: older,
-            last_index: replayed.last_index,
+            last_log_index_by_older_segment: older,
+            last_log_index_in_segment: replayed.last_log_index,
         }));
     }
     Ok(None)
@@ -107,7 +107,7 @@ pub(super) fn recover(
 struct ReplayedSegment {
     end_offset: u64,
     next_frame_sequence: u64,
-    last_index: u64,
+    last_log_index: u64,
 }
 
 fn replay_segment_into_index(
@@ -119,7 +119,7 @@ fn replay_segment_into_index(
     let number = header.segment_number;
     let mut at = SEGMENT_HEADER_BYTES;
     let mut sequence = header.first_frame_sequence;
-    let mut last_index = 0;
+    let mut last_log_index = 0;
     while let Some(found) = frame::decode_frame(number, &bytes[at..]) {
         if found.frame_sequence != sequence {
             let text = format!("frame {} where {sequence} should be", found.frame_sequence);
@@ -131,7 +131,7 @@ fn replay_segment_into_index(
                 .map_err(|e| damaged_log_error(dir, number, format!("frame {sequence}: {e}")))?;
             let place = (at + frame::FRAME_HEADER_BYTES + offset) as u64;
             if let LogOp::Append(entry) = &op {
-                last_index = last_index.max(entry.log_id.index);
+                last_log_index = last_log_index.max(entry.log_id.index);
             }
             let location =
                 EntryLocation { segment_number: number, offset: place, length_bytes: taken as u32 };
@@ -145,7 +145,7 @@ fn replay_segment_into_index(
         let text = format!("frame {sequence} is unreadable, but the later frame {later} is valid");
         return Err(damaged_log_error(dir, number, text));
     }
-    Ok(ReplayedSegment { end_offset: at as u64, next_frame_sequence: sequence, last_index })
+    Ok(ReplayedSegment { end_offset: at as u64, next_frame_sequence: sequence, last_log_index })
 }
 
 /// Searches the bytes after an unreadable frame for a valid later frame, and returns that frame's

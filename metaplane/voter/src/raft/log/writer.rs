@@ -9,7 +9,7 @@ use super::super::disk::Disk;
 use super::super::write_gate::SlowDiskThrottle;
 use super::super::{LogId, TypeConfig, Vote};
 use super::frame::{
-    self, EncodedOpSpan, FRAME_HEADER_BYTES, LogOp, SEGMENT_HEADER_BYTES, SegmentHeader,
+    self, FRAME_HEADER_BYTES, LogOp, OpByteRangeInPayload, SEGMENT_HEADER_BYTES, SegmentHeader,
 };
 use super::index::{EntryLocation, RaftLogIndex};
 use super::recovery::LogTail;
@@ -36,7 +36,7 @@ pub(super) enum LogWriterJob {
     /// Appends encoded entries.
     Append {
         payload: Vec<u8>,
-        entries: Vec<(LogId, EncodedOpSpan)>,
+        entries: Vec<(LogId, OpByteRangeInPayload)>,
         flushed: IOFlushed<TypeConfig>,
     },
     /// Drops the log entries after `after`, or with `None` all entries.
@@ -66,20 +66,20 @@ enum DurableWriteWaiter {
 #[derive(Debug)]
 pub(super) struct SyncStats {
     log_opened_at: Instant,
-    times: Mutex<DiskSyncLatency>,
+    sync_latency: Mutex<DiskSyncLatency>,
 }
 
 impl SyncStats {
     pub(super) fn new() -> Self {
-        Self { log_opened_at: Instant::now(), times: Mutex::default() }
+        Self { log_opened_at: Instant::now(), sync_latency: Mutex::default() }
     }
 
     /// Calls `f` with the locked sync statistics, and the time in ms since the log was opened.
-    pub(super) fn with_locked_sync_times<T>(
+    pub(super) fn with_locked_sync_latency<T>(
         &self,
         f: impl FnOnce(&mut DiskSyncLatency, u64) -> T,
     ) -> T {
-        let mut times = self.times.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut times = self.sync_latency.lock().unwrap_or_else(PoisonError::into_inner);
         f(&mut times, self.log_opened_at.elapsed().as_millis() as u64)
     }
 }
@@ -100,7 +100,7 @@ pub(super) struct LogWriter {
 struct GroupCommitBatch {
     payload: Vec<u8>,
     op_count: u32,
-    entries: Vec<(LogId, EncodedOpSpan)>,
+    entries: Vec<(LogId, OpByteRangeInPayload)>,
     waiters: Vec<DurableWriteWaiter>,
     purge_through_log_id: Option<LogId>,
     vote: Option<(Vote, oneshot::Sender<io::Result<()>>)>,
@@ -119,7 +119,7 @@ impl GroupCommitBatch {
                 self.entries.extend(entries.into_iter().map(|(id, s)| {
                     (
                         id,
-                        EncodedOpSpan {
+                        OpByteRangeInPayload {
                             offset_in_frame_payload: base + s.offset_in_frame_payload,
                             ..s
                         },
@@ -285,9 +285,9 @@ impl LogWriter {
             &batch.payload,
         );
         let base = self.tail.file.end_offset() + FRAME_HEADER_BYTES as u64;
-        self.sync_stats.with_locked_sync_times(DiskSyncLatency::record_sync_start);
+        self.sync_stats.with_locked_sync_latency(DiskSyncLatency::record_sync_start);
         self.tail.file.append(&encoded)?;
-        self.sync_stats.with_locked_sync_times(DiskSyncLatency::record_sync_end);
+        self.sync_stats.with_locked_sync_latency(DiskSyncLatency::record_sync_end);
         self.tail.next_frame_sequence += 1;
         {
             let mut index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
@@ -297,8 +297,9 @@ impl LogWriter {
                     offset: base + span.offset_in_frame_payload as u64,
                     length_bytes: span.length_bytes as u32,
                 };
-                index.record_on_disk(log_id, location);
-                self.tail.last_index = self.tail.last_index.max(log_id.index);
+                index.set_entry_disk_location(log_id, location);
+                self.tail.last_log_index_in_segment =
+                    self.tail.last_log_index_in_segment.max(log_id.index);
             }
         }
         if let Some(through) = batch.purge_through_log_id {
@@ -318,11 +319,11 @@ impl LogWriter {
         };
         let file = segment::create(&*self.disk, &self.dir, &header, self.segment_bytes)?;
         self.tail
-            .older_segments_with_last_index
-            .push((self.tail.segment_number, self.tail.last_index));
+            .last_log_index_by_older_segment
+            .push((self.tail.segment_number, self.tail.last_log_index_in_segment));
         self.tail.file = file;
         self.tail.segment_number = header.segment_number;
-        self.tail.last_index = 0;
+        self.tail.last_log_index_in_segment = 0;
         Ok(())
     }
 
@@ -331,11 +332,11 @@ impl LogWriter {
     fn remove_purged_segments(&mut self, last_purged_index: u64) -> io::Result<()> {
         let count = self
             .tail
-            .older_segments_with_last_index
+            .last_log_index_by_older_segment
             .iter()
             .take_while(|(_, last)| *last <= last_purged_index)
             .count();
-        for (number, _) in self.tail.older_segments_with_last_index.drain(..count) {
+        for (number, _) in self.tail.last_log_index_by_older_segment.drain(..count) {
             segment::remove(&*self.disk, &self.dir, number)?;
         }
         if count > 0 { self.disk.sync_dir(&self.dir) } else { Ok(()) }
