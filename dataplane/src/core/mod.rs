@@ -29,9 +29,9 @@
 //!    `write.rs` replies.
 //!
 //! A read goes from `read.rs` to `assembly.rs`, which takes blocks from `dram.rs`, the device or
-//! `fill.rs`. Requests from the metadata leader go to `control.rs`, and uploads from there to
-//! `upload.rs`. All of these modules queue their commands in `io.rs`, with the types of
-//! `pending.rs`.
+//! `fill.rs`. Requests from the metadata leader go to `control.rs`, and from there to
+//! `control_steps.rs` or, for uploads, to `upload.rs`. All of these modules queue their commands in
+//! `io.rs`, with the types of `pending.rs`.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -42,6 +42,7 @@ mod buffer;
 mod call;
 mod capacity;
 mod control;
+mod control_steps;
 mod dram;
 mod event;
 mod fill;
@@ -67,7 +68,7 @@ pub use call::*;
 pub use event::*;
 
 use assembly::BlockRangeRead;
-use control::PendingControlRequest;
+use control_steps::PendingControlRequest;
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::hash::HashMap;

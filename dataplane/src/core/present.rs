@@ -8,7 +8,7 @@
 //! Skipping the journal is safe, because each read names the version of the file's content that it
 //! wants. So cached data of an older version is never returned.
 
-use super::control::{ControlReplyKind, ControlRequestStep};
+use super::control_steps::{ControlReplyKind, ControlRequestStep};
 use super::grants::{FileLayoutVersionComparison, to_backing_object_layout};
 use super::pending::ReplyTo;
 use super::placement::RequestRefusal;

@@ -3,7 +3,8 @@
 //! with the same code, so both end in the same state.
 
 use crate::extent::{BlockRun, ChunkExtent, ExtentDirtyState, ExtentList};
-use crate::index::{ChunkIndexEntry, ExtentsPinnedForFlush, InodeIndexEntry, StoreIndex};
+use crate::index::{InodeIndexEntry, StoreIndex};
+use crate::index_chunks::{ChunkIndexEntry, ExtentsPinnedForFlush};
 use crate::record::{
     BackfillExtentsRecord, BlockMove, CacheFillRecord, JournalRecord, WriteRecord,
 };

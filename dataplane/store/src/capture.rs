@@ -11,10 +11,8 @@ use crate::codec::{LittleEndianReader, PutLittleEndian};
 use crate::device::AlignedBuf;
 use crate::extent::{ChunkExtent, ExtentList};
 use crate::geometry::FORMAT_VERSION;
-use crate::index::{
-    ChunkIndexEntry, ChunkKey, ExtentsPinnedForFlush, InodeIndexEntry, StoreIndex,
-    UnflushedWriteGenerations,
-};
+use crate::index::{ChunkKey, InodeIndexEntry, StoreIndex, UnflushedWriteGenerations};
+use crate::index_chunks::{ChunkIndexEntry, ExtentsPinnedForFlush};
 use crate::types::{BLOCK_SIZE, FileScopeInPg};
 use crate::window::{DedupWindow, DedupWindowEntry};
 use ebb_dataplane_protocol::{

@@ -11,9 +11,9 @@
 //!    of data go into the journal with the record: this is *in-journal data*.
 //! 3. The caller gets the journal batch from `take_batch` (`store.rs`), syncs the data if the batch
 //!    asks for it, and writes the batch with `RWF_DSYNC`. One batch is in flight at a time.
-//! 4. `apply_durable_batch` applies the records in order (`apply.rs`) to the index (`index.rs`),
-//!    and reports which records are now durable. Only then does `read.rs` see the write, and only
-//!    then may the caller acknowledge the write (I1).
+//! 4. `apply_durable_batch` applies the records in order (`apply.rs`) to the index (`index.rs`,
+//!    `index_chunks.rs`), and reports which records are now durable. Only then does `read.rs` see
+//!    the write, and only then may the caller acknowledge the write (I1).
 //! 5. Later `checkpoint.rs` moves in-journal data to data blocks, saves the index (`capture.rs`)
 //!    and updates the superblock (`superblock.rs`). After a crash, `recovery.rs` replays the
 //!    journal from that checkpoint on.
@@ -44,6 +44,7 @@ mod handover_cache;
 #[cfg(feature = "testing")]
 pub mod hostile;
 mod index;
+mod index_chunks;
 mod journal;
 mod memory;
 mod read;

@@ -9,7 +9,8 @@
 //! limits.
 
 use crate::extent::{ChunkExtent, ExtentList};
-use crate::index::{ChunkIndexEntry, ChunkKey, ExtentsPinnedForFlush, InodeIndexEntry, StoreIndex};
+use crate::index::{ChunkKey, InodeIndexEntry, StoreIndex};
+use crate::index_chunks::{ChunkIndexEntry, ExtentsPinnedForFlush};
 use crate::types::FileScopeInPg;
 use crate::window::{DedupWindow, DedupWindowEntry};
 use ebb_dataplane_protocol::{InodeId, SessionId};

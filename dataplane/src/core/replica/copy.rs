@@ -18,7 +18,7 @@
 //!   backfill hasn't begun, it will include the effect of the `FlushDone`.
 //! - All other mutations go to all backups immediately.
 
-use super::lead::Payload;
+use super::stream::Payload;
 use super::{PgPrimaryRole, ReplicationState};
 use crate::core::buffer::Buffer;
 use crate::core::event::{BufferPurpose, IoCommand};
@@ -277,7 +277,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
         let mut due: Vec<(bool, PgId, CoreRef, u64, Option<JournalTicket>)> = Vec::new();
         for (pg, term) in &self.replication.primary_terms_by_pg {
             for (member, m) in &term.backups {
-                let runs = |s: &super::lead::OutgoingReplicationStream<B>| {
+                let runs = |s: &super::stream::OutgoingReplicationStream<B>| {
                     self.replication.outgoing_backfills.iter().any(|c| c.stream_id == s.id)
                 };
                 if let Some(s) = m

@@ -3,24 +3,26 @@
 //!
 //! A write takes this path:
 //!
-//! 1. The primary appends it to its journal. [`lead`] gives it a sequence number, and `ops.rs`
+//! 1. The primary appends it to its journal. [`stream`] gives it a sequence number, and `ops.rs`
 //!    tracks it until it is answered.
-//! 2. [`lead`] sends it to each backup, in order, in that backup's stream.
+//! 2. [`stream`] sends it to each backup, in order, in that backup's stream.
 //! 3. At the backup, [`follow`] appends it in the same order, and acks it when it is durable.
-//! 4. When all backups whose acks are required have acked, [`lead`] lets the primary answer the
+//! 4. When all backups whose acks are required have acked, [`waits`] lets the primary answer the
 //!    client.
 //!
 //! Each replication stream begins with a backfill ([`copy`]), which brings the backup up to date.
 //! [`full`] handles a backup that has no space, on both sides.
 //!
 //! The cluster map names the members, and says which of them are in sync. A primary can only
-//! request changes, in its heartbeat report.
+//! request changes, in its heartbeat report. [`lead`] keeps the primary's state of each member.
 
 pub(crate) mod copy;
 pub(crate) mod follow;
 mod full;
 pub(crate) mod lead;
 mod ops;
+mod stream;
+pub(crate) mod waits;
 
 use super::event::BufferAllocator;
 use super::io::IoTracker;
