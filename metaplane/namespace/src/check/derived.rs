@@ -2,7 +2,7 @@
 //! are missing or wrong.
 
 use crate::StateReader;
-use crate::shards::transfer::OTHER_SHARD_PLACEHOLDER_INODE;
+use crate::shards::history::OTHER_SHARD_PLACEHOLDER_INODE;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
 use crate::state::tables::*;

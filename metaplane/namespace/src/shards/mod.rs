@@ -7,7 +7,16 @@
 //!
 //! A rename from one shard to another is a transaction, which the shards' leaders drive
 //! (`metaplane/src/shards`). `transfer` has its commands. The source shard hands the inodes over,
-//! with their handles and locks, and the destination shard stores them under the same ids.
+//! with their handles and locks, and the destination shard stores them under the same ids
+//! (`moved_inodes`).
+//!
+//! Afterwards the source shard sends requests for these inodes on (`redirects`). The destination
+//! shard remembers where they came from (`history`), and tells the source shard when an old S3
+//! object or a redirect is no longer needed (`messages`).
 
+pub(crate) mod history;
+mod messages;
+mod moved_inodes;
+mod redirects;
 pub(crate) mod routing;
 pub(crate) mod transfer;

@@ -44,7 +44,7 @@
 //! | `X` | id of an on-device store (u128) | number of its abandoned data node |
 //! | `W` | placement group (u16), session, request sequence number | lowest unanswered sequence number, write generation: see [`crate::nodes::windows`] |
 //!
-//! With several metadata shards there are also these tables (see [`crate::shards::transfer`]):
+//! With several metadata shards there are also these tables (see [`crate::shards`]):
 //!
 //! | table | key | value |
 //! |---|---|---|
