@@ -10,8 +10,9 @@
 //!    fetches the attributes that a listing lacks.
 //!
 //! Other programs may change the bucket later, so imported names are checked again after some time.
-//! `outside.rs` scans the bucket for changes, and `seen.rs` records when each range of keys was
-//! last scanned. `revalidate.rs` checks a single file, and `relist.rs` a large directory.
+//! `outside.rs` decides when a check is due. `tracker.rs` records the last checks, with `seen.rs`
+//! for ranges of keys. `scan.rs` scans the bucket for changes, `revalidate.rs` checks a single
+//! file, and `relist.rs` a large directory.
 //!
 //! `owner.rs`, `user_table.rs` and `sweep.rs` maintain the cluster's own objects below `.ebb/`.
 
@@ -26,8 +27,10 @@ pub(crate) mod outside;
 pub(crate) mod owner;
 pub(crate) mod relist;
 pub(crate) mod revalidate;
+mod scan;
 pub(crate) mod seen;
 mod sweep;
+mod tracker;
 mod user_table;
 
 use crate::base::ShardContext;
@@ -59,7 +62,7 @@ pub(crate) struct BucketManager {
     /// One lock for each running LIST that looks for changes by other S3 writers, indexed by the S3
     /// key at which the LIST starts. The locks keep identical LISTs from running at once.
     scan_locks_by_start_key: list::ListingLocks<String>,
-    revalidation_tracker: outside::S3RevalidationTracker,
+    revalidation_tracker: tracker::S3RevalidationTracker,
     /// The Raft term in which this process took ownership of the bucket, or 0 if it doesn't own the
     /// bucket. The process may change the bucket only while it leads in that term.
     pub(crate) raft_term_of_bucket_ownership: AtomicU64,

@@ -12,7 +12,7 @@
 //! 5. `audit.rs` logs the request with its result.
 //!
 //! Data nodes call `nodes.rs`. Operators call `admin.rs`, which uses `status.rs`, `user_table.rs`,
-//! `check.rs` and `dump.rs`.
+//! `flush.rs`, `cache.rs`, `shutdown.rs`, `check.rs` and `dump.rs`.
 //!
 //! Reads are linearizable and mutations are done exactly once, both by Raft and the state machine.
 //! Everything that a peer sends is checked before use: an invalid request is refused and counted,
@@ -23,14 +23,17 @@
 
 mod admin;
 mod audit;
+mod cache;
 mod check;
 mod delegations;
 mod dump;
 mod fetch;
+mod flush;
 mod held;
 mod mutate;
 mod nodes;
 mod query;
+mod shutdown;
 pub(crate) mod status;
 mod token_check;
 mod user_table;

@@ -5,7 +5,7 @@
 //! For file data, the client requests the upload, because only the client knows when the program
 //! calls fsync or close. In both cases the program doesn't wait for uploads of unrelated files.
 
-use super::admin::REQUESTED_FLUSH_STALL_TIMEOUT;
+use super::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::base::fs_error;
 use crate::flush::failures::{FailureCause, S3WriteFailure};
 use crate::flush::overdue::path_has_conflict_suffix;

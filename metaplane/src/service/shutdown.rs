@@ -1,7 +1,7 @@
 //! The in-memory state of a cluster shutdown (`ebb down`): its lease and its progress.
 //!
 //! Each call of `ebb down` renews the lease. If the command is killed, the lease expires and
-//! `leader/shutdown.rs` cancels the shutdown. `server/admin.rs` runs the shutdown itself.
+//! `leader/shutdown.rs` cancels the shutdown. `server/shutdown.rs` runs the shutdown itself.
 
 use ebb_rpc::awake::Instant;
 use tokio::sync::{Mutex, MutexGuard};

@@ -2,7 +2,7 @@
 //! (R79, R80).
 
 use crate::common::*;
-use crate::data::{MIB, OWNER, ROOT, bytes, check, cluster, fs, until, write_at};
+use crate::data_nodes::{MIB, OWNER, ROOT, bytes, check, cluster, fs, until, write_at};
 use ebb_bucket::Operation;
 use ebb_client::SetAttr;
 use ebb_local_s3::fault::{FaultKind, FaultRule};

@@ -5,6 +5,7 @@ mod bucket;
 mod checked;
 mod common;
 mod data;
+mod data_nodes;
 mod faults;
 mod metrics;
 mod names;
@@ -14,6 +15,7 @@ mod renames;
 mod shards;
 mod sizing;
 mod truncates;
+mod under_writes;
 mod voters;
 mod xattrs;
 

@@ -7,13 +7,22 @@
 //! - **Which** node leaves is decided by [`crate::plan`], which never stops a node with the last
 //!   copy of dirty data (I8).
 //!
+//! This file has the algorithm. `load.rs` has the measurements that it decides on, and `reason.rs`
+//! the reasons that it gives.
+//!
 //! docs/run/SIZING.md explains the algorithm to operators. The numbers in the comments below come
 //! from the simulations in `tests/sizing`. There, *cost* is the total running time of all nodes.
 //! The *optimum* is the cost with an autoscaler that knows the future load.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::fmt;
+mod load;
+mod reason;
+
+pub use load::{JobLoad, LoadHistory, LoadSample, PLACEHOLDER_LOAD_TO_START_A_NODE};
+pub use reason::{AutoscaleReason, NodeLimitCause};
+
+use load::SAMPLE_GAP_MAX_MS;
 
 /// The autoscaler adds nodes when their utilization is above this fraction.
 ///
@@ -127,8 +136,6 @@ const SCALE_DOWN_CACHE_HIT_LOSS_MAX: f64 = 0.05;
 /// groups are migrating all that time.
 const SCALE_DOWN_DRAIN_TIME_MAX_S: f64 = 60.0;
 
-/// After this long without a sample the load counts as unknown: the gap could hide a peak.
-const SAMPLE_GAP_MAX_MS: u64 = 5_000;
 /// Lower bound, in ms, of the startup duration that the autoscaler assumes for a node. Samples come
 /// once a second, and can't show shorter times.
 const NODE_STARTUP_DURATION_MIN_MS: u64 = 1_000;
@@ -136,72 +143,6 @@ const NODE_STARTUP_DURATION_MIN_MS: u64 = 1_000;
 /// autoscaler looks back over a multiple of that duration, so this bound limits how many samples a
 /// [`LoadHistory`] must keep.
 const NODE_STARTUP_DURATION_MAX_MS: u64 = 600_000;
-/// Maximum age in ms of the load samples in a [`LoadHistory`]: 30 minutes. The autoscaler never
-/// looks further back. Its longest period is the timeout for requested nodes to start:
-/// [`NODE_STARTUP_TIMEOUT_MULTIPLIER`] (3) times [`NODE_STARTUP_DURATION_MAX_MS`] (10 minutes).
-const SAMPLE_AGE_MAX_MS: u64 = 1_800_000;
-/// Number of expired load samples at which a [`LoadHistory`] drops them, all at once.
-const LOAD_HISTORY_PRUNE_BATCH_SIZE: usize = 100;
-
-/// A tiny made-up load, as a fraction of one node's capacity. It is reported when no data node is
-/// running and a client asks for one. Any load above zero makes the autoscaler start a node.
-pub const PLACEHOLDER_LOAD_TO_START_A_NODE: f64 = 0.001;
-
-/// One measurement of the cluster's load and stored data, as input to autoscaling. Samples are
-/// taken once a second. Byte counts and rates are totals over all data nodes.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct LoadSample {
-    /// The time of the sample, by a monotonic clock.
-    pub sampled_at_ms: u64,
-    /// The sum of all data nodes' utilizations: three nodes at 50 % give 1.5. Each node counts with
-    /// its busiest resource (bytes/s, requests/s, processor or device), averaged over 3 s.
-    pub summed_node_utilization: f64,
-    /// The time that requests queue for a node's processor or device, divided by their service
-    /// time; 0 without requests. Waiting for S3, or for a placement group to migrate to another
-    /// node, doesn't count, because more nodes wouldn't shorten that wait.
-    pub queue_to_service_time_ratio: f64,
-    /// Bytes that data nodes can't evict: dirty data, blocks kept for a running flush, and the
-    /// temporary files of jobs. Nodes also report how full they are
-    /// ([`ebb_dataplane_protocol::control::CoreStats::pressure_permille`]). If those reports imply
-    /// more bytes, the higher number is used.
-    pub unevictable_bytes: u64,
-    /// Bytes of dirty data, which S3 doesn't have yet.
-    pub dirty_bytes: u64,
-    /// Bytes of clean data in the nodes' caches.
-    pub clean_cached_bytes: u64,
-    /// Throughput of the reads that were answered from the cache.
-    pub cache_hit_bytes_per_s: u64,
-    /// Throughput of the reads that went to S3, but would have been cache hits with one more node.
-    pub ghost_hit_bytes_per_s: u64,
-    /// How fast dirty data can be flushed to S3, in bytes/s. While no flush is running, this is the
-    /// rate that was last measured. 0: S3 is unreachable.
-    pub s3_flush_capacity_bytes_per_s: u64,
-    /// The desired number of data nodes when this sample was taken.
-    pub desired_node_count: u32,
-    /// Number of active data nodes.
-    pub active_node_count: u32,
-    /// Number of data nodes that are on their way out of the cluster. Counts both nodes that the
-    /// controller drains, and nodes that leave by themselves, for example after SIGTERM.
-    pub leaving_node_count: u32,
-}
-
-/// The announced and the measured load of one running job, which is a workload with a temporary
-/// directory of its own. A job announces its expected needs as *hints* when it begins. A hint that
-/// the job didn't give is 0.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct JobLoad {
-    /// How long the job has been running, in ms.
-    pub running_time_ms: u64,
-    /// The peak throughput in bytes/s that the job announced at its start; 0 if it gave no hint.
-    pub hinted_bytes_per_s: u64,
-    /// The space in bytes that a job expects to need for its temporary files, as announced at the
-    /// job's start; 0 if it gave no hint.
-    pub hinted_capacity_bytes: u64,
-    /// The job's current throughput.
-    pub measured_bytes_per_s: u64,
-    /// The space in bytes that the job's files are estimated to use now.
-    pub used_bytes: u64,
-}
 
 /// The capacity of a node, and the operator's limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -222,36 +163,6 @@ pub struct AutoscalePolicy {
     /// The setting or resource from which `nodes_max` comes. It is shown to the operator when the
     /// maximum prevents a scale-up.
     pub node_limit_cause: NodeLimitCause,
-}
-
-/// What limits the number of data nodes: a setting, or a resource of this machine.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum NodeLimitCause {
-    /// The number of data nodes is limited by the operator's `--max`. Also used for the default
-    /// maximum of nodes on other machines.
-    #[default]
-    Max,
-    /// The limit is this machine's number of processors. That is the default maximum for nodes on
-    /// one machine, if the operator gave no `--max`.
-    Processors,
-    /// The limit is this machine's disk: no further node fits without using the space that is kept
-    /// free for the metadata server.
-    Disk,
-    /// The limit is this machine's memory: too little is free for a further node.
-    Memory,
-}
-
-impl NodeLimitCause {
-    /// Returns the end of a message for the operator that explains why there can be at most `max`
-    /// nodes, such as "the disk has room for 4".
-    pub fn explain_limit(self, max: u32) -> String {
-        match self {
-            Self::Max => format!("the maximum is {max}"),
-            Self::Processors => format!("the default maximum on this machine is {max}"),
-            Self::Disk => format!("the disk has room for {max}"),
-            Self::Memory => format!("the memory has room for {max}"),
-        }
-    }
 }
 
 /// How many nodes there should be, and why.
@@ -626,248 +537,5 @@ impl AutoscaleInputs<'_> {
     }
 }
 
-/// Why the autoscaler recommends a certain number of data nodes. `Display` formats the reason as a
-/// sentence.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum AutoscaleReason {
-    /// No load sample has been taken yet.
-    NoSamples,
-    /// The last load sample is too old to decide on.
-    Stale { age_ms: u64 },
-    /// The autoscaler doesn't scale down, because a measurement is missing or invalid.
-    Unknown,
-    /// The recommendation is `nodes`, because the operator configured that as the minimum
-    /// ([`AutoscalePolicy::nodes_min`]).
-    Minimum { nodes: u32 },
-    /// The load or the data calls for `wanted` nodes, but the recommendation is capped at `max`
-    /// ([`AutoscalePolicy::nodes_max`]). `limit` says where that maximum comes from.
-    Limit { wanted: u32, max: u32, limit: NodeLimitCause },
-    /// The cluster doesn't scale to zero, because a job (a workload with a temporary directory) is
-    /// running. The autoscaler keeps one node for each configured replica, so one node without
-    /// replication.
-    Job,
-    /// The autoscaler raised the node count to `copies`, the number of replicas, because each
-    /// replica of dirty data needs a node of its own.
-    Copies { copies: u32 },
-    /// The recommendation is `nodes`, because that many nodes are needed to hold the data that
-    /// can't be evicted. `bytes` is the dirty part of that data.
-    Data { bytes: u64, nodes: u32 },
-    /// The cluster scales up from zero nodes, because a client needs to read or write data.
-    Wake,
-    /// The cluster scales up to `nodes`, because of the clients' reads and writes. `speed` is that
-    /// load, measured in fully busy nodes: three nodes at 50 % give 1.5.
-    Load { speed: f64, nodes: u32 },
-    /// The cluster scales up to `nodes` in advance, because jobs that have just begun announced
-    /// that they will need more throughput or space.
-    Hints { nodes: u32 },
-    /// The cluster scales up from `active` to `nodes` nodes, because the active nodes are almost
-    /// fully utilized. `speed` is the load, measured in fully busy nodes: two nodes at 95 % give
-    /// 1.9.
-    Busy { active: u32, speed: f64, nodes: u32 },
-    /// The cluster scales up from `active` to `nodes` nodes, because requests wait too long in the
-    /// nodes' queues.
-    Waits { active: u32, nodes: u32 },
-    /// The cache is too small: one more node would turn this many bytes/s of S3 reads into hits.
-    Cache { bytes_per_s: u64 },
-    /// The autoscaler keeps the node count, because it is waiting for `nodes` nodes to finish
-    /// starting.
-    Starting { nodes: u32 },
-    /// The autoscaler keeps the node count, because it is waiting for `nodes` nodes to finish
-    /// draining.
-    Leaving { nodes: u32 },
-    /// The autoscaler doesn't scale down yet. It first needs load samples for the last `window_ms`,
-    /// and its history is shorter.
-    Watching { window_ms: u64 },
-    /// The autoscaler doesn't scale down, because requests had to wait too long in the nodes'
-    /// queues at some point in the last `window_ms`.
-    Waited { window_ms: u64 },
-    /// No node leaves, because the load comes in bursts that need this many nodes.
-    Bursts { nodes: u32 },
-    /// The autoscaler doesn't scale down, because the cache would become too small. With only
-    /// `nodes` nodes, another `bytes_per_s` of reads would go to S3.
-    Hits { bytes_per_s: u64, nodes: u32 },
-    /// The autoscaler doesn't scale down, because the removed nodes couldn't flush their dirty data
-    /// in time: S3 is too slow or unreachable.
-    Flush { dirty_bytes: u64 },
-    /// The load needs as many nodes as there are.
-    RightSize { nodes: u32 },
-    /// The cluster scales down, because this many nodes would have been enough during the last
-    /// `window_ms`.
-    Fits { window_ms: u64, nodes: u32 },
-}
-
-impl fmt::Display for AutoscaleReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let percent = |share: f64| (share * 100.0).round();
-        let s = |ms: u64| ms / 1000;
-        let is = |nodes: u32| if nodes == 1 { "is" } else { "are" };
-        match *self {
-            Self::NoSamples => write!(f, "nothing is known about the load yet"),
-            Self::Stale { age_ms } => {
-                write!(f, "the last stats are {} s old: nothing changes", s(age_ms))
-            }
-            Self::Unknown => write!(f, "some stats are missing: no node leaves"),
-            Self::Minimum { nodes } => write!(f, "the minimum is {}", DisplayNodeCount(nodes)),
-            Self::Limit { wanted, max, limit } => {
-                write!(
-                    f,
-                    "{} would be better, but {}",
-                    DisplayNodeCount(wanted),
-                    limit.explain_limit(max)
-                )
-            }
-            Self::Job => write!(f, "a job runs"),
-            Self::Copies { copies } => {
-                write!(f, "{copies} copies of dirty data need {}", DisplayNodeCount(copies))
-            }
-            Self::Data { bytes, nodes } => {
-                write!(
-                    f,
-                    "{} that S3 doesn't have yet need {}",
-                    DisplayBytes(bytes),
-                    DisplayNodeCount(nodes)
-                )
-            }
-            Self::Wake => write!(f, "a client needs a node"),
-            Self::Load { speed, nodes } => {
-                let busy = percent(speed / f64::from(nodes.max(1)));
-                write!(
-                    f,
-                    "the load needs {}, and keeps them {busy} % busy",
-                    DisplayNodeCount(nodes)
-                )
-            }
-            Self::Hints { nodes } => {
-                write!(f, "the load and the hints of new jobs need {}", DisplayNodeCount(nodes))
-            }
-            Self::Busy { active, speed, nodes } => {
-                let busy = percent(speed / f64::from(active.max(1)));
-                let (are, active) = (is(active), DisplayNodeCount(active));
-                write!(f, "{active} {are} {busy} % busy, so {} are wanted", DisplayNodeCount(nodes))
-            }
-            Self::Waits { active, nodes } => {
-                write!(
-                    f,
-                    "requests wait for {}, so {} are wanted",
-                    DisplayNodeCount(active),
-                    DisplayNodeCount(nodes)
-                )
-            }
-            Self::Cache { bytes_per_s } => {
-                let bytes = DisplayBytes(bytes_per_s);
-                write!(f, "one more node would answer {bytes}/s that S3 answers now")
-            }
-            Self::Bursts { nodes } => {
-                write!(f, "the load comes in bursts, so {} stay", DisplayNodeCount(nodes))
-            }
-            Self::Starting { nodes } => {
-                write!(f, "{} {} starting", DisplayNodeCount(nodes), is(nodes))
-            }
-            Self::Leaving { nodes } => {
-                write!(f, "{} {} leaving", DisplayNodeCount(nodes), is(nodes))
-            }
-            Self::Watching { window_ms } => {
-                write!(f, "no node leaves until the load has been watched for {} s", s(window_ms))
-            }
-            Self::Waited { window_ms } => {
-                write!(f, "requests had to wait in the last {} s: no node leaves", s(window_ms))
-            }
-            Self::Hits { bytes_per_s, nodes } => {
-                let lost = DisplayBytes(bytes_per_s);
-                write!(f, "with {} the cache would miss {lost}/s more", DisplayNodeCount(nodes))
-            }
-            Self::Flush { dirty_bytes } => {
-                let dirty = DisplayBytes(dirty_bytes);
-                write!(f, "S3 is too slow for {dirty} of dirty data: no node leaves")
-            }
-            Self::RightSize { nodes: 0 } => write!(f, "no node is needed"),
-            Self::RightSize { nodes } => {
-                write!(f, "{} {} right for the load", DisplayNodeCount(nodes), is(nodes))
-            }
-            Self::Fits { window_ms, nodes: 0 } => {
-                write!(f, "no node was needed in the last {} s", s(window_ms))
-            }
-            Self::Fits { window_ms, nodes } => {
-                write!(
-                    f,
-                    "the load of the last {} s fits on {}",
-                    s(window_ms),
-                    DisplayNodeCount(nodes)
-                )
-            }
-        }
-    }
-}
-
-/// Formats a number of nodes for a message, as in "1 node" or "3 nodes".
-struct DisplayNodeCount(u32);
-
-impl fmt::Display for DisplayNodeCount {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} node{}", self.0, if self.0 == 1 { "" } else { "s" })
-    }
-}
-
-/// Formats a number of bytes for a message, as in "1.5 GB".
-struct DisplayBytes(u64);
-
-impl fmt::Display for DisplayBytes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let units = [(1_000_000_000_000, "TB"), (1_000_000_000, "GB"), (1_000_000, "MB")];
-        match units.iter().find(|(size, _)| self.0 >= *size) {
-            Some((size, unit)) => write!(f, "{:.1} {unit}", self.0 as f64 / *size as f64),
-            None => write!(f, "{} KB", self.0.div_ceil(1000)),
-        }
-    }
-}
-
-/// The recent load samples that [`recommend_node_count`] decides on: one a second, up to
-/// `SAMPLE_AGE_MAX_MS` old.
-#[derive(Clone, Debug, Default)]
-pub struct LoadHistory {
-    samples: Vec<LoadSample>,
-}
-
-impl LoadHistory {
-    /// Adds the newest load sample, and drops samples that are too old for any decision.
-    ///
-    /// If the previous sample is from the same second, the two are merged, with the higher
-    /// utilization and queueing time.
-    ///
-    /// If more than [`SAMPLE_GAP_MAX_MS`] passed since the previous sample, the history is cleared,
-    /// as after a restart of the controller. The cluster can then grow at once, but shrinks only
-    /// when enough new samples have been collected.
-    pub fn push(&mut self, mut sample: LoadSample) {
-        if let Some(last) = self.samples.last().copied() {
-            if sample.sampled_at_ms < last.sampled_at_ms
-                || sample.sampled_at_ms - last.sampled_at_ms > SAMPLE_GAP_MAX_MS
-            {
-                self.samples.clear();
-            } else if sample.sampled_at_ms / 1000 == last.sampled_at_ms / 1000 {
-                sample.summed_node_utilization =
-                    sample.summed_node_utilization.max(last.summed_node_utilization);
-                sample.queue_to_service_time_ratio =
-                    sample.queue_to_service_time_ratio.max(last.queue_to_service_time_ratio);
-                self.samples.pop();
-            }
-        }
-        let old = |s: &LoadSample| {
-            s.sampled_at_ms.saturating_add(SAMPLE_AGE_MAX_MS) < sample.sampled_at_ms
-        };
-        let old = self.samples.partition_point(old);
-        // Drop expired samples in batches, because each `drain` moves all the others.
-        if old >= LOAD_HISTORY_PRUNE_BATCH_SIZE {
-            self.samples.drain(..old);
-        }
-        self.samples.push(sample);
-    }
-
-    /// Returns the recent measurements of the cluster's load, oldest first.
-    pub fn samples(&self) -> &[LoadSample] {
-        &self.samples
-    }
-}
-
 #[cfg(test)]
-#[path = "size_tests.rs"]
 mod tests;

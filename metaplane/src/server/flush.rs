@@ -1,0 +1,364 @@
+//! A requested flush, as by `ebb flush`: uploads what is dirty in a subtree, waits for the deletes
+//! of old S3 objects, and reports what failed. [`crate::flush`] does the uploads and deletes.
+
+use crate::base::fs_error;
+use crate::flush::failures::FailureCause;
+use crate::flush::flusher::{FlushResult, is_ready_to_flush};
+use crate::service::MetadataShardService;
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::FsResult;
+use ebb_metaplane_protocol::admin::FlushReport;
+use ebb_namespace::FlushStage;
+use ebb_rpc::awake::Instant;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Number of inodes that a subtree traversal visits in one read of the state.
+pub(super) const INODES_PER_TREE_WALK_STEP: usize = 1_000;
+/// Maximum number of failures that a flush report lists by name.
+pub(super) const REPORTED_FLUSH_FAILURES_MAX: usize = 20;
+/// Number of failed attempts after which a requested flush gives an inode up.
+const FLUSH_ATTEMPTS_MAX: usize = 4;
+/// Minimum time for which a requested flush to S3 keeps retrying a file. A data node that is too
+/// busy for the flush may have time a moment later.
+const FLUSH_RETRY_TOTAL_TIME_MIN: Duration = Duration::from_secs(3);
+/// How long a requested flush waits for a blocked upload or delete. The cause may be an S3 key that
+/// another file still uses, an unanswered S3 request, or a data node that doesn't reply. Time in
+/// which another flush is uploading the file doesn't count.
+pub(super) const REQUESTED_FLUSH_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a requested flush waits for a new leader to take ownership of the bucket.
+const BUCKET_OWNERSHIP_WAIT_MAX: Duration = Duration::from_secs(10);
+/// The first pause between two attempts of a requested flush. It doubles after each failure.
+pub(super) const FLUSH_RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
+const FLUSH_RETRY_DELAY_MAX: Duration = Duration::from_millis(800);
+
+/// The failure record of a file that a requested flush couldn't upload yet.
+struct FileFlushFailure {
+    failing_since: Instant,
+    /// How many attempts to flush the file have failed. An attempt that was skipped, or blocked by
+    /// a busy S3 key, doesn't count.
+    failed_attempt_count: usize,
+    reason: String,
+}
+
+impl FileFlushFailure {
+    fn new() -> Self {
+        Self { failing_since: Instant::now(), failed_attempt_count: 0, reason: String::new() }
+    }
+
+    fn should_give_up(&self) -> bool {
+        let long = self.failing_since.elapsed();
+        self.failed_attempt_count >= FLUSH_ATTEMPTS_MAX && long >= FLUSH_RETRY_TOTAL_TIME_MIN
+            || long >= REQUESTED_FLUSH_STALL_TIMEOUT
+    }
+}
+
+impl MetadataShardService {
+    /// Flushes everything in a subtree that is dirty now. Also waits until this metadata shard has
+    /// deleted the old S3 objects of all earlier renames and removals. The returned report counts
+    /// the uploads and deletes that couldn't be completed.
+    pub(crate) async fn sync_subtree(self: &Arc<Self>, root: InodeId) -> FsResult<FlushReport> {
+        let mut report = FlushReport::default();
+        let term = self.voter.leading_term();
+        self.wait_for_queued_changes(root).await?;
+        self.flush_subtree(term, root, &mut report).await?;
+        let open = self
+            .move_unlinked_files_to_temp_keys(term, REQUESTED_FLUSH_STALL_TIMEOUT, |_| true)
+            .await?;
+        self.add_undeleted_objects_to_report(&mut report, open);
+        self.wait_for_all_object_deletes(term, &mut report).await?;
+        Ok(report)
+    }
+
+    /// Flushes everything in a subtree that is dirty now.
+    pub(super) async fn flush_subtree(
+        self: &Arc<Self>,
+        term: Option<u64>,
+        root: InodeId,
+        report: &mut FlushReport,
+    ) -> FsResult<()> {
+        // A directory rename changes the S3 keys of all files below the directory, and a background
+        // tree walk marks those files dirty. Waits for pending walks first, so that the flush
+        // misses none of these files.
+        let last =
+            self.voter.read_local_state(|_, r| r.last_dir_rename_id()).map_err(fs_error)??;
+        while !self
+            .voter
+            .read_local_state(|_, r| r.are_dir_renames_done_up_to(last))
+            .map_err(fs_error)??
+        {
+            self.check_still_leader(term)?;
+            self.loop_wakeups.background_tree_walk_due.notify_one();
+            tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
+        }
+        let (mut walk, own) = self
+            .voter
+            .read_local_state(|_, r| r.begin_dirty_subtree_walk(root))
+            .map_err(fs_error)??;
+        let mut found: Vec<InodeId> = own.into_iter().map(|d| d.inode).collect();
+        loop {
+            if !walk.is_done() {
+                let dirty = self.voter.read_local_state_then_yield(|_, r| {
+                    r.next_dirty_inodes_in_subtree(&mut walk, INODES_PER_TREE_WALK_STEP)
+                });
+                let dirty = dirty.await.map_err(fs_error)??;
+                found.extend(dirty.into_iter().map(|d| d.inode));
+            }
+            if found.len() >= INODES_PER_TREE_WALK_STEP || walk.is_done() {
+                let mut these = std::mem::take(&mut found);
+                self.flush_with_retries(term, these.clone(), report).await?;
+                // Each name of a hard-linked file has its own S3 object. So a new hard link must be
+                // flushed, even if the file itself is clean.
+                these.extend(walk.is_done().then_some(root));
+                let links = self
+                    .voter
+                    .read_local_state(|_, r| r.hard_links_needing_flush(&these))
+                    .map_err(fs_error)??;
+                self.flush_with_retries(term, links, report).await?;
+            }
+            if walk.is_done() && found.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Waits until the S3 objects with the keys in `due` are deleted, but not beyond the deadline
+    /// `end`. Returns the keys whose objects aren't deleted yet.
+    pub(crate) async fn wait_for_object_deletes(
+        &self,
+        mut due: Vec<String>,
+        end: Instant,
+    ) -> FsResult<Vec<String>> {
+        loop {
+            let still = self.voter.read_local_state(|_, r| -> FsResult<Vec<String>> {
+                let mut still = Vec::new();
+                for key in due {
+                    if r.is_s3_object_delete_pending(&key)? {
+                        still.push(key);
+                    }
+                }
+                Ok(still)
+            });
+            due = still.map_err(fs_error)??;
+            if due.is_empty() || Instant::now() >= end {
+                return Ok(due);
+            }
+            self.flusher.trigger_s3_deletes_now();
+            tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
+        }
+    }
+
+    /// Adds to a flush report the S3 keys whose objects should have been deleted, but still exist.
+    fn add_undeleted_objects_to_report(&self, report: &mut FlushReport, keys: Vec<String>) {
+        report.dirty_inode_count += keys.len() as u64;
+        for key in keys
+            .into_iter()
+            .take(REPORTED_FLUSH_FAILURES_MAX.saturating_sub(report.failed_paths_and_reasons.len()))
+        {
+            let why = match self.flusher.flush_tracker.failures_by_s3_key.get(&key) {
+                Some(failure) => failure.message_with_advice(),
+                None => "removed or renamed here, but not yet deleted from the bucket".to_owned(),
+            };
+            report.failed_paths_and_reasons.push((key, why));
+        }
+    }
+
+    /// Waits for the pending deletes of S3 objects, and adds those that fail to `report`. This
+    /// includes the old objects of files that were renamed into this metadata shard from another
+    /// shard.
+    async fn wait_for_all_object_deletes(
+        &self,
+        term: Option<u64>,
+        report: &mut FlushReport,
+    ) -> FsResult<()> {
+        let (failures, asked) =
+            (&self.flusher.flush_tracker.failures_by_s3_key, std::time::Instant::now());
+        failures.end_backoff_where(|_| true);
+        let is_refused = |key: &String| {
+            failures
+                .get(key)
+                .is_some_and(|f| f.cause != FailureCause::Transient && f.last_failed_at >= asked)
+        };
+        let mut after: Option<String> = None;
+        loop {
+            let due = self
+                .voter
+                .read_local_state_then_yield(|_, r| {
+                    r.s3_keys_awaiting_delete(after.as_deref(), INODES_PER_TREE_WALK_STEP)
+                })
+                .await;
+            let mut due = due.map_err(fs_error)??;
+            let Some(last) = due.last() else { break };
+            after = Some(last.clone());
+            let mut progressed = Instant::now();
+            while !due.is_empty() {
+                self.check_still_leader(term)?;
+                let before = due.len();
+                due = self
+                    .wait_for_object_deletes(due, Instant::now() + FLUSH_RETRY_DELAY_MAX)
+                    .await?;
+                if due.iter().all(is_refused) {
+                    self.add_undeleted_objects_to_report(report, std::mem::take(&mut due));
+                } else if due.len() < before {
+                    progressed = Instant::now();
+                } else if progressed.elapsed() >= REQUESTED_FLUSH_STALL_TIMEOUT {
+                    self.add_undeleted_objects_to_report(report, due);
+                    return Ok(());
+                }
+            }
+        }
+        self.wait_for_deletes_in_other_shards(term, report).await
+    }
+
+    /// Waits until other metadata shards have deleted the old S3 objects of the files that were
+    /// renamed from there into this shard.
+    pub(super) async fn wait_for_deletes_in_other_shards(
+        &self,
+        term: Option<u64>,
+        report: &mut FlushReport,
+    ) -> FsResult<()> {
+        let begun = Instant::now();
+        let last = self
+            .voter
+            .read_local_state(|_, r| r.last_shard_message_number())
+            .map_err(fs_error)??;
+        loop {
+            let untaken = self
+                .voter
+                .read_local_state(|_, r| r.pending_cross_shard_key_deletes(last))
+                .map_err(fs_error)??;
+            if untaken.is_empty() {
+                return Ok(());
+            }
+            if begun.elapsed() >= REQUESTED_FLUSH_STALL_TIMEOUT {
+                self.add_undeleted_objects_to_report(report, untaken);
+                return Ok(());
+            }
+            self.check_still_leader(term)?;
+            self.loop_wakeups.outgoing_shard_messages_pending.notify_one();
+            tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
+        }
+    }
+
+    /// Flushes these inodes to S3, and retries until each inode was uploaded once or has failed too
+    /// often.
+    async fn flush_with_retries(
+        self: &Arc<Self>,
+        term: Option<u64>,
+        inodes: Vec<InodeId>,
+        report: &mut FlushReport,
+    ) -> FsResult<()> {
+        let mut waiting: BTreeSet<InodeId> = inodes.into_iter().collect();
+        let mut failures: HashMap<InodeId, FileFlushFailure> = HashMap::new();
+        let (mut pause, mut refused) = (FLUSH_RETRY_DELAY_MIN, HashSet::new());
+        let begun = Instant::now();
+        while !waiting.is_empty() {
+            self.check_still_leader(term)?;
+            if !self.bucket_manager.can_upload() && begun.elapsed() < BUCKET_OWNERSHIP_WAIT_MAX {
+                // A new leader first has to take ownership of the bucket.
+                tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
+                continue;
+            }
+            let ids: Vec<InodeId> = waiting.iter().copied().collect();
+            let states = self
+                .voter
+                .read_local_state(|_, r| -> FsResult<Vec<_>> {
+                    ids.iter()
+                        .map(|id| Ok((*id, r.begin_dirty_subtree_walk(*id).ok().and_then(|w| w.1))))
+                        .collect()
+                })
+                .map_err(fs_error)??;
+            let mut ready = Vec::new();
+            let mut inodes_needing_attrs = Vec::new();
+            for (id, state) in states {
+                let Some(d) = state else {
+                    // The inode is no longer dirty: another flush has uploaded it, or it was
+                    // removed.
+                    waiting.remove(&id);
+                    report.flushed_inode_count += 1;
+                    continue;
+                };
+                if self.flusher.flush_tracker.is_inode_being_flushed(id) {
+                    // A concurrent flush is already uploading the file. Reset `failing_since`, so
+                    // that the time spent waiting for that upload doesn't count towards giving up
+                    // on the file.
+                    failures.entry(id).and_modify(|f| f.failing_since = Instant::now());
+                } else if d.needs_attrs_from_s3 {
+                    inodes_needing_attrs.push(id);
+                } else if is_ready_to_flush(&d) {
+                    ready.push(id);
+                } else {
+                    let f = failures.entry(id).or_insert_with(FileFlushFailure::new);
+                    f.reason = match d.stage {
+                        FlushStage::Flushing(..) => "its last request got no reply".into(),
+                        _ => "a data node doesn't answer".into(),
+                    };
+                    self.flusher.trigger_s3_deletes_now();
+                }
+            }
+            let mut paused = ready.is_empty();
+            let mut failed = false;
+            let mut results = self.flusher.fetch_missing_attrs_from_s3(inodes_needing_attrs).await;
+            for batch in ready.chunks(INODES_PER_TREE_WALK_STEP) {
+                results.extend(self.flusher.flush_inodes_and_key_occupants(batch.to_vec()).await);
+            }
+            for (id, result) in results {
+                refused.extend(matches!(result, FlushResult::Refused(_)).then_some(id));
+                let (attempts, why) = match result {
+                    FlushResult::Done(bytes) => {
+                        waiting.remove(&id);
+                        report.flushed_inode_count += 1;
+                        report.uploaded_bytes += bytes;
+                        continue;
+                    }
+                    FlushResult::Skipped => {
+                        paused = true;
+                        (0, "it can't be flushed now".into())
+                    }
+                    FlushResult::Failed(why) | FlushResult::Refused(why) => (1, why),
+                    FlushResult::Blocked(_) => (0, "its key is busy".into()),
+                };
+                failed |= !paused || attempts > 0;
+                let f = failures.entry(id).or_insert_with(FileFlushFailure::new);
+                (f.failed_attempt_count, f.reason) = (f.failed_attempt_count + attempts, why);
+            }
+            let given_up: Vec<InodeId> = failures
+                .iter()
+                // A file isn't reported as failed while another flush is uploading it, because that
+                // flush may succeed.
+                .filter(|(id, f)| {
+                    f.should_give_up() && !self.flusher.flush_tracker.is_inode_being_flushed(**id)
+                })
+                .filter(|(id, _)| waiting.contains(id))
+                .map(|(id, _)| *id)
+                .collect();
+            for id in given_up {
+                waiting.remove(&id);
+                report.dirty_inode_count += 1;
+                report.is_refused_by_s3 |= refused.contains(&id);
+                if report.failed_paths_and_reasons.len() < REPORTED_FLUSH_FAILURES_MAX {
+                    let why = self
+                        .flusher
+                        .flush_failure_reason(id)
+                        .or(failures.remove(&id).map(|f| f.reason));
+                    let why = why.unwrap_or_default();
+                    report.failed_paths_and_reasons.push((self.path_text(id), why));
+                }
+            }
+            if (paused || failed) && !waiting.is_empty() {
+                // After each flush attempt, the data nodes keep the file's blocks pinned until they
+                // learn the outcome. Wakes the loop that notifies them, so that failed attempts
+                // don't hold space.
+                self.loop_wakeups.notifications_to_nodes_pending.notify_one();
+                tokio::time::sleep(pause).await;
+                pause = if failed {
+                    (pause * 2).min(FLUSH_RETRY_DELAY_MAX)
+                } else {
+                    FLUSH_RETRY_DELAY_MIN
+                };
+            }
+        }
+        Ok(())
+    }
+}
