@@ -257,7 +257,7 @@ impl Autoscaler {
             hit_bytes += delta(|c| c.read_bytes) * hits / (hits + misses).max(1);
         }
         self.client_io_bytes_per_s = per_s(bytes);
-        if utilization > RELIABLE_STATS_UTILIZATION_MIN {
+        if utilization > RELIABLE_STATS_UTILIZATION_MIN && busy > 0.0 {
             let seen = (bytes as f64 * 1000.0 / busy) as u64;
             self.node_peak_bytes_per_s = self.node_peak_bytes_per_s.max(seen);
         }

@@ -115,7 +115,7 @@ async fn run_server_until_shutdown(
         background_runtime,
         bucket,
         fair_queue,
-        rpc_counters: rpc_counters,
+        rpc_counters,
     };
     let mut shards = Vec::new();
     for shard in 0..config.shards {
@@ -197,6 +197,7 @@ impl ProcessResources {
             session_renewals: Default::default(),
             compensated_leader_stall_time: Default::default(),
             last_shutdown_request_time: Default::default(),
+            shard_shutdown_progress: Default::default(),
             node_count_change_reason: Default::default(),
             load_history: Default::default(),
             controller_warnings: Default::default(),

@@ -354,6 +354,9 @@ def test_a_file_that_another_mount_keeps_open_ends_no_delegation():
         finish(program)
 
 
+MAP_LOCKED = 0x2000
+
+
 def test_a_mount_keeps_the_pages_of_a_file_that_only_it_changes():
     with cluster(nodes=1) as c:
         m, other, size = c.mount(), c.mount("other"), 1 << 20
@@ -361,6 +364,8 @@ def test_a_mount_keeps_the_pages_of_a_file_that_only_it_changes():
         with open(m / "f", "w+b", buffering=0) as file, open(m / "clock", "rb", 0) as clock:
             fd = file.fileno()
             file.write(bytes(size))
+            # Linux may reclaim a page at any time, unless it is locked. A mount can still drop it.
+            locked = mmap.mmap(fd, size, mmap.MAP_SHARED | MAP_LOCKED, mmap.PROT_READ)
 
             def read_bytes():
                 return mount_stats(m)["node_reads"]["bytes"]
@@ -382,6 +387,7 @@ def test_a_mount_keeps_the_pages_of_a_file_that_only_it_changes():
                 wait_for("a refresh", lambda: os.pread(clock.fileno(), 1, 0) == b"%d" % n)
                 os.pread(fd, size, 0)
                 check(read_bytes() - before < size / 2, f"change {n} has dropped the pages")
+            locked.close()
 
 
 def test_a_mount_waits_for_no_lease_or_delegation_of_its_own():

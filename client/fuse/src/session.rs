@@ -110,11 +110,7 @@ impl FuseSession {
             let serve = move || drop(end.try_send(dispatcher.read_requests()));
             std::thread::Builder::new().name("ebb-fuse".to_owned()).spawn(serve)?;
         }
-        Ok(Self {
-            dispatcher: dispatcher,
-            inherited_takeover_notes: takeover_notes,
-            thread_results,
-        })
+        Ok(Self { dispatcher, inherited_takeover_notes: takeover_notes, thread_results })
     }
 
     /// Returns the pending system calls whose FUSE requests the kernel has resent. The mount's

@@ -1,6 +1,7 @@
 //! Opens the client's session with the metadata plane, and replaces the session when it has expired
 //! (PROTOCOL §5). `watch.rs` keeps the session alive.
 
+use super::cluster::pause_before_retry;
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
 use crate::base::error::{ClientError, unexpected_reply_error};
@@ -49,8 +50,19 @@ async fn request_session(
     getrandom::fill(&mut random)
         .map_err(|e| ClientError::Metadata(format!("no random bytes: {e}")))?;
     let client = client.unwrap_or(u128::from_le_bytes(random));
-    let call = SessionCall::Open { client, label: label.to_owned() };
-    match meta.call(&Request::Session(call), timeout).await? {
+    let request = Request::Session(SessionCall::Open { client, label: label.to_owned() });
+    let deadline = Instant::now() + timeout;
+    // A leader that is overloaded, or is stopping, tells the client to try again. The repeated
+    // request has the same identity, so it opens no second session.
+    let response = loop {
+        match meta.call(&request, deadline.time_remaining()).await? {
+            Response::Session(Err(refusal @ FsError::Again { .. })) => {
+                pause_before_retry(deadline, refusal).await?;
+            }
+            response => break response,
+        }
+    };
+    match response {
         Response::Session(reply) => match reply? {
             SessionReply::Opened { session, ttl_ms, shards, data_node_credential } => {
                 meta.set_shard_count(shards);

@@ -281,7 +281,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             Some(BatchReply {
                 outcome: applied,
                 listings,
-                leader_time: leader_time,
+                leader_time,
                 is_s3_delete_denied,
                 is_memory_node_space_low,
             }) => {

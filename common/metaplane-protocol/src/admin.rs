@@ -272,7 +272,8 @@ pub struct FlushReport {
     pub flushed_inode_count: u64,
     /// Bytes uploaded.
     pub uploaded_bytes: u64,
-    /// Inodes that are still dirty.
+    /// Inodes that are still dirty. S3 keys that still need a request count, too. In the reply to
+    /// [`AdminCall::Shutdown`], so does all other work that the shutdown waits for.
     pub dirty_inode_count: u64,
     /// Up to 20 files that could not be stored, as (path, reason).
     pub failed_paths_and_reasons: Vec<(String, String)>,
@@ -399,7 +400,7 @@ impl AutoscaleLimits {
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct PgStateCounts {
-    /// Placement groups in which all wanted members are in sync.
+    /// Placement groups in which at least the wanted number of members is in sync.
     pub in_sync: u32,
     /// Placement groups that lack in-sync members, and are copying data to a new member.
     pub syncing: u32,

@@ -20,7 +20,7 @@
 //!
 //! The other modules:
 //!
-//! - [`query`]: reads.
+//! - [`query`]: the calls that read metadata.
 //! - [`node`]: the calls of data nodes.
 //! - [`admin`]: the calls of operators, with their data in [`bill`], [`check`], [`dump`] and
 //!   [`history`].

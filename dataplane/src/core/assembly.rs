@@ -144,7 +144,7 @@ impl<B: Buffer> Core<B> {
         let blocks = range_request.blocks_in_chunk.len();
         let assembly = BlockRangeRead {
             request: range_request,
-            requester: requester,
+            requester,
             store_read_guard: None,
             is_result_buf_allocated: false,
             needs_restart_for_lack_of_buf: false,

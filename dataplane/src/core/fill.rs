@@ -155,7 +155,7 @@ pub(super) struct CacheFillTable<B> {
 impl<B> CacheFillTable<B> {
     pub(super) fn new() -> Self {
         let (tasks, task_ids_by_s3_fetch_unit, readahead) = Default::default();
-        Self { tasks, task_ids_by_s3_fetch_unit: task_ids_by_s3_fetch_unit, readahead }
+        Self { tasks, task_ids_by_s3_fetch_unit, readahead }
     }
 }
 

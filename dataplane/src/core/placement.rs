@@ -21,7 +21,7 @@ use std::sync::Arc;
 /// The next constants give that time for other refusals.
 pub(crate) const OLD_MAP_RETRY_AFTER_MS: u32 = 20;
 const NODE_LEASE_EXPIRED_RETRY_AFTER_MS: u32 = 100;
-const PG_FROZEN_RETRY_AFTER_MS: u32 = 50;
+pub(super) const PG_FROZEN_RETRY_AFTER_MS: u32 = 50;
 const PG_DEGRADED_RETRY_AFTER_MS: u32 = 200;
 
 /// Why a request is refused.

@@ -21,7 +21,7 @@
 use super::pending::{
     BLOCKED_REQUEST_TIMEOUT_MS, DurabilityWaiter, PendingIo, ReplyTo, WriteTaskId,
 };
-use super::placement::{RequestRefusal, RequestRouting};
+use super::placement::{PG_FROZEN_RETRY_AFTER_MS, RequestRefusal, RequestRouting};
 use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferPurpose, BufferWaiter, Core, IoCommand, PeerInfo};
 use ebb_dataplane_protocol::checksum::{crc32c, split_at_block_boundaries};
 use ebb_dataplane_protocol::data::{DataRequestContext, WriteReply, decode_checksums};
@@ -37,9 +37,6 @@ use std::sync::Arc;
 /// How long a client should wait before it retries after `NoSpace`, in ms. Flushes must free space
 /// first.
 pub(crate) const NO_SPACE_RETRY_AFTER_MS: u32 = 200;
-/// How long a client should wait before it retries a write to a placement group that is frozen
-/// (refuses writes during a migration or a primary handover), in ms.
-const PG_FROZEN_RETRY_AFTER_MS: u32 = 50;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteState {

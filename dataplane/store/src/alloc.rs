@@ -45,7 +45,7 @@ impl Allocator {
             .map(|r| (blocks - r * REGION_BLOCKS).min(REGION_BLOCKS) as u16)
             .collect::<Vec<_>>();
         Self {
-            first_data_block: first_data_block,
+            first_data_block,
             total_blocks: blocks,
             used_bitmap: words,
             free_blocks_by_region: region_free,

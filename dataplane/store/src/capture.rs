@@ -86,7 +86,7 @@ impl CheckpointEncoder {
     fn new(checkpoint_number: u64, store_id: u128, pages_per_device_write: usize) -> Self {
         let (index_cursor, out) = (IndexScanCursor::Inodes(None), Vec::new());
         Self {
-            checkpoint_number: checkpoint_number,
+            checkpoint_number,
             store_id,
             index_cursor,
             unwritten_encoded_bytes: out,

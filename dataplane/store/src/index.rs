@@ -195,7 +195,7 @@ impl StoreIndex {
         pg_count: PgCount,
     ) -> Self {
         Self {
-            journal_device_blocks: journal_device_blocks,
+            journal_device_blocks,
             node_id,
             chunks: BTreeMap::new(),
             entries_by_inode_and_pg: BTreeMap::new(),

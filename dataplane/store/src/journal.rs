@@ -176,7 +176,7 @@ impl Journal {
             "the ring's bounds"
         );
         Self {
-            store_id: store_id,
+            store_id,
             first_device_block: (geometry.journal_byte_offset() / BLOCK_SIZE as u64) as u32,
             capacity_pages,
             batch_pages_max: (capacity_pages / 16).min(JOURNAL_BATCH_PAGES_MAX),
@@ -308,9 +308,9 @@ impl Journal {
         self.queued_records.push_back(QueuedJournalRecord {
             journal_ticket,
             record,
-            file_data: file_data,
+            file_data,
             encoded_bytes: encoded,
-            has_durability_waiter: has_durability_waiter,
+            has_durability_waiter,
             needs_data_sync_first,
         });
         journal_ticket

@@ -59,7 +59,7 @@ impl DedupWindowEntry {
         Self { request_sequence, write_generation, pg, inode: e.inode, chunk: e.chunk }
     }
     pub(crate) fn to_wire_entry(
-        &self,
+        self,
         session: SessionId,
         lowest_unanswered_sequence: Sequence,
     ) -> DedupEntry {

@@ -272,7 +272,7 @@ impl PlannedFlushBatch<'_> {
             let (stores, results) = Default::default();
             self.large_upload_batches.push(UploadBatch {
                 flushing_inodes,
-                size_class: size_class,
+                size_class,
                 uploads: stores,
                 results,
                 is_small_flush_running_alone,

@@ -185,12 +185,7 @@ impl Flusher {
             // An error means a damaged record. It is ignored, because the flush itself reports it.
             let is_open = r.is_open_for_writing(inode).unwrap_or(false);
             is_reupload = r.has_s3_object_at_current_path(inode).unwrap_or(false);
-            let file = DirtyFile {
-                inode,
-                dirtied_at: dirtied_at,
-                is_open_for_writing: is_open,
-                is_reupload,
-            };
+            let file = DirtyFile { inode, dirtied_at, is_open_for_writing: is_open, is_reupload };
             if self.flush_tracker.upload_throttle().should_delay(file, now(), &self.config.timings)
             {
                 return;

@@ -18,7 +18,7 @@ use ebb_dataplane_protocol::{ClusterMap, CoreRef, InlineData, InodeId, MapVersio
 use ebb_metaplane_protocol::flush::{NotificationToPrimary, WriteGenerationSealResult};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_voter::random_u128;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -212,7 +212,6 @@ impl DataNodeManager {
     ) -> FsResult<Vec<u64>> {
         let map = self.cluster_map()?;
         let mut by_core: BTreeMap<CoreRef, Vec<MessageToPrimary>> = BTreeMap::new();
-        let mut pending: BTreeSet<u64> = BTreeSet::new();
         let mut fences = Vec::new();
         let mut ids = Vec::with_capacity(page.len());
         for (id, notice) in page {
@@ -234,7 +233,6 @@ impl DataNodeManager {
                     id,
                     payload,
                 );
-                pending.insert(id);
             }
         }
         let silent_cores_before: HashSet<CoreRef> = silent.clone();

@@ -52,11 +52,11 @@ impl MetadataShardService {
         };
         let finished = running.finished.notified();
         tokio::pin!(finished);
-        progressed.as_mut().enable();
+        finished.as_mut().enable();
         if !running.state().progress.is_done {
             // Holds the reply for `FSCK_POLL_WAIT_MAX`, unless the consistency check finishes
             // earlier. So the client polls only about once a second.
-            drop(tokio::time::timeout(FSCK_POLL_WAIT_MAX, progressed).await);
+            drop(tokio::time::timeout(FSCK_POLL_WAIT_MAX, finished).await);
         }
         let mut state = running.state();
         state.last_polled_at = Instant::now();

@@ -56,6 +56,9 @@ pub(crate) struct MetadataShardService {
     /// stall. This is the total stall time that is already compensated in that way.
     pub(crate) compensated_leader_stall_time: tokio::sync::Mutex<std::time::Duration>,
     pub(crate) last_shutdown_request_time: shutdown::LastShutdownRequestTime,
+    /// The progress of a shutdown that the first metadata shard runs, and that asks this shard
+    /// again and again what is left.
+    pub(crate) shard_shutdown_progress: tokio::sync::Mutex<shutdown::ShutdownProgress>,
     /// Why the controller chose the present number of nodes.
     pub(crate) node_count_change_reason: Mutex<String>,
     /// The cluster's status samples and autoscaling decisions of the last hour, for the web page

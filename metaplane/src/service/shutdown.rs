@@ -37,7 +37,7 @@ impl LastShutdownRequestTime {
 
 /// The progress of a shutdown's last phase. All dirty data is flushed by then, and the shutdown
 /// waits only until the unlinked files that clients still have open are deleted.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct ShutdownProgress {
     pub(crate) final_phase_started_at: Option<Instant>,
     /// When the shutdown last searched for sessions that have unlinked files open.

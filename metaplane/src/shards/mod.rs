@@ -161,6 +161,7 @@ impl MetadataShardService {
             ShardCall::Counts => ShardReply::Counts(self.collect_shard_stats().await?),
             ShardCall::ShutDown(down) => {
                 if !down {
+                    *self.shard_shutdown_progress.lock().await = ShutdownProgress::default();
                     self.flusher
                         .flush_tracker
                         .is_flushing_everything
@@ -170,9 +171,8 @@ impl MetadataShardService {
             }
             ShardCall::Drain => {
                 self.flusher.flush_tracker.is_flushing_everything.store(true, Ordering::Release);
-                ShardReply::Number(
-                    self.count_shutdown_blockers(&mut ShutdownProgress::default()).await?,
-                )
+                let mut progress = self.shard_shutdown_progress.lock().await;
+                ShardReply::Number(self.count_shutdown_blockers(&mut progress).await?)
             }
             ShardCall::Prepare(p, by) => {
                 let _own = self.register_renaming_client(by, p.transaction_id);

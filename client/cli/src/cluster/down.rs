@@ -279,7 +279,10 @@ async fn flush_until_clean(
         if report.dirty_inode_count == 0 {
             return Ok(());
         }
-        progress(format!("flushing to S3: {} left", report.dirty_inode_count));
+        // The count is unknown while no call has succeeded.
+        if report.dirty_inode_count != u64::MAX {
+            progress(format!("flushing to S3: {} left", report.dirty_inode_count));
+        }
         if report.dirty_inode_count < fewest_remaining
             || report.flushed_inode_count > 0
             || report.is_uploading

@@ -33,7 +33,7 @@ pub(crate) async fn serve_controller_metrics(cluster_dir: ClusterDir) {
         tokio::time::sleep(BIND_RETRY_DELAY).await;
     };
     metrics_server.set_metrics_source(ControllerMetrics {
-        cluster_dir: cluster_dir,
+        cluster_dir,
         meta_leader_client: Mutex::default(),
     });
     std::future::pending().await

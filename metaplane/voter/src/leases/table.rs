@@ -633,7 +633,7 @@ impl CacheLeaseTable {
                     client.unconfirmed_recalls.push_back(UnconfirmedRecall {
                         recall_number: client.next_recall_number,
                         inode,
-                        invalidation_id: invalidation_id,
+                        invalidation_id,
                         queued_at: now,
                     });
                     client.next_recall_number += 1;

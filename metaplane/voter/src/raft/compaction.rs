@@ -152,7 +152,7 @@ impl Compaction {
             log,
             state,
             log_bytes_between_snapshots_min: interval_bytes_min,
-            tuning: tuning,
+            tuning,
             applied_index_at_snapshot_request: requested,
             last_state_size_with_log_index: measured,
             next_state_size_scan_at: measure_at,
@@ -192,14 +192,14 @@ impl Compaction {
 
     /// Returns how many bytes at the end of the Raft log are never purged, even if a snapshot
     /// already includes these entries.
-    fn retained_log_bytes(&self) -> u64 {
+    fn retained_log_bytes_min(&self) -> u64 {
         self.log_bytes_between_snapshots_min / RETAINED_LOG_DIVISOR
     }
 
     /// Returns by how many bytes the Raft log must grow before [`Self::run`] checks again whether a
     /// snapshot is due. This is also the smallest amount of log that is worth a purge.
     fn log_bytes_between_compaction_checks(&self) -> u64 {
-        self.retained_log_bytes() / 4
+        self.retained_log_bytes_min() / 4
     }
 
     fn progress(&self) -> RaftLogProgress {
@@ -250,7 +250,7 @@ impl Compaction {
         if should_compact_state_db_file(
             size,
             self.last_compacted_state_size,
-            self.retained_log_bytes(),
+            self.retained_log_bytes_min(),
         ) && space.has_room_for_file(2 * size.used_page_bytes)
         {
             self.last_state_size_with_log_index = None;
@@ -263,7 +263,7 @@ impl Compaction {
         let freed = (grown.bytes + snapshot_bytes).saturating_sub(size.snapshot_bytes);
         if !is_due
             && (grown.entry_count == 0
-                || freed < self.retained_log_bytes().max(size.snapshot_bytes / 4))
+                || freed < self.retained_log_bytes_min().max(size.snapshot_bytes / 4))
         {
             return Ok(());
         }
@@ -293,10 +293,10 @@ impl Compaction {
                 entry_count: FOLLOWER_LOG_RETENTION_INTERVALS * LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX,
             })
         };
-        let wanted =
-            start_of_newest(self.retained_log_bytes()).min(progress.slowest_follower_next_index);
+        let wanted = start_of_newest(self.retained_log_bytes_min())
+            .min(progress.slowest_follower_next_index);
         let until = wanted
-            .max(start_of_newest(follower_lag_bytes.max(self.retained_log_bytes())))
+            .max(start_of_newest(follower_lag_bytes.max(self.retained_log_bytes_min())))
             .min(progress.first_index_after_snapshot);
         let freed = self.log.size_between(self.log.first_kept_index(), until);
         if freed.entry_count == 0

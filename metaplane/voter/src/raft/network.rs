@@ -157,7 +157,7 @@ impl Network {
             return Err(other(why));
         }
         let (round_trip, heard) = (begun.elapsed(), Mutex::new(Instant::now()));
-        Ok(Arc::new(VoterConnection { link: link, round_trip, last_reply_at: heard }))
+        Ok(Arc::new(VoterConnection { link, round_trip, last_reply_at: heard }))
     }
 }
 
