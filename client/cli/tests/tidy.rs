@@ -38,8 +38,8 @@ const FOLDERS: &[&str] = &[
 ];
 /// The page with the table of bounds.
 const BOUNDS: &str = "docs/change/BOUNDS.md";
-/// The page with the promises to programs, and the page with their tests.
-const PROMISES: &str = "docs/use/SEMANTICS.md";
+/// The pages with the promises to programs, and the page with their tests.
+const PROMISES: [&str; 2] = ["docs/use/SEMANTICS.md", "docs/use/BUCKET.md"];
 const PROOFS: &str = "docs/change/INVARIANTS.md";
 /// The page whose table of contents leads to each rule.
 const RULES: &str = "docs/change/PROTOCOL.md";
@@ -574,14 +574,14 @@ fn each_promise_has_a_row_with_tests_that_exist() {
     let (_, table) =
         page(&sources, PROOFS).split_once("| promise | checked by |").expect("a table");
     let rows = table.lines().skip(2).take_while(|line| line.starts_with('|'));
-    let mut promises = promises(page(&sources, PROMISES));
-    assert!(promises.len() > 100, "{PROMISES}: only {} promises were found", promises.len());
+    let mut promises = PROMISES.map(|path| promises(page(&sources, path))).concat();
+    assert!(promises.len() > 100, "{PROMISES:?}: only {} promises were found", promises.len());
     let mut offenders = Vec::new();
     for row in rows.filter(|row| !row.starts_with("| **")) {
         let (start, checks) = row.split_once(" | ").expect("two cells");
         match promises.iter().position(|promise| promise.starts_with(&plain(start))) {
             Some(at) => drop(promises.remove(at)),
-            None => offenders.push(format!("{PROMISES} has no such promise: {start}")),
+            None => offenders.push(format!("{PROMISES:?} has no such promise: {start}")),
         }
         let exist = words(checks).count() > 0 && words(checks).all(|name| tests.contains(name));
         if !exist && checks != "no test |" {
@@ -589,7 +589,7 @@ fn each_promise_has_a_row_with_tests_that_exist() {
         }
     }
     offenders.extend(promises.iter().map(|promise| format!("no row: {promise:.80}")));
-    none(&format!("{PROOFS} has the tests of each promise of {PROMISES}"), &offenders);
+    none(&format!("{PROOFS} has the tests of each promise of {PROMISES:?}"), &offenders);
 }
 
 #[test]
@@ -597,8 +597,9 @@ fn each_promised_time_has_a_row_with_its_test_in_a_delegated_directory() {
     let sources = sources();
     let tests: BTreeSet<_> = tests(&sources).into_iter().map(|(name, _)| name).collect();
     let (_, table) = page(&sources, PROOFS).split_once("| sentence |").expect("a table");
-    let pages =
-        [PROMISES, "docs/run/SECURITY.md"].map(|path| promises(page(&sources, path))).concat();
+    let pages = [PROMISES[0], PROMISES[1], "docs/run/SECURITY.md"]
+        .map(|path| promises(page(&sources, path)))
+        .concat();
     let units = ["s", "ms", "seconds", "minutes", "days", "durable"];
     let has_time = |text: &&String| {
         let words = Vec::from_iter(words(text));
