@@ -140,7 +140,7 @@ pub struct LeasedMetadataCache {
     /// For each inode, the number of this client's operations in flight that change it. Replies
     /// about such an inode are not cached.
     local_mutations_in_flight: HashMap<InodeId, u32>,
-    /// The value that `last_invalidation_number` had at the last invalidation of all inodes.
+    /// The value that `invalidation_clock` had at the last invalidation of all inodes.
     /// Replies to requests that began before that are not cached.
     last_full_invalidation_tick: u64,
     stats: MetadataCacheStats,

@@ -190,8 +190,8 @@ impl Store {
         Some(DirtyRangesSealedForFlush { byte_ranges, written_end_offset })
     }
 
-    /// Records that a flush has uploaded the inode's writes, up to `done.flushed_generation`, as a
-    /// new S3 object:
+    /// Records that a flush has uploaded the inode's writes, up to `done.flushed_write_generation`,
+    /// as a new S3 object:
     ///
     /// - The uploaded dirty data becomes clean data of the new object.
     /// - Clean data of the old object below `done.old_object_valid_bytes` also becomes clean data

@@ -454,7 +454,7 @@ impl StateReader<'_> {
 
     /// Returns whether `stat` may use the size and time from S3's listing, without a HEAD request.
     /// `None` if no directory above the inode sets this
-    /// ([`ebb_metaplane_protocol::xattr::LISTING_IS_ENOUGH_XATTR`]).
+    /// ([`ebb_metaplane_protocol::xattr::LISTING_IS_ENOUGH_FOR_STAT_XATTR`]).
     pub fn can_stat_use_s3_listing(&self, inode: InodeId) -> FsResult<Option<bool>> {
         self.nearest_ancestor_xattr_setting(inode, listing_is_enough_for_stat_setting)
     }

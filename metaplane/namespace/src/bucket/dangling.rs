@@ -158,7 +158,7 @@ impl S3KeyState {
     /// Remembers an S3 request that got no reply, and that S3 may still execute until
     /// `signatures_expire_at`.
     ///
-    /// The request was sent with `self.expected_object` as its If-Match or If-None-Match
+    /// The request was sent with `self.expected_s3_object` as its If-Match or If-None-Match
     /// precondition, and this function reads the precondition from there. So call it before
     /// changing that field.
     pub(crate) fn add_dangling_s3_request(

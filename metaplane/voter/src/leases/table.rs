@@ -68,7 +68,7 @@ struct PendingCacheInvalidation {
     /// The session of the client that sent the command, if that client is still waiting for the
     /// reply.
     sender_awaiting_reply: Option<SessionId>,
-    /// The inodes that only the client `command_sender_session` has changed since this cache
+    /// The inodes that only the client `sender_awaiting_reply` has changed since this cache
     /// invalidation began. That client's kernel requested the changes, so what it caches of these
     /// inodes is current. There is no need to wait for that kernel cache to expire (R171).
     inodes_changed_by_no_other_client: HashSet<InodeId>,
