@@ -17,7 +17,7 @@ const MEMORY_RESERVE_BYTES: u64 = 256 << 20;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MachineCapacity {
     /// Number of data nodes that have a directory on this host, including those that are still
-    /// starting.
+    /// starting. RAM-backed nodes don't count.
     existing_node_count: u32,
     disk_bytes: u64,
     /// Free bytes of the disk, plus the bytes that the nodes already use.

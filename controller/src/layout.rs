@@ -278,9 +278,10 @@ impl ClusterDir {
         self.config_path().exists()
     }
 
-    /// Sets up the directory of a new cluster: creates the subdirectories and the cluster key, and
-    /// saves `config`. Refuses a directory that contains unrelated files. An existing `s3/` is
-    /// kept, so a cluster can be recreated from the embedded S3 server's data alone.
+    /// Sets up the directory of a new cluster: creates the subdirectories, creates the cluster key
+    /// unless there is one, and saves `config`. Refuses a directory that contains unrelated files.
+    /// An existing `s3/` is kept, so a cluster can be recreated from the embedded S3 server's data
+    /// alone.
     pub fn create_with_config(&self, config: &ClusterConfig) -> Result<(), Error> {
         if let Ok(entries) = std::fs::read_dir(&self.dir) {
             let known = [

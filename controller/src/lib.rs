@@ -1,8 +1,9 @@
 //! The controller: decides which nodes run, and starts and stops processes.
 //!
-//! The controller has no state of its own. The desired number of nodes (`ebb scale N`), the cluster
-//! map and the list of dirty files are in the metadata plane; processes are found by their pid
-//! files. So a controller can die at any time, and the next one continues.
+//! The controller keeps no lasting state in memory. The desired number of nodes (`ebb scale N`),
+//! the cluster map and the list of dirty files are in the metadata plane; processes are found by
+//! their pid files, and remote machines in `machines.json`. So a controller can die at any time,
+//! and the next one continues.
 //!
 //! The path of a resize, in one iteration of the loop in [`mod@run`]:
 //!

@@ -372,7 +372,8 @@ impl<L: ServerLauncher> LocalCluster<L> {
         self.data_nodes_by_name.values().filter_map(warning).collect()
     }
 
-    /// Stops all processes: data nodes first, then the metadata servers, then S3.
+    /// Stops all processes: the gateway first, then the data nodes, then the metadata servers, then
+    /// S3.
     pub async fn stop_all(&mut self) {
         self.gateway_process.stop(&self.cluster_dir, STOP_GRACE).await;
         for process in self.data_nodes_by_name.values_mut() {
@@ -446,15 +447,15 @@ impl NodeRegistration {
         layout.data_node_dir(name).join("registered.json")
     }
 
-    /// Returns the path of the file that lists all node ids that the data node `name` has had. A
-    /// data node gets a new id whenever its directory is lost, so the file is outside that
-    /// directory.
+    /// Returns the path of the file that lists the node ids that the data node `name` has had, at
+    /// most [`NODE_IDS_PER_PROCESS_MAX`]. A data node gets a new id whenever its directory is lost,
+    /// so the file is outside that directory.
     fn used_node_ids_file_path(layout: &ClusterDir, name: &str) -> PathBuf {
         layout.data_nodes_dir().join(format!("ids-{name}"))
     }
 
-    /// Returns all node ids that the data node `name` has had, oldest first. A data node gets a new
-    /// id whenever it starts with an empty store.
+    /// Returns the last [`NODE_IDS_PER_PROCESS_MAX`] node ids that the data node `name` has had,
+    /// oldest first. A data node gets a new id whenever it starts with an empty store.
     fn load_used_node_ids(layout: &ClusterDir, name: &str) -> Vec<NodeId> {
         let text = std::fs::read_to_string(Self::used_node_ids_file_path(layout, name))
             .unwrap_or_default();

@@ -31,7 +31,8 @@ const FAILED_MACHINE_STOPS_MAX: usize = 3;
 /// Maximum time in ms from asking the provisioning program to start a machine until the machine's
 /// data node has registered. After that, the machine is stopped.
 const NODE_REGISTRATION_TIMEOUT_MS: u64 = 600_000;
-/// Pause after the first failure to start or stop a machine. It doubles with each further failure.
+/// Pause after the first failure to start or stop a machine. It doubles with each further failure,
+/// up to [`BACKOFF_MS_MAX`].
 const BACKOFF_MS_MIN: u64 = 5_000;
 const BACKOFF_MS_MAX: u64 = 300_000;
 /// A data node that has been unreachable for this long is replaced by a new machine. Most reboots

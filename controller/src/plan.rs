@@ -9,14 +9,16 @@
 //!   it has no placement groups, no dirty data, and no blocks that a flush still needs. Only then
 //!   is its process stopped.
 //! - **Scale to zero**: without active nodes, no placement group has a primary. A client that needs
-//!   data sets `wake_wanted`, and the cluster gets as many nodes as it had before.
+//!   data sets `wake_wanted`, and the cluster gets as many nodes as it had before. With
+//!   autoscaling, the autoscaler chooses that number instead.
 //! - **Placement groups** are assigned to the active nodes by the metadata leader, because a
 //!   failover or a primary handover must not wait for a controller.
 //! - **Lost nodes**: a lost node without placement groups is removed from the cluster map when its
 //!   process has registered again with an empty store.
 //! - **RAM-backed nodes** (R92) join and leave in the same steps, but are counted separately.
 //!
-//! Actions are idempotent. The planner repeats each action until the status shows its effect.
+//! The planner repeats each action until the status, or the list of processes, shows its effect.
+//! All actions except the start of a node are idempotent.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -54,7 +56,8 @@ pub struct NodeProcess {
 /// machines. Lists only nodes with the storage `medium`: devices or RAM.
 ///
 /// Active nodes that are unreachable are left out, because they may be gone for good. Otherwise the
-/// planner would count both such a node and its replacement, and see one node too many.
+/// planner would count both such a node and its replacement, and see one node too many. Joining
+/// nodes are left out once they have been unreachable for [`JOINING_NODE_UNREACHABLE_MS_MAX`].
 pub fn registered_node_processes(
     status: &ClusterStatus,
     medium: StorageMedium,
@@ -223,8 +226,9 @@ fn plan_nodes_of_medium(
     let is_cut_off = |node: NodeId| find_unreachable_node(status, node).is_some();
 
     // Unreachable nodes don't count towards the desired number, because they can't serve and may
-    // never return (R100). If too few nodes are active, first reactivate nodes that are being
-    // drained, because data is still stored on them. Then activate new nodes.
+    // never return (R100). If too few nodes are active, activate draining or new nodes, lowest
+    // `scale_up_order` first. Among equals, draining nodes go first, because data is still stored
+    // on them.
     let mut active = nodes_in_state(status, NodeState::Active);
     let is_replaced =
         |node| processes.iter().any(|p| p.node.is_some() && p.former_node_ids.contains(&node));

@@ -6,9 +6,9 @@
 //! Kubernetes always removes the highest pods first. So the nodes with the lowest ordinals serve,
 //! and [`crate::plan`] drains the others.
 //!
-//! To keep dirty data safe (I8), `replicas` is lowered only after the nodes of the removed pods
-//! have left the cluster. A pod's volume is deleted only if no placement group needs the data on
-//! it.
+//! To keep dirty data safe (I8), the controller removes a pod only if its node has left the
+//! cluster, has never served, or is unreachable and has no data that is needed. A pod's volume is
+//! deleted only if no placement group needs the data on it.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -27,7 +27,8 @@ const POD_REPLACEMENT_DELAY_MS: u64 = 30_000;
 /// the only copy of dirty data.
 const REMOVED_POD_RECREATE_DELAY_MS: u64 = 3_000;
 /// A pod that can't be scheduled for this long gets a new volume, because its old volume may bind
-/// it to a machine that is gone or full.
+/// it to a machine that is gone or full. This doesn't apply while the pod's node has placement
+/// groups.
 const UNSCHEDULED_POD_TIMEOUT_MS: u64 = 10_000;
 
 /// The state of a data node's pod.
@@ -44,8 +45,9 @@ pub struct PodState {
 /// The state of a pod's PersistentVolumeClaim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PvcState {
-    /// The PersistentVolumeClaim holds no data of an earlier pod: either it isn't bound to a volume
-    /// yet, or it was created together with the current pod.
+    /// The PersistentVolumeClaim isn't bound to a volume yet, or was created together with the
+    /// current pod. A claim without a pod also has this state, although it may hold an earlier
+    /// pod's data.
     New,
     /// The PersistentVolumeClaim is older than the current pod, and is bound to the volume that an
     /// earlier pod with this ordinal used.

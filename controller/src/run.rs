@@ -29,7 +29,8 @@ const IDLE_RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause after an iteration with actions. It is short, because the next action usually follows
 /// soon. It doubles while the cluster's status doesn't change.
 const BUSY_RECONCILE_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum pause between iterations while a placement group moves or a data node starts.
+/// Maximum pause between iterations while a placement group moves or a data node starts, if the
+/// last iteration had no actions.
 const MIGRATION_POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 /// Timeout of a call to the metadata plane.
 const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(2);

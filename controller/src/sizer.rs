@@ -333,8 +333,8 @@ fn mean_node_capacity_bytes(status: &ClusterStatus) -> Option<u64> {
     each.iter().sum::<u64>().checked_div(each.len() as u64)
 }
 
-/// Returns the minimum number of data nodes that the cluster needs to accept writes, at one node
-/// per replica. The result is the largest of: the cluster's default replica count, the replica
+/// Returns the number of data nodes that the cluster needs for all replicas of its data, at one
+/// node per replica. The result is the largest of: the cluster's default replica count, the replica
 /// count of any placement group in use, and `min_in_sync`. A group has its own count if a directory
 /// asks for more replicas.
 fn nodes_needed_for_replicas(status: &ClusterStatus) -> u32 {

@@ -46,7 +46,7 @@ pub struct NodeConfig {
     pub devices: Vec<PathBuf>,
     /// Set this if `dir` is on tmpfs. A reboot then loses the node's data, so the node gets only
     /// the temporary files of jobs (`ebb job run`) that are marked as latency-sensitive. The
-    /// setting is read only when the device files are created.
+    /// setting matters only when the device files are created.
     #[serde(default)]
     pub memory: bool,
     /// The node's name, at most 253 bytes; by default its address. A node that starts with an empty
@@ -80,7 +80,7 @@ pub struct NodeConfig {
     /// the number of these threads. If the list is empty, no thread is pinned.
     #[serde(default)]
     pub cpus: Vec<usize>,
-    /// The total size in bytes of the device files in `dir`. It is read only when these files are
+    /// The total size in bytes of the device files in `dir`. It matters only when these files are
     /// created. It is ignored if the node uses whole block devices (the setting `devices`).
     #[serde(default = "default_device_capacity_bytes")]
     pub capacity_bytes: u64,
@@ -193,7 +193,7 @@ pub enum ConfigError {
 }
 
 impl NodeConfig {
-    /// Checks that every setting is in its allowed range.
+    /// Checks the settings that have a limited range, and that the cluster's id can be determined.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let bad = |field, found: String, rule| Err(ConfigError::Value { field, found, rule });
         if !(1..=CORES_MAX).contains(&self.cores) {
@@ -229,7 +229,7 @@ impl NodeConfig {
     }
 
     /// Lowers the memory budgets (buffers, indexes, `dram` tier) until the node needs at most
-    /// `limit` bytes of memory.
+    /// `limit` bytes of memory. Fails if even the smallest budgets don't fit.
     pub fn shrink_to_memory_limit(&mut self, limit: u64) -> Result<(), ConfigError> {
         let cores = u64::from(self.cores.max(1));
         let uploads = UPLOAD_MEMORY_BYTES.max(cores * PER_CORE_MEMORY_BUDGET_BYTES_MIN)

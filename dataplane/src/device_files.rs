@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 /// Maximum size in bytes of the aligned buffer through which blocking reads and writes are copied
 /// for direct I/O.
 const BOUNCE_BUFFER_BYTES: usize = 1 << 20;
-/// How long to wait for a device file that another process has locked.
+/// How long to wait for a device file or a node's directory that another process has locked.
 const FILE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long [`verify_checksums`] waits for a locked device file: long enough for the lock of a
 /// process that has just ended to be released.
@@ -120,7 +120,7 @@ pub enum DeviceFileError {
         source: OpenError,
     },
     /// The device file belongs to this cluster, but to another data node, or to another thread
-    /// ("core") of this node.
+    /// ("core") of this node. Or it was made for another number of placement groups.
     #[error("{path}: {reason}. It is left as it is: was a directory copied or renamed?")]
     Mismatch {
         /// The path of the device file.
@@ -236,7 +236,7 @@ impl BlockingDeviceIo for BlockingDevice<'_> {
 /// Writes zeros to the regions of a new device file that the store doesn't use yet, until no region
 /// is left or the store is dropped. To leave the device to real requests, it pauses after each
 /// write for three times as long as the write took. While the store is busy, it pauses thirty times
-/// as long.
+/// as long. No pause is longer than `ZERO_FILL_PAUSE_MAX`.
 fn zero_fill_unwritten_regions(filler: &ZeroFiller, unwritten: &Arc<ZeroFillProgress>) {
     let (began, left) = (Instant::now(), unwritten.remaining_bytes_to_zero());
     let mut last = began;
@@ -302,9 +302,9 @@ impl Drop for TemporaryPath {
     }
 }
 
-/// Checks that the disk has room for a new device file of `bytes` bytes, plus a reserve. The
-/// reserve matters because a metadata server may use the same disk. The check is done in advance,
-/// because a failing `fallocate` would fill the disk for a moment.
+/// Checks that the disk has room for a new device file of `bytes` bytes, plus a reserve (none on
+/// tmpfs). The reserve matters because a metadata server may use the same disk. The check is done
+/// in advance, because a failing `fallocate` would fill the disk for a moment.
 fn check_free_disk_space(
     path: &Path,
     bytes: u64,

@@ -214,8 +214,8 @@ impl HeartbeatTask {
                     self.send_lease_to_cores(sent_ms.saturating_add(lease_ms));
                 }
                 Ok(Response::Node(Err(FsError::NotFound))) => {
-                    // The metadata plane lost its state and does not know this node: registers
-                    // again.
+                    // The metadata plane has lost its state and does not know this node, so
+                    // register again.
                     match register(&self.meta_client, &self.registration).await {
                         Ok(r) if r.node == self.node => {
                             if r.map.version > self.map.version {

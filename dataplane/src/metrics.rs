@@ -35,7 +35,7 @@ impl MetricsSource for NodeMetrics {
         );
     }
 
-    /// The node is ready if it has a lease and a complete copy of each of its placement groups.
+    /// The node is ready if it has a lease and each of its placement groups is fully replicated.
     /// Only the metadata leader knows the latter, so this asks the leader.
     fn check_ready(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {

@@ -1,5 +1,5 @@
-//! Low-priority threads for work that no client waits for: automatic flushes, deletes of S3
-//! objects, and scans of the bucket.
+//! Low-priority threads for work that normally no client waits for: automatic flushes, deletes of
+//! S3 objects, and scans of the bucket.
 //!
 //! Signing one S3 request takes the leader ten times as much CPU time as creating one file. A burst
 //! of small files leaves minutes of such work, which would delay clients' requests at normal

@@ -107,10 +107,12 @@ pub(crate) struct LeaderLoopWakeups {
     /// background loops. `run_background_loop_waker` finds out which loops have work, and wakes
     /// them.
     pub(crate) command_applied: Notify,
-    /// Signalled when a file lock was released. Wakes all tasks that wait for a file lock.
+    /// Signalled after a client's request that may have released or downgraded a file lock. Wakes
+    /// all tasks that wait for a file lock.
     pub(crate) file_lock_released: Notify,
-    /// Signalled when a file loses its last name while a client may have it open for reading under
-    /// a lease. Such an open is recorded only in the leader's memory, not in the Raft log (R59).
+    /// Wakes the loop that removes unlinked files which a client may have open for reading under a
+    /// lease. Such an open is recorded only in the leader's memory, not in the Raft log (R59).
+    /// Signalled while there are such files, and when sessions have ended.
     pub(crate) leased_file_unlinked: Notify,
     /// Signalled when a message waits to be sent to another metadata shard.
     pub(crate) outgoing_shard_messages_pending: Notify,

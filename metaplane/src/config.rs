@@ -16,8 +16,8 @@ use std::time::Duration;
 /// Decides the next admin calls for the data nodes. A pure function of the cluster's status.
 pub type NodeScalingPlanner = fn(&ClusterStatus) -> Vec<AdminCall>;
 
-/// Minimum memory in bytes that a server needs for each of its metadata shards. A quarter of a
-/// shard's memory is for the cache of its state store.
+/// Minimum memory in bytes that a server needs for each of its metadata shards. At most a quarter
+/// of a shard's memory is for the cache of its state store.
 const MEMORY_BYTES_PER_SHARD_MIN: u64 = 256 << 20;
 
 /// The configuration of one metadata server.
@@ -124,8 +124,9 @@ pub struct MetaServerTimings {
     /// A file that is still open for writing, or keeps changing, is flushed after this time at the
     /// latest.
     pub flush_after_max_ms: u64,
-    /// Maximum time in ms until clients see a change that another program has made in the S3
-    /// bucket. A mount's own cache can add up to one more second.
+    /// Default maximum time in ms until clients see a change that another program has made in the
+    /// S3 bucket. A mount's own cache can add up to one more second. It takes longer in directories
+    /// that are slow to list, and while S3 is slow or unavailable.
     pub outside_ms: u64,
     /// Time between two scans of the data nodes' storage usage, which is the basis for billing.
     pub usage_scan_ms: u64,
@@ -134,7 +135,8 @@ pub struct MetaServerTimings {
     /// How long the leader's background loops, such as the flush loop, sleep when no event wakes
     /// them, in ms.
     pub tick_ms: u64,
-    /// If an S3 request got no reply, its key is checked again after this time.
+    /// If an S3 request got no reply, and a HEAD shows no effect of it, the request counts as
+    /// failed after this time at the earliest.
     pub resolve_after_ms: u64,
     /// How long S3 accepts a signed request (Signature Version 4: 15 minutes). A request whose
     /// reply was lost may be applied until then.
@@ -265,7 +267,8 @@ impl MetaConfig {
         own
     }
 
-    /// Shrinks the caches so that the server fits into `limit` bytes of memory.
+    /// Shrinks the caches so that the server fits into `limit` bytes of memory. Fails if `limit` is
+    /// too low for the number of metadata shards.
     pub fn shrink_caches_to_memory_limit(&mut self, limit: u64) -> Result<(), MetaError> {
         let shards = u64::from(self.shards.max(1));
         if limit < shards * MEMORY_BYTES_PER_SHARD_MIN {

@@ -3,10 +3,10 @@
 //! A voter that can't write its log stops. If a majority stops, the whole cluster does, not only
 //! the client that filled the disk. So the leader keeps a reserve of free space.
 //!
-//! While less than the reserve is free, operations that add names fail with ENOSPC, including
-//! imports from S3 listings. All else continues: writes to existing files, removals, renames,
-//! flushes. Each voter meanwhile frees the space that its log, snapshot and state don't need
-//! (`ebb_voter::raft::compaction`).
+//! While less than the reserve is free, operations that add names, extended attributes or inline
+//! data fail with ENOSPC. So does a directory's first listing from S3. Other work continues: writes
+//! to existing files, removals, renames, flushes. Each voter meanwhile frees the space that its
+//! log, snapshot and state don't need (`ebb_voter::raft::compaction`).
 
 use crate::base::ShardContext;
 use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
@@ -105,8 +105,8 @@ impl ShardContext {
         self.disk_space.is_nearly_full().then(|| self.disk_nearly_full_message())
     }
 
-    /// Fails with `NoSpace` if the metadata disk is nearly full. Called before each operation that
-    /// adds names.
+    /// Fails with `NoSpace` if the metadata disk is nearly full. Called before a client's operation
+    /// that adds metadata, and before each page of a directory's first listing from S3.
     pub(crate) fn check_disk_has_space(&self) -> FsResult<()> {
         let checked = self.disk_space.log_bytes_at_last_check.load(Ordering::Relaxed);
         if self.voter.log.bytes_appended_since_open().abs_diff(checked)

@@ -37,8 +37,12 @@ async fn fetch_voters(leader: &LeaderClient) -> Option<Vec<VoterStatus>> {
     }
 }
 
-/// Chooses this server's voter id: sets `node_id`, `members` and `join` in the configuration, from
-/// `servers` and from the identity stored in the data directory.
+/// Chooses this server's voter id, and sets `node_id` and `join` in the configuration. For an
+/// initial voter, also sets `members`. Does nothing if `servers` is empty.
+///
+/// The id comes from the identity stored in the data directory, or else from the server's position
+/// in `servers`. A server that hasn't joined yet also asks the other servers, to find out whether
+/// it has lost its data directory and needs a new id.
 pub(crate) async fn choose_voter_id(
     config: &mut MetaConfig,
     identity: &CallerIdentity,

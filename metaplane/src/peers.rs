@@ -23,7 +23,8 @@ const LONG_RUNNING_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// itself.
 const LEADER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An RPC client for the leader of each metadata shard, indexed by the shard's number.
+/// An RPC client for the leader of each metadata shard, indexed by the shard's number. Empty if the
+/// cluster has only one shard.
 pub(crate) struct ShardLeaderClients(Vec<LeaderClient>);
 
 impl ShardLeaderClients {

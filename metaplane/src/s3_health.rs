@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 /// The number of consecutive failed S3 calls that open the circuit breaker.
 const FAILURES_TO_OPEN_BREAKER: u32 = 3;
-/// A request without a reply for this long counts as a failure, though the reply may still come.
+/// `await_s3_call_recording_timeout` counts a request as a failure if it has had no reply for this
+/// long, though the reply may still come.
 const NO_REPLY_FAILURE_THRESHOLD: Duration = Duration::from_secs(3);
 /// If S3's last reply is younger than this, a timeout means that S3 is busy, not that it is down.
 const S3_BUSY_IF_REPLIED_WITHIN: Duration = Duration::from_millis(500);

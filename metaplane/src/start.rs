@@ -3,8 +3,8 @@
 //! The order: lock the directory, bind the port, start Raft (from here on voters communicate),
 //! create the Raft group if it is new, reach S3 and probe its features. Then the leader takes
 //! ownership of the bucket and formats the state. Then clients are served and the ready file is
-//! written. A voter of an existing Raft group is ready at once. Each failure has a text that says
-//! what to do ([`MetaError`]).
+//! written. A server that restarts in or joins an existing Raft group of several voters is ready
+//! without waiting for S3. Each failure has a text that says what to do ([`MetaError`]).
 
 use crate::background::BackgroundRuntime;
 use crate::base::ShardContext;
@@ -348,6 +348,9 @@ async fn wait_until_other_shards_formatted(shards: &[Arc<MetadataShardService>])
 
 /// Starts the first metadata shard: creates its Raft group if necessary, probes S3, and waits for a
 /// leader. If this server is the leader, it takes ownership of the bucket.
+///
+/// A server that restarts in or joins an existing group of several voters returns at once, and
+/// probes S3 in the background.
 async fn start_first_shard(
     service: &Arc<MetadataShardService>,
     stop: CancellationToken,

@@ -25,9 +25,10 @@ impl Deref for Cli {
 }
 
 impl Cli {
-    /// Returns the parsed command line in normal form. Empty values (`EBB_DIR=`) become unset. For
-    /// `ebb mount`, the arguments in the style of mount(8) become global options: SOURCE, and the
-    /// mount options `key_file=FILE` and `token_file=FILE`.
+    /// Returns the parsed command line in normal form. Global options with empty values
+    /// (`EBB_DIR=`) become unset. For `ebb mount`, `--fd` implies `--foreground`, and the arguments
+    /// in the style of mount(8) become global options: SOURCE, and the mount options
+    /// `key_file=FILE` and `token_file=FILE`.
     pub(crate) fn normalize_global_options(mut self) -> Self {
         self.target = self.target.clear_empty_values();
         let Command::Mount(mount) = &mut self.command else { return self };

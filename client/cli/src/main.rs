@@ -55,7 +55,7 @@ fn main() -> std::process::ExitCode {
 /// Prepares the process for a command, and runs that command.
 fn execute(mut cli: Cli) -> Result<(), CliError> {
     // Most commands create files that only their owner can read. The exceptions keep the user's
-    // umask: `ebb cp`, like cp, and the commands that run another program.
+    // umask: `ebb cp`, like cp, and `ebb job` and `ebb stats`, which may run a command of the user.
     if !matches!(cli.command, Command::Cp(_) | Command::Job(_) | Command::Stats(_)) {
         serve::permissions::set_private_umask();
     }

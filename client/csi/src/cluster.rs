@@ -80,7 +80,8 @@ impl ClusterAdminClient {
         Ok(all)
     }
 
-    /// Adds a user, unless it exists. Fails if the user is revoked.
+    /// Adds a user, unless it exists. Fails if the user is revoked, or if the user is new and its
+    /// Kubernetes namespace already has `USERS_PER_K8S_NAMESPACE_MAX` users.
     pub(crate) async fn add_user_if_missing(&self, name: &str) -> Result<()> {
         let AdminReply::Users(all) = self.send_admin_call(AdminCall::Users).await? else {
             return unexpected_reply_error();

@@ -49,7 +49,8 @@ impl CsiControllerService {
         Self { cluster, path_locks: VolumePathLocks::default() }
     }
 
-    /// The volume with this id, if this driver has created it.
+    /// The volume with this id, if this driver has created it. Such a volume is recognised by its
+    /// owner's name, which begins with `@`.
     async fn find_provisioned_volume(&self, id: &str) -> Result<Option<VolumeStatus>> {
         let is_claimed = |v: &VolumeStatus| v.owner.as_ref().is_some_and(|o| o.starts_with('@'));
         Ok(self.cluster.fetch_volumes().await?.into_iter().find(|v| v.path == id && is_claimed(v)))

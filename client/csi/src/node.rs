@@ -1,8 +1,8 @@
 //! The CSI `Node` service: gives a pod its volume, as a bind mount of a directory in a FUSE mount.
 //!
-//! Pods of one user share a volume's FUSE mount, and so its page cache. The service keeps no state
-//! of its own. The kernel's mount table shows which pods use a FUSE mount, and which temporary
-//! directory (job) backs each pod's ephemeral volume.
+//! Pods of one user with the same mount options share a volume's FUSE mount, and so its page cache.
+//! The service keeps no lasting state of its own. The kernel's mount table shows which pods use a
+//! FUSE mount, and which temporary directory (job) backs each pod's ephemeral volume.
 
 use crate::cluster::{ClusterAdminClient, to_grpc_status};
 use crate::grpc::{Result, VolumePathLocks, require_field};

@@ -2,9 +2,10 @@
 //! (docs/change/PROTOCOL-USERS.md, R140).
 //!
 //! A pod is the user `SERVICE-ACCOUNT@NAMESPACE`. The user `@NAMESPACE` owns the volumes that were
-//! created for a Kubernetes namespace's claims. If a PersistentVolume lists namespaces, pods of
-//! these namespaces may use the volume. If it lists none, a pod may use the volume only if the
-//! volume is shared with the pod's user. Only administrators can change the list or the shares.
+//! created for a Kubernetes namespace's claims. If a PersistentVolume lists namespaces, only pods
+//! of these namespaces may use the volume. If it lists none, a pod may use the volume only if the
+//! pod's user owns it, or it is shared with that user. Only administrators can change the list, and
+//! only they and the volume's owner can change the shares.
 
 use crate::cluster::{ClusterAdminClient, to_grpc_status};
 use crate::grpc::Result;

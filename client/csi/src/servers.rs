@@ -19,7 +19,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Interval in milliseconds for polling the socket between the CSI node plugin and the mounter, the
-/// process that runs the FUSE servers. At the same interval, both processes check whether a FUSE
+/// process that runs the FUSE servers. At the same interval, the mounter checks whether a FUSE
 /// server has exited.
 pub(crate) const MOUNTER_SOCKET_POLL_INTERVAL_MS: u8 = 50;
 /// The name of the emptyDir volume in the pod of the CSI mounter process, which runs the FUSE
@@ -31,7 +31,8 @@ const NOBODY_UID_AND_GID: u32 = 65_534;
 /// The minimum time between two starts of a server that has exited with an error.
 const FUSE_SERVER_RESTART_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of consecutive failures of a mount's FUSE server. After that the mount is
-/// aborted, so that system calls fail instead of hanging.
+/// aborted, so that system calls fail instead of hanging. A failure is an exit with an error code,
+/// or a failed start. A death by a signal resets the count.
 const CONSECUTIVE_SERVER_FAILURES_MAX: u32 = 10;
 /// A server that ran for this long resets the count of consecutive failures.
 const FUSE_SERVER_HEALTHY_UPTIME_MIN: Duration = Duration::from_secs(90);
@@ -146,8 +147,9 @@ impl MountServerTable {
     }
 
     /// Reaps FUSE servers that have exited, and drops the mounts that were unmounted. If
-    /// `should_start_servers` is set, starts a server for each mount that has none. Returns the ids
-    /// of the mounts that were aborted after too many failures.
+    /// `should_start_servers` is set, starts a server for each mount that has none; after a
+    /// failure, no sooner than `FUSE_SERVER_RESTART_DELAY` after the last start. Returns the ids of
+    /// the mounts that were aborted after too many failures.
     pub(crate) fn reap_and_restart_servers(&mut self, should_start_servers: bool) -> Vec<String> {
         // Wait for any child, not only for FUSE servers: this process is pid 1 of its container, so
         // it must reap orphans, too.

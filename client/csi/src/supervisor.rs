@@ -148,8 +148,8 @@ impl FuseMountSupervisor {
 /// Searches for the Unix socket of the CSI mounter, the process that runs the FUSE servers.
 ///
 /// The mounter's pod may not use the host's directories, so the socket is in an emptyDir volume of
-/// that pod. Any other pod can have a volume of the same name, with a socket on which `connect`
-/// blocks. So each socket is tried in its own thread.
+/// that pod. Any other pod can have a volume of the same name, with a socket that never answers. So
+/// each socket is tried in its own thread.
 struct MounterSocketFinder {
     connect_threads_by_volume_dir: HashMap<PathBuf, JoinHandle<Option<SeqpacketSocket>>>,
     /// The hash of the shared secret by which the CSI mounter process authenticates itself to the
@@ -189,8 +189,8 @@ impl MounterSocketFinder {
 fn connect_and_verify_secret(socket: &Path, wanted: &str) -> Option<SeqpacketSocket> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let socket = rustix::fs::open(socket, flags, Mode::empty()).ok()?;
-    // Connect through /proc/self/fd, so that no symbolic link is followed. The socket's full path
-    // would also be too long for a Unix socket address.
+    // Connect through /proc/self/fd, so that a symbolic link in place of the socket is not
+    // followed. The socket's full path would also be too long for a Unix socket address.
     let address = SocketAddrUnix::new(format!("/proc/self/fd/{}", socket.as_raw_fd()));
     let link = SeqpacketSocket::connect(&address.ok()?).ok()?;
     link.set_receive_timeout(Some(HELLO_TIMEOUT)).ok()?;

@@ -25,11 +25,12 @@ use tokio::time::Instant;
 const DIR_ENTRIES_PER_REQUEST: u32 = 1_000;
 /// Maximum number of byte ranges that one call of [`Client::get_ranges`] reads at the same time.
 const CONCURRENT_RANGE_READS_MAX: usize = 16;
-/// Maximum number of attempts of a put, if the client's session expires during each attempt.
+/// Maximum number of attempts of a put, if the client's session expires during each attempt. A put
+/// with `if_version` is not repeated.
 const PUT_ATTEMPTS_MAX: usize = 3;
-/// Maximum size in bytes of a file that a put sends to the metadata servers as inline data, in the
-/// same request as the file's name. Larger files go to the data nodes, because the cluster can add
-/// data nodes when the load grows.
+/// Maximum size in bytes of a file that a put tries to send to the metadata servers as inline data,
+/// in the same request as the file's name. Larger files go to the data nodes, because the cluster
+/// can add data nodes when the load grows.
 const INLINE_PUT_BYTES_MAX: usize = 32 << 10;
 /// The first pause between the polls of [`Client::wait_for`]. It doubles up to the maximum below.
 /// Polling is cheap, because this client's cache answers most look-ups.
@@ -67,8 +68,9 @@ pub struct WriteOptions {
     /// `if_absent`.
     pub if_version: Option<Version>,
     /// Wait until the file is durable in the cluster. Without this option, a put of at most 32 KiB
-    /// is lost if this process dies within 0.2 s. The option doesn't wait for S3. Only a put in a
-    /// directory with `user.ebb.durability=through` waits for S3, with or without this option.
+    /// may be lost if this process dies within 0.2 s; a larger put always waits. The option doesn't
+    /// wait for S3. Only a put in a directory with `user.ebb.durability=through` waits for S3, with
+    /// or without this option.
     pub sync: bool,
 }
 
@@ -439,7 +441,7 @@ impl Client {
     pub async fn rename_with(&self, from: &str, to: &str, if_absent: bool) -> Result<()> {
         let (fs, with_path) = (self.fs()?, Error::map_client_error(from));
         let (dir, name) = fs.resolve_parent(from.as_bytes()).await.map_err(&with_path)?;
-        // Checks the source first, so that no directories are created for a rename that fails.
+        // Checks the source first, so that no directories are created if the source is missing.
         fs.lookup(dir.inode, &name).await.map_err(&with_path)?;
         let (new_dir, new_name) = self.ensure_parent_dir_and_split_name(to).await?;
         let flags = if if_absent { RENAME_NOREPLACE } else { 0 };

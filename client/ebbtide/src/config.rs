@@ -72,8 +72,8 @@ impl Config {
         Self::with_credential(servers, token.into())
     }
 
-    /// Like [`Self::with_token`], but reads the token from a file. The file is read again when the
-    /// token has expired, so another program can renew the token.
+    /// Like [`Self::with_token`], but reads the token from a file. The file is read again for each
+    /// new connection to a metadata server, so another program can renew the token.
     pub fn with_token_file(servers: &str, file: impl AsRef<Path>) -> Result<Self> {
         Self::with_credential(
             servers,
@@ -114,11 +114,12 @@ impl Config {
         Ok(servers.join(","))
     }
 
-    /// Finds the cluster from environment variables, as the command `ebb` does.
+    /// Finds the cluster from the same environment variables as the command `ebb`.
     ///
     /// - `EBB_CLUSTER`: the metadata servers, `host:port[,…]`. Without it, the cluster is the one
     ///   that runs in `EBB_DIR`.
-    /// - `EBB_KEY_FILE`: the key file for `EBB_CLUSTER`. The default is `key` in `EBB_DIR`.
+    /// - `EBB_KEY_FILE`: the key file for `EBB_CLUSTER`, and ignored without that variable. The
+    ///   default is `key` in `EBB_DIR`.
     /// - `EBB_TOKEN_FILE`, else `EBB_TOKEN`: a token, which is used in place of the key.
     /// - `EBB_DIR`: the directory of a local cluster. The default is `~/.ebb`.
     pub fn from_env() -> Result<Self> {
@@ -126,8 +127,10 @@ impl Config {
     }
 
     /// Finds the cluster like [`Self::from_env`], but the fields of `given` take precedence over
-    /// the environment. A given cluster or directory overrides both `EBB_CLUSTER` and `EBB_DIR`. A
-    /// given key or token overrides all keys and tokens of the environment.
+    /// the environment. A given directory overrides both `EBB_CLUSTER` and `EBB_DIR`. A given
+    /// cluster overrides only `EBB_CLUSTER`: if no key file or token is set, the key is still read
+    /// from the cluster directory. A given key or token overrides all keys and tokens of the
+    /// environment.
     pub fn find(given: ConfigOverrides) -> Result<Self> {
         let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
         let text = |name| set(name).map(|value| value.to_string_lossy().into_owned());
@@ -168,7 +171,7 @@ impl Config {
         }
     }
 
-    /// Sets the name under which `ebb status` shows this client.
+    /// Sets the name under which `ebb status --verbose` shows this client.
     #[must_use]
     pub fn label(mut self, label: impl Into<String>) -> Self {
         self.session_label = label.into();

@@ -15,8 +15,8 @@
 //! # }
 //! ```
 //!
-//! [`Client`] needs a tokio runtime. Without async code, use [`blocking::Client`], which has the
-//! same calls. For DataFusion, use the crate `ebbtide-object-store`.
+//! [`Client`] needs a tokio runtime. Without async code, use [`blocking::Client`], which has most
+//! of the same calls. For DataFusion, use the crate `ebbtide-object-store`.
 //!
 //! # What to expect
 //!
@@ -27,7 +27,8 @@
 //!   a file in one step. A reader of the old file can still read it to its end.
 //! - **The bytes are on a data node** when [`Client::put`] or [`Writer::finish`] returns, and in S3
 //!   some seconds later ([`Meta::in_s3`]). Until then they have one copy by default: they survive a
-//!   restart of that node, but not the loss of its disk.
+//!   restart of that node, but not the loss of its disk. A put of at most 32 KiB normally goes to
+//!   the metadata servers instead, and may get there up to 0.2 s after it returns.
 //! - **Call [`Client::close`] before the process exits**, or the last puts may be lost. To make
 //!   them durable earlier, use [`WriteOptions::sync`] or [`Client::sync`].
 //! - **Temporary data** belongs in a [`Job`]: a directory that is removed when the work is done.
@@ -44,8 +45,8 @@
 // - `file.rs` has the `Writer` through which a larger file is written.
 // - `meta.rs` and `error.rs` have the result: a `Meta` or an `Error`.
 //
-// `job.rs` and `take.rs` build on these calls, and `blocking.rs` wraps them all for code that isn't
-// async.
+// `job.rs` and `take.rs` build on these calls, and `blocking.rs` wraps most calls for code that
+// isn't async.
 
 pub mod blocking;
 mod client;

@@ -112,8 +112,9 @@ impl MountState {
         self.close_file_if_reply_rejected(is_reply_accepted, attr.inode, handle).await;
     }
 
-    /// Closes a newly opened file if the kernel did not accept the reply to the open (`!is_taken`),
-    /// for example after a signal. The kernel would never release that file.
+    /// Closes a newly opened file if the kernel did not accept the reply to the open
+    /// (`!is_reply_accepted`), for example after a signal. The kernel would never release that
+    /// file.
     pub(crate) async fn close_file_if_reply_rejected(
         &self,
         is_reply_accepted: bool,

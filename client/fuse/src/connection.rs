@@ -22,8 +22,8 @@ const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which the threads that wait in O_DIRECT reads and writes are checked for signals.
 /// The kernel sends no interrupt for such requests.
 const DIRECT_IO_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// SIGINT, SIGTERM, SIGHUP or SIGQUIT makes a system call fail only after the call has run for this
-/// long. Faster calls complete normally.
+/// SIGINT, SIGTERM, SIGHUP or SIGQUIT that the program handles makes an ordinary system call fail
+/// only after the call has run for this long. Faster calls complete normally.
 const INTERRUPT_DELAY_FOR_STOP_SIGNAL: Duration = Duration::from_millis(100);
 /// SIGALRM, SIGUSR1 or SIGUSR2 makes a system call fail only after the call has run for this long.
 ///
@@ -52,7 +52,8 @@ enum SyscallKind {
     Lock,
     Close,
     /// A read that fills the page cache. Only a fatal signal interrupts it, because a failure would
-    /// give a program that maps the file a memory fault.
+    /// give a program that maps the file a memory fault. The exception is a signal that the mount
+    /// can't identify: see `INTERRUPT_DELAY_IF_SIGNAL_UNKNOWN`.
     PageCacheRead,
     /// A read or write with O_DIRECT. The kernel sends no FUSE interrupt for such a request, and
     /// the calling thread waits for the reply even after SIGKILL. So the mount itself polls the
@@ -213,8 +214,8 @@ impl Connection {
     }
 }
 
-/// A thread's pending signals that are not blocked, as a mask: bit 0 is signal 1. `None` if the
-/// thread is in another PID namespace.
+/// A thread's pending signals that are not blocked, as a mask: bit 0 is signal 1. `None` if they
+/// can't be read from /proc, as when the thread is in another PID namespace.
 fn pending_signals(thread: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
     let mask = |name: &str| {

@@ -4,8 +4,8 @@ use crate::kernel::open;
 use ebb_client::{ClientError, FileKind, OpenFlags};
 use ebb_metaplane_protocol::FsError;
 
-/// Returns the errno for the kernel's reply, and logs the error. `what` names the request. Errors
-/// that a user should know of are logged only here.
+/// Returns the errno for the kernel's reply, and logs the error. `what` names the request. A
+/// program gets only the errno, so the log is where a user finds the reason.
 pub(crate) fn log_and_get_errno(what: &str, e: &ClientError) -> i32 {
     match (e, e.errno()) {
         // `FsError::NoSpace` can be very frequent, so log it only at debug level. The error means

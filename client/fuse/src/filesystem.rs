@@ -434,8 +434,9 @@ impl MountState {
                 .try_write(io.file_handle, io.offset, data)?
                 .map(|unsent| (io.offset, unsent))),
         };
-        // Fast path: if the client's write buffer has space, this FUSE thread copies the data into
-        // that buffer and replies, without a tokio task.
+        // Fast path: if the client's write buffer has space, and the write needs neither a sync nor
+        // the clearing of set-ID bits, this FUSE thread copies the data into that buffer and
+        // replies, without a tokio task.
         let copied: Option<Result<_>> =
             Arc::clone(&reply.syscall).call_as_current_syscall(copy).transpose();
         if let Some(copied) = copied {

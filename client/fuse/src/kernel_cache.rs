@@ -103,7 +103,8 @@ impl DentryCacheStateByDir {
     /// which the kernel's dentries in the directories among `inodes` will all have expired. `None`:
     /// the kernel has no such dentries. Does not wait.
     ///
-    /// With `is_remote_change`, also records that another client has changed these directories.
+    /// With `is_remote_change`, also records that another client has changed these directories, but
+    /// only for those that are tracked already.
     fn record_invalidation(
         &self,
         inodes: &[InodeId],
@@ -256,7 +257,7 @@ impl InvalidationBarrierGuard<'_> {
     pub(crate) fn attr_ttl(&self, a: &Attr) -> Duration {
         // The kernel may know one inode under several FUSE node ids: a directory that was moved, or
         // a file whose S3 object was replaced. Don't let the kernel cache the attributes of such an
-        // inode, because an invalidation or a change reaches only one of the node ids.
+        // inode, because an invalidation or a change may reach only one of the node ids.
         let has_one_node = match a.kind {
             FileKind::Directory => !self.kernel_cache.fuse_node_table.has_several_node_ids(a.inode),
             _ => current_fuse_node_id(a) == a.inode.to_st_ino(),

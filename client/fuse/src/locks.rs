@@ -5,8 +5,8 @@ use crate::shim::MountState;
 use ebb_client::{FileHandle, InodeId, RangeLockRequest, Result};
 
 impl MountState {
-    /// Closes a descriptor. That ends all locks of the process on the file, including those made
-    /// through other descriptors.
+    /// Handles the close of a descriptor: flushes its writes, and ends all POSIX locks of the
+    /// process on the file, including those made through other descriptors.
     pub(crate) async fn flush_and_unlock(&self, handle: FileHandle, owner: u64) -> Result<()> {
         let flushed = self.fs.flush(handle).await;
         let unlocked = self.fs.unlock_all(handle, owner).await;

@@ -57,7 +57,8 @@ struct PageCachePreloadCandidate {
     last_read_end_offset: u64,
     random_read_count: u32,
     /// Whether the mount has already tried to preload this whole file into the kernel's page cache.
-    /// There is no second try until an open finds that the file has changed.
+    /// While the file stays open, there is no second try until an open finds that the file has
+    /// changed.
     was_preload_tried: bool,
     page_cache_preload: Option<Arc<PageCachePreload>>,
 }
@@ -359,8 +360,9 @@ impl MountState {
         }
     }
 
-    /// Makes the data nodes fetch the file `name` from S3 into their caches. The page cache can't
-    /// be filled yet, because the kernel doesn't know the file.
+    /// Makes the data nodes fetch the file `name` from S3 into their caches, unless a preload of
+    /// that file was already tried. The page cache can't be filled yet, because the kernel may not
+    /// know the file.
     async fn prefetch_to_data_nodes(&self, dir: InodeId, name: &[u8]) -> Result<()> {
         let inode = self.fs.lookup(dir, name).await?.inode;
         if lock(&self.preloader.candidates)
@@ -454,7 +456,8 @@ impl PageCachePreload {
     }
 
     /// Answers a FUSE read of a file that is being loaded whole into the page cache. The read
-    /// shares the block fetches of that load, so that no block is fetched twice.
+    /// shares the block fetches of that load, and fetches bytes itself only if the load has already
+    /// finished their block.
     ///
     /// Returns `None` if the load has stopped or failed, or doesn't cover `range`. The caller then
     /// does an ordinary read.

@@ -311,8 +311,8 @@ fn is_hung_on_dead_server(path: &Path) -> bool {
     }
 }
 
-/// Aborts a mount's FUSE connection, no matter which process has /dev/fuse open. All calls on the
-/// mount fail from now on.
+/// Tries to abort a mount's FUSE connection, no matter which process has /dev/fuse open. If that
+/// succeeds, all calls on the mount fail from now on. A failure is ignored.
 pub(crate) fn abort_fuse_connection(identity: &MountIdentity) {
     let (path, number) = (identity.path(), identity.device.trim_start_matches("0:"));
     if std::fs::write(format!("/sys/fs/fuse/connections/{number}/abort"), "1").is_err()
@@ -396,7 +396,8 @@ fn mount_flags(read_only: bool) -> MsFlags {
     flags
 }
 
-/// Makes the mount read-only, or writable again. Fails with EBUSY while files are open for writing.
+/// Makes the mount read-only, or writable again. Making it read-only fails with EBUSY while files
+/// are open for writing.
 pub fn remount(path: &Path, read_only: bool) -> Result<(), MountError> {
     let how = mount_flags(read_only) | MsFlags::MS_REMOUNT;
     nix::mount::mount(None::<&str>, path, None::<&str>, how, None::<&str>)

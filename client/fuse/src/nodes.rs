@@ -18,11 +18,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// The table of the directories' FUSE node ids has 2^11 = 2,048 hash buckets. Each hash bucket is
 /// saved as one record in the mount's journal.
 const HASH_BUCKET_BITS: u32 = 11;
-/// Maximum number of entries in one hash bucket of [`FuseNodeTable`], which tracks the FUSE node
-/// ids of directories.
+/// Number of entries at which a hash bucket of [`FuseNodeTable`] is full. That table tracks the
+/// FUSE node ids of directories.
 ///
-/// A full bucket evicts its oldest ordinary directory, whose node id is simply its inode number.
-/// Directories that were given other node ids stay.
+/// A full bucket evicts its least recently used ordinary directory, whose node id is simply its
+/// inode number. Directories that were given other node ids stay, even if the bucket then exceeds
+/// this number.
 const NODES_PER_HASH_BUCKET_MAX: usize = 50;
 /// Maximum number of FUSE node ids for one inode. When it is reached, the inode's oldest node id is
 /// reused.
@@ -30,7 +31,8 @@ const FUSE_NODE_IDS_PER_INODE_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 struct DirNodeHashBucket {
-    /// The FUSE nodes of the directories whose inode numbers hash to this bucket, oldest first.
+    /// The FUSE nodes of the directories whose inode numbers hash to this bucket, least recently
+    /// used first.
     fuse_nodes: Vec<FuseDirNode>,
     takeover_note: Option<TakeoverNote>,
 }
@@ -179,7 +181,8 @@ impl FuseNodeTable {
     }
 
     /// Handles a FORGET: subtracts `lookups` from the look-up count of the FUSE node id `node_id`.
-    /// Returns whether the kernel now has no node of that inode left.
+    /// Returns whether this table now has no node of that inode left. That is always so for a file,
+    /// because only directories are tracked.
     pub(crate) fn forget(&self, node_id: u64, lookups: u64) -> bool {
         let (mut all, inode) = (self.lock_hash_buckets(), InodeId::from_st_ino(node_id));
         let Some(bucket) = all.get_mut(&hash_bucket_index(inode)) else { return true };
@@ -222,9 +225,9 @@ impl FuseNodeTable {
         // When that list is full, entries are evicted from its front.
         bucket.fuse_nodes.sort_by_key(|node| node.inode == a.inode);
         for node in bucket.fuse_nodes.iter_mut().filter(|node| node.inode == a.inode) {
-            // Only a change of mode, owner or volume is written to the journal at once. A
-            // directory's timestamps change with each file created in it, which is not worth a
-            // journal write.
+            // Only a change of mode, owner or volume is written to the journal at once, unless the
+            // directory has been removed. A directory's timestamps change with each file created in
+            // it, which is not worth a journal write.
             let DelegatedInodeAttrs { mode, uid, gid, .. } = node.last_known_attrs;
             is_due |= (mode, uid, gid, node.volume) != (a.mode, a.uid, a.gid, a.volume);
             (node.last_known_attrs, node.volume) = (a.into(), a.volume);

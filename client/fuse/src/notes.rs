@@ -18,7 +18,8 @@ pub(crate) struct FuseDirNode {
     /// the directory to a parent where it had an older node id, that older id gets 0 here.
     pub(crate) parent_node_id: u64,
     /// The kernel's look-up count for this node id: replies that carried the id, minus those that
-    /// the kernel has forgotten.
+    /// the kernel has forgotten. A server process that restores the node from the mount's journal
+    /// starts again at 1.
     pub(crate) lookup_count: u64,
     /// The directory's last known attributes, for an `fstat` after the directory is removed. The
     /// cluster no longer has them then.

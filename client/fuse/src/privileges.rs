@@ -1,4 +1,5 @@
-//! Removes set-user-ID and set-group-ID bits when a user other than root changes a file.
+//! Removes set-user-ID and set-group-ID bits when a user other than root calls fallocate(2) on a
+//! file.
 
 use crate::shim::MountState;
 use ebb_client::{FileHandle, InodeId, Result};

@@ -3,8 +3,8 @@
 //!
 //! When a new server process takes over a mount, it first asks the kernel to resend the requests
 //! that the previous server had read. Resent and new requests wait until the new process has taken
-//! over the client's session at the metadata plane. Meanwhile the requests can be interrupted, and
-//! have the usual timeout.
+//! over the client's session at the metadata plane. Meanwhile the requests have the default
+//! timeout. New requests can also be interrupted, except for closes and releases.
 
 use crate::connection::{Connection, Reply};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};

@@ -134,8 +134,9 @@ impl MountState {
         });
     }
 
-    /// Runs the future that `f` returns in the background. Unlike `start_request`, this adds
-    /// nothing to the mount's statistics of FUSE requests.
+    /// Runs the future that `f` returns: polls it once on this thread, and continues it in the
+    /// background if it has to wait. Unlike `start_request`, this adds nothing to the mount's
+    /// statistics of FUSE requests.
     pub(crate) fn spawn_background_task<F: RequestFuture>(
         self: &Arc<Self>,
         f: impl FnOnce(Arc<Self>) -> F,

@@ -171,7 +171,7 @@ impl FuseRequestMeter {
         counter.latency_buckets[bucket].fetch_add(1, Relaxed);
     }
 
-    /// The stats since the mount began.
+    /// The stats since the mount's current server process started.
     pub fn mount_stats(&self, fs: &FileSystem) -> MountStats {
         let used = REQUEST_KINDS
             .iter()

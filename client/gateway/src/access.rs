@@ -249,8 +249,8 @@ impl Gateway {
     }
 
     /// Refreshes the caller's rights if they are older than [`CACHED_RIGHTS_AGE_MAX`]. One check at
-    /// the start is not enough, because an S3 request can last for hours. Fails if the token has
-    /// expired, or has lost a right that the request has used.
+    /// the start is not enough, because an S3 request can last for hours. The refresh fails if the
+    /// token has expired, or has lost a right that the request has used.
     async fn recheck_rights(&self, fs: &FileSystem, caller: &Caller) -> ebb_client::Result<()> {
         let Some((claims, rights_in_use)) = caller.token_claims_and_rights.as_deref() else {
             return Ok(());
@@ -307,8 +307,8 @@ impl Gateway {
 }
 
 impl S3RequestHandler {
-    /// Refreshes the caller's cached rights if they are old. Fails if the token has expired, or has
-    /// lost a right that this request has used.
+    /// Refreshes the caller's cached rights if they are old. The refresh fails if the token has
+    /// expired, or has lost a right that this request has used.
     pub(crate) async fn recheck_rights(&self) -> ebb_client::Result<()> {
         self.gateway.recheck_rights(&self.fs, &self.caller).await
     }

@@ -112,9 +112,12 @@ fn validate_parts(
 }
 
 impl S3RequestHandler {
-    /// Returns a file that consists of exactly `parts`. That is the upload's own file if the parts
-    /// are already at their final offsets, and else a new file into which the parts are copied. The
-    /// upload must no longer accept writes.
+    /// Returns a file that consists of exactly `parts`. The upload must no longer accept writes.
+    ///
+    /// The result is the upload's own file if the listed parts in that file are at their final
+    /// offsets, and no part lies beyond the object's end. Only the parts from
+    /// `misplaced_parts_file` are then copied into it. Otherwise all parts are copied into a new
+    /// file.
     async fn assemble_parts_into_file(
         &self,
         upload: &Upload,

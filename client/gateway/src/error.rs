@@ -31,7 +31,8 @@ pub(crate) fn is_not_found(e: &ClientError) -> bool {
     matches!(e.errno(), libc::ENOENT | libc::ESTALE | libc::ENOTDIR)
 }
 
-/// Converts an error of the client library. Logs those that are not the caller's fault.
+/// Converts an error of the client library. Logs those that become `InternalError` or
+/// `ServiceUnavailable`.
 pub(crate) fn from_client_error(e: ClientError) -> S3Error {
     let text = e.to_string();
     let code = match e.errno() {

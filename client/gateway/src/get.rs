@@ -152,8 +152,8 @@ impl S3RequestHandler {
             // can still become an error reply.
             let mut pieces = self.stream_object_range(&object, range.clone());
             match pieces.next().await.transpose() {
-                // Another program has replaced the object in the S3 bucket. Look the object up
-                // again, but only once.
+                // Another program has replaced the object in the S3 bucket, or a client has
+                // truncated the file. Look the object up again, but only once.
                 Err(ebb_client::ClientError::Stale) if !is_repeated => is_repeated = true,
                 first => {
                     pieces.prefetched_bytes = first.map_err(from_client_error)?;

@@ -93,7 +93,8 @@ pub(crate) fn headers_to_store(request: &HeaderMap) -> S3Result<S3ObjectHeaders>
 
 /// Builds the metadata to store with a new object: etag, headers, checksum, and the list of parts.
 /// The headers, checksum and list share one extended attribute of the file, which has a size limit.
-/// If they don't fit, the parts' checksums are left out first, and then the parts' sizes.
+/// If they would take more than half of that limit, the parts' checksums are left out first, and
+/// then the parts' sizes.
 pub(crate) fn build_object_metadata(
     mut headers: S3ObjectHeaders,
     etag: Etag,

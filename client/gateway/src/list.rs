@@ -12,9 +12,9 @@ use std::collections::VecDeque;
 
 /// Maximum number of directory entries that a listing requests from the metadata leader at once.
 const ENTRIES_PER_FETCH_MAX: usize = 1_000;
-/// Maximum folder depth at which a listing keeps a folder's fetched entries in memory while it
-/// lists a subfolder. Deeper folders drop their entries and fetch them again afterwards. This
-/// bounds the memory of a listing.
+/// A folder at this depth or deeper drops its fetched entries while a subfolder is listed, and
+/// fetches them again afterwards. The folder in which the listing starts has depth 1. This bounds
+/// the memory of a listing.
 const CACHED_FOLDER_DEPTH_MAX: usize = 8;
 /// A byte that never occurs in UTF-8, and sorts after every byte that does. Appended to a prefix,
 /// it sorts after all keys with that prefix.

@@ -310,8 +310,8 @@ impl S3RequestHandler {
         })
     }
 
-    /// Handles ListBuckets. Lists the cluster's own bucket, and each top-level folder whose name is
-    /// a valid bucket name.
+    /// Handles ListBuckets. Lists the cluster's own bucket, and each top-level folder that the
+    /// caller may see and whose name is a valid bucket name.
     pub(crate) async fn list_buckets(
         &self,
         input: ListBucketsInput,
@@ -343,7 +343,7 @@ impl S3RequestHandler {
         let buckets = found.into_iter().take(max).map(|(name, attr)| Bucket {
             name: Some(name),
             // Report the folder's atime as the bucket's creation date: no read changes the atime,
-            // so it stays the time of the mkdir.
+            // so it stays the time of the mkdir, unless a program sets it.
             creation_date: Some(timestamp(attr.atime)),
             ..Default::default()
         });

@@ -1,6 +1,6 @@
 //! Handles PutObject and CopyObject. The bytes go into a tmpfile (a file without a name), which is
 //! linked into the directory tree when the bytes are verified and durable (R128). So no client sees
-//! a partial object, and a failed request changes nothing.
+//! a partial object, and a request that fails before the link leaves the old object unchanged.
 
 use crate::access::AccessRight;
 use crate::error::{
@@ -35,8 +35,8 @@ impl WritePreconditions {
     /// Checks the preconditions against `found`, the object that currently has the key.
     ///
     /// The new object gets its name in a later step, and another request may change the key in
-    /// between. So this returns a condition for that step, which makes the step fail unless the key
-    /// is still in the state that was checked here.
+    /// between. So this returns a condition for that step. If there are preconditions, the
+    /// condition makes the step fail unless the key is still in the state that was checked here.
     pub(crate) fn check_and_get_replace_condition(
         &self,
         found: Option<&Attr>,

@@ -53,7 +53,7 @@ pub(crate) fn object_size_bytes(attr: &Attr) -> u64 {
 
 impl S3RequestHandler {
     /// Looks up the object at `path`. If `opens_file` is set, also opens the object's file, so that
-    /// the content stays readable even if the object is replaced.
+    /// the content stays readable even if a client of the cluster replaces the object.
     pub(crate) async fn lookup_object(
         &self,
         path: &ObjectPath,

@@ -29,13 +29,14 @@ use tokio::task::JoinSet;
 /// is also the maximum number of requests in progress.
 const CONNECTIONS_MAX: usize = 1_536;
 /// Maximum number of bytes that the S3 library s3s buffers for all requests together. The first 128
-/// KiB of each request don't count toward this limit.
+/// KiB of each request don't count toward this limit. Replies of more than 128 KiB count, too,
+/// until they are sent.
 const BUFFERED_BYTES_MAX: usize = 192 << 20;
 /// Maximum number of connections that wait to be accepted (the backlog of `listen`).
 const LISTEN_BACKLOG: u32 = 4_096;
 /// Maximum number of bytes that all GETs and copies together read ahead.
 const READAHEAD_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of bytes that the gateway has received from clients, and that no data node has
+/// Maximum number of bytes that the gateway has written to files, and that no data node has
 /// acknowledged yet.
 const WRITE_BUFFER_BYTES_MAX: usize = 32 << 20;
 /// Timeout for closing the session at shutdown. It is short, because after `ebb down` no server
@@ -298,8 +299,8 @@ impl GatewayServer {
         self.metrics_server.address()
     }
 
-    /// Stops the gateway: finishes the requests in progress, and closes the session with the
-    /// cluster, which discards unfinished multipart uploads.
+    /// Stops the gateway: gives the requests in progress some seconds to finish, and closes the
+    /// session with the cluster, which discards unfinished multipart uploads.
     pub async fn shutdown(mut self) {
         let _ = self.shutdown_sender.send(true);
         while self.tasks.join_next().await.is_some() {}

@@ -1,6 +1,6 @@
 //! A limit on a resource (requests, bytes, uploads) that users share fairly (R122). The last
-//! quarter of the limit is reserved for users who hold less than a quarter each, so one user can't
-//! starve the others. No call blocks.
+//! quarter of the limit is reserved for the operator, and for users who hold less than a quarter
+//! each, so one user can't starve the others. No call blocks.
 
 use crate::access::OPERATOR_USER_NAME;
 use crate::lock;

@@ -1,8 +1,9 @@
 //! `AssumeRoleWithWebIdentity`: exchanges the JWT of an OIDC provider for an Ebbtide access token,
 //! in the form of S3 credentials (R121).
 //!
-//! The access token belongs to the user whose login matches the JWT's issuer and subject, and
-//! expires with the JWT. The role in the request is ignored.
+//! The access token belongs to the user whose login matches the JWT's issuer and subject. It
+//! expires with the JWT, or after the request's `DurationSeconds` if that is earlier. The role in
+//! the request is ignored.
 
 use crate::access::{S3Credentials, now_s};
 use crate::config::OidcIssuerConfig;

@@ -78,9 +78,9 @@ impl PartFileOffsetAllocator {
     /// Chooses where to store part `number` of a multipart upload. `expected_part_bytes` is the
     /// expected size of each part in bytes, if it is known.
     ///
-    /// The part goes to the offset `(number - 1) * stride` of the upload's first temporary file, if
-    /// it fits there and that range is unused. Otherwise the part is appended to a second temporary
-    /// file, the overflow file.
+    /// The part goes to the offset `(number - 1) * expected_part_bytes` of the upload's first
+    /// temporary file, if that size is known, the part fits there, and that range is unused.
+    /// Otherwise the part is appended to a second temporary file, the overflow file.
     pub(crate) fn assign_file_and_offset(
         &mut self,
         number: u16,
@@ -146,8 +146,9 @@ pub(crate) struct Upload {
     /// Whether parts may still be written. Each write holds a read lock.
     pub(crate) is_open: RwLock<bool>,
     pub(crate) state: Mutex<UploadState>,
-    /// The file with all parts in order, once a CompleteMultipartUpload has built it. The requests
-    /// that complete or abort the upload hold this lock while they run.
+    /// The object's etag and checksum, and the file with all parts in order, once a
+    /// CompleteMultipartUpload has built that file. The requests that complete or abort the upload
+    /// hold this lock while they run.
     pub(crate) completion_result_and_file:
         tokio::sync::Mutex<Option<(CompletedUpload, Arc<OpenFile>)>>,
 }

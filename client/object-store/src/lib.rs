@@ -100,7 +100,9 @@ impl EbbtideStore {
     }
 
     /// Removes the directory tree at `location`, provided that it contains no files. Returns
-    /// whether the name is free now.
+    /// `Ok(true)` if the tree was removed or doesn't exist, and `Ok(false)` if `location` or one of
+    /// its parents is not a directory. Fails with "directory not empty" if the tree contains a
+    /// file.
     async fn try_remove_empty_dir_tree(&self, location: &Path) -> ebbtide::Result<bool> {
         let removed = async {
             let mut dirs = vec![location.to_string()];

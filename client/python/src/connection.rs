@@ -19,7 +19,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::{OnceCell, Semaphore};
 
-/// Maximum number of files, and of byte ranges, that one batch call reads or writes concurrently.
+/// Maximum number of files, and of byte ranges, that one batch call reads concurrently. `put_many`
+/// writes a quarter as many files at a time.
 const CONCURRENT_TRANSFERS_MAX: usize = 64;
 /// Maximum number of bytes of a file that `get` reads itself and returns as `bytes`. If more is
 /// requested, `get` returns a `Reader`, which can then read directly into Python's memory.

@@ -140,7 +140,8 @@ pub(crate) fn park_thread_if_terminating(py: Python<'_>) {
 }
 
 /// Prepares closing all cluster sessions of this process. Python runs the returned `Call`. Returns
-/// `None` if the process has had no session. A client that is used afterwards connects again.
+/// `None` if the process has not started its tokio runtime, and so has no session. A client that is
+/// used afterwards connects again.
 #[pyfunction]
 pub(crate) fn disconnect_all() -> Option<Call> {
     let process = lock(&MODULE_STATE).process_runtime()?;
@@ -148,7 +149,7 @@ pub(crate) fn disconnect_all() -> Option<Call> {
 }
 
 /// Arranges that SIGTERM first closes this process's sessions with the cluster, and only then ends
-/// the process.
+/// the process. Has no effect if the program handles or ignores SIGTERM itself.
 #[pyfunction]
 pub(crate) fn disconnect_at_sigterm() -> PyResult<()> {
     let mut state = lock(&MODULE_STATE);

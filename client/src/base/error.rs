@@ -11,7 +11,7 @@ pub enum ClientError {
     /// The metadata plane has refused the call with this file-system error.
     #[error(transparent)]
     Fs(#[from] FsError),
-    /// The metadata plane did not reply.
+    /// The metadata plane did not reply, or its reply was not usable.
     #[error("metadata plane: {0}")]
     Metadata(String),
     /// The cluster key does not match.
@@ -87,7 +87,7 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// The errno of the error (Linux numbers). Only this function maps errors to numbers.
+    /// The errno of the error (Linux numbers). An `Fs` error has the errno of its [`FsError`].
     pub fn errno(&self) -> i32 {
         match self {
             Self::Fs(e) => e.errno(),
@@ -131,7 +131,8 @@ impl ClientError {
         matches!(self, Self::WrongKey(_) | Self::WireVersion(_) | Self::Fs(FsError::Denied(_)))
     }
 
-    /// Whether the cluster could not carry out the call at all, so that a later retry may help.
+    /// Whether the call has failed because a server or S3 was unavailable or busy, so that a later
+    /// retry may help.
     pub fn is_outage(&self) -> bool {
         matches!(
             self,

@@ -33,7 +33,8 @@ pub enum Advice {
     /// does no readahead.
     Exactly,
     /// The range will be read soon, so the data nodes fetch its missing parts from S3. The call
-    /// doesn't wait for that, and only the later read reports errors.
+    /// doesn't wait for that, and only the later read reports errors. The hint is ignored if too
+    /// many such fetches are running.
     WillNeed,
     /// The range won't be read again. The client drops its readahead data for the range; the data
     /// nodes keep their cached copy.
@@ -49,7 +50,7 @@ impl FileSystem {
 
     /// Takes advice for an open file, and returns at once. [`Advice::WillNeed`] and
     /// [`Advice::DontNeed`] apply to `range`, in bytes, up to the end of the file; the others apply
-    /// to the whole file.
+    /// to all reads through `handle`.
     ///
     /// # Errors
     /// [`crate::ClientError::BadHandle`].

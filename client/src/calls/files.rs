@@ -381,8 +381,8 @@ impl FileSystem {
         Ok(without_setid_bits(mode) != mode)
     }
 
-    /// Removes the set-user-ID and set-group-ID bits from the file of `attr`. Returns the new
-    /// attributes.
+    /// Removes the set-user-ID bit from the file of `attr`, and also the set-group-ID bit if the
+    /// group may execute the file. Returns the new attributes.
     pub async fn clear_setid_bits(&self, attr: Attr) -> Result<Attr> {
         let mode = without_setid_bits(attr.mode);
         if mode == attr.mode {
@@ -392,11 +392,13 @@ impl FileSystem {
     }
 
     /// Handles the close of a descriptor (FUSE flush), so that the next open on any client sees the
-    /// written data. The handle can still be used afterwards (dup'd descriptors, mmap).
+    /// written data. The handle can still be used afterwards (dup'd descriptors, mmap). Does
+    /// nothing for a read-only handle.
     ///
     /// Waits until the data nodes have acknowledged all writes, and the metadata plane has the
-    /// file's new size and times. For a small new file, the bytes may instead just be queued for
-    /// the metadata plane, as inline data.
+    /// file's new size and times. In a write-through directory, also waits for the flush to S3. For
+    /// a small new file, the bytes may instead just be queued for the metadata plane, as inline
+    /// data.
     pub async fn flush(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         if !file.is_open_for_write

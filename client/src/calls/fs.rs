@@ -345,7 +345,7 @@ impl FileSystem {
     /// name is a separate object.
     ///
     /// Fails with EPERM for a directory, and with EMLINK beyond
-    /// [`HARD_LINKS_PER_INODE_MAX`](ebb_metaplane_protocol::attr::LINKS_MAX) names.
+    /// [`HARD_LINKS_PER_INODE_MAX`](ebb_metaplane_protocol::attr::HARD_LINKS_PER_INODE_MAX) names.
     pub async fn link(&self, inode: InodeId, parent: InodeId, name: &[u8]) -> Result<Attr> {
         // Before an O_TMPFILE file gets its first name, send its size and times to the metadata
         // plane, so that other clients find the file complete under that name.

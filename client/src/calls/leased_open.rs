@@ -114,7 +114,7 @@ impl FileSystem {
 
     /// Adds a read-only open to the client's table of open files. The open has no handle at the
     /// metadata leader, only a lease in the leader's memory. Returns `None` if the lease was
-    /// recalled meanwhile, or there is a new leader.
+    /// recalled meanwhile, or there is a new leader or a new session.
     fn register_file_opened_under_lease(
         &self,
         FileOpenedUnderLease { attr_and_access_grant: file, lease, request_start }: FileOpenedUnderLease,

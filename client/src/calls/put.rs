@@ -30,8 +30,8 @@ impl FileSystem {
     ///
     /// With `wait`, the file is durable when this returns.
     ///
-    /// Without `wait`, a put in a directory that is delegated to this client is only queued, and
-    /// becomes durable within 0.2 s. In that case:
+    /// Without `wait`, a put of a new name in a directory that is delegated to this client is only
+    /// queued, and normally becomes durable within 0.2 s. In that case:
     ///
     /// - Another client's lookup of the name waits until the file is durable.
     /// - If this client dies first, the file and all later queued changes are lost.

@@ -599,8 +599,8 @@ async fn resend_journaled_batches(
 
 /// The first step of a session takeover after a crash of the mount's server process. Resends the
 /// change batches from the mount's journal. Asks the metadata leader for the outcome of each
-/// unanswered request, the session's open handles, and the attributes of the open files. Changes
-/// nothing in the journal, so it can be repeated.
+/// unanswered request, the session's open handles, and the attributes of the open files. Leaves the
+/// dead process's journal records unchanged, so it can be repeated.
 async fn fetch_session_state_from_leader(
     cluster: &Cluster,
     journal_records: &JournalRecordsByKind,

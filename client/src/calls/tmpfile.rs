@@ -36,7 +36,8 @@ impl FileSystem {
     /// file until [`Self::publish_tmpfile_under_name`] gives it a name. If the handle is released
     /// before that, the file is removed.
     ///
-    /// `dir` and `name` only select the metadata shard in which the file is created. Pass the
+    /// `dir` and `name` select the metadata shard in which the file is created. From `dir` the file
+    /// also inherits its volume, its number of replicas, and whether it belongs to a job. Pass the
     /// file's future parent and name. If that parent doesn't exist yet, pass the deepest existing
     /// directory of the path, and the next name on the path.
     pub async fn create_tmpfile_to_publish(&self, dir: &Attr, name: &[u8]) -> Result<OpenResult> {

@@ -26,7 +26,9 @@ impl FileSystem {
     }
 
     /// Whether an inode is write-through: its changes are in the bucket when their calls return.
-    /// That is so if the inode, or a directory above it, has `user.ebb.durability=through`.
+    /// That is so if the nearest directory, at or above the inode, that has the attribute
+    /// `user.ebb.durability` sets it to `through`. An inode without an S3 key, such as a job's
+    /// temporary file, is never write-through.
     pub async fn is_write_through(&self, inode: InodeId) -> Result<bool> {
         let reply = self.state.cluster.query(Query::IsWriteThrough(inode)).await?;
         Ok(reply == QueryReply::IsWriteThrough(true))

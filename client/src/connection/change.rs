@@ -49,13 +49,14 @@ impl ClusterClientState {
     /// Sends a metadata mutation to the leader, with retries, so that it is applied exactly once
     /// (I7). Returns the reply, and the epoch of the session in which the mutation was applied.
     ///
-    /// After the reply `Again` (retry later), the mutation is resent with the same sequence number,
-    /// because it may already be applied. For example, the leader delays its reply to a truncate
-    /// until the data nodes have applied the truncate (R14).
+    /// After the reply `Again` (retry later), the mutation is normally resent with the same
+    /// sequence number, because it may already be applied. For example, the leader delays its reply
+    /// to a truncate until the data nodes have applied the truncate (R14).
     ///
-    /// If the session has expired, the mutation is resent in a new session. A caller whose mutation
-    /// names a handle of the current session sets `required_session_epoch`, to get an error
-    /// instead.
+    /// If the session has expired, the mutation is resent in a new session. But if a reply was lost
+    /// and the mutation is not safe to repeat, the call fails with `OutcomeLost`. A caller whose
+    /// mutation names a handle of the current session sets `required_session_epoch`, to get an
+    /// error instead of a resend.
     pub(crate) async fn mutate_metadata(
         &self,
         op: Op,

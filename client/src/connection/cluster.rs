@@ -76,8 +76,8 @@ pub(crate) struct MountRecoveryContext {
     pub(crate) kernel_cache_expires_at: std::time::Instant,
 }
 
-/// All connected clients of this process, so that [`Cluster::close_all_sessions_in_process`] can
-/// close them.
+/// The connected clients of this process whose configuration sets `is_in_global_client_list`, so
+/// that [`Cluster::close_all_sessions_in_process`] can close them.
 static PROCESS_CLIENTS: std::sync::Mutex<Vec<Weak<ClusterClientState>>> =
     std::sync::Mutex::new(Vec::new());
 
@@ -182,9 +182,10 @@ impl Cluster {
         Ok(Self { state: shared })
     }
 
-    /// Ends the cluster sessions of all clients in this process, without sending their buffered
-    /// writes. A program should call this before it exits at a signal. Otherwise its directory
-    /// delegations and file locks block other clients until the sessions expire.
+    /// Ends the cluster sessions of all clients in this process that have
+    /// [`ClientConfig::is_in_global_client_list`] set, without sending their buffered writes. A
+    /// program should call this before it exits at a signal. Otherwise its directory delegations
+    /// and file locks block other clients until the sessions expire.
     #[boxed]
     pub async fn close_all_sessions_in_process() {
         let all =
@@ -245,15 +246,15 @@ impl Cluster {
         self.state.metadata_cache.stats()
     }
 
-    /// Sends a linearizable read of metadata to the leader, and repeats it while the reply is
-    /// `Again` (retry later).
+    /// Answers a linearizable read of metadata from the cache, or else sends it to the leader.
+    /// Repeats the request while the reply is `Again` (retry later).
     pub async fn query(&self, query: Query) -> Result<QueryReply> {
         self.state.query(query).await
     }
 }
 
 /// Maximum pause before a retry after the reply `Again`. Also the pause before a retry while S3 is
-/// unavailable.
+/// unavailable, or the cluster is shutting down.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// How long the metadata leader may take to find out that S3 is still unavailable. The client
 /// starts no retry if less than this time is left before its deadline. Such a retry would time out,
@@ -362,7 +363,8 @@ impl ClusterClientState {
     }
 
     /// Opens a new session in place of the expired session with this `epoch`, unless another task
-    /// has already done so. Drops all state of the old session.
+    /// has already done so. Drops the old session's cached cluster map, cached metadata and
+    /// connections to data nodes.
     pub(crate) async fn reopen_session(&self, epoch: u64, deadline: Instant) -> Result<()> {
         if self.session.reopen(&self.meta_client, &self.session_label, epoch, deadline).await? {
             tracing::warn!(

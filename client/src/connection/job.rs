@@ -13,7 +13,7 @@ impl Cluster {
     ///
     /// The job ends by itself when this client's session has ended and `min_hold_time` (30 days at
     /// most) has passed. Fails with EINVAL for a bad label, and with EPERM if there are already
-    /// 1,024 jobs.
+    /// 1,024 jobs, or if the remaining ones are reserved for other users.
     pub async fn begin_job(
         &self,
         label: &str,

@@ -32,8 +32,8 @@ impl ClusterMapCache {
     }
 
     /// Fetches the cluster map, unless the cached map is already newer than version `have`.
-    /// Concurrent callers share one request. With `wake`, the metadata plane starts data nodes if
-    /// the cluster is scaled to zero.
+    /// Concurrent callers take turns, so one request that brings a newer map serves them all. With
+    /// `wake`, the metadata plane starts data nodes if the cluster is scaled to zero.
     #[boxed]
     pub(crate) async fn refresh(
         &self,

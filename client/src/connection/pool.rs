@@ -135,8 +135,9 @@ impl DataNodeConnectionPool {
     }
 
     /// Returns the connection number `connection_index` to a data node's core (thread). Opens a new
-    /// connection with `identity` if there is none, or if the existing one was opened in a
-    /// different session. `session_epoch` identifies the caller's session.
+    /// connection with `identity` if there is no open one, or if the existing one was opened in a
+    /// different session or to a different address. `session_epoch` identifies the caller's
+    /// session.
     pub(crate) async fn get_or_connect(
         &self,
         map: &ClusterMap,

@@ -401,7 +401,7 @@ impl ClusterClientState {
     }
 
     /// Asks the metadata leader for directory delegations if they are needed, and waits for the
-    /// answer.
+    /// answer. Does nothing if the change batch in flight has been unanswered for one second.
     ///
     /// The closure `request` decides. If it wants delegations, it adds them to a change batch in
     /// the queue, and returns the number of that batch. This function then waits for the leader's

@@ -23,7 +23,8 @@ use std::time::{Duration, Instant};
 /// The batch is sent earlier if it is full, or if a caller waits for it.
 const BATCH_SEND_DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
 /// Maximum time from the first change in a batch of queued metadata changes until the batch is
-/// sent. It is long enough for a slow machine to collect many changes.
+/// sent, unless an earlier batch is still unanswered. It is long enough for a slow machine to
+/// collect many changes.
 const BATCH_SEND_DELAY_MAX: Duration = Duration::from_millis(200);
 /// Interval at which the client checks whether a delegation is idle or recalled, and so must be
 /// returned.
@@ -241,9 +242,9 @@ impl ClusterClientState {
 
 /// Fails if the metadata leader's reply to a change batch says that some changes were not applied.
 ///
-/// Changes in `changed_job_dirs` are an exception. These directories belong to jobs, which are
-/// temporary directory trees. The leader drops changes there once the job has ended, and its files
-/// are removed anyway (R87).
+/// Changes in `changed_job_dirs` are an exception, unless the reply sets `has_lost_changes`. These
+/// directories belong to jobs, which are temporary directory trees. The leader drops changes there
+/// once the job has ended, and its files are removed anyway (R87).
 pub(crate) fn check_no_changes_dropped(
     done: &BatchReply,
     changed_job_dirs: &BTreeSet<InodeId>,
@@ -261,7 +262,8 @@ pub(crate) fn check_no_changes_dropped(
 
 /// The background task that gives directory delegations back to the metadata leader when they are
 /// recalled or idle (R161). A delegation is given back through the change queue, behind the changes
-/// in its directory (R162). The task ends when the client has no delegation left.
+/// in its directory (R162). The task ends when the client has no delegation left, and no count of
+/// recent changes in a directory that must still expire.
 async fn run_delegation_return_loop(shared: Weak<ClusterClientState>) {
     while let Some(shared) = shared.upgrade() {
         let open = {

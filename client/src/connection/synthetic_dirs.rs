@@ -1,12 +1,12 @@
 //! Synthetic directories: read-only directories that the client makes up locally if it uses a
-//! user's token (docs/change/PROTOCOL-USERS.md, R116).
+//! user's token without a right on the whole cluster (docs/change/PROTOCOL-USERS.md, R116).
 //!
-//! A token gives access only to certain directory trees, called volumes, and the metadata leader
-//! shows the client nothing outside of them. So the client itself answers for the root directory,
-//! and for each directory on the path to a volume or to the user's job directories. These
-//! directories show only the names on those paths.
+//! Such a token gives access only to certain directory trees, called volumes, and the metadata
+//! leader shows the client nothing outside of them. So the client itself answers for the root
+//! directory, and for each directory on the path to a volume or to the user's job directories.
+//! These directories show only the names on those paths.
 //!
-//! As a result, no user's client holds a cache lease on a directory that all users share.
+//! As a result, no such client holds a cache lease on a directory that all users share.
 
 use crate::Result;
 use crate::base::error::ClientError;

@@ -23,8 +23,8 @@ use std::time::Instant;
 const DELEGATED_DIRS_MAX: usize = 8_192;
 /// Maximum number of names in all delegated directories.
 const DELEGATED_NAMES_TOTAL_MAX: usize = 1_000_000;
-/// Maximum number of inodes with cached attributes. At the limit, the attributes of closed files
-/// are dropped.
+/// Maximum number of inodes with cached attributes. At the limit, all of them are dropped, except
+/// for delegated directories and new files whose inline data is still to come.
 const DELEGATED_CACHED_INODES_MAX: usize = 65_536;
 /// Maximum number of files in one delegated directory that this client has created locally and
 /// still has open. The metadata leader doesn't know of these opens, and must be told of each before

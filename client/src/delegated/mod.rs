@@ -498,7 +498,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// `cached` supplies the new attributes, from the metadata cache.
     ///
     /// The attributes become outdated when the client sends a change of the directory directly to
-    /// the leader. This function does nothing while such a mutation is still pending.
+    /// the leader. This function does nothing while such a mutation, or any rename, is still
+    /// pending, or if the delegation is about to be given back.
     pub fn refresh_dir_attr_if_stale(
         &mut self,
         dir: InodeId,

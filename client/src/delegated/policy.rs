@@ -31,9 +31,9 @@ const CHANGES_TO_REQUEST_DELEGATION_MIN: u32 = 4;
 /// The client repeats a refused request for a directory's delegation after 8, 16, 32, … consecutive
 /// changes there. The gap between two requests stops growing at this number of changes.
 const CHANGES_BETWEEN_DELEGATION_RETRIES_MAX: u32 = 256;
-/// Each consecutive change in a directory raises by this many entries the size of the directory
-/// that the client accepts as a delegation. A delegation comes with the directory's whole listing,
-/// so a large directory is worth delegating only after many changes.
+/// The client accepts the delegation of a directory with up to this many entries for each
+/// consecutive change that it has made there. A delegation comes with the directory's whole
+/// listing, so a large directory is worth delegating only after many changes.
 const DELEGABLE_DIR_ENTRIES_PER_CHANGE: u32 = 64;
 /// Maximum number of directories for which the client counts its consecutive changes, in order to
 /// decide when to ask for a delegation. At the limit, all counts are dropped.
@@ -95,8 +95,11 @@ impl DelegatedDir {
 
 impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// Counts a create or removal that this client is about to make in `dir`. After enough changes
-    /// in a row, queues a request for the directory's delegation. Returns the number of the change
-    /// batch that carries this request, so that the caller can wait for the leader's answer.
+    /// in a row, queues a request for the directory's delegation, unless it is the root directory.
+    /// Returns the number of the change batch that carries this request, so that the caller can
+    /// wait for the leader's answer.
+    ///
+    /// If `dir` is delegated already, only calls [`Self::request_delegations_ahead_of_rm`].
     pub fn request_delegation_if_busy_dir(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
         if self.is_dir_delegated(dir) {
             return self.request_delegations_ahead_of_rm(dir, now);

@@ -97,8 +97,9 @@ impl Syscall {
     /// Interrupts this system call, so that it stops waiting. Returns `true` if the call has not
     /// changed the file system, and never will.
     ///
-    /// Returns `false` if the call has already begun a change. The call then ends with that
-    /// change's result, or with [`ClientError::Interrupted`] if the change could be cancelled.
+    /// Returns `false` if the call has already begun a change, or may have, because the kernel has
+    /// resent it after a crash. The call then ends with that change's result, or with
+    /// [`ClientError::Interrupted`] if the change could be cancelled.
     pub fn try_interrupt(&self) -> bool {
         let mut state = self.state();
         state.is_interrupted = true;

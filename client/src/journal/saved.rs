@@ -60,7 +60,8 @@ pub(crate) struct SessionRecord {
 /// match the mutation's result with the system call or the file that caused the mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) enum MutationPurpose {
-    /// The metadata mutation may safely be applied twice.
+    /// After a crash, the mount's next server process doesn't need the metadata mutation's result:
+    /// the mutation may safely be repeated, or no system call depends on it.
     Repeatable,
     /// The metadata mutation was sent on behalf of the system call with this id.
     Syscall(u64, SyscallEffectKind),

@@ -123,7 +123,8 @@ impl SmallFileCache {
         self.get_or_insert(attr)?.bytes.try_lock_owned().ok().filter(|bytes| bytes.is_none())
     }
 
-    /// Drops the cached files that have reached the maximum age.
+    /// Drops the older half of the cache, if that is due ([`TwoGenerationCache::rotate_if_due`]).
+    /// Regular calls keep the cached files within about [`CONTENT_AGE_MAX`].
     pub(crate) fn evict_expired(&self) {
         self.lock_entries().rotate_if_due(Instant::now(), CONTENT_CACHE_BYTES_MAX, CONTENT_AGE_MAX);
     }

@@ -36,7 +36,7 @@ pub type InvalidationCallback =
 pub enum CacheInvalidationCause {
     /// This client is about to change the invalidated inodes itself.
     Own,
-    /// The leader has recalled the leases, because another client changes the inodes.
+    /// The leader has recalled the leases, usually because another client changes the inodes.
     Others,
     /// This client drops its whole cache.
     All,
@@ -68,7 +68,8 @@ pub(crate) enum OpenForReadPlan {
     /// The caller must ask the leader for a lease to open the file. The same request may prefetch
     /// the files in the `OpenPrefetchRequest`.
     Fetch(RequestStartMarker, OpenPrefetchRequest),
-    /// The client has no valid metadata lease now, so the file must be opened with a handle.
+    /// The first metadata shard has not registered this client's cache (the cache epoch is 0). So
+    /// the client can get no lease, and the file must be opened with a handle.
     NoLease,
 }
 
@@ -426,14 +427,17 @@ impl MetadataCache {
         self.small_file_cache.remove(attr);
     }
 
-    /// Returns whether the lease under which a file is open is still valid: the lease was not
-    /// recalled since the client asked for it, and the leader has not changed.
+    /// Returns whether the lease under which a file is open is still valid. It isn't if the cache
+    /// epoch has changed (a new leader, or a reset of the cache), if the inode was invalidated
+    /// since `open_lease.request_start` (by a recall, for example), or while this client changes
+    /// the inode.
     pub(crate) fn is_open_lease_valid(&self, open_lease: &OpenFileLease, inode: InodeId) -> bool {
         self.cache().is_open_lease_valid(open_lease.request_start, open_lease.lease, inode)
     }
 
     /// Records that one open file no longer uses the inode's open lease (the leader's in-memory
-    /// record of an open for reading). After the last use, the client gives the lease back.
+    /// record of an open for reading). The client gives the lease back once no open file uses it,
+    /// and the cache has evicted it.
     pub(crate) fn release_open_lease(&self, inode: InodeId) {
         self.cache().release_open_lease(inode);
     }
@@ -502,7 +506,9 @@ impl MetadataCache {
         Ok(())
     }
 
-    /// Adds a callback that runs whenever this cache drops the attributes or names of inodes.
+    /// Adds a callback that runs when this cache drops attributes or names: after a recall, at a
+    /// reset, and before this client sends a mutation. It doesn't run for changes that are queued
+    /// in a delegated directory.
     pub(crate) fn add_invalidation_callback(&self, forget: InvalidationCallback) {
         self.invalidation_callbacks.write().unwrap_or_else(PoisonError::into_inner).push(forget);
     }
@@ -642,8 +648,9 @@ impl MetadataCache {
         }
     }
 
-    /// Drops the whole cache, and invalidates the dependent caches, such as the kernel's. Used when
-    /// the session was replaced, or when the cache is full.
+    /// Drops the whole cache, and invalidates the dependent caches, such as the kernel's. Used, for
+    /// example, when the session is replaced or closed, when the cache is full, or when a mutation
+    /// got no reply.
     pub(crate) fn reset(&self) {
         let mut kernel_cache_expiry = self.lock_kernel_cache_expiry();
         let had = self.cache().reset_returning_dropped_inodes();

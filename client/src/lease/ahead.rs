@@ -2,9 +2,9 @@
 //! (docs/change/PROTOCOL.md, R59).
 //!
 //! A program that reads a tree opens files in the order of their listings. Such consecutive opens
-//! form a *streak*. An open that needs a request prefetches twice as many files as the streak has,
-//! depth first. A program that opens files in another order has no streak, so nothing is prefetched
-//! for it.
+//! form a *streak*. An open that needs a request prefetches up to twice as many files as the streak
+//! has, depth first. A program that opens files in another order has no streak, so nothing is
+//! prefetched for it.
 //!
 //! `git status` lists nothing first, but looks names up in sorted order. Such lookups form their
 //! own streak, and prefetch the next entries of their directory.
@@ -31,8 +31,9 @@ const LOOKUPS_BEFORE_PREFETCH_MIN: u32 = 8;
 /// prefetching.
 const PREFETCH_PLAN_DIR_ENTRIES_MAX: usize = 512;
 
-/// Detects a program that scans a directory, for prefetching. Counts how many opens in a row
-/// followed the order of the directory's listing, or how many lookups in a row came in name order.
+/// Detects a program that scans a directory, for prefetching. Counts the opens that followed the
+/// order of the directory's listing, or the lookups that came in name order. An access out of order
+/// halves the count, and a pause of [`DIR_SCAN_PAUSE_MAX`] resets it.
 #[derive(Default)]
 pub(super) struct DirScanDetector {
     in_order_access_count: u32,

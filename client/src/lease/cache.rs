@@ -24,7 +24,7 @@ const CACHED_DIR_ENTRIES_MAX: usize = 100_000;
 /// it within the last minute.
 const ATTRS_TTL: Duration = Duration::from_secs(30);
 /// How long the cached attributes of a dirty file (one that is not in S3 yet) are used without a
-/// request.
+/// request, unless the file is in a job directory.
 ///
 /// The file may be flushed at any moment. The leader starts to watch the new S3 object for other
 /// writers' changes only when a client next asks for the file. This time is short, so that the
@@ -102,9 +102,9 @@ impl RequestStartMarker {
 /// Statistics of a cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MetadataCacheStats {
-    /// Lookups that the cache answered.
+    /// Queries for a name, attributes or a listing that the cache answered.
     pub hit_count: u64,
-    /// Lookups that needed a request.
+    /// Queries for a name, attributes or a listing that the cache couldn't answer.
     pub miss_count: u64,
     /// Number of inodes whose leases the metadata leader has recalled from this client.
     pub recall_count: u64,
@@ -273,8 +273,8 @@ impl LeasedMetadataCache {
         }
     }
 
-    /// Clears the cache, because it is full or the session is a new one. Returns the inodes whose
-    /// attributes or names it had.
+    /// Clears the cache and forgets its leases, for example because it is full or the session is a
+    /// new one. Returns the inodes whose attributes or names it had.
     pub fn reset_returning_dropped_inodes(&mut self) -> Vec<InodeId> {
         let only_names = self.dirs.keys().filter(|dir| !self.attrs.contains_key(dir));
         let had = self.attrs.keys().chain(only_names).copied().collect();
@@ -407,7 +407,9 @@ impl LeasedMetadataCache {
         }
     }
 
-    /// Whether a reply may be cached: the inode was not removed from the cache since the request.
+    /// Whether a reply about `inode` may be cached. `lease` must belong to the current cache epoch,
+    /// the inode must not have been invalidated since the request, and no mutation of it by this
+    /// client may be in flight.
     pub(super) fn can_cache_reply(
         &self,
         request_start: RequestStartMarker,
@@ -428,8 +430,9 @@ impl LeasedMetadataCache {
     }
 
     /// Returns whether a reply about `inode` is fresh enough to be cached
-    /// ([`Self::can_cache_reply`]). If not, remembers that `lease`, which came with the reply, is
-    /// unused. The client later tells the leader that it caches nothing under that lease.
+    /// ([`Self::can_cache_reply`]). If not, and the inode was invalidated recently, remembers that
+    /// `lease`, which came with the reply, is unused. The client can later tell the leader that it
+    /// caches nothing under that lease.
     fn try_admit_reply(
         &mut self,
         request_start: RequestStartMarker,
@@ -446,9 +449,9 @@ impl LeasedMetadataCache {
         may_cache_reply
     }
 
-    /// Returns the client's cache epoch at a metadata shard, or 0 if the client has no lease there.
-    /// Each lease belongs to the epoch in which it was granted, and a new epoch voids the older
-    /// leases.
+    /// Returns the client's cache epoch at a metadata shard, or 0 if the shard has not registered
+    /// this cache. Each lease belongs to the epoch in which it was granted, and a new epoch voids
+    /// the older leases.
     pub fn cache_epoch(&self, shard: u8) -> u64 {
         self.leases_by_shard.get(&shard).map_or(0, |of| of.cache_epoch)
     }
@@ -551,9 +554,10 @@ impl LeasedMetadataCache {
             usize::from(entry_and_shard_by_name.insert(name.to_vec(), entry).is_none());
     }
 
-    /// Caches the entries of one page of a directory listing, except those that were invalidated
-    /// since the request. `is_all` means that the page is the whole directory, and that the leader
-    /// has just revalidated the directory against S3.
+    /// Caches the entries of one page of a directory listing, except those that lack attributes or
+    /// were invalidated since the request. Caches nothing if the page doesn't fit into the cache.
+    /// `is_all` means that the page is the whole directory, and that the leader has just
+    /// revalidated the directory against S3.
     pub(super) fn store_listing_entries(
         &mut self,
         request_start: RequestStartMarker,
@@ -613,8 +617,8 @@ impl LeasedMetadataCache {
         })
     }
 
-    /// All entries of a directory, if the cache has its complete listing, and the listing has at
-    /// most `limit` entries.
+    /// All entries of a directory, if the cache has its complete listing and valid attributes of
+    /// each entry, and the listing has at most `limit` entries.
     pub fn listing(&mut self, dir: InodeId, limit: usize, now: Instant) -> Option<Vec<DirEntry>> {
         let names = self
             .dirs

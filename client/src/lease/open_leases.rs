@@ -99,10 +99,12 @@ impl LeasedMetadataCache {
         self.record_invalidation(inode);
     }
 
-    /// Returns whether a file may be opened under `lease`. That requires two things:
+    /// Returns whether a file may be opened under `lease`. That requires three things:
     ///
-    /// - The current leader has granted the lease.
-    /// - No lease on the file was recalled or given back since `request_start`.
+    /// - The lease belongs to the current cache epoch, so the current leader has granted it.
+    /// - The inode was not invalidated since `request_start`, for example because a lease on it was
+    ///   recalled or given back.
+    /// - No mutation of the inode by this client is in flight.
     pub fn is_open_lease_valid(
         &self,
         request_start: RequestStartMarker,

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 pub struct TwoGenerationCache<V> {
     young_entries: HashMap<InodeId, V>,
     old_entries: HashMap<InodeId, V>,
-    /// The total size of the values that were inserted since the last rotation, which are in
-    /// `young_entries`. The caller gives each value's size (its weight) in a unit of its choice,
-    /// such as bytes.
+    /// The total size of the values that were added to `young_entries` since the last rotation.
+    /// Removing or replacing one of them doesn't change it. The caller gives each value's size (its
+    /// weight) in a unit of its choice, such as bytes.
     young_total_weight: usize,
     /// When `young_entries` last replaced `old_entries`, and started empty again.
     last_rotated_at: Option<Instant>,
@@ -47,8 +47,8 @@ impl<V> TwoGenerationCache<V> {
         self.young_entries.remove(&inode).or_else(|| self.old_entries.remove(&inode))
     }
 
-    /// Inserts a value, and returns the value that it replaces. The caller must call
-    /// [`Self::rotate_if_due`] afterwards.
+    /// Inserts a value, and returns the value that it replaces. Evicts nothing: the caller must
+    /// call [`Self::rotate_if_due`] for that.
     pub fn insert(&mut self, inode: InodeId, value: V, weight: usize) -> Option<V> {
         let earlier = self.young_entries.insert(inode, value);
         if earlier.is_none() {

@@ -2,9 +2,9 @@
 //!
 //! To append, the client first takes the file's *append lock* at the leader. While the client has
 //! this lock, no other client appends, truncates, or opens the file for writing, so the client
-//! knows the file's end offset. The client keeps the lock while it appends, so only the first write
-//! needs a request. If other clients have the file open for writing, too, the lock is released
-//! after each write.
+//! knows the file's end offset. The client keeps the lock while it appends, for up to about
+//! `write_back_delay`, so only the first write in that time needs a request. If other clients have
+//! the file open for writing, too, the lock is released after each write.
 
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;

@@ -356,8 +356,9 @@ impl WriteBuffer {
         old
     }
 
-    /// Takes the unsent segments that may be sent now: those that are full or marked for sending,
-    /// and overlap no segment in flight. They count as in flight from now on.
+    /// Takes the unsent segments that may be sent now: those that are full (they end at a multiple
+    /// of `segment_bytes_max`) or marked for sending, and overlap no segment in flight. They count
+    /// as in flight from now on.
     pub(crate) fn take_sendable_segments(&mut self) -> Vec<(u64, Bytes)> {
         let mut out = Vec::new();
         let ready: Vec<u64> = self

@@ -20,7 +20,7 @@ use std::time::Instant;
 impl OpenInode {
     /// Builds the request that reports the file's new size, times and attributes to the metadata
     /// plane. Also returns the count of local changes that the request covers. Returns `None` if
-    /// there is nothing to report.
+    /// there is nothing to report, or if the inode is stale.
     fn build_commit_with_change_count(&self) -> Option<(WriteCommitRequest, u64)> {
         self.state().build_commit_with_change_count()
     }
@@ -62,8 +62,8 @@ impl OpenInode {
     }
 
     /// Records that the metadata plane has refused the file's new size and attributes, because the
-    /// file's S3 object was replaced. These changes are lost, so each open handle of the file
-    /// reports the error once.
+    /// file is gone or its S3 object was replaced. These changes are lost, so each open handle of
+    /// the file reports the error once.
     fn fail_commit_as_stale(&self, commit: &WriteCommitRequest) {
         self.mark_stale();
         self.clear_committed_changes(commit, u64::MAX);

@@ -152,8 +152,9 @@ impl OpenInode {
     }
 
     /// Returns the cached signed access grant, the permission to use this file on the data nodes.
-    /// Returns `None` if the grant is from an earlier session, doesn't allow the request, or is
-    /// `refused`, the grant that a data node has rejected.
+    /// Returns `None` if no grant is cached, or if the grant is from an earlier session, doesn't
+    /// allow the request, or is `refused`, the grant that a data node has rejected. Fails with
+    /// ESTALE if the inode is stale or has lost its file locks.
     fn usable_cached_grant(
         &self,
         write_end: Option<u64>,
@@ -231,8 +232,8 @@ impl OpenInode {
         Ok(remote)
     }
 
-    /// Opens another handle of this file. `None`: the file no longer exists, and is marked as
-    /// stale.
+    /// Opens another handle of this file. `None`: the file no longer exists or its S3 object was
+    /// replaced, and the inode is marked as stale.
     #[boxed]
     pub(crate) async fn open_new_leader_handle(
         &self,

@@ -2,10 +2,11 @@
 //!
 //! An ordinary open is recorded in the metadata plane's Raft log, as a *handle*. An open under a
 //! lease is recorded only in the leader's memory, as an *open lease*. While the file is open, the
-//! client must exchange the lease for a handle in two cases:
+//! client must exchange the lease for a handle in these cases:
 //!
-//! - the leader recalls the lease, because it wants to delete the unlinked file;
-//! - a new leader was elected, which doesn't know the lease.
+//! - the leader recalls the lease, for example because it wants to delete the unlinked file;
+//! - the lease is outdated: a new leader was elected, which doesn't know the lease, or the client's
+//!   cache was reset, or the mount's server process has died.
 
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;

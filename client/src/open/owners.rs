@@ -83,7 +83,7 @@ impl FileLockTracker {
     }
 
     /// Whether any lock owner may hold locks that were taken through the open file with the handle
-    /// number `file`.
+    /// number `file_handle`.
     pub(crate) fn handle_may_hold_locks(&self, inode: InodeId, file_handle: u64) -> bool {
         self.holders_by_inode()
             .get(&inode)
@@ -96,8 +96,9 @@ impl FileLockTracker {
         self.next_lock_request_number.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Records that the lock owner `locker` may hold file locks on `inode`. If the owner wasn't in
-    /// the table yet, calls `entry`, which must store the same fact in the mount's crash journal.
+    /// Records that `locker`, a lock owner with one open file, may hold file locks on `inode`. If
+    /// that pair wasn't in the table yet, calls `entry`, which must store the same fact in the
+    /// mount's crash journal.
     pub(crate) fn record_possible_lock_holder(
         &self,
         inode: InodeId,

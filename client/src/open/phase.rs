@@ -26,7 +26,7 @@ use crate::open::inode::LeaderFileHandle;
 
 /// How one open of a file is registered at the metadata leader, so that an unlink doesn't delete
 /// the file while it is open. The open is covered by the parent directory's delegation, by a lease
-/// in the leader's memory, or by a handle in the Raft log.
+/// in the leader's memory, or by a handle in the Raft log. Nothing covers a `Restored` open.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum OpenFileRegistration {
     /// The client has created the file by itself, in a directory that is delegated to it. The

@@ -64,8 +64,8 @@ pub(crate) fn prefetch_small_files(
 }
 
 /// Prepares the request that reads a whole small file, and finds the data node's core that must get
-/// it. `None`: the file needs no prefetch, or its placement group has no primary in the cluster
-/// map.
+/// it. `None`: the file needs no prefetch, or the cached cluster map is too old or has no primary
+/// for the file's placement group.
 fn plan_prefetch(
     cluster: &ClusterClientState,
     map: &ClusterMap,

@@ -15,8 +15,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Instant;
 
-/// Maximum distance from the expected offset at which a read still counts as sequential. The kernel
-/// sends several reads of a sequential reader at once, and they arrive in any order.
+/// Maximum distance from the expected offset at which a read still counts as sequential, once
+/// readahead has started. The kernel sends several reads of a sequential reader at once, and they
+/// arrive in any order.
 const READ_REORDER_TOLERANCE_BYTES: u64 = 4 << 20;
 /// Number of bytes that must be read sequentially before readahead starts.
 const READAHEAD_SEQUENTIAL_BYTES_MIN: u64 = 256 << 10;

@@ -204,8 +204,8 @@ impl OpenInode {
     }
 
     /// Starts to fetch the readahead block at the offset `first`. Returns `false` if the readahead
-    /// memory is used up, or if the file ends before that offset. If a reader waits for the block
-    /// (`demanded`), older blocks are evicted to make space.
+    /// memory is used up, or if the file has no byte at that offset. If a reader waits for the
+    /// block (`demanded`), this file's least recently used blocks are evicted to make space.
     fn start_block_fetch(
         self: &Arc<Self>,
         state: &mut InodeState,

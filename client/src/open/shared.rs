@@ -149,7 +149,8 @@ impl FileSystemState {
     }
 
     /// If the file is open, stores `attr` in its open inode, and returns the attributes with this
-    /// client's uncommitted changes applied. Otherwise returns `attr` unchanged.
+    /// client's uncommitted changes applied. Returns `attr` unchanged if the file isn't open, or is
+    /// open with another object lineage (its S3 object was replaced).
     pub(crate) fn merge_attr_with_open_inode(&self, attr: Attr) -> Attr {
         match self.find_open_inode(attr.inode) {
             None => attr,
@@ -186,7 +187,8 @@ impl FileSystemState {
         *lock(&self.last_local_unlink_at) = Some(Instant::now());
     }
 
-    /// Sends an operation whose reply has the attributes of an inode.
+    /// Sends an operation whose reply has the attributes of an inode. If the reply says that the
+    /// file is write-through, also waits for its flush to S3.
     pub(crate) async fn mutate_returning_attr(&self, op: Op) -> Result<Attr> {
         match self.cluster.mutate_metadata(op, None).await?.0 {
             OpReply::Attr(attr) => Ok(self.merge_attr_with_open_inode(attr)),
@@ -251,8 +253,9 @@ impl FileSystemState {
     }
 }
 
-/// The file system's periodic task. It sends and commits writes that were buffered for too long,
-/// drops old readahead data, and checks open files for changes by other clients.
+/// The file system's periodic task. Among other things, it sends and commits writes that were
+/// buffered for too long, releases closed handles and idle append locks, drops old readahead data,
+/// and checks open files for changes by other clients.
 async fn run_maintenance(shared: Weak<FileSystemState>) {
     let mut ticks = tokio::time::interval(MAINTENANCE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -283,8 +286,8 @@ async fn run_maintenance(shared: Weak<FileSystemState>) {
                 shared.read_budget.release(freed as usize);
             }
             // Report overdue changes of size and attributes to the metadata plane. Skip this if a
-            // report for the file is already running, because that report includes the changes.
-            // After a failed report, the next tick tries again.
+            // report for the file is already running. If that report fails or misses some changes,
+            // a later tick reports them.
             if commit_due && inode.commit_lock.try_lock().is_ok() {
                 let inode = Arc::clone(&inode);
                 tokio::spawn(async move {

@@ -39,8 +39,8 @@ const SMALL_READ_BYTES_MAX: u64 = 64 << 10;
 /// The client has several connections to each data node core. The connection with this index is
 /// reserved for small reads.
 pub(crate) const SMALL_READ_CONNECTION_INDEX: u32 = BULK_CONNECTIONS_PER_CORE;
-/// Maximum number of attempts of a request that gets `BackingChanged`, `Forbidden`, `Internal` or
-/// `Corrupt`. Then the request fails with EIO.
+/// Maximum number of attempts of a request that end in `BackingChanged`, `Forbidden`, `Internal`,
+/// `Corrupt` or a damaged reply, counted together. Then the request fails with EIO.
 const FAILED_ATTEMPTS_MAX: u32 = 6;
 /// The first pause before a retry after a lost connection. Each further pause is twice as long, up
 /// to the maximum below.
@@ -315,8 +315,9 @@ impl<'a> ChunkTransfer<'a> {
         Ok(())
     }
 
-    /// Pauses before a retry, twice as long as the previous time. Used after a lost connection, or
-    /// while a data node is missing. Fails with `why` at the deadline.
+    /// Pauses before a retry, twice as long as the previous time, up to [`RETRY_DELAY_MAX`]. Used
+    /// after a lost connection, or while a data node is missing. Fails with `why` if the pause
+    /// would reach the deadline.
     async fn wait_with_backoff(&mut self, why: String) -> Result<()> {
         let pause = self.next_retry_delay;
         self.next_retry_delay = (pause * 2).min(RETRY_DELAY_MAX);
@@ -641,7 +642,7 @@ impl<'a> ChunkTransfer<'a> {
     /// Counts that a data node has refused the signed access grant, and pauses before the next
     /// attempt. The first two refusals are normal, and get no pause. Further refusals mean that
     /// flushes, or other clients' truncates, keep making each new grant obsolete. Each pause is
-    /// then longer than the last.
+    /// then longer than the last, up to [`RETRY_DELAY_MAX`].
     async fn back_off_after_grant_refusal(&mut self, why: String) -> Result<()> {
         self.grant_refusal_count += 1;
         match self.grant_refusal_count {

@@ -44,8 +44,9 @@ impl FileSystem {
     /// The copy appears at `to` atomically, when it is complete. Until then, an existing file at
     /// `to` stays unchanged. Fails with EINVAL for a copy of a directory into itself.
     ///
-    /// If this process dies while it copies a directory, a partial copy may stay beside the target,
-    /// as `.ebb-copy-…`. The copy of a single file leaves nothing behind.
+    /// If this process dies while it copies a directory or a special file, a partial copy may stay
+    /// beside the target, as `.ebb-copy-…`. The copy of a single regular file leaves nothing
+    /// behind.
     #[boxed]
     pub async fn copy(&self, from: &[u8], to: &[u8]) -> Result<CopyStats> {
         let source = self.resolve_following_symlinks(from).await?;

@@ -153,7 +153,9 @@ impl PosixAttributes {
         self.kind.type_bits() | (self.permissions & PERMISSION_BITS)
     }
 
-    /// Reads the attributes in the metadata. Missing values come from `fallback`.
+    /// Reads the attributes in the metadata. Missing or broken values come from `fallback`, with
+    /// exceptions. The file type never does, and the permissions only if `fallback` has the type
+    /// that `key` suggests. A missing atime equals the metadata's mtime, if there is one.
     pub fn from_metadata(key: &str, metadata: &Metadata, fallback: &PosixAttributes) -> Self {
         let mut found = Self {
             // Only the key decides whether the object is a directory, whatever the metadata says: a

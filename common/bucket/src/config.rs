@@ -35,14 +35,16 @@ pub struct BucketConfig {
     #[serde(default)]
     pub timeouts: Timeouts,
     /// Maximum number of S3 requests in flight, for one `Bucket` and its clones. Further requests
-    /// wait.
+    /// wait. A few GETs that read the stored checksums of multipart objects don't count.
     #[serde(default = "concurrency_default")]
     pub concurrency: usize,
-    /// Maximum number of attempts of a read. A mutation is repeated only after a SlowDown.
+    /// Maximum number of attempts of a read that fails with a transient error. SlowDown replies and
+    /// checksum mismatches may cause more attempts. Doesn't apply to mutations.
     #[serde(default = "read_attempts_default")]
     pub read_attempts: u32,
     /// Send `Content-MD5` with every upload, so that the server refuses bytes that were changed in
-    /// transit. This costs one MD5 pass over the data.
+    /// transit. This costs one MD5 pass over the data. If it is off, no checksums for readers are
+    /// stored either.
     #[serde(default = "default_true")]
     pub content_md5: bool,
     /// Nothing is written to the bucket, and no credentials are needed if it is public.
@@ -106,8 +108,9 @@ pub(crate) const ARCHIVE_STORAGE_CLASSES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"
 pub struct Timeouts {
     /// Timeout for connecting, including the TLS handshake.
     pub connect_ms: u64,
-    /// Timeout from the first byte of a request to the headers of its reply. Uploads and copies get
-    /// extra time for their bytes.
+    /// Timeout from the first byte of a request to the headers of its reply. Uploads and copies of
+    /// parts get extra time for their bytes, and the completion of a multipart upload for its
+    /// parts.
     pub request_ms: u64,
     /// Maximum time between two pieces of a GET's body.
     pub idle_ms: u64,

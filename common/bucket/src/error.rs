@@ -1,8 +1,8 @@
 //! The error of the S3 client: what went wrong, in which operation, on which key.
 //!
-//! After a 5xx or a lost reply, a mutation's error kind is `Ambiguous`. The object may or may not
-//! have changed, so the caller must check it. No code turns such an error into success, because a
-//! file is clean only when S3 has confirmed its object (I3).
+//! After a lost reply or most 5xx replies, a mutation's error kind is `Ambiguous`. The object may
+//! or may not have changed, so the caller must check it. No code turns such an error into success,
+//! because a file is clean only when S3 has confirmed its object (I3).
 //!
 //! `client::classify` chooses the kind; callers match on `kind`, never on the text.
 //! [`ErrorKind::retry_advice`] is the one place that sorts the kinds into "try again" and "never".
@@ -32,7 +32,7 @@ pub enum ErrorKind {
     NoSuchBucket,
     /// The server asks for fewer requests, and has not carried out this request.
     Throttled,
-    /// The server answered a read with a 5xx status.
+    /// The server answered a read with a 5xx status, or with a reply that can't be parsed.
     Server,
     /// The request has timed out, in one of two ways:
     ///
@@ -44,7 +44,8 @@ pub enum ErrorKind {
     /// A PUT was not sent, because it had waited behind other requests until shortly before its
     /// deadline. The deadline is the expiry of the PUT's signature, which the caller has set.
     Late,
-    /// There was no connection, so nothing was sent.
+    /// There was no connection, so nothing was sent. For a read, the connection may also have
+    /// broken before the reply.
     Connect,
     /// A mutation was sent and its outcome is unknown: connection lost, timeout, or 5xx.
     Ambiguous,

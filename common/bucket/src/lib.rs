@@ -5,7 +5,8 @@
 //!
 //! - A mutation never counts as done without S3's confirmation. A lost reply is `Ambiguous`, and a
 //!   5xx is never success (I3).
-//! - The length, etag and checksums of every read are verified (I10).
+//! - The length and etag of every read are verified, and so are its bytes where checksums are known
+//!   (I10).
 //!
 //! A caller opens a bucket with a [`config`], and asks [`probe`] which preconditions the server
 //! supports. For a PUT, [`attributes`] and [`checksums`] make the object's metadata, `content_type`

@@ -89,7 +89,8 @@ impl S3Capabilities {
     };
 
     /// Returns the names of the preconditions (If-Match, If-None-Match) that the S3 server doesn't
-    /// support, and for which Ebbtide has no workaround. Used for warnings.
+    /// support. Used for warnings. Leaves out two whose lack does no harm: `part_copy_if_match`,
+    /// which a HEAD makes up for, and `delete_if_match` if deletes are denied anyway.
     pub fn unsupported_precondition_names(&self) -> Vec<&'static str> {
         let all = [
             ("put_if_absent", self.put_if_absent),
@@ -432,8 +433,9 @@ impl S3CapabilityProbe<'_> {
         was_request_accepted(self.bucket.delete(&key, Some(&etag)).await)
     }
 
-    /// Starts a multipart upload, and sends one UploadPartCopy for it. Then aborts the upload, or
-    /// completes it if aborting is denied. Returns the result of the UploadPartCopy.
+    /// Starts a multipart upload, and copies one part for it with UploadPartCopy, in up to
+    /// [`PART_COPY_ATTEMPTS`] attempts. Then aborts the upload, or completes it if aborting is
+    /// denied. Returns the result of the UploadPartCopy.
     async fn copy_part(
         &self,
         name: &str,

@@ -96,7 +96,7 @@ impl fmt::Display for UploadId {
 /// Minimum size in bytes of each part of a multipart upload, except the last part.
 pub const PART_BYTES_MIN: u64 = 5 * 1024 * 1024;
 /// Maximum size in bytes of a PUT that counts as small. Small PUTs get reserved capacity, so that
-/// the flush of a small file never waits behind multipart parts or larger PUTs (R146).
+/// the flush of a small file needn't wait behind multipart parts or larger PUTs (R146).
 pub const SMALL_PUT_BYTES_MAX: u64 = 1 << 20;
 /// Highest part number, S3's own limit.
 pub const PART_NUMBER_MAX: u32 = 10_000;

@@ -2,8 +2,10 @@
 //! port and device file).
 //!
 //! Only a metadata server may send them, with one exception: the controller and operators' tools
-//! may send [`ControlRequest::Stats`]. Every request is idempotent: the leader repeats it until it
-//! gets a reply, also after a crash of either side.
+//! may send [`ControlRequest::Stats`]. The requests that change the core's state are idempotent, so
+//! the leader can repeat them until it gets a reply, also after a crash of either side.
+//! [`ControlRequest::PutObjects`] is not simply repeated: without a reply, its outcome counts as
+//! unknown.
 
 use crate::grant::{ByteRange, SignedGrant};
 use crate::ids::*;
@@ -36,7 +38,8 @@ pub enum ControlRequest {
     /// The core does so in each placement group that may have data of the file, if the core is that
     /// group's primary. It decides by a cluster map of at least the given version.
     ///
-    /// A repeated request returns the same pinned ranges. Reply [`ControlReply::Sealed`].
+    /// A repeated request returns the same pinned ranges. Reply [`ControlReply::Sealed`], or
+    /// `Refused` if a placement group has changed its primary since that version.
     Seal(MapVersion, Vec<WriteGenerationSealRequest>),
     /// Uploads whole files to S3, each with a single PUT. Each file has at most 16 MiB. Files are
     /// spread over placement groups in stripes of that size, so the receiver has all of the file's
@@ -135,7 +138,8 @@ pub enum ControlRequest {
     /// [`ControlReply::FileUsage`].
     FileUsage(InodeId, ContentId, ChunkIndex),
     /// Makes the node fetch this version of the cluster map, if the node's map is older. Reply
-    /// `Done`, once the node has that version.
+    /// `Done`, once the node has that version or a newer one. Reply `Refused` if a placement group
+    /// has changed its primary since that version.
     AwaitMap(MapVersion),
 }
 
@@ -245,7 +249,8 @@ pub enum S3UploadOutcome {
     },
     /// 412, 404 or 409: the condition did not hold. The caller looks the object up.
     ConditionFailed,
-    /// The reply was lost, so the mutation may have happened. The caller looks the object up.
+    /// The reply was lost or was a server error, so the mutation may have happened. The caller
+    /// looks the object up.
     Ambiguous,
     /// The S3 request has failed, and certainly had no effect. A later retry may succeed. The
     /// string is the error message.
@@ -370,13 +375,14 @@ pub struct CoreStats {
     /// The duration of recent syncs, in ms
     /// ([`crate::stats::DiskSyncLatency::recent_sync_latency_ms`]).
     pub recent_sync_ms: u64,
-    /// Number of reads that were answered from the cache on the device.
+    /// Number of reads that needed no fetch from S3 or another node. Includes `dram_hits`.
     pub hits: u64,
     /// Reads that were answered entirely from the cache in RAM.
     pub dram_hits: u64,
     /// Number of bytes that are in use in the core's RAM cache for file data.
     pub dram_bytes: u64,
-    /// Number of reads that had to fetch their data from S3.
+    /// Number of reads that had to wait for a fetch from S3, or from the placement group's former
+    /// primary.
     pub misses: u64,
     /// An estimate of how many of the bytes that missed the cache would have been hits, if the
     /// cluster had one more data node with the same capacity as this one.
@@ -388,17 +394,19 @@ pub struct CoreStats {
     /// Total time during which the device was saturated, in ms. Saturated means that 16 or more
     /// reads and writes were outstanding.
     pub device_ms: u64,
-    /// Number of messages that the core has refused: malformed, from a peer with a wrong cluster
-    /// key, or with a forged or stale access grant (I12).
+    /// Number of messages that the core has refused: malformed, not received completely in time, or
+    /// not allowed for the peer's role (I12). Failed handshakes and refused access grants have
+    /// their own counters.
     pub refused_frames: u64,
     /// Handshakes that failed.
     pub refused_handshakes: u64,
-    /// Number of times that a client's signed access grant for a file was refused as forged or
-    /// stale.
+    /// Number of times that a client's signed access grant for a file was refused: as forged,
+    /// stale, or not covering the request.
     pub refused_grants: u64,
     /// Number of times that the core has found file data that didn't match its checksum (I10).
     pub checksum_errors: u64,
-    /// Number of checksum errors that the core has repaired by fetching the data from S3 again.
+    /// Number of checksum errors that the core has repaired by dropping the damaged clean data. The
+    /// next read fetches that data from S3 again.
     pub checksum_repairs: u64,
     /// Total bytes of clean data that the core has evicted from its cache on the device.
     pub evicted_bytes: u64,
@@ -423,8 +431,9 @@ pub struct CoreStats {
     pub scrubbed_bytes: u64,
     /// Number of completed scrubs of the whole device.
     pub scrub_passes: u64,
-    /// Number of dirty blocks with a wrong checksum, which can't be repaired from S3. Counts those
-    /// that the last scrub has found, and the current scrub so far.
+    /// Number of dirty blocks with a wrong checksum, which can't be repaired from S3. It is the
+    /// number that the last complete scrub has found, or that of the current scrub so far,
+    /// whichever is higher.
     pub damaged_blocks: u64,
     /// How full of dirty data the core is, in thousandths. Three resources limit dirty data: blocks
     /// on the device, space for the on-device index, and RAM. The value is for the fullest of them.

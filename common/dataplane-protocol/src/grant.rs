@@ -18,7 +18,7 @@ pub const PENDING_TRUNCATES_MAX: usize = 8;
 pub struct BackingObject {
     /// The object's S3 key, relative to the cluster's prefix.
     pub key: String,
-    /// Etag that the object must have (If-Match), with quotes as S3 sends it.
+    /// Etag that the object must have (If-Match), without quotes.
     pub etag: String,
     /// The object's size in bytes.
     pub length: u64,

@@ -168,7 +168,8 @@ pub struct Header {
     /// The number of bytes to read or write. In a read's reply: the length of the range that the
     /// payload has.
     pub length_in_chunk: u32,
-    /// The delay before a retry, in ms. Set in replies with status `Busy`, `Frozen` or `NoLease`.
+    /// The delay before a retry, in ms. Set in replies with status `Busy`, `Frozen`, `NoLease`,
+    /// `NoSpace` or `S3Unavailable`.
     pub retry_after_ms: u32,
     /// CRC-32C of the body.
     pub body_crc: u32,

@@ -89,7 +89,8 @@ id!(/// Index of a 4 MiB chunk in its file.
 id!(/// Index of a 16 MiB stripe in its file.
     StripeIndex(u32));
 
-/// Identity of a cluster: 128 random bits made by `ebb up`.
+/// Identity of a cluster: 128 random bits made by `ebb up`. If no id is configured, the servers
+/// derive it from the cluster key.
 #[derive(
     Clone,
     Copy,
@@ -194,8 +195,8 @@ impl InodeId {
     ///   [`Self::cluster_incarnation`].
     const ST_INO_FIXED_FIELDS_BITS: u32 = Self::PG_POOL_AND_SHARD_BITS + 4;
 
-    /// Builds an inode id from its fields. Only the low 12 bits of `pg_pool_and_shard_bits` are
-    /// used. Panics unless `counter` fits into 36 bits.
+    /// Builds an inode id from its fields. Only the low 12 bits of `pool_and_shard` are used.
+    /// Panics unless `counter` fits into 36 bits.
     pub const fn new(pool_and_shard: u16, incarnation: Incarnation, counter: u64) -> Self {
         assert!(counter < 1 << Self::INODE_COUNTER_BITS, "inode counter exhausted");
         Self(
@@ -211,8 +212,8 @@ impl InodeId {
     pub const fn pg_pool_and_shard_bits(self) -> u16 {
         (self.0 >> (Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BITS)) as u16
     }
-    /// Returns this inode id with its upper 12 bits replaced by `pg_pool_and_shard_bits`. Those
-    /// bits name the pool of placement groups and the metadata shard.
+    /// Returns this inode id with its upper 12 bits replaced by `pool_and_shard`. Those bits name
+    /// the pool of placement groups and the metadata shard.
     #[must_use]
     pub const fn with_pg_pool_and_shard_bits(self, pool_and_shard: u16) -> Self {
         let shift = Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BITS;

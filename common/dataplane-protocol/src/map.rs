@@ -1,6 +1,6 @@
 //! The cluster map: nodes, the ports of their cores, and the members of each placement group. The
-//! controller computes it, the metadata plane commits it with a version, and all others only read
-//! it.
+//! metadata leader chooses the members, and the controller decides which nodes join or leave. The
+//! metadata plane commits the map with a version, and all others only read it.
 
 use crate::ids::*;
 use rkyv::{Archive, Deserialize, Serialize};

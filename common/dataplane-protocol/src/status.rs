@@ -9,9 +9,9 @@ pub enum ReplyStatus {
     Ok = 0,
     /// Malformed request; the connection closes.
     BadRequest = 1,
-    /// The request was refused for one of two reasons: the peer didn't prove that it has the
-    /// cluster key, or its signed access grant for the file is forged. The server counts these
-    /// refusals.
+    /// The peer may not make this request. For example, it didn't prove that it has the cluster key
+    /// or a valid token, its role doesn't allow the request, or its signed access grant for the
+    /// file is forged.
     Forbidden = 2,
     /// The data node doesn't have the signed access grant that the request refers to. The client
     /// sends its grant for the file, and retries.
@@ -23,15 +23,17 @@ pub enum ReplyStatus {
     /// client's signed access grant was issued. The client gets a new grant, and sends the write
     /// again.
     StaleGeneration = 5,
-    /// The placement group has another epoch or another primary than the request assumes. The
-    /// client fetches the cluster map.
+    /// The placement group has another epoch or another primary than the request assumes, or the
+    /// client's signed access grant is from before the primary took over. The client fetches the
+    /// cluster map, and gets a new grant.
     StaleEpoch = 6,
     /// The core has no live lease for the placement group: wait `retry_after_ms`.
     NoLease = 7,
     /// The placement group is moving to other members: wait `retry_after_ms`, then fetch the
     /// cluster map.
     Frozen = 8,
-    /// Too many requests in flight: wait `retry_after_ms`.
+    /// The server can't serve the request now, for example because too many requests are in flight,
+    /// or too few members of the placement group are in sync: wait `retry_after_ms`.
     Busy = 9,
     /// No space, and no clean data to evict: wait while flushes make progress, else ENOSPC.
     NoSpace = 10,

@@ -36,7 +36,8 @@ pub enum BadToken {
     TooLong,
 }
 
-/// Whether a user may have this name: letters, digits, `.`, `_`, `-` and `@`.
+/// Whether a user may have this name: 1 to [`USER_NAME_BYTES_MAX`] ASCII letters, digits, `.`, `_`,
+/// `-` and `@`.
 pub fn is_user_name(name: &str) -> bool {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"._-@".contains(&b);
     (1..=USER_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)

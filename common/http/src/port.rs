@@ -52,8 +52,8 @@ const REQUEST_HEADERS_BYTES_MAX: usize = 16 * 1024;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// A connection is closed if its client reads no byte of a reply for this time.
 const STALLED_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time that a connection gets to finish its last reply, when it is closed to admit a new
-/// connection.
+/// Time that an authenticated connection gets to finish its last reply, when it is closed to admit
+/// a new connection. An unauthenticated connection is closed at once.
 const CONNECTION_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of evicted connections that may finish their last reply at the same time. Further
 /// evicted connections are closed at once.
@@ -119,8 +119,8 @@ struct EvictableConnection {
     /// The connection's state, as a pair:
     ///
     /// - whether the connection has sent a correctly signed request;
-    /// - its position in one of the [`ConnectionEvictionQueues`] queues, or `None` while it is
-    ///   busy.
+    /// - its position in one of the [`ConnectionEvictionQueues`] queues, or `None` while it is busy
+    ///   with an authenticated request.
     is_authenticated_and_queue_key: Mutex<(bool, Option<u64>)>,
 }
 
@@ -188,7 +188,8 @@ impl hyper::body::Body for ReplyBody {
     }
 }
 
-/// Serves until `stop` is true, and then finishes the requests in progress.
+/// Serves until `stop` is true. Then gives the requests in progress on authenticated connections up
+/// to [`SHUTDOWN_TIMEOUT`] to finish.
 pub async fn serve(
     listener: TcpListener,
     port: HttpListenerConfig,
@@ -335,8 +336,8 @@ pub struct ReplyCounters {
 }
 
 impl ReplyCounters {
-    /// Wraps a request handler so that its replies are counted. A request that ends in a closed
-    /// connection counts as 5xx.
+    /// Wraps a request handler so that its replies are counted. An error from the handler, which
+    /// closes the connection without a reply, counts as 5xx.
     pub fn instrument_handler(self: &Arc<Self>, answer: RequestHandler) -> RequestHandler {
         let replies = Arc::clone(self);
         Box::new(move |request| {

@@ -28,7 +28,8 @@ pub enum AdminCall {
     /// namespace matches the bucket again. Reply `Flushed`.
     Revert,
     /// Flushes one file to S3 at once, without waiting for other files. Used in write-through
-    /// directories, where a close waits until S3 has the file (PROTOCOL R109). Reply `Done`.
+    /// directories, where a close waits until S3 has the file (PROTOCOL R109). Does nothing for a
+    /// file that isn't write-through. Reply `Done`.
     ///
     /// The call fails if S3 refuses the file, or accepts no bytes for 60 s. It also fails if
     /// another S3 writer has taken the file's key, so that Ebbtide had to rename the file.
@@ -49,8 +50,9 @@ pub enum AdminCall {
     EnableAutoSizing(AutoscaleLimits),
     /// Sets the wanted number of data nodes on behalf of the autoscaler. Reply `Done`.
     ///
-    /// Refused unless autoscaling (`EnableAutoSizing`) is on. So a late request of the autoscaler
-    /// can't overwrite a number that an operator has just set by hand.
+    /// The number is ignored unless autoscaling (`EnableAutoSizing`) is on, and is no dry run. So a
+    /// late request of the autoscaler can't overwrite a number that an operator has just set by
+    /// hand.
     Resize {
         /// The wanted number of data nodes.
         nodes: u32,
@@ -71,8 +73,8 @@ pub enum AdminCall {
         state: NodeState,
     },
     /// Moves a placement group to other cores by hand, for tests. If the wanted number of nodes
-    /// isn't zero, the leader may move the group again afterwards. The reply comes when the move
-    /// has begun; the cluster status shows the progress. Reply `Done`.
+    /// isn't zero, the leader may move the group again afterwards. The reply doesn't wait for the
+    /// move; the cluster status shows the progress. Reply `Done`.
     MovePg {
         /// The placement group to move.
         pg: PgId,
@@ -93,7 +95,8 @@ pub enum AdminCall {
         /// The inode at the top of the subtree.
         inode: InodeId,
     },
-    /// Reads a subtree's files into the cache. Reply `Done`.
+    /// Starts to read a subtree's files into the cache, in the background. Reply `Done`, without
+    /// waiting for the end.
     Warm {
         /// The inode at the top of the subtree.
         inode: InodeId,
@@ -275,12 +278,13 @@ pub struct FlushReport {
     /// Inodes that are still dirty. S3 keys that still need a request count, too. In the reply to
     /// [`AdminCall::Shutdown`], so does all other work that the shutdown waits for.
     pub dirty_inode_count: u64,
-    /// Up to 20 files that could not be stored, as (path, reason).
+    /// Files that could not be stored, as (path, reason): up to 20 from each metadata shard.
     pub failed_paths_and_reasons: Vec<(String, String)>,
 }
 
 impl FlushReport {
-    /// Adds the outcome of another flush.
+    /// Adds the counts and the failed paths of another flush. Ignores `other`'s flags
+    /// `is_uploading` and `is_refused_by_s3`.
     pub fn merge(&mut self, other: Self) {
         self.flushed_inode_count += other.flushed_inode_count;
         self.uploaded_bytes += other.uploaded_bytes;
@@ -432,8 +436,9 @@ impl PgStateCounts {
 }
 
 impl ClusterStatus {
-    /// Counts the placement groups whose members differ from those that [`crate::placement`] wants.
-    /// These groups are moving, or wait for an unreachable node.
+    /// Counts the placement groups whose members differ from those that [`crate::placement`] wants,
+    /// or that are still syncing a member. These groups are moving, or wait for an unreachable
+    /// node. Groups without a primary are not counted.
     pub fn count_misplaced_pgs(&self) -> usize {
         let active: Vec<&NodeInfo> =
             self.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
@@ -480,7 +485,7 @@ impl ClusterStatus {
         self.map.pgs_in_use().filter(is_unsynced).count()
     }
 
-    /// The nodes that have registered under a name, the oldest first.
+    /// The nodes in the cluster map that have registered under a name, the oldest first.
     pub fn nodes_named(&self, name: &str) -> Vec<NodeId> {
         let mut ids = Vec::from_iter(self.nodes.iter().filter(|n| n.name == name).map(|n| n.node));
         ids.retain(|id| self.map.node(*id).is_some());
@@ -511,9 +516,11 @@ impl ClusterStatus {
 pub struct ClusterStatus {
     /// The cluster map.
     pub map: ClusterMap,
-    /// The number of members that each placement group should have.
+    /// The number of members that each placement group should have, unless its pool has a
+    /// replication setting of its own.
     pub replicas: u8,
-    /// Minimum number of in-sync members that a placement group needs to accept writes.
+    /// Minimum number of in-sync members that a placement group needs to accept writes, unless its
+    /// pool has a replication setting of its own.
     pub min_in_sync: u8,
     /// Numbers of placement groups in each state of replication.
     pub groups: PgStateCounts,

@@ -229,8 +229,9 @@ impl SetAttr {
     /// Returns the permission bits that an inode has after this change. `mode` is the inode's bits
     /// before the change.
     ///
-    /// As in Linux, a new owner or group clears set-user-ID and set-group-ID. That doesn't apply to
-    /// directories, or if the change also sets new permission bits.
+    /// As in Linux, setting the owner or group clears set-user-ID, and also set-group-ID if the
+    /// group may execute the file. That doesn't apply to directories, or if the change also sets
+    /// new permission bits.
     pub fn mode_after_change(&self, mode: u32, kind: FileKind) -> u32 {
         let owned_anew = self.uid.is_some() || self.gid.is_some();
         match self.mode {

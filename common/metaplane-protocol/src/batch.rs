@@ -129,7 +129,7 @@ pub enum DelegatedChangeKind {
         lineage: Lineage,
     },
     /// Gives the directory's delegation back to the leader. With [`ALL_DELEGATED_DIRS_WILDCARD`] as
-    /// the directory, gives back all delegations of the session.
+    /// the directory, gives back all delegations of the session in the batch's metadata shard.
     Return {
         /// The inodes that the client's kernel may still have cached: the directory, and files in
         /// it. At most [`KERNEL_CACHED_INODES_PER_DIR_MAX`]. The leader briefly delays other
@@ -141,7 +141,8 @@ pub enum DelegatedChangeKind {
 
 impl DelegatedChange {
     /// Builds a change that gives the delegation of `dir` back to the leader. If `dir` is
-    /// [`ALL_DELEGATED_DIRS_WILDCARD`], the change gives back all delegations.
+    /// [`ALL_DELEGATED_DIRS_WILDCARD`], the change gives back all delegations in one metadata
+    /// shard.
     pub fn new_delegation_return(dir: InodeId) -> Self {
         Self::new_return_with_kernel_cache(dir, Vec::new())
     }
@@ -259,7 +260,7 @@ impl ChangeBatch {
     /// batch's last change. That happens only if the last change:
     ///
     /// - is for the same inode;
-    /// - is also a `Set`, or creates a regular file (`Make`);
+    /// - is also a `Set`, or creates a regular file (`Make`) whose content `change` carries;
     /// - carries no file content yet.
     pub fn push(&mut self, mut change: DelegatedChange) {
         if let DelegatedChangeKind::Set { stat: new, inline_data: given, .. } = &mut change.kind

@@ -87,7 +87,7 @@ pub struct BillLine {
     /// The name of the user who pays; empty for [`UserId::OPERATOR`].
     pub user: String,
     /// The path of the billed directory, with a slash at its start. That directory is a volume, or
-    /// a job's temporary directory.
+    /// a job's temporary directory. A line that merges several jobs has the path `/.ebb/jobs`.
     pub path: String,
     /// The storage that the volume or job has used, in byte-milliseconds.
     pub used: StorageByteMillis,

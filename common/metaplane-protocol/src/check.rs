@@ -121,20 +121,20 @@ pub struct FsckFinding {
 /// A change of the metadata that fixes one [`FsckFinding`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Repair {
-    /// Rebuilds the records that are derived from this inode:
+    /// Rebuilds the records that are derived from this inode, such as:
     ///
     /// - its entry in the queue of dirty inodes
     /// - its entries in the placement groups' lists of dirty files
     /// - the ownership of its S3 key
-    /// - for a directory, its counts
+    /// - its link count, and a directory's other counts
     Derive(InodeId),
     /// Fixes the entry with this name in this directory. Deletes the entry if its inode doesn't
     /// exist. If no other entry leads to the inode, updates the inode to record this name and
     /// directory.
     Name(InodeId, EntryName),
-    /// Puts an orphaned inode back into its parent directory. If another inode has taken the name
-    /// there, the orphan becomes `lost+found-<id>` in the root directory. Deletes an inode that has
-    /// neither a name nor an open handle.
+    /// Puts an orphaned inode back into its parent directory. If that directory is gone or
+    /// unreachable, or another inode has taken the name there, the orphan becomes `lost+found-<id>`
+    /// in the root directory. Deletes an inode that has no name and can't be open.
     Orphan(InodeId),
     /// Rewrites the records of an open file handle in each table that indexes handles. Deletes the
     /// handle instead if its session or inode is gone.
@@ -163,15 +163,17 @@ pub enum Repair {
     /// Raises an id counter, so that it allocates no id that is in use. The fields are the
     /// counter's id and its new minimum value.
     AtLeast(u8, u64),
-    /// Corrects a stored counter by adding a difference. The repair is skipped if any repair was
-    /// applied since the check, so the difference can't be added twice.
+    /// Corrects a stored counter by adding a difference. The repair is skipped if another command
+    /// has applied a `Count` or `Usage` repair since the check, so the difference can't be added
+    /// twice.
     Count {
         /// The id of the state machine's counter to correct.
         counter: u8,
         /// The amount to add to the counter: the right value minus the stored value.
         by: i64,
-        /// The state machine's count of applied repairs at the time of the check. If that count has
-        /// changed, this repair is skipped, so it can't be applied twice.
+        /// How many commands with a `Count` or `Usage` repair the state machine had applied at the
+        /// time of the check. If that number has changed, this repair is skipped, so it can't be
+        /// applied twice.
         repairs: u64,
     },
     /// Rewrites the state machine's volume records from the user table and the list of jobs
@@ -185,8 +187,9 @@ pub enum Repair {
         /// order: directory entries, bytes, bytes of unlinked files, number of unlinked files, and
         /// bytes of inline data.
         by: [i64; 5],
-        /// The state machine's count of applied repairs at the time of the check. If that count has
-        /// changed, this repair is skipped, so it can't be applied twice.
+        /// How many commands with a `Count` or `Usage` repair the state machine had applied at the
+        /// time of the check. If that number has changed, this repair is skipped, so it can't be
+        /// applied twice.
         repairs: u64,
     },
 }

@@ -88,7 +88,8 @@ pub enum Command {
     EndSessions(Vec<SessionId>),
     /// A data node registers. Reply [`CommandReply::Node`].
     RegisterNode(NodeCall),
-    /// Changes a node's state. `Gone` removes it from the cluster map.
+    /// Changes a node's state. `Gone` removes the node from the cluster map, and is refused while
+    /// the node has placement groups.
     SetNodeState(NodeId, NodeState),
     /// Sets the wanted number of nodes.
     SetDesiredNodes(u32),
@@ -106,8 +107,8 @@ pub enum Command {
         /// The placement group's epoch in which the entries were collected. The group's primary
         /// already refuses writes in this epoch, so no further entries can arise.
         from: PgEpoch,
-        /// One deduplication entry for each write that the placement group's last primary applied
-        /// in its final epoch.
+        /// One page of deduplication entries. Each entry records a write that the placement group
+        /// has applied, and that its client may still retry.
         entries: Vec<DedupEntry>,
     },
     /// Sets the members of a placement group. Increments the group's epoch and the cluster map's
@@ -146,7 +147,8 @@ pub enum Command {
         /// data of those writes.
         command_sequence_at_lease_end: u64,
         /// The inodes whose unflushed writes are discarded. An inode is skipped if `node` can't
-        /// have the only copy of any of its data.
+        /// have the only copy of any of its data. It is also skipped while it is being uploaded, or
+        /// renamed into another metadata shard.
         inodes: Vec<InodeId>,
     },
     /// Removes an unreachable data node from the cluster map. Refused while the node may have the
@@ -218,14 +220,15 @@ pub enum Command {
         keeps_old_primary: bool,
     },
     /// Starts (`true`) or cancels a shutdown of the cluster. During a shutdown, the state machine
-    /// issues no new access grants for file data, creates no files, and lets no nodes join.
+    /// issues no new grants to write file data, creates no files, and lets no new nodes join.
     SetShutdown(bool),
-    /// The first step of a flush to S3 (PROTOCOL §2). Each dirty inode enters the phase Sealing,
-    /// and other inodes are skipped.
+    /// The first step of a flush to S3 (PROTOCOL §2). Each inode that needs a flush enters the
+    /// phase Sealing. Inodes that can't be flushed yet, for example because of a pending truncate,
+    /// are skipped.
     ///
     /// In that phase the leader tells the primaries to close the set of writes that the flush will
-    /// upload. The file's write generation, the number that its writes carry, rises only in the
-    /// next step.
+    /// upload. This command doesn't raise the file's write generation, the number that its writes
+    /// carry. That happens later, for example when a client is next allowed to write.
     ///
     /// Reply [`CommandReply::Tickets`], with one entry for each flush that has begun.
     FlushBegin {
@@ -237,16 +240,17 @@ pub enum Command {
         via_temporary_key: bool,
     },
     /// The second step of a flush to S3, after all primaries have closed the set of writes to
-    /// upload. Each inode goes from the phase Sealing to Flushing. Clients may write again, and
-    /// their writes go into the next flush.
+    /// upload. Each inode whose object is to be written now goes from the phase Sealing to
+    /// Flushing. Clients may write again, and their writes go into the next flush.
     ///
-    /// The command also plans each inode's S3 request, and logs a random id (nonce) for the
+    /// The command also plans each such inode's S3 request, and logs a random id (nonce) for the
     /// request. If S3's reply is lost, that id shows whether the request succeeded. Reply
     /// [`CommandReply::Plans`].
     FlushSealed(Vec<WriteGenerationSealResult>),
     /// Aborts flushes to S3 in their first phase, in which the primaries must close the set of
-    /// writes to upload. That step has failed or taken too long. Each inode is dirty again, and its
-    /// write generation (the number that new writes carry) rises.
+    /// writes to upload. Usually that step has failed or taken too long. Each inode is dirty again.
+    /// If data nodes may have dirty data of it, its write generation (the number that new writes
+    /// carry) rises.
     FlushAbort(Vec<InodeId>),
     /// The last step of a flush: records the results of the uploads to S3 (PROTOCOL §2, §9, §10).
     /// An inode becomes clean only if no client was granted write access since the flush began.

@@ -13,7 +13,7 @@
 use crate::attr::{FileKind, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Version of the dump format. A reader refuses a dump with a higher version.
+/// Version of the dump format. A reader refuses a dump with any other version.
 pub const DUMP_VERSION: u32 = 1;
 /// Maximum number of records that one request or reply carries while a namespace is dumped or
 /// loaded. Chosen so that this many of the longest records fit into one network frame.
@@ -48,7 +48,8 @@ pub struct DumpTrailer {
     /// Number of records in the dump. The field is named `end`, so that this JSON key marks the
     /// dump's last line.
     pub end: u64,
-    /// Number of files whose latest data was only on data nodes ([`DumpRecord::unstored`]).
+    /// Number of files whose latest data may not have been in the bucket
+    /// ([`DumpRecord::unstored`]).
     pub unstored: u64,
     /// CRC-32C of all lines before, line feeds included.
     pub crc32c: u32,
@@ -113,7 +114,8 @@ pub struct DumpRecord {
     pub mtime: UnixNanos,
     /// Time of the last change of the inode.
     pub ctime: UnixNanos,
-    /// Target of a symbolic link.
+    /// The target of a symbolic link, or a device's number. For a hard link: the path of the file
+    /// that it names.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub target: Vec<u8>,
     /// The S3 object with the file's bytes. For a directory: the object `dir/` that marks the
@@ -124,11 +126,12 @@ pub struct DumpRecord {
     /// from the object.
     #[serde(default, skip_serializing_if = "is_false")]
     pub unseen: bool,
-    /// Whether the inode has a rename or an attribute change that its S3 object doesn't reflect
-    /// yet.
+    /// Whether the inode has any change, such as a rename or new attributes, that isn't flushed to
+    /// S3 yet.
     #[serde(default, skip_serializing_if = "is_false")]
     pub dirty: bool,
-    /// Whether data nodes had bytes of the file that the bucket didn't have.
+    /// Whether the file may have had bytes that the bucket didn't have: on data nodes, or as inline
+    /// data in the metadata.
     #[serde(default, skip_serializing_if = "is_false")]
     pub unstored: bool,
     /// Whether the file's data was lost with a data node.
@@ -168,8 +171,9 @@ pub struct DumpPage {
 /// The steps of loading a dump into an empty namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum DumpLoadStep {
-    /// Begins to load a dump, or resumes an unfinished load. From now on the state machine accepts
-    /// only load commands. A new load is refused unless the namespace is empty and has no session.
+    /// Begins to load a dump, or resumes an unfinished load. Until the load ends, the state machine
+    /// refuses new sessions and imports from S3. A new load is refused unless the namespace is
+    /// empty and has no session.
     Begin,
     /// Adds the next records of the dump to the namespace. Skips records whose path exists already.
     Records,

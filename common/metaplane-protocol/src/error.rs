@@ -5,7 +5,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Result of a metadata request.
 pub type FsResult<T> = Result<T, FsError>;
 
-/// Why a request was refused. Nothing has changed, unless the variant says otherwise.
+/// Why a request failed. Usually nothing has changed. But a mutation can also fail after it was
+/// applied, for example if a write-through change can't be flushed to S3.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, thiserror::Error)]
 pub enum FsError {
     /// ENOENT: the name doesn't exist.

@@ -23,8 +23,8 @@ pub struct StartedFlush {
     /// with this number. It contacts each primary that stores a part of the file below
     /// `write_offset_limit`.
     pub write_generation: Generation,
-    /// Whether data nodes may have dirty data of the inode. If false, only the attributes or the
-    /// name changed, so the leader needn't stop writes at the primaries.
+    /// Whether data nodes may have dirty data of the inode. If false, as when only the attributes
+    /// or the name changed, the leader needn't stop writes at the primaries.
     pub may_have_dirty_data: bool,
     /// An upper bound on the file offsets that clients were allowed to write, in bytes. Any primary
     /// that stores a part of the file below this offset may have dirty data, and must stop
@@ -76,20 +76,22 @@ pub struct WriteGenerationSealResult {
 /// identifies the planned S3 request.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum FlushPlan {
-    /// No S3 request is needed: S3 already has the whole inode, and the state machine has marked it
-    /// clean.
+    /// No S3 request is needed, and the state machine has marked the inode clean. Either S3 already
+    /// has the whole inode, or the inode is a hard link to a file whose data is lost.
     Clean,
-    /// The flush can't write its target S3 key yet, so the inode is dirty again. There are two
-    /// possible causes:
+    /// The flush can't write its target S3 key yet, so the inode is dirty again. The possible
+    /// causes are:
     ///
-    /// - Another S3 request to that key is in flight.
+    /// - Another S3 request to that key is in flight, or got no reply and may still take effect.
     /// - Another inode, `blocker`, still needs the object at that key.
+    /// - The inode is a hard link, and its file, `blocker`, has no object to copy yet.
     ///
     /// The leader flushes `blocker` first, and then starts over. If `blocker`'s own target key is
     /// occupied too, `blocker` is flushed to a temporary key.
     Blocked {
-        /// The inode whose object still occupies the target S3 key. Flushing that inode frees the
-        /// key. `None`: the flush is blocked by an S3 request to the key that is still in flight.
+        /// The inode that must be flushed first: its object still occupies the target S3 key, or it
+        /// is the file that this hard link names. `None`: the flush is blocked by another S3
+        /// request to the key.
         blocker: Option<InodeId>,
     },
     /// The leader must write the inode's object to S3: by an upload, or by a server-side copy of
@@ -124,9 +126,9 @@ pub struct ObjectUploadPlan {
     /// The file's backing S3 object and pending truncates before this flush. That old object
     /// supplies the parts of the file that were not rewritten.
     pub layout_before_flush: FileLayout,
-    /// Whether the file's data or size has changed, so that the object's bytes must be uploaded. S3
-    /// may still copy unchanged parts from the old object. If false, a server-side copy with new
-    /// metadata is enough.
+    /// Whether data nodes must upload the object's bytes, because the file's data or size has
+    /// changed. S3 may still copy unchanged parts from the old object. If false, either a
+    /// server-side copy with new metadata is enough, or the body is empty or in `inline_body`.
     pub has_changed_data: bool,
     /// The whole body of the S3 object, if the metadata plane has it, so that no data node is
     /// needed. That is the case for a symbolic link or a special file
@@ -159,8 +161,8 @@ pub struct ObjectUploadPlan {
 /// The kind of S3 request that writes the object of an [`ObjectUploadPlan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum UploadMethod {
-    /// A PUT by the leader: of a directory marker, a symlink, an empty file, or a file with only
-    /// inline data.
+    /// A PUT by the leader: of a directory marker, a symlink, a special file, an empty file, or a
+    /// file with only inline data.
     LeaderPut,
     /// S3 copies the inode's existing object on the server side, with new metadata. No bytes are
     /// uploaded.
@@ -174,8 +176,8 @@ pub enum UploadMethod {
 
 impl ObjectUploadPlan {
     /// Whether the inode is a regular, non-empty file whose bytes the plan doesn't contain. The
-    /// bytes must then come from data nodes or from S3. For all other inodes, the leader has the
-    /// object's body itself.
+    /// bytes must then come from data nodes or from S3. For all other inodes the leader has the
+    /// object's body itself, except for a directory marker that another S3 writer made.
     pub fn is_nonempty_non_inline_file(&self) -> bool {
         self.attr.kind == FileKind::File && self.attr.size > 0 && self.inline_body.is_none()
     }
@@ -243,8 +245,9 @@ pub enum S3MutationResult {
     /// The request had no effect, for this reason. The inode is dirty again and retried later.
     Failed(String),
     /// Another writer's object is at the target S3 key, and wasn't overwritten. For a file, both
-    /// versions are kept: the object appears under the file's path, and the cluster's own file is
-    /// renamed to `name.conflict-<id>` (PROTOCOL §9).
+    /// versions are normally kept: the object appears under the file's path, and the cluster's own
+    /// file is renamed to `name.conflict-<id>` (PROTOCOL §9). If only the file's attributes had
+    /// changed, the file takes the other writer's object instead.
     Foreign(ForeignS3Object),
     /// The request expected this cluster's earlier object at the S3 key, but another program has
     /// deleted that object. The state machine records the key as empty. The inode stays dirty, and
@@ -370,8 +373,8 @@ pub struct AttrsFromS3Object {
     /// The attributes that few objects have: a symlink target, extended attributes, and the tag
     /// that identifies a file with hard links.
     pub optional_attrs: OptionalObjectAttrs,
-    /// Whether the attributes come from a HEAD. If false they come from a LIST, and a HEAD must
-    /// complete them before a client sees them.
+    /// Whether the attributes come from a HEAD. If false they come from a LIST, and normally a HEAD
+    /// must complete them before a client's `stat` shows them.
     pub is_from_head_request: bool,
     /// Whether the object has more metadata than Ebbtide writes for a file.
     pub has_foreign_metadata: bool,
@@ -538,7 +541,7 @@ pub enum NotificationToPrimary {
         /// the completed flush only to the primaries that store parts of the file below it.
         write_offset_limit: u64,
     },
-    /// A flush to S3 was aborted.
+    /// A flush to S3 was aborted or needed no upload, so the primaries may unpin its blocks.
     FlushAborted {
         /// The file whose flush to S3 was aborted.
         inode: InodeId,
@@ -570,11 +573,12 @@ pub enum NotificationToPrimary {
         /// the deletion only to the primaries that store parts of the file below it.
         write_offset_limit: u64,
     },
-    /// Fences a writer whose session has expired: tells the primaries to refuse further writes
-    /// under that writer's access grant. The primaries reply how far the file was written, which
-    /// gives the file's size.
+    /// Fences a file's writers, for example after a writer's session has ended or a quota was
+    /// exceeded: tells the primaries to refuse further writes under the existing access grants. The
+    /// primaries reply how far the file was written, which gives the file's size.
     Fence {
-        /// The file to fence. A client had it open for writing when that client's session expired.
+        /// The file whose writers are fenced, for example because the session of one of them has
+        /// ended.
         inode: InodeId,
         /// The number that the fenced client's writes carry, from its access grant for the file.
         /// The primaries must refuse further writes with this number.
@@ -630,7 +634,7 @@ pub enum PendingS3KeyOpKind {
     /// object's metadata, and reports the result.
     Resolve {
         /// The random ids of this cluster's S3 requests that may have written the object being
-        /// looked up, newest last.
+        /// looked up. The state machine lists only one: that of the unanswered request.
         nonces: Vec<u128>,
         /// The inode that the unanswered S3 request was to upload. `None`: the request didn't
         /// belong to a flush.
@@ -641,7 +645,8 @@ pub enum PendingS3KeyOpKind {
         /// The length in bytes of the object that the unanswered request was to write. Used if the
         /// lookup shows that the request succeeded.
         length: u64,
-        /// How the unanswered request was to write the object. `None`: the request was a delete.
+        /// How the unanswered request was to write the object. `None`: the request was a delete or
+        /// a lookup.
         method: Option<UploadMethod>,
         /// How long S3 could still execute the unanswered request, in ms from when a leader last
         /// logged this value ([`UnansweredS3RequestTtl::remaining_signature_ttl_ms`]). `None`: no

@@ -77,8 +77,8 @@ pub struct JobHints {
     pub peak_bytes_per_s: u64,
 }
 
-/// The state of a job: a temporary directory for one run of a program. The job lasts while the
-/// client session that holds it lives, and at least until `hold_expires_at`.
+/// The state of a job: a temporary directory for one run of a program. Unless a client ends it, the
+/// job lasts while the client session that holds it lives, and at least until `hold_expires_at`.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct JobInfo {
     /// The job's number, which is never reused.
@@ -129,10 +129,11 @@ pub struct JobTotals {
     /// Number of jobs, including those whose files are being removed.
     pub jobs: u32,
     /// Number of jobs (temporary directories) that have not ended, and asked to keep their files in
-    /// RAM ([`JobHints::latency_sensitive`]).
+    /// RAM ([`JobHints::latency_sensitive`]). Jobs of revoked users don't count.
     pub latency_sensitive: u32,
-    /// Sum of [`JobHints::capacity_bytes`] of the live jobs.
+    /// Sum of [`JobHints::capacity_bytes`] of the live jobs. Each user's part is capped at that
+    /// user's quota for jobs, and jobs of revoked users don't count.
     pub capacity_bytes: u64,
-    /// Sum of [`JobHints::peak_bytes_per_s`] of the live jobs.
+    /// Sum of [`JobHints::peak_bytes_per_s`] of the live jobs. Jobs of revoked users don't count.
     pub peak_bytes_per_s: u64,
 }

@@ -20,7 +20,8 @@ use std::time::Duration;
 
 /// How long a client's cache stays valid after the client last renewed its lease with a
 /// [`RecallWatchRequest`]. If a client disappears, other clients' changes are delayed once, for at
-/// most this long. A new leader also waits this long before it serves.
+/// most this long. A new leader also waits this long before it serves, unless there are no
+/// sessions.
 pub const CACHE_LEASE_DURATION: Duration = Duration::from_millis(1_000);
 /// How far a client's clock may fall behind the leader's clock during one [`CACHE_LEASE_DURATION`].
 pub const CLOCK_DRIFT_MAX: Duration = Duration::from_millis(50);

@@ -85,7 +85,8 @@ pub enum NodeReply {
     /// Answers `Heartbeat` with the node's lease, which is valid for `lease_ms` from the moment the
     /// heartbeat was *sent*.
     Lease {
-        /// How long the data node's lease lasts, in ms from when the node sent the heartbeat.
+        /// How long the data node's lease lasts, in ms from when the node sent the heartbeat. 0:
+        /// the leader refuses to renew the lease.
         lease_ms: u64,
         /// The cluster map, if newer than the node's.
         map: Option<ClusterMap>,

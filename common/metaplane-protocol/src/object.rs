@@ -143,8 +143,8 @@ pub enum DeleteTarget {
     /// Deletes a file, or any other inode that isn't a directory. If an etag is given and the file
     /// has a different etag, the delete fails with `Exists`.
     File(Option<Etag>),
-    /// Deletes only the S3 object `dir/` that marks a directory. The directory itself stays while
-    /// it has entries.
+    /// Deletes the S3 object `dir/` that marks a directory. An empty directory is removed with it.
+    /// A directory with entries stays, and even keeps its marker if it has extended attributes.
     Marker,
     /// The target must be an implied directory, which has no object `dir/` of its own in S3. The
     /// directory must also be empty. For any other directory, the delete fails with `NotEmpty`.

@@ -1,4 +1,5 @@
-//! Operations of a client that change the namespace. Each is one log entry, atomic, exactly once.
+//! Operations of a client that change the namespace. Each is one command in the Raft log, and takes
+//! effect atomically and exactly once.
 
 use crate::attr::{Attr, FileKind, SetAttr, UnixNanos};
 use crate::batch::{BatchReply, ChangeBatch};
@@ -32,9 +33,9 @@ pub struct OpenMode {
 /// A client's operation that changes the namespace or its open files.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Op {
-    /// Creates a regular file and opens it for writing. If the file exists already, the operation
-    /// fails with `Exists` when `exclusive` is set, and otherwise opens the existing file as `open`
-    /// says. Reply [`OpReply::Opened`].
+    /// Creates a regular file, and opens it as `open` says. If the file exists already, the
+    /// operation fails with `Exists` when `exclusive` is set, and otherwise opens the existing
+    /// file. Reply [`OpReply::Opened`].
     Create {
         /// The directory in which the file is created.
         parent: InodeId,
@@ -78,7 +79,8 @@ pub enum Op {
         write_end: u64,
     },
     /// Tells the leader how far and when the client has written a file, so that the file's size and
-    /// times are updated. Sent on close or fsync. Reply [`OpReply::Attr`].
+    /// times are updated. Sent on close or fsync. Reply [`OpReply::Attr`] or
+    /// [`OpReply::WriteThrough`].
     Commit(WriteCommitRequest),
     /// Changes attributes, for chmod, chown, utimens and truncate. Reply [`OpReply::Attr`].
     SetAttr {
@@ -157,7 +159,7 @@ pub enum Op {
     },
     /// Creates a file under a name, so that it appears atomically with all its bytes. The bytes are
     /// either in the request, or already written to a nameless file from [`Op::CreateTmpfile`].
-    /// Reply [`OpReply::Attr`].
+    /// Reply [`OpReply::Attr`] or [`OpReply::WriteThrough`].
     Publish(AtomicFilePublishRequest),
     /// Locks or unlocks a byte range of a file that the session has open. If another owner's lock
     /// conflicts, the operation fails with [`FsError::Locked`](crate::FsError::Locked). With `wait`
@@ -170,12 +172,13 @@ pub enum Op {
         file: u64,
         /// The range, and the kind of lock.
         lock: RangeLockRequest,
-        /// Whether to wait on a conflict. The leader then replies when the lock is free.
+        /// Whether to wait on a conflict. The leader then replies when the lock is free, or with
+        /// `Again` after about a second.
         wait: bool,
     },
     /// Creates a hard link to a file or a symbolic link. An inode can have at most
-    /// [`HARD_LINKS_PER_INODE_MAX`](crate::attr::LINKS_MAX) names. Also gives a tmpfile
-    /// ([`Op::CreateTmpfile`]) its first name. Reply [`OpReply::Attr`].
+    /// [`HARD_LINKS_PER_INODE_MAX`](crate::attr::HARD_LINKS_PER_INODE_MAX) names. Also gives a
+    /// tmpfile ([`Op::CreateTmpfile`]) its first name. Reply [`OpReply::Attr`].
     Link {
         /// The file that gets another name.
         inode: InodeId,

@@ -25,8 +25,8 @@ use std::collections::BTreeMap;
 ///
 /// Each pool of placement groups is balanced separately, and each core has a target number of
 /// groups in the pool. A core keeps its lowest-numbered groups, up to that target. The other groups
-/// go to cores that are below their target. The result stays the same while these migrations are
-/// carried out.
+/// go to cores that are below their target, but never to another core of the same node. The result
+/// stays the same while these migrations are carried out.
 pub fn assign_unreplicated_pgs(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMap<PgId, CoreRef> {
     let per_pool = usize::from(map.pg_count().per_pool().max(1));
     let groups: Vec<_> = map.pgs_in_use().map(|(pg, entry)| (pg, entry.primary())).collect();
@@ -126,8 +126,8 @@ fn best_core_for_pg(pg: PgId, nodes: &[&NodeInfo]) -> Option<CoreRef> {
     best.map(|(_, member)| member)
 }
 
-/// Chooses `count` cores for a placement group by rendezvous hashing, each on a different node. The
-/// first core should be the group's primary.
+/// Chooses up to `count` cores for a placement group by rendezvous hashing, each on a different
+/// node. Skips RAM-backed nodes. The first core should be the group's primary.
 pub fn choose_replica_cores(pg: PgId, nodes: &[&NodeInfo], count: usize) -> Vec<CoreRef> {
     let mut best: Vec<(f64, CoreRef)> = Vec::with_capacity(nodes.len());
     for node in nodes.iter().filter(|node| node.storage_medium() == StorageMedium::Device) {

@@ -171,7 +171,8 @@ pub enum AttrCompleteness {
     /// link or a special file.
     Name,
     /// The entry's name and kind of inode are known. Other attributes may still be defaults,
-    /// because no HEAD has read them from S3.
+    /// because no HEAD has read them from S3. They may also be outdated, if the entry is a
+    /// directory that is delegated to another session.
     Kind,
     /// All attributes that `stat` shows have their real values, not defaults.
     Attrs,
@@ -218,8 +219,8 @@ pub enum QueryReply {
     StatFs(StatFs),
     /// The existing lock that conflicts with the lock in the query. `None`: there is no conflict.
     Locked(Option<ConflictingLock>),
-    /// Extended attributes, at most
-    /// [`ENCODED_XATTRS_BYTES_MAX`](crate::xattr::XATTRS_TEXT_BYTES_MAX).
+    /// Extended attributes. Encoded as text, they take at most
+    /// [`ENCODED_XATTRS_BYTES_MAX`](crate::xattr::ENCODED_XATTRS_BYTES_MAX) bytes.
     Xattrs(Xattrs),
     /// Whether the inode is write-through: fsync and close wait until S3 has the data.
     IsWriteThrough(bool),

@@ -306,7 +306,8 @@ pub enum ShardCall {
     /// The `bool` says where to: a temporary key if `true`, and otherwise the key that matches the
     /// inode's path. Reply `Number`: 0 if the flush succeeded.
     UnblockKey(InodeId, bool),
-    /// Asks for each pair whether the inode is dirty in the placement group. Reply `Dirty`.
+    /// Asks for each pair whether the inode may have dirty data in the placement group. Reply
+    /// `Dirty`.
     Dirty(Vec<(PgId, InodeId)>),
     /// Reports the data that would be lost with an unreachable node. With `yes`, gives that data
     /// up. Reply `Abandoned`.
@@ -451,8 +452,9 @@ pub struct ShardStats {
     /// Number of S3 keys for which the leader has work left: a delete, or a HEAD to learn the
     /// outcome of a request that got no reply.
     pub pending_s3_key_op_count: u64,
-    /// Number of files that lost unflushed data because the cluster gave up on an unreachable data
-    /// node.
+    /// Number of files that are now marked as having lost their data, for example because the
+    /// cluster gave up on an unreachable data node. Files that fell back to their older S3 object
+    /// don't count.
     pub lost_file_count: u64,
     /// Total number of renames so far from other metadata shards into this shard.
     pub incoming_cross_shard_rename_count: u64,
@@ -507,8 +509,8 @@ pub enum ShardReply {
     /// may have the only copy of dirty data.
     Groups(Vec<PgId>),
     /// The reply to [`ShardCall::Dirty`], with two flags for each queried (placement group, inode).
-    /// The first flag says whether the inode is dirty in that group. The second says whether the
-    /// metadata shard has the inode at all.
+    /// The first flag says whether the inode may have dirty data in that group. The second says
+    /// whether the metadata shard has the inode at all.
     Dirty(Vec<(bool, bool)>),
     /// What was lost by giving up a data node, or what would be lost.
     Abandoned(NodeAbandonReport),

@@ -25,7 +25,8 @@ pub struct OpEffects<'a> {
     /// The name that the operation adds. If the name exists, a create opens its file and a rename
     /// replaces it.
     pub added_name: Option<NameInDir<'a>>,
-    /// Whether the operation deletes an existing file that already has the name being added.
+    /// Whether the operation is an [`Op::Publish`] that may replace an existing file at
+    /// `added_name`. Not set for a rename, although a rename can replace a file too.
     pub replaces_file: bool,
     /// The name that the operation removes.
     pub removed_name: Option<NameInDir<'a>>,
@@ -43,11 +44,12 @@ pub struct OpEffects<'a> {
     /// Whether the operation may make a file shorter.
     pub may_truncate: bool,
     /// Whether the operation makes the metadata grow. The leader refuses such an operation while
-    /// the Raft log is nearly full. It still allows the operation if `added_name` exists already,
-    /// because no new entry is then needed.
+    /// its disk is nearly full. It still allows the operation if `added_name` exists already,
+    /// because no new entry is then needed, unless the operation carries inline data.
     pub needs_metadata_space: bool,
-    /// Whether the operation changes nothing that other sessions see. If the session ends before
-    /// the reply arrives, the client may safely repeat the operation in a new session.
+    /// Whether the client may safely repeat the operation in a new session, if the session ends
+    /// before the reply arrives. That is so if the operation's effect ends with the session, or if
+    /// a repeat does no harm.
     pub is_repeatable_in_new_session: bool,
 }
 
@@ -65,8 +67,9 @@ impl<'a> OpEffects<'a> {
             .chain(self.target_inode.filter(|_| self.may_change_attrs))
     }
 
-    /// Returns the name that the operation removes or replaces, if any. The inode that has this
-    /// name may get deleted as a result.
+    /// Returns the name whose inode may get deleted by the operation, if any: the name that the
+    /// operation removes or replaces. For a rename that is the destination, and for an exchange
+    /// there is none.
     pub fn unlinked_name(&self) -> Option<NameInDir<'a>> {
         let replaced =
             self.added_name.filter(|_| self.replaces_file || self.removed_name.is_some());

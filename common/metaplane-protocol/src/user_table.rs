@@ -194,7 +194,8 @@ pub struct UserTable {
     pub volumes: Vec<Volume>,
 }
 
-/// A change of the cluster's table of users and volumes. Each change is safe to repeat.
+/// A change of the cluster's table of users and volumes. Each change is safe to repeat, but a
+/// repeated removal of a volume fails with `Invalid`.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum UserTableChange {
     /// Adds a user, or changes an existing user. If the user was revoked, this change reinstates

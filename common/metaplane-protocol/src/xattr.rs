@@ -119,9 +119,10 @@ pub fn listing_is_enough_for_stat_setting(xattrs: &Xattrs) -> Option<bool> {
     parse_bool_xattr(value)
 }
 
-/// The directory attribute that selects write-through or write-back. With the value `through`, a
-/// call that changes a file below the directory returns only when S3 has the change. A subdirectory
-/// can set the value `back` to restore write-back for its own files.
+/// The directory attribute that selects write-through or write-back. With the value `through`,
+/// fsync and close of a file below the directory return only when S3 has the change. So do calls
+/// such as mkdir, rename and unlink. A subdirectory can set the value `back` to restore write-back
+/// for its own files.
 pub const DURABILITY_XATTR: &[u8] = b"user.ebb.durability";
 
 fn parse_write_through_xattr(value: &[u8]) -> Option<bool> {

@@ -166,8 +166,9 @@ impl GlobalTimeoutClock {
     }
 }
 
-/// Makes all timeouts of this module also exclude the time in which the caller's tokio runtime is
-/// blocked or overloaded. Typical causes are logging to a disk that hangs, and too many clients.
+/// Makes all timeouts of this module also exclude most of the time in which the caller's tokio
+/// runtime is blocked or overloaded. Typical causes are logging to a disk that hangs, and too many
+/// clients.
 ///
 /// By default, a background thread regularly confirms that the process is running. This function
 /// spawns a tokio task that replaces that thread. The runtime must live as long as the process.
@@ -204,14 +205,15 @@ pub fn total_stall_time() -> Duration {
 pub struct Instant(Duration);
 
 impl Instant {
-    /// Returns the current time on a clock that stands still while this process is stopped, swapped
-    /// out or overloaded.
+    /// Returns the current time on a clock that stands still while this process is stopped or
+    /// swapped out, apart from at most one second per stall. In an overloaded server, the clock
+    /// runs slower.
     pub fn now() -> Self {
         Self(Duration::from_nanos(GLOBAL_TIMEOUT_CLOCK.running_and_stalled_ns().0))
     }
 
-    /// Returns the time since this instant. Time in which this process was stopped, swapped out or
-    /// overloaded doesn't count.
+    /// Returns the time since this instant. Most of the time in which this process was stopped,
+    /// swapped out or overloaded doesn't count.
     pub fn elapsed(self) -> Duration {
         Self::now().0.saturating_sub(self.0)
     }

@@ -25,7 +25,8 @@ pub enum RpcError {
         /// failed.
         why: String,
     },
-    /// The peer uses another protocol, or belongs to another cluster.
+    /// The handshake failed, for example because the peer uses another protocol, belongs to another
+    /// cluster, or closed the connection.
     #[error("{address} did not complete the handshake: {reason}")]
     Handshake {
         /// The server's address, as host:port.
@@ -79,7 +80,8 @@ pub enum RpcError {
         /// The peer's error text.
         message: String,
     },
-    /// No metadata server replied as leader before the caller's timeout.
+    /// No metadata server replied as leader before the caller's timeout, or the metadata shards
+    /// kept redirecting the request. An earlier attempt may have taken effect.
     #[error(
         "no metadata server of {addresses} replied as leader within {ms} ms; last error: {last}"
     )]
@@ -94,7 +96,9 @@ pub enum RpcError {
 }
 
 impl RpcError {
-    /// Whether the request may have taken effect although there was no reply.
+    /// Whether the request of a single attempt may have taken effect although there was no usable
+    /// reply. Always false for `NoLeader`, although one of the attempts before that error may have
+    /// taken effect.
     pub fn may_have_taken_effect(&self) -> bool {
         matches!(self, Self::Closed { .. } | Self::Timeout { .. } | Self::Malformed(_))
     }

@@ -66,7 +66,8 @@ impl Frame {
         Self::new(request.reply(status), Bytes::copy_from_slice(message.as_bytes()), Bytes::new())
     }
 
-    /// Reads one frame. `Ok(None)`: the peer closed the connection between two frames.
+    /// Reads one frame. `Ok(None)`: the peer closed the connection between two frames, or within a
+    /// header.
     pub(crate) async fn read(
         from: &mut (impl AsyncRead + Unpin),
         body_bytes_max: u32,

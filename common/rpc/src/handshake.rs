@@ -51,8 +51,10 @@ pub struct CallerIdentity {
     pub session: SessionId,
     /// The caller's node id if the caller is a data node, and otherwise 0.
     pub node: NodeId,
-    /// The index of this connection among the session's parallel connections. The server closes the
-    /// connection when a newer connection has the same index.
+    /// For a data node: the index of this connection among the caller's parallel connections. The
+    /// node closes the connection when a newer connection has the same index.
+    ///
+    /// For a metadata server: the number of the metadata shard that the connection is for.
     pub connection_index: u32,
     /// Identifies the calling and the called core. Set only when a core calls a core of another
     /// node.
@@ -356,8 +358,9 @@ pub struct ServerHandshake {
 
 impl ServerHandshake {
     /// Returns the bytes that must be sent to the connecting peer next, and removes them from the
-    /// buffer. After an error, the bytes explain the refusal if the peer is an ebb program. Other
-    /// programs get no bytes.
+    /// buffer. After an error, the bytes explain the refusal if the peer is an ebb program with a
+    /// wrong secret, cluster or wire version. A program that speaks neither TLS nor an older
+    /// version of ebb gets no bytes.
     pub fn take_outgoing_bytes(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.transport.outgoing_bytes)
     }

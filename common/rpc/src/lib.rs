@@ -3,9 +3,9 @@
 //! reactor uses them, too.
 //!
 //! A [`Connection`] carries many calls at once. A call returns the reply, or an [`RpcError`] that
-//! says whether the request may have taken effect. Only [`MetaClient`] retries. That is safe,
-//! because each of its requests is either idempotent, or deduplicated by session and sequence
-//! number (I7).
+//! says whether the request may have taken effect. Only [`MetaClient`] and [`LeaderClient`] retry.
+//! That is safe, because each of their requests is either idempotent, or deduplicated by session
+//! and sequence number (I7).
 //!
 //! A metadata request takes this path:
 //!

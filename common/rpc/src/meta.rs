@@ -111,7 +111,7 @@ struct KnownServers {
     /// The addresses of the current Raft voters, as a metadata server listed them in its last reply
     /// to a ping.
     voter_addresses: Vec<String>,
-    /// The Raft log index of the newest membership change that `voters` reflects.
+    /// The Raft log index of the newest membership change that `voter_addresses` reflects.
     membership_log_index: u64,
     /// Index of the address to try next.
     next_address_index: usize,

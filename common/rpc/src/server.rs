@@ -55,7 +55,7 @@ pub struct Peer {
     pub token_claims_and_hash: Option<Arc<(Claims, u128)>>,
     /// The client's IP address and port.
     pub address: SocketAddr,
-    /// Number of the connection, unique in this process.
+    /// Number of the connection, unique among the connections of its listener.
     pub connection_id: u64,
 }
 
@@ -64,7 +64,8 @@ pub struct Peer {
 pub struct RpcServerCounters {
     /// Connections accepted.
     pub accepted_connections: AtomicU64,
-    /// Handshakes that failed: wrong key, another cluster, garbage, silence.
+    /// Handshakes that failed: wrong key, another cluster, garbage, silence. Also counts
+    /// authenticated callers that were refused because of too many connections.
     pub refused_handshakes: AtomicU64,
     /// Connections closed because of a bad frame after the handshake.
     pub refused_frames: AtomicU64,

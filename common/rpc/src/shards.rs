@@ -99,7 +99,8 @@ impl MetaClient {
     }
 
     /// Sends a request to the leader of the responsible metadata shard, with retries for at most
-    /// `timeout`, and returns the reply. A wrong key or wire version fails at once.
+    /// `timeout`, and returns the reply. A wrong cluster key fails the call at once. A wire version
+    /// mismatch fails it once all known servers were tried.
     pub async fn call(&self, request: &Request, timeout: Duration) -> Result<Response, RpcError> {
         self.call_and_detect_lost_reply(request, timeout).await.map(|(response, _)| response)
     }

@@ -218,7 +218,7 @@ impl Tls {
     }
 
     /// Decrypts from the front of `records` into `plain`, until `records` is empty or `plain` is
-    /// full. Buffers at most one TLS record for the next call.
+    /// full. Buffers at most about one full-size TLS record for the next call.
     pub fn decrypt(
         &mut self,
         records: &mut &[u8],

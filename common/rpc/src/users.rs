@@ -41,8 +41,8 @@ pub(crate) struct UserLimiters(Mutex<HashMap<String, WeakConnectionAndRequestRef
 
 impl UserLimiters {
     /// Admits a new connection of the user `name`, and returns the user's limiter. Returns `None`
-    /// if the user already has more than a fair share of the `connections_max` connections, of
-    /// which `connections_in_use` are taken.
+    /// if the user has used up a fair share of the `connections_max` connections, of which
+    /// `connections_in_use` are taken.
     pub(crate) fn try_admit_connection(
         &self,
         name: &str,

@@ -1,6 +1,7 @@
-//! Requests to the Kubernetes API server. Each change names the resource version or the UID of the
-//! object that was read. So neither a late request nor a second controller changes a newer object
-//! (R138).
+//! Requests to the Kubernetes API server. Each scaling, and each delete of a single pod or
+//! PersistentVolumeClaim, names the resource version or the UID of the object that was read. So
+//! neither a late request nor a second controller scales or deletes a newer object (R138).
+//! Annotations, and the uninstall's delete by labels, have no such precondition.
 
 use crate::Result;
 use ebb_controller::pods::{self, PvcState, StatefulSetState};

@@ -72,8 +72,8 @@ struct Controller {
     /// Whether this controller has checked that the cluster isn't shut down (`ebb down`). It checks
     /// once, and resumes a shut-down cluster unless Helm is uninstalling it.
     has_checked_for_down_cluster: bool,
-    /// When each warning was last reported as a Kubernetes event. The key is the warning's text
-    /// without its numbers.
+    /// When each warning was last reported as a Kubernetes event. The key is the first 80 letters
+    /// of the warning's text, so that changing numbers make no new warning.
     last_event_at_by_warning: HashMap<String, Instant>,
 }
 
@@ -237,7 +237,8 @@ impl Controller {
     /// before the next iteration.
     ///
     /// `is_fresh` says whether the StatefulSet was read in this iteration. If not, the function
-    /// only changes node states at the metadata leader, and postpones all other changes.
+    /// only updates node states and warnings at the metadata leader, and postpones all other
+    /// changes.
     async fn reconcile_nodes_and_pods(
         &mut self,
         status: &ClusterStatus,

@@ -1,5 +1,5 @@
-//! Helm's hook before an uninstall: runs `ebb down`, and then deletes the servers' volumes. If the
-//! hook fails, Helm removes nothing, and the cluster keeps running.
+//! Helm's hook before an uninstall: runs `ebb down`, and then deletes the servers' volumes. If `ebb
+//! down` fails, nothing is removed, and the cluster keeps running.
 
 use crate::Result;
 use crate::api::{KubernetesApi, UNINSTALLING_ANNOTATION};

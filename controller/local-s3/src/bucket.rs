@@ -71,8 +71,8 @@ pub(super) struct BucketStore {
     pub(super) created_ns: i64,
     objects_dir: PathBuf,
     index: RwLock<ObjectsByKey>,
-    /// Names of the object files that have an invalid header. Requests for their keys get an error,
-    /// and not "no such key".
+    /// Names of the object files that have an invalid header, or a name that doesn't match their
+    /// key. Reads and conditional writes of their keys get an error, and not "no such key".
     damaged_object_files: Mutex<HashSet<String>>,
     locks_by_key_hash: Vec<Arc<tokio::sync::Mutex<()>>>,
     subdir_syncers: Vec<DirFsyncBatcher>,

@@ -189,13 +189,14 @@ impl EmbeddedServer {
         &self.faults
     }
 
-    /// Returns the number of damaged object files that were found at the start, and not replaced
-    /// since. The log has their names.
+    /// Returns the number of damaged object files that were found at the start, and not replaced or
+    /// deleted since. The log has their names.
     pub fn damaged_object_count(&self) -> usize {
         self.store.buckets().iter().map(|bucket| bucket.damaged_object_count()).sum()
     }
 
     /// Takes no new connections, and returns when all requests in progress are finished.
+    /// Connections that are still busy after 8 s are closed.
     pub async fn shutdown(mut self) {
         let _ = self.shutdown_sender.send(true);
         if let Err(error) = (&mut self.task).await {

@@ -35,14 +35,14 @@ use super::{
     logged_internal_error,
 };
 
-/// Maximum size of a request body that is collected in memory and written at once. Larger bodies
-/// are streamed to the file.
+/// Maximum size of a request body that is collected in memory and written at once. Larger bodies,
+/// and bodies of unknown length, are streamed to the file.
 const BUFFERED_BODY_BYTES_MAX: u64 = 1024 * 1024;
 /// Maximum number of received segments of one request body that wait for the thread that writes
 /// them to disk.
 const QUEUED_BODY_SEGMENTS_MAX: usize = 8;
-/// Maximum number of large request bodies that are streamed to disk at the same time. Each occupies
-/// one of tokio's 512 blocking threads, and the rest must stay free for other work.
+/// Maximum number of large request bodies per bucket that are streamed to disk at the same time.
+/// Each occupies one of tokio's 512 blocking threads, and the rest must stay free for other work.
 const STREAMED_BODIES_MAX: usize = 64;
 /// How long the server waits for the next segment of a request body before it fails the request.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -237,7 +237,7 @@ impl StagingDir {
     }
 
     /// Writes a request body to a synced temporary file, and verifies its declared length and
-    /// checksums.
+    /// checksums. A SHA-1 or SHA-256 checksum that comes only in a trailer isn't verified.
     pub(super) async fn stage_request_body(
         &self,
         head: ObjectFileHeader,
@@ -437,8 +437,9 @@ const CHECKSUM_HEADERS: [&str; 5] = [
     "x-amz-checksum-sha256",
 ];
 
-/// Computes only the checksums that will be compared. The names of trailers are unknown before the
-/// end of the body, so if there are any, all cheap checksums are computed.
+/// Returns a hasher for the checksums that the request's headers declare. The names of trailers are
+/// unknown before the end of the body, so if there are any, the hasher also computes all CRCs,
+/// which are cheap.
 fn hasher_for(declared: &DeclaredBodyInfo) -> ChecksumHasher {
     let claimed = &declared.checksum;
     let trailers = declared.trailers.is_some();

@@ -3,8 +3,8 @@
 
 /// After this long without a sample the load counts as unknown: the gap could hide a peak.
 pub(super) const SAMPLE_GAP_MAX_MS: u64 = 5_000;
-/// Maximum age in ms of the load samples in a [`LoadHistory`]: 30 minutes. The autoscaler never
-/// looks further back. Its longest period is the timeout for requested nodes to start:
+/// Age in ms at which the load samples in a [`LoadHistory`] expire: 30 minutes. The autoscaler
+/// never looks further back. Its longest period is the timeout for requested nodes to start:
 /// [`NODE_STARTUP_TIMEOUT_MULTIPLIER`] (3) times [`NODE_STARTUP_DURATION_MAX_MS`] (10 minutes).
 ///
 /// [`NODE_STARTUP_TIMEOUT_MULTIPLIER`]: super::NODE_STARTUP_TIMEOUT_MULTIPLIER
@@ -24,7 +24,8 @@ pub struct LoadSample {
     /// The time of the sample, by a monotonic clock.
     pub sampled_at_ms: u64,
     /// The sum of all data nodes' utilizations: three nodes at 50 % give 1.5. Each node counts with
-    /// its busiest resource (bytes/s, requests/s, processor or device), averaged over 3 s.
+    /// its busiest resource (processor or device), averaged over 3 s. The device counts only if
+    /// each node has a machine of its own.
     pub summed_node_utilization: f64,
     /// The time that requests queue for a node's processor or device, divided by their service
     /// time; 0 without requests. Waiting for S3, or for a placement group to migrate to another

@@ -1,7 +1,8 @@
 //! The autoscaling algorithm: recommends a number of data nodes, with a reason, from load
 //! measurements of the last minutes. It does no I/O, so that every decision can be tested.
 //!
-//! - **Scaling up** happens at once: for dirty data, for load, or for a cache that is too small.
+//! - **Scaling up** happens at once for dirty data or for load, and after a minute for a cache that
+//!   is too small.
 //! - **Scaling down** happens only when fewer nodes would have been enough for some time, the
 //!   *scale-down window*.
 //! - **Which** node leaves is decided by [`crate::plan`], which never stops a node with the last
@@ -154,7 +155,8 @@ pub struct AutoscalePolicy {
     /// Time from requesting a node until it serves, as last measured.
     pub node_startup_duration_ms: u64,
     /// Number of replicas of dirty data; 0 is treated as 1. Each replica needs a node of its own.
-    /// So the autoscaler recommends either at least this many nodes, or zero nodes.
+    /// So the autoscaler recommends either at least this many nodes, or zero nodes, unless
+    /// `nodes_max` is lower.
     pub replica_count: u32,
     /// The minimum number of nodes. A lower `nodes_max` overrides it.
     pub nodes_min: u32,
@@ -188,8 +190,8 @@ impl NodeCountRecommendation {
 /// Missing or invalid input has these results:
 ///
 /// - No samples: recommends `nodes_min`, but at least `replica_count` nodes if a job runs.
-/// - The last sample is older than 5 s: keeps the desired number, unless unevictable data needs
-///   more nodes.
+/// - The last sample is older than 5 s: keeps the desired number, unless `nodes_min`, a job or
+///   unevictable data needs more nodes.
 /// - A utilization or queueing time is infinite or NaN: that value neither adds nor removes a node.
 /// - A node's capacity or throughput is unknown (0): may add nodes, but removes none.
 /// - `nodes_max` is below `nodes_min`, `replica_count`, or the nodes that the unevictable data

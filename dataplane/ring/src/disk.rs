@@ -101,7 +101,8 @@ impl Reactor {
         self.files.get(id.0).map(|slot| &slot.file)
     }
 
-    /// Reads `range.len()` bytes at `offset` into `buf[range]`. [`Event::Read`] follows.
+    /// Reads `buf_range.len()` bytes at `offset` into `buf[buf_range]`, or fewer at the end of the
+    /// file. [`Event::Read`] follows.
     pub fn read(
         &mut self,
         file: FileId,

@@ -189,7 +189,8 @@ pub enum EventLoopError {
 /// Why an operation was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpRejectReason {
-    /// Too many device operations are in flight: handle some events first.
+    /// Too many device operations are in flight, or the table of all operations is full: handle
+    /// some events first.
     #[error("too many device operations in flight")]
     TooManyOps,
     /// The connection's send queue is full: wait for `Sent`.

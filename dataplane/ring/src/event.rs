@@ -22,7 +22,8 @@ pub struct CompletionToken(pub u64);
 pub enum CloseReason {
     /// The caller closed the connection with `close`, or shut the reactor down.
     Asked,
-    /// `close_when_sent` was called and everything was sent.
+    /// `close_when_sent` was called and the send queue is empty: each message was sent, unless a
+    /// send had failed before that call.
     Finished,
     /// The connection ended with this error. Either the connect failed, or a send failed while
     /// `close_when_sent` was waiting for the send queue to empty.
@@ -34,7 +35,8 @@ pub enum CloseReason {
 /// operation's buffers back to the caller.
 #[derive(Debug)]
 pub enum Event {
-    /// A device read ended. If it read fewer bytes than requested, it reached the end of the file.
+    /// A device read ended. If it read fewer bytes than requested, it reached the end of the file,
+    /// or the reactor is shutting down.
     Read {
         /// The id of the operation that has ended.
         op: OpId,
@@ -114,7 +116,7 @@ pub enum Event {
         /// successful `recv_exact` always fills the whole range.
         result: Result<usize, NetError>,
     },
-    /// A message was completely handed to the network, or the connection is broken.
+    /// A message was completely handed to the network, or the connection is broken or closed.
     Sent {
         /// The connection that the event is about.
         conn: ConnId,

@@ -193,9 +193,9 @@ impl DeviceFile {
         (&**self.file).seek(SeekFrom::End(0)).map_err(|e| self.os_error("seek", e))
     }
 
-    /// Makes a regular file `len` bytes long and reserves its space, without writing to it. Does
-    /// nothing on a block device. Returns whether the space is reserved; if the file system can't
-    /// do that, the file is sparse.
+    /// Makes a regular file `len` bytes long and reserves its space, without writing to it. On a
+    /// block device, does nothing and returns `Ok(true)`. Returns whether the space is reserved; if
+    /// the file system can't do that, the file is sparse.
     pub fn try_preallocate(&self, len: u64) -> Result<bool, FileError> {
         let meta = self.file.metadata().map_err(|e| self.os_error("stat", e))?;
         if !meta.is_file() {
@@ -223,8 +223,8 @@ impl DeviceFile {
         }
     }
 
-    /// The first byte at or after `from` that was never written. `None` for a block device, or if
-    /// the file system doesn't report it.
+    /// The first byte at or after `from` that was never written. `None` if there is no such byte,
+    /// for a block device, or if the file system doesn't report it.
     pub fn first_hole_offset(&self, from: u64) -> Option<u64> {
         if self.is_block_device {
             return None;

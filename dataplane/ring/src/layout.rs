@@ -69,8 +69,8 @@ pub enum BufferPool {
     Clients,
     /// The buffer pool for replicating data between data nodes.
     Replication,
-    /// The buffer pool for the data node's own work: flushes to S3, checkpoints of the store, and
-    /// fetches of missing blocks.
+    /// The buffer pool for the data node's own work: writes of the store's journal and checkpoints,
+    /// reads of partly written blocks, and fetches of missing blocks.
     Background,
 }
 
@@ -144,7 +144,7 @@ pub(crate) fn compute_arena_layout(cfg: &ReactorConfig) -> Result<ArenaLayout, u
     }
     // `slot_count` rounds up to at least one buffer for each size class and pool. So the total can
     // exceed `arena_bytes`. While it does, decrement the entry of `counts` whose buffers take the
-    // most bytes.
+    // most bytes, but never below 1.
     let mut plan = lay_out_slots(&counts);
     while plan.total_bytes > cfg.arena_bytes {
         let fattest = BufferSizeClass::ALL

@@ -49,7 +49,7 @@
 //! - **Whole transfers.** The reactor continues short reads, writes, sends and exact receives, and
 //!   retries after EAGAIN or EINTR. The caller sees none of this.
 //! - **Bounded** (I9). Operations, connections, send queues, mailboxes and buffers all have fixed
-//!   limits. Past a limit, the call fails with a [`RejectedOp`], which hands the buffers back.
+//!   limits. Past a limit, the call fails. If it took buffers, its [`RejectedOp`] hands them back.
 //! - **Shutdown waits for the kernel.** [`Reactor::shutdown`] (and drop) cancels everything and
 //!   waits for the last completion. If that takes more than five seconds, the process aborts,
 //!   because the kernel could still write to memory that was freed.

@@ -30,7 +30,7 @@ use crate::slab::{Slab, SlabKey};
 use crate::wake::Waker;
 
 /// Maximum number of times that one operation is retried after EAGAIN or EINTR. After that, the
-/// error is returned.
+/// error is returned. Sends are retried without this limit.
 const OP_RETRIES_MAX: u16 = 1000;
 /// How long shutdown waits for the last completion before it aborts the process.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,7 +47,7 @@ pub struct ReactorStats {
     pub completion_count: u64,
     /// Number of times that a short read, write or receive was resubmitted for its remaining bytes.
     pub short_io_resubmit_count: u64,
-    /// Number of times that an operation was retried after EAGAIN or EINTR.
+    /// Number of times that an operation other than a send was retried after EAGAIN or EINTR.
     pub op_retry_count: u64,
     /// Number of times that the kernel refused further submissions until completions were taken.
     pub submit_ebusy_count: u64,
@@ -91,7 +91,8 @@ pub struct Reactor {
     /// Whether an operation on a tmpfs file has completed since the last turn of the event loop.
     /// Operations on tmpfs run as plain system calls, not through io_uring.
     pub(crate) has_unreported_tmpfs_completion: bool,
-    /// Whether the last turn of the event loop returned without calling `io_uring_enter`.
+    /// Whether the last turn of the event loop returned early, without calling `io_uring_enter`, to
+    /// report an operation on a tmpfs file.
     was_uring_enter_skipped: bool,
     pub(crate) is_stopping: bool,
     arena: Arena,
@@ -297,7 +298,8 @@ impl Reactor {
         }
     }
 
-    /// Submits all queued operations, and enters the kernel whenever the submission queue is full.
+    /// Moves the queued operations into io_uring's submission queue, and enters the kernel whenever
+    /// that queue is full. The caller's next `io_uring_enter` submits the last of them.
     fn submit_all(&mut self) -> Result<(), EventLoopError> {
         loop {
             self.fill_submission_queue();

@@ -119,7 +119,8 @@ impl From<Vec<u8>> for IoSegments {
 }
 
 /// Appends iovecs for the bytes of `segments` to `out`, leaving out the first `skip` bytes. Stops
-/// at `iov_max` iovecs or `bytes_max` bytes. Returns the number of bytes that the new iovecs cover.
+/// when `out` has `iov_max` iovecs, or the new ones cover `bytes_max` bytes. Returns the number of
+/// bytes that the new iovecs cover.
 pub(crate) fn gather_iovecs(
     segments: &[IoSegment],
     mut skip: usize,

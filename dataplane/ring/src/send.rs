@@ -51,7 +51,7 @@ pub(crate) struct SendState {
 }
 
 impl SendState {
-    /// Whether everything was sent.
+    /// Whether nothing is queued or in flight: each message was sent or has failed.
     pub(crate) fn is_drained(&self) -> bool {
         self.queue.is_empty() && !self.has_send_in_flight
     }
@@ -74,7 +74,7 @@ impl SendmsgArgs {
 
 impl Reactor {
     /// Queues a message of one or more segments. [`Event::Sent`] follows when it was completely
-    /// handed to the network. Messages of a connection are sent in order.
+    /// handed to the network, or has failed. Messages of a connection are sent in order.
     pub fn send(
         &mut self,
         conn: ConnId,
@@ -224,7 +224,8 @@ impl OutgoingMessage {
     }
 }
 
-/// The submission entry for the messages that are queued on `conn` now.
+/// Builds the submission entry that sends the front of `conn`'s queue: at most `IOV_MAX` iovecs and
+/// `SENDMSG_BYTES_MAX` bytes.
 pub(crate) fn build_send_sqe(key: SlabKey, conn: &mut Conn, t: FixedFileTable) -> squeue::Entry {
     let s = &mut conn.send_state;
     let scratch = s.sendmsg_args.get_or_insert_with(SendmsgArgs::new);

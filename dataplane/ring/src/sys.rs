@@ -77,8 +77,8 @@ pub(crate) fn memlock_limit() -> MemlockLimit {
     }
 }
 
-/// Raises the soft open-files limit to at least `want` if the hard limit allows it, and returns the
-/// new soft limit.
+/// Raises the soft open-files limit to `want`, or to the hard limit if that is lower, and returns
+/// the new soft limit. Never lowers it.
 pub(crate) fn raise_open_files_limit(want: u64) -> u64 {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return 0 };
     if soft >= want {

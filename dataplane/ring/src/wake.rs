@@ -20,8 +20,8 @@ struct WakerState {
     eventfd: EventFd,
 }
 
-/// A handle with which any thread can wake one reactor. The reactor's current or next call of
-/// `run_event_loop_turn` then returns [`crate::Event::Woken`].
+/// A handle with which any thread can wake one reactor. `run_event_loop_turn` then returns
+/// [`crate::Event::Woken`] before the reactor sleeps again.
 #[derive(Clone)]
 pub struct Waker {
     shared: Arc<WakerState>,

@@ -119,8 +119,8 @@ pub(crate) struct BlockRangeRead<B> {
     pending_cache_fill_count: usize,
     had_cache_miss: bool,
     failure: Option<RequestRefusal>,
-    /// `Some` if a block did not match its checksum. The value says whether any such block was
-    /// dirty.
+    /// `Some` if a block did not match its checksum, or its device read failed. The value says
+    /// whether any such block was dirty.
     crc_mismatch_is_in_dirty_data: Option<bool>,
     read_attempt_count: u8,
 }

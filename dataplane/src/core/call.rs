@@ -4,8 +4,10 @@
 //! buffer.
 //!
 //! Calls on one connection reach the other core in the order in which they were made, without a
-//! gap. When a connection ends, each of its unanswered calls fails as `Broken`, and so does each
-//! later call that requires this connection. None of these calls arrives afterwards.
+//! gap. When a connection ends, each unanswered call that was sent on it fails as `Broken`, or as
+//! `TimedOut` if its timeout ended the connection. Calls that were still unsent fail as
+//! `Unreachable`. Each later call that requires this connection fails as `Broken`. None of these
+//! calls arrives afterwards.
 //!
 //! A caller that needs its calls in order takes `conn_id` from its first result, and passes it as
 //! `required_conn` in all later calls. Other callers pass `None`.
@@ -75,7 +77,8 @@ pub struct PeerRpcResult<B> {
     /// The `completion_token` of the [`PeerRpcCall`] that has ended. It lets the caller match this
     /// result to its call.
     pub completion_token: IoCommandToken,
-    /// The connection on which the call was sent.
+    /// The connection on which the call was sent. If the call failed without being sent, this may
+    /// be 0.
     pub conn_id: PeerConnId,
     /// The reply's header and body, or the reason why there is no reply. The reply's payload is in
     /// `payload_buf`. It starts at the call's `writable_range.start`, and the header gives its

@@ -59,9 +59,9 @@ impl<B: Buffer> Core<B> {
         Some((me, self.map_view.map_version()))
     }
 
-    /// Removes the index entries of files that have no data left here. Does so only if this core
-    /// was appointed primary of all its placement groups after `previous_map`. Called with each new
-    /// cluster map, before any request is served under that map.
+    /// Removes the index entries of files that have no data left here. Does so only if, in each
+    /// placement group whose primary is this core, it was appointed after `previous_map`. Called
+    /// with each new cluster map, before any request is served under that map.
     ///
     /// These entries only serve to refuse outdated signed access grants. Those grants date from
     /// `previous_map` or earlier. A primary refuses all grants from before its appointment anyway

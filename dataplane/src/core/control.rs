@@ -70,7 +70,8 @@ impl<B: Buffer> Core<B> {
                 return self.await_cluster_map(MapVersion(1), reply_to, None, body);
             }
             // The request would drop the placement group's data. If our cluster map still lists us
-            // as a member, in an epoch before the request's, wait for a newer map first. Otherwise:
+            // as a backup, or as a primary with backups, in an epoch before the request's, wait for
+            // a newer map first. Otherwise:
             //
             // - As a backup, we would keep getting changes that build on the dropped data.
             // - As the primary, we would backfill our empty state to members with the same old map.

@@ -41,8 +41,8 @@ impl Hasher for BlockNumberHasher {
         }
     }
     fn write_u32(&mut self, n: u32) {
-        // Fibonacci hashing. The hash table uses the high bits of the hash first, and the
-        // multiplication makes these bits depend on all bits of `n`.
+        // Fibonacci hashing. The hash table uses the highest bits of the hash to tell entries
+        // apart, and the multiplication makes these bits depend on all bits of `n`.
         self.0 = (self.0 ^ u64::from(n)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     }
     fn finish(&self) -> u64 {

@@ -1,8 +1,8 @@
 //! The events that go into a core, and the commands that come out.
 //!
-//! Every buffer has exactly one owner: a command hands it out, and the completion with the
-//! command's token returns it. Every [`Request`] gets exactly one [`IoCommand::Reply`]. There is no
-//! I/O, clock or randomness here or in the core.
+//! A buffer that is being filled has exactly one owner: a command hands it out, and the completion
+//! with the command's token returns it. A buffer that is only read may be shared. Every [`Request`]
+//! gets exactly one [`IoCommand::Reply`]. There is no I/O, clock or randomness here or in the core.
 
 use super::call::{PeerRpcCall, PeerRpcResult};
 use ebb_dataplane_protocol::auth::{CallerRole, CoreToCoreHello};
@@ -54,13 +54,15 @@ pub struct Request<B> {
 pub enum BufferPurpose {
     /// A buffer for the data in the reply to a client's read.
     Reply,
-    /// A buffer for a small temporary read: the old data of a partly overwritten block, or one
-    /// segment of a fragmented read.
+    /// A buffer for a temporary device read: the old data of a partly overwritten block, one
+    /// segment of a fragmented read, or blocks that the scrub checks.
     Edge,
-    /// A buffer for blocks that are fetched from S3 after a cache miss.
+    /// A buffer for blocks that are fetched after a cache miss, or that are read for another node's
+    /// cache miss.
     Fill,
-    /// A buffer for the body of an upload to S3. The allocator takes it from the heap, without a
-    /// limit. So the caller must limit the total size of these buffers.
+    /// A buffer for the body of an upload to S3, or for file data that is being moved out of the
+    /// journal. The allocator takes it from the heap, without a limit. So the caller must limit the
+    /// total size of these buffers.
     Flush,
     /// A buffer for backfill: blocks that a primary copies to another member of its placement
     /// group.

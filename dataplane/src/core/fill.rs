@@ -7,7 +7,7 @@
 //! at most 1 MiB. A later miss in the same fetch units joins the running cache fill. When the bytes
 //! arrive, they answer all waiting requests. Then they are written to the device and journaled as
 //! clean. The bytes stay in memory until that journal record is durable, because the index doesn't
-//! show them before.
+//! show them before. Only a shortage of buffers releases them earlier.
 //!
 //! The GET carries If-Match with the etag from the signed file layout. It never reads past the
 //! object's valid bytes; the rest of the last block is zeros. If the bytes cannot be cached, they
@@ -75,7 +75,8 @@ enum CacheFillState<B> {
     InMemory { buf: Arc<B>, crcs: Vec<u32> },
     /// The fetched bytes were written to the device, and their memory buffer was released. They
     /// can't be read until the store's index lists them. Meanwhile a client's read gets `Busy`, and
-    /// retries. Uploads and writes can't retry, so they fetch the same bytes again.
+    /// retries. Other tasks, such as uploads and writes, can't retry, so they fetch the same bytes
+    /// again.
     OnDeviceOnly,
 }
 
@@ -426,7 +427,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         };
         if layout.backing_object.is_none() {
             // The file has no S3 object yet. The metadata plane has sent its whole content as
-            // `layout.inline_data`, so copy the bytes from there. Inline data is at most 256 KiB,
+            // `layout.inline_data`, so copy the bytes from there. Inline data is at most 128 KiB,
             // so it fits into this one buffer.
             buf.bytes_mut()[..layout.inline_data.0.len()].copy_from_slice(&layout.inline_data.0);
             self.on_block_fetch_done(fill_id, buf, Ok(()));

@@ -43,8 +43,8 @@ pub(crate) struct JournalIoState {
     /// The journal batch that is durable, but whose mutations have not taken effect yet.
     durable_batch_awaiting_apply: Option<JournalBatchId>,
     /// The device offset and bytes of the journal batch that is being written, if that batch
-    /// contains file data. Once the batch is durable, it is kept in `batch_cache`, so that its file
-    /// data needn't be read back from the device.
+    /// contains file data. Once the batch is durable, it is kept in `journal_batch_cache`, so that
+    /// its file data needn't be read back from the device.
     in_flight_batch_offset_and_bytes: Option<(u64, Arc<AlignedBuf>)>,
     journal_batch_cache: JournalBatchCache,
     /// Whether file data is being moved from the journal to data blocks.

@@ -46,7 +46,8 @@ impl<K: Copy + Eq + Hash, V> Lru<K, V> {
         self.value_and_last_use_by_key.get(key).map(|(v, _)| v)
     }
 
-    /// Inserts a value. If the map is full, removes the oldest entry and returns its key.
+    /// Inserts a value. If the key is new and the map is full, removes the least recently used
+    /// entry and returns its key.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<K> {
         let mut gone = None;
         self.last_use_sequence += 1;

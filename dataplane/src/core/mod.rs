@@ -370,7 +370,7 @@ impl<B: Buffer> Core<B> {
             || self.replication.needs_polling()
     }
 
-    /// Whether a waiting write can continue now. The caller should then call
+    /// Whether a waiting write may be able to continue now. The caller should then call
     /// [`Core::end_event_loop_turn`] without sleeping.
     pub fn has_runnable_write(&self) -> bool {
         self.should_retry_waiting_writes && !self.waiting_writes_by_chunk.is_empty()
@@ -665,7 +665,7 @@ impl<B: Buffer> Core<B> {
 
     /// Answers `Busy` to requests that waited too long for a buffer, for another write or for a
     /// cluster map. A fetch of missing blocks goes on waiting for its buffer, because several
-    /// requests may share that fetch.
+    /// requests may share that fetch. A read for an upload to S3 goes on waiting too.
     fn expire_waiting_requests(&mut self) {
         let now = self.now_ms;
         let late = |since: u64| now >= since.saturating_add(BLOCKED_REQUEST_TIMEOUT_MS);

@@ -50,7 +50,7 @@ const CONSECUTIVE_PEER_READ_MISSES_MAX: u32 = 32;
 struct FormerPrimary {
     core: CoreRef,
     peer_reads_end_at_ms: u64,
-    /// Number of consecutive answers in which the former primary did not have the requested blocks.
+    /// Number of consecutive reads from the former primary that brought no valid blocks.
     consecutive_miss_count: u32,
 }
 

@@ -147,8 +147,8 @@ impl ClusterMapView {
         })
     }
 
-    /// Whether this core was appointed primary of each of its placement groups by a cluster map
-    /// newer than `version`. Also true if the core is primary of no group.
+    /// Whether, in each placement group whose primary is this core, it was appointed by a cluster
+    /// map newer than `version`. Also true if the core is primary of no group.
     pub(crate) fn did_all_local_terms_begin_after(&self, version: MapVersion) -> bool {
         self.pg_ids()
             .filter_map(|pg| self.entry_if_primary(pg))
@@ -229,7 +229,8 @@ impl ClusterMapView {
     }
 
     /// Checks that this data node thread may serve a request now. The thread must be the placement
-    /// group's primary in the epoch that the request names, and the node's lease must be valid.
+    /// group's primary in the epoch that the request names, and the node's lease must be valid. For
+    /// a write, the group must also have `min_in_sync` members in sync, and must not be migrating.
     /// Returns the version of the cluster map that made the thread primary.
     pub(crate) fn check_routing_and_node_lease(
         &self,

@@ -91,11 +91,13 @@ impl<B: Buffer> Core<B> {
 
     /// Returns the steps that put the file layout in `grant` (backing S3 object and pending
     /// truncates) into effect on this core:
-    /// 1. Journal the layout, if needed. This is done for each affected placement group whose
+    /// 1. Drop dirty data that may be stale, if any (see `step_to_drop_stale_dirty_data`).
+    /// 2. Journal the layout, if needed. This is done for each affected placement group whose
     ///    primary is this core.
-    /// 2. Cache the layout.
+    /// 3. Cache the layout.
     ///
-    /// Returns no steps if the layout is already cached.
+    /// Returns no steps if the layout is already cached. Fails with `StaleLayout` if the layout is
+    /// outdated or lacks its inline data, or if the inode was dropped.
     pub(crate) fn steps_to_apply_file_layout(
         &self,
         grant: &FileAccessGrant,

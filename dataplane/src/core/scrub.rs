@@ -1,6 +1,6 @@
-//! Scrub: regularly reads every block on the device and compares the block with its checksum (I10).
-//! The aim is to find damage while the data can still be replaced. Clean data can be fetched from
-//! S3 again. Dirty data can perhaps be written again, if its program still runs.
+//! Scrub: regularly reads every block of file data on the device and compares the block with its
+//! checksum (I10). The aim is to find damage while the data can still be replaced. Clean data can
+//! be fetched from S3 again. Dirty data can perhaps be written again, if its program still runs.
 //!
 //! The scrub reads small runs of blocks one after another, in the order of the index, at a limited
 //! rate. After a full pass it rests. Blocks that don't match their checksums are read a second

@@ -7,7 +7,8 @@ use super::io::IoTracker;
 use super::pending::DurabilityWaiter;
 use ebb_store::{JournalTicket, Store};
 
-/// Minimum number of bytes that one eviction frees, so that it makes space for several writes.
+/// Minimum number of bytes that one eviction tries to free, so that it makes space for several
+/// writes.
 const BYTES_PER_EVICTION_MIN: u64 = 8 << 20;
 /// For this many ms after a write was refused for lack of space, the core reports itself as
 /// completely full of dirty data. The time spans a few heartbeats, so that the metadata plane hears
@@ -33,8 +34,8 @@ pub(crate) struct SpaceReclaimState {
 }
 
 impl SpaceReclaimState {
-    /// Starts evicting clean data to free at least `needed` bytes. Returns `false` if nothing can
-    /// be evicted.
+    /// Starts evicting clean data to free `needed` bytes, unless an eviction is running already.
+    /// Returns `false` if nothing can be evicted.
     pub(crate) fn start_eviction<B: Buffer>(
         &mut self,
         needed: u64,

@@ -119,7 +119,7 @@ pub(crate) struct UploadQueue {
     /// completes a whole file, and would otherwise wait behind the parts of many files.
     large_put_and_part_queues: [VecDeque<QueuedUpload>; 2],
     /// The index in `large_put_and_part_queues` of the queue from which the next large upload
-    /// starts.
+    /// starts, unless that queue is empty.
     next_large_upload_queue_index: usize,
     active_small_puts: ActiveUploads,
     active_large_puts_and_parts: ActiveUploads,

@@ -22,8 +22,8 @@ use std::sync::Arc;
 const CACHE_WARM_BYTES_PER_STEP: u64 = 1 << 20;
 /// A cache-warming task requests no more blocks while it has this many fetches in flight.
 const CACHE_FILLS_PER_TASK_MAX: usize = 4;
-/// Maximum number of cache-warming tasks in progress. At this limit, clients' prefetch requests are
-/// answered `Busy`.
+/// Clients' prefetch requests are answered `Busy` while this many cache-warming tasks are in
+/// progress. The metadata plane's requests count, but are not refused.
 const CONCURRENT_PREFETCHES_MAX: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -40,9 +40,11 @@ pub(crate) const NO_SPACE_RETRY_AFTER_MS: u32 = 200;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteState {
-    /// The write is queued behind another write of its chunk, or waits for space or for a repair.
+    /// The write has not started. It is queued behind another write of its chunk, or waits, for
+    /// example for space.
     Waiting,
-    /// The old data of the blocks that the write covers only partly is being read.
+    /// The old data of the blocks that the write covers only partly is being read, or was damaged
+    /// and is being evicted.
     ReadingEdges,
     /// The write's data is being written to the device.
     WritingData,
@@ -58,7 +60,8 @@ pub(crate) struct WriteTask<B> {
     routing: RequestRouting,
     pg: PgId,
     pub(crate) file_layout: Arc<FileLayout>,
-    /// One checksum per block, as the client sent them.
+    /// One checksum per block, as the client sent them. Those of partly written blocks are replaced
+    /// once these blocks are filled up.
     block_crcs: Vec<u32>,
     buf: Option<B>,
     plan: Option<WritePlan>,
@@ -648,7 +651,8 @@ impl<B: Buffer> Core<B> {
         self.finish_write(key, outcome);
     }
 
-    /// Refuses a write that is not in the journal yet.
+    /// Refuses a write that waits, or that reads the old bytes of its partly written blocks. Does
+    /// nothing once the write's data is being written or journaled.
     pub(crate) fn fail_write(&mut self, key: WriteTaskId, refusal: RequestRefusal) {
         let Some(task) = self.writes.get_mut(&key) else { return };
         match task.state {
@@ -750,8 +754,8 @@ impl<B: Buffer> Core<B> {
         });
     }
 
-    /// Refuses every write that has no I/O in flight, and all control requests. Called after the
-    /// store has failed.
+    /// Refuses the writes that have not started or that wait for their journal record, and all
+    /// control requests. Called after the store has failed.
     pub(crate) fn fail_requests_on_store_failure(&mut self) {
         let io = RequestRefusal::from_status(ReplyStatus::Io);
         let mut keys: Vec<WriteTaskId> = self.writes.keys().copied().collect();

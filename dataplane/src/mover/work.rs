@@ -109,9 +109,10 @@ pub(crate) async fn get_object_range(
     })
 }
 
-/// Sends a PUT or a part upload to S3 once, without retries. The outcome distinguishes success,
-/// failure and a lost reply. A lost reply never counts as success, because a file may become clean
-/// only after S3 has confirmed its object (I3).
+/// Sends a PUT or a part upload to S3, without retries. (Only a PUT whose optional headers S3
+/// refuses is sent again, without these.) The outcome distinguishes success, failure and a lost
+/// reply. A lost reply never counts as success, because a file may become clean only after S3 has
+/// confirmed its object (I3).
 pub(crate) async fn upload_object_or_part(
     bucket: &Bucket,
     work: S3Operation<Buf>,

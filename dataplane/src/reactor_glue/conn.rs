@@ -185,8 +185,8 @@ impl CoreEventLoop {
         }
     }
 
-    /// Starts the next receive on a connection, unless the connection is closing, is at its request
-    /// limit, or is busy with a payload.
+    /// Starts the next receive on a connection, unless the core is shutting down, or the connection
+    /// is closing, is at its request limit, or is busy with a payload.
     pub(super) fn start_next_receive(&mut self, key: IncomingConnId) {
         let draining = self.draining_since_ms.is_some();
         let Some(conn) = self.conns.get_mut(&key) else { return };

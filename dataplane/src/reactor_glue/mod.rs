@@ -3,8 +3,8 @@
 //!
 //! One turn of the loop takes the completions, passes them to the core, lets the core close its
 //! journal batch, and runs the core's commands. Then one system call submits everything. The
-//! replies of a turn leave in one `sendmsg` per connection. This module only moves bytes and checks
-//! frames; the core decides everything about data.
+//! replies of a turn leave in one `sendmsg` per connection, if they fit. This module only moves
+//! bytes and checks frames; the core decides everything about data.
 //!
 //! A write takes this path:
 //!
@@ -265,7 +265,8 @@ impl CoreEventLoop {
         Ok((glue, sender))
     }
 
-    /// Runs until a message tells the core to end.
+    /// Runs until a message tells the core to end. Returns an error if the device or the io_uring
+    /// fails.
     pub(crate) fn run(mut self) -> Result<(), CoreError> {
         let core = self.core_index;
         loop {

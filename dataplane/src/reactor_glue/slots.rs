@@ -29,7 +29,8 @@ impl ArenaBuffers {
 }
 
 /// Allocates the smallest free buffer that holds `bytes`, at most one size class larger than
-/// needed: small requests must not use up the buffers that large requests wait for.
+/// needed, and never a 4 MiB buffer if a smaller size fits: small requests must not use up the
+/// buffers that large requests wait for.
 pub(crate) fn alloc_best_fit_buffer(arena: &Arena, bytes: usize, pool: BufferPool) -> Option<Buf> {
     let fit = BufferSizeClass::for_len(bytes)?;
     arena.alloc(fit, pool).or_else(|| {

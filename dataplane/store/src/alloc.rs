@@ -1,8 +1,8 @@
 //! The block allocator: a bitmap in RAM, rebuilt at open from the blocks that the index refers to.
 //! So no stored free list can be inconsistent, and no block leaks across a restart (I11).
 //!
-//! Large requests get contiguous blocks in unused 4 MiB regions; small ones fill partly used
-//! regions. The store decides when a block may be freed.
+//! If possible, large requests get contiguous blocks in unused 4 MiB regions; small ones fill
+//! partly used regions. The store decides when a block may be freed.
 
 use crate::extent::{BlockRun, total_blocks};
 use crate::types::CHUNK_BLOCKS;
@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 const REGION_BLOCKS: u32 = CHUNK_BLOCKS;
 /// An allocation of at least this many blocks (256 KiB) counts as large. The device's data area is
-/// divided into regions of 4 MiB, and large allocations are placed in previously unused regions.
+/// divided into regions of 4 MiB, and large allocations are placed in previously unused regions if
+/// possible.
 const LARGE_ALLOC_THRESHOLD_BLOCKS: u32 = 64;
 
 #[derive(Debug)]
@@ -29,7 +30,7 @@ pub(crate) struct Allocator {
     current_region_by_size_class: [usize; 2],
     /// For a new device file: the indexes of the free 4 MiB regions that a background thread is
     /// still filling with zeros, and the progress that this thread shares. The allocator avoids
-    /// these regions while other blocks are free.
+    /// these regions while it finds another suitable region.
     regions_awaiting_zero_fill: Option<(Range<usize>, Arc<ZeroFillProgress>)>,
 }
 
@@ -67,7 +68,7 @@ impl Allocator {
     /// Sets aside consecutive free 4 MiB regions of the device, so that a background thread can
     /// fill them with zeros. The first of these regions contains block `first`, counted from the
     /// start of the data area. A region that is set aside is allocated only after the thread has
-    /// written it, or when no other block is free.
+    /// written it, or when the allocator finds no other suitable region.
     pub(crate) fn reserve_for_zero_fill(
         &mut self,
         first: u32,
@@ -181,7 +182,8 @@ impl Allocator {
         self.total_blocks - self.free_block_count
     }
 
-    /// Allocates blocks, contiguous if possible, else in pieces. `None` if fewer than `n` are free.
+    /// Allocates blocks, contiguous if possible, else in pieces. `None` if fewer than `n` are free,
+    /// not counting a region that is being filled with zeros right now.
     pub(crate) fn alloc(&mut self, n: u32) -> Option<Vec<BlockRun>> {
         assert!(n > 0 && n <= REGION_BLOCKS, "one chunk at most");
         if self.free_block_count < n {
@@ -194,8 +196,8 @@ impl Allocator {
             return Some(vec![run]);
         }
         // The current 4 MiB region of the device has no room, so pick another. A large allocation
-        // takes an unused region. A small allocation takes the next partly used region, or else an
-        // unused one.
+        // takes an unused region. A small allocation takes the next partly used region with enough
+        // free blocks, or else an unused one.
         let pick = |a: &Self| {
             let fresh = |r: &usize| u32::from(a.free_blocks_by_region[*r]) == REGION_BLOCKS;
             let order = || {

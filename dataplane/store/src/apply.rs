@@ -1,6 +1,7 @@
-//! Applies journal records to the store's in-memory index. No other code changes the index. Normal
-//! operation applies a record once its journal batch is durable. Crash recovery replays the records
-//! with the same code, so both end in the same state.
+//! Applies journal records to the store's in-memory index. Once a checkpoint is loaded, the index's
+//! extents and inode entries change only in this way. Normal operation applies a record once its
+//! journal batch is durable. Crash recovery replays the records with the same code, so both end in
+//! the same state.
 
 use crate::extent::{BlockRun, ChunkExtent, ExtentDirtyState, ExtentList};
 use crate::index::{InodeIndexEntry, StoreIndex};

@@ -49,7 +49,8 @@ const REREADS_TO_PROMOTE_TO_MAIN_QUEUE: u8 = 1;
 const SECOND_CHANCES_PER_EVICTION_MAX: u32 = 4096;
 /// Two reads of a chunk count as a single access if they are at most this many ticks apart. The
 /// cache's clock ticks once for each access to any chunk. The rule applies only to the `Returning`
-/// queue, whose chunks were evicted and then read again.
+/// queue, whose chunks were evicted and then read again. While that queue is short, the limit is
+/// lower: the queue's length plus one.
 const CORRELATED_READ_GAP_TICKS_MAX: u32 = 16;
 /// The limit, in both directions, of the counter [`AccessPatternClassifier::reread_recency_bias`].
 /// That counter tells a skewed workload (positive) from a cyclic scan (negative). Each repeated
@@ -458,8 +459,9 @@ impl EvictionPolicy {
     }
 
     /// Remembers an evicted chunk, so that it is recognised if it is cached again. The caller has
-    /// already removed the chunk from its eviction queue. `previously_used_at`, the time of the
-    /// chunk's second-to-last use, later helps to decide whether the chunk is worth keeping.
+    /// already removed the chunk from its eviction queue. `previously_used_at` is the time of an
+    /// earlier use of the chunk, or of its last use if no earlier one is known. It later helps to
+    /// decide whether the chunk is worth keeping.
     fn record_eviction(
         &mut self,
         key: ChunkKey,

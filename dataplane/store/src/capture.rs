@@ -3,9 +3,9 @@
 //!
 //! A checkpoint has the exact state of the index at the moment when its [`CheckpointEncoder`] was
 //! created, although the store keeps working while the pages are written. For that, an index entry
-//! that is about to change, and is not encoded yet, is encoded first. The encoded bytes that wait
-//! in memory for their device write are at most 1 MiB, plus the entries that one journal batch can
-//! change.
+//! that is about to change, and is not encoded yet, is encoded first. The encoded bytes wait in
+//! memory for their device write. While more than 8 MiB of them wait
+//! (`CHECKPOINT_BACKLOG_BYTES_MAX`), the store starts no new journal batch.
 
 use crate::codec::{LittleEndianReader, PutLittleEndian};
 use crate::device::AlignedBuf;

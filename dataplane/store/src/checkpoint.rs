@@ -77,14 +77,16 @@ pub(crate) struct CheckpointWriteProgress {
 }
 
 impl Store {
-    /// Whether a checkpoint should be started (the journal is half full).
+    /// Whether a checkpoint should be started: the journal is more than half full, the device has
+    /// not failed, and neither a checkpoint nor a move of file data out of the journal is running.
     pub fn is_checkpoint_due(&self) -> bool {
         matches!(self.checkpoint, CheckpointState::Idle)
             && !self.has_device_failed
             && self.journal.used_pages() > self.journal.capacity_pages / 2
     }
 
-    /// Starts a checkpoint, unless one runs.
+    /// Starts a checkpoint. Does nothing while a checkpoint or a move of file data out of the
+    /// journal runs, or after the device has failed.
     pub fn begin_checkpoint(&mut self) {
         if matches!(self.checkpoint, CheckpointState::Idle) && !self.has_device_failed {
             let until = self.journal.applied_position.unwrapped_page_position;

@@ -458,8 +458,8 @@ impl Store {
     }
     /// Drops all data of a placement group that has belonged to other nodes since `epoch`. This is
     /// for a group that was reassigned without this node's acknowledgement (R24). Even the group's
-    /// unflushed data may go: it is in S3 or on other nodes by now, or was abandoned. Fails only
-    /// while writes to the group are in flight.
+    /// unflushed data may go: it is in S3 or on other nodes by now, or was abandoned. Fails with
+    /// `StillDirty` only while writes to the group are in flight.
     ///
     /// `was_in_sync` says that this store had a complete replica until that epoch. Then the clean
     /// data moves to `migrated_pg_cache`, from which the new primary can read it. An incomplete
@@ -508,9 +508,9 @@ impl Store {
     pub fn pg_epoch_if_frozen(&self, pg: PgId) -> Option<PgEpoch> {
         self.frozen_epoch_by_pg.get(usize::from(pg.0)).copied().flatten()
     }
-    /// Returns a placement group's dirty bytes and dirty inodes in this store, and the number of
-    /// its inodes with data kept for a running flush. Also says whether the group refuses writes
-    /// because of a migration.
+    /// Returns a placement group's dirty bytes in this store, up to `INODES_PER_REQUEST_MAX` of its
+    /// dirty inodes, and the number of its inodes with data kept for a running flush. Also says
+    /// whether the group is frozen (refuses writes).
     pub fn pg_dirty_state(&self, pg: PgId) -> PgDirtyState {
         let Some(state) = self.index.pgs.get(usize::from(pg.0)) else {
             return PgDirtyState::default();
@@ -530,11 +530,12 @@ impl Store {
 
     // --- Evicting clean data, which S3 also has, to free space on the device ---
 
-    /// Evicts about `bytes` of clean chunks, in the eviction policy's order. Returns the number of
+    /// Evicts about `bytes` of clean chunks, in the eviction policy's order. One call evicts at
+    /// most 256 chunks, and stops early if the journal takes no more records. Returns the number of
     /// bytes evicted, and the ticket with which the caller can wait for the eviction's last journal
     /// record. The space is free once that record is durable and no read uses the blocks.
     ///
-    /// Returns `None` if no clean data is left, or all of it is already being evicted.
+    /// Returns `Ok(None)` if no clean data is left, or all of it is already being evicted.
     pub fn evict_clean_bytes(
         &mut self,
         bytes: u64,

@@ -63,7 +63,7 @@ impl std::fmt::Debug for AlignedBuf {
     }
 }
 
-/// One of the device writes that create an empty store, as returned by `format`.
+/// One of the device writes that create an empty store, as returned by `plan_format_writes`.
 #[derive(Debug)]
 pub struct DeviceWrite {
     /// Device offset, a multiple of 4096.

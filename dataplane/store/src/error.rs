@@ -57,8 +57,9 @@ pub enum OpenError {
         /// The kind of damage.
         reason: String,
     },
-    /// A journal batch is damaged, but later batches exist. So this is not a write torn by a crash:
-    /// acknowledged data is lost.
+    /// A journal batch can't be read, but the journal has the valid header of a later batch, or of
+    /// this batch on the wrong page. So this is not a write torn by a crash: acknowledged data is
+    /// lost.
     #[error(
         "the journal is damaged at batch {missing} (byte {offset}): batch {later} exists after it"
     )]
@@ -67,7 +68,9 @@ pub enum OpenError {
         missing: u64,
         /// The device offset at which the damaged journal batch should be.
         offset: u64,
-        /// Sequence number of an intact journal batch that was written after the damaged batch.
+        /// Sequence number in the valid batch header that revealed the damage; the rest of that
+        /// batch is not checked. It is higher than `missing`, or equal to it if the header was
+        /// found on the wrong page.
         later: u64,
     },
     /// The checksum is valid, but the contents are impossible: a bug or a forgery.
@@ -152,7 +155,8 @@ pub enum MutationWaitReason {
     /// The journal is full until a checkpoint completes. Do the checkpoint's I/O, which
     /// `next_checkpoint_step` returns, and then retry.
     Journal,
-    /// Too many records wait to be written to the journal. Retry after `take_batch`.
+    /// Too many records wait to be written to the journal. Retry after `take_journal_batch` has
+    /// returned a batch.
     Backlog,
 }
 
@@ -212,7 +216,8 @@ pub enum WriteError {
     /// `lowest_unanswered_sequence`.
     #[error("the session's window of unanswered writes is full")]
     WindowFull,
-    /// The file was deleted, and its data dropped from the store, while the write was in flight.
+    /// The file was deleted, and its data dropped from the store, while the write or cache fill was
+    /// in flight. A cache fill also fails like this if its placement group was removed meanwhile.
     #[error("the inode was dropped")]
     Dropped,
     /// The data of a small write, which would be stored in the journal, does not match its
@@ -272,14 +277,14 @@ pub enum ControlOperationError {
         /// - if writes in flight to the group caused the error, the number of those writes.
         pins: u64,
     },
-    /// A placement group's deduplication entries were requested while the group still accepts
-    /// writes, so the entries could still change.
+    /// A placement group's deduplication entries were requested, but the group is not durably
+    /// frozen in the request's epoch. So the entries could still change.
     #[error("placement group {pg} is not frozen in epoch {epoch}")]
     NotFrozen {
         /// The placement group whose deduplication entries were requested.
         pg: PgId,
-        /// The epoch that the request named. The request is allowed only after `freeze_pg_writes`
-        /// was called with this epoch.
+        /// The epoch that the request named. The request is allowed only once `freeze_pg_writes`
+        /// with this epoch is durable.
         epoch: PgEpoch,
     },
     /// The index has no room for the deduplication entries of a placement group that moves here.

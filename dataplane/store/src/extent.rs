@@ -268,7 +268,8 @@ impl ExtentList {
         }
     }
     /// Merges neighbouring extents that are contiguous both in the chunk and on the device, and
-    /// have the same `dirty_state`.
+    /// have the same `dirty_state`. An extent whose last block is only partly valid is not merged
+    /// with the next.
     pub(crate) fn coalesce(&mut self) {
         if !self.0.windows(2).any(|w| w[0].can_merge_with_next(&w[1])) {
             return;

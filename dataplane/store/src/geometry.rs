@@ -20,7 +20,7 @@ const AUTO_SIZED_JOURNAL_BYTES_MAX: u64 = 256 << 20;
 /// Minimum size in bytes of a checkpoint area, the device region to which the index is saved.
 pub const CHECKPOINT_AREA_BYTES_MIN: u64 = 256 << 10;
 /// Limits how large [`Geometry::for_device`] makes a checkpoint area for the sake of small files,
-/// in bytes. An area of this size holds the index of about two million small files.
+/// in bytes. An area of this size holds the index of two to three million small files.
 pub const SMALL_FILE_CHECKPOINT_AREA_BYTES_MAX: u64 = 512 << 20;
 /// Maximum size of a device in bytes (16 TiB), since block numbers have 32 bits.
 pub const DEVICE_BYTES_MAX: u64 = (u32::MAX as u64) * BLOCK_SIZE as u64;
@@ -47,10 +47,10 @@ impl Geometry {
     ///
     /// Each of the two checkpoint areas holds a saved index, and gets the larger of these sizes:
     ///
-    /// - Enough for a device full of one-block files, at about 115 bytes of index per file. This
-    ///   includes a reserve of half the area for running flushes to S3. This size is capped at
-    ///   [`SMALL_FILE_CHECKPOINT_AREA_BYTES_MAX`], because no node has the RAM for a larger index
-    ///   of small files.
+    /// - 1/24 of the device. That is enough for a device full of one-block files, at about 90 bytes
+    ///   of index per file, with half the area left as a reserve for running flushes to S3. This
+    ///   size is capped at [`SMALL_FILE_CHECKPOINT_AREA_BYTES_MAX`], because no node has the RAM
+    ///   for a larger index of small files.
     /// - 16 bytes per data block. Large contiguous files need 4.
     pub fn for_device(device_bytes: u64) -> Result<Self, GeometryError> {
         let device_bytes = device_bytes / BLOCK_BYTES_U64 * BLOCK_BYTES_U64;

@@ -10,9 +10,9 @@ use crate::cache::LogicalAccessTime;
 
 /// Number of slots in each set of the set-associative table of evicted chunks.
 const GHOST_TABLE_ASSOCIATIVITY: usize = 8;
-/// The table of evicted chunks has this many slots for each chunk in the cache. This limits how
-/// large a data set the cache can recognise as being read repeatedly. With more chunks than slots,
-/// the repeated reads look like a one-time scan.
+/// The table of evicted chunks has at least this many slots for each chunk in the cache, up to
+/// [`GHOST_ENTRIES_MAX`] in all. This limits how large a data set the cache can recognise as being
+/// read repeatedly. With more chunks than slots, the repeated reads look like a one-time scan.
 const GHOST_SLOTS_PER_CACHED_CHUNK: usize = 4;
 /// Maximum number of evicted chunks whose last uses are remembered.
 pub(crate) const GHOST_ENTRIES_MAX: usize = 524_288;

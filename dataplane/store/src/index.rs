@@ -2,11 +2,12 @@
 //! chunks, inodes and placement groups. It also has each session's recently applied writes, by
 //! which retries are recognised. The chunks' entries are in `index_chunks.rs`.
 //!
-//! Every change goes through [`StoreIndex::edit_chunk_entry`],
-//! [`StoreIndex::get_or_create_inode_entry`] or [`StoreIndex::edit_dedup_window`]. These methods
-//! keep the usage counters up to date, and queue unreferenced device blocks for freeing. If a
-//! running checkpoint hasn't written the entry yet, they first encode its old state. So a
-//! checkpoint has the exact state at one point of the journal.
+//! Every change to the saved state of a chunk, inode or session goes through
+//! [`StoreIndex::edit_chunk_entry`], [`StoreIndex::get_or_create_inode_entry`] or
+//! [`StoreIndex::edit_dedup_window`]. These methods keep the usage counters up to date, and queue
+//! unreferenced device blocks for freeing. If a running checkpoint hasn't written the entry yet,
+//! they first encode its old state. So a checkpoint has the exact state at one point of the
+//! journal.
 
 use crate::cache::EvictionPolicy;
 use crate::capture::CheckpointEncoder;

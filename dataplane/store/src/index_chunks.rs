@@ -124,7 +124,7 @@ pub(crate) struct ChunkUsageSummaryCache(HashMap<ChunkKey, ChunkUsageSummary>);
 /// time is fast enough.
 const EXTENTS_TO_CACHE_SUMMARY_MIN: usize = 32;
 /// Maximum number of chunks whose counts of blocks and memory are cached in
-/// [`ChunkUsageSummaryCache`]. That many take 128 KiB.
+/// [`ChunkUsageSummaryCache`]. A hash table of that many takes about 200 KiB.
 const CACHED_CHUNK_SUMMARIES_MAX: usize = 2048;
 
 impl ChunkUsageSummaryCache {

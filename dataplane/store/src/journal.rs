@@ -120,8 +120,8 @@ pub(crate) struct JournalPosition {
 /// until the journal is full to that class's limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum JournalRecordPriority {
-    /// Records of client writes, and of blocks fetched for the cache. They may fill the journal up
-    /// to three quarters.
+    /// Records of client writes, of blocks fetched for the cache, and of data received in a
+    /// backfill. They may fill the journal up to three quarters.
     Data,
     /// Records of control operations, such as the steps of a flush, truncates and evictions. They
     /// may fill the journal up to seven eighths, so that flushes to S3 continue while writers wait.
@@ -262,8 +262,9 @@ impl Journal {
         self.queued_data_pages + self.queued_record_bytes.div_ceil(BLOCK_SIZE) as u32
     }
     fn estimated_used_and_queued_pages(&self) -> u32 {
-        // Add a margin to the estimate: each batch may be rounded up by a page, and one batch may
-        // skip the pages at the end of the circular journal.
+        // Add a margin of two pages per batch, because a batch is rounded up to whole pages, and
+        // may skip pages at the end of the circular journal. It may skip more than the margin, so
+        // `take_batch` checks the exact room.
         let waiting = self.queued_page_count();
         self.used_pages() + waiting + 2 * (waiting / self.batch_pages_max + 1)
     }

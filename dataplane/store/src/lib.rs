@@ -1,6 +1,6 @@
 //! `ebb-store`: the on-device store of one data node core: format, index, allocator, journal,
-//! checkpoint and recovery. The store has no clock, randomness or threads, and does no I/O: it
-//! tells its caller what to write.
+//! checkpoint and recovery. The store has no clock, randomness or threads. Once it is open, it does
+//! no I/O: it tells its caller what to write.
 //!
 //! # The path of a write
 //!
@@ -9,8 +9,9 @@
 //!    `alloc.rs`. The caller writes the data.
 //! 2. `commit_write` queues a record (`record.rs`) for the next batch of `journal.rs`. Up to 32 KiB
 //!    of data go into the journal with the record: this is *in-journal data*.
-//! 3. The caller gets the journal batch from `take_batch` (`store.rs`), syncs the data if the batch
-//!    asks for it, and writes the batch with `RWF_DSYNC`. One batch is in flight at a time.
+//! 3. The caller gets the journal batch from `take_journal_batch` (`store.rs`), syncs the data if
+//!    the batch asks for it, and writes the batch with `RWF_DSYNC`. One batch is in flight at a
+//!    time.
 //! 4. `apply_durable_batch` applies the records in order (`apply.rs`) to the index (`index.rs`,
 //!    `index_chunks.rs`), and reports which records are now durable. Only then does `read.rs` see
 //!    the write, and only then may the caller acknowledge the write (I1).

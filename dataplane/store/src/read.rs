@@ -156,8 +156,11 @@ impl Store {
 /// 2. On the device, if `under` has the block as clean data. Only a flush's read passes `under`,
 ///    which is then the chunk's current data.
 /// 3. A hole, if the block lies past the part of the S3 object that still belongs to the file
-///    (`base.object_valid_bytes`).
+///    (`backing_object.object_valid_bytes`).
 /// 4. Otherwise a cache miss.
+///
+/// In 1 and 2, clean data counts only if it has the content id of `backing_object`, and lies within
+/// that object's valid bytes.
 pub(crate) fn split_blocks_by_source(
     top: &ExtentList,
     under: Option<&ExtentList>,

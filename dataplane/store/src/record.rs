@@ -21,8 +21,8 @@ use ebb_dataplane_protocol::{
 /// Bytes of a record's header.
 pub(crate) const RECORD_HEADER_BYTES: usize = 8;
 /// Maximum number of deduplication entries in one [`BackfillExtentsRecord`]. Each entry identifies
-/// an applied write, so that a retry is recognised. The limit makes the record fit into a single
-/// journal write.
+/// an applied write, so that a retry is recognised. The limit makes the record fit into a journal
+/// batch of the largest size, 1 MiB. A small journal has smaller batches, which take fewer entries.
 pub(crate) const BACKFILL_DEDUP_ENTRIES_MAX: usize = 20_000;
 /// Maximum number of block ranges that one `Relocate` record moves from the journal to the data
 /// area.
@@ -157,7 +157,8 @@ pub(crate) enum JournalRecord {
 /// The journal record that installs data of one chunk, which a backfill has copied from another
 /// data node. `extents` says where the copied blocks are on this device.
 ///
-/// - If `target_sealed_generation` is `None`, the blocks replace the chunk's current dirty data.
+/// - If `target_sealed_generation` is `None`, the blocks replace the chunk's current data, both
+///   dirty and clean.
 /// - Otherwise they replace the data that the running flush with that number uploads to S3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BackfillExtentsRecord {

@@ -54,8 +54,8 @@ pub fn plan_format_writes(
     Ok(out)
 }
 
-/// Creates an empty store on the device. Does the device writes that [`format`] returns, with a
-/// sync before each superblock and a sync at the end.
+/// Creates an empty store on the device. Does the device writes that [`plan_format_writes`]
+/// returns, with a sync before each superblock and a sync at the end.
 pub fn format_device(
     device: &mut dyn BlockingDeviceIo,
     geometry: Geometry,

@@ -265,14 +265,15 @@ impl Store {
     }
 
     /// Journals data of one chunk that was received in a backfill. The data replaces either the
-    /// chunk's current dirty data, or the data that one running flush uploads to S3.
+    /// chunk's current data (both dirty and clean), or the data that one running flush uploads to
+    /// S3.
     ///
     /// - `list` says which of the two it is, and where in the chunk each block belongs.
     /// - `staged` has the device blocks, which the caller has already written.
     /// - `crcs` has one checksum for each of these blocks.
     ///
-    /// A chunk can take several calls. In the last call, the same journal record does two more
-    /// things:
+    /// A chunk can take several calls. The last call passes `Some` for
+    /// `sealed_generations_to_keep`, and its journal record then does two more things:
     ///
     /// - It drops the data that the chunk keeps for flushes, except for the flushes in
     ///   `sealed_generations_to_keep`.

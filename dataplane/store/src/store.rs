@@ -108,7 +108,7 @@ pub struct Store {
     pub(crate) writes_in_flight: BTreeMap<WriteId, InFlightWrite>,
     pub(crate) cache_fills_in_flight: BTreeMap<CacheFillId, InFlightCacheFill>,
     /// For each chunk, the block ranges that writes have locked. A write holds its lock from
-    /// `begin_write` until it is durable.
+    /// `begin_write` until it is durable or aborted.
     pub(crate) locked_blocks: BTreeMap<ChunkKey, Vec<(Range<u32>, WriteId)>>,
     /// The session and sequence number of each client write in flight, to detect a duplicate that
     /// arrives meanwhile.
@@ -231,8 +231,8 @@ impl Store {
             .reserve_for_zero_fill(first, |regions| ZeroFillProgress::new(start..end, regions))
     }
     /// Marks the store as failed, after a device write or sync has failed. From now on the store
-    /// refuses every change, and `take_batch` returns nothing more to write. The only way out is to
-    /// open the device again.
+    /// refuses every change, and `take_journal_batch` returns nothing more to write. The only way
+    /// out is to open the device again.
     pub fn mark_device_failed(&mut self) {
         self.has_device_failed = true;
     }
@@ -327,7 +327,8 @@ impl Store {
     }
 
     /// Returns the next batch of journal records for the caller to write to the device. Returns
-    /// `None` if no record is queued, or if the previous batch is still in flight.
+    /// `None` if no record is queued, if the previous batch is still in flight, or if the device
+    /// has failed.
     ///
     /// Also returns `None` if a checkpoint must make progress first: the journal is full, or too
     /// much of the checkpoint waits in memory to be written.
@@ -343,9 +344,9 @@ impl Store {
     }
 
     /// Records that a journal batch is durable, without applying it to the index yet. The caller
-    /// can then get the next batch from `take_batch` and start its write, so that the device works
-    /// while this batch is applied. Until `apply_durable_batch`, no method other than `take_batch`
-    /// may be called.
+    /// can then get the next batch from `take_journal_batch` and start its write, so that the
+    /// device works while this batch is applied. Until `apply_durable_batch`, no method other than
+    /// `take_journal_batch` may be called.
     pub fn mark_batch_durable(
         &mut self,
         id: JournalBatchId,
@@ -489,7 +490,8 @@ impl Store {
         BlockReadGuard(id)
     }
     /// Reports that a read has finished its device I/O. The guard kept the read's blocks from being
-    /// reused. Blocks that were freed meanwhile become reusable once no older read is running.
+    /// reused. Blocks that were freed meanwhile become reusable once all reads that began before
+    /// their freeing have ended.
     pub fn release_read_guard(&mut self, guard: BlockReadGuard) {
         assert!(
             self.open_read_guard_ids.remove(&guard.0),
@@ -503,9 +505,9 @@ impl Store {
     /// Appends the journal record of a control operation, such as a truncate or the start of a
     /// flush.
     ///
-    /// If the record concerns one inode, `update_pending` notes its effect in the inode's
-    /// `PendingInodeChanges`. Later writes are then checked against the record even before it is
-    /// durable.
+    /// If the record concerns one inode and is not an eviction, `update_pending` notes its effect
+    /// in the inode's `PendingInodeChanges`. Later writes are then checked against the record even
+    /// before it is durable.
     pub(crate) fn append_control_record(
         &mut self,
         record: JournalRecord,
@@ -562,8 +564,8 @@ impl Store {
 }
 
 /// Returns the inode and placement group that a journal record changes, if the record is a control
-/// operation on one inode, such as a truncate. Until such a record is durable, it is counted in
-/// that inode's `PendingInodeChanges`.
+/// operation on one inode, such as a truncate. Evictions don't count. Until such a record is
+/// durable, it is counted in that inode's `PendingInodeChanges`.
 fn file_scope_of_control_record(record: &JournalRecord) -> Option<FileScopeInPg> {
     match record {
         JournalRecord::Seal { scope, .. }

@@ -20,8 +20,9 @@ pub const BLOCK_SIZE: usize = ebb_dataplane_protocol::BLOCK_BYTES as usize;
 /// this limit the session's new writes are refused. The store forgets a write once the client
 /// reports that it has received the write's reply.
 pub const DEDUP_ENTRIES_PER_SESSION_MAX: usize = 4096;
-/// Maximum number of deduplication entries in one message between cores, and in one journal record.
-/// A record of that size fits into a single journal write, even with a journal of the minimum size.
+/// Maximum number of deduplication entries in one message between cores, and in one `Windows`
+/// journal record. A record of that size fits into a single journal write, even with a journal of
+/// the minimum size.
 pub const DEDUP_ENTRIES_PER_RECORD_MAX: usize =
     ebb_dataplane_protocol::control::DEDUP_ENTRIES_PER_PAGE_MAX;
 /// Maximum number of unfinished flushes to S3 that one inode may have in a placement group. For

@@ -1,8 +1,9 @@
 //! The usage scan, which reports how much space each file takes in a store, so that users can be
 //! billed (docs/change/PROTOCOL-USERS.md, R124).
 //!
-//! A store may have millions of files, so small files are only sampled. Let N be the stored bytes
-//! divided by 4,096; the code calls N the *sampling interval*.
+//! A store may have millions of files. So if its index has more than 4,096 inode entries, small
+//! files are only sampled. Let N be the stored bytes divided by 4,096; the code calls N the
+//! *sampling interval*.
 //!
 //! - A file of at least N bytes is reported exactly.
 //! - The sizes of smaller files are added up. Each time the sum passes a multiple of N, the current
@@ -102,8 +103,8 @@ impl Store {
     }
 
     /// Sums up the cached and dirty bytes of one file, over a limited number of its chunks starting
-    /// at `from`. Counts only the chunks that `includes_chunk` selects. Also returns the chunk at
-    /// which to continue.
+    /// at `from`. Counts only the chunks that `includes_chunk` selects, and only cached data with
+    /// the content id `content`. Also returns the chunk at which to continue, if any.
     pub fn file_usage(
         &self,
         inode: InodeId,

@@ -56,7 +56,8 @@ pub struct DeviceCheckReport {
     pub bad_blocks: Vec<BadBlock>,
 }
 
-/// Checks the whole device. Fails where `open` would fail.
+/// Checks the whole device. Fails if `Store::open` could not recover the store, or if file data
+/// can't be read. Unlike `open`, it accepts a store of any cluster.
 pub fn verify(device: &mut dyn BlockingDeviceIo) -> Result<DeviceCheckReport, OpenError> {
     let r = crate::recovery::recover(device, None)?;
     let mut report = DeviceCheckReport {

@@ -25,11 +25,11 @@ use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgEpoch, PgId, Seq
 pub(crate) struct DedupWindowEntry {
     pub(crate) request_sequence: u64,
     /// The write's generation: the number of the flush to S3 that includes the write. The reply to
-    /// a retry repeats this number.
+    /// a retry repeats this number, even if the retry itself carries a newer one.
     ///
-    /// The client uses the number when it reports how far the write has extended the file. With a
-    /// newer number, the write would seem to come after a truncate that should have cut it off
-    /// (R15).
+    /// The client uses the number when it reports how far the write has extended the file. If the
+    /// reply had the retry's newer number, the write could seem to come after a truncate that
+    /// should have cut it off (R15).
     pub(crate) write_generation: Generation,
     /// The placement group of the written chunk. When that group migrates, this record of the write
     /// is sent along, so that the new primary recognises a retry too.

@@ -7,8 +7,9 @@ use ebb_dataplane_protocol::{ContentId, Generation, InodeId, codec};
 use ebb_metaplane_protocol::Attr;
 use std::hash::{DefaultHasher, Hasher};
 
-/// Returns the inode that a record of the key-value store belongs to. A directory entry belongs to
-/// its directory.
+/// Returns the inode that a record of the key-value store belongs to: an inode's record belongs to
+/// that inode, and a directory entry to its directory. Returns `None` for other records, except for
+/// remembered replies.
 ///
 /// The leader delays a command's reply until other clients have dropped the changed inodes from
 /// their caches. A retry of the command must not get that reply any earlier. So the record that

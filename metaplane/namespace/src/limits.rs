@@ -40,7 +40,9 @@ pub const S3_KEY_BYTES_MAX: usize = 1_024;
 /// Maximum number of deleted S3 keys that are remembered, so that an older listing doesn't bring
 /// their names back.
 pub const S3_KEY_TOMBSTONES_MAX: u64 = 100_000;
-/// How long a deleted S3 key is remembered, in nanoseconds.
+/// How long a deleted S3 key is remembered, in nanoseconds. It is forgotten sooner if there are
+/// more than [`S3_KEY_TOMBSTONES_MAX`]. An expired key is removed only when a later delete is
+/// recorded.
 pub const S3_KEY_TOMBSTONE_TTL_NS: i64 = 15 * 60 * 1_000_000_000;
 /// Maximum number of past truncates that an inode remembers. A client's report of how far it has
 /// written can arrive after a later truncate. The remembered truncates cap the reported offset, so

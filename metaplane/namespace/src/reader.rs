@@ -446,21 +446,21 @@ impl StateReader<'_> {
     ///
     /// The interval is an extended attribute
     /// ([`ebb_metaplane_protocol::xattr::S3_REVALIDATION_INTERVAL_XATTR`]), and the nearest
-    /// directory that has it counts. Returns `None` if no directory above the inode has that
+    /// directory that has it counts. Returns `None` if no directory at or above the inode has that
     /// attribute.
     pub fn s3_revalidation_interval_ms(&self, inode: InodeId) -> FsResult<Option<u64>> {
         self.nearest_ancestor_xattr_setting(inode, revalidation_interval_setting_ms)
     }
 
     /// Returns whether `stat` may use the size and time from S3's listing, without a HEAD request.
-    /// `None` if no directory above the inode sets this
+    /// `None` if no directory at or above the inode sets this
     /// ([`ebb_metaplane_protocol::xattr::LISTING_IS_ENOUGH_FOR_STAT_XATTR`]).
     pub fn can_stat_use_s3_listing(&self, inode: InodeId) -> FsResult<Option<bool>> {
         self.nearest_ancestor_xattr_setting(inode, listing_is_enough_for_stat_setting)
     }
 
     /// Whether the inode is write-through, so that a close or fsync waits for S3. The nearest
-    /// directory above the inode that has the extended attribute
+    /// directory at or above the inode that has the extended attribute
     /// [`DURABILITY_XATTR`](ebb_metaplane_protocol::xattr::DURABILITY_XATTR) decides this.
     ///
     /// Always false for an inode without an S3 key, such as a job's temporary file.
@@ -511,7 +511,8 @@ impl StateReader<'_> {
     /// `begun` is when the listing began. `listed` is the listing's entry for the inode, with the
     /// object's time of last modification; `None` means that the listing lacks the object. The
     /// result is true if the object is missing, has another etag, or was written after the inode
-    /// was last revalidated.
+    /// was last revalidated. But it is false if the inode was revalidated since `begun`, or if its
+    /// object is not at the key of its path.
     ///
     /// Usually reads only one record, because a directory may have millions of entries.
     pub fn inode_differs_from_s3_listing(

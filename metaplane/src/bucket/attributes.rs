@@ -180,7 +180,8 @@ fn has_foreign_s3_metadata(key: &str, metadata: &Metadata) -> bool {
 }
 
 /// Returns the metadata for an object that replaces an older one: Ebbtide's entries `ours`, plus
-/// the entries in `before` that other programs have set (R76).
+/// the entries in `before` that other programs have set (R76). If the file's data has changed,
+/// leaves out the old headers that depend on the content.
 ///
 /// If the result exceeds S3's size limit, Ebbtide's own entries are dropped until it fits. The
 /// state machine still has the file's attributes, so only a new cluster that starts from the bucket

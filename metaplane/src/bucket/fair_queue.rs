@@ -17,7 +17,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::JoinHandle;
 
-/// Maximum number of clients' S3 requests that wait for a permit to be sent.
+/// The queue is full when this many S3 requests wait for a permit to be sent. It then accepts only
+/// the leader's own requests, and a few from each connection.
 const WAITING_REQUESTS_MAX: usize = 32_768;
 /// A connection may always have this many waiting requests, even if the queue is full.
 const GUARANTEED_WAITERS_PER_CONNECTION: usize = 4;
@@ -168,7 +169,8 @@ impl S3RequestFairQueue {
     }
 
     /// Waits for a permit to send one S3 request. Fails with `Throttled` if the request is for a
-    /// client and the queue is full.
+    /// client whose connection already has several waiting requests, and the queue or the user's
+    /// share of it is full.
     pub(crate) async fn acquire_permit(
         self: &Arc<Self>,
         op: Operation,

@@ -30,8 +30,8 @@ fn try_store_headers_in_xattrs(xattrs: &mut Xattrs, headers: &S3ObjectHeaders, e
         .is_ok()
 }
 
-/// Records an object's headers in the file's extended attributes. Headers that don't fit are
-/// skipped.
+/// Records an object's headers in the file's extended attributes. Skips headers that don't fit, or
+/// that `is_allowed_header` rejects.
 pub(super) fn import_headers_into_xattrs<'a>(
     found: impl Iterator<Item = (&'a String, &'a String)>,
     etag: &str,
@@ -49,8 +49,8 @@ pub(super) fn import_headers_into_xattrs<'a>(
 }
 
 /// Returns `own_metadata`, the metadata for an S3 object, with the file's extended attributes
-/// added. HTTP headers that are kept in those attributes become real headers of the object, except
-/// for any header that S3 would refuse.
+/// added. HTTP headers that are kept in those attributes become real headers of the object, if
+/// `is_allowed_header` accepts them and they all fit into S3's size limit.
 pub(super) fn add_xattrs_to_s3_metadata(
     own_metadata: Metadata,
     plan: &ObjectUploadPlan,

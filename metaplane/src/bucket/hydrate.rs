@@ -22,7 +22,7 @@ enum HeadOutcome {
     Attrs(InodeId, String, AttrsFromS3Object),
     ChangedOutside(OutsideChangeToS3Object),
     NotNeeded,
-    /// S3 refused the HEAD, and would refuse it again.
+    /// S3 refused the HEAD, and would refuse it again; or S3's reply was corrupt.
     Refused(InodeId, FsError),
 }
 
@@ -42,7 +42,8 @@ impl BucketManager {
     }
 
     /// Fetches the missing attributes of an inode, and of the next inodes in its directory, which
-    /// the client will probably want, too. Returns S3's error if S3 refuses the HEAD of `inode`.
+    /// the client will probably want, too. Returns `Ok(Some(error))` if S3 refuses the HEAD of
+    /// `inode`.
     pub(crate) async fn fetch_attrs_and_prefetch_siblings(
         &self,
         inode: InodeId,

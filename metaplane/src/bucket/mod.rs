@@ -163,7 +163,7 @@ pub(crate) fn fs_error(e: &S3Error) -> FsError {
     }
 }
 
-/// Returns one warning for each S3 feature or permission that the probe of the bucket found
+/// Returns warnings about the S3 features and permissions that the probe of the bucket found
 /// missing.
 fn missing_s3_capability_warnings(found: &S3Capabilities) -> Vec<String> {
     let mut warnings = Vec::new();

@@ -63,11 +63,12 @@ impl BucketManager {
     }
 
     /// Whether a file's attributes, or a directory's names, are fresh enough to be sent to a client
-    /// before it asks for them. The client may use them up to a second later. Two conditions must
+    /// before it asks for them. The client may use them up to a second later. These conditions must
     /// hold:
     ///
     /// - The inode is not due to be checked for changes by other S3 writers.
     /// - The inode isn't configured to be checked more often than the default.
+    /// - A directory isn't so slow to list that it is checked less often than the default.
     pub(crate) fn is_metadata_fresh_for_prefetch(&self, inode: InodeId, is_dir: bool) -> bool {
         self.is_default_revalidation_enough(inode)
             && match is_dir {

@@ -145,8 +145,8 @@ fn cluster_incarnation_from_clock() -> Incarnation {
 }
 
 impl BucketManager {
-    /// Reads up to `file_bytes_max` bytes of an object below `.ebb/`. Returns the bytes and the
-    /// etag, or `None` if the object doesn't exist.
+    /// Reads up to `bytes_max` bytes of an object below `.ebb/`. Returns the bytes and the etag, or
+    /// `None` if the object doesn't exist.
     pub(crate) async fn read_internal_s3_object(
         &self,
         key: &str,
@@ -164,7 +164,7 @@ impl BucketManager {
     }
 
     /// Writes an object below `.ebb/` by compare-and-swap: only if the object still has the etag
-    /// `from`, or, with `from` = `None`, still doesn't exist.
+    /// `expected_etag`, or, if that is `None`, still doesn't exist.
     pub(super) async fn compare_and_swap_internal_object(
         &self,
         key: &str,
@@ -193,8 +193,8 @@ impl BucketManager {
         self.bucket.put(key, body, &Metadata::new(), &condition).await
     }
 
-    /// Replaces an object below `.ebb`. The write is conditional, so a request that S3 executes
-    /// late can't overwrite a newer object.
+    /// Replaces an object below `.ebb`. The write is conditional if the S3 server supports that, so
+    /// that a request that S3 executes late can't overwrite a newer object.
     pub(crate) async fn replace_internal_s3_object(
         &self,
         key: &str,
@@ -623,8 +623,8 @@ impl BucketManager {
         Ok(true)
     }
 
-    /// Takes ownership of the bucket. Then initialises an empty state machine, or checks that the
-    /// existing state belongs to this cluster.
+    /// Checks that the existing state, if any, belongs to this cluster. Then takes ownership of the
+    /// bucket, unless the cluster is read-only, and initialises the state machine if it is empty.
     ///
     /// If the cluster was shutting down, `is_cluster_starting` decides what follows:
     /// - `true`: the server is starting, and the cluster resumes service.

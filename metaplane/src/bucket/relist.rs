@@ -13,8 +13,8 @@ use ebb_metaplane_protocol::{Command, FsError, FsResult, UnixNanos};
 use ebb_voter::raft::clock::now;
 use std::collections::HashSet;
 
-/// Maximum number of pages that one repeated listing of a directory reads. New names beyond those
-/// pages are found only by a lookup.
+/// Maximum number of pages that one repeated listing of a directory reads. In a larger directory,
+/// that listing misses the changes beyond those pages, and doesn't look for deleted objects.
 const RELIST_PAGES_MAX: usize = 1_000;
 /// Number of directory entries that are checked against an S3 listing in one read of the state
 /// machine. That takes about a millisecond; then other tasks run.

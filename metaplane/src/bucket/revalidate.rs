@@ -12,9 +12,10 @@ use ebb_namespace::S3RevalidationInfo;
 use std::time::Instant;
 
 impl BucketManager {
-    /// Checks now, with a HEAD, whether another writer has changed or deleted a file's S3 object,
-    /// and applies that change. Ignores a difference while this cluster has an S3 request in flight
-    /// for the file, because that request may be the cause (R35).
+    /// Checks now, with a HEAD, whether another writer has changed or deleted a clean file's S3
+    /// object, and applies that change. Does nothing if the HEAD fails or takes too long. Ignores a
+    /// difference while this cluster has an S3 request in flight for the file, because that request
+    /// may be the cause (R35).
     pub(crate) async fn revalidate_file_now(&self, inode: InodeId) -> FsResult<()> {
         let known =
             self.voter.read_local_state(|_, r| r.s3_revalidation_info(inode)).map_err(fs_error)?;

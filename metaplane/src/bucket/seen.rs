@@ -138,7 +138,7 @@ impl RevalidatedS3KeyRanges {
     }
 
     /// Returns the first S3 key at or after `from` that no LIST or HEAD has checked for changes
-    /// since the instant `since`.
+    /// since the instant `since`. `None`: all keys up to the end of the bucket were checked.
     pub(super) fn first_key_not_revalidated_since(
         &self,
         from: &str,

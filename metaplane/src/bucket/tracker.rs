@@ -9,8 +9,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Maximum number of entries in each of the per-inode maps in `S3RevalidationState`, which remember
-/// recent checks against S3. A full map is cleared. That only costs one more read of the state
-/// machine for each inode.
+/// recent checks against S3. A full map is cleared. That only costs some more reads of the state
+/// machine, or requests to S3.
 pub(super) const REVALIDATION_CACHE_INODES_MAX: usize = 100_000;
 
 /// Records when keys, files and directories were last compared with the bucket.

@@ -7,7 +7,8 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply};
 
 impl Flusher {
-    /// Flushes those of the inodes that are in this metadata shard. Returns how many failed.
+    /// Flushes those of the inodes that are in this metadata shard. An inode without an S3 key is
+    /// written to a temporary key. Returns how many failed.
     pub(crate) async fn flush_in_shard_counting_failures(
         &self,
         inodes: Vec<InodeId>,

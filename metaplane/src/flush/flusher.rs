@@ -103,7 +103,8 @@ pub(crate) struct FlushTracker {
     pub(super) recent_s3_write_conflicts: Mutex<VecDeque<(S3KeyConflict, InodeId, Instant)>>,
     batch_permits: Arc<Semaphore>,
     /// Whether the link to S3 was at least as fast as `FAST_S3_LINK_BYTES_PER_S` when last
-    /// measured. The speed is measured whenever a data node uploads a large file with a single PUT.
+    /// measured. The speed is measured when a data node has successfully uploaded a large file with
+    /// a single PUT.
     pub(super) is_s3_link_fast: AtomicBool,
     /// While this is set, every dirty inode is flushed, whatever its age.
     pub(crate) is_flushing_everything: AtomicBool,
@@ -157,8 +158,8 @@ impl FlushTracker {
     /// are already being flushed.
     ///
     /// With `is_limited`, also applies the limit on concurrent uploads of each size class. An inode
-    /// is skipped if its class has no free slot, or if its volume or top-level directory already
-    /// uses three quarters of the slots (R122).
+    /// is skipped if its class has no free slot. The last quarter of the slots is reserved for
+    /// volumes and top-level directories that use less than a quarter (R122).
     fn mark_inodes_flushing(
         &self,
         inodes: Vec<(InodeId, ActiveInodeFlush)>,
@@ -295,11 +296,11 @@ pub(crate) enum FlushResult {
     Failed(String),
     /// S3 refuses the upload for this reason. A retry won't help until an operator fixes the cause.
     Refused(String),
-    /// The upload must wait, because another inode's S3 object is still at this inode's key. The
-    /// value is that other inode, if it is known.
+    /// The upload must wait, because another inode's S3 object is still at this inode's key, or an
+    /// S3 request for that key has no result yet. The value is that other inode, if it is known.
     Blocked(Option<InodeId>),
-    /// Nothing was done, because the inode was not dirty, or is already being flushed by another
-    /// task.
+    /// Nothing was done. For example, the inode was not dirty, another task is already flushing it,
+    /// or too many uploads of its size class are running.
     Skipped,
 }
 

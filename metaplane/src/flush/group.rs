@@ -260,9 +260,9 @@ impl Flusher {
 
     /// Asks a data node to upload a batch of files to S3, and returns their outcomes.
     ///
-    /// If the batch has a large file, also measures the speed, and updates `is_s3_link_fast`. Later
-    /// large PUTs get signatures that expire within seconds only if the link is fast, because on a
-    /// slow link the signature could expire during the upload.
+    /// If the batch has a large file and all uploads succeed, also measures the speed, and updates
+    /// `is_s3_link_fast`. On a slow link, later large PUTs normally don't get signatures that
+    /// expire within seconds, because the signature could expire during the upload.
     async fn put_on_node_and_measure_bandwidth(
         &self,
         map: &ClusterMap,
@@ -391,7 +391,8 @@ fn flush_result_from_s3_attempt(result: &S3MutationResult, bytes: u64) -> FlushR
 }
 
 /// Splits PUTs into calls of at most [`FILES_PER_UPLOAD_RPC_MAX`] items and
-/// [`BYTES_PER_UPLOAD_RPC_MAX`] bytes.
+/// [`BYTES_PER_UPLOAD_RPC_MAX`] bytes. An item that counts as more bytes than that gets a call of
+/// its own.
 fn split_into_upload_rpcs(
     items: Vec<(ObjectUploadPlan, PutObject)>,
 ) -> Vec<Vec<(ObjectUploadPlan, PutObject)>> {

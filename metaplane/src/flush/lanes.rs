@@ -89,7 +89,7 @@ impl FlushBatchPermit {
         Self(Mutex::new(Some(permit)))
     }
 
-    /// Returns the permit, so that the flush loop can begin its next batch.
+    /// Releases the permit, so that the flush loop can begin its next batch.
     pub(super) fn release(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
     }

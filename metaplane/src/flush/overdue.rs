@@ -160,7 +160,8 @@ impl Flusher {
     }
 
     /// Returns the messages about conflicts with other S3 writers that were detected at or after
-    /// `since`, each with the affected inode.
+    /// `since`, each with the affected inode. Only the last [`STATUS_WARNINGS_PER_KIND_MAX`]
+    /// conflicts are remembered.
     pub(crate) fn s3_conflict_messages_since(&self, since: Instant) -> Vec<(InodeId, String)> {
         let conflicts = self
             .flush_tracker

@@ -313,8 +313,9 @@ impl Flusher {
     }
 
     /// Fills a part with a server-side copy of the given 16 MiB stripes from the file's existing S3
-    /// object. Returns `None` if a stripe has unflushed writes, or if the object has changed. The
-    /// caller then asks the data nodes, which may still have the bytes in their caches.
+    /// object. Returns `None` if a stripe has unflushed writes, or if the object lacks some of the
+    /// bytes or has changed. The caller then asks the data nodes, which may still have the bytes in
+    /// their caches.
     async fn try_copy_part_from_backing_object(
         &self,
         source: &MultipartUploadSource<'_>,

@@ -24,8 +24,8 @@ use futures::{StreamExt, TryStreamExt};
 /// object is lost. A file with more ranges stays dirty, and its flush error says so.
 const RESCUED_DIRTY_RANGES_PER_FILE_MAX: usize = 10_000;
 /// If a file's previous S3 object is lost, each range of its unflushed writes is saved as a
-/// separate object. S3 copies the range from a temporary object, in parts of this many bytes. Only
-/// the last part is smaller.
+/// separate object. S3 copies the range from a temporary object, in parts of this many bytes,
+/// except for the last part. Smaller parts are used if the S3 server can't copy parts.
 const COPY_PART_BYTES: u64 = 1 << 30;
 
 /// Returns the byte ranges sorted, merged where they touch or overlap, and clipped to the file's

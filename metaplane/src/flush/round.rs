@@ -59,7 +59,7 @@ impl VolumeOrTopLevelDir {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FlushUrgency {
     /// The normal mode: flush the inodes that became dirty by the given time, except files that are
-    /// still being written.
+    /// still being written, or were uploaded recently.
     Usual(UnixNanos),
     /// A data node is running out of space: flush the inodes that became dirty by the given time,
     /// including files that are still being written.
@@ -73,7 +73,7 @@ pub(super) enum FlushUrgency {
 pub(super) struct InodesDueForFlush {
     pub(super) dirty_inodes: Vec<DirtyInode>,
     /// The subset of `dirty_inodes` that already have an earlier version in S3, at their current
-    /// path.
+    /// path. Empty unless the urgency is [`FlushUrgency::Usual`].
     pub(super) inodes_to_reupload: Vec<InodeId>,
 }
 
@@ -162,8 +162,9 @@ impl Flusher {
     /// Adds a dirty inode to the batch `due` if it can be flushed now. Skips the inode if:
     /// - its flush is already running, or waits for truncates to reach the data nodes;
     /// - it waits for a retry after a failure;
-    /// - it is still being written, or was uploaded recently;
-    /// - its volume or top-level directory has used up its fair share of this pass.
+    /// - it is still being written, or was uploaded recently (only with [`FlushUrgency::Usual`]);
+    /// - its volume or top-level directory has used up its fair share of this pass (not with
+    ///   [`FlushUrgency::All`]).
     fn add_inode_to_batch_if_due(
         &self,
         r: &StateReader<'_>,

@@ -32,8 +32,9 @@ const MEMORY_NODE_LOW_SPACE_USED_PERMILLE: u16 = 500;
 /// `.ebb/jobs`) to S3. It aims to reduce the dirty data to this many thousandths of the device's
 /// capacity.
 const SPILL_TARGET_SPACE_PRESSURE_PERMILLE: u16 = 700;
-/// Maximum bytes of temporary files that are moved to S3 from one full data node core, before the
-/// leader checks the fill level of all cores again.
+/// Limit on the bytes of temporary files that are moved to S3 from one full data node core, before
+/// the leader checks the fill level of all cores again. The leader chooses whole placement groups,
+/// so the last one can exceed the limit.
 const S3_SPILL_BYTES_PER_ITERATION_MAX: u64 = 1 << 30;
 /// How long the leader waits before it moves temporary files from a full data node to S3. The delay
 /// gives autoscaling time to add data nodes instead.

@@ -6,8 +6,8 @@
 //! the HEAD doesn't decide it either, the outcome is recorded as unknown.
 //!
 //! Changed file data goes to S3 directly from the data nodes, and S3 copies unchanged data itself.
-//! The leader uploads only what the metadata server holds: directories, links, empty files and
-//! inline data.
+//! The leader normally uploads only what the metadata server holds: directories, links, empty files
+//! and inline data. `parts.rs` has the exceptions.
 
 use super::Flusher;
 use super::parts::MultipartUploadSource;
@@ -388,8 +388,9 @@ impl Flusher {
         ))
     }
 
-    /// Asks a data node core to upload a batch of small files to S3. Returns one outcome per item.
-    /// `None`: no valid reply arrived, so any of the files may or may not have been uploaded.
+    /// Asks a data node core to upload a batch of files to S3, each with a single PUT. Returns one
+    /// outcome per item. `None`: no valid reply arrived, so any of the files may or may not have
+    /// been uploaded.
     pub(crate) async fn send_put_objects_rpc(
         &self,
         map: &ClusterMap,

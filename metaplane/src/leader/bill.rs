@@ -189,7 +189,7 @@ impl MetadataShardService {
 
     /// Writes this metadata shard's usage records for billing to the bucket, one object per hour.
     /// Writes only the hour `only_hour` if it is given. Otherwise writes all hours, as a shutdown
-    /// needs.
+    /// needs. Does nothing if the cluster is read-only, or never had a user or a volume.
     pub(crate) async fn upload_billing_lines(&self, only_hour: Option<u64>) -> FsResult<()> {
         if self.config.bucket.read_only || self.user_table()?.version == 0 {
             return Ok(());

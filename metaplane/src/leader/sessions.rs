@@ -19,9 +19,9 @@ const SESSION_EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(1_000);
 /// authenticated with a user's token, because these are ended individually, not all in one Raft
 /// command.
 const CONCURRENT_SESSION_ENDS_MAX: usize = 256;
-/// Sessions with more open handles than this are ended one Raft command at a time, under
-/// `many_handle_session_end_lock`. Closing many handles is slow, and other commands must be able to
-/// run in between.
+/// Sessions that authenticated with a user's token, and have more open handles than this, are ended
+/// one Raft command at a time, under `many_handle_session_end_lock`. Closing many handles is slow,
+/// and other commands must be able to run in between.
 const LARGE_SESSION_HANDLE_THRESHOLD: u32 = 128;
 
 impl MetadataShardService {

@@ -11,8 +11,9 @@
 //! Otherwise it could get a lease under the old cluster map, between the decision and the new
 //! epoch.
 //!
-//! Missing heartbeats never remove a node from the cluster. Only the node itself or an operator can
-//! do that.
+//! Missing heartbeats alone never remove a node from the cluster. That takes a request from the
+//! node itself, an operator, or the planner that adds and removes nodes. The planner removes a
+//! silent node only if it is in no placement group.
 
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
@@ -237,7 +238,8 @@ impl DataNodeLiveness {
 
     /// Records that a data node's process has registered. Forgets the last heartbeat if it came
     /// from the node's previous process. Also renews the node's lease in advance, because the
-    /// node's first heartbeat will follow soon.
+    /// node's first heartbeat will follow soon, unless a [`DenyLeaseRenewalGuard`] denies the node
+    /// a lease.
     pub(crate) fn record_node_registration(&self, node: NodeId, boot_id: u128) {
         let mut table = self.table();
         if table.heartbeats.get(&node).is_some_and(|h| h.boot_id != boot_id) {

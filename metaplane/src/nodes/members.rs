@@ -5,12 +5,13 @@
 //! Failures are handled first:
 //! - If a primary's lease has ended, an in-sync backup that sends heartbeats becomes the primary.
 //! - A member is removed if its lease has ended, or if the primary can't reach it.
-//! - While the primary sends no heartbeats, no member is removed, because that member may have the
+//! - While the primary sends no heartbeats, no backup is removed, because that backup may have the
 //!   last copy.
 //!
 //! Planned migrations come second. They give a group the members that the placement algorithm has
 //! chosen, and make the first of these the primary. New members are backfilled before old members
-//! leave, so the number of replicas never drops. Nothing has to be flushed to S3.
+//! leave, so the number of replicas doesn't drop. Only a backup that moves to another core of the
+//! same node leaves first. Nothing has to be flushed to S3.
 //!
 //! A group with one replica migrates in the same way. If such a group has no dirty data, the
 //! backfill is empty. The primary is replaced without a backfill only where none is possible: see
@@ -66,8 +67,9 @@ pub(crate) struct PgMembershipPlanInput<'a> {
     /// Whether the desired number of data nodes is above zero. When the cluster scales to zero
     /// nodes, placement groups lose their members and get no new ones.
     pub(crate) should_run_data_nodes: bool,
-    /// Whether the cluster is shutting down. Then placement groups aren't rebalanced; only node
-    /// failures are handled.
+    /// Whether the cluster is shutting down. Then placement groups aren't rebalanced, unless an
+    /// operator has asked for certain members. A failed primary is still replaced by a backup, and
+    /// a failed backup is still removed.
     pub(crate) is_cluster_shutting_down: bool,
 }
 
@@ -166,8 +168,8 @@ impl PgMembershipPlanInput<'_> {
         entry.members.iter().all(|m| self.lease_expired_nodes.contains(&m.node))
     }
 
-    /// Returns the members that each placement group should have. Groups that already have the
-    /// right members are left out.
+    /// Returns the members that each placement group should have. Leaves out the groups that
+    /// already have the right members, and those that must stay as they are for now.
     pub(crate) fn target_members_by_pg(&self) -> TargetMembers {
         let is_eligible = |n: &&NodeInfo| {
             n.state == NodeState::Active && !self.lease_expired_nodes.contains(&n.id)

@@ -42,7 +42,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The timeout of a control call from the leader to a data node's core.
+/// The default timeout of a control call from the leader to a data node's core.
 const CONTROL_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The leader's access to the data nodes: their liveness and counters, and the connections to their

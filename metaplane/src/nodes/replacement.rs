@@ -1,7 +1,7 @@
 //! Gives a placement group to other nodes after the leases of all its members have ended (PROTOCOL
 //! R23, R24). This is allowed only if S3 has all of the group's data. The state machine checks that
-//! condition in the same command that starts the new epoch. If an old member comes back, it drops
-//! its data of the group.
+//! for this metadata shard's files, in the same command that starts the new epoch. The other shards
+//! are asked just before. If an old member comes back, it drops its data of the group.
 //!
 //! The new primary doesn't know which writes the old primary has applied, so it can't recognise
 //! retries of them (R27). The cluster map therefore names the epoch since which retries are

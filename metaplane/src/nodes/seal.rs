@@ -32,7 +32,8 @@ const GENERATION_SEAL_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct SealedGenerationRanges {
     /// The file's byte ranges that were written before the seal, and aren't in S3 yet.
     pub(crate) dirty_byte_ranges: Vec<ByteRange>,
-    /// The highest end offset of any write to the file, in bytes.
+    /// The highest end offset of the writes in the sealed write generation, in bytes, or 0 if there
+    /// are none. A later truncate lowers the value.
     pub(crate) written_end_offset: u64,
 }
 

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// A process's last counter values are forgotten after it has reported nothing for this time.
+/// A process's last counter values may be forgotten after it has reported nothing for this time.
 const SILENT_PROCESS_TOTALS_TTL: Duration = Duration::from_secs(3_600);
 
 /// A process that reports counters.

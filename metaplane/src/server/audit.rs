@@ -1,6 +1,7 @@
 //! The audit trail. For clients that authenticate with a user's token, it records each session,
-//! open, change and refused request. It also records each call with which an operator changes
-//! something (PROTOCOL R125). The program `ebb` writes the events to files.
+//! open, change and refused request. Once the cluster has users, it also records the calls with
+//! which an operator changes something, except routine calls such as the controller's (PROTOCOL
+//! R125). The program `ebb` writes the events to files.
 
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::InodeId;
@@ -294,7 +295,8 @@ impl MetadataShardService {
     }
 
     /// Writes an event and the request's result to the audit trail. Skips errors after which the
-    /// client retries.
+    /// client retries. An event with `is_logged_only_if_refused` is written only if `error` is a
+    /// refusal.
     pub(super) fn write_audit_event(
         &self,
         peer: &Peer,

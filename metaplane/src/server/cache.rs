@@ -92,8 +92,9 @@ impl MetadataShardService {
         }
     }
 
-    /// Asks for data nodes to be started if a placement group has none. Then waits until the nodes
-    /// are active and no group has to migrate any more.
+    /// If a placement group has no data node, asks for nodes to be started. Then waits until the
+    /// nodes are active and no group has to migrate any more, but for `CACHE_WARM_TIMEOUT` at most.
+    /// Returns at once if every group already has a node.
     ///
     /// Call this before warming the cache from S3. A migration doesn't copy cached data, so data
     /// that was warmed before it would stay on the wrong node.

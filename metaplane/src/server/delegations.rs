@@ -154,7 +154,7 @@ impl MetadataShardService {
 
     /// Checks a batch of directory changes that a client queued in an earlier session, which has
     /// since ended. If the affected directories are delegated by now, recalls these delegations and
-    /// fails with `Again`. Otherwise returns whether the batch will change anything.
+    /// fails with `Again`. Otherwise returns whether the batch may change anything.
     fn recall_dirs_for_ended_session(
         &self,
         session: SessionId,
@@ -216,7 +216,8 @@ impl MetadataShardService {
     }
 
     /// Recalls the delegation of `dir` if another session holds it, and waits until the holder has
-    /// returned it. After that, `session` may read the directory.
+    /// returned it. After that, `session` may read the directory. Fails with `Again` after
+    /// `DELEGATION_RETURN_WAIT_MAX`.
     pub(super) async fn recall_delegation_for_read(
         &self,
         session: SessionId,
@@ -364,7 +365,8 @@ impl MetadataShardService {
 
     /// Waits until clients have sent the changes that they have queued for the inode or its
     /// subtree. To make them send, recalls all delegations in the inode's volume. Doesn't wait for
-    /// a client whose cache lease has ended.
+    /// a client whose cache lease has ended. After `DELEGATION_RETURN_WAIT_MAX`, returns `Ok` even
+    /// if changes are still missing.
     pub(crate) async fn wait_for_queued_changes(&self, inode: InodeId) -> FsResult<()> {
         let holders = self.recall_delegations_of_subtree(inode)?;
         let is_coming = |(holder, delegation_epoch): &(SessionId, u64)| {

@@ -192,7 +192,8 @@ impl MetadataShardService {
     /// of the directory. Leaves out entries that would need an S3 request, or the recall of another
     /// client's delegation.
     ///
-    /// Returns `None` if `name` itself would be left out, or if no following entry can be sent.
+    /// Returns `None` if `dir` is the root, if the session gets no cache lease, if `name` itself
+    /// would be left out, or if no following entry can be sent.
     pub(super) async fn look_up_with_prefetch(
         &self,
         session: SessionId,
@@ -289,9 +290,9 @@ impl MetadataShardService {
     /// Reads one file's attributes and access grant, or one directory's listing, for prefetching to
     /// a client. Returns `None` in these cases:
     /// - The requester may not read the inode.
-    /// - S3 would have to be asked first.
+    /// - S3 would have to be asked first, or another session's delegation recalled.
     /// - Opening the file would need a Raft command.
-    /// - The directory has more than `entries_left` entries.
+    /// - The directory is the root, or has more than `entries_left` entries.
     fn read_prefetch_file_or_listing(
         &self,
         r: StateReader<'_>,
@@ -336,8 +337,9 @@ impl MetadataShardService {
     }
 
     /// Records in the leader's memory that the session has `inode` open, and grants leases on the
-    /// prefetched files and directories in `chosen`. Call this inside the `Voter::read` closure
-    /// that provides `r`, so that the leases and the reply are based on the same state.
+    /// prefetched files and directories in `chosen`. Call this inside the
+    /// `Voter::read_state_for_client_reply` closure that provides `r`, so that the leases and the
+    /// reply are based on the same state.
     fn grant_leases_for_open_reply(
         &self,
         r: StateReader<'_>,

@@ -18,7 +18,8 @@ use std::time::Duration;
 pub(super) const INODES_PER_TREE_WALK_STEP: usize = 1_000;
 /// Maximum number of failures that a flush report lists by name.
 pub(super) const REPORTED_FLUSH_FAILURES_MAX: usize = 20;
-/// Number of failed attempts after which a requested flush gives an inode up.
+/// Number of failed attempts after which a requested flush gives an inode up, provided that it has
+/// also tried for `FLUSH_RETRY_TOTAL_TIME_MIN`.
 const FLUSH_ATTEMPTS_MAX: usize = 4;
 /// Minimum time for which a requested flush to S3 keeps retrying a file. A data node that is too
 /// busy for the flush may have time a moment later.
@@ -241,8 +242,8 @@ impl MetadataShardService {
         }
     }
 
-    /// Flushes these inodes to S3, and retries until each inode was uploaded once or has failed too
-    /// often.
+    /// Flushes these inodes to S3, and retries until each inode was uploaded once, has failed too
+    /// often, or has been blocked for too long.
     async fn flush_with_retries(
         self: &Arc<Self>,
         term: Option<u64>,

@@ -67,17 +67,19 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tracing::Instrument;
 
-/// Maximum number of clients' commands that are proposed to Raft and not yet applied. The leader's
-/// own commands aren't limited, and wait behind at most this many.
+/// Maximum number of clients' commands that are proposed to Raft and not yet applied. Large
+/// commands don't count, because the voter limits them by bytes. The leader's own commands aren't
+/// limited, and wait behind at most this many small commands.
 pub(crate) const CLIENT_COMMANDS_IN_FLIGHT_MAX: usize = 4096;
 
 /// Maximum size in bytes of a request that goes into the Raft log, for clients that authenticate
-/// with a user's token. A small file's content in the request doesn't count. The largest valid
-/// request carries the target of a symbolic link.
+/// with a user's token. A small file's content in the request doesn't count, and change batches
+/// have their own limit. The largest valid request carries the target of a symbolic link.
 const TOKEN_USER_REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// A semaphore per user limits that user's concurrent requests. A request takes this many permits
-/// if it is large, or reads or changes many records. A normal request takes one.
+/// if it may read or change many records. A normal request takes one, and the costliest take more
+/// (see `permits_required_by_request`).
 const USER_PERMITS_PER_COSTLY_REQUEST: u32 = 32;
 
 /// Handles the frames that arrive on the metadata server's RPC port, for all metadata shards.
@@ -272,7 +274,8 @@ impl RpcHandler {
 }
 
 /// Returns how long a request may wait at a newly elected leader. A new leader doesn't serve until
-/// the cache leases that the previous leader gave to clients have ended (R55).
+/// the cache leases that the previous leader gave to clients have ended (R55). Only clients'
+/// requests wait for that.
 fn leader_ready_wait_timeout(role: CallerRole) -> Duration {
     if role == CallerRole::Client {
         CACHE_LEASE_DURATION + CACHE_LEASE_DURATION / 10
@@ -282,8 +285,8 @@ fn leader_ready_wait_timeout(role: CallerRole) -> Duration {
 }
 
 /// Returns the per-user semaphore that limits this kind of request, and the number of permits that
-/// the request takes. Requests that read a whole table or ask S3 take more permits. Returns `None`
-/// if the request takes no permit.
+/// the request takes. Costly requests take more permits, such as those that read a whole table or
+/// force a revalidation against S3. Returns `None` if the request takes no permit.
 fn permits_required_by_request<'t>(
     permits: &'t UserConcurrencyLimits,
     request: &Request,
@@ -350,7 +353,8 @@ fn oversized_request_error(request: &Request, frame: &Frame) -> Option<FsError> 
     }
 }
 
-/// The leader's address, if the response says that this node doesn't lead.
+/// Returns the leader's address, if the response says that this server doesn't lead. The address is
+/// empty if the leader is unknown.
 fn not_leader_hint(response: &Response) -> Option<&str> {
     match response.error() {
         Some(FsError::NotLeader(hint)) => Some(hint.as_deref().unwrap_or_default()),

@@ -41,10 +41,11 @@ const MUTATION_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 /// every object's key changes. If that imports more inodes than this, the rename fails with EXDEV.
 const DIR_RENAME_S3_IMPORTS_MAX: u64 = 100_000;
 
-/// Classifies an error that occurred before a mutation was proposed to Raft.
+/// Classifies an error that occurred before the state machine decided a mutation.
 ///
 /// - Returns `Ok(error)` if the error is the mutation's final result. The Raft log must record the
-///   error before the client gets it, so that a retry gets the same answer (R70).
+///   error (except `NoSpace`) before the client gets it, so that a retry gets the same answer
+///   (R70).
 /// - Returns `Err(error)` if the error is sent to the client at once, without a log entry.
 fn classify_as_final_or_retryable(e: FsError) -> FsResult<FsError> {
     match e {
@@ -247,8 +248,8 @@ impl MetadataShardService {
     }
 
     /// Commits to the Raft log that an operation failed with `error`, so that a retry gets the same
-    /// answer. If an earlier attempt of the request was already decided, returns that decision
-    /// instead.
+    /// answer. `NoSpace` is returned without a log entry. If an earlier attempt of the request was
+    /// already decided, returns that decision instead.
     async fn commit_mutation_refusal(
         &self,
         call: MutationRequestId,
@@ -297,11 +298,13 @@ impl MetadataShardService {
         ))
     }
 
-    /// Waits until no other owner's lock conflicts with `lock`. Waiting before the lock request is
-    /// proposed saves a Raft log entry for each failed attempt.
+    /// Waits until no other owner's lock conflicts with `lock`. Fails with `Again` after
+    /// `LOCK_WAIT_MAX`. Waiting before the lock request is proposed saves a Raft log entry for each
+    /// failed attempt.
     ///
-    /// If `wait` is false, normally returns at once. The exception: if the holders have announced
-    /// that they are closing the file, waits briefly for their locks to end (R74).
+    /// If `wait` is false, normally returns `Ok` at once, even if there is a conflict. The
+    /// exception: if the holders have announced that they are closing the file, first waits briefly
+    /// for their locks to end (R74).
     pub(super) async fn wait_for_conflicting_locks(
         &self,
         session: SessionId,

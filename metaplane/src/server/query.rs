@@ -15,8 +15,9 @@ use ebb_namespace::{
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Maximum number of times that one metadata read loads missing information from S3 and starts
-/// over. Each attempt adds information, so the limit is reached only if the bucket keeps changing.
+/// Maximum number of times that one metadata read starts over, after it has loaded missing
+/// information from S3 or recalled a delegation. Each attempt makes progress, so the limit is
+/// reached only if the bucket or the delegations keep changing.
 const S3_FETCH_ATTEMPTS_PER_QUERY_MAX: usize = 16;
 /// Maximum number of pages of S3's listing that are read to fill one page of directory entries.
 const S3_PAGES_PER_READDIR_MAX: usize = 1_000;
@@ -301,9 +302,9 @@ impl MetadataShardService {
         Err(s3_fetch_retries_exhausted_error())
     }
 
-    /// Grants a session a lease to cache these inodes. Call this inside the same `Voter::read`
-    /// closure that reads the inodes for the reply, so that no change can come between the read and
-    /// the lease.
+    /// Grants a session a lease to cache these inodes. Call this inside the same
+    /// `Voter::read_state_for_client_reply` closure that reads the inodes for the reply, so that no
+    /// change can come between the read and the lease.
     fn grant_cache_lease(&self, session: SessionId, inodes: &[InodeId]) -> Option<CacheLease> {
         (session != NO_SESSION).then(|| self.voter.leases().grant(session, inodes)).flatten()
     }
@@ -322,7 +323,8 @@ impl MetadataShardService {
         self.grant_cache_lease(session, &inodes.collect::<Vec<_>>())
     }
 
-    /// Looks up a name in a directory, and returns the complete attributes of its inode.
+    /// Looks up a name in a directory, and returns the attributes of its inode. They are complete,
+    /// unless S3 has refused the HEAD request.
     async fn lookup(
         self: &Arc<Self>,
         session: SessionId,
@@ -332,8 +334,9 @@ impl MetadataShardService {
         self.lookup_with_cache_lease(session, parent, name).await?.0.ok_or(FsError::NotFound)
     }
 
-    /// Looks up a name in a directory. Returns the complete attributes, or `None` if the name
-    /// doesn't exist, and a lease if the session may cache that answer.
+    /// Looks up a name in a directory. Returns the attributes, or `None` if the name doesn't exist,
+    /// and a lease if the session may cache that answer. The attributes are complete, unless S3 has
+    /// refused the HEAD request.
     async fn lookup_with_cache_lease(
         self: &Arc<Self>,
         session: SessionId,

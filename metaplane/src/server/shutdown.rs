@@ -114,7 +114,9 @@ impl MetadataShardService {
     }
 
     /// Counts what a shutdown still waits for in this metadata shard, such as dirty inodes, pending
-    /// S3 deletes, delegations and running jobs. Also wakes the background loops that do this work.
+    /// S3 deletes, delegations and running jobs. Also recalls the delegations, and wakes the
+    /// background loops that do the work. When nothing else is left, ends the sessions that have
+    /// unlinked files open.
     pub(crate) async fn count_shutdown_blockers(
         &self,
         progress: &mut ShutdownProgress,

@@ -67,8 +67,9 @@ impl MetadataShardService {
                 self.loop_wakeups.user_table_changed.notify_one();
             }
         }
-        // Wakes the loop that ends the sessions which lost a right. Those sessions are already
-        // refused everywhere, but ending them frees their locks and delegations.
+        // Wakes the loop that ends the sessions which lost a right. Each metadata shard refuses
+        // those sessions as soon as it has the new table, but ending them frees their locks and
+        // delegations.
         self.loop_wakeups.user_access_revoked.notify_one();
         self.bucket_manager.upload_user_table_if_outdated(false).await.map_err(|e| {
             FsError::S3Unavailable(format!(

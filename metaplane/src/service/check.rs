@@ -48,7 +48,8 @@ impl FsckRun {
         state.progress.is_done || state.last_polled_at.elapsed() > FSCK_IDLE_TIMEOUT
     }
 
-    /// Checks the whole snapshot. Blocks on disk.
+    /// Checks the whole snapshot. Stops early after an error, or if no client has polled for
+    /// `FSCK_IDLE_TIMEOUT`. Blocks on disk.
     pub(crate) fn check_snapshot(&self, frozen_state: &PointInTimeStateView) {
         let view = frozen_state.reader();
         let (mut check, mut found) = (NamespaceChecker::new(), Vec::new());

@@ -78,7 +78,8 @@ impl LockWaits {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that a session closed a descriptor of a file on which it has locks.
+    /// Records that a session closed a descriptor of a file on which it has locks. Records nothing
+    /// if the table is full, or if the user has used up a fair share of it.
     pub(crate) fn record_locked_file_close(
         &self,
         user: UserId,

@@ -47,7 +47,7 @@ pub(crate) struct MetadataShardService {
     pub(crate) nodes: Arc<DataNodeManager>,
     pub(crate) flusher: Arc<Flusher>,
     /// Limits the number of clients' commands that are proposed to Raft and not yet applied. Each
-    /// such command holds one permit.
+    /// such command holds one permit, except large commands, which the voter limits by bytes.
     pub(crate) command_permits: tokio::sync::Semaphore,
     /// The requests that wait for a lock.
     pub(crate) lock_waits: lock_waits::LockWaits,

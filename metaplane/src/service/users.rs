@@ -11,8 +11,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
 
-/// Maximum number of one user's requests that the leader works on: a quarter of
-/// `CLIENT_COMMANDS_IN_FLIGHT_MAX`.
+/// The number of permits for one user's requests that the leader works on: a quarter of
+/// `CLIENT_COMMANDS_IN_FLIGHT_MAX`. A normal request takes one permit, and a costly one takes more.
 const REQUEST_PERMITS_PER_USER: usize = 1_024;
 /// Maximum number of one user's requests that may wait for a file lock at the same time. Each
 /// request waits for up to a second, and the client then repeats it.
@@ -23,8 +23,8 @@ const RUNNING_ADMIN_CALLS_PER_USER_MAX: usize = 8;
 /// Maximum number of open file handles that all sessions of one user may have in one metadata
 /// shard.
 const HANDLES_PER_USER_MAX: u64 = 262_144;
-/// Maximum number of locked byte ranges in all sessions of one user. At the limit, the only lock
-/// request that the user may still make is to unlock a whole file.
+/// Maximum number of locked byte ranges in all sessions of one user. At the limit, the user may
+/// only unlock a whole file, and use a file's append lock.
 const LOCKS_PER_USER_MAX: u64 = 65_536;
 /// Maximum number of mutation replies that the state machine stores for one user's sessions, in
 /// order to answer retries.

@@ -1,4 +1,5 @@
-//! Operations on all metadata shards, run by the first shard's leader: counts, flushes, shutdown.
+//! Operations on all metadata shards, mostly run by the first shard's leader: counts, flushes,
+//! shutdown.
 
 use crate::base::fs_error;
 use crate::service::MetadataShardService;

@@ -99,10 +99,10 @@ impl MetadataShardService {
                 ShardReply::Done
             }
             ShardCall::Sequence => {
-                // Return this shard's count of applied commands. The caller has lost a data node,
-                // and only files that became dirty up to this count can have data on that node. The
-                // read is linearizable, so the count misses no command that has made a file dirty
-                // so far.
+                // Return this shard's count of applied commands. A caller that has lost a data node
+                // needs it: only files that became dirty up to this count can have data on that
+                // node. The read is linearizable, so the count misses no command that has made a
+                // file dirty so far.
                 let sequence = self.voter.read(|_, r| r.last_applied_command_sequence()).await;
                 ShardReply::Number(sequence.map_err(fs_error)??)
             }
@@ -232,7 +232,7 @@ impl MetadataShardService {
     }
 
     /// Copies a session from the first metadata shard, where sessions are opened, into this shard.
-    /// Returns `false` if the session has ended.
+    /// Returns `false` if the session has ended, or if this is the first shard itself.
     pub(crate) async fn copy_session_from_first_shard(
         &self,
         session: ebb_dataplane_protocol::SessionId,

@@ -31,8 +31,8 @@ const RENAME_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 /// it asks the target shard. In nanoseconds of the cluster's time, with which Raft log entries are
 /// stamped.
 const RENAME_OUTCOME_QUERY_DELAY_NS: i64 = 2_000_000_000;
-/// Maximum number of unfinished renames, and of messages to other metadata shards, that one
-/// iteration of `run_cross_shard_work_loop` handles.
+/// Maximum number of items of each kind that one iteration of `run_cross_shard_work_loop` handles:
+/// undecided renames, committed renames, and messages to other metadata shards.
 const CROSS_SHARD_ITEMS_PER_PASS_MAX: usize = 1_000;
 
 /// Sleeps, and doubles the pause for the next time.

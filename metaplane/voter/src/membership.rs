@@ -31,11 +31,10 @@ const VOTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const BOOTSTRAP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The leadership is transferred only to a voter that has replied within this time.
 const VOTER_RECENT_REPLY_WINDOW: Duration = Duration::from_millis(500);
-/// Maximum number of log entries that a voter may lack and still count as caught up. Such voters
-/// are preferred for a leadership transfer.
+/// A voter counts as caught up only if it lacks fewer log entries than this. Such voters are
+/// preferred for a leadership transfer.
 const CAUGHT_UP_LAG_ENTRIES_MAX: u64 = 100;
-/// Maximum number of bytes of committed log entries that a voter may lack and still count as caught
-/// up.
+/// A voter counts as caught up only if it lacks fewer bytes of committed log entries than this.
 const CAUGHT_UP_LAG_BYTES_MAX: u64 = 2 << 20;
 /// The timeout for another voter to take over the leadership.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -257,8 +256,9 @@ impl Voter {
         }
     }
 
-    /// Returns the status of all voters, with their replication progress. Only the leader knows
-    /// that progress.
+    /// Returns the status of all voters and learners, with their replication progress. Only the
+    /// leader knows that progress. A voter always reports itself as the leader, even if it doesn't
+    /// lead.
     ///
     /// A new voter is reported as a learner until Raft's joint consensus has ended. Until then,
     /// commits also need a majority of the old voters, so the new voter doesn't yet protect against
@@ -384,6 +384,9 @@ impl Voter {
 
     /// Removes a voter from the group. Refused unless a majority of the remaining voters replies
     /// now: otherwise the group would stop, and couldn't even undo the removal.
+    ///
+    /// If `id` is this leader, only transfers the leadership and fails with `NotLeader`. The caller
+    /// must then repeat the call at the new leader.
     #[boxed]
     pub async fn remove_voter(&self, id: u64) -> FsResult<()> {
         self.confirm_leadership().await?;

@@ -83,8 +83,9 @@ impl Voter {
         let id = config.node_id;
         let request_count = Arc::new(AtomicUsize::new(0));
         // The log can skip its writer thread, and write to disk directly on openraft's task. That
-        // is enabled only for a sole voter. With followers, the blocking write would delay the
-        // replication to them.
+        // is enabled only if the configuration makes this the sole initial voter, and stays enabled
+        // if voters are added later. With followers, the blocking write delays the replication to
+        // them.
         let sole = (config.initial_voter_addresses_by_id.len() <= 1
             && !config.joins_existing_raft_group)
             .then(|| Arc::clone(&request_count));
@@ -259,8 +260,9 @@ impl Voter {
         }))
     }
 
-    /// Commits and applies a command. If the leader loses its majority meanwhile, returns
-    /// `NotLeader` at once. The command may or may not have been applied then.
+    /// Commits and applies a command, and waits until clients have dropped the changed inodes from
+    /// their caches. Fails with `NotLeader` as soon as this voter stops serving as the leader, for
+    /// example because it has lost its majority. The command may or may not have been applied then.
     #[boxed]
     pub async fn submit(&self, command: Command) -> Result<CommandReply, ProposeError> {
         let mut step_downs = self.step_down_count.subscribe();

@@ -13,7 +13,8 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Maximum size of a log file in bytes. At this size the file is rotated.
+/// Size in bytes at which a log file is rotated. The file may grow slightly larger, because its
+/// size is not checked at every write.
 const LOG_FILE_BYTES_MAX: u64 = 16 << 20;
 /// Number of rotated log files (NAME.1, NAME.2, …) that are kept.
 const ROTATED_FILES_MAX: u32 = 3;
@@ -66,7 +67,8 @@ impl LogWriter {
         Self { path: None, ..Self::with_rotation() }
     }
 
-    /// The log's file, if standard error is a file.
+    /// Returns the path of the log file that this writer rotates. `None` if standard error is not a
+    /// file, or if the writer was created without rotation.
     pub fn path(&self) -> Option<&Path> {
         self.path.as_deref()
     }

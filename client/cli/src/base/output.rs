@@ -11,7 +11,8 @@ pub fn print_json(value: &impl Serialize) -> Result<(), CliError> {
     print_line(&text)
 }
 
-/// Prints a line to standard output. On a terminal, control characters are replaced by `?`.
+/// Prints a line to standard output. On a terminal, control characters other than line feeds and
+/// tabs are replaced by `?`.
 pub fn print_line(text: &str) -> Result<(), CliError> {
     use std::io::{IsTerminal, Write};
     let mut out = std::io::stdout().lock();
@@ -22,7 +23,8 @@ pub fn print_line(text: &str) -> Result<(), CliError> {
     printed.map_err(|e| CliError::from_stdout_error(&e))
 }
 
-/// Replaces control characters by `?`, because an object's key may contain commands for a terminal.
+/// Replaces control characters other than line feeds and tabs by `?`, because an object's key may
+/// contain commands for a terminal.
 pub fn replace_control_chars(text: &str) -> String {
     text.replace(|c: char| c.is_control() && c != '\n' && c != '\t', "?")
 }

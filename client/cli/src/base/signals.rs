@@ -8,9 +8,9 @@ use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex;
 
-/// Runs `command`, and closes all sessions with the cluster at SIGINT, SIGTERM or SIGHUP. The
-/// process then dies of that signal, so that a shell's loop ends, too. A second signal ends the
-/// process without waiting for the servers' replies.
+/// Runs `command`, and closes all sessions with the cluster at SIGINT, SIGTERM or SIGHUP (unless
+/// SIGHUP is ignored, as under nohup). The process then dies of that signal, so that a shell's loop
+/// ends, too. A second signal ends the process without waiting for the servers' replies.
 pub async fn close_sessions_on_signal(
     command: impl Future<Output = Result<(), CliError>>,
 ) -> Result<(), CliError> {

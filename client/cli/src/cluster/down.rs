@@ -168,8 +168,8 @@ async fn shut_down_remote_cluster(cli: &GlobalOptions, args: &DownArgs) -> Resul
     output::print_line(&format!("{state}; now stop the servers on their machines"))
 }
 
-/// Blocks all writes to the cluster, and flushes dirty data to S3. If the flush fails or is
-/// interrupted, writes are allowed again.
+/// Blocks all writes to the cluster, and flushes dirty data to S3 (with `--abandon`: drops it). If
+/// the flush fails or is interrupted, writes are allowed again.
 ///
 /// If the flush succeeds, creates `down_file`, which tells a local controller to stop the servers.
 /// Then confirms the shutdown to the metadata leader, which otherwise would undo the shutdown after
@@ -230,7 +230,8 @@ async fn describe_s3_errors(meta: &MetaClient) -> String {
     errors.iter().map(|error| format!("S3: {error}\n")).collect()
 }
 
-/// Repeats the shutdown call until nothing is dirty, or `--timeout` passes without progress.
+/// Repeats the shutdown call until nothing is dirty. Fails if `--timeout` passes without progress,
+/// or if `interrupted` is set.
 async fn flush_until_clean(
     meta: &MetaClient,
     args: &DownArgs,
@@ -313,7 +314,7 @@ async fn flush_until_clean(
 }
 
 /// Fails if the cluster has running jobs (directories of temporary files), because a shutdown would
-/// lose their files. With `--end-jobs`, ends these jobs instead.
+/// lose their files. With `--end-jobs`, ends these jobs instead. With `--abandon`, ignores them.
 async fn ensure_no_running_jobs(cli: &GlobalOptions, args: &DownArgs) -> Result<(), CliError> {
     // A failed status request is treated as "no running jobs". That is safe: the
     // `AdminCall::Shutdown` request that follows waits longer for the leader, and checks for jobs

@@ -192,8 +192,9 @@ async fn fetch_dump_page(
     }
 }
 
-/// Starts a dump on each metadata shard, and returns each shard's first page of records. Retries
-/// until no file was renamed between shards meanwhile, so that the shards' snapshots agree.
+/// Starts a dump on each metadata shard, and returns each shard's first page of records. The
+/// shards' snapshots must agree, so it starts again if a file was renamed between shards meanwhile.
+/// Fails after `SHARD_SNAPSHOT_ATTEMPTS_MAX` attempts.
 async fn start_dump_on_all_shards(meta: &MetaClient) -> Result<Vec<DumpPage>, CliError> {
     for _ in 0..SHARD_SNAPSHOT_ATTEMPTS_MAX {
         let before = fetch_sharding_stats(meta).await?;

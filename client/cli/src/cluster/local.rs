@@ -31,7 +31,8 @@ pub(crate) fn dead_controller_warning_for_dir(cluster_dir: &ClusterDir) -> Optio
     })
 }
 
-/// Checks that this machine has enough disk space and memory for `nodes` data nodes.
+/// Checks that this machine has enough disk space and memory for `nodes` data nodes. Always
+/// succeeds if the nodes run on other machines (the setting `nodes_elsewhere`).
 pub(crate) fn check_machine_capacity(
     cluster_dir: &ClusterDir,
     config: &ClusterConfig,
@@ -57,7 +58,7 @@ pub(crate) fn check_machine_capacity(
 }
 
 /// Checks that this machine has enough disk space and memory for `nodes` data nodes. Always
-/// succeeds if the cluster is not local (`local` is `None`).
+/// succeeds if the cluster is not local (`local` is `None`), or if its configuration can't be read.
 pub(crate) fn check_machine_capacity_if_local(
     local: Option<&ClusterDir>,
     nodes: u32,

@@ -225,7 +225,8 @@ async fn fetch_voters_of_all_shards(meta: &MetaClient) -> Result<Vec<ShardVoter>
     Ok(shard_voters)
 }
 
-/// A metadata server that votes in several metadata shards.
+/// One metadata server's roles in all metadata shards. It is a line of `ebb meta list` for a
+/// cluster with several shards.
 #[derive(Debug)]
 struct MetaServerSummary {
     id: u64,

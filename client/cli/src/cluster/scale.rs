@@ -16,9 +16,9 @@ use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Longest time that the controller takes from reading the cluster's status to sending its
-/// autoscaling decision. During this time after `ebb scale` has set the node count, a decision
-/// based on the old status may still overwrite the count.
+/// Assumed upper bound on the time that the controller takes from reading the cluster's status to
+/// sending its autoscaling decision. During this time after `ebb scale` has set the node count, a
+/// decision based on the old status may still overwrite the count.
 const AUTOSCALE_RACE_WINDOW: Duration = Duration::from_secs(1);
 
 /// The command-line arguments of `ebb scale`.
@@ -63,8 +63,8 @@ fn parse_node_count(text: &str) -> Result<RequestedNodeCount, String> {
 /// Returns the administrative call that sets the number of data nodes. Normally the call also turns
 /// autoscaling off.
 ///
-/// Autoscaling stays on only if `nodes` is 0 and autoscaling would not restart a node at once: its
-/// minimum is 0, it is not a dry run, and the cluster has no jobs.
+/// Autoscaling stays on only if `nodes` is 0, autoscaling is not a dry run, and it would not
+/// restart a node at once: its minimum is 0, and the cluster has no jobs.
 pub(crate) fn admin_call_for_node_count(status: &ClusterStatus, nodes: u32) -> AdminCall {
     let allows_zero = status.sizing.as_ref().is_some_and(|(s, _)| s.min == 0 && !s.dry_run);
     match nodes == 0 && status.jobs.jobs == 0 && allows_zero {
@@ -128,7 +128,7 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
             Err(e) => return Err(e.into()),
         };
         if autoscale_stays_on && s.desired_nodes > 0 && started.elapsed() < AUTOSCALE_RACE_WINDOW {
-            // The node count was just set to zero, and is already above zero again. So the
+            // The node count was just set to zero, and is already above zero again. Probably the
             // controller's autoscaling has overwritten the count, based on an outdated status. Set
             // the count again.
             admin_call_with_timeout(&meta, call.clone(), STATUS_TIMEOUT).await?;
@@ -139,8 +139,10 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
         }
         let placed = s.map.pgs_in_use().filter(|(_, g)| !g.members.is_empty()).count();
         let groups = if nodes == 0 { 0 } else { s.map.pgs_in_use().count() };
-        // Scaling is done when no node is draining and the number of active nodes is the requested
-        // one. Spare nodes, which have joined but are not active, are not included in that number.
+        // Scaling is done when the number of active nodes is the requested one, no node is
+        // draining, no placement group is migrating, and each group has a node (at zero nodes: none
+        // has). Memory nodes are not included in that number, and neither are spare nodes, which
+        // have joined but are not active.
         let none_drains = s.map.nodes.iter().all(|n| !n.state.is_draining());
         let serves = |n: &&NodeInfo| n.state == NodeState::Active && !s.map.is_memory_node(n.id);
         let active = s.map.nodes.iter().filter(serves).count();

@@ -408,7 +408,8 @@ fn start_controller_if_not_running(cluster_dir: &ClusterDir) -> Result<bool, Cli
 }
 
 /// Waits until every placement group has a data node. If the cluster is scaled to zero, or its data
-/// nodes are started on other machines, waits only until the metadata leader replies.
+/// nodes are started on other machines, a reply of the metadata leader is enough. If this command
+/// has started the controller, also waits for the gateway, if the cluster has one.
 ///
 /// `started` is true if this command has started the controller. This function reads and updates
 /// the flag.

@@ -142,7 +142,8 @@ impl Copier {
                 return self.fs.copy(s, t).await.map_err(failed);
             }
         };
-        // Wait for the file copies that are still running, even if the tree walk has failed.
+        // Wait for the file copies that are still running, even if the tree walk has failed. The
+        // wait ends early if one of them fails.
         let rest = self.wait_for_copies(0).await;
         result?;
         rest?;
@@ -166,7 +167,8 @@ impl Copier {
         Ok(())
     }
 
-    /// Waits until at most `in_flight_max` files are in flight.
+    /// Waits until at most `in_flight_max` files are in flight. Returns an error as soon as it
+    /// finds a copy that has failed.
     async fn wait_for_copies(&mut self, in_flight_max: usize) -> Result<(), CliError> {
         while self.copy_tasks.len() > in_flight_max {
             match self.copy_tasks.join_next().await {
@@ -405,8 +407,9 @@ fn attributes_to_copy(meta: &std::fs::Metadata, keep_owner: bool) -> SetAttr {
     }
 }
 
-/// Returns whether the local file `local` is the cluster's file `file`, seen through a mount. Inode
-/// numbers can be compared, because a mount shows the cluster's inode numbers.
+/// Returns whether the local file `local` seems to be the cluster's file `file`, seen through a
+/// mount: the inode numbers are equal, and so are the sizes or the ctimes. Inode numbers can be
+/// compared, because a mount shows the cluster's inode numbers.
 fn is_same_file(local: &std::fs::Metadata, file: &Attr) -> bool {
     let ctime = local.ctime().saturating_mul(1_000_000_000).saturating_add(local.ctime_nsec());
     local.ino() == file.inode.to_st_ino() && (local.len() == file.size || ctime == file.ctime.0)

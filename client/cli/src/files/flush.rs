@@ -16,7 +16,7 @@ use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
 /// Timeout of a call that works on a whole directory tree. It is long, because the metadata leader
-/// replies only when the work is done.
+/// may reply only when the work is done.
 const RECURSIVE_ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout of the flush call itself. It is very long, because a flush that stalls is detected
 /// separately, by `--timeout`.
@@ -63,8 +63,8 @@ pub(crate) async fn flush_command(cli: &GlobalOptions, args: &FlushArgs) -> Resu
     print_flush_report(cli, args, &report, &new_conflicts)
 }
 
-/// Flushes the dirty files below each inode in `subtrees` to S3, and returns the sum of the
-/// leader's reports.
+/// Asks the metadata leader to flush the dirty files below each inode in `subtrees` to S3, and
+/// returns the sum of the leader's reports. Waits for the end of the flush only if `wait` is set.
 pub(crate) async fn flush_subtrees(
     meta: &MetaClient,
     subtrees: &[InodeId],
@@ -194,8 +194,9 @@ fn print_flush_report(
     Ok(())
 }
 
-/// Retries the changes that S3 has refused, and fails if S3 still refuses them. `ebb down` calls
-/// this function before blocking writes to the cluster.
+/// If the cluster's status says that S3 has refused changes, retries them by flushing everything,
+/// and fails if anything is still dirty afterwards. `ebb down` calls this function before blocking
+/// writes to the cluster.
 pub(crate) async fn retry_changes_refused_by_s3(meta: &MetaClient) -> Result<(), CliError> {
     let status = fetch_cluster_status_with_timeout(meta, STATUS_TIMEOUT).await;
     if !status.is_ok_and(|s| s.unstored.is_refused_by_s3) {

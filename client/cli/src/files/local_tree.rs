@@ -103,8 +103,9 @@ impl LocalCopyTarget {
         Ok(at)
     }
 
-    /// Creates a directory at `path`, unless a directory exists there. Only the owner may access a
-    /// new directory until [`Self::set_directory_attributes`] sets the final mode.
+    /// Creates a directory at `path`, unless a directory exists there. A symbolic link there is
+    /// replaced. Only the owner may access a new directory until [`Self::set_directory_attributes`]
+    /// sets the final mode.
     pub(crate) fn create_directory(&self, path: &[u8]) -> io::Result<()> {
         let entry = self.resolve_entry(path)?;
         match entry.kind()? {
@@ -140,7 +141,8 @@ impl LocalCopyTarget {
         Ok((pending, file.into()))
     }
 
-    /// Sets owner, mode and times of an open file or directory.
+    /// Sets the mode (without set-ID bits) and the times of an open file or directory. Also sets
+    /// the owner if the copy preserves owners.
     pub(crate) fn set_owner_mode_and_times(&self, file: &File, attr: &Attr) -> io::Result<()> {
         if self.preserves_owner {
             std::os::unix::fs::fchown(file, Some(attr.uid), Some(attr.gid))?;
@@ -193,7 +195,8 @@ impl DirectoryEntry<'_> {
         }
     }
 
-    /// Removes the file that has this name, if there is one.
+    /// Removes the file that has this name, if there is one. Fails if that file is a directory or a
+    /// device.
     fn remove_existing(&self) -> io::Result<()> {
         if self.has_replaceable_file()? {
             unistd::unlinkat(&self.dir, self.name, UnlinkatFlags::NoRemoveDir)?;

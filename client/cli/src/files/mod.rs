@@ -10,7 +10,8 @@
 //! 4. `session.rs` closes the session, also after an error.
 //!
 //! `commands.rs` also has `ls`, `cat`, `stat`, `mkdir`, `mv` and `rm`. `flush.rs` has the commands
-//! that the metadata leader carries out for a whole subtree: `flush`, `revert`, `evict` and `warm`.
+//! that the metadata leader carries out: `flush`, `evict` and `warm` for a subtree, and `revert`
+//! for the whole file system.
 
 pub(crate) mod commands;
 pub(crate) mod copy;

@@ -169,8 +169,8 @@ pub(crate) async fn end_jobs(cli: &GlobalOptions, names: &[String]) -> Result<()
     .await
 }
 
-/// Ends a job, and prints how much storage the job has used. The report goes to standard error,
-/// because standard output belongs to the command that ran in the job.
+/// Ends a job, and prints how much storage the job has used, if it has used any. The report goes to
+/// standard error, because standard output belongs to the command that ran in the job.
 pub(crate) async fn end_job_and_print_usage(
     cli: &GlobalOptions,
     fs: &ebb_client::FileSystem,

@@ -4,10 +4,12 @@
 //!
 //! Any other path argument is taken as a path in the cluster, even if it begins with a mount point.
 //! Otherwise, with the cluster mounted on `/data`, `ebb rm -r /data` would mean the cluster's root
-//! directory, and remove all files.
+//! directory, and remove all files. The exceptions are the local paths of `ebb cp`, and the target
+//! of `ebb job keep`.
 //!
-//! A relative path is refused while the working directory is inside a mount. The user could mean it
-//! relative to the working directory or to the cluster's root directory.
+//! A relative path in the cluster is refused while the working directory is a subdirectory of a
+//! mount. The user could mean it relative to the working directory or to the cluster's root
+//! directory.
 
 use crate::files::session::{path_relative_to_mount, with_session};
 use ebb_cli::exit::CliError;
@@ -23,7 +25,8 @@ const FIND_MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The directory that contains all job directories, relative to the cluster's root directory.
 const JOBS_DIR: &str = ".ebb/jobs";
 
-/// The first of `mounts` that belongs to this cluster, and for which `accepts` returns true.
+/// Returns one of `mounts` that belongs to this cluster, and for which `accepts` returns true: the
+/// one that answers first. `None` if none is found within `FIND_MOUNT_TIMEOUT`.
 async fn find_mount(
     fs: &FileSystem,
     mounts: Vec<PathBuf>,

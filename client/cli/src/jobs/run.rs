@@ -113,8 +113,8 @@ async fn run_child_in_job(
                 continue;
             }
         };
-        // Forward the signal to the child, except SIGINT: the terminal has already sent that to the
-        // child.
+        // Forward the signal to the child, except SIGINT: at Ctrl-C, the terminal has already sent
+        // that to the child.
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         if let Some(pid) = pid.filter(|_| signal != Signal::SIGINT) {
             let _ = kill(Pid::from_raw(pid), signal);
@@ -122,8 +122,9 @@ async fn run_child_in_job(
     }
 }
 
-/// Asks the metadata leader to keep the job alive, and then suspends this process with SIGSTOP.
-/// Returns when the process is continued. Tells the user only if `is_in_foreground` is set.
+/// Asks the metadata leader to keep the job alive, and then suspends this process with SIGSTOP,
+/// unless SIGCONT has arrived meanwhile. Returns when the process is continued. Tells the user
+/// about the suspension only if `is_in_foreground` is set.
 async fn suspend_self_keeping_job_alive(
     fs: &FileSystem,
     job: &JobInfo,

@@ -84,8 +84,8 @@ pub(crate) async fn mount_command(cli: &GlobalOptions, args: &MountArgs) -> Resu
         return if cli.json { Ok(()) } else { output::print_line(&done) };
     }
     let dir = prepare_mount_point(dir)?;
-    // Check the cluster's address and key now, so that the user sees the error. The background
-    // process would only write the error to its log.
+    // Check now that the cluster's address and credential can be loaded, so that the user sees the
+    // error. The background process would only write the error to its log.
     find::admin_meta_client(cli)?;
     spawn_mount_process(cli, &dir, args.source.as_deref(), &args.options).await?;
     if !cli.json {
@@ -180,9 +180,9 @@ async fn spawn_mount_process(
     Ok(())
 }
 
-/// Returns the mount points on this machine that belong to this cluster. A mount is recognised by
-/// its session: the cluster's status lists each session with a description that contains the mount
-/// point.
+/// Returns the mount points on this machine that belong to this cluster, or none if the cluster's
+/// status is not available. A mount is recognised by its session: the cluster's status lists each
+/// session with a description that contains the mount point.
 pub(crate) async fn local_mount_points(cli: &GlobalOptions) -> Vec<String> {
     let mut mounts: Vec<String> =
         ebb_fuse::mounts().iter().map(|m| m.display().to_string()).collect();

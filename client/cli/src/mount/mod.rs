@@ -11,8 +11,8 @@
 //! 4. The FUSE server connects to the cluster, and answers the kernel. With the option `metrics`
 //!    the server also serves Prometheus metrics (`metrics.rs`).
 //!
-//! `ebb umount` (`commands.rs`) waits until the mount has sent its queued changes, and then
-//! unmounts.
+//! `ebb umount` (`commands.rs`) waits until the mount has sent its queued changes (except with
+//! `--lazy`), and then unmounts.
 
 pub(crate) mod commands;
 pub(crate) mod helper;

@@ -31,7 +31,8 @@ const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 15] = [
     ("key_file=FILE", |_| {}),
     // `MountOptions::parse` handles this option, because it has a value.
     ("metrics=IP:PORT", |_| {}),
-    // Accepted without effect: every mount is `nosuid`, `nodev` and `noatime` anyway.
+    // Accepted without effect: every mount is `nosuid` and `nodev` anyway, and a mount by root is
+    // also `noatime`.
     ("nosuid", |_| {}),
     ("nodev", |_| {}),
     ("noatime", |_| {}),

@@ -101,7 +101,8 @@ fn read_stats_unless_restarted(mount: &Path, earlier: &MountStats) -> Result<Mou
     Ok(now)
 }
 
-/// Prints the mount's stats once per `period`, until a signal ends the process.
+/// Prints the mount's stats once per `period`, until a signal ends the process, or the stats can't
+/// be read or printed.
 async fn print_stats_periodically(
     cli: &GlobalOptions,
     mount: &Path,
@@ -159,8 +160,8 @@ async fn run_child_and_print_stats(
             ended = child.wait() => break ended.map_err(failed)?,
             signal = signals.next() => signal,
         };
-        // Forward the signal to the child, except SIGINT: the terminal has already sent that to the
-        // child.
+        // Forward the signal to the child, except SIGINT: at Ctrl-C, the terminal has already sent
+        // that to the child.
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         if let Some(pid) = pid.filter(|_| signal != Signal::SIGINT) {
             let _ = kill(nix::unistd::Pid::from_raw(pid), signal);
@@ -179,8 +180,9 @@ async fn run_child_and_print_stats(
     }
 }
 
-/// Waits until the last FUSE calls of a finished command have arrived, and returns the mount's
-/// stats. The elapsed time in the result excludes this wait.
+/// Waits until the last FUSE calls of a finished command have arrived, for about
+/// `STATS_SETTLE_TIMEOUT` at most, and returns the mount's stats. The elapsed time in the result
+/// excludes this wait.
 async fn wait_for_stats_to_settle(
     mount: &Path,
     before: &MountStats,

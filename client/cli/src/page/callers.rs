@@ -2,8 +2,9 @@
 //! leader.
 //!
 //! The web server verifies a token's secret itself, so an unauthenticated peer causes no call to
-//! the leader. The web server then calls the leader with the caller's token, so that the leader
-//! alone decides what a user may do (R130).
+//! the leader. For a user, the web server then calls the leader with that user's token, so that the
+//! leader alone decides what the user may do (R130). For the token in an operator's link, it calls
+//! the leader with the cluster key.
 
 use super::{HttpFailure, StatusCode};
 use crate::observe::watch::ClusterWatcher;
@@ -23,7 +24,8 @@ const REQUESTS_IN_FLIGHT_PER_USER_MAX: usize = 32;
 /// Maximum number of connections to the metadata leader that are kept open for one user. Each of
 /// the user's tokens needs its own connection.
 const META_CLIENTS_PER_USER_MAX: usize = 4;
-/// A user's connections are closed after this time without a request.
+/// After this time without a request, a user's connections are closed when the next request of any
+/// user is admitted.
 const USER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A user's connections to the leader, and the limit on the user's requests.
@@ -86,8 +88,9 @@ impl CallerAuthenticator {
         Ok(token)
     }
 
-    /// Counts a request against the user's limit of concurrent requests. Returns the permit, and a
-    /// metadata client that has the token's rights.
+    /// Counts a request against the user's limit of concurrent requests, and fails if that limit is
+    /// reached. Returns the permit, and a metadata client that has the token's rights. For an
+    /// operator's link, that client uses the cluster key.
     fn admit_request(
         &self,
         token: &Token,
@@ -136,8 +139,8 @@ impl CallerAuthenticator {
     }
 
     /// Prepares a web request for execution: counts it against the user's limit of concurrent
-    /// requests, and fetches the rights of `token` from the metadata leader. `token` must have
-    /// passed [`Self::verify_token`].
+    /// requests, and fetches the rights of `token` from the metadata leader, unless it is the token
+    /// of an operator's link. `token` must have passed [`Self::verify_token`].
     pub(super) async fn admit_caller(
         &self,
         token: Token,

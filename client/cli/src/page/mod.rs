@@ -78,8 +78,8 @@ impl From<CliError> for HttpFailure {
 }
 
 /// Refuses requests that another site may have caused. A site can point its own host name at this
-/// server (DNS rebinding), so a host name must be in `allowed_hosts`. An IP address is always
-/// accepted, because it can't be rebound.
+/// server (DNS rebinding), so a host name must be in `allowed_hosts`. An IP address and `localhost`
+/// are always accepted, because they can't be rebound.
 fn refuse_cross_site_request(
     headers: &HeaderMap,
     allowed_hosts: &[String],

@@ -20,7 +20,7 @@ use tracing::field::{Field, Visit};
 const QUEUED_LINES_MAX: usize = 16_384;
 /// Maximum number of bytes of one field's value in an audit line. A longer value is truncated.
 const FIELD_VALUE_BYTES_MAX: usize = 2_048;
-/// Maximum size of an audit file in bytes. At this size the file is rotated.
+/// Size in bytes at which an audit file is rotated. The file may grow larger by one batch of lines.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Pause after each write to an audit file, so that lines accumulate and are written in batches.
 const PAUSE_BETWEEN_AUDIT_WRITES: Duration = Duration::from_millis(20);
@@ -127,6 +127,7 @@ pub(crate) struct AuditLayer {
 impl AuditLayer {
     /// Creates the audit layer. It writes NAME.audit.jsonl and NAME.admin.jsonl, in `EBB_AUDIT_DIR`
     /// or else beside the log file NAME.log. If there is neither, the lines go to standard error.
+    /// Without a log file, NAME is `server`.
     pub(crate) fn new(log: Option<&Path>, server: &str) -> Self {
         let dir = std::env::var_os("EBB_AUDIT_DIR").filter(|dir| !dir.is_empty());
         let name = log.and_then(Path::file_name).unwrap_or(server.as_ref());

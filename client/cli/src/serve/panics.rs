@@ -1,6 +1,7 @@
-//! Makes a panic end the whole server process. Otherwise other tasks could wait for ever for the
-//! task that panicked. The controller or systemd then restarts the process. Nothing supervises the
-//! controller, so the controller, which has no state, restarts itself.
+//! Makes a panic end the whole server process, except for a gateway's panic in the library s3s.
+//! Otherwise other tasks could wait for ever for the task that panicked. The controller or systemd
+//! then restarts the process. Nothing supervises the controller, so the controller, which has no
+//! state, restarts itself.
 
 use ebb_controller::program;
 use std::io::Write;

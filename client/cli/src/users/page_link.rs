@@ -68,7 +68,7 @@ fn local_web_page_url(cluster_dir: &ClusterDir) -> Result<String, CliError> {
 }
 
 /// Returns the operator's link to the web page, which `ebb up` prints. `None`: the cluster has no
-/// web page.
+/// web page, the page is not running, or the cluster key can't be read.
 pub(crate) fn operator_web_page_link(cluster_dir: &ClusterDir) -> Option<String> {
     link_with_expiring_token(
         &local_web_page_url(cluster_dir).ok()?,

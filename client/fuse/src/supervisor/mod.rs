@@ -6,7 +6,7 @@
 //! The kernel ends a mount only when its last /dev/fuse descriptor is closed. The supervisor reads
 //! no request, has one thread, and never uses the mount. Both processes run the same command line;
 //! an environment variable tells them their roles. If only the supervisor dies, the server starts a
-//! new supervisor.
+//! new supervisor, unless systemd or the caller of `ebb mount --fd` is there to restart both.
 //!
 //! When a server dies:
 //!
@@ -16,7 +16,8 @@
 //!    journal.
 //! 3. The new server locks the journal, asks the kernel to resend the unanswered requests, and
 //!    takes over the cluster session.
-//! 4. After answering the resent requests, the new server sends [`SupervisorMessage::Serving`].
+//! 4. After answering the resent requests, or waiting a second for that, the new server sends
+//!    [`SupervisorMessage::Serving`].
 
 mod server;
 
@@ -185,11 +186,12 @@ struct Supervisor {
 }
 
 /// Runs the mount's supervisor until the mount ends. Returns the exit code of the last server
-/// process, the process that answers the kernel's FUSE requests.
+/// process, the process that answers the kernel's FUSE requests. If that code is unknown, returns 0
+/// if the server had announced its exit, and otherwise 1.
 ///
 /// # Errors
-/// A file descriptor given with `--fd` is unusable, or the server processes keep dying during
-/// startup.
+/// A file descriptor given with `--fd` is unusable, a server process can't be started, or the
+/// server processes keep dying during startup.
 pub fn run_mount_supervisor() -> io::Result<u8> {
     let role = std::env::var(ROLE_ENV_VAR).unwrap_or_default();
     let passed_fds: Vec<RawFd> = role.split(' ').filter_map(|word| word.parse().ok()).collect();
@@ -450,8 +452,9 @@ impl Supervisor {
     }
 
     /// Replaces the mount's server process for `ebb mount --upgrade`. Receives the new executable
-    /// from `caller`, starts it as a server, and kills the old server once the new server is ready.
-    /// Returns the old executable, so that it can run again if the new server fails.
+    /// from `caller` and starts it as a server. Kills the old server once the new one has asked for
+    /// the mount's descriptors and named the same journal format. Returns the old executable, so
+    /// that it can run again if the new server fails.
     fn upgrade_server_process(&mut self, caller: &SeqpacketSocket) -> io::Result<File> {
         if ![0, geteuid().as_raw()].contains(&caller.peer_uid()?) {
             return Err(io::Error::other(
@@ -502,8 +505,8 @@ impl Supervisor {
 /// server runs the same executable as the calling process. Returns when the new server is serving.
 ///
 /// # Errors
-/// There is no Ebbtide mount at `path`, or the new executable can't serve that mount. The old
-/// server then keeps running.
+/// There is no Ebbtide mount at `path`, its supervisor refuses or doesn't answer, or the new
+/// executable can't serve that mount. In the last case, the old executable goes on serving.
 pub fn upgrade_mount_server(path: &Path) -> io::Result<()> {
     // Symbolic links in the path are resolved only if the path isn't a mount point as it stands.
     // Resolving accesses the mount, and would block if the mount hangs.

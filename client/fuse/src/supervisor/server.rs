@@ -1,6 +1,7 @@
 //! The server process's side of a supervised mount. The supervisor gives the server /dev/fuse and
 //! the mount's journal, a file in memory that keeps the client's state across a crash of the
-//! server. If the supervisor dies, the server starts a new supervisor.
+//! server. If the supervisor dies, the server starts a new supervisor. But under systemd or with
+//! `--fd`, the server kills itself, and the supervisor's parent restarts both.
 
 use super::{RESTARTED_SUPERVISOR_ROLE_NAME, spawn_with_control_socket};
 use crate::kernel_cache::KERNEL_CACHE_AGE_MAX;
@@ -119,8 +120,8 @@ impl SupervisorLink {
         let _ = self.current_socket().send(&SupervisorMessage::Failed(why), &[]);
     }
 
-    /// Asks the supervisor for the mount's descriptors. When this returns, the previous server
-    /// process is dead.
+    /// Asks the supervisor for the mount's descriptors. When this returns them, this supervisor's
+    /// previous server process, if any, is dead.
     pub fn request_handover(&self) -> io::Result<MountHandover> {
         self.current_socket()
             .send(&SupervisorMessage::Take { format: JOURNAL_FORMAT_MAGIC.to_owned() }, &[])?;
@@ -128,7 +129,9 @@ impl SupervisorLink {
     }
 
     /// Passes /dev/fuse and the journal to the supervisor. Also starts a thread that, if the
-    /// supervisor dies, starts a new supervisor and passes it the same descriptors.
+    /// supervisor dies, starts a new supervisor and passes it the same descriptors. If `origin`
+    /// says that systemd or the caller of `ebb mount --fd` holds the descriptors, the thread kills
+    /// this process instead.
     fn send_fds_and_watch_supervisor(
         self: &Arc<Self>,
         origin: MountFdOrigin,
@@ -177,7 +180,8 @@ impl SupervisorLink {
 
     /// Serves a mount as [`crate::mount`] does, but under a supervisor process that replaces this
     /// process after a crash. Mounts the file system first, unless it is mounted already. Closes
-    /// the cluster session at the end.
+    /// the cluster session at the end, except at a shutdown where the caller of `ebb mount --fd`
+    /// keeps the journal for a later server.
     ///
     /// - `connect` creates the cluster's client, and must use
     ///   [`FileSystem::connect_and_take_over_session`] for that.
@@ -313,7 +317,7 @@ fn whole_file_write_lock() -> libc::flock {
 }
 
 /// Takes the file lock on the mount's journal, waiting until no other process can write to the
-/// journal. Returns `true` if this process has the lock.
+/// journal. Returns `true` if this process has the lock. Fails after [`JOURNAL_LOCK_TIMEOUT`].
 ///
 /// Returns `false` if a dead process, which can't finish exiting, still holds the lock. A dead
 /// process can't write, so the journal is safe to use in this case, too.

@@ -49,8 +49,9 @@ impl UploadBody {
         Checksums::of(&self.buffers)
     }
 
-    /// Converts the upload's bytes into a stream for the SDK. Each buffer that the connection takes
-    /// increments `upload_progress`.
+    /// Converts the upload's bytes into a stream for the SDK. Each piece that the connection takes
+    /// increments `upload_progress`, unless the whole body is one buffer of at most
+    /// [`BODY_FRAME_BYTES_MAX`].
     pub(super) fn into_byte_stream(self, upload_progress: UploadProgressCounter) -> ByteStream {
         let remaining_bytes = self.len();
         let mut pieces = VecDeque::from(self.buffers);
@@ -136,8 +137,8 @@ pub struct GetBody {
     pub(super) idle_timeout: Duration,
     pub(super) verifier: ChecksumVerifier,
     pub(super) mismatched_body_hash: Option<u32>,
-    /// The permit for one S3 request in flight. It is held until the body is read or dropped,
-    /// because an open body still occupies a connection.
+    /// The permit for one S3 request in flight. It is held until this `GetBody` is dropped, because
+    /// an open body still occupies a connection.
     pub(super) _permit: OwnedSemaphorePermit,
 }
 

@@ -18,7 +18,8 @@ pub(super) struct RequestCounters(Mutex<RequestStats>);
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RequestStats {
     pub(super) requests: S3Requests,
-    /// The last request failed.
+    /// Whether the last attempt of a request failed. `NotFound`, `PreconditionFailed` and
+    /// `Conflict` are normal answers, and don't count as failures.
     pub(super) is_failing: bool,
     total_reply_wait: Duration,
 }

@@ -90,7 +90,7 @@ impl CachedCredentials {
     }
 
     /// Returns the result of the last load of credentials, if that load ended less than
-    /// [`CREDENTIALS_RELOAD_INTERVAL_MIN`] ago.
+    /// [`CREDENTIALS_RELOAD_INTERVAL_MIN`] ago, and no profile file has changed since.
     ///
     /// Requests that have waited for that load reuse its result, even an error or expired
     /// credentials. Without this, each of them would in turn ask the failing provider again.

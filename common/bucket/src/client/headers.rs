@@ -192,12 +192,13 @@ impl Bucket {
     }
 }
 
-/// Turns "not supported" into `None`. Returns an error only if a retry may succeed.
+/// Turns an error into `None`, which stands for "not supported". Only transient errors other than
+/// `Server` are returned as errors.
 fn none_if_unsupported<T>(reply: Result<T, S3Error>) -> Result<Option<T>, S3Error> {
     match reply {
         Ok(reply) => Ok(Some(reply)),
-        // A 5xx counts as "not supported", because some servers answer 500 to requests that they
-        // don't know.
+        // `Server` (a 5xx other than throttling) counts as "not supported", because some servers
+        // answer 500 to requests that they don't know.
         Err(e) if e.is_transient() && e.kind != ErrorKind::Server => Err(e),
         Err(_) => Ok(None),
     }

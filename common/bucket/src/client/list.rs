@@ -25,8 +25,8 @@ use crate::{
 pub(super) const LIST_PAGES_MAX: usize = 10_000;
 
 impl Bucket {
-    /// Lists one page of keys in byte order. The page is empty only if the listing has no more
-    /// keys.
+    /// Lists one page of keys, in byte order on most servers (SeaweedFS sorts by the names between
+    /// the slashes). The page is empty only if the listing has no more keys.
     #[boxed]
     pub async fn list(&self, request: &ListRequest) -> Result<ListPage, S3Error> {
         let fail =

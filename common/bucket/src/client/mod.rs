@@ -1,5 +1,4 @@
-//! [`Bucket`]: the S3 client of all planes. A value has one bucket and prefix, and is cheap to
-//! clone.
+//! [`Bucket`]: the S3 client of all planes. A value has one bucket and prefix, and is cheap to clone.
 //!
 //! A PUT takes this path:
 //!
@@ -13,14 +12,15 @@
 //!
 //! `read.rs`, `list.rs` and `multipart.rs` build the other requests. These rules hold for all:
 //!
-//! * Retries: the SDK's own are off. Reads (GET up to its first byte, HEAD, LIST) are tried
+//! - Retries: the SDK's own are off. Reads (GET up to its first byte, HEAD, LIST) are tried up to
 //!   `read_attempts` times, with a growing, random pause. A mutation that may have been done is
 //!   never sent again (I3, I7): only the owner of the key's state may retry, after it has looked at
-//!   the object. After a SlowDown S3 did nothing, so every request is repeated (`throttle.rs`).
-//! * Bounded (I9): at most `concurrency` requests are in flight. A GET counts until its body is
-//!   read or dropped, so never hold more open bodies than that. Requests that move many bytes
-//!   leave a quarter of that number to the others (R146).
-//! * To drop the future of a mutation is the same as to lose its reply.
+//!   the object. After a SlowDown S3 did nothing, so every request is repeated, for up to
+//!   `throttled_ms` (`throttle.rs`).
+//! - Bounded (I9): at most `concurrency` requests are in flight, plus a few GETs of stored
+//!   checksums. A GET counts until its body is dropped, so never hold more open bodies than that.
+//!   Requests that move many bytes leave a quarter of that number to the others (R146).
+//! - To drop the future of a mutation is the same as to lose its reply.
 
 mod blank;
 mod body;
@@ -66,7 +66,8 @@ use crate::{
     types::{Etag, KEY_BYTES_MAX, SMALL_PUT_BYTES_MAX},
 };
 
-/// The first pause between two tries of a read; it doubles up to `RETRY_DELAY_MAX`.
+/// The shortest pause before a request's first retry; jitter makes the pause up to twice as long.
+/// The pause doubles with each retry, up to `RETRY_DELAY_MAX`.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
@@ -195,7 +196,8 @@ impl Bucket {
         self.inner.endpoint_state.request_counters.snapshot().requests
     }
 
-    /// Whether the last request failed.
+    /// Whether the last attempt of a request failed. `NotFound`, `PreconditionFailed` and
+    /// `Conflict` don't count as failures.
     pub fn is_failing(&self) -> bool {
         self.inner.endpoint_state.request_counters.snapshot().is_failing
     }
@@ -292,7 +294,7 @@ impl Bucket {
     }
 
     /// Sends a read request with retries. Also returns the request's concurrency permit, because a
-    /// GET holds the permit until its body is read.
+    /// GET holds the permit until its body is dropped.
     async fn send_read_request<T, E, F>(
         &self,
         op: Operation,

@@ -1,7 +1,8 @@
 //! Multipart uploads: create, parts from memory or from another object, complete, abort, list.
 //!
-//! Each call is sent once. If the reply to a part upload is lost, the caller may send the part
-//! again. If the reply to a Complete is lost, the caller must look the object up (I3).
+//! A mutation that may have been done is never repeated here. If the reply to a part upload is
+//! lost, the caller may send the part again. If the reply to a Complete is lost, the caller must
+//! look the object up (I3).
 
 use async_recursion::async_recursion as boxed;
 use std::{ops::Range, time::Duration};

@@ -1,7 +1,9 @@
-//! Reads: GET of a range under If-Match, and HEAD. The parent module does the retries.
+//! Reads: GET of a range under If-Match, and HEAD. The parent module retries failed requests;
+//! [`Bucket::read_verified_range`] also repeats a GET whose body is cut off or damaged.
 //!
-//! Every reply is checked (I10). Its etag, range and length are compared with the request, in case
-//! a server ignores a header. Its bytes are verified against the object's checksums.
+//! Every reply to a GET is checked (I10). Its etag, range and length are compared with the request,
+//! in case a server ignores a header. Its bytes are verified against the object's checksums, if it
+//! has any.
 
 use async_recursion::async_recursion as boxed;
 use std::{ops::Range, time::SystemTime};
@@ -155,8 +157,10 @@ impl Bucket {
     /// the range. If the transfer is cut off or a checksum doesn't match, the GET is repeated, and
     /// `take` gets all pieces again from offset 0.
     ///
-    /// Verifies the CRC of each aligned 256 KiB ([`CHECKSUM_UNIT_BYTES`]) that begins in the range.
-    /// Also verifies the object as a whole, if `size` is given and the range covers the object.
+    /// If Ebbtide has stored CRCs for the object, verifies each aligned 256 KiB
+    /// ([`CHECKSUM_UNIT_BYTES`]) that begins in the range. For a multipart object, that needs
+    /// `etag` and `size`. If `size` is given and the range is exactly the object, also uses S3's
+    /// own checksum or an MD5 etag, where possible.
     pub async fn read_verified_range(
         &self,
         key: &str,
@@ -196,7 +200,8 @@ impl Bucket {
             let most = match error.kind {
                 ErrorKind::Corrupt => CORRUPT_READ_ATTEMPTS_MAX,
                 ErrorKind::Integrity | ErrorKind::Timeout => attempts,
-                // No further attempt for other errors, because `get` has already retried them.
+                // No further attempt for other errors, because `get` has already retried those that
+                // are transient.
                 _ => return Err(error),
             };
             if attempt >= most {

@@ -36,8 +36,8 @@ const SIGV4_SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
 /// How long S3 accepts a request whose signature was backdated to make it short-lived
 /// ([`Bucket::with_short_lived_signatures`]).
 pub const SHORT_LIVED_SIGNATURE_TTL: Duration = Duration::from_secs(15);
-/// An upload isn't started if its signature is valid for less than this time, because the signature
-/// might expire before the upload reaches S3.
+/// A PUT isn't started if its signature is valid for less than this time, because the signature
+/// might expire before the PUT reaches S3.
 const SIGNATURE_TTL_TO_START_UPLOAD: Duration = Duration::from_secs(25);
 /// An upload whose signature seems to have expired more than this long ago is sent anyway
 /// ([`Bucket::is_signature_about_to_expire`]). The reason: S3's clock may have been set back. Only
@@ -142,9 +142,9 @@ impl Bucket {
         Self { backdated_signing_time, ..self.clone() }
     }
 
-    /// Returns a clone of this S3 client whose PUT, COPY and DELETE signatures expire
-    /// [`SHORT_LIVED_SIGNATURE_TTL`] from now. Returns `None` if the server's time is not known
-    /// yet.
+    /// Returns a clone of this S3 client whose COPY and DELETE signatures expire
+    /// [`SHORT_LIVED_SIGNATURE_TTL`] from now. That time is too short for a PUT, which would fail
+    /// with `Late`. Returns `None` if the server's time is not known yet.
     pub fn with_short_lived_signatures(&self) -> Option<Self> {
         Some(self.with_signature_expiry(Some(
             self.server_time_s()? + SHORT_LIVED_SIGNATURE_TTL.as_secs(),
@@ -157,8 +157,9 @@ impl Bucket {
         Some(self.with_signature_expiry(Some(self.server_time_s()?.saturating_sub(2))))
     }
 
-    /// Returns whether an upload's signature would expire before the upload reaches S3. This can
-    /// happen only if [`Bucket::with_signature_expiry`] has set an early expiry.
+    /// Returns whether a PUT's signature might expire before the PUT reaches S3, because less than
+    /// [`SIGNATURE_TTL_TO_START_UPLOAD`] is left. This can happen only if
+    /// [`Bucket::with_signature_expiry`] has set an early expiry.
     ///
     /// Exception: returns `false` if the expiry seems long past. The estimate of S3's clock may
     /// then be wrong, and only sending a request can correct it.

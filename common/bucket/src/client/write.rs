@@ -1,11 +1,12 @@
-//! Mutations of whole objects: PUT, COPY, DELETE. Each is sent once, with an optional precondition.
+//! Mutations of whole objects: PUT, COPY, DELETE. Each has an optional precondition, and is
+//! repeated only if S3 has certainly not executed it.
 //!
-//! A file may count as clean only when S3 has confirmed its object (I3). So only a 2xx with the new
-//! etag is a success. Everything else is an error, which is `Ambiguous` if the server may have done
-//! the mutation.
+//! A file may count as clean only when S3 has confirmed its object (I3). So a PUT or COPY succeeds
+//! only with a 2xx that has the new etag. Everything else is an error, which is `Ambiguous` if the
+//! server may have done the mutation.
 //!
-//! If the etag in a PUT's reply is not the MD5 of the bytes, a HEAD verifies it. With a wrong etag,
-//! Ebbtide would later mistake its own object for another writer's.
+//! If the etag in a PUT's reply should be the MD5 of the bytes but isn't, a HEAD verifies it. With
+//! a wrong etag, Ebbtide would later mistake its own object for another writer's.
 
 use async_recursion::async_recursion as boxed;
 use aws_sdk_s3::types::{MetadataDirective, ServerSideEncryption};
@@ -67,8 +68,9 @@ impl Bucket {
         }
     }
 
-    /// Uploads a whole object with one PUT. The server verifies the bytes with an MD5, and the
-    /// object's metadata gets checksums for readers.
+    /// Uploads a whole object with one PUT. If `content_md5` is configured (the default), the
+    /// server verifies the bytes with an MD5, and the object's metadata gets checksums for readers,
+    /// if they fit.
     pub async fn put(
         &self,
         key: &str,

@@ -49,7 +49,8 @@ impl WakeFlags {
     }
 
     /// Records that a wake-up is pending. Call this after publishing a message. Returns `true` if
-    /// the reactor's thread is asleep; the caller must then write the eventfd to wake it.
+    /// the reactor's thread is asleep and no other sender is waking it; the caller must then write
+    /// the eventfd to wake it.
     #[must_use]
     pub(super) fn wake(&self) -> bool {
         self.has_pending_wake.swap(true, AcqRel);

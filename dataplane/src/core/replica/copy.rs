@@ -14,8 +14,9 @@
 //!   that chunk may differ from the primary's. The chunk is copied next instead, and includes the
 //!   write.
 //! - A `FlushDone` marks the *primary's* data as clean. So a backup may apply it only after the
-//!   whole inode is copied. If the inode's backfill is under way, the `FlushDone` waits. If that
-//!   backfill hasn't begun, it will include the effect of the `FlushDone`.
+//!   whole inode is copied. The `FlushDone` waits if the inode's backfill is under way, or if a
+//!   backup whose acks are required doesn't have the inode yet. Any other backup without the inode
+//!   gets the effect of the `FlushDone` with its backfill.
 //! - All other mutations go to all backups immediately.
 
 use super::stream::Payload;

@@ -63,7 +63,8 @@ struct IncomingPgBackfill {
     /// store.
     files_not_sent_by_primary: BTreeSet<FileScopeInPg>,
     /// The files that the primary has changed while this backfill was running, for example by
-    /// replicating a client's write. The backfill's own messages don't count.
+    /// replicating a client's write. The backfill's own messages and the drop of an inode don't
+    /// count.
     files_mutated_during_backfill: BTreeSet<FileScopeInPg>,
     /// The chunks that the primary has announced so far for the inode that is being copied.
     chunks_listed_by_primary: BTreeSet<ChunkIndex>,

@@ -4,9 +4,9 @@
 //! `NoSpace`, and the placement group's replication stream ends. Streams of other groups on the
 //! same connection go on.
 //!
-//! The primary then refuses the group's new writes with `NoSpace`, as if its own device were full
-//! (I9). That lasts until the backup is completely backfilled again. If the backup stays out of
-//! space, there are two cases:
+//! If the backup's acks are required, the primary then refuses the group's new writes with
+//! `NoSpace`, as if its own device were full (I9). That lasts until the backup is completely
+//! backfilled again. If the backup stays out of space, there are two cases:
 //!
 //! - Enough in-sync members remain without the backup. The primary asks for its removal, as if it
 //!   were unreachable (R43).

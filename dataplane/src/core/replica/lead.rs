@@ -62,8 +62,9 @@ pub(crate) struct BackupReplicaProgress<B> {
     /// complete backfill that contained them.
     pub(super) backfill_end_sequence: u64,
     /// When the backup began to answer `NoSpace`, in ms. `None` if it has space: the value is
-    /// cleared when the backup acks a complete backfill. A backup that lacks space for too long is
-    /// removed from the placement group, if enough members remain (R56).
+    /// cleared when the backup acks a complete backfill. It is also cleared when the connection to
+    /// the backup fails. A backup that lacks space for too long is removed from the placement
+    /// group, if enough members remain (R56).
     pub(super) out_of_space_since_ms: Option<u64>,
 }
 
@@ -117,7 +118,8 @@ impl<B> ReplicationState<B> {
     }
 
     /// Returns the changes to placement group members that this primary asks of the metadata
-    /// leader: backfilled backups to mark as in sync, and unreachable or full backups to remove.
+    /// leader: backfilled backups to mark as in sync, and unreachable or full backups to remove. A
+    /// removal is requested only for a backup whose acks are required.
     pub(crate) fn membership_requests(
         &self,
         map_view: &ClusterMapView,

@@ -19,9 +19,9 @@ pub(super) enum MutationTarget {
     /// The mutation affects all chunks of this inode. The mutation that marks a file's data as
     /// clean after its upload to S3 (`FlushDone`) is of this kind.
     Scope(InodeId),
-    /// All data that the placement group had before this core became its primary. A backup may lack
-    /// any of that data until the backup is backfilled. So the data is tracked as if it were one
-    /// unreplicated mutation, with sequence number 0.
+    /// All data that the placement group had before this core began to replicate it in the current
+    /// primary term. A backup may lack any of that data until the backup is backfilled. So the data
+    /// is tracked as if it were one unreplicated mutation, with sequence number 0.
     Everything,
 }
 
@@ -71,9 +71,9 @@ pub(super) struct UnreplicatedMutationTable {
 }
 
 impl UnreplicatedMutationTable {
-    /// Creates the table when this data node becomes a placement group's primary. The table starts
-    /// with one entry, sequence number 0. That entry stands for all of the group's earlier
-    /// mutations, which a backup may still lack.
+    /// Creates the table when this core becomes the primary of a placement group with backups, or
+    /// when its group gets the first backup. The table starts with one entry, sequence number 0.
+    /// That entry stands for all of the group's earlier mutations, which a backup may still lack.
     pub(super) fn new() -> Self {
         let before =
             UnreplicatedMutation { target: MutationTarget::Everything, waiters: Vec::new() };

@@ -20,8 +20,8 @@ const RESCUED_RANGE_KEY_SUFFIX_BYTES_MAX: usize = 32;
 
 impl CommandContext<'_> {
     /// Resolves the conflict when the flush of inode `id` finds another program's `object` at
-    /// `s3_key`. Both versions are kept: the inode is renamed to `name.conflict-<id>`, and the
-    /// object becomes a new file under the original name.
+    /// `s3_key`. Both versions are kept: the inode is renamed to `name.conflict-<id>`, unless its
+    /// path no longer maps to that key. The object becomes a new file under the original name.
     pub(crate) fn resolve_key_conflict(
         &mut self,
         id: InodeId,
@@ -86,9 +86,12 @@ impl CommandContext<'_> {
         unreachable!("a directory holds fewer names than there are suffixes")
     }
 
-    /// Creates a file for an object that another program wrote to S3, unless the object's name is
-    /// in use. If a directory on the object's path was renamed or removed meanwhile, that directory
-    /// is created again, so that users can still reach the object.
+    /// Creates a file for an object that another program wrote to S3. If a directory on the
+    /// object's path was renamed or removed meanwhile, that directory is created again, so that
+    /// users can still reach the object.
+    ///
+    /// Creates no file if the object's name is in use, if the object already backs an inode, or if
+    /// its key is no valid path of a file in this metadata shard.
     pub(crate) fn import_foreign_object(
         &mut self,
         s3_key: &str,

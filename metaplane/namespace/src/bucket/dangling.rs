@@ -109,9 +109,13 @@ fn is_multipart_etag(etag: &str) -> bool {
 }
 
 impl DanglingS3Requests {
-    /// Whether one of the S3 requests in `self` could later overwrite or delete the object that
-    /// `upload` would create. These requests got no reply, but S3 may still execute them. They can
-    /// do harm if the new object could get the etag that their If-Match names.
+    /// Whether `upload` must be avoided because one of the S3 requests in `self` could later
+    /// overwrite or delete the object that it would create. These requests got no reply, but S3 may
+    /// still execute them. They can do harm if the new object could get the etag that their
+    /// If-Match names.
+    ///
+    /// If the new etag can't be known in advance, the result is `true` only if the file's
+    /// unmodified bytes would be at risk.
     fn could_overwrite_upload(
         &self,
         upload: &PlannedUpload<'_>,
@@ -140,14 +144,15 @@ impl DanglingS3Requests {
         let Some((inode, backing_etag)) = upload.overwritten_backing_inode_and_etag else {
             return false;
         };
-        // The old, unanswered requests could overwrite the new object, but in one case that loses
-        // no data. The case has two conditions:
+        // The old, unanswered requests could overwrite the new object. That loses no data if both
+        // of these conditions hold:
         // - The new upload takes its unmodified bytes from the object that the old requests name in
         //   If-Match.
         // - All old requests are uploads of the same file, and so took their unmodified bytes from
         //   that same object.
         //
-        // Whichever upload S3 executes last, the result has all of the file's unmodified bytes.
+        // Then, whichever upload S3 executes last, the result has all of the file's unmodified
+        // bytes.
         let own = |mutation: &S3ObjectMutation| matches!(mutation, S3ObjectMutation::Store { inode: i, .. } if *i == inode);
         !(backing_etag == etag
             && self.mutations_by_request_nonce.iter().all(|(_, mutation)| own(mutation)))
@@ -232,11 +237,12 @@ impl S3KeyState {
     }
 
     /// Chooses between a single PUT and a multipart upload, which give the same bytes different
-    /// etags. Returns `None` if neither choice is safe, and the upload must wait.
+    /// etags. Returns `None` if the upload must wait, because neither choice is safe or the key has
+    /// too many dangling requests.
     ///
-    /// The danger comes from earlier requests for this key that never got a reply: S3 may still
-    /// execute them. If the new object got the etag in such a request's If-Match, that request
-    /// could overwrite the new object.
+    /// The danger comes from dangling requests: earlier requests for this key that never got a
+    /// reply, and that S3 may still execute. If the new object got the etag in such a request's
+    /// If-Match, that request could overwrite the new object.
     pub(crate) fn choose_etag_safe_multipart_policy(
         &self,
         upload: &PlannedUpload<'_>,

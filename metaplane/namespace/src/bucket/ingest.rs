@@ -2,8 +2,9 @@
 //! from HEAD requests, and changes by other S3 writers.
 //!
 //! The namespace may have changed between a LIST request and the command that applies its results.
-//! So a listing never replaces an existing name. It also adds no name for an S3 key that this
-//! cluster has deleted, is about to delete, or still uses for a renamed file.
+//! So a listing doesn't replace an existing name, except that a file may replace an empty directory
+//! that nothing depends on. A listing also adds no name for an S3 key that this cluster has deleted
+//! since the listing began, is about to delete, or still uses for a renamed file.
 
 use crate::bucket::key_state::{ExpectedObject, S3KeyState};
 use crate::limits::{S3_KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
@@ -311,10 +312,10 @@ impl CommandContext<'_> {
     /// Updates an inode after another S3 writer has replaced or deleted the inode's object. Returns
     /// whether the change was applied.
     ///
-    /// The change is skipped if the inode has dirty data. It is also skipped if the inode's object
-    /// has changed since the leader checked S3. That shows in the etag, or in `object_lineage`,
-    /// which counts replacements by other writers. An unflushed rename or attribute change doesn't
-    /// prevent the update, and stays dirty.
+    /// The change is skipped if the inode may have dirty data, is being flushed, or has no name. It
+    /// is also skipped if the inode's object has changed since the leader checked S3. That shows in
+    /// the etag, or in `object_lineage`, which counts replacements by other writers. An unflushed
+    /// rename or attribute change doesn't prevent the update, and stays dirty.
     pub(crate) fn try_apply_outside_s3_change(
         &mut self,
         a: &OutsideChangeToS3Object,

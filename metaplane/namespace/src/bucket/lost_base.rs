@@ -29,8 +29,11 @@ use ebb_metaplane_protocol::{FileKind, FsResult};
 impl CommandContext<'_> {
     /// Reacts when a flush finds that the S3 object with a file's unmodified bytes was replaced or
     /// deleted. A file without dirty data simply follows the change in S3. A file with dirty data
-    /// is usually renamed to `name.conflict-<id>`, so that this data can be rescued. Does nothing
-    /// if the file is backed by another object by now.
+    /// is usually renamed to `name.conflict-<id>`, so that this data can be rescued.
+    ///
+    /// A file with an unflushed rename is an exception: its next flush first tries to upload it
+    /// from the data nodes' caches. Does nothing if the file is backed by another object by now, or
+    /// while a request for the key is in flight.
     pub(crate) fn apply_backing_object_change(&mut self, c: &BackingObjectChange) -> FsResult<()> {
         // `c.inode` may be an additional hard link of a file. Then go on with the file itself,
         // because the link's S3 object is only a copy of the file's object.

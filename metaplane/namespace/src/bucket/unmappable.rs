@@ -56,7 +56,7 @@ impl StateReader<'_> {
 impl CommandContext<'_> {
     /// Records an S3 key or prefix that the listing of `dir` returned, but that can't become an
     /// entry of `dir`. Either `name` is no valid file name, or a file and a directory would both
-    /// need that name.
+    /// need that name. The name `RESERVED_DIR_NAME` in the root directory is not recorded.
     pub(crate) fn record_unmappable_s3_key(&mut self, dir: InodeId, name: &[u8], s3_key: &str) {
         if !(dir == InodeId::ROOT && name == RESERVED_DIR_NAME) {
             self.kv.put(&key(UNMAPPABLE_S3_KEY_TABLE, &[s3_key.as_bytes()]), &[]);

@@ -24,14 +24,16 @@ pub(crate) struct SubtreeSummary {
     pub(crate) longest_key_suffix_bytes: u32,
 }
 
-/// The result of `ebb fsck`'s test whether a path from the root directory leads to an inode.
+/// The result of `ebb fsck`'s test whether a path from the root directory leads to an inode. Only
+/// for a directory does the test follow all ancestors. For other inodes it checks just the parent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum InodeReachability {
     /// The inode is reachable: its parent directory has an entry for it.
     Named,
     /// The inode's parent directory is missing, or has no entry for the inode.
     Lost,
-    /// The inode's ancestors form a cycle, or one of them is missing.
+    /// The inode is a directory with an entry in its parent, but its ancestors form a cycle, or one
+    /// of them is missing.
     Unreachable,
 }
 
@@ -93,7 +95,8 @@ impl StateReader<'_> {
 
     /// Checks that an inode that is marked as clean is really in S3 (I3). Its object must be at the
     /// key of the inode's path, and have the inode's current size and attributes. Returns `false`
-    /// if not. Inodes that are not clean always pass.
+    /// if not. An inode always passes if it is not clean, has no S3 key, or has lost its data. A
+    /// directory needs no object.
     ///
     /// While `has_pending_dir_renames` is set, the object may still be at its old key.
     pub(crate) fn is_clean_state_consistent(

@@ -1,13 +1,14 @@
-//! `ebb fsck` for the namespace. Checks every record of one snapshot of the state against the rules
-//! that connect the tables ([`ebb_metaplane_protocol::check::Invariant`]), and suggests repairs.
+//! `ebb fsck` for the namespace. Checks one snapshot of the state against the rules that connect
+//! the tables ([`ebb_metaplane_protocol::check::Invariant`]), and suggests repairs.
 //!
 //! A check reads each table once, in order, and looks up the records that each record refers to. So
-//! the check's memory is bounded (I9), whatever the size of the state. A record that can't be
-//! decoded is reported like any other defect. Repairs are commands in the Raft log ([`repair`]),
-//! and verify the defect again, because the state may have changed since the snapshot.
+//! the check's memory is bounded (I9), whatever the size of the state. A record that fails to
+//! decode is reported like any other defect. Repairs are commands in the Raft log ([`repair`]), and
+//! verify the defect again, because the state may have changed since the snapshot.
 //!
-//! [`NamespaceChecker::check_next_page`] reads a page of records, and passes each record to one of
-//! these modules:
+//! [`NamespaceChecker::check_next_page`] reads a page of records. The records of some tables, such
+//! as those for metadata shards and bills, are only counted. It passes the others to one of these
+//! modules:
 //!
 //! - `inodes`: inodes, names and directories.
 //! - `references`: sessions, handles, S3 keys and the cluster map.

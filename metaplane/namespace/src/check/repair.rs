@@ -1,6 +1,9 @@
 //! Repairs the inconsistencies that `ebb fsck` has found. The state may have changed between the
-//! check and the repair, so each repair first verifies that its inconsistency still exists. No
-//! repair removes the last name of an inode, or deletes bytes in S3.
+//! check and the repair, so a repair first verifies that its inconsistency still exists.
+//!
+//! No repair removes the last name of an inode, except for a hard link whose file no longer exists.
+//! A repair schedules the delete of an S3 object only if no inode needs it any more, such as the
+//! object of a removed inode.
 
 use super::inodes::InodeReachability;
 use crate::state::client_records::OpenFileHandle;

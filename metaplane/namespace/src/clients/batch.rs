@@ -4,8 +4,9 @@
 //! The client has already told its programs that the changes succeeded. So a batch from a client
 //! that follows the rules is never refused. Where a single request would fail, for example because
 //! a quota is nearly full, the batch is applied, and the client's delegations are recalled. Changes
-//! are dropped only if they are in the directory of a job that has ended, or if the client breaks a
-//! rule.
+//! are dropped if they are in the directory of a job that has ended, or if the client breaks a
+//! rule. A change can also lose to a conflicting change by another S3 writer or, once the session
+//! has ended, by another client.
 
 use crate::clients::late::EndedSessionChangeBatchState;
 use crate::limits::{S3_KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
@@ -28,7 +29,8 @@ use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
 /// Minimum number of inode numbers to reserve for a client that has directory delegations, and so
 /// creates files locally. A busy client gets more: three times the number of files that it reported
-/// as created in its latest batch of changes.
+/// as created in its latest batch of changes. A client gets fewer if its quota has no room for that
+/// many files.
 const RESERVED_INODE_NUMBERS_MIN: u64 = 32;
 /// How far a client's clock may be ahead of the metadata leader's clock, in nanoseconds. If a
 /// client reports a ctime that is further in the future, the leader's time is used instead.
@@ -230,7 +232,9 @@ impl CommandContext<'_> {
     }
 
     /// Applies one change of a batch: a create, a change of attributes, or a removal. Returns
-    /// `false` if the change is invalid and was dropped.
+    /// `false` if the change was dropped: it is invalid, or it has file bytes for an inode that is
+    /// no longer as the client saw it. Other changes that are skipped because of a conflict return
+    /// `true`.
     fn apply_batched_change(
         &mut self,
         pending: &mut DirChangesInProgress<'_>,

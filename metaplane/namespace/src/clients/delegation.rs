@@ -5,7 +5,7 @@
 //! A delegation is recorded in the Raft log, and has no timeout. It ends when the holder returns
 //! it, or when the holder's session ends. A delegation *covers* the directory, and each
 //! non-directory inode whose only name is in that directory. No operation of another session may
-//! use a covered inode.
+//! use a covered inode, unless that session already has the file open.
 
 use crate::StateReader;
 use crate::clients::batch::BATCHES_ACCEPTED_AFTER_RECALL_MAX;
@@ -116,9 +116,10 @@ impl StateReader<'_> {
         Ok(own)
     }
 
-    /// Whether one session holds the delegations of both a directory and its parent. A client needs
-    /// both to change the directory's mode and owner locally. Without the parent's delegation,
-    /// other clients could list the parent and see outdated attributes.
+    /// Whether a directory and its parent have the same delegation holder; also `true` if neither
+    /// is delegated. A client needs both delegations to change the directory's mode and owner
+    /// locally. Without the parent's delegation, other clients could list the parent and see
+    /// outdated attributes.
     pub fn shares_delegation_holder_with_parent(&self, dir: InodeId) -> FsResult<bool> {
         let n = self.inode(dir)?;
         Ok(self.delegation_holder(&n)?

@@ -23,9 +23,9 @@ impl Inode {
     }
 
     /// Prepares the inode before a client gets permission to write it on the data nodes, up to the
-    /// offset `write_end`. Marks the inode as dirty, and raises `write_offset_limit`. If a flush to
-    /// S3 has sealed the file's earlier writes, advances the write generation, so that new writes
-    /// belong to the next flush.
+    /// offset `write_end`. Marks the inode as dirty, and raises `granted_write_offset_limit`. If a
+    /// flush to S3 has sealed the file's earlier writes, advances the write generation, so that new
+    /// writes belong to the next flush.
     pub(crate) fn prepare_for_write_grant(
         &mut self,
         write_end: u64,

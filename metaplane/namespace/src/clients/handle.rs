@@ -66,7 +66,8 @@ impl StateReader<'_> {
         };
         page.iter().map(open).collect()
     }
-    /// Whether any session has the inode open.
+    /// Whether any session has an open handle of the inode. Open leases, which only the leader's
+    /// memory records, don't count.
     pub(crate) fn is_open(&self, inode: InodeId) -> bool {
         self.has_key_with_prefix(&key(HANDLES_BY_INODE_TABLE, &[&be_bytes(inode.0)]))
     }
@@ -165,7 +166,8 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Deletes a handle. If it is the last one of an unlinked inode, deletes the inode too.
+    /// Deletes a handle. If it is the last one of an unlinked inode, deletes the inode too, unless
+    /// the inode is kept for open leases (opens that only the leader's memory records).
     pub(crate) fn close_handle(&mut self, id: HandleId, h: &OpenFileHandle) -> FsResult<()> {
         self.kv.delete(&key(HANDLE_TABLE, &[&be_bytes(id.0)]));
         self.kv.delete(&key(

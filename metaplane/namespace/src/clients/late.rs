@@ -258,7 +258,8 @@ impl StateReader<'_> {
 impl CommandContext<'_> {
     /// Saves the last batch number and the reserved inode numbers of a session that is ending. The
     /// client may still have queued changes, and this state lets it send them in its next session.
-    /// If the user already has the maximum number of saved sessions, the oldest is forgotten.
+    /// If the user already has the maximum number of saved sessions, the oldest is forgotten. Saves
+    /// nothing if no batch of the session was ever applied.
     pub(crate) fn save_ended_session_state(&mut self, id: SessionId, s: Session) -> FsResult<()> {
         if s.delegation_state.last_applied_batch_number == 0 {
             return Ok(());
@@ -364,6 +365,9 @@ impl CommandContext<'_> {
     ///
     /// The new file replaces `old`. But if another client has changed `old`, opened it for writing
     /// or locked it, both files are kept. The new file is then named `name.conflict-<id>`.
+    ///
+    /// Returns `None` if the file can't be created, for example because the session has reached
+    /// `INODE_REMAPS_PER_ENDED_SESSION_MAX`.
     pub(crate) fn create_replacement_for_inline_data(
         &mut self,
         ended_session_state: &mut EndedSessionChangeBatchState,

@@ -96,7 +96,8 @@ fn merge_adjacent_ranges(held: &[LockedRange], mut range: LockedRange) -> Locked
 }
 
 /// Applies a lock or unlock request to `held`, the sorted list of a file's locked ranges. Adjacent
-/// ranges of an owner are merged if they were locked through the same open file.
+/// ranges of an owner are merged if they have the same mode and were locked through the same open
+/// file.
 fn apply_lock_request(
     held: &mut Vec<LockedRange>,
     session: SessionId,

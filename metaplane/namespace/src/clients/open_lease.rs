@@ -76,9 +76,9 @@ impl StateReader<'_> {
         Ok(holders.into_iter().collect())
     }
 
-    /// Returns the unlinked files that still have an S3 object at the key of their former name,
-    /// each with that key. These files are kept because a client has them open, or might have them
-    /// open for reading.
+    /// Returns the unlinked files that still have an S3 object at the key of their former name, or
+    /// an upload to that key in flight, each with that key. These files are kept because a client
+    /// has them open, or might have them open for reading.
     pub fn s3_keys_of_unlinked_open_files(&self) -> FsResult<BTreeMap<InodeId, String>> {
         let mut found = BTreeMap::new();
         for table in [HANDLES_BY_INODE_TABLE, UNLINKED_OPEN_INODE_TABLE] {
@@ -90,8 +90,9 @@ impl StateReader<'_> {
         Ok(found)
     }
 
-    /// Whether an unlinked but open file still has an object at the S3 key of its former name, or
-    /// an upload to that key in flight.
+    /// Whether the inode has an S3 object or an upload in flight, not counting temporary keys below
+    /// `.ebb/`. For an unlinked but open file, this says whether it still occupies the S3 key of
+    /// its former name.
     pub fn has_s3_object_or_upload(&self, inode: InodeId) -> FsResult<bool> {
         Ok(self.find_inode(inode)?.is_some_and(|n| n.stored_or_uploading_s3_key().is_some()))
     }
@@ -161,7 +162,7 @@ impl CommandContext<'_> {
     ///
     /// If any session can open files without a handle (open leases), only the leader knows whether
     /// the file is open. The file is then kept, and added to `UNLINKED_OPEN_INODE_TABLE` for the
-    /// leader to decide.
+    /// leader to decide. The same applies if the file has moved here from another metadata shard.
     pub(crate) fn retain_unlinked_file_if_open(&mut self, inode: InodeId) -> FsResult<bool> {
         let r = self.reader();
         if !r.has_key_with_prefix(&[SESSIONS_WITH_OPEN_LEASES_TABLE])

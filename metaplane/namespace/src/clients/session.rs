@@ -55,7 +55,8 @@ impl Session {
     }
 }
 
-/// Shortens a label and removes its control characters, so that it is safe to show in a terminal.
+/// Shortens a label and replaces its control characters with `?`, so that it is safe to show in a
+/// terminal.
 fn sanitize_label(label: &str) -> String {
     label[..label.floor_char_boundary(SESSION_LABEL_BYTES_MAX)].replace(char::is_control, "?")
 }

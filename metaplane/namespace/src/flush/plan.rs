@@ -129,13 +129,15 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Begins a flush to S3 for each inode, by changing its phase from `Dirty` to `Sealing`. In
-    /// that phase the primaries stop accepting writes for this flush.
+    /// Begins a flush to S3 for each inode, by changing its phase to `Sealing`. In that phase the
+    /// primaries stop accepting writes for this flush.
     ///
-    /// Skips an inode if:
+    /// Skips an inode if, for example:
     ///
-    /// - It isn't dirty.
+    /// - It isn't in the phase `Dirty`. With `via_temporary`, a clean unlinked file that has an S3
+    ///   object is flushed too.
     /// - Its attributes are not loaded from S3 yet.
+    /// - It is moving to another metadata shard.
     /// - Some primary has yet to apply a truncate of it. That primary would report the truncated
     ///   bytes as data to upload.
     pub(crate) fn begin_flushes(
@@ -400,9 +402,10 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Ends a flush that has not uploaded the inode, and marks the inode as dirty again. Also
-    /// advances the write generation, the flush number that each write carries, because primaries
-    /// may already refuse writes with this flush's number.
+    /// Ends a flush that has not uploaded the inode, and marks the inode as dirty again. If the
+    /// data nodes may have dirty data of the file, also advances the write generation, the flush
+    /// number that each write carries. That is because primaries may already refuse writes with
+    /// this flush's number.
     pub(crate) fn abort_flush(&mut self, mut n: LoadedInode, f: RunningFlush) -> FsResult<()> {
         n.flush_phase = FlushPhase::Dirty;
         if f.has_pinned_blocks_on_nodes {

@@ -7,10 +7,11 @@
 //!
 //! - The new inode has the file's last object that S3 confirmed. For a small file that was never
 //!   flushed, it has the initial bytes that the metadata plane still keeps (inline data).
-//! - If there is neither, the file is *lost*. Every open fails, except one that truncates the file
-//!   to zero. The file can still be removed.
+//! - If there is neither, or the file is a job's temporary file, the file is *lost*. Every open
+//!   fails, except one that truncates the file to zero. The file can still be removed.
 //!
-//! Handles of the old inode become stale. Objects in S3 stay as they are.
+//! Handles of the old inode become stale. Objects in S3 stay as they are, except that those of
+//! unlinked files and of jobs' temporary files are deleted.
 //!
 //! When no such file is left, the node is removed from the cluster map. It may never rejoin with
 //! its old device contents.
@@ -42,7 +43,7 @@ pub struct FileDataLossPreview {
     /// The file's size in bytes, as its writers reported it.
     pub current_size_bytes: u64,
     /// The size in bytes that the file would revert to: that of its last S3 object, or of its
-    /// inline data. `None`: it has neither.
+    /// inline data. `None`: it has neither, or is a job's temporary file.
     pub recoverable_size_bytes: Option<u64>,
 }
 
@@ -123,8 +124,11 @@ impl CommandContext<'_> {
 
     /// Drops all of a file's unflushed data, by replacing the file with a new inode of the same
     /// name. The new inode gets the file's last S3 object or, for a small new file, the bytes that
-    /// the metadata plane keeps (inline data). If there is neither, the new inode is marked as
-    /// lost, and can't be opened.
+    /// the metadata plane keeps (inline data). If there is neither, or the file is a job's
+    /// temporary file, the new inode is marked as lost, and can't be read.
+    ///
+    /// An unlinked file is just deleted. Does nothing while the file is being uploaded, or is
+    /// moving to another metadata shard.
     pub(crate) fn abandon_file_dirty_data(&mut self, id: InodeId) -> FsResult<()> {
         let Some(mut n) = self.reader().find_inode(id)? else { return Ok(()) };
         if matches!(n.flush_phase, FlushPhase::Flushing(_)) || n.is_moving_shards() {
@@ -291,7 +295,7 @@ impl Inode {
 }
 
 impl StateReader<'_> {
-    /// Number of files whose data was lost with a node.
+    /// Number of files whose data was lost, for example with a data node.
     pub(crate) fn lost_file_count(&self) -> FsResult<u64> {
         self.counter(StateCounter::LostFiles)
     }

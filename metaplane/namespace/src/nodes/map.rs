@@ -1,10 +1,10 @@
 //! The commands that change the cluster map, which lists the data nodes and the members of each
 //! placement group.
 //!
-//! A command that changes a placement group carries the group's epoch as the leader saw it. If the
-//! group has another epoch by now, the decision is outdated, and the command is refused (I5). A
-//! node is removed only when it is in no placement group, so that no dirty data leaves with it
-//! (I8).
+//! A command that sets a placement group's members carries the group's epoch as the leader saw it.
+//! If the group has another epoch by now, the decision is outdated, and the command is refused
+//! (I5). Unless it is abandoned (`abandon.rs`), a node is removed only when it is in no placement
+//! group, so that no dirty data leaves with it (I8).
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;

@@ -1,17 +1,17 @@
 //! The commands that change the members of a placement group (PROTOCOL R43–R45, R47, R48): which
 //! cores have a replica, which of them are in sync, and which is the primary.
 //!
-//! Each change starts a new epoch. Each command carries the epoch that the leader saw when it
-//! decided, and is refused if the group has changed since (I5). The state machine doesn't know
-//! which nodes are alive or whose lease has ended; the leader checks that before it proposes a
+//! Each change starts a new epoch. A command for one group carries the epoch that the leader saw
+//! when it decided, and is refused if the group has changed since (I5). The state machine doesn't
+//! know which nodes are alive or whose lease has ended; the leader checks that before it proposes a
 //! command.
 //!
-//! A *primary term* (`since_map_version`) can span several epochs. A new term begins only when the
-//! group gets another primary, when the primary's process restarts, or when the primary requests it
-//! (R96).
+//! A *primary term* (`since_map_version`) can span several epochs. Here a new term begins only when
+//! the group gets another primary, when the process of a primary with backups restarts, or when the
+//! primary requests it (R96).
 //!
-//! A primary leaves its group only through the promotion of an in-sync backup. So the last in-sync
-//! member is never dropped (I8).
+//! With these commands, a primary leaves its group only through the promotion of an in-sync backup.
+//! So they never drop the last in-sync member (I8).
 
 use crate::StateReader;
 use crate::nodes::map::{check_core_can_host_pg, invalid_request_error};

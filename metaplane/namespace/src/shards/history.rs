@@ -176,7 +176,8 @@ impl CommandContext<'_> {
     }
 
     /// Records, while a namespace dump is restored, that a file in another metadata shard still
-    /// uses the object at `s3_key`. Does nothing unless this shard is responsible for the key.
+    /// uses the object at `s3_key`. Does nothing if another shard is responsible for the key, or if
+    /// the key already belongs to an inode.
     pub(crate) fn load_s3_object_of_remote_inode(
         &mut self,
         s3_key: &str,

@@ -31,8 +31,8 @@ pub(super) struct MovedInode {
     shard_history: InodeShardHistory,
 }
 
-/// The data that a rename sends to the destination metadata shard: the moved inodes (directories
-/// first), and the client sessions that have any of them open.
+/// The data that a rename sends to the destination metadata shard: the moved inodes (each directory
+/// before its entries), and the client sessions that have any of them open.
 #[derive(Clone, Debug, Archive, Serialize, Deserialize)]
 pub(super) struct CrossShardRenamePayload {
     pub(super) source_shard: u8,

@@ -104,7 +104,8 @@ impl StateReader<'_> {
             .map_or(Ok(()), |inode| self.check_inode_not_moving_shards(inode))
     }
 
-    /// Checks that all names and inodes of an operation belong to this metadata shard. Fails with:
+    /// Checks that the names of an operation belong to this metadata shard. An operation without
+    /// names mostly passes, and is redirected later, when it loads its inode. Fails with:
     ///
     /// - `Elsewhere`, which redirects the client, if the operation belongs to another shard.
     /// - `Again` if an inode is moving to another shard, or a rename's source has just moved.
@@ -270,8 +271,8 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Copies the cluster map and the desired number of data nodes from the first metadata shard
-    /// into this one.
+    /// Copies the cluster map, if it is newer, from the first metadata shard into this one. Also
+    /// copies the desired number of data nodes, and the last such number that wasn't zero.
     fn copy_map_and_node_counts(
         &mut self,
         map: Option<&ClusterMap>,

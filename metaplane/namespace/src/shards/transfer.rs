@@ -104,7 +104,8 @@ impl StateReader<'_> {
         Ok(FsError::NotEmpty)
     }
 
-    /// Fails with `Elsewhere` if another shard is responsible for a name.
+    /// Fails with `Elsewhere` if another shard is responsible for a name. Also fails if `dir` is
+    /// deleted, or is moving to another shard.
     pub fn check_shard_owns_dir_entry(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
         self.check_name_in_this_shard(dir, name)?;
         self.inode(dir).map(drop)

@@ -3,8 +3,8 @@
 //! `Clean → Dirty(g) → Sealing(g) → Flushing(g) → Clean | Dirty(g+1)`
 //!
 //! `g` is the write generation: the number of the flush that a write belongs to
-//! ([`Inode::write_generation`]). An inode is clean only when S3 has confirmed an object with
-//! exactly that generation's content, at the key of the inode's path (I3).
+//! ([`Inode::write_generation`]). An upload makes an inode clean only when S3 has confirmed an
+//! object with exactly that generation's content, at the key of the inode's path (I3).
 
 use crate::state::inode::Inode;
 use ebb_dataplane_protocol::{Generation, InodeId};
@@ -14,7 +14,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Where an inode is in the flush cycle, from its first change until S3 has it.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) enum FlushPhase {
-    /// S3 has the inode's current content and attributes.
+    /// There is nothing to flush, normally because S3 has the inode's current content and
+    /// attributes. The root directory, a directory without a marker object, and a file whose data
+    /// was lost are also clean.
     Clean,
     /// The inode has changes that S3 doesn't have yet, and no flush is running.
     Dirty,
@@ -72,7 +74,7 @@ impl FlushPhase {
 
 impl Inode {
     /// Marks a clean inode as dirty, so that it is flushed to S3. The root directory stays clean,
-    /// because it has no object.
+    /// because it has no object. So does a file whose data was lost.
     pub(crate) fn mark_dirty(&mut self, now: UnixNanos) {
         // A file whose data was lost stays clean, because there is nothing to upload.
         if self.flush_phase == FlushPhase::Clean && self.id != InodeId::ROOT && !self.is_data_lost {
@@ -93,8 +95,9 @@ impl Inode {
         self.record_attr_change_at_client_time(now, now);
     }
 
-    /// Like [`Self::record_attr_change`], but uses the client's time `client_time` as the ctime,
-    /// because the client's programs have already seen that time.
+    /// Like [`Self::record_attr_change`], but advances the ctime to the client's time
+    /// `client_time`, because the client's programs have already seen that time. If `client_time`
+    /// is later than `now`, uses `now` instead.
     pub(crate) fn record_attr_change_at_client_time(
         &mut self,
         client_time: UnixNanos,

@@ -38,7 +38,7 @@ enum CachedCounter {
 /// log entry is applied.
 pub struct DecodedRecordCache {
     counter_values_by_id: RefCell<[CachedCounter; CACHED_STATE_COUNTERS_MAX]>,
-    /// The most recently used inodes, oldest first.
+    /// The most recently decoded or saved inodes, oldest first.
     inodes: RefCell<Vec<Inode>>,
     session: RefCell<Option<(SessionId, Session)>>,
 }

@@ -65,8 +65,9 @@ pub(crate) struct Inode {
     /// The inode's parent directory. An unlinked inode keeps its last parent.
     pub(crate) parent: InodeId,
     pub(crate) name: EntryName,
-    /// False if the inode is known only from an S3 listing, which lacks most attributes. The inode
-    /// can't be changed or uploaded until a HEAD request has loaded them (R108).
+    /// False if the inode is known only from an S3 listing, which lacks most attributes. Until a
+    /// HEAD request has loaded them, the inode can't be written or uploaded, and its attributes
+    /// can't be set (R108).
     pub(crate) has_loaded_s3_attrs: bool,
     /// A counter that rises with each change of the attributes that a flush writes into the S3
     /// object's metadata.
@@ -78,9 +79,9 @@ pub(crate) struct Inode {
     /// flushes to S3. New writes carry this number. It can rise when a client gets a new permission
     /// to write, and also at a truncate.
     pub(crate) write_generation: Generation,
-    /// No client gets permission to write with a `write_generation` up to this number again. The
-    /// primaries were told to refuse such writes, because a flush began or because the writers were
-    /// fenced (invariant I5).
+    /// No client gets permission to write with a `write_generation` up to this number again
+    /// (invariant I5). It rises when a flush of dirty data begins, when the writers are fenced, and
+    /// when another writer's S3 object replaces the file's content.
     pub(crate) highest_fenced_generation: Generation,
     pub(crate) flush_phase: FlushPhase,
     /// When the inode became dirty.
@@ -89,17 +90,18 @@ pub(crate) struct Inode {
     /// The end offset in bytes up to which clients have been permitted to write the file. 0: the
     /// file was never opened for writing, so no data node has dirty data of it.
     pub(crate) granted_write_offset_limit: u64,
-    /// The file's past truncates, including completed ones. A client's report of a write can arrive
-    /// after a later truncate. The history caps that write's end offset, so that the file doesn't
-    /// grow again.
+    /// The file's past truncates, including completed ones, up to a maximum number. A client's
+    /// report of a write can arrive after a later truncate. The history caps that write's end
+    /// offset, so that the file doesn't grow again.
     pub(crate) past_truncates: Vec<PendingTruncate>,
-    /// When the inode was last compared with S3.
+    /// When the inode was last compared with S3, or flushed there.
     pub(crate) revalidated_at: UnixNanos,
     /// Whether the file's S3 object (`layout.backing_object`) is gone from the bucket, although the
     /// file still needs some of its bytes. Reading these bytes fails with EIO (R36).
     pub(crate) is_backing_object_lost: bool,
     /// Whether the file's unflushed data is lost, as after a failed data node was given up for
-    /// good. Such a file can't be opened (see [`crate::nodes::abandon`]).
+    /// good. Such a file can't be opened without truncating it to zero (see
+    /// [`crate::nodes::abandon`]).
     pub(crate) is_data_lost: bool,
     /// Extra bytes whose meaning depends on `kind`:
     /// - Symbolic link: the target path.
@@ -478,8 +480,8 @@ impl CommandContext<'_> {
             // nothing here.
             n.command_sequences = InodeCommandSequences::default();
         }
-        // Every change that clients can see advances the ctime, so a different ctime reliably
-        // detects a change.
+        // Every change that a client makes to an inode advances the ctime, so a different ctime
+        // reliably detects such a change.
         if n.is_new || n.ctime != n.ctime_at_load {
             n.command_sequences.advance_modification_sequence(self.change_order_sequence);
         }
@@ -562,8 +564,9 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Deletes an inode's record, removes the inode from the dirty queue and all indexes, and
-    /// updates counters and quotas.
+    /// Deletes an inode's record, removes the inode from the dirty queue and other indexes, and
+    /// updates counters and quotas. Leaves its directory entry and the records of its S3 key to the
+    /// caller.
     pub(crate) fn delete_inode_records(&mut self, mut n: LoadedInode) -> FsResult<()> {
         let id = be_bytes(n.id.0);
         if let Some((since, _)) = n.dirty_time_and_phase_at_load {

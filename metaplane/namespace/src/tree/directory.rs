@@ -219,11 +219,13 @@ impl StateReader<'_> {
     }
 
     /// Walks the path of `s3_key` from the root, and finds the first component that the namespace
-    /// treats as nonexistent. Returns the component's parent directory, and the byte offset in the
-    /// key where the component ends.
+    /// lacks. Returns the component's parent directory, and the byte offset in the key where the
+    /// component ends. A file's name also counts as missing if it is taken by an empty directory
+    /// that the file may replace.
     ///
-    /// Returns `None` if the whole path exists. Also returns `None` on reaching a directory that
-    /// isn't fully listed from S3, because lookups there check the bucket themselves.
+    /// Returns `None` if the whole path exists, or on reaching a name that is invalid or belongs to
+    /// another metadata shard. Also returns `None` on reaching a directory that isn't fully listed
+    /// from S3, because lookups there check the bucket themselves.
     pub fn first_missing_path_component(&self, s3_key: &str) -> FsResult<Option<(InodeId, usize)>> {
         let mut dir = InodeId::ROOT;
         let mut begin = 0;

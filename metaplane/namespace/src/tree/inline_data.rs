@@ -35,7 +35,7 @@ pub struct InlineDataSpaceWarning {
     /// file don't count, because the file's other records take that much space anyway.
     pub used_bytes: u64,
     /// The user who has the most file content stored in this metadata shard, and how many bytes
-    /// that is. Only small files are stored there.
+    /// that is, without the first 2 KiB of each file. Only small files are stored there.
     pub largest_user_and_bytes: Option<(UserId, u64)>,
 }
 
@@ -152,8 +152,9 @@ impl StateReader<'_> {
     /// Checks that the state machine has space to store the content of a small new file in `dir`.
     /// `charged_bytes` is the file's size without its first 2 KiB, which are free.
     ///
-    /// Fails with `TooLarge` if the file exceeds the metadata shard's limit, or the volume owner's
-    /// fair share of that limit. The client can then write the file to the data nodes instead.
+    /// Fails with `TooLarge` if the file exceeds the metadata shard's limit, the lower limit for
+    /// jobs' files, or the volume owner's fair share of either. The client can then write the file
+    /// to the data nodes instead.
     pub(crate) fn check_space_for_inline_data(
         &self,
         charged_bytes: u64,
@@ -198,8 +199,9 @@ impl StateReader<'_> {
     /// for changes that arrive after their session has ended.
     ///
     /// Programs were already told that these writes succeeded, so the limit is looser than usual.
-    /// The volume's owner may fill up to 7/8 of the space, whatever other users have stored. Only
-    /// sessions that used a token are checked.
+    /// The volume's owner may fill up to 7/8 of the space (with jobs' files, half as much),
+    /// whatever other users have stored. The caller checks this only for sessions that used a
+    /// token.
     pub(crate) fn can_store_ended_session_inline_data(
         &self,
         charged_bytes: u64,
@@ -269,7 +271,8 @@ impl CommandContext<'_> {
     }
 
     /// Marks a small file's data as lost, because its content in the state machine is damaged. The
-    /// file can't be opened any more, and its open handles get ESTALE.
+    /// file can't be opened any more without truncating it to zero, and its open handles get
+    /// ESTALE.
     pub(crate) fn mark_inline_data_lost(&mut self, mut n: LoadedInode) -> FsResult<()> {
         if n.may_hold_dirty_data()
             || matches!(n.flush_phase, FlushPhase::Sealing(_) | FlushPhase::Flushing(_))

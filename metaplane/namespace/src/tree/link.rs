@@ -245,8 +245,9 @@ impl CommandContext<'_> {
     /// Gives a file the name of one of its hard links, and deletes that link. This is needed when
     /// the file's primary name, the one stored in its inode, was removed.
     ///
-    /// Prefers a link whose S3 object is up to date, and makes that object the file's backing
-    /// object. Returns `false` if the file has no hard link.
+    /// Prefers a link whose S3 object is up to date. That object replaces the file's backing
+    /// object, unless a flush is running or the backing object is lost. Returns `false` if the file
+    /// has no hard link.
     pub(crate) fn try_promote_link_to_primary_name(
         &mut self,
         mut n: LoadedInode,
@@ -308,8 +309,10 @@ impl CommandContext<'_> {
 
     /// Recreates a hard link for a file that was imported from S3. Objects with the same `tag` in
     /// their metadata are names of one file. The first inode imported with a tag remains a regular
-    /// file, and each later inode becomes a hard link to that file. If the file has changed since
-    /// its import, the new link gets the new content.
+    /// file, and a later inode becomes a hard link to that file. If the file has changed since its
+    /// import, the new link gets the new content.
+    ///
+    /// The inode `id` stays a separate file if it is dirty, is open, or already has several names.
     pub(crate) fn restore_imported_hard_link(
         &mut self,
         id: InodeId,

@@ -116,7 +116,8 @@ impl CommandContext<'_> {
         Ok(OpOutcome::Done)
     }
 
-    /// Deletes the marker object of a directory that has entries. The directory itself stays.
+    /// Deletes the marker object of a directory that has entries, unless the directory has extended
+    /// attributes. The directory itself stays.
     fn delete_dir_marker(&mut self, mut n: LoadedInode) -> FsResult<OpOutcome> {
         self.reader().check_not_shutting_down()?;
         if !n.has_loaded_s3_attrs {

@@ -29,6 +29,7 @@ impl StateReader<'_> {
 
     /// Checks the names that an operation adds and removes. Refuses the operation if:
     /// - An affected directory is delegated to another session.
+    /// - A name is in `.ebb` or `.ebb/jobs`, or the operation would remove `.ebb`.
     /// - A name is in the temporary directory of a job that has ended (PROTOCOL R87).
     /// - It would remove or replace a volume (a directory with an owner and a quota), or a
     ///   directory above one. Volumes are defined by their paths, so these paths must stay (R114).
@@ -531,9 +532,9 @@ impl CommandContext<'_> {
         Ok(OpOutcome::Attr(attr))
     }
 
-    /// Removes an inode's directory entry, and deletes the inode if nothing else refers to it. Also
-    /// schedules the deletion of the inode's S3 object and of its data on the data nodes,
-    /// atomically with the removal of the name (I6).
+    /// Removes an inode's directory entry, and deletes the inode unless it has another name or may
+    /// still be open. With the inode, also schedules the deletion of its S3 object and of its data
+    /// on the data nodes, atomically with the removal of the name (I6).
     pub(crate) fn remove_dir_entry_and_unlink(&mut self, n: &LoadedInode) -> FsResult<OpOutcome> {
         let key = self.reader().s3_key_of_inode(n)?;
         self.delete_entry(n.parent, &n.name);
@@ -548,7 +549,8 @@ impl Inode {
     /// and changed attributes. Each end offset comes with its write generation, which shows whether
     /// a later truncate has cut the write off.
     ///
-    /// Returns whether anything changed. After an error the inode is unchanged.
+    /// Returns whether the file has grown, or the report sets the mtime or another attribute. After
+    /// an error the inode is unchanged.
     pub(crate) fn apply_write_commit(
         &mut self,
         c: &WriteCommitRequest,

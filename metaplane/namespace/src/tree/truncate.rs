@@ -92,9 +92,9 @@ impl Inode {
         }))
     }
 
-    /// Raises `write_offset_limit`, the offset up to which clients may write the file, to at least
-    /// `end`. The limit is a multiple of the 16 MiB stripe size, and at least doubles when it
-    /// rises.
+    /// Raises `granted_write_offset_limit`, the offset up to which clients may write the file, to
+    /// at least `end`. The limit is a multiple of the 16 MiB stripe size, and at least doubles when
+    /// it rises, up to the maximum file size.
     pub(crate) fn raise_granted_write_offset_limit(&mut self, end: u64) -> FsResult<()> {
         if end > FILE_BYTES_MAX {
             return Err(FsError::TooLarge);

@@ -350,8 +350,8 @@ impl JobCommandHandler<'_, '_> {
         Ok(())
     }
 
-    /// Ends the jobs that have expired, and removes up to `removals_max` files and directories of
-    /// ended jobs.
+    /// Ends the jobs that have expired, and removes up to `removals_max` (clamped to 1 to 10,000)
+    /// files and directories inside ended jobs. Deletes an ended job once its directory is empty.
     pub(crate) fn clean_up_ended_jobs(&mut self, removals_max: u32) -> FsResult<()> {
         let mut removals_left = removals_max.clamp(1, 10_000) as usize;
         for (number, job) in self.context.reader().all_jobs()? {

@@ -103,9 +103,9 @@ pub fn limiting_quota_account_id(volume: VolumeId) -> VolumeId {
     volume.owner_if_job_volume().map_or(volume, VolumeId::all_jobs_pseudo_volume)
 }
 
-/// Returns the ids of the quotas that an inode in `volume` counts toward. The first is the volume's
-/// own quota. A job's temporary directory is a volume too, and its inodes also count toward a quota
-/// that all jobs of the same user share.
+/// Returns the ids of the quotas that an inode in `volume` counts toward: none outside of all
+/// volumes. The first is the volume's own quota. A job's temporary directory is a volume too, and
+/// its inodes also count toward a quota that all jobs of the same user share.
 pub(crate) fn charged_quota_account_ids(volume: VolumeId) -> impl Iterator<Item = VolumeId> {
     let of_jobs = volume.owner_if_job_volume().map(VolumeId::all_jobs_pseudo_volume);
     (volume != VolumeId::NONE).then_some(volume).into_iter().chain(of_jobs)
@@ -186,8 +186,9 @@ impl StateReader<'_> {
         answer
     }
 
-    /// Whether a volume is close to its quota. Its directories must then not be delegated to
-    /// clients, so that the leader checks each create against the quota.
+    /// Whether a volume is close to its quota, or has reached its limit of unlinked files that are
+    /// still open. Its directories must then not be delegated to clients, so that the leader checks
+    /// each create against the quota.
     pub fn is_volume_nearly_full(&self, volume: VolumeId) -> bool {
         self.check_quota_headroom(volume, NEARLY_FULL_HEADROOM.names, NEARLY_FULL_HEADROOM.bytes, 0)
             .is_err()
@@ -206,7 +207,9 @@ impl StateReader<'_> {
             .any(|account| account.is_ok_and(|a| a.limits.bytes != u64::MAX))
     }
 
-    /// Checks that the quota of a directory's volume has room for more `names` and `bytes`.
+    /// Checks that the quota of a directory's volume has room for more `names` and `bytes`. Returns
+    /// `Again` if the room is only taken by delegations or by unlinked files that are still open,
+    /// or if there are too many such files.
     pub(crate) fn check_quota_for_adding_to_dir(
         &self,
         dir: &Inode,
@@ -318,9 +321,9 @@ impl StateReader<'_> {
     /// Builds the signed permission with which a client reads or writes a file on the data nodes.
     /// `end` is the offset up to which the client wants to write.
     ///
-    /// If the volume has a byte quota, the permission reaches only to `end` or to the file's size,
-    /// whichever is larger. This offset is rounded up to a multiple of 16 MiB. A higher
-    /// `write_offset_limit` of the inode is ignored.
+    /// If the volume has a byte quota, a permission to write reaches at most to `end` or to the
+    /// file's size, whichever is larger. This offset is rounded up to a multiple of 16 MiB. A
+    /// higher `granted_write_offset_limit` of the inode is ignored.
     pub(crate) fn make_access_grant_within_quota(
         &self,
         n: &Inode,

@@ -169,7 +169,8 @@ impl SharedCacheLeases {
         self.has_no_leases_or_waiters.load(Ordering::SeqCst)
     }
 
-    /// Whether any client has a lease on the inode.
+    /// Whether any client may cache the inode: it has a lease on the inode, or a kernel cache grace
+    /// period.
     pub fn is_cached_by_any_client(&self, inode: InodeId) -> bool {
         self.tables_guard().cache_leases.is_cached_by_any_client(inode)
     }
@@ -312,8 +313,9 @@ impl SharedCacheLeases {
             || self.tables_guard().cache_leases.has_no_pending_invalidation(inode)
     }
 
-    /// Grants a session a lease to cache these inodes. No command may be applied between reading
-    /// the inodes for the client and this call.
+    /// Grants a session a lease to cache these inodes. Returns `None` if the client's cache lease
+    /// isn't valid, or if a limit is reached. No command may be applied between reading the inodes
+    /// for the client and this call.
     pub fn grant(&self, session: SessionId, inodes: &[InodeId]) -> Option<CacheLease> {
         self.with_locked_tables(|s| s.grant(session, inodes))
     }
@@ -412,7 +414,8 @@ impl SharedCacheLeases {
         });
     }
 
-    /// Whether a session caches metadata.
+    /// Whether the lease table has an entry for the session. Also returns `false` while no client
+    /// at all caches anything.
     pub fn has_client(&self, session: SessionId) -> bool {
         !self.has_no_leases_or_waiters() && self.tables_guard().cache_leases.has_client(session)
     }
@@ -503,7 +506,7 @@ impl SharedCacheLeases {
         }
         let call: Arc<Notify> = Arc::default();
         // A session may have an older watch call (long poll) still waiting here. Only the latest
-        // call gets the recalls, so the older one is woken and returns.
+        // call gets the recalls of cached inodes, so the older one is woken and returns.
         if let Some(before) =
             self.tables_guard().watch_call_wakers.insert(session, Arc::clone(&call))
         {

@@ -201,9 +201,11 @@ impl OpenLeaseTable {
 
     /// Returns `true` if an unlinked file may be deleted, because no session has it open for
     /// reading under a lease. An unlinked file gets no new leases, so the answer stays true.
+    /// Returns `false` for every file while some session may still have leases from an earlier
+    /// leader.
     ///
-    /// If the file has such leases, queues their recalls, and calls `wake` for each session whose
-    /// recall is new.
+    /// If the file has leases from this leader, queues their recalls, and calls `wake` for each
+    /// session whose recall is new.
     pub fn recall_leases_and_check_deletable(
         &mut self,
         inode: InodeId,
@@ -222,9 +224,9 @@ impl OpenLeaseTable {
         false
     }
 
-    /// Returns the open files whose leases a session must return, each with its lease number, and
-    /// marks these recalls as sent. If the client still uses such a file, it first repeats the open
-    /// as a Raft command, which keeps the file from being deleted.
+    /// Returns up to `RECALLS_PER_REPLY_MAX` open files whose leases a session must return, each
+    /// with its lease number, and marks these recalls as sent. If the client still uses such a
+    /// file, it first repeats the open as a Raft command, which keeps the file from being deleted.
     pub fn next_recalls_to_send(&mut self, session: SessionId) -> Vec<(InodeId, u64)> {
         let Some(leases) = self.sessions.get_mut(&session) else { return Vec::new() };
         let first = leases.recall_state_by_inode.iter_mut().take(RECALLS_PER_REPLY_MAX);

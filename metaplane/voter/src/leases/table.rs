@@ -439,9 +439,9 @@ impl CacheLeaseTable {
         exempt_dirs_with_cache_epoch.iter().any(is_current).then_some(session)
     }
 
-    /// Returns the inodes that `session` must still drop from its cache, and marks these recalls as
-    /// sent. Also returns the serial number of the last recall that was sent, which the client uses
-    /// to confirm them all.
+    /// Returns up to `RECALLS_PER_REPLY_MAX` inodes that `session` must still drop from its cache,
+    /// and marks these recalls as sent. Also returns the number of the last recall that was sent,
+    /// which the client uses to confirm them all.
     pub fn next_recalls_and_last_number(
         &mut self,
         session: SessionId,
@@ -596,12 +596,13 @@ impl CacheLeaseTable {
         waits
     }
 
-    /// Queues a recall of these inodes for every client that caches them. The recalls belong to the
-    /// invalidation that the caller creates next, with `begin_invalidation`.
+    /// Queues a recall of these inodes for every client that caches them, unless `exemption` spares
+    /// the client or its cache lease has expired. The recalls belong to the invalidation that the
+    /// caller creates next, with `begin_invalidation`.
     ///
     /// Returns the number of recalls, and perhaps a deadline. Until that deadline, some client's
     /// kernel may still cache one of the inodes without a lease. The kernel of the command's sender
-    /// doesn't count.
+    /// doesn't count, as long as the sender waits for the reply.
     fn queue_lease_recalls(
         &mut self,
         inodes: impl Iterator<Item = InodeId>,

@@ -37,8 +37,8 @@ impl FastComparableKey {
 struct KeyChange {
     /// The key's new value, or `None` if the key was removed (a tombstone).
     value: Option<Vec<u8>>,
-    /// Whether the key exists in no older layer of changes and not on disk, so that removing it
-    /// needs no tombstone.
+    /// Whether the key is known to exist in no older layer of changes and not on disk, so that
+    /// removing it needs no tombstone.
     is_key_new: bool,
 }
 
@@ -99,7 +99,8 @@ impl Memtable {
     }
 
     /// Records a key's new value in this memtable, or with `None` its removal. `is_key_new` says
-    /// that neither an older memtable nor the disk has the key.
+    /// that neither an older memtable nor the disk has the key. It is ignored if this memtable
+    /// already has an entry for the key.
     pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>, is_key_new: bool) {
         let length = |value: Option<&[u8]>| value.map_or(0, <[u8]>::len);
         if let Some(old) = self.rows.get_mut(key) {

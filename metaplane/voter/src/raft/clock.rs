@@ -2,7 +2,7 @@
 //!
 //! Raft log entries carry this clock's time. Ages and deadlines are measured with it: how long data
 //! has been dirty, until when S3 may still execute an unanswered request, and when a job expires.
-//! So the clock never goes back, and a wall clock that is briefly wrong doesn't move it.
+//! So the clock never goes back, and a wall clock that is briefly far off doesn't make it jump.
 //!
 //! The clock advances with the system's monotonic clock, and adapts to the wall clock:
 //! - If the wall clock is up to a second ahead, this clock follows at once.

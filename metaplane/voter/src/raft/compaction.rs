@@ -2,12 +2,13 @@
 //!
 //! A snapshot has the whole state, so frequent snapshots of a large namespace would cost more than
 //! the log. Therefore a snapshot is due when the log has grown by the size of the last snapshot.
-//! Then log and snapshots together write at most twice as much as the log alone, for any size of
-//! the state. (Redis rewrites its append-only file at 100 % growth in the same way.)
+//! Then log and snapshots together write about twice as much as the log alone, until the state is
+//! so large that the caps below apply. (Redis rewrites its append-only file at 100 % growth in the
+//! same way.)
 //!
 //! The amount of log between two snapshots is called an *interval*. It is capped by
 //! [`LOG_BYTES_BETWEEN_SNAPSHOTS_MAX`] and [`LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX`], so the log is
-//! always bounded (invariant I9).
+//! bounded as long as the disk has room for a snapshot (invariant I9).
 //!
 //! Of the entries that a snapshot covers, every voter keeps the newest few. A leader also keeps up
 //! to two intervals of entries that a follower lacks. That is enough for a follower that receives
@@ -15,7 +16,7 @@
 //! log grows by less than another interval during the transfer.
 //!
 //! When the disk's free space is at or near its reserve, the log must stop growing. Then a snapshot
-//! is due as soon as it frees space, and a mostly empty state database file is rewritten.
+//! is due as soon as it frees enough space, and a mostly empty state database file is rewritten.
 
 use super::Raft;
 use super::log::{LogSize, LogStore};

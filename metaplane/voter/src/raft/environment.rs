@@ -19,8 +19,8 @@ pub struct RaftTuning {
     pub heartbeat_interval_ms: u64,
     /// A follower without a heartbeat for a random time in this range stands for election.
     pub election_timeout_range_ms: (u64, u64),
-    /// Maximum time in ms for which the state machine's applied changes stay only in memory before
-    /// they are written to its database file.
+    /// How long after an entry is applied, in ms, a background task writes the state machine's
+    /// in-memory changes to its database file. Many changes cause an earlier write.
     pub state_db_persist_interval_ms: u64,
     /// How much the log grows before the next snapshot, in percent of the last snapshot's size.
     pub snapshot_at_log_growth_percent: u64,

@@ -208,7 +208,8 @@ impl KvRead for StateKvWriter<'_> {
 
 impl StateKvWriter<'_> {
     /// Notes that the current command changes the inode to which the record `key` belongs, so that
-    /// the inode is recalled from clients' caches. Call this before the record is written.
+    /// the inode is recalled from clients' caches. A change that clients can't see may be left out.
+    /// Call this before the record is written.
     fn track_key_write(&mut self, key: &[u8], value: &[u8], is_new: bool) {
         let Some(footprint) = &mut self.accessed_inodes else { return };
         let Some(inode) = footprint::inode_of_record_key(key) else { return };

@@ -101,8 +101,8 @@ pub struct AppliedEntry {
     /// The state machine's reply to each command of the entry, in order.
     pub replies: Vec<CommandReply>,
     /// For each item of `replies`, the invalidations of clients' caches that must complete before
-    /// that reply is sent. Empty if no reply has to wait. This field is local to the leader and
-    /// isn't serialized.
+    /// that reply is sent. May be empty if no reply has to wait. This field is local to the leader
+    /// and isn't serialized.
     pub invalidation_ids_per_command: Vec<crate::leases::PendingInvalidationIds>,
 }
 

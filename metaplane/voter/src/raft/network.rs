@@ -45,8 +45,8 @@ const SNAPSHOT_FRAGMENT_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// snapshot's last piece grows accordingly, because its reply comes only after the installation.
 const ASSUMED_SNAPSHOT_INSTALL_BYTES_PER_S: u64 = 8 << 20;
 /// The timeout for connecting to a voter, and again for asking its identity, in
-/// `fetch_peer_identity`. That function is used when a Raft group is created or a voter is added.
-/// Raft's own messages have other timeouts.
+/// `fetch_peer_identity`. That function is used when a server chooses its voter id, when a Raft
+/// group is created, and when a voter is added. Raft's own messages have other timeouts.
 const IDENTITY_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 type RaftRpcError = RPCError<TypeConfig>;
@@ -361,7 +361,8 @@ impl PeerClient {
         }
     }
 
-    /// Takes the connection for large messages. The caller puts it back, unless a call fails.
+    /// Takes the connection for large messages, or opens a new one. `send_append` puts it back
+    /// after a successful call. After a failure or a snapshot, the connection is dropped.
     async fn take_bulk_connection(&mut self) -> Result<BulkConnection, RaftRpcError> {
         if let Some(bulk) =
             self.bulk_connection.take().filter(|bulk| !bulk.connection.link.is_closed())

@@ -40,12 +40,13 @@ const ENTRIES_IN_FLIGHT_MAX: usize = 4;
 /// subject to the byte limits below.
 const SMALL_COMMAND_BYTES_MAX: usize = 4 << 10;
 /// Maximum total bytes of large commands that are in the proposal queue or in flight in Raft. A
-/// further large command waits outside of the queue, so that small commands can pass it.
+/// further large command waits outside of the queue, so that small commands can pass it. Commands
+/// that import S3 listings have a separate budget of the same size.
 const LARGE_COMMAND_BYTES_IN_FLIGHT_MAX: usize = 2 << 20;
-/// Maximum total bytes of all pending commands above [`SMALL_COMMAND_BYTES_MAX`], including those
-/// that aren't admitted to the proposal queue yet. Further large commands are refused, which bounds
-/// memory (invariant I9). Even a slow link commits this much before the clients time out and send
-/// their commands again.
+/// Maximum total bytes of pending commands above [`SMALL_COMMAND_BYTES_MAX`], including those that
+/// aren't admitted to the proposal queue yet. Further large commands are refused, which bounds
+/// memory (invariant I9). Commands that import S3 listings are exempt. Even a slow link commits
+/// this much before the clients time out and send their commands again.
 const LARGE_COMMAND_BACKLOG_BYTES_MAX: usize = 32 << 20;
 
 /// Why a command failed.
@@ -110,14 +111,16 @@ impl ReplyChannel {
     }
 }
 
-/// Whether a command has more than `SMALL_COMMAND_BYTES_MAX` bytes. The total size of such commands
-/// is limited, so `Proposer::submit` may delay or refuse them.
+/// Whether a command's variable payload, such as file data or an S3 listing, has more than
+/// `SMALL_COMMAND_BYTES_MAX` bytes. The total size of such commands is limited, so
+/// `Proposer::submit` may delay or refuse them.
 pub fn is_large_command(command: &Command) -> bool {
     variable_payload_bytes(command) > SMALL_COMMAND_BYTES_MAX
 }
 
-/// Returns the size in bytes of a command whose size depends on clients: file data, S3 listings,
-/// and subtrees that move between metadata shards. Other commands count as 0.
+/// Returns the size in bytes of a command whose size depends on clients: file data, change batches,
+/// extended attributes, S3 listings, and subtrees that move between metadata shards. Other commands
+/// count as 0.
 fn variable_payload_bytes(command: &Command) -> usize {
     match command {
         Command::Client { op: Op::Batch(batch), .. } => {
@@ -147,8 +150,8 @@ struct RaftEntrySubmitter {
 pub struct Proposer {
     entry_submitter: RaftEntrySubmitter,
     queue: mpsc::Sender<(Command, ReplyChannel)>,
-    /// The total bytes of all commands above [`SMALL_COMMAND_BYTES_MAX`] that were submitted and
-    /// have no outcome yet.
+    /// The total bytes of the commands above [`SMALL_COMMAND_BYTES_MAX`] that were submitted and
+    /// have no outcome yet. Commands that import S3 listings don't count.
     large_command_backlog_bytes: Arc<AtomicUsize>,
     /// A semaphore with [`LARGE_COMMAND_BYTES_IN_FLIGHT_MAX`] permits. A large command takes one
     /// permit per byte before it may enter `queue`, and keeps them until it has an outcome.
@@ -184,7 +187,8 @@ impl Proposer {
 
     /// Waits until a large command fits under [`LARGE_COMMAND_BYTES_IN_FLIGHT_MAX`] and may enter
     /// the proposal queue. Returns `None`, which refuses the command, if the pending large commands
-    /// have already reached [`LARGE_COMMAND_BACKLOG_BYTES_MAX`].
+    /// have already reached [`LARGE_COMMAND_BACKLOG_BYTES_MAX`]. A command that imports an S3
+    /// listing is never refused.
     async fn admit_large_command(
         &self,
         command: &Command,
@@ -216,8 +220,9 @@ impl Proposer {
         ))
     }
 
-    /// Executes a command. Returns its reply after the command was committed and applied. Dropping
-    /// the future cancels the command only if it isn't in the queue yet.
+    /// Executes a command. Returns its reply after the command was committed and applied, or the
+    /// command itself for a retry (see [`CommandReplyOrRetry`]). Dropping the future cancels the
+    /// command only if it isn't queued or proposed yet.
     pub async fn submit(&self, command: Command) -> Result<CommandReplyOrRetry, ProposeError> {
         let bytes = match variable_payload_bytes(&command) {
             ..=SMALL_COMMAND_BYTES_MAX => None,

@@ -124,7 +124,7 @@ struct SharedStateMachineStore {
     last_snapshot_size_bytes: AtomicU64,
     /// A snapshot is being built.
     is_building_snapshot: AtomicBool,
-    /// Wakes the leader's tasks after entries were applied.
+    /// Wakes the waiting tasks, such as log compaction, after entries were applied.
     entries_applied: Notify,
     /// Signalled when a write to the store has failed, so that the server can stop.
     store_failed: Notify,
@@ -434,8 +434,8 @@ impl StateStoreHandle {
         &self.shared.entries_applied
     }
 
-    /// Waits until the store has failed and can't apply or read any more, and returns the reason.
-    /// Only one task may wait here.
+    /// Waits until a write to the store's file has failed, so that the store can't apply or read
+    /// any more. Returns the reason. Only one task may wait here.
     pub(crate) async fn wait_for_fatal_error(&self) -> String {
         self.shared.store_failed.notified().await;
         self.shared.state_read_guard().fatal_error.clone().unwrap_or_default()

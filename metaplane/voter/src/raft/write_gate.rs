@@ -16,8 +16,8 @@ use tokio::sync::Notify;
 /// chosen so that this gap is shorter than a write.
 const SLOW_WRITE_THRESHOLD: Duration = Duration::from_micros(500);
 
-/// A gate that each log entry passes before it is sent to Raft. While the disk is slow, it lets one
-/// entry through at a time. Clones share the same gate.
+/// A gate that each log entry with commands passes before it is sent to Raft. While the disk is
+/// slow, it lets one entry through at a time. Clones share the same gate.
 #[derive(Clone, Debug, Default)]
 pub struct SlowDiskThrottle(Arc<SlowDiskThrottleState>);
 

@@ -20,7 +20,7 @@ const LOG_TAIL_BYTES_MAX: u64 = 2 << 20;
 const LOG_FILES_MAX: usize = 64;
 const REDACTION_PLACEHOLDER: &str = "[removed]";
 /// A setting or an environment variable is treated as a secret if its name contains one of these
-/// words.
+/// words, and doesn't end in "file".
 const SECRET_NAME_KEYWORDS: [&str; 6] =
     ["secret", "token", "password", "access_key", "credential", "signature"];
 /// The prefixes of tokens and access keys. The rest of a word after one of them is a secret.
@@ -28,8 +28,8 @@ const SECRET_PREFIXES: [&str; 5] = ["ebb1.", "EBB1", "eyJ", "AKIA", "ASIA"];
 /// Minimum length of a hexadecimal string that is redacted, because it may be the key of a cluster,
 /// a gateway, or the embedded S3 server.
 const SECRET_HEX_DIGITS_MIN: usize = 40;
-/// Minimum length of a value that is treated as a secret. Shorter values are harmless whatever
-/// their variable is called, as in `TOKENIZERS_PARALLELISM=false`.
+/// Minimum length of a value that `collect_local_secrets` treats as a secret. Shorter values are
+/// assumed to be harmless whatever their variable is called, as in `TOKENIZERS_PARALLELISM=false`.
 const SECRET_VALUE_BYTES_MIN: usize = 8;
 /// The file with the environment variables of the servers' systemd units (docs/run/OPERATIONS.md).
 const SYSTEMD_ENVIRONMENT_FILE: &str = "/etc/ebb/environment";

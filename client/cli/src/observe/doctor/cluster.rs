@@ -55,7 +55,7 @@ const ADVICE_BY_WARNING_PREFIX: [(&str, &str, Severity, &str); 7] = [
 ];
 
 /// Checks the S3 bucket: credentials, permissions, conditional requests and clock skew. Returns
-/// false if this shell has no credentials that S3 accepts.
+/// false if the check needs this shell's credentials, and the shell has none that S3 accepts.
 pub(super) async fn check_bucket(targets: &DoctorCheckTargets, findings: &mut Findings) -> bool {
     let Some(config) = &targets.bucket else {
         findings.add_ok("bucket", format!("not checked: {}", targets.bucket_skip_reason));
@@ -130,8 +130,9 @@ pub(super) async fn check_bucket(targets: &DoctorCheckTargets, findings: &mut Fi
     has_credentials
 }
 
-/// Returns a client of the metadata servers that the command line names, or else that a server's
-/// configuration file names. If a token is used, also returns the token's user.
+/// Returns a client of the metadata servers that `--cluster` names, or else that the servers'
+/// configuration files name, or else of the local cluster. If a token is used, also returns the
+/// token's user.
 fn meta_client_and_user(
     cli: &GlobalOptions,
     targets: &DoctorCheckTargets,

@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 
 /// Minimum limit of open files (`ulimit -n`) that a server needs for all its connections.
 const OPEN_FILES_LIMIT_MIN: u64 = 16_384;
-/// A disk is reported as slow if a write and its fsync take longer than this. A hard disk takes
-/// about 10 ms, and NVMe under 1 ms.
+/// A disk is reported as slow if the median time of a write and its fsync is longer than this. A
+/// hard disk takes about 10 ms, and NVMe under 1 ms.
 const SLOW_FSYNC_THRESHOLD: Duration = Duration::from_millis(50);
 /// Maximum number of fsyncs that the disk test measures. The test ends earlier after
-/// [`FSYNC_TEST_DURATION_MAX`].
+/// [`FSYNC_TEST_DURATION_MAX`], but measures at least three.
 const TEST_FSYNCS_MAX: usize = 21;
 const FSYNC_TEST_DURATION_MAX: Duration = Duration::from_secs(2);
 /// Timeout for the test of a disk. A disk that needs longer is stalled.
@@ -32,9 +32,9 @@ pub(super) fn check_machine(dirs: &[PathBuf]) -> Findings {
     check_kernel_version(release.trim(), &mut findings);
     check_io_uring_and_rlimits(&mut findings);
     if dirs.is_empty() {
-        // This machine has no data directories of servers, so it is only a client. A client needs
-        // neither a recent kernel nor io_uring, so downgrade the errors of those two checks to
-        // warnings.
+        // There are no data directories of servers to check, so assume that this machine is only a
+        // client. A client needs neither a recent kernel nor io_uring, so downgrade the errors of
+        // those two checks to warnings.
         let errors = findings.0.iter_mut().filter(|finding| finding.level == Severity::Error);
         errors.for_each(|finding| finding.level = Severity::Warning);
     }
@@ -69,7 +69,8 @@ fn check_io_uring_and_rlimits(findings: &mut Findings) {
             findings.add_error("io_uring", e, "allow it as above; a mount alone doesn't need it")
         }
     }
-    // Only the hard limits matter, because servers raise their soft limits by themselves.
+    // Only the hard limits are checked. Servers raise their soft limit of open files by themselves,
+    // but not that of locked memory.
     let hard_limit = |resource| getrlimit(resource).map_or(0, |(_, hard)| hard);
     let (files, locked) =
         (hard_limit(Resource::RLIMIT_NOFILE), hard_limit(Resource::RLIMIT_MEMLOCK));

@@ -123,7 +123,8 @@ fn describe_placement_groups(status: &ClusterStatus) -> String {
     line
 }
 
-/// Describes the state of replication in one line. Returns `None` if no data is replicated.
+/// Describes the state of replication in one line. Returns `None` if the cluster wants only one
+/// replica, and no directory has a replication policy of its own.
 fn describe_replication(status: &ClusterStatus) -> Option<String> {
     let ClusterStatus { map, replicas, min_in_sync, groups, .. } = status;
     let has_pools = map

@@ -44,7 +44,8 @@ pub(crate) struct FileBrowserEntry {
     /// The file's attributes. `None` for a directory that the user may not read, and that is listed
     /// only because it leads to a volume which the user may access.
     attr: Option<Attr>,
-    /// Number of the file's bytes that the data nodes cache. `None`: a data node didn't answer.
+    /// Number of the file's bytes that the data nodes cache. `None`: a data node didn't answer, or
+    /// `attr` is `None`.
     cached_bytes: Option<u64>,
 }
 
@@ -97,7 +98,8 @@ fn split_path(path: &str) -> Result<(Vec<Vec<u8>>, String), CliError> {
 
 impl ClusterWatcher {
     /// Checks whether the directory `path` is above the volumes that the caller's token may access.
-    /// If so, returns the token's rights, which list the paths of these volumes.
+    /// If so, returns the token's rights, which list the paths of these volumes. Always `None` for
+    /// a caller with cluster-wide rights.
     ///
     /// The user may not read such a directory, so the file browser makes up its listing from those
     /// paths.
@@ -203,7 +205,8 @@ impl ClusterWatcher {
     }
 
     /// Does the same as `ebb flush --wait`, `ebb warm` or `ebb evict`. Returns a sentence about the
-    /// outcome.
+    /// outcome. After `CACHE_OPERATION_WAIT_MAX` it returns anyway, and the operation goes on in
+    /// the background.
     pub(crate) async fn run_cache_operation(
         &self,
         action: CacheOperation,

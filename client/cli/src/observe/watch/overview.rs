@@ -36,8 +36,8 @@ fn usd_per_million_s3_requests(kind: &str) -> f64 {
     }
 }
 
-/// One point of the history charts: the cluster's state at one sample, and the rates since the
-/// previous sample.
+/// One point of the history charts: the node count and the peak of dirty bytes from one sample, and
+/// the rates since the previous sample.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct ChartPoint {
     pub(crate) at_ms: u64,

@@ -24,9 +24,10 @@ pub(crate) enum DataSafetyLevel {
     Safe,
     /// Some dirty data is still being flushed to S3, which is normal.
     Flushing,
-    /// An operator should act, but no data is at risk.
+    /// An operator should act, but no data is known to be lost or kept from reaching S3.
     Warning,
-    /// Data is lost, or can't get to S3.
+    /// Data is lost, or can't get to S3, or a server that may have data that S3 lacks doesn't
+    /// answer.
     Danger,
 }
 
@@ -113,11 +114,12 @@ impl DataSafetyReport {
         }
     }
 
-    /// Adds two warnings that only this machine can detect, for the local cluster in the directory
-    /// `cluster_dir`:
+    /// Adds two warnings that only this machine can detect, if they apply to the local cluster in
+    /// the directory `cluster_dir`:
     ///
     /// - The cluster's controller process is not running.
-    /// - The bucket is stored on a local disk, by the embedded S3 server.
+    /// - The bucket is stored on a local disk, by the embedded S3 server. This one is appended to
+    ///   `disk_loss`.
     ///
     /// Does nothing if `cluster_dir` is `None`.
     pub(crate) fn add_local_cluster_warnings(&mut self, cluster_dir: Option<&ClusterDir>) {

@@ -87,7 +87,8 @@ impl RaftLogIndex {
     pub(super) fn set_last_purged(&mut self, purged: Option<LogId>) {
         self.last_purged = purged;
     }
-    /// The bytes of all entries since the log was opened, including purged ones.
+    /// Returns the total bytes of the entries that were recovered or appended since the log was
+    /// opened. Purged entries still count, but truncated ones don't.
     pub(super) fn bytes_appended_since_open(&self) -> u64 {
         self.bytes_appended_since_open
     }
@@ -137,7 +138,8 @@ impl RaftLogIndex {
             + self.entries.partition_point(|s| s.cumulative_start_byte_offset < limit) as u64
     }
 
-    /// Appends an entry. Fails if entries before it are missing.
+    /// Appends an entry. Fails unless the entry directly follows the last one. An empty log also
+    /// accepts a later index.
     pub(super) fn append(
         &mut self,
         entry: Entry,

@@ -72,9 +72,10 @@ pub struct LogOptions {
     /// The process's shared counter of client requests in progress, which decides who writes the
     /// log.
     ///
-    /// While the count is exactly one, the task that appends an entry writes it to disk directly.
-    /// That saves the switch to the writer thread, which takes as long as a write to a fast device.
-    /// With `None`, the writer thread does all writes.
+    /// While the count is exactly one, the disk is fast and no write is queued, the task that
+    /// appends an entry writes it to disk directly. That saves the switch to the writer thread,
+    /// which takes as long as a write to a fast device. With `None`, the writer thread does all
+    /// writes.
     pub client_requests_in_progress: Option<Arc<AtomicUsize>>,
 }
 
@@ -274,7 +275,8 @@ impl LogStore {
         self.index().last_log_id()
     }
 
-    /// The bytes of all entries since the log was opened, including purged ones.
+    /// Returns the total bytes of the entries that were recovered or appended since the log was
+    /// opened. Purged entries still count, but truncated ones don't.
     pub fn bytes_appended_since_open(&self) -> u64 {
         self.index().bytes_appended_since_open()
     }
@@ -462,8 +464,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .as_ref()
             .is_some_and(|l| l.load(Ordering::Relaxed) == 1)
             && !self.slow_disk_throttle.is_disk_slow();
-        // A direct write must not overtake queued jobs. Only openraft's core task calls `append`,
-        // so no job can be queued between this check and the write.
+        // A direct write must not overtake queued jobs. Only openraft's core task changes the log,
+        // so no other change can be queued between this check and the write.
         if alone && self.unfinished_job_count.load(Ordering::Acquire) == 0 {
             self.writer
                 .lock()

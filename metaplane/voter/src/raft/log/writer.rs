@@ -1,6 +1,7 @@
-//! The thread that writes the Raft log's segment files. It takes all queued jobs (such as appends),
+//! The thread that writes the Raft log's segment files. It takes the queued jobs (such as appends),
 //! writes them as one frame, syncs once, and then completes each job (group commit). When there is
-//! a single client request and no queued job, `mod.rs` bypasses the thread and writes directly.
+//! a single client request, no queued job and a fast disk, `mod.rs` bypasses the thread and writes
+//! directly.
 //!
 //! After the first I/O error the log acknowledges nothing more, because the device's content is
 //! unknown.
