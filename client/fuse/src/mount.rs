@@ -355,7 +355,7 @@ fn mount_as_user(config: &MountConfig, path: &Path) -> io::Result<OwnedFd> {
     let source = config.source.replace('\\', "\\\\").replace(',', "\\,");
     let mode = if config.read_only { "ro" } else { "rw" };
     let others = if config.allow_other { ",allow_other" } else { "" };
-    let options = format!("fsname={source},subtype=ebb,default_permissions,{mode}{others}");
+    let options = format!("fsname={source},subtype=ebb,default_permissions,noatime,{mode}{others}");
     let out = std::process::Command::new("fusermount3")
         .args(["-o", &options, "--"])
         .arg(path)

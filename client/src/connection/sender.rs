@@ -32,6 +32,9 @@ const DELEGATION_RETURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Pause before a batch of queued metadata changes is resent, and before the next batch after a
 /// batch has failed.
 const BATCH_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Maximum number of directories that keep an unreported loss of queued changes when more changes
+/// are lost. Beyond it, only the directories of the newest loss report an error.
+const DIRS_WITH_LOST_CHANGES_MAX: usize = 100_000;
 
 impl ChangeQueueState {
     /// Returns when the next change batch should be sent to the metadata leader. `None` means now.
@@ -159,7 +162,10 @@ impl ClusterClientState {
                 state.delegations.handle_batch_reply(&later, None, sent, now);
             }
             if !dirs.is_empty() {
-                state.dirs_with_lost_changes = dirs;
+                if state.dirs_with_lost_changes.len() > DIRS_WITH_LOST_CHANGES_MAX {
+                    state.dirs_with_lost_changes.clear();
+                }
+                state.dirs_with_lost_changes.extend(dirs);
                 let first = state
                     .lost_batch_numbers
                     .as_ref()

@@ -196,6 +196,11 @@ impl WriteBuffer {
                 // The old segments (`parts`) are dropped only after the merged segment is inserted,
                 // so the journal has the bytes at every moment.
                 self.insert(first, joined, created_at);
+                // A sync waits for the segments up to some id. So the merged segment takes the
+                // lowest id of its parts, or a waiting sync would miss their bytes.
+                if let Some(merged) = self.dirty_by_offset.get_mut(&first) {
+                    merged.id = parts.iter().map(|(_, part)| part.id).fold(merged.id, u64::min);
+                }
                 grown
             }
         }
@@ -483,6 +488,21 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     const SEGMENT: usize = 64;
+
+    #[test]
+    fn a_sync_waits_for_bytes_that_a_later_write_has_merged_into_its_own() {
+        let (mut buffer, now) = (WriteBuffer::new(SEGMENT, None), Instant::now());
+        buffer.write(10, b"first", now);
+        buffer.force_send_all_segments();
+        assert_eq!(buffer.take_sendable_segments().len(), 1);
+        // These bytes can't be sent before the segment that they overlap has its reply.
+        buffer.write(10, b"synced", now);
+        let last_segment = buffer.force_send_all_segments();
+        buffer.write(8, b"later", now);
+        buffer.remove_in_flight_segment(10);
+        assert!(buffer.has_segments_up_to(last_segment), "the sync ends before its bytes are sent");
+        assert_eq!(buffer.take_sendable_segments(), [(8, Bytes::from_static(b"laterced"))]);
+    }
 
     /// A node that applies the segments in any order, and a model of the file as it was written.
     #[test]

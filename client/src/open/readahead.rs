@@ -104,7 +104,7 @@ impl ReadPatternDetector {
         }
         if forward {
             self.readahead_bytes =
-                (self.readahead_bytes * 2).clamp(2 * block_bytes, window_max.max(block_bytes));
+                (self.readahead_bytes * 2).max(2 * block_bytes).min(window_max.max(block_bytes));
         }
         self.readahead_bytes
     }

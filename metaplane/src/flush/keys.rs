@@ -95,7 +95,7 @@ struct DeleteOutcome {
 }
 
 impl DeleteOutcome {
-    fn from_known_result(s3_result: S3MutationResult) -> Self {
+    fn from_received_reply(s3_result: S3MutationResult) -> Self {
         Self { s3_result, is_reply_lost: false, cause_if_failed: FailureCause::Transient }
     }
 
@@ -107,7 +107,7 @@ impl DeleteOutcome {
         };
         Self {
             cause_if_failed,
-            ..Self::from_known_result(S3MutationResult::Failed(error.to_string()))
+            ..Self::from_received_reply(S3MutationResult::Failed(error.to_string()))
         }
     }
 }
@@ -488,7 +488,7 @@ impl Flusher {
         let PutPrecondition::IfMatch(etag) = &w.precondition else {
             // No etag is known, so an object at this key may be another program's, and must not be
             // deleted (I13). Send no request, and report `Deleted` only to end the pending delete.
-            return DeleteOutcome::from_known_result(S3MutationResult::Deleted);
+            return DeleteOutcome::from_received_reply(S3MutationResult::Deleted);
         };
         let expected = Etag::new(etag);
         let has_enforced_precondition = is_precondition_enforced_by_s3(
@@ -503,27 +503,29 @@ impl Flusher {
             // still write in between.
             match self.look_up_s3_delete_outcome(&w.key, Some(&expected)).await {
                 Ok(S3MutationResult::Failed(_)) => {}
-                Ok(settled) => return DeleteOutcome::from_known_result(settled),
+                Ok(settled) => return DeleteOutcome::from_received_reply(settled),
                 Err(FsError::S3Refused(why)) => {
-                    let failed = DeleteOutcome::from_known_result(S3MutationResult::Failed(why));
+                    let failed = DeleteOutcome::from_received_reply(S3MutationResult::Failed(why));
                     return DeleteOutcome {
                         cause_if_failed: FailureCause::RefusedChange,
                         ..failed
                     };
                 }
                 Err(e) => {
-                    return DeleteOutcome::from_known_result(S3MutationResult::Failed(
+                    return DeleteOutcome::from_received_reply(S3MutationResult::Failed(
                         e.to_string(),
                     ));
                 }
             }
             match self.s3_client_with_short_signature_ttl(&w.key, nonce).await {
                 Ok(bucket) => bucket.delete(&w.key, None).await,
-                Err(why) => return DeleteOutcome::from_known_result(S3MutationResult::Failed(why)),
+                Err(why) => {
+                    return DeleteOutcome::from_received_reply(S3MutationResult::Failed(why));
+                }
             }
         };
         let Err(e) = self.bucket_manager.s3_health.record_result(deleted) else {
-            return DeleteOutcome::from_known_result(S3MutationResult::Deleted);
+            return DeleteOutcome::from_received_reply(S3MutationResult::Deleted);
         };
         let result = match e.kind {
             ErrorKind::Ambiguous if !has_enforced_precondition => S3MutationResult::Ambiguous,
@@ -535,7 +537,7 @@ impl Flusher {
         };
         DeleteOutcome {
             is_reply_lost: e.is_ambiguous(),
-            ..DeleteOutcome::from_known_result(result)
+            ..DeleteOutcome::from_received_reply(result)
         }
     }
 

@@ -365,8 +365,8 @@ impl MetadataShardService {
 
     /// Waits until clients have sent the changes that they have queued for the inode or its
     /// subtree. To make them send, recalls all delegations in the inode's volume. Doesn't wait for
-    /// a client whose cache lease has ended. After `DELEGATION_RETURN_WAIT_MAX`, returns `Ok` even
-    /// if changes are still missing.
+    /// a client whose cache lease has ended. After `DELEGATION_RETURN_WAIT_MAX`, fails with
+    /// `Again` if changes are still missing.
     pub(crate) async fn wait_for_queued_changes(&self, inode: InodeId) -> FsResult<()> {
         let holders = self.recall_delegations_of_subtree(inode)?;
         let is_coming = |(holder, delegation_epoch): &(SessionId, u64)| {
@@ -376,8 +376,9 @@ impl MetadataShardService {
             matches!(now, Ok(Ok(Some(now))) if now == *delegation_epoch)
                 && self.voter.leases().recall_delegation(*holder, ALL_DELEGATED_DIRS_WILDCARD)
         };
-        wait_until(DELEGATION_RETURN_WAIT_MAX, || Ok(!holders.iter().any(is_coming)))
-            .await
-            .map(drop)
+        match wait_until(DELEGATION_RETURN_WAIT_MAX, || Ok(!holders.iter().any(is_coming))).await? {
+            true => Ok(()),
+            false => Err(crate::base::retry_later_error("a client is still sending its changes")),
+        }
     }
 }

@@ -363,12 +363,13 @@ async fn start_meta_server_as_voter(cli: &GlobalOptions) -> Result<u64, CliError
     let added = added.await;
     spinner.finish_and_clear();
     if let Err(e) = added {
-        // The server may have become a Raft voter in spite of the error. In that case leave it
-        // running; the operator can remove it with `ebb meta remove`.
-        let is_voter = fetch_voters_of_all_shards(&meta)
+        // The server may have become a Raft voter in spite of the error, and the group may need it
+        // for a majority. So it is stopped only if the leaders say that it is no voter. Otherwise
+        // the operator can remove it with `ebb meta remove`.
+        let is_surely_no_voter = fetch_voters_of_all_shards(&meta)
             .await
-            .is_ok_and(|all| all.iter().any(|s| s.voter.id == new.id));
-        if !is_voter {
+            .is_ok_and(|all| all.iter().all(|s| s.voter.id != new.id));
+        if is_surely_no_voter {
             remove_from_voters_file(&cluster_dir, new.id)?;
         }
         return Err(e);
