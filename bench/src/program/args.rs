@@ -6,7 +6,7 @@ use ebb_bench::engines::{Engine, Job};
 use ebb_cli::target::{GlobalOptions, parse_bytes, version};
 use std::path::PathBuf;
 
-/// Measures a running cluster, in turns with other programs on the same machine
+/// Benchmark a running cluster, and compare it with other programs
 #[derive(Parser, Debug)]
 #[command(name = "ebb-bench", bin_name = "ebb bench", version = version(), max_term_width = 100, arg_required_else_help = true)]
 pub(crate) struct Cli {
@@ -20,17 +20,17 @@ pub(crate) struct Cli {
 /// What to measure.
 #[derive(Subcommand, Debug)]
 pub(crate) enum What {
-    /// Reads and writes of chunks on the running cluster
+    /// Random reads and writes in one large file
     Chunk(Chunk),
-    /// Whole jobs through a mount point, and on a plain directory
+    /// File workloads on a mount, and on a plain directory
     Mount(Mount),
-    /// Time until a model answers: through a mount, and after a copy from S3
+    /// Time to an LLM's first answer: from a mount, and from a copy from S3
     Model(Model),
     /// Creates, stats, listings, renames and unlinks by many clients of the metadata servers
     Meta(Meta),
     /// Whole files through the client library
     Files(Files),
-    /// GETs of warm objects from the gateway, and from other S3 servers
+    /// GETs of cached objects from the gateway and other S3 servers
     Gateway(Gateway),
     /// A sort by worker processes, which exchange their data in a job
     Sort(Sort),
@@ -39,8 +39,8 @@ pub(crate) enum What {
     /// Run a minimal server of `engines`
     #[command(hide = true)]
     EngineServer(EngineServer),
-    /// A test, not a measurement: records what concurrent clients see, and looks for an order of
-    /// their calls that explains it
+    /// A test, not a measurement: record the calls of concurrent clients, and check that they are
+    /// linearizable
     History(History),
     /// Run `chunk --baseline`, and then `mount`
     All(Mount),
@@ -49,34 +49,33 @@ pub(crate) enum What {
 /// `ebb bench chunk`
 #[derive(Args, Debug)]
 pub(crate) struct Chunk {
-    /// Bytes of each request
+    /// Request sizes to measure, comma-separated
     #[arg(long, value_name = "BYTES", value_delimiter = ',', default_values = ["4KiB", "64KiB", "1MiB"], value_parser = parse_bytes)]
     pub size: Vec<u64>,
-    /// Requests in flight
+    /// Numbers of concurrent requests to measure, comma-separated
     #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [1u32, 16])]
     pub depth: Vec<u32>,
-    /// Seconds of each measurement
+    /// Duration of each measurement, in seconds
     #[arg(long, value_name = "S", default_value_t = 5)]
     pub seconds: u64,
-    /// Bytes of the test file (/.ebb-bench, removed afterwards)
+    /// Size of the test file (/.ebb-bench, removed afterwards)
     #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = parse_bytes)]
     pub file: u64,
-    /// Operations: read, write (durable on its node), write+fsync (also committed), read-dram (of
-    /// data in the nodes' memory); default: the first three
+    /// Operations to measure: read, write (durable on the data node), write+fsync (metadata
+    /// committed too), read-dram (from the nodes' memory); default: the first three
     #[arg(long, value_name = "OPERATION", value_delimiter = ',')]
     pub only: Vec<Operation>,
-    /// Number of runs; results are their medians
+    /// Number of runs; the median is reported
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
-    /// Also run fio (in --dir), iperf3 (loopback) and, for read-dram, redis-server, in turns, and
-    /// print the ratios
+    /// Compare with fio (run in --dir), iperf3 (on loopback) and, for read-dram, redis-server
     #[arg(long)]
     pub baseline: bool,
-    /// Use all server cores, not one
+    /// Send requests to all cores of the data nodes; default: to one core
     #[arg(long)]
     pub all_cores: bool,
-    /// Measure another cluster of this machine in turns, for example with another version or
-    /// other settings, and print the ratios
+    /// Compare with the local cluster in this directory, such as one with another version or other
+    /// settings
     #[arg(long, value_name = "DIR", conflicts_with = "baseline")]
     pub beside: Option<PathBuf>,
 }
@@ -90,16 +89,16 @@ pub(crate) struct Mount {
     /// Directory of another file system, for comparison
     #[arg(long, value_name = "DIR")]
     pub plain: Option<PathBuf>,
-    /// Number of runs; results are their medians
+    /// Number of runs; the median is reported
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
-    /// Bytes of the large file
+    /// Size of the file for the large-file tests
     #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = parse_bytes)]
     pub file: u64,
-    /// Number of small files
+    /// Number of files for the small-file tests
     #[arg(long, value_name = "N", default_value_t = 5000)]
     pub files: u32,
-    /// Seconds of random reads
+    /// Duration of the random-read test, in seconds
     #[arg(long, value_name = "S", default_value_t = 3)]
     pub seconds: u64,
 }
@@ -107,19 +106,21 @@ pub(crate) struct Mount {
 /// `ebb bench model`
 #[derive(Args, Debug)]
 pub(crate) struct Model {
-    /// Directory of a language model with .safetensors files, on a mount; it is evicted
+    /// Directory on a mount with a language model (.safetensors files); the benchmark evicts it
+    /// from the cache
     #[arg(value_name = "DIR")]
     pub model: PathBuf,
-    /// The same directory in the bucket, for s5cmd; `ebb env --bucket` sets its variables
+    /// S3 URL of the same directory, which s5cmd copies; `ebb env --bucket` prints the environment
+    /// variables that s5cmd needs
     #[arg(value_name = "s3://BUCKET/PREFIX")]
     pub url: String,
-    /// A Python with torch, transformers and safetensors
+    /// Python interpreter that has torch, transformers and safetensors installed
     #[arg(long, value_name = "PROGRAM", default_value = "python3")]
     pub python: PathBuf,
-    /// Servers that start at once
+    /// Numbers of model servers to start at the same time, comma-separated
     #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [1u32, 8], value_parser = clap::value_parser!(u32).range(1..=64))]
     pub servers: Vec<u32>,
-    /// Number of runs; results are their medians
+    /// Number of runs; the median is reported
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
 }
@@ -127,19 +128,20 @@ pub(crate) struct Model {
 /// `ebb bench sort`
 #[derive(Args, Debug)]
 pub(crate) struct Sort {
-    /// Number of processes. Each one has a part for each other one
+    /// Number of worker processes in each of the sort's two stages
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=128))]
     pub workers: u64,
     /// Bytes to sort, 1MiB or more; rounded up to a power of two
     #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = parse_bytes)]
     pub size: u64,
-    /// Number of runs; results are their medians
+    /// Number of runs; the median is reported
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
-    /// Also sort through redis-server, in turns
+    /// Compare with a sort that exchanges its data through redis-server
     #[arg(long)]
     pub baseline: bool,
-    /// Also sort through this bucket, below .ebb/, with the AWS_* environment (`ebb env --bucket`)
+    /// Compare with a sort that exchanges its data through this bucket, below .ebb/; uses the AWS_*
+    /// environment variables (see `ebb env --bucket`)
     #[arg(long, value_name = "s3://BUCKET[/PREFIX]")]
     pub bucket: Option<String>,
 }
@@ -150,20 +152,20 @@ pub(crate) struct Meta {
     /// Number of clients, each with a session, a connection and a directory of its own
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub clients: u32,
-    /// Files per client
+    /// Number of files that each client creates
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub files: u32,
-    /// Number of runs; results are their medians
+    /// Number of runs; the median is reported
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
-    /// First load this many file names, to measure in a large namespace. Use a new cluster: the
-    /// names stay, and have no objects in the bucket
+    /// First add this many files, to measure in a large namespace. Use a new cluster: the files
+    /// stay, and have no objects in the bucket
     #[arg(long, value_name = "FILES", default_value_t = 0)]
     pub known: u64,
     /// Also fill one directory with this many entries, and list it
     #[arg(long, value_name = "ENTRIES", default_value_t = 0)]
     pub entries: u32,
-    /// Also do the same with system calls in the cluster's directory, and with Redis, in turns
+    /// Compare with Redis, and with the local file system that holds the cluster's directory
     #[arg(long)]
     pub baseline: bool,
 }
@@ -171,19 +173,20 @@ pub(crate) struct Meta {
 /// `ebb bench files`
 #[derive(Args, Debug)]
 pub(crate) struct Files {
-    /// Bytes of each file
+    /// File sizes to measure, comma-separated
     #[arg(long, value_name = "BYTES", value_delimiter = ',', default_values = ["1KiB", "1MiB", "16MiB"], value_parser = parse_bytes)]
     pub size: Vec<u64>,
-    /// Number of clients, each with a session and a directory of its own
+    /// Numbers of clients to measure, comma-separated; each client has its own session and
+    /// directory
     #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [1u32, 16], value_parser = clap::value_parser!(u32).range(1..=256))]
     pub clients: Vec<u32>,
-    /// Seconds of each measurement
+    /// Duration of each measurement, in seconds
     #[arg(long, value_name = "S", default_value_t = 3)]
     pub seconds: u64,
-    /// Number of runs; results are their medians
+    /// Number of runs; the median is reported
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
-    /// Also measure a Redis server, in turns
+    /// Compare with SET and GET on a Redis server
     #[arg(long)]
     pub baseline: bool,
 }
@@ -191,19 +194,19 @@ pub(crate) struct Files {
 /// `ebb bench gateway`
 #[derive(Args, Debug)]
 pub(crate) struct Gateway {
-    /// Bytes of each object, and connections
+    /// Workloads to measure, comma-separated: object size and number of connections
     #[arg(long, value_name = "BYTES:N", value_delimiter = ',', default_values = ["4KiB:1", "4KiB:32", "1MiB:32", "64MiB:8"], value_parser = parse_job)]
     pub job: Vec<Job>,
-    /// Also measure these S3 servers, in turns, with the AWS_* environment
+    /// Compare with these S3 servers, using the credentials in the AWS_* environment variables
     #[arg(long, value_name = "http://HOST:PORT", value_delimiter = ',', requires = "bucket")]
     pub beside: Vec<String>,
-    /// Their bucket
+    /// Bucket to use on the servers given with --beside
     #[arg(long, value_name = "s3://BUCKET[/PREFIX]")]
     pub bucket: Option<String>,
-    /// Seconds of each measurement
+    /// Duration of each measurement, in seconds
     #[arg(long, value_name = "S", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=600))]
     pub seconds: u64,
-    /// Number of runs; results are their medians
+    /// Number of runs; the median is reported
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
 }
@@ -211,23 +214,24 @@ pub(crate) struct Gateway {
 /// `ebb bench engines`
 #[derive(Args, Debug)]
 pub(crate) struct Engines {
-    /// Bytes of each request (up to 1 MiB) and requests in flight
+    /// Workloads to measure, comma-separated: request size (up to 1 MiB) and number of concurrent
+    /// requests
     #[arg(long, value_name = "BYTES:N", value_delimiter = ',', default_values = ["1MiB:16", "4KiB:32"], value_parser = parse_job)]
     pub job: Vec<Job>,
-    /// Number of connections
+    /// Number of connections over which the requests are spread
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub connections: u32,
-    /// Seconds of each measurement
+    /// Duration of each measurement, in seconds
     #[arg(long, value_name = "S", default_value_t = 5)]
     pub seconds: u64,
-    /// Bytes of each of the two test files (/.ebb-bench-engines, and one in --dir; removed
+    /// Size of each of the two test files (/.ebb-bench-engines, and one in --dir; removed
     /// afterwards)
     #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = parse_bytes)]
     pub file: u64,
-    /// Number of runs; results are their medians
+    /// Number of runs; the median is reported
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
-    /// Don't measure the minimal servers without checksums
+    /// Skip the extra measurements in which the minimal servers compute no checksums
     #[arg(long)]
     pub checksums_only: bool,
 }
@@ -235,38 +239,41 @@ pub(crate) struct Engines {
 /// `ebb bench history`
 #[derive(Args, Debug)]
 pub(crate) struct History {
-    /// Seconds that the clients work
+    /// How long the clients run, in seconds
     #[arg(long, value_name = "S", default_value_t = 10)]
     pub seconds: u64,
-    /// Clients that use the client library, each with a session of its own
+    /// Number of clients that use the client library, each with its own session
     #[arg(long, value_name = "N", default_value_t = 4)]
     pub clients: u32,
-    /// Clients that send a request to the next metadata server if the first one doesn't reply soon
+    /// Number of hedging clients, which also send a request to the next metadata server if the
+    /// first is slow to reply
     #[arg(long, value_name = "N", default_value_t = 4)]
     pub hedging: u32,
-    /// Readers at each metadata server, whether it leads or not
+    /// Number of read-only clients for each metadata server, leader or not
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub readers: u32,
-    /// Metadata servers for the hedging clients and readers; default: those of the cluster
+    /// Metadata servers that the hedging and read-only clients connect to, comma-separated;
+    /// default: the cluster's
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     pub voters: Vec<String>,
-    /// Number of trees; each one is checked separately
+    /// Number of directory trees that the clients work in; each is checked separately
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub trees: u32,
-    /// Number of names in a directory
+    /// Number of different file names that the clients use in each directory
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=100))]
     pub names: u16,
     /// Seed of the clients' random choices (their timing still varies); default: random
     #[arg(long, value_name = "N")]
     pub seed: Option<u64>,
-    /// File for the history, with a JSON document per line; an empty file is made when the clients
-    /// begin
+    /// Save the recorded calls to this file, as JSON lines; it is created empty when the clients
+    /// start
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
-    /// Only check this recorded history; needs no cluster
+    /// Only check the calls in this file, saved earlier with --out; needs no cluster
     #[arg(long, value_name = "FILE")]
     pub check: Option<PathBuf>,
-    /// Search at most this many configurations of a tree
+    /// Maximum number of search states for each directory tree; at the limit, the check's result is
+    /// unknown
     #[arg(long, value_name = "N", default_value_t = 4_000_000)]
     pub limit: usize,
 }

@@ -82,7 +82,7 @@ pub(crate) enum Command {
     /// Give a directory an owner and a quota, and share it
     #[command(subcommand)]
     Volume(users::volume::VolumeCommand),
-    /// Make a token, with which a user reaches their volumes
+    /// Make a token for access to a user's volumes
     #[command(subcommand)]
     Token(users::token::TokenCommand),
     /// Show the bill for storage and cache, by user, volume and job
@@ -134,7 +134,7 @@ pub(crate) enum Command {
     Doctor(observe::doctor::DoctorArgs),
     /// Print the script with which a shell completes commands
     Completions {
-        /// The shell
+        /// Shell to print the completion script for
         shell: clap_complete::Shell,
     },
     /// Write the man pages

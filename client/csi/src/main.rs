@@ -46,25 +46,26 @@ enum Command {
     Node {
         #[command(flatten)]
         common: CommonArgs,
-        /// This machine's name in Kubernetes
+        /// Name of the Kubernetes node that this plugin runs on
         #[arg(long)]
         machine: String,
-        /// The kubelet's directory, at the same path as on the host
+        /// The kubelet's root directory, which must have the same path in this container as on the
+        /// host
         #[arg(long, default_value = "/var/lib/kubelet")]
         kubelet: PathBuf,
-        /// File with the secret by which the plugin recognises the mounter
+        /// File with the shared secret that authenticates the mounter to this node plugin
         #[arg(long)]
         secret_file: PathBuf,
-        /// A seccomp profile to install for the kubelet, under its own name
+        /// Seccomp profile to copy into the kubelet's seccomp directory, keeping its file name
         #[arg(long)]
         seccomp: Option<PathBuf>,
     },
-    /// Serve the mounts that the plugin hands over
+    /// Serve the node plugin's FUSE mounts
     Mounter {
-        /// This pod's emptyDir volume, whose name must be `ebb-mounter`
+        /// Path of this pod's emptyDir volume, which must be named `ebb-mounter`
         #[arg(long)]
         directory: PathBuf,
-        /// File with the secret by which the plugin recognises this program
+        /// File with the shared secret that authenticates this mounter to the node plugin
         #[arg(long)]
         secret_file: PathBuf,
     },
@@ -72,13 +73,13 @@ enum Command {
 
 #[derive(Args)]
 struct CommonArgs {
-    /// The driver's name
+    /// Name of the CSI driver in Kubernetes
     #[arg(long, default_value = "csi.ebbtide.dev")]
     name: String,
     /// The Unix socket to listen on
     #[arg(long)]
     socket: PathBuf,
-    /// The metadata servers, with commas
+    /// Addresses (HOST:PORT) of the metadata servers, comma-separated
     #[arg(long, env = "EBB_CLUSTER")]
     cluster: String,
     /// File with the cluster key

@@ -3,10 +3,10 @@
 //! An upload stores its parts in up to two unnamed temporary files, so that no two requests write
 //! the same bytes:
 //!
-//! - The *in-place file* has part n at n − 1 times the length of the first part. That is normally
-//!   the part's offset in the finished object.
-//! - The *overflow file* gets each part that is too long for its place in the in-place file, or
-//!   whose part number was uploaded before. These parts are appended.
+//! - The *in-place file* (`final_offset_parts_file`) has part n at n − 1 times the length of the
+//!   first part. That is normally the part's offset in the finished object.
+//! - The *overflow file* (`misplaced_parts_file`) gets each part that is too long for its place in
+//!   the in-place file, or whose part number was uploaded before. These parts are appended.
 
 use crate::access::Caller;
 use crate::keys::ObjectPath;
@@ -59,7 +59,7 @@ pub(crate) struct UploadedPart {
 
 /// Assigns each part of a multipart upload a byte range in one of the upload's two temporary files.
 /// A part goes into the in-place file, at its expected offset in the object, if possible. Otherwise
-/// the part is appended to the overflow file. No I/O.
+/// the part is appended to the overflow file (`misplaced_parts_file`). No I/O.
 #[derive(Debug, Default)]
 pub(crate) struct PartFileOffsetAllocator {
     /// The numbers of the parts that were already given their expected offset in the object. If a
@@ -69,8 +69,8 @@ pub(crate) struct PartFileOffsetAllocator {
     /// The highest end offset assigned so far in the multipart upload's in-place file: the
     /// temporary file that has parts at their expected offsets in the object.
     pub(crate) final_offset_parts_end: u64,
-    /// The next free offset in the multipart upload's overflow file: the temporary file for the
-    /// parts that can't be written at their offset in the object.
+    /// The next free offset in the multipart upload's `misplaced_parts_file`: the temporary file
+    /// for the parts that can't be written at their offset in the object.
     misplaced_parts_end: u64,
 }
 
@@ -80,7 +80,7 @@ impl PartFileOffsetAllocator {
     ///
     /// The part goes to the offset `(number - 1) * expected_part_bytes` of the upload's first
     /// temporary file, if that size is known, the part fits there, and that range is unused.
-    /// Otherwise the part is appended to a second temporary file, the overflow file.
+    /// Otherwise the part is appended to a second temporary file, `misplaced_parts_file`.
     pub(crate) fn assign_file_and_offset(
         &mut self,
         number: u16,

@@ -387,9 +387,9 @@ pub struct CoreStats {
     /// An estimate of how many of the bytes that missed the cache would have been hits, if the
     /// cluster had one more data node with the same capacity as this one.
     pub ghost_bytes: u64,
-    /// Total time that requests have waited for this data node thread (core), in ms. It is counted
-    /// only while the thread is saturated: a thread with idle time keeps no request waiting for
-    /// long.
+    /// An estimate of the total time that requests have waited for this data node thread (core), in
+    /// ms: one average iteration of the event loop per request. It is counted only while the thread
+    /// is saturated, that is, idle for at most a tenth of the time.
     pub wait_ms: u64,
     /// Total time during which the device was saturated, in ms. Saturated means that 16 or more
     /// reads and writes were outstanding.

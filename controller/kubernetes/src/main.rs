@@ -30,10 +30,10 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 #[derive(Parser)]
 #[command(version)]
 struct Cli {
-    /// The StatefulSet of the data nodes, in this pod's namespace; also the Lease's name
+    /// Name of the data nodes' StatefulSet in this pod's namespace, and of the controller's Lease
     #[arg(long)]
     set: String,
-    /// The metadata servers, with commas
+    /// Addresses (HOST:PORT) of the metadata servers, comma-separated
     #[arg(long, env = "EBB_CLUSTER")]
     cluster: String,
     /// File with the cluster key

@@ -40,16 +40,16 @@ const WARNING_EVENTS_MAX: usize = 64;
 /// in effect until then.
 #[derive(Args, Debug)]
 pub(crate) struct Settings {
-    /// A fixed number of data nodes; without it, the load decides
+    /// Fixed number of data nodes; default: scale with the load
     #[arg(long)]
     nodes: Option<u32>,
-    /// Minimum number of data nodes, if the load decides
+    /// Minimum number of data nodes when scaling with the load
     #[arg(long)]
     min: u32,
-    /// Maximum number of data nodes, if the load decides
+    /// Maximum number of data nodes when scaling with the load
     #[arg(long)]
     max: u32,
-    /// Bytes of a node's store
+    /// Storage capacity of each data node, in bytes
     #[arg(long)]
     node_bytes: u64,
 }

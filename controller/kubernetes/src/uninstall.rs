@@ -15,13 +15,14 @@ const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 pub(crate) struct Settings {
-    /// The labels of the servers' claims
+    /// Label selector for the servers' PersistentVolumeClaims, which are deleted
     #[arg(long)]
     selector: String,
-    /// Seconds without progress after which the hook fails
+    /// Fail after this many seconds without progress
     #[arg(long)]
     timeout: u64,
-    /// Seconds after which the hook fails in any case: it must not succeed after Helm has given up
+    /// Fail after this many seconds in total; keep it below Helm's timeout, so that nothing is
+    /// deleted after Helm has given up
     #[arg(long)]
     deadline: u64,
 }

@@ -23,7 +23,7 @@ pub struct GlobalOptions {
     #[arg(long, global = true, env = "EBB_DIR", hide_env_values = true)]
     #[arg(value_name = "DIR", value_parser = maybe_empty_path_parser())]
     pub dir: Option<PathBuf>,
-    /// Metadata servers of another cluster, with commas
+    /// A cluster's metadata servers, comma-separated
     #[arg(
         long,
         global = true,
@@ -36,7 +36,7 @@ pub struct GlobalOptions {
     #[arg(long, global = true, env = "EBB_KEY_FILE", hide_env_values = true)]
     #[arg(value_name = "FILE", value_parser = maybe_empty_path_parser())]
     pub key_file: Option<PathBuf>,
-    /// File with a user's token, in place of the key; EBB_TOKEN may have the token itself
+    /// File with a user's token, used instead of the cluster key; default: the token in EBB_TOKEN
     #[arg(long, global = true, env = "EBB_TOKEN_FILE", hide_env_values = true)]
     #[arg(value_name = "FILE", value_parser = maybe_empty_path_parser())]
     pub token_file: Option<PathBuf>,

@@ -22,7 +22,8 @@ pub(crate) struct BucketOptions {
     /// Write nothing to the bucket; any number of such clusters can share it
     #[arg(long, conflicts_with = "steal_bucket")]
     read_only: bool,
-    /// Encryption of new objects: AES256 (SSE-S3), aws:kms, aws:kms:dsse, or none: the bucket's
+    /// Encryption of new objects: AES256 (SSE-S3), aws:kms, aws:kms:dsse, or none (use the bucket's
+    /// default)
     #[arg(long, hide = true, value_name = "KIND")]
     sse: Option<String>,
     /// The KMS key for --sse aws:kms
@@ -31,16 +32,16 @@ pub(crate) struct BucketOptions {
     /// Storage class of new objects, such as INTELLIGENT_TIERING
     #[arg(long, hide = true, value_name = "CLASS")]
     storage_class: Option<String>,
-    /// Owner of files whose objects name no owner; default: you
+    /// User ID for files whose S3 objects record no owner; default: yours
     #[arg(long, hide = true, value_name = "N")]
     uid: Option<u32>,
-    /// Group of files whose objects name no group; default: yours
+    /// Group ID for files whose S3 objects record no group; default: yours
     #[arg(long, hide = true, value_name = "N")]
     gid: Option<u32>,
-    /// Mode of files whose objects name no mode; default: 644
+    /// Permissions (octal) for files whose S3 objects record none; default: 644
     #[arg(long, hide = true, value_name = "MODE", value_parser = parse_mode)]
     file_mode: Option<u32>,
-    /// Mode of directories whose objects name no mode; default: 755
+    /// Permissions (octal) for directories whose S3 objects record none; default: 755
     #[arg(long, hide = true, value_name = "MODE", value_parser = parse_mode)]
     dir_mode: Option<u32>,
 }

@@ -37,7 +37,8 @@ const CONTROLLER_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The command-line arguments of `ebb down`.
 #[derive(Args, Debug)]
 pub(crate) struct DownArgs {
-    /// Stop at once, and keep dirty data in DIR for the next `ebb up`
+    /// Stop at once; data that is not in S3 yet stays in the cluster's directory for the next `ebb
+    /// up`
     #[arg(long, conflicts_with = "abandon")]
     pub keep: bool,
     /// Stop, and DROP all data that is not in S3

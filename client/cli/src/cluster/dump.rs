@@ -28,7 +28,7 @@ const LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The command-line arguments of `ebb meta dump`.
 #[derive(Args, Debug)]
 pub(crate) struct MetaDumpArgs {
-    /// A new file, or `-` for standard output
+    /// File to write the dump to, or `-` for standard output
     pub file: PathBuf,
     /// Replace an existing file
     #[arg(long)]
@@ -40,7 +40,8 @@ pub(crate) struct MetaDumpArgs {
 pub(crate) struct MetaLoadArgs {
     /// A file from `ebb meta dump`
     pub file: PathBuf,
-    /// Accept that files with data only on data nodes go back to their last object, or are lost
+    /// Load even if some files had data that was not in S3 at the time of the dump; those files
+    /// revert to their last version in S3, or are lost if they have none
     #[arg(long)]
     pub give_up_unstored: bool,
 }

@@ -44,13 +44,13 @@ pub(crate) struct MetaArgs {
 /// The subcommands of `ebb meta`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum MetaCommand {
-    /// List the voters: number, address, role, and how far each is behind
+    /// List the metadata servers: number, address, role, and lag
     List,
-    /// Start a metadata server and make it a voter; or add one that runs elsewhere
+    /// Start and add a metadata server, or add one that runs elsewhere
     Add(MetaAddArgs),
-    /// Remove a voter; a server that `ebb up` started is stopped, and its directory removed
+    /// Remove a metadata server; if `ebb up` started it, stop it and delete its directory
     Remove(VoterIdArg),
-    /// Replace a voter that never comes back, for example because its disk is gone
+    /// Replace a metadata server that is gone for good, as after a disk failure
     Replace(VoterIdArg),
     /// Write all names, attributes and object keys to a file, while the cluster serves
     Dump(dump::MetaDumpArgs),
@@ -71,7 +71,7 @@ pub(crate) struct MetaAddArgs {
     /// Address of a server that runs elsewhere (`ebb serve meta` with `join = true`)
     #[arg(long, value_name = "HOST:PORT", requires = "id")]
     pub address: Option<String>,
-    /// That server's `node_id`; a number can't be used twice
+    /// The `node_id` of the server at --address; it must never have been used in this cluster
     #[arg(long, value_name = "N", requires = "address")]
     pub id: Option<u64>,
 }
@@ -79,7 +79,7 @@ pub(crate) struct MetaAddArgs {
 /// The argument of `ebb meta remove` and `ebb meta replace`: which metadata server is meant.
 #[derive(Args, Debug)]
 pub(crate) struct VoterIdArg {
-    /// The voter's number in `ebb meta list`
+    /// The metadata server's number in `ebb meta list`
     pub voter: u64,
 }
 

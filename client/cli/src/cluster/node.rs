@@ -31,11 +31,11 @@ pub(crate) struct NodeArgs {
 pub(crate) enum NodeCommand {
     /// List the nodes: state, groups, dirty data, and how long each has been cut off
     List,
-    /// Move a node's groups to other nodes, or to S3, and remove it; then its process ends
+    /// Move a node's data to other nodes, or to S3, and remove it; then its process ends
     Drain {
         /// The node's name or number in `ebb node list`
         node: String,
-        /// Return when the node has left
+        /// Wait until the node has left the cluster
         #[arg(long)]
         wait: bool,
     },
@@ -46,9 +46,10 @@ pub(crate) enum NodeCommand {
 /// The command-line arguments of `ebb node abandon`.
 #[derive(Args, Debug)]
 pub(crate) struct NodeAbandonArgs {
-    /// The node's number in `ebb node list`; the node must be cut off
+    /// The node's number in `ebb node list`, which must show it as cut off
     pub node: u32,
-    /// GIVE UP data that only this node has: its files go back to their objects in S3, or are lost
+    /// DISCARD the data that only this node has: the affected files revert to their last version in
+    /// S3, or are lost
     #[arg(long)]
     pub yes: bool,
 }

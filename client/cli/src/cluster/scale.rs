@@ -24,19 +24,20 @@ const AUTOSCALE_RACE_WINDOW: Duration = Duration::from_secs(1);
 /// The command-line arguments of `ebb scale`.
 #[derive(Args, Debug)]
 pub(crate) struct ScaleArgs {
-    /// A fixed number of data nodes (0: until a client needs one), or `auto`: the load decides
+    /// Number of data nodes (0: none until a client needs one), or `auto` to scale with the load
     #[arg(value_name = "N|auto", value_parser = parse_node_count)]
     pub nodes: RequestedNodeCount,
-    /// With auto: fewest data nodes
+    /// With auto: minimum number of data nodes
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub min: u32,
-    /// With auto: most data nodes; default: one for each processor, or 8 elsewhere
+    /// With auto: maximum number of data nodes; default: one per processor, or 8 if the nodes run
+    /// on other machines
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub max: u32,
     /// With auto: change nothing; `ebb status` shows what would be done
     #[arg(long)]
     pub dry_run: bool,
-    /// Return when the cluster has this size
+    /// Wait until the cluster has the requested number of data nodes
     #[arg(long)]
     pub wait: bool,
     /// With --wait: after S seconds, fail and restore the previous size

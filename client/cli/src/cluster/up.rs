@@ -43,19 +43,19 @@ pub(crate) struct UpArgs {
     /// The bucket's S3 server; default: AWS_ENDPOINT_URL, else AWS
     #[arg(long, value_name = "URL", requires = "bucket")]
     pub s3_endpoint: Option<String>,
-    /// Data nodes; default: the load decides
+    /// Data node count; default: automatic
     #[arg(long, value_name = "N")]
     pub nodes: Option<u32>,
-    /// Metadata servers: with 3, one may fail; with 5, two; default: 1
+    /// Metadata server count (3 survive one failure); default: 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=64))]
     pub meta: Option<u8>,
-    /// Copies of dirty data, each on another node; default: 1
+    /// Nodes that hold each unflushed write; default: 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
     pub replicas: Option<u8>,
-    /// Device space of each data node; default: 2GiB
+    /// Disk space of each data node; default: 2GiB
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     pub size: Option<u64>,
-    /// Where servers listen; PORT is for metadata; default: 127.0.0.1
+    /// Listen address (PORT: metadata server's); default: 127.0.0.1
     #[arg(long, value_name = "HOST[:PORT]")]
     pub address: Option<String>,
     /// File with more settings: see docs/run/CONFIG.md
@@ -64,7 +64,7 @@ pub(crate) struct UpArgs {
     /// Also mount the file system on this directory
     #[arg(long, value_name = "DIR")]
     pub mount: Option<PathBuf>,
-    /// Return when the cluster serves, and leave it running
+    /// Run in the background; return once it is ready
     #[arg(long)]
     pub detach: bool,
     /// Take the bucket of a cluster that is gone; its unflushed data is lost

@@ -15,10 +15,10 @@ pub(crate) struct CpArgs {
     /// Copy directories with their contents
     #[arg(short, long)]
     pub recursive: bool,
-    /// Files that are copied at the same time
+    /// Number of files to copy at the same time
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub jobs: u16,
-    /// Sources, then the target
+    /// Files to copy, then the target; write paths in Ebbtide as ebb:/path
     #[arg(num_args = 2.., required = true, value_names = ["SOURCE", "TARGET"])]
     pub paths: Vec<String>,
 }
@@ -48,7 +48,7 @@ pub(crate) struct MkdirArgs {
     /// Create missing parents; no error if the directory exists
     #[arg(short, long)]
     pub parents: bool,
-    /// Directories
+    /// Directories to create
     #[arg(required = true)]
     pub paths: Vec<String>,
 }
@@ -71,7 +71,7 @@ pub(crate) struct RmArgs {
     /// No error if a path doesn't exist
     #[arg(short, long)]
     pub force: bool,
-    /// Paths
+    /// Files or directories to remove
     #[arg(required = true)]
     pub paths: Vec<String>,
 }

@@ -27,13 +27,13 @@ const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The command-line arguments of `ebb flush`.
 #[derive(Args, Debug)]
 pub(crate) struct FlushArgs {
-    /// Only files below this path
+    /// Flush only the files below this path
     #[arg(default_value = "/")]
     pub path: String,
-    /// Return when all data that is dirty now is in S3
+    /// Wait until all data written so far is in S3
     #[arg(long)]
     pub wait: bool,
-    /// With --wait: give up when S3 has taken nothing for so many seconds
+    /// With --wait: give up after this many seconds without progress
     #[arg(long, default_value_t = 75, value_name = "SECONDS")]
     pub timeout: u64,
 }

@@ -35,7 +35,7 @@ pub(crate) enum JobCommand {
     Run(JobRunArgs),
     /// Begin a job, and print the path of its directory
     Begin(JobBeginArgs),
-    /// Keep a job alive for longer
+    /// Set a job's remaining time
     Hold(JobExtendExpiryArgs),
     /// End jobs, and remove their files
     End(JobEndArgs),
@@ -53,13 +53,13 @@ pub(crate) struct JobResourceHintArgs {
     /// Keep the job's files in memory while they fit; a reboot loses them
     #[arg(long)]
     pub latency_sensitive: bool,
-    /// Number of the job's workers
+    /// Expected number of the job's workers (a hint, not a limit)
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub concurrency: u32,
-    /// Space for the job's files
+    /// Expected total size of the job's files (a hint, not a limit)
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes, default_value = "0", hide_default_value = true)]
     pub capacity: u64,
-    /// Bytes that the job reads and writes in a second
+    /// Expected peak throughput of the job, in bytes per second (a hint, not a limit)
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes, default_value = "0", hide_default_value = true)]
     pub peak: u64,
 }
@@ -67,7 +67,7 @@ pub(crate) struct JobResourceHintArgs {
 /// The command-line arguments of `ebb job begin`.
 #[derive(Args, Debug)]
 pub(crate) struct JobBeginArgs {
-    /// First part of the directory's name
+    /// Label for the job; the name of the job's directory starts with it
     #[arg(long, value_name = "LABEL", default_value = "job")]
     pub label: String,
     /// The job ends after S seconds, unless `ebb job hold` extends it
@@ -82,7 +82,7 @@ pub(crate) struct JobBeginArgs {
 pub(crate) struct JobExtendExpiryArgs {
     /// Number or name of the job in `ebb job list`, or its label
     pub job: String,
-    /// The job ends S seconds from now, unless it is held for longer
+    /// End the job S seconds from now, unless another `ebb job hold` changes that
     #[arg(long, value_name = "S", default_value_t = 3600)]
     pub hold: u64,
 }
@@ -107,7 +107,7 @@ pub(crate) struct JobNameArg {
 pub(crate) struct JobCopyOutArgs {
     /// Path in the file system (ebb:/path or /path) of a file or directory in a job
     pub source: String,
-    /// New path outside of jobs, or a directory to copy into
+    /// New path outside any job, or a directory to copy into
     pub target: String,
 }
 

@@ -30,12 +30,12 @@ const JOB_HOLD_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The command-line arguments of `ebb job run`.
 #[derive(Args, Debug)]
 pub(crate) struct JobRunArgs {
-    /// First part of the directory's name
+    /// Label for the job; the name of the job's directory starts with it
     #[arg(long, value_name = "LABEL", default_value = "job")]
     pub label: String,
     #[command(flatten)]
     pub hints: JobResourceHintArgs,
-    /// The command
+    /// Command to run in the job, with its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,
 }

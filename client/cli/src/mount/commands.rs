@@ -24,17 +24,19 @@ const MOUNT_STATE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The command-line arguments of `ebb mount`.
 #[derive(Args, Debug)]
 pub(crate) struct MountArgs {
-    /// Where to mount; SOURCE is HOST:PORT[,…] of metadata servers, or a local cluster's directory
+    /// DIR is the mount point. SOURCE is the cluster: its metadata servers (HOST:PORT[,…]), or its
+    /// directory on this machine
     #[arg(num_args = 1..=2, required = true, value_name = "[SOURCE] DIR")]
     pub target: Vec<String>,
     /// Stay in the foreground
     #[arg(long, short)]
     pub foreground: bool,
-    /// Replace the server of the mount at DIR by this program; open files stay open
+    /// Replace the process that serves the mount at DIR with this version of `ebb`; open files stay
+    /// open
     #[arg(long, conflicts_with_all = ["foreground", "options", "fd"])]
     pub upgrade: bool,
-    /// Serve a descriptor of /dev/fuse that the caller has mounted at DIR, in the foreground.
-    /// JOURNAL is the descriptor of a file from which a later `ebb mount` resumes
+    /// Serve DEVICE, a file descriptor of /dev/fuse already mounted at DIR, in the foreground.
+    /// JOURNAL is the descriptor of a file from which a later `ebb mount` can resume
     #[arg(long, value_name = "DEVICE[,JOURNAL]", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(3..))]
     pub fd: Vec<i32>,
     /// Mount options, separated by commas: ro, allow_other, local_locks, metrics=IP:PORT,

@@ -20,7 +20,7 @@ pub(crate) struct MountHelperArgs {
     /// Mount options, as for `ebb mount`
     #[arg(short = 'o', value_delimiter = ',')]
     options: Vec<String>,
-    /// Only check the arguments
+    /// Check the arguments, but don't mount
     #[arg(short = 'f')]
     fake: bool,
     /// For mount(8); ignored

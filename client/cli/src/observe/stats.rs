@@ -23,10 +23,10 @@ const STATS_SETTLE_TIMEOUT: Duration = Duration::from_millis(200);
 pub(crate) struct StatsArgs {
     /// The mount point, or a path below it
     mount: PathBuf,
-    /// Print the stats since the mount began, and end; the default outside of a terminal
+    /// Print the totals since the mount started, and exit; the default if not in a terminal
     #[arg(long, conflicts_with_all = ["every", "command"])]
     once: bool,
-    /// Print the stats of each period of so many seconds; default in a terminal: 1
+    /// Print the stats of the last interval every SECONDS seconds; default in a terminal: 1
     #[arg(long, value_name = "SECONDS", conflicts_with = "command")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
     every: Option<u64>,

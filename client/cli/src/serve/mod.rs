@@ -59,7 +59,7 @@ pub(crate) enum ServerKind {
 /// The argument that names a server's configuration file.
 #[derive(Args, Debug)]
 pub(crate) struct ConfigFile {
-    /// TOML file
+    /// The server's configuration file (TOML)
     #[arg(long)]
     pub config: PathBuf,
 }

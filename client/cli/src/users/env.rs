@@ -13,10 +13,11 @@ use std::path::PathBuf;
 /// The command-line arguments of `ebb env`.
 #[derive(Args, Debug)]
 pub(crate) struct EnvArgs {
-    /// Print the variables of the bucket itself, which gets each change only at its flush
+    /// Print the variables for direct access to the bucket, not through the gateway; the bucket
+    /// shows a change only after it is flushed
     #[arg(long)]
     bucket: bool,
-    /// The gateway, if it isn't that of the local cluster
+    /// URL of Ebbtide's S3 gateway; default: the local cluster's gateway
     #[arg(long, env = "EBB_GATEWAY", hide_env_values = true, value_name = "URL")]
     gateway: Option<String>,
 }
@@ -24,10 +25,10 @@ pub(crate) struct EnvArgs {
 /// The command-line arguments of `ebb login`.
 #[derive(Args, Debug)]
 pub(crate) struct LoginArgs {
-    /// A gateway that trusts the provider
+    /// URL of an Ebbtide S3 gateway that trusts the OIDC provider
     #[arg(long, env = "EBB_GATEWAY", hide_env_values = true, value_name = "URL")]
     gateway: String,
-    /// File with the JWT
+    /// File with the JSON Web Token (JWT) from the OIDC provider
     #[arg(long, env = "AWS_WEB_IDENTITY_TOKEN_FILE", hide_env_values = true, value_name = "FILE")]
     jwt_file: PathBuf,
 }

@@ -22,7 +22,7 @@ const LINK_VALIDITY_S: u64 = 7 * 86_400;
 /// Arguments of `ebb page`.
 #[derive(clap::Args, Debug)]
 pub(crate) struct WebPageLinkArgs {
-    /// The page's address; default: that of the cluster in --dir
+    /// URL of the cluster's web page; default: the local cluster's page
     #[arg(long, env = "EBB_PAGE", hide_env_values = true, value_name = "URL")]
     url: Option<String>,
     /// How long the link works, such as 15m, 8h or 30d

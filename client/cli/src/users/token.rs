@@ -19,13 +19,14 @@ use ebb_rpc::MetaClient;
 pub(crate) enum TokenCommand {
     /// Print a token for a user
     Create {
-        /// Default: the owner of the first volume; with a token, its user
+        /// User to make the token for; default: the user of your own token if you use one, else the
+        /// owner of the first --volume
         #[arg(long, value_name = "USER")]
         user: Option<String>,
         #[command(flatten)]
         caveats: TokenRestrictionArgs,
     },
-    /// Print a weaker copy of your token; needs no cluster
+    /// Print your token, restricted; needs no cluster
     Narrow(TokenRestrictionArgs),
     /// Show what your token says; needs no cluster
     Show,
@@ -34,13 +35,13 @@ pub(crate) enum TokenCommand {
 /// Restrictions of a token.
 #[derive(Args, Debug)]
 pub(crate) struct TokenRestrictionArgs {
-    /// Only this volume; may be repeated. /.ebb/jobs stands for the user's jobs
+    /// Restrict the token to this volume; may be repeated. Use /.ebb/jobs for the user's jobs
     #[arg(long, value_name = "PATH", value_parser = parse_volume_path)]
     pub volume: Vec<String>,
-    /// No changes
+    /// Restrict the token to reading
     #[arg(long)]
     pub read_only: bool,
-    /// How long it is valid, such as 15m, 8h or 30d; default: until its user is revoked
+    /// How long the token is valid, such as 15m, 8h or 30d; default: no added time limit
     #[arg(long = "for", value_name = "TIME", value_parser = parse_seconds)]
     pub seconds: Option<u64>,
 }

@@ -20,14 +20,14 @@ const CLEAR_CACHE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// The command-line arguments of `ebb usage`.
 #[derive(Args, Debug)]
 pub(crate) struct UsageBillArgs {
-    /// Only the bill of this user; with a token, always that of the token's user
+    /// Show only this user's bill; with a token, you always get the bill of the token's user
     #[arg(long, value_name = "USER")]
     pub user: Option<String>,
-    /// Start of the bill, rounded down to the hour: 8h or 30d ago, or a day in UTC, such as
-    /// 2026-12-01
+    /// Start of the billing period, rounded down to the hour: a time ago, such as 8h or 30d, or a
+    /// date in UTC, such as 2026-12-01
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_billing_period_start)]
     pub since: BillingPeriodStart,
-    /// Print CSV, in byte-seconds
+    /// Print CSV, with usage in byte-seconds
     #[arg(long, conflicts_with = "json")]
     pub csv: bool,
 }
@@ -66,7 +66,7 @@ fn parse_billing_period_start(text: &str) -> Result<BillingPeriodStart, String> 
 pub(crate) enum CacheCommand {
     /// Flush a user's volumes, compare them with the bucket, and drop their data from the nodes
     Clear {
-        /// Default: the token's user
+        /// User whose cached data to drop; default: the user of your token
         #[arg(long, value_name = "USER")]
         user: Option<String>,
     },

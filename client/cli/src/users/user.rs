@@ -16,19 +16,21 @@ use ebb_rpc::MetaClient;
 pub(crate) enum UserCommand {
     /// Add a user, or change one
     Add {
-        /// Letters, digits, '.', '_', '-' and '@'
+        /// User name, made of letters, digits, '.', '_', '-' and '@'
         name: String,
-        /// The user may do all that an operator may; --admin=false takes that back
+        /// Give the user all rights of an operator; --admin=false removes them
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         admin: Option<bool>,
-        /// An identity of an OpenID Connect provider that gets tokens of this user
+        /// Let this OpenID Connect identity log in as the user: the provider's URL, '=', and the
+        /// `sub` claim; may be repeated
         #[arg(long, value_name = "ISSUER=SUBJECT", value_parser = parse_oidc_identity)]
         login: Vec<OidcIdentity>,
-        /// Space for all jobs of this user together, or "none"; it also sets --job-names
+        /// Maximum total size of the files in the user's jobs, or "none"; also resets --job-names
+        /// to its default, unless you give both
         #[arg(long, value_name = "BYTES", value_parser = parse_byte_limit)]
         job_quota: Option<u64>,
-        /// Most files and directories in those jobs, or "none"; default: one for each 64 KiB, at
-        /// least 10,000 and at most 1,000,000
+        /// Maximum number of files and directories in the user's jobs, or "none"; default:
+        /// --job-quota divided by 64 KiB (10,000 to 1,000,000), or "none" if the quota is "none"
         #[arg(long, value_name = "N", value_parser = parse_count_limit, requires = "job_quota")]
         job_names: Option<u64>,
     },
@@ -36,7 +38,7 @@ pub(crate) enum UserCommand {
     List,
     /// End all tokens, logins and sessions of a user; the files stay
     Revoke {
-        /// The user
+        /// Name of the user to revoke
         name: String,
     },
 }

@@ -21,12 +21,13 @@ const USAGE_SCAN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The subcommands of `ebb volume`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum VolumeCommand {
-    /// Make a directory a volume; it is made if it doesn't exist
+    /// Make a directory a volume, creating it if necessary
     Create {
         /// The directory, such as /teams/vision
         #[arg(value_parser = parse_volume_path)]
         path: String,
-        /// The user who writes there, and pays; default: operators only
+        /// User who owns the volume, may write to it, and is billed for it; default: no owner (for
+        /// operators only)
         #[arg(long, value_name = "USER")]
         owner: Option<String>,
         #[command(flatten)]
@@ -36,22 +37,22 @@ pub(crate) enum VolumeCommand {
     List,
     /// Let a user read a volume
     Share {
-        /// The volume
+        /// The volume's directory, such as /teams/vision
         #[arg(value_parser = parse_volume_path)]
         path: String,
-        /// The user
+        /// User to share the volume with
         user: String,
-        /// The user may also write
+        /// Give the user write access too
         #[arg(long)]
         write: bool,
-        /// Take the user's rights there away
+        /// Stop sharing the volume with the user
         #[arg(long, conflicts_with = "write")]
         remove: bool,
     },
     /// Change the limits of a volume
     #[command(group = clap::ArgGroup::new("limit").args(["bytes", "names"]).required(true).multiple(true))]
     Quota {
-        /// The volume
+        /// The volume's directory, such as /teams/vision
         #[arg(value_parser = parse_volume_path)]
         path: String,
         #[command(flatten)]
@@ -59,7 +60,7 @@ pub(crate) enum VolumeCommand {
     },
     /// Make a volume an ordinary directory again; the files stay
     Remove {
-        /// The volume
+        /// The volume's directory, such as /teams/vision
         #[arg(value_parser = parse_volume_path)]
         path: String,
     },
@@ -69,10 +70,11 @@ pub(crate) enum VolumeCommand {
 #[derive(Args, Debug)]
 #[group(skip)]
 pub(crate) struct QuotaArgs {
-    /// Most bytes of files, or "none"
+    /// Maximum total size of the volume's files, or "none" (the default for a new volume)
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_limit)]
     pub bytes: Option<u64>,
-    /// Most files and directories, or "none"
+    /// Maximum number of files and directories in the volume, or "none" (the default for a new
+    /// volume)
     #[arg(long, value_name = "N", value_parser = parse_count_limit)]
     pub names: Option<u64>,
 }

@@ -128,8 +128,8 @@ impl CommandContext<'_> {
         let limit = limit.clamp(1, 10_000) as usize;
         if let Some(after_key) = m.last_scanned_key_in_old_prefix.take() {
             // First phase: go through the known S3 keys below the directory's former path. Schedule
-            // a delete for each object there that belongs to no inode. Since the rename, no upload
-            // is going to overwrite these objects.
+            // a delete for each object there that belongs to no inode. The directory's files now
+            // have other keys, so their uploads won't overwrite these objects.
             let prefix = key(S3_KEY_STATE_TABLE, &[m.old_prefix.as_bytes()]);
             let from = key(S3_KEY_STATE_TABLE, &[m.old_prefix.as_bytes(), after_key.as_bytes()]);
             let from = if after_key.is_empty() { from } else { successor_key(&from) };

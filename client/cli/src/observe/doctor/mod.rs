@@ -28,19 +28,21 @@ const DEFAULT_CONFIG_FILES: [&str; 2] = ["/etc/ebb/meta.toml", "/etc/ebb/data.to
 /// The command-line arguments of `ebb doctor`.
 #[derive(Args, Debug)]
 pub(crate) struct DoctorArgs {
-    /// Check this bucket, with the AWS_* environment; default: the cluster's
+    /// Bucket to check, using the AWS_* environment variables; default: the cluster's bucket
     #[arg(long, value_name = "s3://BUCKET[/PREFIX]")]
     bucket: Option<String>,
-    /// The URL of its S3 server, if that isn't AWS
+    /// URL of the S3 server for --bucket, if it isn't AWS
     #[arg(long, value_name = "URL", requires = "bucket")]
     s3_endpoint: Option<String>,
     /// Check only that the bucket can be read
     #[arg(long, requires = "bucket")]
     read_only: bool,
-    /// Check the disk, ports and bucket of this server; default: /etc/ebb/meta.toml and data.toml
+    /// Configuration file of a server whose disk, ports and bucket to check; default:
+    /// /etc/ebb/meta.toml and /etc/ebb/data.toml
     #[arg(long, value_name = "FILE")]
     config: Vec<PathBuf>,
-    /// Also pack findings, status, settings and logs for a bug report, without secrets
+    /// Also write an archive for a bug report: findings, status, settings and logs, without
+    /// secrets; default FILE: ebb-bundle.tar.gz
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "ebb-bundle.tar.gz")]
     bundle: Option<PathBuf>,
 }

@@ -26,10 +26,11 @@ const LISTED_BAD_BLOCKS_MAX: usize = 20;
 /// The command-line arguments of `ebb fsck`.
 #[derive(Args, Debug)]
 pub(crate) struct FsckArgs {
-    /// Device files (DIR/nodes/node-*/shard-*.ebb) or block devices of a stopped node
+    /// Check these device files (DIR/nodes/node-*/shard-*.ebb) or block devices of a stopped data
+    /// node, instead of the namespace
     #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with = "repair")]
     pub device: Vec<PathBuf>,
-    /// Repair the findings, where possible
+    /// Repair the problems found, where possible
     #[arg(long)]
     pub repair: bool,
 }

@@ -41,7 +41,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The command-line arguments of `ebb status`.
 #[derive(Args, Debug)]
 pub(crate) struct StatusArgs {
-    /// Also show voters, details of nodes, S3 requests, sessions, jobs, users and volumes
+    /// Also show metadata servers, node details, S3 requests, sessions, jobs, users and volumes
     #[arg(short, long)]
     verbose: bool,
 }
@@ -51,7 +51,7 @@ pub(crate) struct StatusArgs {
 pub(crate) struct TopArgs {
     #[command(flatten)]
     status: StatusArgs,
-    /// Print one frame, and end; the default without a terminal
+    /// Print the status once, and exit; the default if not in a terminal
     #[arg(long)]
     once: bool,
 }
