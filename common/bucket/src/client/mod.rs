@@ -1,4 +1,4 @@
-//! [`Bucket`]: the S3 client of all planes. A value has one bucket and prefix, and is cheap to clone.
+//! The S3 client of all planes. A [`Bucket`] has one bucket and prefix, and is cheap to clone.
 //!
 //! A PUT takes this path:
 //!
