@@ -138,7 +138,7 @@ impl AsyncRead for Reader {
                     file.client.clone(),
                     file.handle,
                     path.clone(),
-                    at..at + length,
+                    at..at.saturating_add(length),
                 ))
             });
             let read = ready!(pending_read.poll(cx));

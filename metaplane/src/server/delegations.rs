@@ -2,7 +2,8 @@
 //! are delegated to a client that asks for them, and recalls delegations that block other requests.
 //! Only the state machine records which session holds a delegation.
 
-use crate::base::fs_error;
+use super::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
+use crate::base::{fs_error, retry_later_error};
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::batch::{
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant};
 
 /// Maximum time for which the leader holds a request while it waits for a recalled delegation to be
 /// returned.
-const DELEGATION_RETURN_WAIT_MAX: Duration = Duration::from_secs(2);
+pub(super) const DELEGATION_RETURN_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Longest pause between two checks whether a delegation was returned.
 const DELEGATION_POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 /// After a delegation was recalled for another session, the directory isn't delegated again for
@@ -365,9 +366,23 @@ impl MetadataShardService {
 
     /// Waits until clients have sent the changes that they have queued for the inode or its
     /// subtree. To make them send, recalls all delegations in the inode's volume. Doesn't wait for
-    /// a client whose cache lease has ended. After `DELEGATION_RETURN_WAIT_MAX`, fails with
-    /// `Again` if changes are still missing.
+    /// a client whose cache lease has ended. Fails with `Again` if changes are still missing after
+    /// `REQUESTED_FLUSH_STALL_TIMEOUT`.
     pub(crate) async fn wait_for_queued_changes(&self, inode: InodeId) -> FsResult<()> {
+        match self.wait_for_queued_changes_within(inode, REQUESTED_FLUSH_STALL_TIMEOUT).await? {
+            true => Ok(()),
+            false => Err(retry_later_error("a client is still sending its changes")),
+        }
+    }
+
+    /// Like [`Self::wait_for_queued_changes`], but returns `false` after `timeout`. A client's
+    /// mutation must go on after a short wait: while the mutation has no reply, the reply cache of
+    /// its session can fill up, and then blocks the very batch that is awaited.
+    pub(super) async fn wait_for_queued_changes_within(
+        &self,
+        inode: InodeId,
+        timeout: Duration,
+    ) -> FsResult<bool> {
         let holders = self.recall_delegations_of_subtree(inode)?;
         let is_coming = |(holder, delegation_epoch): &(SessionId, u64)| {
             let now = self.voter.read_local_state(|_, r| {
@@ -376,9 +391,6 @@ impl MetadataShardService {
             matches!(now, Ok(Ok(Some(now))) if now == *delegation_epoch)
                 && self.voter.leases().recall_delegation(*holder, ALL_DELEGATED_DIRS_WILDCARD)
         };
-        match wait_until(DELEGATION_RETURN_WAIT_MAX, || Ok(!holders.iter().any(is_coming))).await? {
-            true => Ok(()),
-            false => Err(crate::base::retry_later_error("a client is still sending its changes")),
-        }
+        wait_until(timeout, || Ok(!holders.iter().any(is_coming))).await
     }
 }

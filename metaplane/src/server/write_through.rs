@@ -5,6 +5,7 @@
 //! For file data, the client requests the upload, because only the client knows when the program
 //! calls fsync or close. In both cases the program doesn't wait for uploads of unrelated files.
 
+use super::delegations::DELEGATION_RETURN_WAIT_MAX;
 use super::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::base::fs_error;
 use crate::flush::failures::{FailureCause, S3WriteFailure};
@@ -179,7 +180,7 @@ impl MetadataShardService {
         if let Op::SetXattr { inode, name, .. } = op
             && name == DURABILITY_XATTR
         {
-            Box::pin(self.wait_for_queued_changes(*inode)).await?;
+            Box::pin(self.wait_for_queued_changes_within(*inode, DELEGATION_RETURN_WAIT_MAX)).await?;
         }
         // Creating a file doesn't wait for S3: the new file is uploaded when it is closed.
         let adds =
@@ -209,7 +210,7 @@ impl MetadataShardService {
                 self.voter.read_local_state(|_, r| r.lookup_without_s3(place.dir, place.name));
             if let LookupWithoutS3Result::Found { attr, .. } = found.map_err(fs_error)?? {
                 if touches.is_rename() && attr.kind == FileKind::Directory {
-                    self.wait_for_queued_changes(attr.inode).await?;
+                    self.wait_for_queued_changes_within(attr.inode, DELEGATION_RETURN_WAIT_MAX).await?;
                 }
                 self.flush_subtree_until_clean(attr.inode).await?;
             }

@@ -236,7 +236,12 @@ impl Repairer<'_, '_> {
                 self.context.delete_entry(n.parent, &n.name);
             }
             let parent = n.parent;
+            let s3_key = n.layout.backing_object.as_ref().map(|object| object.key.clone());
             self.context.remove_inode(n)?;
+            // The link's S3 object may be the last copy of the file's bytes, so it stays.
+            if let Some(s3_key) = s3_key {
+                self.context.forget_unreferenced_s3_object(&s3_key)?;
+            }
             return self.rebuild_derived_records(parent);
         }
         if self.context.reader().reachability_from_root(&n)? == InodeReachability::Named {

@@ -105,7 +105,7 @@ impl CommandContext<'_> {
     /// Makes the cluster treat the object at an S3 key like another writer's: cancels a scheduled
     /// delete of the object, and forgets its etag. Does nothing if the object backs an inode, or if
     /// a request for the key is in flight.
-    fn forget_unreferenced_s3_object(&mut self, s3_key: &str) -> FsResult<()> {
+    pub(crate) fn forget_unreferenced_s3_object(&mut self, s3_key: &str) -> FsResult<()> {
         let Some(mut state) = self.reader().stored_s3_key_state(s3_key)? else { return Ok(()) };
         if state.in_flight_request.is_some()
             || self.reader().inode_backed_by_s3_key(s3_key)?.is_some()
