@@ -399,7 +399,7 @@ impl<L: ServerLauncher> LocalCluster<L> {
         self.data_nodes_by_name.keys().try_for_each(|name| self.remove_data_node_dir(name))?;
         empty(self.cluster_dir.data_nodes_dir())?;
         if let Some(mut voters) = LocalVoters::load(&self.cluster_dir)? {
-            voters.reset_to_bootstrap();
+            voters.reset_for_new_raft_group();
             voters.save(&self.cluster_dir)?;
         }
         Ok(())

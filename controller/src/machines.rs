@@ -204,7 +204,7 @@ impl RemoteMachineFleet {
     /// Whether `node` waits to join the cluster, but belongs to none of the machines that this
     /// controller has started. Machines are matched by the address that the provisioning program
     /// printed when it started them.
-    fn is_joining_from_unknown_machine(&self, status: &ClusterStatus, node: NodeId) -> bool {
+    fn is_unrequested_joining_node(&self, status: &ClusterStatus, node: NodeId) -> bool {
         status.map.node(node).is_some_and(|n| n.state == NodeState::Joining)
             && !status.map.is_memory_node(node)
             && self.machines_not_stopping().all(|m| m.registered_node_id(status) != Some(node))
@@ -237,7 +237,7 @@ impl RemoteMachineFleet {
         });
         let is_other = |p: &NodeProcess| {
             p.node.is_some_and(|node| {
-                !self.is_joining_from_unknown_machine(status, node)
+                !self.is_unrequested_joining_node(status, node)
                     && self
                         .machines_not_stopping()
                         .all(|m| m.registered_node_id(status) != Some(node))
@@ -364,11 +364,8 @@ impl RemoteMachineFleet {
         // before the provisioning program has printed its address, and would look unknown until
         // then.
         if self.machines_not_stopping().all(|m| m.address.is_some()) {
-            for n in status
-                .map
-                .nodes
-                .iter()
-                .filter(|n| self.is_joining_from_unknown_machine(status, n.id))
+            for n in
+                status.map.nodes.iter().filter(|n| self.is_unrequested_joining_node(status, n.id))
             {
                 let (id, host) = (n.id, &n.host);
                 warnings.push(format!(

@@ -85,7 +85,7 @@ impl LocalVoters {
 
     /// Records that the voters' directories are empty again, so that the next start bootstraps a
     /// new Raft group.
-    pub fn reset_to_bootstrap(&mut self) {
+    pub fn reset_for_new_raft_group(&mut self) {
         for voter in &mut self.voters {
             voter.join = false;
         }

@@ -265,7 +265,7 @@ async fn serve_shards(
                 // In a new cluster, the server reports that it is ready only when all metadata
                 // shards are formatted, because callers will use all of them.
                 let _ =
-                    ending.run_until_cancelled(wait_until_other_shards_formatted(&shards)).await;
+                    ending.run_until_cancelled(wait_for_other_shards_to_initialize(&shards)).await;
             }
             monitor.set_metrics_source(ServerMetrics::new(
                 &shards,
@@ -338,7 +338,7 @@ async fn start_all_shards(
 /// Waits until the state machines of all metadata shards after the first have been initialized, by
 /// whichever server leads them. Shards that this server only joins later, not as an initial voter,
 /// are skipped.
-async fn wait_until_other_shards_formatted(shards: &[Arc<MetadataShardService>]) {
+async fn wait_for_other_shards_to_initialize(shards: &[Arc<MetadataShardService>]) {
     for service in shards[1..].iter().filter(|s| !s.config.join) {
         while !matches!(service.voter.read_local_state(|_, r| r.is_formatted()), Ok(Ok(true))) {
             tokio::time::sleep(SHARD_INIT_POLL_INTERVAL).await;

@@ -35,7 +35,7 @@ const SOCKET_DISCOVERY_RETRY_DELAY: Duration = Duration::from_millis(200);
 #[derive(Default)]
 struct MountsState {
     servers: MountServerTable,
-    mounter_connection: Option<Arc<SeqpacketSocket>>,
+    socket_to_csi_mounter_process: Option<Arc<SeqpacketSocket>>,
     /// Whether the CSI mounter process, which runs the FUSE servers, has reported its existing
     /// mounts since this node plugin started. Until then, `servers` may lack mounts that were made
     /// before the plugin's restart.
@@ -65,7 +65,7 @@ impl FuseMountSupervisor {
         let (mut state, ids) = (self.state(), [mount.id.clone()]);
         state.servers.add_mount(mount, vec![device, journal]);
         state
-            .mounter_connection
+            .socket_to_csi_mounter_process
             .iter()
             .for_each(|link| state.servers.send_mounts_to_peer(&ids, link));
     }
@@ -77,13 +77,13 @@ impl FuseMountSupervisor {
     /// servers, is connected and is not stopping itself.
     pub(crate) fn run(&self, pods: &Path, secret: &str, is_stopping: &AtomicBool) -> ! {
         let mut search = MounterSocketFinder {
-            connect_threads_by_volume_dir: HashMap::new(),
+            socket_probes_by_volume_dir: HashMap::new(),
             expected_secret_hash: short_sha256_hex(secret),
         };
         let mut is_mounter_stopping = false;
         loop {
             let mut state = self.state();
-            let link = state.mounter_connection.clone();
+            let link = state.socket_to_csi_mounter_process.clone();
             state.servers.reap_and_restart_servers(link.is_none());
             let may_exit = state.servers.is_empty() || link.is_some() && !is_mounter_stopping;
             if is_stopping.load(Ordering::Relaxed) && may_exit {
@@ -95,7 +95,7 @@ impl FuseMountSupervisor {
             let Some(link) = link else {
                 is_mounter_stopping = false;
                 match search.try_connect(pods) {
-                    Some(link) => self.exchange_mounts_with_mounter(link),
+                    Some(link) => self.hand_over_fuse_mounts_to_peer(link),
                     None => std::thread::sleep(SOCKET_DISCOVERY_RETRY_DELAY),
                 }
                 continue;
@@ -110,7 +110,7 @@ impl FuseMountSupervisor {
                 }
                 Some(None) => {
                     tracing::warn!("the mounter has ended: this process serves its mounts");
-                    self.state().mounter_connection = None;
+                    self.state().socket_to_csi_mounter_process = None;
                 }
                 _ => {}
             }
@@ -123,7 +123,7 @@ impl FuseMountSupervisor {
     /// 1. Receives the mounts that the mounter already has.
     /// 2. Kills the FUSE servers that the node plugin ran in the meantime.
     /// 3. Sends the mounter the mounts that it lacks.
-    fn exchange_mounts_with_mounter(&self, link: SeqpacketSocket) {
+    fn hand_over_fuse_mounts_to_peer(&self, link: SeqpacketSocket) {
         let mut theirs = Vec::new();
         loop {
             match link.receive() {
@@ -141,7 +141,8 @@ impl FuseMountSupervisor {
         ids.retain(|id| !theirs.contains(id));
         state.servers.send_mounts_to_peer(&ids, &link);
         tracing::info!(taken = theirs.len(), given = ids.len(), "a mounter serves the mounts");
-        (state.mounter_connection, state.has_received_mount_list) = (Some(Arc::new(link)), true);
+        (state.socket_to_csi_mounter_process, state.has_received_mount_list) =
+            (Some(Arc::new(link)), true);
     }
 }
 
@@ -151,7 +152,7 @@ impl FuseMountSupervisor {
 /// that pod. Any other pod can have a volume of the same name, with a socket that never answers. So
 /// each socket is tried in its own thread.
 struct MounterSocketFinder {
-    connect_threads_by_volume_dir: HashMap<PathBuf, JoinHandle<Option<SeqpacketSocket>>>,
+    socket_probes_by_volume_dir: HashMap<PathBuf, JoinHandle<Option<SeqpacketSocket>>>,
     /// The hash of the shared secret by which the CSI mounter process authenticates itself to the
     /// node plugin. Hashes are compared, so that the comparison's timing reveals nothing about the
     /// secret.
@@ -166,20 +167,19 @@ impl MounterSocketFinder {
     /// secret. Otherwise starts a thread for each pod below `pods` that has a volume named
     /// `MOUNTER_POD_EMPTYDIR_NAME`, unless that pod's thread is still running.
     fn try_connect(&mut self, pods: &Path) -> Option<SeqpacketSocket> {
-        let ended = self.connect_threads_by_volume_dir.extract_if(|_, thread| thread.is_finished());
+        let ended = self.socket_probes_by_volume_dir.extract_if(|_, thread| thread.is_finished());
         if let Some(link) = ended.into_iter().find_map(|(_, thread)| thread.join().ok()?) {
             return Some(link);
         }
         for pod in std::fs::read_dir(pods).ok()?.flatten() {
             let volume =
                 pod.path().join("volumes/kubernetes.io~empty-dir").join(MOUNTER_POD_EMPTYDIR_NAME);
-            if volume.exists() && !self.connect_threads_by_volume_dir.contains_key(&volume) {
+            if volume.exists() && !self.socket_probes_by_volume_dir.contains_key(&volume) {
                 let (socket, digest) =
                     (volume.join(MOUNTER_SOCKET_NAME), self.expected_secret_hash.clone());
                 let thread = std::thread::Builder::new()
                     .spawn(move || connect_and_verify_secret(&socket, &digest));
-                self.connect_threads_by_volume_dir
-                    .extend(thread.ok().map(|thread| (volume, thread)));
+                self.socket_probes_by_volume_dir.extend(thread.ok().map(|thread| (volume, thread)));
             }
         }
         None

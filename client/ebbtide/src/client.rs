@@ -49,7 +49,7 @@ pub(crate) struct ClientState {
     is_closed: AtomicBool,
     /// Each running [`Client::get_and_delete`] holds this lock for reading. A close takes it for
     /// writing, and so waits until those calls have finished.
-    pub(crate) close_barrier: Arc<tokio::sync::RwLock<()>>,
+    pub(crate) client_shutdown_lock: Arc<tokio::sync::RwLock<()>>,
 }
 
 impl std::fmt::Debug for Client {
@@ -113,7 +113,7 @@ impl Client {
     /// including a timeout.
     pub async fn connect(config: Config) -> Result<Self> {
         let client_config = ebb_client::ClientConfig {
-            is_in_global_client_list: false,
+            registers_for_shutdown_cleanup: false,
             call_timeout: config.call_timeout,
             ..ebb_client::ClientConfig::default()
         };
@@ -135,7 +135,7 @@ impl Client {
             runtime: Handle::current(),
             creator_pid: std::process::id(),
             is_closed: AtomicBool::new(false),
-            close_barrier: Arc::default(),
+            client_shutdown_lock: Arc::default(),
         })))
     }
 
@@ -480,7 +480,7 @@ impl Client {
     /// to 40 s that the client is gone.
     pub async fn close(&self) -> Result<()> {
         let fs = self.fs()?;
-        let _barrier_guard = self.0.close_barrier.write().await;
+        let _barrier_guard = self.0.client_shutdown_lock.write().await;
         self.0.is_closed.store(true, Ordering::Release);
         fs.close().await.map_err(Error::map_client_error("close"))
     }
@@ -489,7 +489,7 @@ impl Client {
     /// without [`WriteOptions::sync`] since the last [`Self::sync`] may be lost.
     pub async fn disconnect(&self) -> Result<()> {
         let fs = self.fs()?;
-        let _barrier_guard = self.0.close_barrier.write().await;
+        let _barrier_guard = self.0.client_shutdown_lock.write().await;
         self.0.is_closed.store(true, Ordering::Release);
         fs.cluster().close().await.map_err(Error::map_client_error("close"))
     }

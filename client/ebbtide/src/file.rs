@@ -252,7 +252,7 @@ impl Writer {
             replace_condition: self.options.replace_condition(),
         };
         let attr = fs
-            .publish_tmpfile_under_name(handle, self.parent_dir, &self.name, new)
+            .link_tmpfile_under_name(handle, self.parent_dir, &self.name, new)
             .await
             .map_err(put_error)?;
         Ok(Meta::new(self.file.path.clone(), &attr))

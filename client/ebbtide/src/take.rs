@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 /// What the task of `get_and_delete` sends to its caller: the file's content, and a channel on
 /// which the caller confirms that it has received the content.
-type GetAndDeleteTaskResult = Result<(Bytes, oneshot::Sender<()>)>;
+type FileContentAndAckSender = Result<(Bytes, oneshot::Sender<()>)>;
 
 impl Client {
     /// Returns a file's content, and removes the file. If several callers do this at once, one gets
@@ -23,7 +23,7 @@ impl Client {
     /// `.taken-…`.
     pub async fn get_and_delete(&self, path: &str) -> Result<Bytes> {
         self.fs()?;
-        let running = Arc::clone(&self.0.close_barrier).read_owned().await;
+        let running = Arc::clone(&self.0.client_shutdown_lock).read_owned().await;
         let (client, owned) = (self.clone(), path.to_owned());
         let (caller, taken) = oneshot::channel();
         self.0.runtime.spawn(async move {
@@ -39,9 +39,9 @@ impl Client {
     async fn run_get_and_delete_task(
         &self,
         path: &str,
-        caller: oneshot::Sender<GetAndDeleteTaskResult>,
+        caller: oneshot::Sender<FileContentAndAckSender>,
     ) {
-        let content = match self.read_and_delete_exclusively(path, &caller).await {
+        let content = match self.rename_read_and_unlink_file(path, &caller).await {
             Ok(content) => content,
             Err(e) => return drop(caller.send(Err(e))),
         };
@@ -58,10 +58,10 @@ impl Client {
         }
     }
 
-    async fn read_and_delete_exclusively(
+    async fn rename_read_and_unlink_file(
         &self,
         path: &str,
-        caller: &oneshot::Sender<GetAndDeleteTaskResult>,
+        caller: &oneshot::Sender<FileContentAndAckSender>,
     ) -> Result<Bytes> {
         let (fs, with_path) = (self.fs()?, Error::map_client_error(path));
         let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&with_path)?;

@@ -20,7 +20,11 @@ impl MountState {
                 self.fuse_nodes.node_id_for_lookup(a.inode, parent)
             }
             _ => {
-                self.preloader.remember_next_ml_model_part(a, InodeId::from_st_ino(parent), name);
+                self.preloader.remember_next_model_file_to_prefetch(
+                    a,
+                    InodeId::from_st_ino(parent),
+                    name,
+                );
                 current_fuse_node_id(a)
             }
         };
@@ -49,7 +53,7 @@ impl MountState {
         match result {
             Ok(a) => {
                 let fuse_node_id = self.record_lookup(&a, parent, name);
-                let sending = self.kernel_cache.begin_attr_reply(&a);
+                let sending = self.kernel_cache.block_invalidations_and_get_attr_ttl(&a);
                 let dentry_ttl = sending.dentry_ttl(InodeId::from_st_ino(parent), name, a.inode);
                 reply.try_send_ok(&ReplyBody::default().put_entry_out(&FuseEntryOut {
                     fuse_node_id,
@@ -57,7 +61,7 @@ impl MountState {
                     dentry_ttl,
                     attr_ttl: sending.attr_ttl,
                 }));
-                self.kernel_cache.finish_attr_reply(sending, a.inode);
+                self.kernel_cache.unblock_invalidations_after_reply(sending, a.inode);
             }
             Err(e) => reply.log_and_send_error(request_name, &e),
         }
@@ -67,9 +71,9 @@ impl MountState {
         match result {
             Ok(a) => {
                 self.record_attrs_sent_to_kernel(&a);
-                let sending = self.kernel_cache.begin_attr_reply(&a);
+                let sending = self.kernel_cache.block_invalidations_and_get_attr_ttl(&a);
                 reply.try_send_ok(&ReplyBody::from_attr(&a, sending.attr_ttl));
-                self.kernel_cache.finish_attr_reply(sending, a.inode);
+                self.kernel_cache.unblock_invalidations_after_reply(sending, a.inode);
             }
             Err(e) => reply.log_and_send_error(request_name, &e),
         }
@@ -92,7 +96,7 @@ impl MountState {
         let fopen_flags = self.prepare_kernel_cache_for_open(&attr, handle, flags).await;
         self.record_attrs_sent_to_kernel(&attr);
         let is_reply_accepted = {
-            let sending = self.kernel_cache.begin_attr_reply(&attr);
+            let sending = self.kernel_cache.block_invalidations_and_get_attr_ttl(&attr);
             let mut ttl = Duration::ZERO;
             if let Some((dir, name)) = name.filter(|_| !sending.attr_ttl.is_zero()) {
                 ttl = sending.attr_ttl.min(sending.dentry_ttl(dir, name, attr.inode));
@@ -106,7 +110,7 @@ impl MountState {
             let is_reply_accepted = reply.try_send_ok(
                 &ReplyBody::default().put_entry_out(&entry).put_open_out(handle.0, fopen_flags),
             );
-            self.kernel_cache.finish_attr_reply(sending, attr.inode);
+            self.kernel_cache.unblock_invalidations_after_reply(sending, attr.inode);
             is_reply_accepted
         };
         self.close_file_if_reply_rejected(is_reply_accepted, attr.inode, handle).await;

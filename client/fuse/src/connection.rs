@@ -24,19 +24,19 @@ const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const DIRECT_IO_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// SIGINT, SIGTERM, SIGHUP or SIGQUIT that the program handles makes an ordinary system call fail
 /// only after the call has run for this long. Faster calls complete normally.
-const INTERRUPT_DELAY_FOR_STOP_SIGNAL: Duration = Duration::from_millis(100);
+const EINTR_DELAY_FOR_TERMINATION_SIGNAL: Duration = Duration::from_millis(100);
 /// SIGALRM, SIGUSR1 or SIGUSR2 makes a system call fail only after the call has run for this long.
 ///
 /// This grace period also applies to a close(2) after a signal such as SIGTERM or SIGKILL. So a
 /// killed program's writes are usually committed before its parent learns of the exit.
-const INTERRUPT_DELAY_FOR_ALRM_OR_USR: Duration = Duration::from_secs(1);
+const EINTR_DELAY_FOR_SIGALRM_SIGUSR: Duration = Duration::from_secs(1);
 /// How long a system call may run before an unknown signal makes it fail. The signal is unknown if
 /// the calling thread is in another PID namespace, such as a pod, where the mount can't read its
 /// pending signals.
 ///
 /// The signal may be a harmless one. So this time is long enough for a call to complete even if it
 /// waits for a failover, or for the start of a data node.
-const INTERRUPT_DELAY_IF_SIGNAL_UNKNOWN: Duration = Duration::from_secs(20);
+const EINTR_DELAY_IF_SIGNALS_UNREADABLE: Duration = Duration::from_secs(20);
 /// How long the mount waits for the outcome of a metadata change that was already under way when a
 /// signal interrupted the system call. If the outcome is still unknown after this time, the system
 /// call gets EIO.
@@ -53,7 +53,7 @@ enum SyscallKind {
     Close,
     /// A read that fills the page cache. Only a fatal signal interrupts it, because a failure would
     /// give a program that maps the file a memory fault. The exception is a signal that the mount
-    /// can't identify: see `INTERRUPT_DELAY_IF_SIGNAL_UNKNOWN`.
+    /// can't identify: see `EINTR_DELAY_IF_SIGNALS_UNREADABLE`.
     PageCacheRead,
     /// A read or write with O_DIRECT. The kernel sends no FUSE interrupt for such a request, and
     /// the calling thread waits for the reply even after SIGKILL. So the mount itself polls the
@@ -142,7 +142,7 @@ impl Connection {
             let Some(own) = connection.upgrade() else { return };
             let waits = |p: &PendingRequest| {
                 p.syscall_kind == SyscallKind::DirectIo
-                    && p.began_at.elapsed() >= INTERRUPT_DELAY_FOR_STOP_SIGNAL
+                    && p.began_at.elapsed() >= EINTR_DELAY_FOR_TERMINATION_SIGNAL
             };
             let waiting: Vec<_> = own
                 .lock_pending_requests()
@@ -152,9 +152,7 @@ impl Connection {
                 .collect();
             for (unique, thread) in waiting {
                 let signals = pending_signals(thread);
-                if signals.is_some()
-                    && interrupt_delay_for_signals(signals, SyscallKind::Other).is_some()
-                {
+                if signals.is_some() && delay_before_eintr(signals, SyscallKind::Other).is_some() {
                     own.lock_pending_requests()
                         .entry(unique)
                         .and_modify(|p| p.syscall_kind = SyscallKind::Other);
@@ -185,7 +183,7 @@ impl Connection {
                 if !is_pending() {
                     return;
                 }
-                is_ended = interrupt_delay_for_signals(pending_signals(thread), syscall_kind)
+                is_ended = delay_before_eintr(pending_signals(thread), syscall_kind)
                     .is_some_and(|age| began_at.elapsed() >= age);
             }
             let Some(had_no_effect) = call.upgrade().map(|call| call.try_interrupt()) else {
@@ -202,8 +200,7 @@ impl Connection {
                 while is_pending() && {
                     tokio::time::sleep(INTERRUPTED_SYSCALL_WAIT_MAX).await;
                     syscall_kind == SyscallKind::Lock
-                        && interrupt_delay_for_signals(pending_signals(thread), SyscallKind::Other)
-                            .is_none()
+                        && delay_before_eintr(pending_signals(thread), SyscallKind::Other).is_none()
                 } {}
             }
             let errno = if had_no_effect { libc::EINTR } else { libc::EIO };
@@ -230,20 +227,17 @@ fn pending_signals(thread: u32) -> Option<u64> {
 ///
 /// `signals` is a bit mask, or `None` if the mask can't be read. The kernel shows any fatal signal
 /// as a pending SIGKILL.
-fn interrupt_delay_for_signals(
-    signals: Option<u64>,
-    syscall_kind: SyscallKind,
-) -> Option<Duration> {
+fn delay_before_eintr(signals: Option<u64>, syscall_kind: SyscallKind) -> Option<Duration> {
     use libc::{SIGALRM, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
-    let Some(signals) = signals else { return Some(INTERRUPT_DELAY_IF_SIGNAL_UNKNOWN) };
+    let Some(signals) = signals else { return Some(EINTR_DELAY_IF_SIGNALS_UNREADABLE) };
     let has = |numbers: &[i32]| numbers.iter().any(|n| signals >> (n - 1) & 1 == 1);
     let stops = has(&[SIGKILL, SIGINT, SIGTERM, SIGHUP, SIGQUIT]);
     match syscall_kind {
-        SyscallKind::Close => stops.then_some(INTERRUPT_DELAY_FOR_ALRM_OR_USR),
+        SyscallKind::Close => stops.then_some(EINTR_DELAY_FOR_SIGALRM_SIGUSR),
         _ if has(&[SIGKILL]) => Some(Duration::ZERO),
         SyscallKind::PageCacheRead => None,
-        _ if stops => Some(INTERRUPT_DELAY_FOR_STOP_SIGNAL),
-        _ => has(&[SIGALRM, SIGUSR1, SIGUSR2]).then_some(INTERRUPT_DELAY_FOR_ALRM_OR_USR),
+        _ if stops => Some(EINTR_DELAY_FOR_TERMINATION_SIGNAL),
+        _ => has(&[SIGALRM, SIGUSR1, SIGUSR2]).then_some(EINTR_DELAY_FOR_SIGALRM_SIGUSR),
     }
 }
 
@@ -305,17 +299,14 @@ mod tests {
     fn signals_that_programs_get_all_the_time_end_no_call() {
         let only = |signal: i32| Some(1 << (signal - 1));
         for signal in [libc::SIGCHLD, libc::SIGURG, libc::SIGWINCH, libc::SIGPROF, libc::SIGTSTP] {
-            assert_eq!(interrupt_delay_for_signals(only(signal), SyscallKind::Other), None);
+            assert_eq!(delay_before_eintr(only(signal), SyscallKind::Other), None);
         }
         assert_eq!(
-            interrupt_delay_for_signals(only(libc::SIGKILL), SyscallKind::Other),
+            delay_before_eintr(only(libc::SIGKILL), SyscallKind::Other),
             Some(Duration::ZERO)
         );
-        assert_eq!(interrupt_delay_for_signals(only(libc::SIGALRM), SyscallKind::Close), None);
-        assert_eq!(
-            interrupt_delay_for_signals(only(libc::SIGTERM), SyscallKind::PageCacheRead),
-            None
-        );
+        assert_eq!(delay_before_eintr(only(libc::SIGALRM), SyscallKind::Close), None);
+        assert_eq!(delay_before_eintr(only(libc::SIGTERM), SyscallKind::PageCacheRead), None);
         assert_eq!(pending_signals(nix::unistd::gettid().as_raw() as u32), Some(0));
         assert_eq!(pending_signals(0), None);
     }

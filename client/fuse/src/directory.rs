@@ -23,7 +23,7 @@ pub(crate) struct DirStream {
     /// page of entries that was fetched so far. Each pair has the directory offset of the page's
     /// first entry, and the last name of the previous page. The metadata server continues a listing
     /// after a given name.
-    resume_names_by_offset: Vec<(u64, Vec<u8>)>,
+    name_cursors_by_dir_offset: Vec<(u64, Vec<u8>)>,
     /// The directory offset of the first entry of `page`. `None`: no page was read yet.
     page_start_offset: Option<u64>,
     page: Vec<DirEntry>,
@@ -31,7 +31,7 @@ pub(crate) struct DirStream {
     /// A copy of the entry names of `page`, as a record in the mount's crash-recovery journal. If
     /// this FUSE server process dies, its replacement uses the record to continue the listing after
     /// the last name that the kernel received.
-    page_names_takeover_note: Option<TakeoverNote>,
+    crash_recovery_record: Option<TakeoverNote>,
 }
 
 impl DirStream {
@@ -48,8 +48,8 @@ impl DirStream {
     ) -> Self {
         let names = names.split_inclusive(|b| *b == 0).map(|name| name[..name.len() - 1].to_vec());
         Self {
-            resume_names_by_offset: (start_offset..).zip(names).collect(),
-            page_names_takeover_note: Some(note),
+            name_cursors_by_dir_offset: (start_offset..).zip(names).collect(),
+            crash_recovery_record: Some(note),
             ..Self::default()
         }
     }
@@ -68,9 +68,9 @@ impl DirStream {
         let mut first = match self.page_start_offset.filter(|first| *first <= position) {
             Some(first) => first,
             None => {
-                self.resume_names_by_offset.retain(|(first, _)| *first <= position);
+                self.name_cursors_by_dir_offset.retain(|(first, _)| *first <= position);
                 let (first, after) = self
-                    .resume_names_by_offset
+                    .name_cursors_by_dir_offset
                     .last()
                     .cloned()
                     .unwrap_or((FIRST_ENTRY_OFFSET, Vec::new()));
@@ -101,7 +101,7 @@ impl DirStream {
         (self.page, self.is_last_page) =
             s.fs.readdir_with_partial_attrs(inode, &after, ENTRIES_PER_PAGE).await?;
         self.page_start_offset = Some(first);
-        s.mount_journal.write_record(&mut self.page_names_takeover_note, || {
+        s.mount_journal.write_record(&mut self.crash_recovery_record, || {
             let mut names = Vec::new();
             for name in [&after].into_iter().chain(self.page.iter().map(|e| &e.name)) {
                 names.extend_from_slice(name);
@@ -109,8 +109,8 @@ impl DirStream {
             }
             MountJournalRecord::DirStreamPage { stream, first, names }
         });
-        if self.resume_names_by_offset.last().is_none_or(|(known, _)| *known < first) {
-            self.resume_names_by_offset.push((first, after));
+        if self.name_cursors_by_dir_offset.last().is_none_or(|(known, _)| *known < first) {
+            self.name_cursors_by_dir_offset.push((first, after));
         }
         Ok(first)
     }

@@ -105,7 +105,7 @@ impl MountState {
                 self.start_request(RequestKind::Rmdir, reply, async move |s, reply| {
                     let result =
                         s.fs.enoent_if_dir_removed(&[inode], s.fs.rmdir(inode, &name).await).await;
-                    s.refill_lookup_cache_on_enotempty(&result, inode, &name).await;
+                    s.recache_dentry_if_enotempty(&result, inode, &name).await;
                     reply.send_empty_result("rmdir", result);
                 });
             }
@@ -374,8 +374,8 @@ impl MountState {
                     s.update_parent_after_rename(new_node, node, &name).await;
                 }
             }
-            s.refill_lookup_cache_on_enotempty(&result, from, &name).await;
-            s.refill_lookup_cache_on_enotempty(&result, to, &new_name).await;
+            s.recache_dentry_if_enotempty(&result, from, &name).await;
+            s.recache_dentry_if_enotempty(&result, to, &new_name).await;
             reply.send_empty_result("rename", result);
         });
     }
@@ -387,12 +387,7 @@ impl MountState {
     /// on the name's inode, so that the leader needn't recall the lease (R84). The client can do
     /// that only for a cached name. The kernel won't send a LOOKUP first, because it still has the
     /// dentry.
-    async fn refill_lookup_cache_on_enotempty(
-        &self,
-        result: &Result<()>,
-        dir: InodeId,
-        name: &[u8],
-    ) {
+    async fn recache_dentry_if_enotempty(&self, result: &Result<()>, dir: InodeId, name: &[u8]) {
         if result.as_ref().is_err_and(|e| e.errno() == libc::ENOTEMPTY) {
             let _ = self.fs.lookup(dir, name).await;
         }

@@ -32,7 +32,7 @@ const DENTRY_TTL: Duration = Duration::from_millis(20);
 const REPLY_DELIVERY_DELAY_MAX: Duration = Duration::from_millis(30);
 /// After another client has changed a directory, the kernel may not cache that directory's names
 /// for this long.
-const UNCACHED_TIME_AFTER_DIR_CHANGE: Duration = Duration::from_secs(5);
+const DENTRY_CACHING_PAUSE_AFTER_DIR_CHANGE: Duration = Duration::from_secs(5);
 /// Longest time for which the kernel may cache an inode's attributes (the FUSE attribute timeout).
 ///
 /// A longer time would save few requests: names expire even sooner (`DENTRY_TTL`), so an access by
@@ -64,7 +64,8 @@ impl DirDentryCacheState {
     }
 
     fn has_recent_remote_change(&self, now: Instant) -> bool {
-        self.last_remote_change_at.is_some_and(|at| now < at + UNCACHED_TIME_AFTER_DIR_CHANGE)
+        self.last_remote_change_at
+            .is_some_and(|at| now < at + DENTRY_CACHING_PAUSE_AFTER_DIR_CHANGE)
     }
 }
 
@@ -81,7 +82,7 @@ impl DentryCacheStateByDir {
     ///
     /// Returns `false` if another client has changed `dir` recently, or if too many directories are
     /// tracked already.
-    fn try_allow_caching(&self, dir: InodeId, now: Instant) -> bool {
+    fn try_record_dentry_as_cached(&self, dir: InodeId, now: Instant) -> bool {
         let mut all = self.lock();
         if all.len() >= DIRS_WITH_CACHED_DENTRIES_MAX && !all.contains_key(&dir) {
             all.retain(|_, names| {
@@ -138,19 +139,19 @@ pub(crate) struct KernelCache {
 
 /// Held while a reply with names or attributes is built and sent. Invalidations of the kernel's
 /// cache wait until it is dropped.
-pub(crate) struct InvalidationBarrierGuard<'a> {
+pub(crate) struct InvalidationsBlockedGuard<'a> {
     kernel_cache: &'a KernelCache,
     _barrier_guard: RwLockReadGuard<'a, ()>,
 }
 
 /// A guard that blocks invalidations of the kernel's cache while a FUSE reply with an inode's
 /// attributes is built and sent. It also carries the cache timeout to put into that reply.
-pub(crate) struct AttrReplyGuard<'a> {
+pub(crate) struct AttrTtlWithInvalidationsBlocked<'a> {
     /// How long the kernel may cache the inode's attributes that this FUSE reply carries. Zero: not
     /// at all.
     pub(crate) attr_ttl: Duration,
     expires_at: Option<Instant>,
-    invalidation_guard: InvalidationBarrierGuard<'a>,
+    blocked_invalidations_guard: InvalidationsBlockedGuard<'a>,
 }
 
 impl KernelCache {
@@ -198,8 +199,8 @@ impl KernelCache {
 
     /// Begins a reply with names or attributes. Invalidations of the kernel's cache wait until the
     /// returned guard is dropped.
-    pub(crate) fn block_invalidations(&self) -> InvalidationBarrierGuard<'_> {
-        InvalidationBarrierGuard {
+    pub(crate) fn block_invalidations(&self) -> InvalidationsBlockedGuard<'_> {
+        InvalidationsBlockedGuard {
             kernel_cache: self,
             _barrier_guard: self
                 .invalidation_barrier
@@ -210,23 +211,31 @@ impl KernelCache {
 
     /// Prepares a FUSE reply that carries the attributes `a`: computes how long the kernel may
     /// cache them, and blocks invalidations of the kernel's cache. After sending the reply, pass
-    /// the returned guard to [`Self::finish_attr_reply`].
-    pub(crate) fn begin_attr_reply(&self, a: &Attr) -> AttrReplyGuard<'_> {
-        let invalidation_guard = self.block_invalidations();
-        let (now, attr_ttl) = (Instant::now(), invalidation_guard.attr_ttl(a));
-        AttrReplyGuard {
+    /// the returned guard to [`Self::unblock_invalidations_after_reply`].
+    pub(crate) fn block_invalidations_and_get_attr_ttl(
+        &self,
+        a: &Attr,
+    ) -> AttrTtlWithInvalidationsBlocked<'_> {
+        let blocked_invalidations_guard = self.block_invalidations();
+        let (now, attr_ttl) = (Instant::now(), blocked_invalidations_guard.attr_ttl(a));
+        AttrTtlWithInvalidationsBlocked {
             attr_ttl,
             expires_at: (!attr_ttl.is_zero()).then(|| now + attr_ttl + TTL_ROUNDING_MARGIN),
-            invalidation_guard,
+            blocked_invalidations_guard,
         }
     }
 
-    /// Releases the guard from [`Self::begin_attr_reply`] after the FUSE reply was sent.
+    /// Releases the guard from [`Self::block_invalidations_and_get_attr_ttl`] after the FUSE reply
+    /// was sent.
     ///
     /// Sending may have taken longer than the cache timeout in the reply, for example because this
     /// process was stopped. The client's lease on the attributes may then have ended, so in that
     /// case the kernel is told to drop the attributes.
-    pub(crate) fn finish_attr_reply(&self, reply: AttrReplyGuard<'_>, inode: InodeId) {
+    pub(crate) fn unblock_invalidations_after_reply(
+        &self,
+        reply: AttrTtlWithInvalidationsBlocked<'_>,
+        inode: InodeId,
+    ) {
         let is_late = reply.expires_at.is_some_and(|expires_at| expires_at <= Instant::now());
         drop(reply);
         if is_late {
@@ -244,14 +253,15 @@ impl KernelCache {
         let connection = Arc::clone(&self.connection);
         // This runs in a blocking thread, because the kernel may wait for reads and writes that
         // this process must serve first.
-        let nodes = fuse_node_ids_used_so_far(inode, self.fs.object_lineage_of_open_file(inode));
+        let nodes =
+            fuse_node_ids_used_so_far(inode, self.fs.s3_replacement_count_of_open_file(inode));
         let forget =
             move || nodes.for_each(|node| connection.device.invalidate_inode_cache(node, true));
         let _ = tokio::task::spawn_blocking(forget).await;
     }
 }
 
-impl InvalidationBarrierGuard<'_> {
+impl InvalidationsBlockedGuard<'_> {
     /// Returns the cache timeout for the attributes `a` in the FUSE reply that is being built. The
     /// timeout ends before the client's lease on the attributes does, and is at most `ATTR_TTL`.
     pub(crate) fn attr_ttl(&self, a: &Attr) -> Duration {
@@ -275,16 +285,19 @@ impl InvalidationBarrierGuard<'_> {
         let is_leased = left.is_some_and(|left| left > DENTRY_TTL + REPLY_DELIVERY_DELAY_MAX);
         let may_use = is_leased
             && !self.kernel_cache.fuse_node_table.has_several_node_ids(dir)
-            && self.kernel_cache.dentry_state_by_dir.try_allow_caching(dir, Instant::now());
+            && self
+                .kernel_cache
+                .dentry_state_by_dir
+                .try_record_dentry_as_cached(dir, Instant::now());
         if may_use { DENTRY_TTL } else { Duration::ZERO }
     }
 }
 
-impl AttrReplyGuard<'_> {
+impl AttrTtlWithInvalidationsBlocked<'_> {
     /// Returns how long the kernel may cache the dentry `name` of `dir`. For FUSE replies that
     /// carry a name as well as attributes, such as the reply to LOOKUP.
     pub(crate) fn dentry_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Duration {
-        self.invalidation_guard.dentry_ttl(dir, name, inode)
+        self.blocked_invalidations_guard.dentry_ttl(dir, name, inode)
     }
 }
 
@@ -305,10 +318,10 @@ mod tests {
     fn a_directory_is_forgotten_when_the_kernel_has_no_name_of_it() {
         let (all, dir, now) = (DentryCacheStateByDir::default(), InodeId(7), Instant::now());
         assert_eq!(all.record_invalidation(&[dir], true, now), None, "the kernel never got a name");
-        assert!(all.try_allow_caching(dir, now));
+        assert!(all.try_record_dentry_as_cached(dir, now));
         let expires_at = now + DENTRY_TTL + REPLY_DELIVERY_DELAY_MAX;
         assert_eq!(all.record_invalidation(&[InodeId(8), dir], false, now), Some(expires_at));
-        assert!(all.try_allow_caching(dir, now), "nobody else has changed it");
+        assert!(all.try_record_dentry_as_cached(dir, now), "nobody else has changed it");
         assert_eq!(all.record_invalidation(&[dir], true, now), Some(expires_at));
         assert_eq!(
             all.record_invalidation(&[dir], true, expires_at),
@@ -316,22 +329,27 @@ mod tests {
             "the names have expired"
         );
         assert!(
-            !all.try_allow_caching(dir, expires_at),
+            !all.try_record_dentry_as_cached(dir, expires_at),
             "others change the directory: names have no lifetime"
         );
-        assert!(all.try_allow_caching(dir, expires_at + UNCACHED_TIME_AFTER_DIR_CHANGE));
+        assert!(
+            all.try_record_dentry_as_cached(
+                dir,
+                expires_at + DENTRY_CACHING_PAUSE_AFTER_DIR_CHANGE
+            )
+        );
     }
 
     #[test]
     fn directories_are_bounded() {
         let (all, now) = (DentryCacheStateByDir::default(), Instant::now());
         for n in 0..DIRS_WITH_CACHED_DENTRIES_MAX as u64 {
-            assert!(all.try_allow_caching(InodeId(n), now));
+            assert!(all.try_record_dentry_as_cached(InodeId(n), now));
         }
         let next = InodeId(DIRS_WITH_CACHED_DENTRIES_MAX as u64);
-        assert!(!all.try_allow_caching(next, now), "the limit is reached");
+        assert!(!all.try_record_dentry_as_cached(next, now), "the limit is reached");
         assert!(
-            all.try_allow_caching(next, now + DENTRY_TTL + REPLY_DELIVERY_DELAY_MAX),
+            all.try_record_dentry_as_cached(next, now + DENTRY_TTL + REPLY_DELIVERY_DELAY_MAX),
             "the other names have expired"
         );
         assert_eq!(all.lock().len(), 1);

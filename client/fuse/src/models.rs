@@ -42,10 +42,10 @@ const RANDOM_READS_TO_START_PRELOAD: u32 = 8;
 /// page. The kernel reads less if the program has declared random access, as databases do. So
 /// database files are not preloaded whole.
 const LARGE_RANDOM_READ_BYTES_MIN: u32 = 64 << 10;
-/// Maximum number of entries in `next_ml_model_part_by_inode`. A large machine-learning model is
+/// Maximum number of entries in `next_model_file_name_by_inode`. A large machine-learning model is
 /// often split into numbered files (`model-00001-of-00004…`). For each such file, that map
 /// remembers the name of the next one, for prefetching.
-const TRACKED_ML_MODEL_PARTS_MAX: usize = 4_096;
+const TRACKED_SPLIT_MODEL_FILES_MAX: usize = 4_096;
 
 /// A large file that is open for reading, and that the mount may preload whole into the kernel's
 /// page cache. The file's reads are tracked here to decide that.
@@ -59,8 +59,8 @@ struct PageCachePreloadCandidate {
     /// Whether the mount has already tried to preload this whole file into the kernel's page cache.
     /// While the file stays open, there is no second try until an open finds that the file has
     /// changed.
-    was_preload_tried: bool,
-    page_cache_preload: Option<Arc<PageCachePreload>>,
+    was_page_cache_preload_tried: bool,
+    started_preload: Option<Arc<FilePageCachePreload>>,
 }
 
 /// The state of a mount's preloads, which fetch whole machine-learning model files into the
@@ -69,11 +69,11 @@ pub(crate) struct PageCachePreloader {
     candidates: Mutex<HashMap<InodeId, PageCachePreloadCandidate>>,
     /// For each file of a model that is split into several files: the directory and the name of the
     /// next file.
-    next_ml_model_part_by_inode: Mutex<HashMap<InodeId, (InodeId, Vec<u8>)>>,
+    next_model_file_name_by_inode: Mutex<HashMap<InodeId, (InodeId, Vec<u8>)>>,
     block_fetch_permits: Arc<Semaphore>,
     /// The total size of the files that are being preloaded now, in bytes.
     active_preload_bytes: AtomicU64,
-    in_flight_stores: Arc<InFlightPageCacheStores>,
+    in_flight_stores: Arc<InFlightPageCacheWrites>,
 }
 
 /// Tracks the mount's writes into the kernel's page cache (FUSE_NOTIFY_STORE) that are in flight.
@@ -82,16 +82,16 @@ pub(crate) struct PageCachePreloader {
 /// several writes can run concurrently. Taking the lock in exclusive mode waits until all of them
 /// have ended.
 #[derive(Default)]
-struct InFlightPageCacheStores(Mutex<HashMap<InodeId, Weak<RwLock<()>>>>);
+struct InFlightPageCacheWrites(Mutex<HashMap<InodeId, Weak<RwLock<()>>>>);
 
-impl InFlightPageCacheStores {
+impl InFlightPageCacheWrites {
     /// Registers a write into the file's page cache (FUSE_NOTIFY_STORE) as in flight, until the
     /// returned guard is dropped.
     ///
     /// After getting the guard and before writing, the caller must check that its data is still
     /// current. Code that makes the data outdated waits only for writes that are already
     /// registered.
-    async fn begin_notify_store(&self, inode: InodeId) -> OwnedRwLockReadGuard<()> {
+    async fn begin_page_cache_write(&self, inode: InodeId) -> OwnedRwLockReadGuard<()> {
         let of_file = {
             let mut all = lock(&self.0);
             all.retain(|_, of_file| of_file.strong_count() > 0);
@@ -103,14 +103,14 @@ impl InFlightPageCacheStores {
     }
 
     /// Waits until the mount has finished all FUSE_NOTIFY_STORE writes into this file's page cache
-    /// that were registered with `begin_notify_store`.
-    async fn wait_for_notify_stores(&self, inode: InodeId) {
+    /// that were registered with `begin_page_cache_write`.
+    async fn wait_for_page_cache_writes(&self, inode: InodeId) {
         let Some(of_file) = lock(&self.0).get(&inode).and_then(Weak::upgrade) else { return };
         drop(of_file.write().await);
     }
 }
 
-struct PreloadBlock {
+struct InFlightBlockFetch {
     fetch_future: SharedFuture<BoxFuture<'static, Result<Bytes>>>,
     /// The byte ranges in this 1 MiB block for which the kernel has sent a FUSE read. The kernel
     /// keeps these pages locked until the read's reply fills them. So the mount must skip these
@@ -120,7 +120,7 @@ struct PreloadBlock {
 
 #[derive(Default)]
 struct PageCachePreloadProgress {
-    in_flight_by_block: BTreeMap<u64, PreloadBlock>,
+    in_flight_by_block: BTreeMap<u64, InFlightBlockFetch>,
     /// The index of the next 1 MiB block to fetch, while the whole file is loaded into the page
     /// cache from start to end. All lower blocks were already requested, and so were the higher
     /// blocks in `blocks_requested_out_of_order`.
@@ -128,7 +128,7 @@ struct PageCachePreloadProgress {
     blocks_requested_out_of_order: BTreeSet<u64>,
 }
 
-struct PageCachePreload {
+struct FilePageCachePreload {
     /// The FUSE node id of the file. The fetched blocks are written into the kernel's page cache of
     /// this node.
     fuse_node_id: u64,
@@ -137,7 +137,7 @@ struct PageCachePreload {
     fuse_connection: Arc<Connection>,
     progress: Mutex<PageCachePreloadProgress>,
     is_stopped: AtomicBool,
-    in_flight_stores: Arc<InFlightPageCacheStores>,
+    in_flight_stores: Arc<InFlightPageCacheWrites>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -146,12 +146,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Default for PageCachePreloader {
     fn default() -> Self {
-        let (candidates, next_ml_model_part_by_inode, active_preload_bytes, in_flight_stores) =
+        let (candidates, next_model_file_name_by_inode, active_preload_bytes, in_flight_stores) =
             Default::default();
         let block_fetch_permits = Arc::new(Semaphore::new(PRELOAD_BLOCKS_IN_FLIGHT_MAX));
         Self {
             candidates,
-            next_ml_model_part_by_inode,
+            next_model_file_name_by_inode,
             active_preload_bytes,
             block_fetch_permits,
             in_flight_stores,
@@ -162,12 +162,12 @@ impl Default for PageCachePreloader {
 impl PageCachePreloader {
     /// If `name` looks like one file of a split model (`model-00001-of-00004…`), remembers the name
     /// of the next file, for prefetching it later.
-    pub(crate) fn remember_next_ml_model_part(&self, a: &Attr, dir: InodeId, name: &[u8]) {
+    pub(crate) fn remember_next_model_file_to_prefetch(&self, a: &Attr, dir: InodeId, name: &[u8]) {
         if let Some(next) =
-            (a.size >= PRELOADED_FILE_BYTES_MIN).then(|| next_ml_model_part_name(name)).flatten()
+            (a.size >= PRELOADED_FILE_BYTES_MIN).then(|| next_split_model_file_name(name)).flatten()
         {
-            let mut next_parts = lock(&self.next_ml_model_part_by_inode);
-            if next_parts.len() >= TRACKED_ML_MODEL_PARTS_MAX {
+            let mut next_parts = lock(&self.next_model_file_name_by_inode);
+            if next_parts.len() >= TRACKED_SPLIT_MODEL_FILES_MAX {
                 next_parts.clear();
             }
             next_parts.insert(a.inode, (dir, next));
@@ -195,14 +195,14 @@ impl PageCachePreloader {
                 handles: Vec::new(),
                 last_read_end_offset: 0,
                 random_read_count: 0,
-                was_preload_tried: false,
-                page_cache_preload: None,
+                was_page_cache_preload_tried: false,
+                started_preload: None,
             };
             let mut files = lock(&self.candidates);
             let large_file = files.entry(a.inode).or_insert_with(new);
             large_file.handles.push(file);
             large_file.size = a.size;
-            large_file.was_preload_tried &= keeps_page_cache;
+            large_file.was_page_cache_preload_tried &= keeps_page_cache;
         }
     }
 
@@ -216,7 +216,7 @@ impl PageCachePreloader {
         if is_last {
             self.stop_preload(inode).await;
             lock(&self.candidates).retain(|_, large_file| {
-                !large_file.handles.is_empty() || large_file.page_cache_preload.is_some()
+                !large_file.handles.is_empty() || large_file.started_preload.is_some()
             });
         }
     }
@@ -225,14 +225,14 @@ impl PageCachePreloader {
     /// kernel's page cache.
     pub(crate) async fn stop_preload(&self, inode: InodeId) {
         let Some(preload) =
-            lock(&self.candidates).get(&inode).and_then(|w| w.page_cache_preload.clone())
+            lock(&self.candidates).get(&inode).and_then(|w| w.started_preload.clone())
         else {
-            return self.in_flight_stores.wait_for_notify_stores(inode).await;
+            return self.in_flight_stores.wait_for_page_cache_writes(inode).await;
         };
         preload.is_stopped.store(true, SeqCst);
-        self.in_flight_stores.wait_for_notify_stores(inode).await;
+        self.in_flight_stores.wait_for_page_cache_writes(inode).await;
         if let Some(large_file) = lock(&self.candidates).get_mut(&inode) {
-            large_file.page_cache_preload.take_if(|now| Arc::ptr_eq(now, &preload));
+            large_file.started_preload.take_if(|now| Arc::ptr_eq(now, &preload));
         }
     }
 }
@@ -261,7 +261,7 @@ impl MountState {
             (large_file.last_read_end_offset, large_file.random_read_count) =
                 (range.end, large_file.random_read_count.saturating_add(is_out_of_order.into()));
             (preload, is_candidate) =
-                (large_file.page_cache_preload.clone(), !large_file.was_preload_tried);
+                (large_file.started_preload.clone(), !large_file.was_page_cache_preload_tried);
             has_enough_random_reads = is_candidate
                 && is_out_of_order
                 && large_file.random_read_count == RANDOM_READS_TO_START_PRELOAD;
@@ -276,17 +276,18 @@ impl MountState {
             // This runs in a blocking thread, because reading the process's memory maps may wait
             // for the page fault that caused this read.
             tokio::task::spawn_blocking(move || {
-                is_mmapped_by_thread(thread, inode).then(|| s.start_preload(node, io.file_handle))
+                is_mmapped_by_thread(thread, inode)
+                    .then(|| s.start_page_cache_preload(node, io.file_handle))
             });
         }
         let bytes = self.fs.read(io.file_handle, io.offset, io.size_bytes.into()).await?;
         if is_candidate && io.offset == 0 && has_ml_model_header(&bytes) {
-            self.start_preload(node, io.file_handle);
+            self.start_page_cache_preload(node, io.file_handle);
         }
         Ok(bytes)
     }
 
-    fn start_preload(self: &Arc<Self>, fuse_node_id: u64, file: FileHandle) {
+    fn start_page_cache_preload(self: &Arc<Self>, fuse_node_id: u64, file: FileHandle) {
         let inode = InodeId::from_st_ino(fuse_node_id);
         let (Ok(reader), bytes_max) =
             (self.fs.reader_without_readahead(file), available_memory_bytes() / 5 * 4)
@@ -296,19 +297,19 @@ impl MountState {
         let mut files = lock(&self.preloader.candidates);
         let Some(large_file) = files
             .get_mut(&inode)
-            .filter(|w| !w.was_preload_tried && w.page_cache_preload.is_none())
+            .filter(|w| !w.was_page_cache_preload_tried && w.started_preload.is_none())
         else {
             return;
         };
-        large_file.was_preload_tried = true;
+        large_file.was_page_cache_preload_tried = true;
         // All files that are being loaded whole into the page cache must together fit into 80 % of
         // the available memory. Otherwise a file's later pages would evict its first pages.
         let size = large_file.size;
         let fits = |streamed: u64| streamed.checked_add(size).filter(|all| *all <= bytes_max);
         // Check that the file is unmodified while holding the `candidates` lock, and register the
-        // new `PageCachePreload` under the same lock. So an open for writing that comes after the
-        // check is sure to find the `PageCachePreload`, and stops it.
-        if !reader.has_size_and_no_local_writer(size)
+        // new `FilePageCachePreload` under the same lock. So an open for writing that comes after
+        // the check is sure to find the `FilePageCachePreload`, and stops it.
+        if !reader.is_same_size_without_local_writer(size)
             || self.preloader.active_preload_bytes.fetch_update(SeqCst, SeqCst, fits).is_err()
         {
             return;
@@ -316,7 +317,7 @@ impl MountState {
         let (progress, is_stopped) = Default::default();
         let fuse_connection = Arc::clone(&self.kernel_cache.connection);
         let in_flight_stores = Arc::clone(&self.preloader.in_flight_stores);
-        let preload = Arc::new(PageCachePreload {
+        let preload = Arc::new(FilePageCachePreload {
             fuse_node_id,
             file_size: size,
             reader,
@@ -325,12 +326,12 @@ impl MountState {
             is_stopped,
             in_flight_stores,
         });
-        large_file.page_cache_preload = Some(Arc::clone(&preload));
+        large_file.started_preload = Some(Arc::clone(&preload));
         let s = Arc::clone(self);
         self.runtime.spawn(async move {
             preload.fetch_blocks_in_order(&s.preloader.block_fetch_permits).await;
             s.preloader.active_preload_bytes.fetch_sub(size, SeqCst);
-            let next = lock(&s.preloader.next_ml_model_part_by_inode).get(&inode).cloned();
+            let next = lock(&s.preloader.next_model_file_name_by_inode).get(&inode).cloned();
             if let Some((dir, name)) = next.filter(|_| !preload.is_stopped.load(SeqCst))
                 && let Err(e) = s.prefetch_to_data_nodes(dir, &name).await
             {
@@ -348,7 +349,7 @@ impl MountState {
     ///
     /// Does nothing if the file is open for writing, because a mapping may have changed that byte.
     pub(crate) async fn extend_kernel_file_size(&self, file: &Attr, last_byte: u8) {
-        let _storing = self.preloader.in_flight_stores.begin_notify_store(file.inode).await;
+        let _storing = self.preloader.in_flight_stores.begin_page_cache_write(file.inode).await;
         if !self.fs.has_local_writer(file.inode) {
             let connection = Arc::clone(&self.kernel_cache.connection);
             let (node, at) = (current_fuse_node_id(file), file.size - 1);
@@ -367,7 +368,7 @@ impl MountState {
         let inode = self.fs.lookup(dir, name).await?.inode;
         if lock(&self.preloader.candidates)
             .get(&inode)
-            .is_some_and(|large_file| large_file.was_preload_tried)
+            .is_some_and(|large_file| large_file.was_page_cache_preload_tried)
         {
             return Ok(());
         }
@@ -377,7 +378,7 @@ impl MountState {
     }
 }
 
-impl PageCachePreload {
+impl FilePageCachePreload {
     /// Starts to fetch each 1 MiB block of the file in order, to fill the kernel's page cache.
     /// `block_permits` limits the number of fetches in flight. Returns when the last fetch has
     /// started, or when `is_stopped` is set.
@@ -416,14 +417,14 @@ impl PageCachePreload {
         };
         progress.in_flight_by_block.insert(
             number,
-            PreloadBlock { fetch_future: fetch.clone(), kernel_read_byte_ranges: Vec::new() },
+            InFlightBlockFetch { fetch_future: fetch.clone(), kernel_read_byte_ranges: Vec::new() },
         );
         tokio::spawn(async move {
             let bytes =
                 fetch.await.ok().filter(|bytes| bytes.len() as u64 == range.end - range.start);
             let storing = preload
                 .in_flight_stores
-                .begin_notify_store(InodeId::from_st_ino(preload.fuse_node_id))
+                .begin_page_cache_write(InodeId::from_st_ino(preload.fuse_node_id))
                 .await;
             // Write into the page cache from a blocking thread, because that write can block. If a
             // FUSE read of the same pages is pending, the kernel waits until this process has
@@ -499,7 +500,7 @@ impl PageCachePreload {
         let is_whole = bytes.len() as u64 == range.end - range.start;
         (is_whole
             || range.start + bytes.len() as u64 == self.file_size
-                && self.reader.has_size_and_no_local_writer(self.file_size))
+                && self.reader.is_same_size_without_local_writer(self.file_size))
         .then_some(bytes)
     }
 }
@@ -533,7 +534,7 @@ fn is_mmapped_by_thread(thread: u32, inode: InodeId) -> bool {
 
 /// The name of a split model's next file, given a name such as `model-00001-of-00004.safetensors`.
 /// `None` for the last file, and for other names.
-fn next_ml_model_part_name(name: &[u8]) -> Option<Vec<u8>> {
+fn next_split_model_file_name(name: &[u8]) -> Option<Vec<u8>> {
     let (before, after) = str::from_utf8(name).ok()?.rsplit_once("-of-")?;
     let stem = before.trim_end_matches(|c: char| c.is_ascii_digit());
     let (digits, all) = (&before[stem.len()..], after.split(|c: char| !c.is_ascii_digit()).next()?);
@@ -564,7 +565,7 @@ mod tests {
     #[test]
     fn a_shard_is_followed_by_the_next_number() {
         let next = |name: &str| {
-            next_ml_model_part_name(name.as_bytes()).map(|n| String::from_utf8(n).expect("text"))
+            next_split_model_file_name(name.as_bytes()).map(|n| String::from_utf8(n).expect("text"))
         };
         assert_eq!(
             next("model-00009-of-00012.safetensors").as_deref(),

@@ -29,15 +29,15 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 /// The user name of requests that are signed with the operator's key. No real user can have it.
 pub(crate) const OPERATOR_USER_NAME: &str = "ebb:operator";
 /// The prefix of the operator's access key.
-const OPERATOR_KEY_PREFIX: &str = "EBBGW";
+const ADMIN_ACCESS_KEY_ID_PREFIX: &str = "EBBGW";
 /// How long a token's rights are cached, before the leader is asked again.
 const CACHED_RIGHTS_AGE_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of one user's concurrent calls to the metadata leader. This is half of what the
 /// gateway's shared connection allows.
-const USER_LEADER_CALLS_IN_FLIGHT_MAX: usize = 128;
+const META_RPCS_IN_FLIGHT_PER_USER_MAX: usize = 128;
 /// Maximum number of one user's concurrent listings. Each listing can take several MB of memory
 /// while it is built.
-const USER_LISTINGS_IN_FLIGHT_MAX: usize = 32;
+const LISTINGS_IN_FLIGHT_PER_USER_MAX: usize = 32;
 /// Maximum number of tokens whose rights are cached. A full cache is cleared.
 const CACHED_TOKENS_MAX: usize = 4_096;
 
@@ -56,7 +56,10 @@ impl S3Credentials {
     pub fn for_operator(key: &ClusterKey) -> Self {
         let name = hex::encode_upper(&key.sign(&[b"ebb-gateway-access"])[..8]);
         let secret = hex::encode(key.sign(&[b"ebb-gateway-secret"]));
-        Self { access_key_id: format!("{OPERATOR_KEY_PREFIX}{name}"), secret_access_key: secret }
+        Self {
+            access_key_id: format!("{ADMIN_ACCESS_KEY_ID_PREFIX}{name}"),
+            secret_access_key: secret,
+        }
     }
 
     /// Returns the S3 credentials that have the same rights as `token`.
@@ -70,7 +73,8 @@ impl S3Credentials {
 
 /// Whether an access key is meant for a gateway, and not for the cluster's bucket.
 pub fn is_gateway_access_key(access_key_id: &str) -> bool {
-    access_key_id.starts_with(OPERATOR_KEY_PREFIX) || Claims::of_access_key(access_key_id).is_ok()
+    access_key_id.starts_with(ADMIN_ACCESS_KEY_ID_PREFIX)
+        || Claims::of_access_key(access_key_id).is_ok()
 }
 
 /// Returns the current time in seconds since 1970.
@@ -83,7 +87,7 @@ pub(crate) fn now_s() -> u64 {
 pub(crate) struct Caller {
     pub(crate) name: Arc<str>,
     /// The token's claims and rights. `None` for the operator, who has all rights.
-    token_claims_and_rights: Option<Arc<(Claims, Mutex<HeldAndUsedRights>)>>,
+    token_claims_and_rights: Option<Arc<(Claims, Mutex<RequestAuthorizationState>)>>,
     limits: Arc<UserLimits>,
 }
 
@@ -93,9 +97,9 @@ type RightsWithFetchTime = (Arc<TokenRights>, Instant);
 /// The rights of a request's token, and each (volume, read or write) pair that has passed a
 /// permission check in this request. The request is aborted if the token loses the right for one of
 /// these pairs.
-struct HeldAndUsedRights {
+struct RequestAuthorizationState {
     cached_rights: RightsWithFetchTime,
-    rights_used_so_far: BTreeSet<(VolumeId, AccessRight)>,
+    rights_required_by_request: BTreeSet<(VolumeId, AccessRight)>,
 }
 
 /// One user's concurrency limits, so that no user takes all of a shared resource.
@@ -141,7 +145,7 @@ impl Caller {
         let Some(token) = &self.token_claims_and_rights else { return Ok(()) };
         let mut rights_in_use = lock(&token.1);
         Self::require_right(rights_in_use.cached_rights.0.right_in(attr.volume), wanted)?;
-        rights_in_use.rights_used_so_far.insert((attr.volume, wanted));
+        rights_in_use.rights_required_by_request.insert((attr.volume, wanted));
         Ok(())
     }
 
@@ -163,7 +167,10 @@ impl Caller {
     ///
     /// A token gives access only to certain volumes, which are directory trees. In an ancestor
     /// folder of these volumes, the caller sees only the names on the paths to them.
-    pub(crate) fn visible_names_if_restricted(&self, names: &[String]) -> Option<Vec<String>> {
+    pub(crate) fn dir_entries_leading_to_token_volumes(
+        &self,
+        names: &[String],
+    ) -> Option<Vec<String>> {
         let rights = self
             .rights()
             .filter(|_| self.check_right_at_path(names, AccessRight::Read).is_err())?;
@@ -193,8 +200,8 @@ impl AccessControl {
 
     fn new_caller(&self, name: &str, token: Option<(Claims, RightsWithFetchTime)>) -> Caller {
         let new = || UserLimits {
-            leader_call_permits: Semaphore::new(USER_LEADER_CALLS_IN_FLIGHT_MAX),
-            listing_permits: Semaphore::new(USER_LISTINGS_IN_FLIGHT_MAX),
+            leader_call_permits: Semaphore::new(META_RPCS_IN_FLIGHT_PER_USER_MAX),
+            listing_permits: Semaphore::new(LISTINGS_IN_FLIGHT_PER_USER_MAX),
             xml_parse_permits: Arc::new(Semaphore::new(1)),
             user_write_budget: Arc::new(UserWriteBudget::from_config(&client_config())),
         };
@@ -202,7 +209,10 @@ impl AccessControl {
             lock(&self.limits_by_user).entry(name.into()).or_insert_with(|| new().into()),
         );
         let rights_in_use = |cached_rights| {
-            Mutex::new(HeldAndUsedRights { cached_rights, rights_used_so_far: BTreeSet::new() })
+            Mutex::new(RequestAuthorizationState {
+                cached_rights,
+                rights_required_by_request: BTreeSet::new(),
+            })
         };
         let token =
             token.map(|(claims, cached_rights)| Arc::new((claims, rights_in_use(cached_rights))));
@@ -261,7 +271,7 @@ impl Gateway {
         if claims.expires_at_unix_s() <= now_s() {
             return Err(access_denied_error(TOKEN_EXPIRED_MESSAGE));
         }
-        Box::pin(self.refresh_rights(fs, caller)).await
+        Box::pin(self.refresh_caller_token_rights(fs, caller)).await
     }
 
     /// Checks the caller's rights periodically, and returns the error once access is denied.
@@ -284,7 +294,7 @@ impl Gateway {
 
     /// Refreshes a caller's rights. Fails with `Denied` if a right that the caller has used is
     /// gone.
-    pub(crate) async fn refresh_rights(
+    pub(crate) async fn refresh_caller_token_rights(
         &self,
         fs: &FileSystem,
         caller: &Caller,
@@ -295,7 +305,7 @@ impl Gateway {
         let cached_rights = self.get_or_fetch_token_rights(fs, claims).await?;
         let mut rights_in_use = lock(rights_in_use);
         if rights_in_use
-            .rights_used_so_far
+            .rights_required_by_request
             .iter()
             .any(|(volume, right)| cached_rights.0.right_in(*volume) < Some(*right))
         {

@@ -129,7 +129,8 @@ impl S3RequestHandler {
             size - part.size_and_checksums.size
         };
         let parts: Vec<_> = parts.iter().map(|part| (offset(part), part)).collect();
-        let is_in_place = lock(&upload.state).part_offset_allocator.final_offset_parts_end <= size
+        let is_in_place = lock(&upload.state).part_offset_allocator.in_place_file_end_offset
+            <= size
             && parts.iter().all(|(at, part)| {
                 part.location.is_in_misplaced_parts_file || part.location.file_offset == *at
             });

@@ -83,7 +83,7 @@ struct FolderCursor {
     inode: InodeId,
     key_prefix: String,
     /// The last name that was taken from `entries`.
-    last_taken_name: Vec<u8>,
+    last_visited_name: Vec<u8>,
     entries: VecDeque<(String, Attr)>,
     /// The name after which the folder's next batch of entries is fetched. `None`: all entries were
     /// fetched.
@@ -91,7 +91,7 @@ struct FolderCursor {
     /// Subfolders that were seen, but must be listed later to keep S3's key order. For example, the
     /// folder `a` is seen before the file `a-b`, but the keys `a/…` sort after `a-b`. Each name
     /// here has a trailing slash. The last element is the next to list.
-    deferred_subfolders: Vec<(String, Attr)>,
+    subfolders_to_visit: Vec<(String, Attr)>,
 }
 
 /// Returns the position after which a directory listing must start in order to include `name`. The
@@ -163,7 +163,7 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
         let name_prefix = prefix.as_bytes().strip_prefix(key.as_bytes()).unwrap_or_default();
         let from = within.unwrap_or_default().max(name_prefix);
         let first = from.split(|byte| *byte == b'/').next().unwrap_or_default();
-        let mut deferred_subfolders = Vec::new();
+        let mut subfolders_to_visit = Vec::new();
         // A page that starts at `a-b` must still list the folder `a`, because the keys `a/…` sort
         // after `a-b`. So look up each prefix of the start name that could be such a folder. Each
         // lookup costs a query, and the client chooses the length of `start_after`, so try only
@@ -177,13 +177,13 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
             let is_it = |(name, attr): &(String, Attr)| {
                 name.as_bytes() == &first[..end] && attr.kind == FileKind::Directory
             };
-            deferred_subfolders
+            subfolders_to_visit
                 .extend(found.into_iter().find(is_it).map(|(name, attr)| (name + "/", attr)));
         }
-        let last_taken_name = name_just_before(first);
+        let last_visited_name = name_just_before(first);
         let (entries, next_fetch_after_name) = self
             .folder_reader
-            .list_entries(&key, dir.inode, &last_taken_name, self.entry_count_to_fetch())
+            .list_entries(&key, dir.inode, &last_visited_name, self.entry_count_to_fetch())
             .await?;
         let shows_marker = !is_bucket_root && is_above && key.starts_with(prefix);
         let marker =
@@ -191,16 +191,16 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
         let is_deep = self.folder_stack.len() >= CACHED_FOLDER_DEPTH_MAX;
         if let Some(above) = self.folder_stack.last_mut().filter(|_| is_deep) {
             (above.entries, above.next_fetch_after_name) =
-                (VecDeque::new(), Some(above.last_taken_name.clone()));
+                (VecDeque::new(), Some(above.last_visited_name.clone()));
         }
         let (inode, entries) = (dir.inode, entries.into());
         self.folder_stack.push(FolderCursor {
             inode,
             key_prefix: key.clone(),
-            last_taken_name,
+            last_visited_name,
             entries,
             next_fetch_after_name,
-            deferred_subfolders,
+            subfolders_to_visit,
         });
         Ok(marker.is_none_or(|marker| self.try_add_key(key, marker)))
     }
@@ -225,7 +225,7 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
         }
         let coming = level.entries.front().map(|(name, _)| name);
         if let Some((name, dir)) = level
-            .deferred_subfolders
+            .subfolders_to_visit
             .pop_if(|(subfolder_name, _)| coming.is_none_or(|c| *subfolder_name < *c))
         {
             let key = format!("{}{name}", level.key_prefix);
@@ -235,9 +235,9 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
             self.folder_stack.pop();
             return Ok(true);
         };
-        level.last_taken_name = name.clone().into_bytes();
+        level.last_visited_name = name.clone().into_bytes();
         if attr.kind == FileKind::Directory {
-            level.deferred_subfolders.push((name + "/", attr));
+            level.subfolders_to_visit.push((name + "/", attr));
             return Ok(true);
         }
         let key = format!("{}{name}", level.key_prefix);

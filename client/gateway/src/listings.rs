@@ -132,7 +132,7 @@ impl S3RequestHandler {
         after: &[u8],
         limit: usize,
     ) -> S3Result<EntriesAndNextCursor> {
-        if let Some(allowed) = self.caller.visible_names_if_restricted(names) {
+        if let Some(allowed) = self.caller.dir_entries_leading_to_token_volumes(names) {
             let mut rest = allowed.into_iter().filter(|name| name.as_bytes() > after);
             let (mut entries, mut last) = (Vec::new(), None);
             for name in rest.by_ref().take(limit) {
@@ -170,7 +170,7 @@ impl S3RequestHandler {
     ) -> S3Result<Option<Attr>> {
         if self
             .caller
-            .visible_names_if_restricted(names)
+            .dir_entries_leading_to_token_volumes(names)
             .is_none_or(|allowed| allowed.is_empty() && !names.is_empty())
         {
             let folders = self.resolve_folders(names, bucket_depth, AccessRight::Read).await?;

@@ -151,7 +151,7 @@ impl Gateway {
     async fn abort_stale_uploads(&self) {
         let Some(fs) = self.fs.get() else { return };
         for (id, caller) in self.uploads.abort_idle_and_list_remaining() {
-            match self.refresh_rights(fs, &caller).await {
+            match self.refresh_caller_token_rights(fs, &caller).await {
                 Ok(()) => {}
                 Err(ClientError::Fs(FsError::Denied(_))) => {
                     self.uploads.remove_and_remember_result(&id, None)
@@ -199,7 +199,7 @@ async fn advertised_ip(config: &GatewayConfig) -> std::io::Result<IpAddr> {
 
 /// Returns the settings of a listening port for clients outside of the cluster. The port uses TLS
 /// if there is a certificate.
-fn public_port_config(
+fn external_listener_config(
     request_handler: RequestHandler,
     connections_max: usize,
     certificate: Option<Arc<Certificate>>,
@@ -252,7 +252,7 @@ impl GatewayServer {
         let front = HttpFrontend::new(Arc::clone(&gateway), config.domain);
         let of_cluster = ebb_rpc::tls::server_config(&gateway.cluster_key);
         let answer = replies.instrument_handler(front.request_handler(true));
-        let for_clients = public_port_config(answer, CONNECTIONS_MAX, certificate.clone());
+        let for_clients = external_listener_config(answer, CONNECTIONS_MAX, certificate.clone());
         let for_peers = HttpListenerConfig {
             request_handler: front.request_handler(false),
             connections_max: CONNECTIONS_MAX,
@@ -280,7 +280,7 @@ impl GatewayServer {
         answer: impl FnOnce(&ClusterKey) -> RequestHandler,
     ) -> Result<SocketAddr, StartError> {
         let (listener, address) = listen(address)?;
-        let port = public_port_config(
+        let port = external_listener_config(
             answer(&self.gateway.cluster_key),
             connections_max,
             self.certificate.clone(),

@@ -11,14 +11,14 @@ use std::sync::{Arc, Mutex};
 
 #[derive(Clone)]
 pub(crate) struct FairShareLimit {
-    capacity_units: usize,
+    total_amount_max: usize,
     usage: Arc<Mutex<FairShareUsage>>,
 }
 
 #[derive(Default)]
 struct FairShareUsage {
-    total_reserved_units: usize,
-    reserved_units_by_user: HashMap<Arc<str>, usize>,
+    total_reserved_amount: usize,
+    reserved_amount_by_user: HashMap<Arc<str>, usize>,
 }
 
 /// A reservation of part of a shared limit, held by one request or upload. The reservation is
@@ -26,18 +26,22 @@ struct FairShareUsage {
 pub(crate) struct FairShareReservation {
     limit: FairShareLimit,
     user_name: Arc<str>,
-    reserved_units: usize,
+    reserved_amount: usize,
 }
 
 impl FairShareLimit {
-    pub(crate) fn new(capacity_units: usize) -> Self {
-        Self { capacity_units, usage: Arc::default() }
+    pub(crate) fn new(total_amount_max: usize) -> Self {
+        Self { total_amount_max, usage: Arc::default() }
     }
 
     /// Returns an empty reservation for `user` in this shared limit. The reservation can grow later
     /// with `try_resize`.
     pub(crate) fn new_empty_reservation(&self, user: &Arc<str>) -> FairShareReservation {
-        FairShareReservation { limit: self.clone(), user_name: Arc::clone(user), reserved_units: 0 }
+        FairShareReservation {
+            limit: self.clone(),
+            user_name: Arc::clone(user),
+            reserved_amount: 0,
+        }
     }
 
     pub(crate) fn try_reserve(
@@ -54,31 +58,31 @@ impl FairShareReservation {
     /// Resizes this reservation to `amount`. Returns `false`, and changes nothing, if the limit
     /// doesn't allow that.
     pub(crate) fn try_resize(&mut self, amount: usize) -> bool {
-        if amount == self.reserved_units {
+        if amount == self.reserved_amount {
             return true;
         }
-        let (max, mut used_amounts) = (self.limit.capacity_units, lock(&self.limit.usage));
-        let total_amount = used_amounts.total_reserved_units - self.reserved_units + amount;
-        let own = used_amounts.reserved_units_by_user.get(&self.user_name).unwrap_or(&0)
-            - self.reserved_units
+        let (max, mut used_amounts) = (self.limit.total_amount_max, lock(&self.limit.usage));
+        let total_amount = used_amounts.total_reserved_amount - self.reserved_amount + amount;
+        let own = used_amounts.reserved_amount_by_user.get(&self.user_name).unwrap_or(&0)
+            - self.reserved_amount
             + amount;
         let is_fair = || {
             is_user_within_table_fair_share(max, total_amount - 1, own - 1)
                 || *self.user_name == *OPERATOR_USER_NAME
         };
-        if amount > self.reserved_units && (total_amount > max || !is_fair()) {
+        if amount > self.reserved_amount && (total_amount > max || !is_fair()) {
             return false;
         }
         match own {
-            0 => used_amounts.reserved_units_by_user.remove(&self.user_name),
-            own => used_amounts.reserved_units_by_user.insert(Arc::clone(&self.user_name), own),
+            0 => used_amounts.reserved_amount_by_user.remove(&self.user_name),
+            own => used_amounts.reserved_amount_by_user.insert(Arc::clone(&self.user_name), own),
         };
-        (used_amounts.total_reserved_units, self.reserved_units) = (total_amount, amount);
+        (used_amounts.total_reserved_amount, self.reserved_amount) = (total_amount, amount);
         true
     }
 
-    pub(crate) fn try_reserve_one_more_unit(&mut self) -> bool {
-        self.try_resize(self.reserved_units + 1)
+    pub(crate) fn try_grow_by_one(&mut self) -> bool {
+        self.try_resize(self.reserved_amount + 1)
     }
 
     /// Attaches this reservation to `bytes`, so that the reservation is released when the buffer is
@@ -118,6 +122,6 @@ mod tests {
         assert_eq!(shares_by_user.each_ref().map(Vec::len), [75, 25, 0]);
         drop(shares_by_user);
         assert_eq!(all_of(OPERATOR_USER_NAME).len(), 100);
-        assert!(lock(&shares.usage).reserved_units_by_user.is_empty());
+        assert!(lock(&shares.usage).reserved_amount_by_user.is_empty());
     }
 }

@@ -37,7 +37,7 @@ const REMEMBERED_COMPLETED_UPLOADS_MAX: usize = 4_096;
 /// The alignment in bytes of the parts in a multipart upload's overflow file, so that no two parts
 /// share a block. The overflow file is a temporary file for the parts that can't be written at
 /// their offset in the object.
-const MISPLACED_PART_ALIGNMENT_BYTES: u64 = 4_096;
+const OVERFLOW_PART_ALIGNMENT_BYTES: u64 = 4_096;
 
 /// Where a part of a multipart upload is stored: in which of the upload's two temporary files, and
 /// at which offset.
@@ -61,20 +61,20 @@ pub(crate) struct UploadedPart {
 /// A part goes into the in-place file, at its expected offset in the object, if possible. Otherwise
 /// the part is appended to the overflow file (`misplaced_parts_file`). No I/O.
 #[derive(Debug, Default)]
-pub(crate) struct PartFileOffsetAllocator {
+pub(crate) struct PartLocationAllocator {
     /// The numbers of the parts that were already given their expected offset in the object. If a
     /// client sends such a part again, the new copy goes to a second temporary file, so that two
     /// requests never write the same bytes.
-    part_numbers_at_final_offset: BTreeSet<u16>,
+    part_numbers_written_in_place: BTreeSet<u16>,
     /// The highest end offset assigned so far in the multipart upload's in-place file: the
     /// temporary file that has parts at their expected offsets in the object.
-    pub(crate) final_offset_parts_end: u64,
+    pub(crate) in_place_file_end_offset: u64,
     /// The next free offset in the multipart upload's `misplaced_parts_file`: the temporary file
     /// for the parts that can't be written at their offset in the object.
-    misplaced_parts_end: u64,
+    overflow_file_end_offset: u64,
 }
 
-impl PartFileOffsetAllocator {
+impl PartLocationAllocator {
     /// Chooses where to store part `number` of a multipart upload. `expected_part_bytes` is the
     /// expected size of each part in bytes, if it is known.
     ///
@@ -91,14 +91,14 @@ impl PartFileOffsetAllocator {
             .filter(|expected_part_bytes| length <= *expected_part_bytes)
             .map(|s| s * u64::from(number - 1));
         if let Some(at) = at.filter(|at| at + length <= FILE_BYTES_MAX)
-            && self.part_numbers_at_final_offset.insert(number)
+            && self.part_numbers_written_in_place.insert(number)
         {
-            self.final_offset_parts_end = self.final_offset_parts_end.max(at + length);
+            self.in_place_file_end_offset = self.in_place_file_end_offset.max(at + length);
             return PartLocation { is_in_misplaced_parts_file: false, file_offset: at };
         }
-        let file_offset = self.misplaced_parts_end;
-        self.misplaced_parts_end =
-            (file_offset + length).next_multiple_of(MISPLACED_PART_ALIGNMENT_BYTES);
+        let file_offset = self.overflow_file_end_offset;
+        self.overflow_file_end_offset =
+            (file_offset + length).next_multiple_of(OVERFLOW_PART_ALIGNMENT_BYTES);
         PartLocation { is_in_misplaced_parts_file: true, file_offset }
     }
 }
@@ -112,7 +112,7 @@ pub(crate) struct CompletedUpload {
 
 #[derive(Default)]
 pub(crate) struct UploadState {
-    pub(crate) part_offset_allocator: PartFileOffsetAllocator,
+    pub(crate) part_offset_allocator: PartLocationAllocator,
     pub(crate) parts: BTreeMap<u16, UploadedPart>,
     /// Whether a write to the upload's files has failed. It is unknown which part lost data, so the
     /// upload can't be completed.
@@ -165,7 +165,7 @@ struct UploadTable {
     open_uploads: HashMap<String, OpenUploadEntry>,
     /// The results of completed uploads, by upload id, in two maps with the newer first. When the
     /// newer map is full, it replaces the older map, which bounds the memory.
-    new_and_old_completions_by_id: [HashMap<String, (UploadTarget, CompletedUpload)>; 2],
+    recently_completed_by_id: [HashMap<String, (UploadTarget, CompletedUpload)>; 2],
 }
 
 fn too_many_uploads_error() -> s3s::S3Error {
@@ -227,11 +227,7 @@ impl Uploads {
     pub(crate) fn reserve_part_slot(&self, id: &str) -> S3Result<()> {
         let mut table = lock(&self.table);
         let entry = table.open_uploads.get_mut(id).ok_or_else(no_such_upload)?;
-        entry
-            .reserved_part_slots
-            .try_reserve_one_more_unit()
-            .then_some(())
-            .ok_or_else(too_many_uploads_error)
+        entry.reserved_part_slots.try_grow_by_one().then_some(()).ok_or_else(too_many_uploads_error)
     }
 
     /// Removes a multipart upload from the table. If the upload was completed, remembers `outcome`
@@ -243,12 +239,11 @@ impl Uploads {
     ) {
         let mut table = lock(&self.table);
         table.open_uploads.remove(id);
-        if table.new_and_old_completions_by_id[0].len() >= REMEMBERED_COMPLETED_UPLOADS_MAX / 2 {
-            table.new_and_old_completions_by_id[1] =
-                std::mem::take(&mut table.new_and_old_completions_by_id[0]);
+        if table.recently_completed_by_id[0].len() >= REMEMBERED_COMPLETED_UPLOADS_MAX / 2 {
+            table.recently_completed_by_id[1] =
+                std::mem::take(&mut table.recently_completed_by_id[0]);
         }
-        table.new_and_old_completions_by_id[0]
-            .extend(outcome.map(|outcome| (id.to_owned(), outcome)));
+        table.recently_completed_by_id[0].extend(outcome.map(|outcome| (id.to_owned(), outcome)));
     }
 
     pub(crate) fn find_completed_upload(
@@ -257,8 +252,7 @@ impl Uploads {
         target: &UploadTarget,
     ) -> Option<CompletedUpload> {
         let table = lock(&self.table);
-        let (of, outcome) =
-            table.new_and_old_completions_by_id.iter().find_map(|some| some.get(id))?;
+        let (of, outcome) = table.recently_completed_by_id.iter().find_map(|some| some.get(id))?;
         (of == target).then(|| outcome.clone())
     }
 
@@ -297,7 +291,7 @@ mod tests {
     #[test]
     fn no_two_writers_get_the_same_bytes() {
         let (mut allocator, mut given) =
-            (PartFileOffsetAllocator::default(), Vec::<(PartLocation, u64)>::new());
+            (PartLocationAllocator::default(), Vec::<(PartLocation, u64)>::new());
         for n in 0..400u64 {
             let (number, length) = ((n * 7 % 23 + 1) as u16, n * 13 % 11 + 1);
             let place = allocator.assign_file_and_offset(number, length, Some(8).filter(|_| n > 2));

@@ -75,7 +75,7 @@ impl EbbtideStore {
 
     /// Runs `call`, which creates the object at `location`. If a directory without any files is in
     /// the way, removes that directory, and runs `call` again.
-    async fn create_replacing_empty_dir_tree<T, F>(
+    async fn retry_if_empty_dir_blocks_path<T, F>(
         &self,
         location: &Path,
         call: impl Fn() -> F,
@@ -224,7 +224,7 @@ impl ObjectStore for EbbtideStore {
         };
         let (client, data) = (&self.client, Bytes::from(payload));
         match self
-            .create_replacing_empty_dir_tree(location, || {
+            .retry_if_empty_dir_blocks_path(location, || {
                 client.put_with(location.as_ref(), data.clone(), how)
             })
             .await
@@ -341,7 +341,7 @@ impl ObjectStore for EbbtideStore {
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
         let how = WriteOptions { if_absent: options.mode == CopyMode::Create, ..DURABLE_PUT };
         match self
-            .create_replacing_empty_dir_tree(to, || {
+            .retry_if_empty_dir_blocks_path(to, || {
                 self.client.copy(from.as_ref(), to.as_ref(), how)
             })
             .await
@@ -354,7 +354,7 @@ impl ObjectStore for EbbtideStore {
     async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
         let if_absent = options.target_mode == RenameTargetMode::Create;
         let rename = || self.client.rename_with(from.as_ref(), to.as_ref(), if_absent);
-        match self.create_replacing_empty_dir_tree(to, rename).await {
+        match self.retry_if_empty_dir_blocks_path(to, rename).await {
             Ok(()) => Ok(()),
             Err(e) => Err(self.map_two_path_error(from, to, e).await),
         }

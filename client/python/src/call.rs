@@ -184,7 +184,7 @@ impl Call {
         self
     }
 
-    fn state_if_same_process(&self) -> PyResult<&Arc<Mutex<CallState>>> {
+    fn state_unless_forked(&self) -> PyResult<&Arc<Mutex<CallState>>> {
         let forked = || PyRuntimeError::new_err("the call began before the fork: repeat it");
         self.future_or_result.get().ok_or_else(forked)
     }
@@ -192,7 +192,7 @@ impl Call {
     /// Polls the call's future on this thread for at most one [`SIGNAL_CHECK_INTERVAL`]. Returns
     /// whether the call has ended. The thread parks with a timeout, because a tokio timer would
     /// also wake a thread of the runtime.
-    fn poll_until_next_signal_check(&self, state: &Mutex<CallState>) -> bool {
+    fn wait_briefly_for_completion(&self, state: &Mutex<CallState>) -> bool {
         let _runtime = self.process_runtime.runtime().enter();
         let waker = Waker::from(Arc::new(ThreadUnparker(std::thread::current())));
         let begun = Instant::now();
@@ -215,8 +215,8 @@ impl Call {
     fn wait(&self, py: Python<'_>, tick: Option<&Bound<'_, PyAny>>) -> PyResult<Py<PyAny>> {
         park_thread_if_terminating(py);
         loop {
-            let state = self.state_if_same_process()?;
-            if py.detach(|| self.poll_until_next_signal_check(state)) {
+            let state = self.state_unless_forked()?;
+            if py.detach(|| self.wait_briefly_for_completion(state)) {
                 return self.result(py);
             }
             let ticked = py.check_signals();
@@ -235,7 +235,7 @@ impl Call {
     fn start(&self, py: Python<'_>, notifier: &Notifier, number: u64) -> PyResult<()> {
         park_thread_if_terminating(py);
         let (state, notifier) =
-            (Arc::clone(self.state_if_same_process()?), notifier.completion_queue()?);
+            (Arc::clone(self.state_unless_forked()?), notifier.completion_queue()?);
         let task = self.process_runtime.runtime().spawn(async move {
             std::future::poll_fn(|cx| lock(&state).poll_and_store_result(cx)).await;
             lock(&notifier.completed_call_ids).push(number);
@@ -251,7 +251,7 @@ impl Call {
     /// cancelled, or its result was already taken.
     fn result(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         park_thread_if_terminating(py);
-        let mut state = lock(self.state_if_same_process()?);
+        let mut state = lock(self.state_unless_forked()?);
         let result = match std::mem::replace(&mut *state, CallState::Empty) {
             CallState::Done(result) => result,
             other => {

@@ -24,7 +24,7 @@ use tokio::sync::{OnceCell, Semaphore};
 const CONCURRENT_TRANSFERS_MAX: usize = 64;
 /// Maximum number of bytes of a file that `get` reads itself and returns as `bytes`. If more is
 /// requested, `get` returns a `Reader`, which can then read directly into Python's memory.
-const GET_IN_MEMORY_BYTES_MAX: u64 = 1 << 20;
+const EAGER_READ_BYTES_MAX: u64 = 1 << 20;
 /// How long a connect waits for a cluster, unless the client's timeout is shorter.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for closing the session with the cluster. If it passes, the session is left to expire.
@@ -167,7 +167,7 @@ impl Connection {
         Ok((process, session))
     }
 
-    fn new_call_with_client<T: IntoPythonResult, F: Future<Output = Result<T>> + Send>(
+    fn wrap_client_future_for_python<T: IntoPythonResult, F: Future<Output = Result<T>> + Send>(
         &self,
         py: Python<'_>,
         work: impl FnOnce(Client) -> F + Send + 'static,
@@ -178,11 +178,7 @@ impl Connection {
 
     /// Converts Python's put options to the library's. If the put doesn't sync, records that
     /// closing the session must sync.
-    fn convert_options_and_mark_unsynced(
-        &self,
-        py: Python<'_>,
-        options: PutOptions,
-    ) -> PyResult<WriteOptions> {
+    fn prepare_write_options(&self, py: Python<'_>, options: PutOptions) -> PyResult<WriteOptions> {
         let PutOptions { if_absent, if_version, sync } = options;
         let if_version = if_version.map(|version| version.parse()).transpose();
         let if_version =
@@ -195,7 +191,7 @@ impl Connection {
 }
 
 /// Opens the file at `path`, and returns the bytes in `span`. If `span` has more than
-/// [`GET_IN_MEMORY_BYTES_MAX`] bytes, returns a `Reader` for the file instead. The `Reader` can
+/// [`EAGER_READ_BYTES_MAX`] bytes, returns a `Reader` for the file instead. The `Reader` can
 /// read directly into Python's memory, which saves a copy.
 async fn read_bytes_or_open_reader(
     client: &Client,
@@ -205,7 +201,7 @@ async fn read_bytes_or_open_reader(
 ) -> Result<Box<dyn IntoPythonResult>> {
     let reader = client.reader(path).await?;
     let range = span.to_byte_range(reader.meta().size);
-    if range.end - range.start > GET_IN_MEMORY_BYTES_MAX {
+    if range.end - range.start > EAGER_READ_BYTES_MAX {
         return Ok(Box::new(Reader::new(process, reader)));
     }
     Ok(Box::new(reader.read_at(range).await?))
@@ -254,7 +250,7 @@ impl Connection {
     }
 
     fn connect(&self, py: Python<'_>) -> PyResult<Call> {
-        self.new_call_with_client(py, async |_| Ok(()))
+        self.wrap_client_future_for_python(py, async |_| Ok(()))
     }
 
     /// Prepares closing the session with the cluster. Python runs the returned `Call`. Returns
@@ -266,7 +262,7 @@ impl Connection {
     }
 
     fn sync(&self, py: Python<'_>) -> PyResult<Call> {
-        self.new_call_with_client(py, async |client| Ok(client.sync().await?))
+        self.wrap_client_future_for_python(py, async |client| Ok(client.sync().await?))
     }
 
     fn put(
@@ -276,11 +272,11 @@ impl Connection {
         parts: Vec<PyBuffer<u8>>,
         options: PutOptions,
     ) -> PyResult<Call> {
-        let options = self.convert_options_and_mark_unsynced(py, options)?;
+        let options = self.prepare_write_options(py, options)?;
         let (mut buffers, transferred) = (BorrowedPythonBuffers::default(), ByteCounter::default());
         let parts = parts.into_iter().map(|part| buffers.add_input_buffer(part));
         let (parts, counter) = (parts.collect::<PyResult<Vec<_>>>()?, Arc::clone(&transferred));
-        let call = self.new_call_with_client(py, async move |client| {
+        let call = self.wrap_client_future_for_python(py, async move |client| {
             let parts: Vec<_> = parts.iter().map(PythonInputBuffer::bytes).collect();
             Ok(client.put_parts(&path, &parts, options, |n| counter.store(n, Relaxed)).await?)
         });
@@ -294,7 +290,7 @@ impl Connection {
         let files =
             files.into_iter().map(|(path, data)| Ok((path, buffers.add_input_buffer(data)?)));
         let (files, counter) = (files.collect::<PyResult<Vec<_>>>()?, Arc::clone(&transferred));
-        let call = self.new_call_with_client(py, async move |client| {
+        let call = self.wrap_client_future_for_python(py, async move |client| {
             let files: Vec<_> = files.iter().map(|(path, data)| (path, data.bytes())).collect();
             let remaining = &Mutex::new(files.into_iter());
             let next = || lock(remaining).next();
@@ -320,7 +316,7 @@ impl Connection {
         end: Option<i64>,
     ) -> PyResult<Call> {
         let (process, span) = (ProcessRuntime::get(py)?, SliceBounds(start, end));
-        self.new_call_with_client(py, async move |client| {
+        self.wrap_client_future_for_python(py, async move |client| {
             read_bytes_or_open_reader(&client, &path, span, process).await
         })
     }
@@ -332,7 +328,7 @@ impl Connection {
         py: Python<'_>,
         ranges: Vec<(String, Option<i64>, Option<i64>)>,
     ) -> PyResult<Call> {
-        self.new_call_with_client(py, async move |client| {
+        self.wrap_client_future_for_python(py, async move |client| {
             let mut files = BTreeMap::<_, Vec<_>>::new();
             for (index, (path, start, end)) in ranges.into_iter().enumerate() {
                 files.entry(path).or_default().push((index, SliceBounds(start, end)));
@@ -347,31 +343,33 @@ impl Connection {
     }
 
     fn get_and_delete(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.new_call_with_client(py, async move |client| Ok(client.get_and_delete(&path).await?))
+        self.wrap_client_future_for_python(py, async move |client| {
+            Ok(client.get_and_delete(&path).await?)
+        })
     }
 
     fn reader(&self, py: Python<'_>, path: String) -> PyResult<Call> {
         let process = ProcessRuntime::get(py)?;
-        self.new_call_with_client(py, async move |client| {
+        self.wrap_client_future_for_python(py, async move |client| {
             Ok(Reader::new(process, client.reader(&path).await?))
         })
     }
 
     fn writer(&self, py: Python<'_>, path: String, options: PutOptions) -> PyResult<Call> {
         let (process, options) =
-            (ProcessRuntime::get(py)?, self.convert_options_and_mark_unsynced(py, options)?);
-        self.new_call_with_client(py, async move |client| {
+            (ProcessRuntime::get(py)?, self.prepare_write_options(py, options)?);
+        self.wrap_client_future_for_python(py, async move |client| {
             Ok(Writer::new(process, client.writer_with(&path, options).await?))
         })
     }
 
     fn stat(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.new_call_with_client(py, async move |client| Ok(client.stat(&path).await?))
+        self.wrap_client_future_for_python(py, async move |client| Ok(client.stat(&path).await?))
     }
 
     fn wait_for(&self, py: Python<'_>, path: String, timeout: Option<Duration>) -> PyResult<Call> {
         let timeout = timeout.unwrap_or(Duration::MAX);
-        self.new_call_with_client(py, async move |client| {
+        self.wrap_client_future_for_python(py, async move |client| {
             match client.wait_for(&path, timeout).await {
                 Err(e) if e.kind() == ErrorKind::NotFound => Err(CallError::Os(
                     libc::ETIMEDOUT,
@@ -383,31 +381,37 @@ impl Connection {
     }
 
     fn list(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.new_call_with_client(py, async move |client| {
+        self.wrap_client_future_for_python(py, async move |client| {
             Ok(client.list(&path).try_collect::<Vec<_>>().await?)
         })
     }
 
     fn walk(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.new_call_with_client(py, async move |client| {
+        self.wrap_client_future_for_python(py, async move |client| {
             Ok(client.walk(&path).try_collect::<Vec<_>>().await?)
         })
     }
 
     fn create_dir(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.new_call_with_client(py, async move |client| Ok(client.create_dir(&path).await?))
+        self.wrap_client_future_for_python(py, async move |client| {
+            Ok(client.create_dir(&path).await?)
+        })
     }
 
     fn delete(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.new_call_with_client(py, async move |client| Ok(client.delete(&path).await?))
+        self.wrap_client_future_for_python(py, async move |client| Ok(client.delete(&path).await?))
     }
 
     fn delete_dir(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.new_call_with_client(py, async move |client| Ok(client.delete_dir(&path).await?))
+        self.wrap_client_future_for_python(py, async move |client| {
+            Ok(client.delete_dir(&path).await?)
+        })
     }
 
     fn delete_all(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.new_call_with_client(py, async move |client| Ok(client.delete_all(&path).await?))
+        self.wrap_client_future_for_python(py, async move |client| {
+            Ok(client.delete_all(&path).await?)
+        })
     }
 
     fn rename(
@@ -417,7 +421,7 @@ impl Connection {
         target: String,
         if_absent: bool,
     ) -> PyResult<Call> {
-        self.new_call_with_client(py, async move |client| {
+        self.wrap_client_future_for_python(py, async move |client| {
             Ok(client.rename_with(&source, &target, if_absent).await?)
         })
     }
@@ -429,8 +433,8 @@ impl Connection {
         target: String,
         options: PutOptions,
     ) -> PyResult<Call> {
-        let options = self.convert_options_and_mark_unsynced(py, options)?;
-        self.new_call_with_client(py, async move |client| {
+        let options = self.prepare_write_options(py, options)?;
+        self.wrap_client_future_for_python(py, async move |client| {
             Ok(client.copy(&source, &target, options).await?)
         })
     }
@@ -441,18 +445,20 @@ impl Connection {
         let JobResourceHints { latency_sensitive, concurrency, capacity_bytes, peak_bytes_per_s } =
             hints;
         let hints = JobHints { latency_sensitive, concurrency, capacity_bytes, peak_bytes_per_s };
-        self.new_call_with_client(py, async move |client| {
+        self.wrap_client_future_for_python(py, async move |client| {
             Ok(client.begin_job(&label, hints).await?.dir().to_owned())
         })
     }
 
     fn keep(&self, py: Python<'_>, job: String, source: String, target: String) -> PyResult<Call> {
-        self.new_call_with_client(py, async move |client| {
+        self.wrap_client_future_for_python(py, async move |client| {
             Ok(client.job_at(&job)?.keep(&source, &target).await?)
         })
     }
 
     fn end_job(&self, py: Python<'_>, job: String) -> PyResult<Call> {
-        self.new_call_with_client(py, async move |client| Ok(client.job_at(&job)?.end().await?))
+        self.wrap_client_future_for_python(py, async move |client| {
+            Ok(client.job_at(&job)?.end().await?)
+        })
     }
 }

@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 
 type BoxedTaskFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-enum InlinePollState {
+enum FutureSpawnState {
     /// The thread that called `poll_inline_then_spawn` is polling the future for the first time.
     Polling,
     /// The future's waker was called during the first poll. If that poll returns `Pending`, the
@@ -29,38 +29,38 @@ enum InlinePollState {
 
 /// The waker for the first poll of a future in [`poll_inline_then_spawn`]. If that poll returns
 /// `Pending`, this waker stores the future, and spawns it as a tokio task when woken.
-struct TaskSpawningWaker {
+struct SpawnFutureOnWake {
     runtime: Handle,
-    state: Mutex<InlinePollState>,
+    state: Mutex<FutureSpawnState>,
 }
 
-impl TaskSpawningWaker {
+impl SpawnFutureOnWake {
     /// Replaces the poll state by the result of `to`, and returns the previous state.
-    fn replace_poll_state(
+    fn replace_spawn_state(
         &self,
-        to: impl FnOnce(&InlinePollState) -> InlinePollState,
-    ) -> InlinePollState {
+        to: impl FnOnce(&FutureSpawnState) -> FutureSpawnState,
+    ) -> FutureSpawnState {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let next = to(&state);
         std::mem::replace(&mut state, next)
     }
 }
 
-impl Wake for TaskSpawningWaker {
+impl Wake for SpawnFutureOnWake {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let was = self.replace_poll_state(|state| match state {
-            InlinePollState::Polling | InlinePollState::WokenDuringPoll => {
-                InlinePollState::WokenDuringPoll
+        let was = self.replace_spawn_state(|state| match state {
+            FutureSpawnState::Polling | FutureSpawnState::WokenDuringPoll => {
+                FutureSpawnState::WokenDuringPoll
             }
-            InlinePollState::Parked(_) | InlinePollState::DoneOrSpawned => {
-                InlinePollState::DoneOrSpawned
+            FutureSpawnState::Parked(_) | FutureSpawnState::DoneOrSpawned => {
+                FutureSpawnState::DoneOrSpawned
             }
         });
-        if let InlinePollState::Parked(work) = was {
+        if let FutureSpawnState::Parked(work) = was {
             // Spawn the parked future `work`. tokio polls each new task, and in that poll `work`
             // replaces this waker by the task's own. So later wake-ups need no forwarding.
             self.runtime.spawn(work);
@@ -73,21 +73,21 @@ impl Wake for TaskSpawningWaker {
 pub fn poll_inline_then_spawn(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
     let _entered = runtime.enter();
     let mut work: BoxedTaskFuture = Box::pin(work);
-    let spawning_waker = Arc::new(TaskSpawningWaker {
+    let spawning_waker = Arc::new(SpawnFutureOnWake {
         runtime: runtime.clone(),
-        state: Mutex::new(InlinePollState::Polling),
+        state: Mutex::new(FutureSpawnState::Polling),
     });
     let waker = Waker::from(Arc::clone(&spawning_waker));
     if let Poll::Ready(()) = work.as_mut().poll(&mut Context::from_waker(&waker)) {
-        spawning_waker.replace_poll_state(|_| InlinePollState::DoneOrSpawned);
+        spawning_waker.replace_spawn_state(|_| FutureSpawnState::DoneOrSpawned);
         return;
     }
     let mut work = Some(work);
-    spawning_waker.replace_poll_state(|state| match state {
-        InlinePollState::Polling => {
-            work.take().map_or(InlinePollState::DoneOrSpawned, InlinePollState::Parked)
+    spawning_waker.replace_spawn_state(|state| match state {
+        FutureSpawnState::Polling => {
+            work.take().map_or(FutureSpawnState::DoneOrSpawned, FutureSpawnState::Parked)
         }
-        _ => InlinePollState::DoneOrSpawned,
+        _ => FutureSpawnState::DoneOrSpawned,
     });
     if let Some(work) = work {
         runtime.spawn(work);

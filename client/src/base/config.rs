@@ -67,7 +67,7 @@ pub struct ClientConfig {
     /// Whether to register the client in a process-wide list, so that
     /// [`crate::Cluster::close_all_sessions_in_process`] closes its session. A program that forks
     /// should set this to `false`: a child could inherit the list's mutex in the locked state.
-    pub is_in_global_client_list: bool,
+    pub registers_for_shutdown_cleanup: bool,
 }
 
 impl Default for ClientConfig {
@@ -84,7 +84,7 @@ impl Default for ClientConfig {
             queues_metadata_changes: false,
             s3_revalidation_interval: Duration::from_secs(1),
             caches_closed_small_files: true,
-            is_in_global_client_list: true,
+            registers_for_shutdown_cleanup: true,
         }
     }
 }

@@ -131,7 +131,7 @@ impl ClientRequestCounters {
 #[derive(Debug, Default)]
 pub(crate) struct ClientStatsCounters {
     pub(crate) leader_queries: ClientRequestCounters,
-    pub(crate) leader_mutations: ClientRequestCounters,
+    pub(crate) metadata_mutations: ClientRequestCounters,
     pub(crate) data_node_reads: ClientRequestCounters,
     pub(crate) data_node_writes: ClientRequestCounters,
     pub(crate) s3_reads: ClientRequestCounters,

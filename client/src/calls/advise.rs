@@ -110,7 +110,7 @@ impl NoReadaheadReader {
 
     /// Whether the file still has `size` bytes, and no handle of this client has it open for
     /// writing.
-    pub fn has_size_and_no_local_writer(&self, size: u64) -> bool {
+    pub fn is_same_size_without_local_writer(&self, size: u64) -> bool {
         let state = self.0.state();
         state.size() == size
             && !state

@@ -5,13 +5,13 @@ use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::journal::call::{
-    Syscall, begin_side_effect_unless_interrupted, run_interruptible_if_no_side_effect,
+    Syscall, check_interrupt_before_modifying_fs, run_cancel_safe_interruptible,
 };
 use crate::journal::saved::{ClientJournalRecord, OpenFileRecord};
 use crate::open::append::AppendLock;
 use crate::open::file::{FileHandle, FileOwner, OpenFile, OpenFlags, OpenResult};
-use crate::open::inode::{LeaderFileHandle, OpenInode};
-use crate::open::phase::OpenFileRegistration;
+use crate::open::inode::{OpenInode, ServerSideFileHandle};
+use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::writer::UnsentWriteSegments;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
@@ -37,7 +37,7 @@ impl FileSystem {
         owner: FileOwner,
         flags: OpenFlags,
     ) -> Result<OpenResult> {
-        let mut file = match self.take_file_opened_before_crash() {
+        let mut file = match self.take_open_result_of_resent_syscall() {
             Some(file) => file,
             None if flags.write
                 && let Some(file) = self.queue_create(parent, name, mode, owner).await? =>
@@ -93,7 +93,7 @@ impl FileSystem {
             open: OpenMode { write: flags.write, truncate: false },
         };
         let (reply, session_epoch) = self.state.cluster.mutate_metadata(op, None).await?;
-        self.register_file_from_reply(reply, session_epoch, flags)
+        self.finish_open_from_leader_reply(reply, session_epoch, flags)
     }
 
     /// Records an open file in the mount's journal, so that the next server process can restore it
@@ -122,9 +122,9 @@ impl FileSystem {
     /// Returns the file that is already open for the current system call, if there is one. That
     /// happens after a crash of the mount's server process: the dead process opened the file but
     /// didn't reply, so the kernel has resent the call.
-    pub(crate) fn take_file_opened_before_crash(&self) -> Option<OpenResult> {
+    pub(crate) fn take_open_result_of_resent_syscall(&self) -> Option<OpenResult> {
         let (id, created) = Syscall::current()?
-            .with_effects_before_crash(|earlier| earlier.opened_handle_and_is_created.take())?;
+            .with_resent_syscall_progress(|earlier| earlier.open_handle_and_created_flag.take())?;
         let attr = self.file(FileHandle(id)).ok()?.inode.state().effective_attr();
         Some(OpenResult { handle: FileHandle(id), attr, created })
     }
@@ -146,7 +146,7 @@ impl FileSystem {
         flags: OpenFlags,
         append: bool,
     ) -> Result<OpenResult> {
-        match self.take_file_opened_before_crash() {
+        match self.take_open_result_of_resent_syscall() {
             Some(file) => Ok(file),
             None => {
                 let file = self.open_existing(inode, flags, append).await?;
@@ -195,7 +195,7 @@ impl FileSystem {
                 }
                 _ => None,
             };
-            let file = self.register_file_from_reply(reply, session_epoch, flags)?;
+            let file = self.finish_open_from_leader_reply(reply, session_epoch, flags)?;
             if let Some(inode) = self.state.find_open_inode(inode) {
                 let mut state = inode.state();
                 state.append_lock = append_lock.or(state.append_lock.take());
@@ -211,22 +211,22 @@ impl FileSystem {
             if let OpReply::Opened(opened) = &reply {
                 known.record_truncate(&opened.attr);
             }
-            self.register_file_from_reply(reply, session_epoch, flags)
+            self.finish_open_from_leader_reply(reply, session_epoch, flags)
         });
-        known.unblock_writes();
+        known.resume_writes_after_truncate();
         result
     }
 
     /// Registers an open file from the metadata leader's reply to an open or a create.
     /// `session_epoch` is the session epoch at the time of the request: a counter that rises each
     /// time the client replaces an expired session.
-    pub(crate) fn register_file_from_reply(
+    pub(crate) fn finish_open_from_leader_reply(
         &self,
         reply: OpReply,
         session_epoch: u64,
         flags: OpenFlags,
     ) -> Result<OpenResult> {
-        self.register_reply_under_file_handle(
+        self.finish_open_with_file_handle(
             self.state.allocate_file_handle(flags.write),
             reply,
             session_epoch,
@@ -235,7 +235,7 @@ impl FileSystem {
 
     /// Registers an open file from the metadata leader's reply to an open or a create. The caller
     /// chooses the file's local handle, `file`.
-    pub(crate) fn register_reply_under_file_handle(
+    pub(crate) fn finish_open_with_file_handle(
         &self,
         file: FileHandle,
         reply: OpReply,
@@ -255,22 +255,23 @@ impl FileSystem {
         // The handle must be writable, because the close of a read-only handle sends no size
         // update.
         inode.state().is_create_uncommitted |= opened.is_newly_created && file.is_for_writing();
-        let remote = LeaderFileHandle {
+        let remote = ServerSideFileHandle {
             handle: opened.handle,
             session_epoch,
             is_open_for_write: file.is_for_writing(),
         };
-        let (handle, attr) = self.register_file(file, inode, OpenFileRegistration::Handle(remote));
+        let (handle, attr) =
+            self.add_to_open_file_table(file, inode, OpenFileStateAtLeader::Handle(remote));
         Ok(OpenResult { handle, attr, created: opened.is_newly_created })
     }
 
     /// Adds an open file to the client's table of open files, and to its inode. Returns the file's
     /// handle and attributes.
-    pub(crate) fn register_file(
+    pub(crate) fn add_to_open_file_table(
         &self,
         file: FileHandle,
         inode: Arc<OpenInode>,
-        registration: OpenFileRegistration,
+        registration: OpenFileStateAtLeader,
     ) -> (FileHandle, Attr) {
         let (id, is_open_for_write) = (file.0, file.is_for_writing());
         let (attr, failures) = {
@@ -302,7 +303,7 @@ impl FileSystem {
         let inode = match inodes.get(&attr.inode).filter(|i| same(i, lineage)) {
             Some(inode) => Arc::clone(inode),
             None => {
-                let number = self.state.allocate_mount_unique_id();
+                let number = self.state.allocate_handle_or_journal_id();
                 let new = OpenInode::new(Arc::clone(&self.state), attr.clone(), lineage, number);
                 let new = Arc::new(new);
                 if let Some(old) = inodes.insert(attr.inode, Arc::clone(&new)) {
@@ -338,12 +339,8 @@ impl FileSystem {
     /// Reads up to `len` bytes at `offset`; fewer only at the end of the file.
     pub async fn read(&self, handle: FileHandle, offset: u64, len: u64) -> Result<Bytes> {
         let file = self.file(handle)?;
-        run_interruptible_if_no_side_effect(file.inode.read(
-            &file.read_pattern_detector,
-            offset,
-            len,
-        ))
-        .await
+        run_cancel_safe_interruptible(file.inode.read(&file.read_pattern_detector, offset, len))
+            .await
     }
 
     /// Returns the open file for a write. Fails if the handle is read-only, or if an earlier write
@@ -402,7 +399,7 @@ impl FileSystem {
     pub async fn flush(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         if !file.is_open_for_write
-            || file.inode.try_queue_content_as_inline_data(false).await.unwrap_or(false)
+            || file.inode.try_queue_small_file_for_leader(false).await.unwrap_or(false)
         {
             return Ok(());
         }
@@ -415,10 +412,10 @@ impl FileSystem {
     /// plane has recorded the file's new size and times.
     pub async fn fsync(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
-        file.inode.try_queue_content_as_inline_data(false).await?;
+        file.inode.try_queue_small_file_for_leader(false).await?;
         file.inode.sync_inline_data().await?;
         let mut committed = Self::sync_file(&file).await;
-        if committed.is_ok() && file.inode.state().inline_data_change_batch_number.is_some() {
+        if committed.is_ok() && file.inode.state().batch_number_carrying_content.is_some() {
             // A concurrent close of another descriptor may have put this small file's bytes into
             // the client's queue of metadata changes, as inline data. The fsync must wait until
             // these bytes are durable, too.
@@ -428,7 +425,7 @@ impl FileSystem {
         // the error was taken, the program would get EINTR and never see the error. So first make
         // the system call uninterruptible, and only then take the error.
         if file.peek_write_failure().is_err() {
-            begin_side_effect_unless_interrupted()?;
+            check_interrupt_before_modifying_fs()?;
             file.take_write_failure()?;
         }
         committed?;
@@ -482,7 +479,7 @@ impl FileSystem {
         let file =
             self.state.open_files_by_handle().remove(&handle.0).ok_or(ClientError::BadHandle)?;
         let inode = &file.inode;
-        if !inode.try_queue_content_as_inline_data(true).await.unwrap_or(false)
+        if !inode.try_queue_small_file_for_leader(true).await.unwrap_or(false)
             && inode.state().can_inline()
         {
             // The metadata plane delays the S3 flush of a small new file, because it expects the
@@ -499,7 +496,7 @@ impl FileSystem {
         let must_flush = file.is_open_for_write && {
             let state = inode.state();
             state.is_write_through
-                && state.change_count_at_last_flush != Some(state.local_change_count)
+                && state.local_change_count_at_s3_flush != Some(state.local_change_count)
         };
         let flushed = if must_flush { Self::sync_file(&file).await } else { Ok(()) };
         let mut committed = Ok(());
@@ -510,7 +507,7 @@ impl FileSystem {
             self.release_locks(&file).await;
         }
         let result = match committed {
-            Ok(()) => self.commit_and_release_at_leader(&file).await,
+            Ok(()) => self.commit_attrs_and_close_at_leader(&file).await,
             Err(e) => Err(e),
         };
         self.state.unregister_open_file(&file);
@@ -520,8 +517,8 @@ impl FileSystem {
             let is_done = !state
                 .registrations_by_file_handle
                 .values()
-                .any(OpenFileRegistration::is_unknown_to_leader);
-            state.delegated_parent_dir.take_if(|_| is_done)
+                .any(OpenFileStateAtLeader::is_unknown_to_leader);
+            state.delegated_dir_of_local_create.take_if(|_| is_done)
         };
         if let Some(dir) = created_in_delegated_dir {
             self.state
@@ -536,11 +533,11 @@ impl FileSystem {
 
     /// Sends the file's remaining changes of size and attributes to the metadata plane, and then
     /// releases the file's handle there.
-    async fn commit_and_release_at_leader(&self, file: &OpenFile) -> Result<()> {
+    async fn commit_attrs_and_close_at_leader(&self, file: &OpenFile) -> Result<()> {
         let (inode, deadline) = (&file.inode, self.state.cluster.new_call_deadline());
         if matches!(
             inode.state().registrations_by_file_handle.get(&file.id),
-            Some(OpenFileRegistration::Leased(_))
+            Some(OpenFileStateAtLeader::Leased(_))
         ) {
             // The file is open only for reading, under a lease instead of a handle at the metadata
             // plane. So there is no new size or attribute to send.
@@ -548,7 +545,7 @@ impl FileSystem {
         }
         let _guard = lock_with_deadline(&inode.commit_lock, deadline).await?;
         let registration = loop {
-            inode.commit_with_lock_held(deadline).await?;
+            inode.commit_size_and_attrs_locked(deadline).await?;
             // A chmod, chown or utimes on a file that is being written is held back, and sent along
             // with the file's size. Another such change may have come during the request above.
             // Repeat until none is left, because nothing is sent after the last close.
@@ -582,7 +579,7 @@ impl FileSystem {
             file.inode.commit_size_and_attrs().await?;
         }
         let extend = Op::Extend { inode: file.inode.id, size: end };
-        let _own = file.inode.predict_etag_after_file_growth(end);
+        let _own = file.inode.expect_etag_from_file_growth(end);
         if let (OpReply::Attr(attr), _) = self.state.cluster.mutate_metadata(extend, None).await? {
             file.inode.state().update_attr(&attr);
         }

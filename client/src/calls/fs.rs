@@ -103,7 +103,7 @@ impl FileSystem {
                 let is_own_current = state.can_defer_setattr_to_commit()
                     && !state.is_attr_outdated
                     && seen.elapsed() < WRITTEN_FILE_ATTR_CACHE_TTL
-                    && self.state.is_after_last_local_unlink(seen);
+                    && self.state.has_no_local_unlink_since(seen);
                 // While this client writes the file, its local attributes are newer than the
                 // leader's, so no request is needed.
                 is_own_current.then(|| state.effective_attr())
@@ -121,7 +121,7 @@ impl FileSystem {
     /// called.
     pub fn attr_cache_ttl(&self, attr: &Attr) -> Option<Duration> {
         let (cluster, inode) = (&self.state.cluster, attr.inode);
-        if cluster.synthetic_ancestor_path(inode).is_some() {
+        if cluster.synthetic_dir_path(inode).is_some() {
             Some(crate::connection::synthetic_dirs::TOKEN_RIGHTS_CACHE_TTL)
         } else if self.state.find_open_inode(inode).is_some() {
             cluster.kernel_cache_ttl_if_delegated(inode, |delegations, _| {
@@ -140,7 +140,7 @@ impl FileSystem {
     /// How long a cache such as the kernel's may keep the entry `name` of `dir`. `None` if the
     /// client has no lease on the entry, or if the entry doesn't point to `inode`.
     pub fn entry_cache_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Option<Duration> {
-        match self.state.cluster.synthetic_ancestor_path(dir) {
+        match self.state.cluster.synthetic_dir_path(dir) {
             Some(path) => (path != JOBS_PATH)
                 .then_some(crate::connection::synthetic_dirs::TOKEN_RIGHTS_CACHE_TTL),
             None => {
@@ -195,7 +195,7 @@ impl FileSystem {
 
     /// Returns the object lineage of an open file: a number that rises whenever another writer
     /// replaces the file's S3 object. `None` if this client doesn't have the file open.
-    pub fn object_lineage_of_open_file(&self, inode: InodeId) -> Option<Lineage> {
+    pub fn s3_replacement_count_of_open_file(&self, inode: InodeId) -> Option<Lineage> {
         self.state.find_open_inode(inode).map(|open| open.state().object_lineage)
     }
 
@@ -217,12 +217,12 @@ impl FileSystem {
                     let state = open.state();
                     (state.effective_attr(), state.attr_fetched_at)
                 };
-                let stayed = self.state.is_after_last_local_unlink(seen);
+                let stayed = self.state.has_no_local_unlink_since(seen);
                 return if stayed { Ok(own) } else { self.state.getattr(inode).await };
             }
-            open.wait_for_deferred_attrs().await?;
+            open.wait_for_attr_commit_in_flight().await?;
         }
-        match self.queue_setattr(inode, &set).await? {
+        match self.try_setattr_locally(inode, &set).await? {
             Some(attr) => Ok(attr),
             None => self.state.mutate_returning_attr(Op::SetAttr { inode, set }).await,
         }
@@ -281,7 +281,7 @@ impl FileSystem {
     ) -> Result<Attr> {
         let (uid, gid) = (owner.uid, owner.gid);
         let new = NewInodeSpec { kind: FileKind::Directory, mode, uid, gid, inline_data: None };
-        if let Some(made) = self.queue_mkdir_or_symlink(parent, name, new).await? {
+        if let Some(made) = self.try_mkdir_or_symlink_locally(parent, name, new).await? {
             return Ok(made);
         }
         let op = Op::Mkdir { parent, name: name.to_vec(), mode: mode & 0o7777, uid, gid };
@@ -310,7 +310,7 @@ impl FileSystem {
             gid,
             inline_data: Some(target),
         };
-        if let Some(made) = self.queue_mkdir_or_symlink(parent, name, new).await? {
+        if let Some(made) = self.try_mkdir_or_symlink_locally(parent, name, new).await? {
             return Ok(made);
         }
         let (name, content, NewInodeSpec { kind, mode, .. }) =
@@ -367,7 +367,7 @@ impl FileSystem {
 
     /// Removes a file or a symbolic link. An open file can still be used.
     pub async fn unlink(&self, parent: InodeId, name: &[u8]) -> Result<()> {
-        if self.queue_unlink_or_rmdir(parent, name, false).await? {
+        if self.try_unlink_or_rmdir_locally(parent, name, false).await? {
             return Ok(());
         }
         let removed =
@@ -378,7 +378,7 @@ impl FileSystem {
 
     /// Removes an empty directory.
     pub async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<()> {
-        if self.queue_unlink_or_rmdir(parent, name, true).await? {
+        if self.try_unlink_or_rmdir_locally(parent, name, true).await? {
             return Ok(());
         }
         self.state.mutate_discarding_reply(Op::Rmdir { parent, name: name.to_vec() }).await
@@ -419,10 +419,10 @@ impl FileSystem {
         let cluster = &self.state.cluster;
         let (counters, leases) = (&cluster.request_counters, cluster.metadata_cache.stats());
         let (queued_batches, has_lost_changes) =
-            cluster.lock_change_queue().pending_batch_count_and_loss_flag();
+            cluster.lock_change_queue().pending_batch_count_and_has_error();
         ClientStats {
             leader_queries: counters.leader_queries.snapshot(),
-            leader_changes: counters.leader_mutations.snapshot(),
+            leader_changes: counters.metadata_mutations.snapshot(),
             node_reads: counters.data_node_reads.snapshot(),
             node_writes: counters.data_node_writes.snapshot(),
             s3_reads: counters.s3_reads.snapshot(),

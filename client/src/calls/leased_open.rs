@@ -11,7 +11,7 @@ use crate::known::leased::{OpenFileLease, OpenForReadPlan};
 use crate::lease::FileOpenedUnderLease;
 use crate::open::file::OpenResult;
 use crate::open::grant::CachedAccessGrant;
-use crate::open::phase::OpenFileRegistration;
+use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::prefetch::prefetch_small_files;
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
@@ -21,7 +21,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// After this many opens in a row without a read, the bytes of small files are no longer
 /// prefetched. The kernel probably serves the reads from its page cache.
-const PREFETCH_OPENS_WITHOUT_READ_MAX: u32 = 4;
+const UNREAD_OPENS_TO_STOP_PREFETCH: u32 = 4;
 
 impl FileSystem {
     /// Opens a file for reading under an open lease, which the metadata leader records only in
@@ -40,7 +40,7 @@ impl FileSystem {
         // - Only the leader's reply has the bytes of a small new file (its inline data).
         // - The leader may find during this open that the file's S3 object was replaced.
         cluster.lock_change_queue().delegations.invalidate_cached_inode(inode);
-        let unread = self.state.file_opens_since_any_read.fetch_add(1, Relaxed);
+        let unread = self.state.open_count_since_last_read.fetch_add(1, Relaxed);
         let (ticket, ahead) = match cluster
             .metadata_cache
             .plan_open_for_read(inode, cluster.config.s3_revalidation_interval)
@@ -58,10 +58,10 @@ impl FileSystem {
                 Err(e) => return Err(e),
             };
         let leased_open = cluster.metadata_cache.store_open_reply(ticket, &mut fetched);
-        if !fetched.prefetched_files.is_empty() && unread < PREFETCH_OPENS_WITHOUT_READ_MAX {
+        if !fetched.prefetched_files.is_empty() && unread < UNREAD_OPENS_TO_STOP_PREFETCH {
             fetched
                 .prefetched_files
-                .splice(..0, leased_open.iter().map(|own| own.attr_and_access_grant.clone()));
+                .splice(..0, leased_open.iter().map(|own| own.file_with_open_lease.clone()));
             prefetch_small_files(&self.state, &fetched.prefetched_files, epoch);
         }
         Ok(leased_open.and_then(|leased_open| self.register_file_opened_under_lease(leased_open)))
@@ -78,20 +78,16 @@ impl FileSystem {
         let cluster = &self.state.cluster;
         let (session, _) = cluster.session.id_and_epoch();
         let query = Query::FetchName { parent: dir, name: name.to_vec() };
-        let is_known = cluster.synthetic_ancestor_path(dir).is_some()
-            || cluster.cached_reply(&query).is_some();
+        let is_known =
+            cluster.synthetic_dir_path(dir).is_some() || cluster.cached_reply(&query).is_some();
         if is_known {
             return Ok(None);
         }
         let asked = cluster.metadata_cache.mark_request_start();
         match cluster.query_leader_uncached(session, query.clone()).await? {
             QueryReply::Fetched(Some(mut fetched)) => {
-                let leased_open = cluster.metadata_cache.store_dir_entry_and_open_reply(
-                    asked,
-                    dir,
-                    name,
-                    &mut fetched,
-                );
+                let leased_open =
+                    cluster.metadata_cache.store_open_by_name_reply(asked, dir, name, &mut fetched);
                 Ok(leased_open
                     .and_then(|leased_open| self.register_file_opened_under_lease(leased_open)))
             }
@@ -108,7 +104,7 @@ impl FileSystem {
                 .metadata_cache
                 .small_file_content(inode, cluster.config.s3_revalidation_interval)
         })??;
-        self.state.file_opens_since_any_read.store(0, Relaxed);
+        self.state.open_count_since_last_read.store(0, Relaxed);
         Some(bytes)
     }
 
@@ -117,7 +113,7 @@ impl FileSystem {
     /// recalled meanwhile, or there is a new leader or a new session.
     fn register_file_opened_under_lease(
         &self,
-        FileOpenedUnderLease { attr_and_access_grant: file, lease, request_start }: FileOpenedUnderLease,
+        FileOpenedUnderLease { file_with_open_lease: file, lease, request_start }: FileOpenedUnderLease,
     ) -> Option<OpenResult> {
         let (cluster, id) = (&self.state.cluster, file.attr.inode);
         let (session, epoch) = cluster.session.id_and_epoch();
@@ -151,10 +147,10 @@ impl FileSystem {
             }
         }
         let open_lease = OpenFileLease { lease, request_start };
-        let (handle, attr) = self.register_file(
+        let (handle, attr) = self.add_to_open_file_table(
             self.state.allocate_file_handle(false),
             Arc::clone(&inode),
-            OpenFileRegistration::Leased(open_lease),
+            OpenFileStateAtLeader::Leased(open_lease),
         );
         // Check the lease only after adding the file to the table of open files, so that no
         // concurrent recall of the lease is missed. This check sees an earlier recall, and a later

@@ -102,11 +102,11 @@ impl FileSystem {
         // that file left at the leader. Some local opens have no handle at the leader yet, for
         // example a read-only open under a lease. So first get one for each local open of the file.
         inode.acquire_leader_handles(deadline).await?;
-        let remote = inode.get_or_open_leader_handle(false, deadline).await?;
+        let remote = inode.get_or_open_server_side_handle(false, deadline).await?;
         let op = Op::Lock { inode: inode.id, file: file.id, lock, wait: permit.is_some() };
         let cluster = &self.state.cluster;
         let send = || {
-            cluster.mutate_metadata_with_retry_filter(
+            cluster.mutate_metadata_with_retry_opt_out(
                 op,
                 Some(remote.session_epoch),
                 deadline,

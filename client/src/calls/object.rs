@@ -40,7 +40,7 @@ impl FileSystem {
         new: PublishFileOptions,
         object: &GatewayPutMetadata,
     ) -> Result<Attr> {
-        self.publish_tmpfile_across_shards(handle, parent, name, new, Some(object)).await
+        self.link_tmpfile_across_shards(handle, parent, name, new, Some(object)).await
     }
 
     /// Creates a directory that exists in S3 only as a prefix of other keys. Unlike

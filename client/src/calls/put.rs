@@ -66,8 +66,7 @@ impl FileSystem {
         }
         let mode = mode & 0o7777;
         let (cluster, kind) = (&self.state.cluster, usize::from(dir.is_in_job_dir));
-        let inline_table_full_until =
-            cluster.lock_change_queue().inline_backoff_until_by_is_job[kind];
+        let inline_table_full_until = cluster.lock_change_queue().inline_data_disabled_until[kind];
         if inline_table_full_until.is_none_or(|until| until <= Instant::now()) {
             let (parent_dir, name, content_source) = (
                 dir.inode,
@@ -85,7 +84,7 @@ impl FileSystem {
             });
             match self.state.mutate_returning_attr(op).await {
                 Err(ClientError::Fs(FsError::TooLarge)) => {
-                    cluster.lock_change_queue().inline_backoff_until_by_is_job[kind] =
+                    cluster.lock_change_queue().inline_data_disabled_until[kind] =
                         Some(Instant::now() + INLINE_DATA_NO_SPACE_BACKOFF);
                 }
                 result => return result,
@@ -94,7 +93,7 @@ impl FileSystem {
         let handle = Box::pin(self.create_tmpfile_to_publish(dir, name)).await?.handle;
         let named = async {
             self.write(handle, 0, &data).await?;
-            self.publish_tmpfile_under_name(
+            self.link_tmpfile_under_name(
                 handle,
                 dir.inode,
                 name,

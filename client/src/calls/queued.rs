@@ -9,11 +9,9 @@ use crate::Result;
 use crate::calls::fs::FileSystem;
 use crate::connection::queue::ClientDelegationTable;
 use crate::delegated::{MonotonicAndWallTime, NewInodeSpec, QueueChangeOutcome};
-use crate::journal::call::{
-    begin_side_effect_unless_interrupted, pre_crash_created_or_removed_inode,
-};
+use crate::journal::call::{check_interrupt_before_modifying_fs, inode_changed_by_resent_syscall};
 use crate::open::file::{FileOwner, OpenFlags, OpenResult};
-use crate::open::phase::OpenFileRegistration;
+use crate::open::phase::OpenFileStateAtLeader;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
 
@@ -35,7 +33,7 @@ impl FileSystem {
             .await?;
         let decide = |delegations: &mut ClientDelegationTable, now| match delegations
             .is_dir_delegated(dir)
-            && begin_side_effect_unless_interrupted().is_ok()
+            && check_interrupt_before_modifying_fs().is_ok()
         {
             true => decide(delegations, now),
             false => QueueChangeOutcome::SendToLeader,
@@ -50,13 +48,13 @@ impl FileSystem {
     /// Creates a directory or a symbolic link locally, and queues the change for the metadata
     /// leader. That works only if `parent` is delegated to this client for exclusive use. Returns
     /// `None` if the caller must send the change to the leader directly.
-    pub(crate) async fn queue_mkdir_or_symlink(
+    pub(crate) async fn try_mkdir_or_symlink_locally(
         &self,
         parent: InodeId,
         name: &[u8],
         new: NewInodeSpec<'_>,
     ) -> Result<Option<Attr>> {
-        match pre_crash_created_or_removed_inode() {
+        match inode_changed_by_resent_syscall() {
             Some(inode) => self.state.getattr(inode).await.map(Some),
             None if !self.can_queue_metadata_changes() => Ok(None),
             None => {
@@ -78,7 +76,7 @@ impl FileSystem {
         mode: u32,
         owner: FileOwner,
     ) -> Result<Option<OpenResult>> {
-        if let Some(inode) = pre_crash_created_or_removed_inode() {
+        if let Some(inode) = inode_changed_by_resent_syscall() {
             let flags = OpenFlags { write: true, ..OpenFlags::default() };
             let file = Box::pin(self.open(inode, flags)).await?;
             return Ok(Some(OpenResult { created: true, ..file }));
@@ -98,13 +96,16 @@ impl FileSystem {
                 let inode = self.acquire_open_inode_ref(attr, attr.object_lineage);
                 {
                     let mut state = inode.state();
-                    (state.delegated_parent_dir, state.is_create_uncommitted) =
+                    (state.delegated_dir_of_local_create, state.is_create_uncommitted) =
                         (Some(parent), true);
-                    state.buffer.disable_eager_first_write();
+                    state.buffer.disable_early_send_of_first_write();
                 }
-                let phase = OpenFileRegistration::Queued { awaits_inline_data: true };
-                let (handle, attr) =
-                    self.register_file(self.state.allocate_file_handle(true), inode, phase);
+                let phase = OpenFileStateAtLeader::Queued { awaits_inline_data: true };
+                let (handle, attr) = self.add_to_open_file_table(
+                    self.state.allocate_file_handle(true),
+                    inode,
+                    phase,
+                );
                 file = Some(OpenResult { handle, attr, created: true });
             }
             decided
@@ -116,7 +117,7 @@ impl FileSystem {
     /// Removes an entry of a delegated directory locally, and queues the removal for the metadata
     /// leader. `is_dir` selects rmdir instead of unlink. Returns `false` if the removal can't be
     /// queued, so that the caller must send it to the leader directly.
-    pub(crate) async fn queue_unlink_or_rmdir(
+    pub(crate) async fn try_unlink_or_rmdir_locally(
         &self,
         parent: InodeId,
         name: &[u8],
@@ -126,7 +127,7 @@ impl FileSystem {
         let remove = |delegations: &mut ClientDelegationTable, now| {
             delegations.try_queue_remove(parent, name, is_dir, is_open, now)
         };
-        Ok(pre_crash_created_or_removed_inode().is_some()
+        Ok(inode_changed_by_resent_syscall().is_some()
             || self.can_queue_metadata_changes()
                 && self.queue_change_in_dir(parent, remove).await?.is_some())
     }
@@ -134,7 +135,7 @@ impl FileSystem {
     /// Changes the mode, owner or times of an inode in a delegated directory locally, and queues
     /// the change for the metadata leader. Returns `None` if the change can't be queued, so that
     /// the caller must send it to the leader directly.
-    pub(crate) async fn queue_setattr(
+    pub(crate) async fn try_setattr_locally(
         &self,
         inode: InodeId,
         set: &SetAttr,
@@ -151,18 +152,18 @@ impl FileSystem {
             // - No update of the file's size and times is waiting to be sent.
             let open = self.state.find_open_inode(inode);
             let state = open.as_ref().map(|open| open.state());
-            let is_busy = state.as_ref().is_some_and(|s| {
-                !s.are_opens_unknown_to_leader() || s.can_defer_setattr_to_commit()
-            });
+            let is_busy = state
+                .as_ref()
+                .is_some_and(|s| !s.is_open_only_locally() || s.can_defer_setattr_to_commit());
             if is_busy
                 || delegations.attr(inode, now.monotonic).is_none()
-                || begin_side_effect_unless_interrupted().is_err()
+                || check_interrupt_before_modifying_fs().is_err()
             {
                 return QueueChangeOutcome::SendToLeader;
             }
             let decided = delegations.try_queue_setattr(inode, set, now);
             if let (QueueChangeOutcome::Queued(attr), Some(mut state)) = (&decided, state) {
-                state.set_attr_after_queued_change(attr);
+                state.set_attr_and_clear_pending_changes(attr);
             }
             decided
         };
@@ -179,7 +180,7 @@ impl FileSystem {
     /// queued locally are durable. Also fails if the client has earlier lost a queued change in
     /// `dir`, whose system call had already returned success.
     pub async fn sync_dir(&self, dir: InodeId) -> Result<()> {
-        self.state.cluster.lock_change_queue().raise_error_if_dir_lost_changes(dir);
+        self.state.cluster.lock_change_queue().activate_write_back_error_for_dir(dir);
         self.sync_queued_changes().await
     }
 

@@ -15,20 +15,20 @@ use crate::base::config::ClientConfig;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::connection::cluster::{Cluster, MountRecoveryContext};
-use crate::connection::sender::check_no_changes_dropped;
+use crate::connection::sender::check_leader_applied_all_changes;
 use crate::journal::batches::JournaledBatch;
 use crate::journal::call::Syscall;
 use crate::journal::file::{InheritedJournal, JournalRecordGuard};
 use crate::journal::saved::{
-    ClientJournalRecord, MutationPurpose, OpenFileRecord, OpenInodeRecord, SessionRecord,
+    ClientJournalRecord, MutationOrigin, OpenFileRecord, OpenInodeRecord, SessionRecord,
 };
 use crate::journal::sequence::UnansweredRequestGuard;
 use crate::open::append::AppendLock;
 use crate::open::buffer::JournaledSegment;
 use crate::open::file::FileHandle;
-use crate::open::inode::{InodeState, LeaderFileHandle, OpenInode};
+use crate::open::inode::{InodeState, OpenInode, ServerSideFileHandle};
 use crate::open::owners::LockHolder;
-use crate::open::phase::OpenFileRegistration;
+use crate::open::phase::OpenFileStateAtLeader;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{HandleId, InodeId, Sequence};
 use ebb_metaplane_protocol::batch::ALL_DELEGATED_DIRS_WILDCARD;
@@ -44,9 +44,9 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of requests in flight while a new server process takes over a dead server's
 /// session.
-const SESSION_TAKEOVER_CONCURRENCY_MAX: usize = 64;
+const SESSION_RECOVERY_CONCURRENCY_MAX: usize = 64;
 /// Pause before a failed attempt to take over the session is repeated.
-const TAKEOVER_RETRY_DELAY: Duration = Duration::from_millis(200);
+const SESSION_RECOVERY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// What a mount's new server process knows of its dead predecessor: the input of
 /// [`FileSystem::connect_and_take_over_session`].
@@ -82,14 +82,14 @@ struct InodeJournalRecords {
 struct JournalRecordsByKind {
     session_record: Option<(SessionRecord, JournalRecordGuard)>,
     meta_addresses: Vec<String>,
-    unanswered_request_records: Vec<(Sequence, MutationPurpose, JournalRecordGuard)>,
+    unanswered_request_records: Vec<(Sequence, MutationOrigin, JournalRecordGuard)>,
     /// The batches of metadata changes that the dead server process had queued for the metadata
     /// leader, by batch number.
     batches_by_number: BTreeMap<u64, JournaledBatch>,
-    lost_changes_records_by_batch: BTreeMap<u64, JournalRecordGuard>,
-    records_by_inode_journal_key: BTreeMap<u64, InodeJournalRecords>,
+    data_loss_markers_by_batch: BTreeMap<u64, JournalRecordGuard>,
+    records_by_open_inode: BTreeMap<u64, InodeJournalRecords>,
     /// The lock owners of each open file, by file handle.
-    lock_owner_records_by_file_handle: HashMap<u64, Vec<(u64, JournalRecordGuard)>>,
+    file_lock_owners_by_handle: HashMap<u64, Vec<(u64, JournalRecordGuard)>>,
 }
 
 /// The metadata leader's view of the session that this mount takes over from its dead server
@@ -98,7 +98,7 @@ struct SessionStateAtLeader {
     /// The outcome of each request that the journal lists as unanswered, by request sequence
     /// number: the metadata leader's reply if the request was applied, and `None` if it never will
     /// be. The whole map is `None` if the session has expired, so that the outcomes are unknown.
-    unanswered_request_outcomes: Option<HashMap<Sequence, Option<OpReply>>>,
+    replies_to_pre_crash_requests: Option<HashMap<Sequence, Option<OpReply>>>,
     handles: BTreeMap<(InodeId, HandleId), OpenHandleInfo>,
     /// The attributes of the open files that still exist.
     attrs: HashMap<InodeId, Attr>,
@@ -119,11 +119,9 @@ impl JournalRecordsByKind {
                     .records_of_open_inode(saved.inode_journal_key)
                     .open_file_records
                     .push((saved, entry)),
-                ClientJournalRecord::LockHolder { file, owner } => all
-                    .lock_owner_records_by_file_handle
-                    .entry(file)
-                    .or_default()
-                    .push((owner, entry)),
+                ClientJournalRecord::LockHolder { file, owner } => {
+                    all.file_lock_owners_by_handle.entry(file).or_default().push((owner, entry))
+                }
                 ClientJournalRecord::Inode(saved) => {
                     let records = all.records_of_open_inode(saved.journal_key);
                     records.inode_record = Some((*saved, entry));
@@ -144,7 +142,7 @@ impl JournalRecordsByKind {
                     );
                 }
                 ClientJournalRecord::ChangesLost(ended) => {
-                    drop(all.lost_changes_records_by_batch.insert(ended, entry))
+                    drop(all.data_loss_markers_by_batch.insert(ended, entry))
                 }
                 ClientJournalRecord::TakeoverNote(_)
                 | ClientJournalRecord::LongTakeoverNote { .. } => {}
@@ -152,12 +150,12 @@ impl JournalRecordsByKind {
         }
         // Drop the journal records of inodes that have no open file. Either the file was closed, or
         // its open had not returned yet when the previous server process died.
-        all.records_by_inode_journal_key.retain(|_, records| !records.open_file_records.is_empty());
+        all.records_by_open_inode.retain(|_, records| !records.open_file_records.is_empty());
         all
     }
 
     fn records_of_open_inode(&mut self, inode_journal_key: u64) -> &mut InodeJournalRecords {
-        self.records_by_inode_journal_key.entry(inode_journal_key).or_default()
+        self.records_by_open_inode.entry(inode_journal_key).or_default()
     }
 }
 
@@ -229,7 +227,7 @@ impl FileSystem {
                 }
                 Err(_) => {}
             }
-            tokio::time::sleep(TAKEOVER_RETRY_DELAY).await;
+            tokio::time::sleep(SESSION_RECOVERY_RETRY_DELAY).await;
         };
         let fs = Self::new(&cluster);
         fs.restore_state_from_journal(journal_records, leader, &repeated);
@@ -256,14 +254,14 @@ impl FileSystem {
         let resent_syscalls_by_id: HashMap<u64, &Arc<Syscall>> =
             resent_syscalls.iter().map(|c| (c.id(), c)).collect();
         for (saved, _) in journal_records
-            .records_by_inode_journal_key
+            .records_by_open_inode
             .values()
             .flat_map(|records| &records.open_file_records)
         {
             if let Some(call) = saved.open_syscall_id.and_then(|id| resent_syscalls_by_id.get(&id))
             {
-                call.with_effects_before_crash(|earlier| {
-                    earlier.opened_handle_and_is_created =
+                call.with_resent_syscall_progress(|earlier| {
+                    earlier.open_handle_and_created_flag =
                         Some((saved.file_handle, saved.is_created_by_open))
                 });
             }
@@ -273,10 +271,10 @@ impl FileSystem {
                 copy.read_batch_with_syscall_ids().map_or(Vec::new(), |(_, made)| made)
             {
                 let Some(call) = resent_syscalls_by_id.get(&id) else { continue };
-                call.with_effects_before_crash(|earlier| {
+                call.with_resent_syscall_progress(|earlier| {
                     earlier.created_or_removed_inode = Some(inode)
                 });
-                copy.keep_journaled_until_syscall_reply(call);
+                copy.pin_in_journal_for_syscall(call);
             }
         }
         // The metadata leader may have applied a size and attribute update that the inode's journal
@@ -289,26 +287,26 @@ impl FileSystem {
                 .metadata_request_sequences
                 .restore_unanswered_request(sequence, Some(entry));
             let made = leader
-                .unanswered_request_outcomes
+                .replies_to_pre_crash_requests
                 .as_mut()
                 .map(|made| made.remove(&sequence).flatten());
             match (purpose, made) {
-                (MutationPurpose::Commit { inode, change_count }, Some(Some(_))) => {
+                (MutationOrigin::Commit { inode, change_count }, Some(Some(_))) => {
                     journal_records
-                        .records_by_inode_journal_key
+                        .records_by_open_inode
                         .entry(inode)
                         .and_modify(|r| r.committed_change_count = Some(change_count));
                     sequence_guards.push(sequence_guard);
                 }
-                (MutationPurpose::Syscall(id, effect), made @ (None | Some(Some(_)))) => {
+                (MutationOrigin::Syscall(id, effect), made @ (None | Some(Some(_)))) => {
                     let Some(call) = resent_syscalls_by_id.get(&id) else { continue };
-                    call.with_effects_before_crash(|earlier| {
+                    call.with_resent_syscall_progress(|earlier| {
                         // The leader has created a file handle for this system call, but the
                         // mount's server died before it replied to the kernel. The resent call will
                         // get the same handle from the leader. So remove the handle from
                         // `leader.handles`: all handles that remain there are released below.
                         if let (Some(Some(OpReply::Opened(opened))), None) =
-                            (&made, earlier.opened_handle_and_is_created)
+                            (&made, earlier.open_handle_and_created_flag)
                         {
                             leader.handles.remove(&(opened.attr.inode, opened.handle));
                         }
@@ -324,13 +322,13 @@ impl FileSystem {
             self.restore_inode(
                 number,
                 records,
-                &mut journal_records.lock_owner_records_by_file_handle,
+                &mut journal_records.file_lock_owners_by_handle,
                 &mut leader,
                 &resent_syscalls_by_id,
             )
         };
         let restored: Vec<_> =
-            journal_records.records_by_inode_journal_key.into_iter().filter_map(restore).collect();
+            journal_records.records_by_open_inode.into_iter().filter_map(restore).collect();
         drop(sequence_guards);
         if let Some(journal) = &cluster.journal {
             let new =
@@ -341,7 +339,7 @@ impl FileSystem {
             );
         }
         for OpenHandleInfo { handle, has_had_write_grant, .. } in leader.handles.into_values() {
-            self.state.queue_handle_release(LeaderFileHandle {
+            self.state.queue_handle_release(ServerSideFileHandle {
                 handle,
                 session_epoch,
                 is_open_for_write: has_had_write_grant,
@@ -358,7 +356,7 @@ impl FileSystem {
             // mount in a crash loop would otherwise never release the lock.
             inode.spawn_append_lock_release();
         }
-        cluster.metadata_cache.finish_takeover_file_restore();
+        cluster.metadata_cache.mark_open_files_restored_after_crash();
     }
 
     /// Restores one open inode, with its file handles and buffered writes, from the mount's
@@ -384,7 +382,7 @@ impl FileSystem {
         let mut saved = record.as_ref().map(|(saved, _)| saved.clone()).unwrap_or_default();
         let found = leader.attrs.get(&id).filter(|attr| attr.object_lineage == object_lineage);
         if let Some(changes) = committed_change_count {
-            saved.clear_attr_changes_up_to_count(changes);
+            saved.clear_attrs_already_at_leader(changes);
         }
         saved.is_stale |= found.is_none();
         let attr = found.cloned().unwrap_or_else(|| Attr::blank(id, FileKind::File));
@@ -392,7 +390,7 @@ impl FileSystem {
         // has expired, a write that was already sent can't be repeated safely, because it might be
         // applied twice. Such a write counts as lost (R20).
         let is_unknown = |copy: &JournaledSegment| {
-            leader.unanswered_request_outcomes.is_none() && copy.record.request_sequence.is_some()
+            leader.replies_to_pre_crash_requests.is_none() && copy.record.request_sequence.is_some()
         };
         let has_changes = !segments.is_empty() || !saved.uncommitted_end_offsets.is_empty();
         let is_lost = segments.iter().any(is_unknown) || saved.is_stale && has_changes;
@@ -451,20 +449,20 @@ impl FileSystem {
                 .map(|(key, _)| *key);
             let handle = best.and_then(|key| handles.remove(&key));
             let may_be_leased = handle.is_none()
-                && leader.unanswered_request_outcomes.is_some()
+                && leader.replies_to_pre_crash_requests.is_some()
                 && !file.is_for_writing();
             let open_lease =
-                may_be_leased.then(|| cluster.metadata_cache.restore_dummy_open_lease(id));
-            let remote = handle.map(|h| LeaderFileHandle {
+                may_be_leased.then(|| cluster.metadata_cache.new_placeholder_lease_after_crash(id));
+            let remote = handle.map(|h| ServerSideFileHandle {
                 handle: h.handle,
                 session_epoch,
                 is_open_for_write: file.is_for_writing(),
             });
             let registration = remote
-                .map(OpenFileRegistration::Handle)
-                .or(open_lease.map(OpenFileRegistration::Leased))
-                .unwrap_or(OpenFileRegistration::Restored);
-            self.register_file(file, Arc::clone(&inode), registration);
+                .map(OpenFileStateAtLeader::Handle)
+                .or(open_lease.map(OpenFileStateAtLeader::Leased))
+                .unwrap_or(OpenFileStateAtLeader::Restored);
+            self.add_to_open_file_table(file, Arc::clone(&inode), registration);
             let file = self.file(file).ok()?;
             file.reported_write_failure_count
                 .store(saved.write_failure_count_at_open, Ordering::Release);
@@ -503,7 +501,7 @@ impl FileSystem {
         let op =
             Op::Open { inode, open: OpenMode { write: file.is_for_writing(), truncate: false } };
         let (reply, epoch) = self.state.cluster.mutate_metadata(op, None).await?;
-        let opened = self.register_reply_under_file_handle(file, reply, epoch)?;
+        let opened = self.finish_open_with_file_handle(file, reply, epoch)?;
         if file.is_for_writing() {
             self.file(file)?.inode.state().record_write_failure(ClientError::UnsyncedLost);
         }
@@ -517,7 +515,7 @@ impl OpenInodeRecord {
     /// client numbers its changes to a file, and the leader has all of them up to
     /// `committed_change_count`. `uncommitted_end_offsets`, from which the leader learns the file's
     /// size, is kept: sending it twice does no harm.
-    fn clear_attr_changes_up_to_count(&mut self, committed_change_count: u64) {
+    fn clear_attrs_already_at_leader(&mut self, committed_change_count: u64) {
         if self.change_count_at_last_setattr <= committed_change_count {
             self.deferred_setattr = Default::default();
         }
@@ -555,8 +553,8 @@ impl InodeState {
         }
         for (id, offset) in &saved.write_offsets_by_syscall_id {
             if let Some(call) = resent_syscalls_by_id.get(id) {
-                call.with_effects_before_crash(|earlier| earlier.write_offset = Some(*offset));
-                self.write_syscall_ids_and_offsets.push((Arc::downgrade(call), *id, *offset));
+                call.with_resent_syscall_progress(|earlier| earlier.write_offset = Some(*offset));
+                self.unanswered_write_syscalls.push((Arc::downgrade(call), *id, *offset));
             }
         }
     }
@@ -570,7 +568,7 @@ async fn resend_journaled_batches(
     journal_records: &JournalRecordsByKind,
 ) -> Result<()> {
     let (shared, (session, _)) = (&cluster.state, cluster.state.session.id_and_epoch());
-    let ended = journal_records.lost_changes_records_by_batch.keys().next_back();
+    let ended = journal_records.data_loss_markers_by_batch.keys().next_back();
     for copy in journal_records
         .batches_by_number
         .values()
@@ -582,7 +580,7 @@ async fn resend_journaled_batches(
                 // leader discards a change only if it is in the temporary directory of a job that
                 // has ended. That doesn't count as lost data.
                 _ if copy.record.session == session => Ok(()),
-                done => check_no_changes_dropped(&done, &Default::default()),
+                done => check_leader_applied_all_changes(&done, &Default::default()),
             },
             Err(_) => Err(ClientError::UnsyncedLost),
         };
@@ -608,7 +606,7 @@ async fn fetch_session_state_from_leader(
     let shared = &cluster.state;
     let (session, epoch) = shared.session.id_and_epoch();
     let mut leader = SessionStateAtLeader {
-        unanswered_request_outcomes: None,
+        replies_to_pre_crash_requests: None,
         handles: BTreeMap::new(),
         attrs: HashMap::new(),
     };
@@ -633,9 +631,9 @@ async fn fetch_session_state_from_leader(
             ))
         };
         let cancels = Vec::from_iter(sequences.into_iter().map(cancel));
-        leader.unanswered_request_outcomes = Some(
+        leader.replies_to_pre_crash_requests = Some(
             stream::iter(cancels)
-                .buffer_unordered(SESSION_TAKEOVER_CONCURRENCY_MAX)
+                .buffer_unordered(SESSION_RECOVERY_CONCURRENCY_MAX)
                 .try_collect()
                 .await?,
         );
@@ -662,7 +660,7 @@ async fn fetch_session_state_from_leader(
         // the file's data, and the delegation will be returned. So open each such file at the
         // leader now.
         for (saved, _) in journal_records
-            .records_by_inode_journal_key
+            .records_by_open_inode
             .values()
             .flat_map(|records| &records.open_file_records)
         {
@@ -698,13 +696,13 @@ async fn fetch_session_state_from_leader(
         _ => Ok(None),
     };
     let inodes = journal_records
-        .records_by_inode_journal_key
+        .records_by_open_inode
         .values()
         .filter_map(|records| Some(records.open_file_records.first()?.0.inode));
     let attrs = stream::iter(Vec::from_iter(inodes.map(attr)))
-        .buffer_unordered(SESSION_TAKEOVER_CONCURRENCY_MAX);
+        .buffer_unordered(SESSION_RECOVERY_CONCURRENCY_MAX);
     leader.attrs = attrs.try_collect::<Vec<_>>().await?.into_iter().flatten().collect();
-    if shared.synthetic_ancestor_dirs.is_some() {
+    if shared.synthetic_dir_table.is_some() {
         // Check that the client's token is still valid. The attribute queries above treat a refusal
         // as "the file is gone", which would be wrong if the token had expired meanwhile.
         shared.query_leader_uncached(session, Query::Rights(None)).await?;

@@ -33,7 +33,7 @@ pub struct PublishFileOptions {
 
 impl FileSystem {
     /// Creates an unnamed temporary file, and opens it for writing. No other client can see the
-    /// file until [`Self::publish_tmpfile_under_name`] gives it a name. If the handle is released
+    /// file until [`Self::link_tmpfile_under_name`] gives it a name. If the handle is released
     /// before that, the file is removed.
     ///
     /// `dir` and `name` select the metadata shard in which the file is created. From `dir` the file
@@ -51,20 +51,20 @@ impl FileSystem {
     ///
     /// Other clients see the complete file at once, and the name is durable when this returns. An
     /// existing file of that name is replaced if `new.replace_condition` allows it.
-    pub async fn publish_tmpfile_under_name(
+    pub async fn link_tmpfile_under_name(
         &self,
         handle: FileHandle,
         parent: InodeId,
         name: &[u8],
         new: PublishFileOptions,
     ) -> Result<Attr> {
-        self.publish_tmpfile_across_shards(handle, parent, name, new, None).await
+        self.link_tmpfile_across_shards(handle, parent, name, new, None).await
     }
 
     /// Gives an unnamed temporary file its name atomically. If the target directory is in another
     /// metadata shard, copies the file to that shard first. `object` has the etag and the HTTP
     /// headers to store, if the file comes from a PUT at the S3 gateway.
-    pub(crate) async fn publish_tmpfile_across_shards(
+    pub(crate) async fn link_tmpfile_across_shards(
         &self,
         handle: FileHandle,
         parent: InodeId,
@@ -72,7 +72,7 @@ impl FileSystem {
         new: PublishFileOptions,
         object: Option<&GatewayPutMetadata>,
     ) -> Result<Attr> {
-        let mut named = self.publish_tmpfile_in_own_shard(handle, parent, name, new, object).await;
+        let mut named = self.link_tmpfile_in_own_shard(handle, parent, name, new, object).await;
         let shard = |file| shard_of_inode(file, self.state.cluster.meta_client.shard_count());
         let mut refused = self.inode_of(handle)?;
         // EXDEV means that the directory is in another metadata shard than the tmpfile. Then the
@@ -86,8 +86,7 @@ impl FileSystem {
             if has_moved {
                 named = match Box::pin(self.copy_content(handle, copy.handle)).await {
                     Ok(_) => {
-                        self.publish_tmpfile_in_own_shard(copy.handle, parent, name, new, object)
-                            .await
+                        self.link_tmpfile_in_own_shard(copy.handle, parent, name, new, object).await
                     }
                     Err(e) => Err(e),
                 };
@@ -103,7 +102,7 @@ impl FileSystem {
         named
     }
 
-    async fn publish_tmpfile_in_own_shard(
+    async fn link_tmpfile_in_own_shard(
         &self,
         handle: FileHandle,
         parent_dir: InodeId,
@@ -136,7 +135,7 @@ impl FileSystem {
             state.deferred_setattr.atime.get_or_insert(TimeChange::At(now));
             state.record_write_time(now);
         }
-        inode.commit_with_op_builder(&op_of, deadline).await?;
+        inode.commit_size_and_attrs_in_custom_op(&op_of, deadline).await?;
         drop(one);
         inode.flush_if_write_through().await?;
         Ok(inode.state().effective_attr())
@@ -156,7 +155,7 @@ impl FileSystem {
         };
         let flags = OpenFlags { write: true, ..OpenFlags::default() };
         let (reply, epoch) = cluster.mutate_metadata(op, None).await?;
-        self.register_file_from_reply(reply, epoch, flags)
+        self.finish_open_from_leader_reply(reply, epoch, flags)
     }
 
     /// Creates a file without a name, and opens it for writing (O_TMPFILE). The file is removed
@@ -167,7 +166,7 @@ impl FileSystem {
         mode: u32,
         owner: FileOwner,
     ) -> Result<OpenResult> {
-        if let Some(file) = self.take_file_opened_before_crash() {
+        if let Some(file) = self.take_open_result_of_resent_syscall() {
             return Ok(file);
         }
         let mut file = self.create_tmpfile_to_publish(&self.getattr(dir).await?, b"").await?;

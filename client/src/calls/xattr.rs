@@ -16,7 +16,7 @@ use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
 impl FileSystem {
     /// Returns all extended attributes of an inode, sorted by name.
     pub async fn xattrs(&self, inode: InodeId) -> Result<Xattrs> {
-        if self.is_known_without_xattrs(inode) {
+        if self.cache_shows_no_xattrs(inode) {
             return Ok(Xattrs::new());
         }
         match self.state.cluster.query(Query::Xattrs(inode)).await? {
@@ -74,7 +74,7 @@ impl FileSystem {
 
     /// Whether cached attributes show that the inode has no extended attributes, so that no request
     /// is needed.
-    fn is_known_without_xattrs(&self, inode: InodeId) -> bool {
+    fn cache_shows_no_xattrs(&self, inode: InodeId) -> bool {
         let cluster = &self.state.cluster;
         if let Some(open) = self.state.find_open_inode(inode) {
             let state = open.state();

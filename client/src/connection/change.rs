@@ -3,8 +3,10 @@
 use crate::Result;
 use crate::base::error::{ClientError, unexpected_reply_error};
 use crate::connection::cluster::{ClusterClientState, pause_before_retry};
-use crate::journal::call::{Syscall, begin_side_effect_unless_interrupted, syscall_effect_of};
-use crate::journal::saved::MutationPurpose;
+use crate::journal::call::{
+    Syscall, check_interrupt_before_modifying_fs, classify_non_idempotent_op,
+};
+use crate::journal::saved::MutationOrigin;
 use crate::journal::sequence::UnansweredRequestGuard;
 use crate::known::leased::MutationCacheInvalidations;
 use async_recursion::async_recursion as boxed;
@@ -20,27 +22,28 @@ use tracing::Instrument;
 /// The client's timeout for flushing a file of a write-through directory to S3. It is 7 days, so
 /// that it never cuts off a large upload that is still progressing. If the upload stalls, the
 /// metadata leader fails the request much earlier.
-const WRITE_THROUGH_FLUSH_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
+const SYNC_S3_FLUSH_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 /// While the client waits for the S3 flush of a write-through file, it checks at this interval that
 /// the metadata plane still answers.
-const WRITE_THROUGH_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const SYNC_S3_FLUSH_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause before the client repeats its request to flush a file to S3 at an fsync or close in a
 /// write-through directory. A retry is needed, for example, while the file moves between metadata
 /// shards.
-const WRITE_THROUGH_RETRY_DELAY: Duration = Duration::from_millis(50);
+const SYNC_S3_FLUSH_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The options for sending one metadata mutation to the leader:
 ///
-/// - `mutation_purpose`: what the mount's journal records about the request, for crash recovery.
-/// - `required_session_epoch`: identifies the session that must send the mutation. If set, the call
+/// - `origin_for_crash_recovery`: what the mount's journal records about the request, for crash
+///   recovery.
+/// - `only_in_session_epoch`: identifies the session that must send the mutation. If set, the call
 ///   fails once that session has expired, and is not retried in a new session.
 /// - `deadline`: when to stop retrying.
 /// - `no_retry_reason`: normally the reply `Again` (retry later) causes a retry. If the reply has
 ///   this text, the call fails with that reply instead.
 #[derive(Clone, Copy)]
 pub(crate) struct MutationSendOptions {
-    pub(crate) mutation_purpose: MutationPurpose,
-    pub(crate) required_session_epoch: Option<u64>,
+    pub(crate) origin_for_crash_recovery: MutationOrigin,
+    pub(crate) only_in_session_epoch: Option<u64>,
     pub(crate) deadline: Instant,
     pub(crate) no_retry_reason: Option<&'static str>,
 }
@@ -55,14 +58,14 @@ impl ClusterClientState {
     ///
     /// If the session has expired, the mutation is resent in a new session. But if a reply was lost
     /// and the mutation is not safe to repeat, the call fails with `OutcomeLost`. A caller whose
-    /// mutation names a handle of the current session sets `required_session_epoch`, to get an
+    /// mutation names a handle of the current session sets `only_in_session_epoch`, to get an
     /// error instead of a resend.
     pub(crate) async fn mutate_metadata(
         &self,
         op: Op,
-        required_session_epoch: Option<u64>,
+        only_in_session_epoch: Option<u64>,
     ) -> Result<(OpReply, u64)> {
-        self.mutate_metadata_with_deadline(op, required_session_epoch, self.new_call_deadline())
+        self.mutate_metadata_with_deadline(op, only_in_session_epoch, self.new_call_deadline())
             .await
     }
 
@@ -72,40 +75,45 @@ impl ClusterClientState {
     pub(crate) async fn mutate_metadata_with_deadline(
         &self,
         op: Op,
-        required_session_epoch: Option<u64>,
+        only_in_session_epoch: Option<u64>,
         deadline: Instant,
     ) -> Result<(OpReply, u64)> {
-        self.mutate_metadata_with_retry_filter(op, required_session_epoch, deadline, None).await
+        self.mutate_metadata_with_retry_opt_out(op, only_in_session_epoch, deadline, None).await
     }
 
     /// Sends a metadata mutation to the leader, and retries until `deadline`. The leader applies
     /// the mutation at most once. If the leader replies `Again` (retry later) with the text
     /// `no_retry_reason`, the call fails with that reply instead of retrying.
     #[boxed]
-    pub(crate) async fn mutate_metadata_with_retry_filter(
+    pub(crate) async fn mutate_metadata_with_retry_opt_out(
         &self,
         op: Op,
-        required_session_epoch: Option<u64>,
+        only_in_session_epoch: Option<u64>,
         deadline: Instant,
         no_retry_reason: Option<&'static str>,
     ) -> Result<(OpReply, u64)> {
-        let effect = syscall_effect_of(&op);
+        let effect = classify_non_idempotent_op(&op);
         let locks = matches!(&op, Op::Lock { lock, .. } if lock.mode != LockMode::Unlock);
         let mut how = MutationSendOptions {
-            mutation_purpose: MutationPurpose::Repeatable,
-            required_session_epoch,
+            origin_for_crash_recovery: MutationOrigin::Repeatable,
+            only_in_session_epoch,
             deadline,
             no_retry_reason,
         };
         let Some(call) = Syscall::current().filter(|_| effect.is_some() || locks) else {
             return self
-                .send_mutation(&mut self.allocate_request_sequence(how.mutation_purpose), &op, how)
+                .send_mutation(
+                    &mut self.allocate_request_sequence(how.origin_for_crash_recovery),
+                    &op,
+                    how,
+                )
                 .await;
         };
-        how.mutation_purpose = effect
-            .map_or(how.mutation_purpose, |effect| MutationPurpose::Syscall(call.id(), effect));
+        how.origin_for_crash_recovery = effect.map_or(how.origin_for_crash_recovery, |effect| {
+            MutationOrigin::Syscall(call.id(), effect)
+        });
         let (session, epoch) = self.session.id_and_epoch();
-        let earlier = call.with_effects_before_crash(|earlier| {
+        let earlier = call.with_resent_syscall_progress(|earlier| {
             let at = earlier
                 .mutations_with_sequence_guards
                 .iter()
@@ -113,10 +121,10 @@ impl ClusterClientState {
             Some(earlier.mutations_with_sequence_guards.remove(at).1)
         });
         let mut sequence_guard = match earlier {
-            None => begin_side_effect_unless_interrupted()
-                .map(|()| self.allocate_request_sequence(how.mutation_purpose))?,
+            None => check_interrupt_before_modifying_fs()
+                .map(|()| self.allocate_request_sequence(how.origin_for_crash_recovery))?,
             Some(sequence_guard) => {
-                how.required_session_epoch = Some(epoch);
+                how.only_in_session_epoch = Some(epoch);
                 sequence_guard
                     .ok_or(ClientError::OutcomeLost(RequestId::without_sequence(session)))?
             }
@@ -138,7 +146,7 @@ impl ClusterClientState {
             },
         };
         if effect.is_some() {
-            call.keep_sequence_guard_until_reply(sequence_guard);
+            call.pin_request_sequence(sequence_guard);
         }
         result
     }
@@ -151,18 +159,18 @@ impl ClusterClientState {
         let request = Request::Admin(AdminCall::Store { inode });
         let liveness_poll = async {
             loop {
-                tokio::time::sleep(WRITE_THROUGH_POLL_INTERVAL).await;
+                tokio::time::sleep(SYNC_S3_FLUSH_POLL_INTERVAL).await;
                 self.query(Query::IsWriteThrough(inode)).await?;
             }
         };
         let flush = async {
             loop {
                 let sent = std::time::Instant::now();
-                let called = self.meta_client.call(&request, WRITE_THROUGH_FLUSH_TIMEOUT).await;
+                let called = self.meta_client.call(&request, SYNC_S3_FLUSH_TIMEOUT).await;
                 self.request_counters.write_through_s3_flushes.record_request(sent, 0);
                 match called? {
                     Response::Admin(Err(FsError::Again { .. } | FsError::Elsewhere { .. })) => {
-                        tokio::time::sleep(WRITE_THROUGH_RETRY_DELAY).await;
+                        tokio::time::sleep(SYNC_S3_FLUSH_RETRY_DELAY).await;
                     }
                     Response::Admin(reply) => return Ok(reply.map(drop)?),
                     other => return Err(unexpected_reply_error(&other)),
@@ -179,9 +187,10 @@ impl ClusterClientState {
     /// recovery journal, also writes the number to the journal.
     pub(crate) fn allocate_request_sequence(
         &self,
-        purpose: MutationPurpose,
+        purpose: MutationOrigin,
     ) -> UnansweredRequestGuard {
-        self.metadata_request_sequences.allocate_journaled(purpose, self.journal.as_ref())
+        self.metadata_request_sequences
+            .allocate_and_record_in_journal(purpose, self.journal.as_ref())
     }
 
     /// Cancels the metadata mutation with this sequence number (R131). Returns `None` if the
@@ -242,9 +251,9 @@ impl ClusterClientState {
         how: MutationSendOptions,
     ) -> Result<(OpReply, u64)> {
         if let Some(refusal) = self
-            .synthetic_ancestor_dirs
+            .synthetic_dir_table
             .as_ref()
-            .and_then(|synthetic| synthetic.read_only_error_for(op))
+            .and_then(|synthetic| synthetic.error_if_op_modifies_synthetic_dir(op))
         {
             return Err(refusal.into());
         }
@@ -274,8 +283,8 @@ impl ClusterClientState {
         unanswered_request: &mut Option<RequestId>,
     ) -> Result<(OpReply, u64)> {
         let MutationSendOptions {
-            mutation_purpose: purpose,
-            required_session_epoch,
+            origin_for_crash_recovery: purpose,
+            only_in_session_epoch,
             deadline,
             no_retry_reason: reason,
         } = how;
@@ -299,7 +308,7 @@ impl ClusterClientState {
         }
         loop {
             let (session, epoch) = self.session.id_and_epoch();
-            if required_session_epoch.is_some_and(|wanted| wanted != epoch) {
+            if only_in_session_epoch.is_some_and(|wanted| wanted != epoch) {
                 return Err(FsError::SessionExpired.into());
             }
             let request = Request::Mutate {
@@ -310,7 +319,7 @@ impl ClusterClientState {
                     .lowest_unanswered_sequence(),
                 op: op.clone(),
                 dropped_from_cache: cache_invalidations.dropped_cache_leases.clone(),
-                recall_exempt: cache_invalidations.recall_exempt_inodes_and_epochs.clone(),
+                recall_exempt: cache_invalidations.inodes_not_to_recall_with_cache_epoch.clone(),
             };
             let id = RequestId(session, sequence_guard.request_sequence());
             let span = tracing::debug_span!(target: RequestId::LOG_TARGET, "mutate", request = %id);
@@ -321,7 +330,7 @@ impl ClusterClientState {
                 .call_and_detect_lost_reply(&request, deadline.time_remaining())
                 .instrument(span)
                 .await;
-            self.request_counters.leader_mutations.record_request(sent, 0);
+            self.request_counters.metadata_mutations.record_request(sent, 0);
             if !matches!(called, Ok((_, false))) {
                 *unanswered_request = Some(id);
             }
@@ -330,7 +339,7 @@ impl ClusterClientState {
             let reply = match response {
                 Response::Op(reply) => reply,
                 Response::Leased(reply, changed) => {
-                    self.metadata_cache.store_attrs_and_end_mutation(
+                    self.metadata_cache.store_mutation_reply(
                         cache_invalidations,
                         asked,
                         op,
@@ -377,7 +386,7 @@ impl ClusterClientState {
                     // attempt was applied. Repeating the change could undo what other clients did
                     // since, so the call fails.
                     if has_lost_reply
-                        && required_session_epoch.is_none()
+                        && only_in_session_epoch.is_none()
                         && !op.effects().is_repeatable_in_new_session
                     {
                         return Err(ClientError::OutcomeLost(id));

@@ -9,9 +9,9 @@ use crate::connection::map::ClusterMapCache;
 use crate::connection::pool::DataNodeConnectionPool;
 use crate::connection::queue::MetadataChangeQueue;
 use crate::connection::session::Session;
-use crate::connection::synthetic_dirs::SyntheticAncestorDirs;
-use crate::connection::watch::run_lease_watch_loop;
-use crate::journal::call::run_interruptible_if_no_side_effect;
+use crate::connection::synthetic_dirs::SyntheticDirTable;
+use crate::connection::watch::run_lease_renewal_loop;
+use crate::journal::call::run_cancel_safe_interruptible;
 use crate::journal::file::Journal;
 use crate::journal::saved::SessionRecord;
 use crate::journal::sequence::{RequestSequenceAllocator, first_unused_id_since_boot};
@@ -47,7 +47,7 @@ pub(crate) struct ClusterClientState {
     credential: Credential,
     /// The directories above the token's volumes, which exist only in this client. `None` for a
     /// client that has the cluster key instead of a token.
-    pub(crate) synthetic_ancestor_dirs: Option<SyntheticAncestorDirs>,
+    pub(crate) synthetic_dir_table: Option<SyntheticDirTable>,
     pub(crate) session_label: String,
     pub(crate) meta_client: MetaClient,
     pub(crate) session: Session,
@@ -60,7 +60,7 @@ pub(crate) struct ClusterClientState {
     /// Attributes and names that are cached under leases.
     pub(crate) metadata_cache: Arc<MetadataCache>,
     pub(crate) request_counters: ClientStatsCounters,
-    lease_watch_task: OnceLock<JoinHandle<()>>,
+    lease_renewal_task: OnceLock<JoinHandle<()>>,
 }
 
 /// The extra arguments for connecting a FUSE mount to the cluster. A mount keeps a crash recovery
@@ -76,20 +76,20 @@ pub(crate) struct MountRecoveryContext {
     pub(crate) kernel_cache_expires_at: std::time::Instant,
 }
 
-/// The connected clients of this process whose configuration sets `is_in_global_client_list`, so
-/// that [`Cluster::close_all_sessions_in_process`] can close them.
-static PROCESS_CLIENTS: std::sync::Mutex<Vec<Weak<ClusterClientState>>> =
+/// The connected clients of this process whose configuration sets `registers_for_shutdown_cleanup`,
+/// so that [`Cluster::close_all_sessions_in_process`] can close them.
+static CLIENTS_TO_CLOSE_AT_SHUTDOWN: std::sync::Mutex<Vec<Weak<ClusterClientState>>> =
     std::sync::Mutex::new(Vec::new());
 
 impl ClusterClientState {
-    fn stop_lease_watch_task(&self) {
-        self.lease_watch_task.get().inspect(|task| task.abort());
+    fn stop_lease_renewal_task(&self) {
+        self.lease_renewal_task.get().inspect(|task| task.abort());
     }
 }
 
 impl Drop for ClusterClientState {
     fn drop(&mut self) {
-        self.stop_lease_watch_task();
+        self.stop_lease_renewal_task();
     }
 }
 
@@ -126,12 +126,12 @@ impl Cluster {
         let earlier = setup.as_ref().and_then(|setup| setup.previous_session);
         let meta =
             MetaClient::new(addresses, CallerIdentity::new(credential.clone(), CallerRole::Client));
-        let mut synthetic_ancestor_dirs = None;
+        let mut synthetic_dir_table = None;
         if credential.token().is_some() {
             let rights = Request::Query { session: SessionId(0), query: Query::Rights(None) };
-            synthetic_ancestor_dirs = match meta.call(&rights, config.call_timeout).await? {
+            synthetic_dir_table = match meta.call(&rights, config.call_timeout).await? {
                 Response::Query(Ok(QueryReply::Rights(rights))) => {
-                    Some(SyntheticAncestorDirs::new(rights))
+                    Some(SyntheticDirTable::new(rights))
                 }
                 Response::Query(Err(e)) => return Err(e.into()),
                 other => return Err(unexpected_reply_error(&other)),
@@ -151,12 +151,12 @@ impl Cluster {
             runtime: Handle::current(),
             config,
             change_queue: MetadataChangeQueue::new(
-                synthetic_ancestor_dirs.is_some(),
+                synthetic_dir_table.is_some(),
                 Arc::clone(&metadata_cache),
                 journal.clone(),
             ),
             credential,
-            synthetic_ancestor_dirs,
+            synthetic_dir_table,
             session_label: label.to_owned(),
             meta_client: meta,
             session,
@@ -169,13 +169,14 @@ impl Cluster {
             data_request_sequences: RequestSequenceAllocator::starting_after(id_floor.unwrap_or(0)),
             metadata_cache,
             request_counters: ClientStatsCounters::default(),
-            lease_watch_task: OnceLock::new(),
+            lease_renewal_task: OnceLock::new(),
         });
         shared
-            .lease_watch_task
-            .get_or_init(|| tokio::spawn(run_lease_watch_loop(Arc::downgrade(&shared))));
-        if shared.config.is_in_global_client_list {
-            let mut all = PROCESS_CLIENTS.lock().unwrap_or_else(PoisonError::into_inner);
+            .lease_renewal_task
+            .get_or_init(|| tokio::spawn(run_lease_renewal_loop(Arc::downgrade(&shared))));
+        if shared.config.registers_for_shutdown_cleanup {
+            let mut all =
+                CLIENTS_TO_CLOSE_AT_SHUTDOWN.lock().unwrap_or_else(PoisonError::into_inner);
             all.retain(|other| other.strong_count() > 0);
             all.push(Arc::downgrade(&shared));
         }
@@ -183,13 +184,14 @@ impl Cluster {
     }
 
     /// Ends the cluster sessions of all clients in this process that have
-    /// [`ClientConfig::is_in_global_client_list`] set, without sending their buffered writes. A
-    /// program should call this before it exits at a signal. Otherwise its directory delegations
+    /// [`ClientConfig::registers_for_shutdown_cleanup`] set, without sending their buffered writes.
+    /// A program should call this before it exits at a signal. Otherwise its directory delegations
     /// and file locks block other clients until the sessions expire.
     #[boxed]
     pub async fn close_all_sessions_in_process() {
-        let all =
-            std::mem::take(&mut *PROCESS_CLIENTS.lock().unwrap_or_else(PoisonError::into_inner));
+        let all = std::mem::take(
+            &mut *CLIENTS_TO_CLOSE_AT_SHUTDOWN.lock().unwrap_or_else(PoisonError::into_inner),
+        );
         let all: Vec<Self> =
             all.iter().filter_map(|s| Some(Self { state: s.upgrade()? })).collect();
         // Errors are ignored: a session that can't be closed expires by itself.
@@ -200,7 +202,7 @@ impl Cluster {
     /// loses its access to the data nodes. Buffered writes are not sent, so the caller must sync
     /// its files first.
     pub async fn close(&self) -> Result<()> {
-        self.state.stop_lease_watch_task();
+        self.state.stop_lease_renewal_task();
         self.state.metadata_cache.reset();
         self.state.session.close(&self.state.meta_client, Duration::from_secs(5)).await
     }
@@ -214,7 +216,7 @@ impl Cluster {
     /// (volumes), so the client makes up their ancestor directories locally. The cluster doesn't
     /// know the inode numbers of these synthetic directories.
     pub fn is_synthetic_ancestor(&self, inode: InodeId) -> bool {
-        self.state.synthetic_ancestor_path(inode).is_some()
+        self.state.synthetic_dir_path(inode).is_some()
     }
 
     /// The last cluster map that this client has seen.
@@ -270,8 +272,8 @@ impl ClusterClientState {
     /// Answers a linearizable read of metadata from the cache, or else sends it to the leader.
     /// Repeats the request while the reply is `Again` (retry later).
     pub(crate) async fn query(&self, query: Query) -> Result<QueryReply> {
-        if let Some(synthetic) = &self.synthetic_ancestor_dirs
-            && let Some(reply) = self.query_synthetic_ancestor(synthetic, &query).await?
+        if let Some(synthetic) = &self.synthetic_dir_table
+            && let Some(reply) = self.answer_query_about_synthetic_dir(synthetic, &query).await?
         {
             return Ok(reply);
         }
@@ -281,8 +283,8 @@ impl ClusterClientState {
     /// Returns the path of `inode` if it is a synthetic directory, and `None` for a real inode. A
     /// token gives access only to certain directory trees (volumes), so the client makes up their
     /// ancestor directories locally.
-    pub(crate) fn synthetic_ancestor_path(&self, inode: InodeId) -> Option<String> {
-        self.synthetic_ancestor_dirs.as_ref()?.path_of_inode(inode)
+    pub(crate) fn synthetic_dir_path(&self, inode: InodeId) -> Option<String> {
+        self.synthetic_dir_table.as_ref()?.path_of_inode(inode)
     }
 
     /// Answers a metadata query from the client's cache, or else sends it to the leader, with
@@ -297,7 +299,7 @@ impl ClusterClientState {
             let asked = self.metadata_cache.mark_request_start();
             let session = self.session.id_and_epoch().0;
             if let Some(reply) =
-                run_interruptible_if_no_side_effect(self.send_query_once(session, &query, deadline))
+                run_cancel_safe_interruptible(self.send_query_once(session, &query, deadline))
                     .await?
             {
                 let reply = self.metadata_cache.store_query_reply(asked, &query, reply);
@@ -318,7 +320,7 @@ impl ClusterClientState {
         let deadline = self.new_call_deadline();
         loop {
             if let Some(reply) =
-                run_interruptible_if_no_side_effect(self.send_query_once(session, &query, deadline))
+                run_cancel_safe_interruptible(self.send_query_once(session, &query, deadline))
                     .await?
             {
                 return Ok(reply);

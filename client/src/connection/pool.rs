@@ -15,7 +15,7 @@ use std::time::Duration;
 /// Maximum number of files for which a connection to a data node remembers that it has already sent
 /// the file's signed access grant. At the limit the connection forgets them all, and sends each
 /// grant again at the file's next read or write.
-const REMEMBERED_SENT_GRANTS_MAX: usize = 8192;
+const SENT_ACCESS_GRANT_CACHE_FILES_MAX: usize = 8192;
 /// Timeout of a connect with its handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -33,7 +33,7 @@ pub(crate) struct DataNodeConnection {
     session_epoch: u64,
     host: String,
     port: u16,
-    sent_grant_versions: Mutex<HashMap<InodeId, GrantVersion>>,
+    sent_access_grant_versions: Mutex<HashMap<InodeId, GrantVersion>>,
 }
 
 fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -41,21 +41,25 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl DataNodeConnection {
-    pub(crate) fn was_grant_sent(&self, inode: InodeId, grant_version: GrantVersion) -> bool {
-        lock(&self.sent_grant_versions).get(&inode) == Some(&grant_version)
+    pub(crate) fn was_access_grant_sent(
+        &self,
+        inode: InodeId,
+        grant_version: GrantVersion,
+    ) -> bool {
+        lock(&self.sent_access_grant_versions).get(&inode) == Some(&grant_version)
     }
 
     /// Records which version of the signed access grant for `inode` was sent on this connection, so
     /// that it isn't sent again. `None` records that the data node has no grant for the inode.
-    pub(crate) fn set_sent_grant_version(
+    pub(crate) fn record_access_grant_sent_to_node(
         &self,
         inode: InodeId,
         grant_version: Option<GrantVersion>,
     ) {
-        let mut sent_grants = lock(&self.sent_grant_versions);
+        let mut sent_grants = lock(&self.sent_access_grant_versions);
         match grant_version {
             Some(grant_version) => {
-                if sent_grants.len() >= REMEMBERED_SENT_GRANTS_MAX {
+                if sent_grants.len() >= SENT_ACCESS_GRANT_CACHE_FILES_MAX {
                     sent_grants.clear();
                 }
                 sent_grants.insert(inode, grant_version);
@@ -173,7 +177,7 @@ impl DataNodeConnectionPool {
             session_epoch,
             host: at.host.to_owned(),
             port: at.port,
-            sent_grant_versions: Mutex::default(),
+            sent_access_grant_versions: Mutex::default(),
         });
         let mut state = lock(&self.state);
         // Drops closed connections, and those to data nodes that have left the cluster map, so that

@@ -22,7 +22,7 @@ use crate::journal::call::{Syscall, run_interruptible};
 use crate::journal::file::{Journal, JournalRecordGuard};
 use crate::journal::saved::ClientJournalRecord;
 use crate::journal::sequence::first_unused_id_since_boot;
-use crate::known::leased::{MetadataCache, MutationCacheInvalidations, OpTargetInodes};
+use crate::known::leased::{InodesOfChangedDirEntries, MetadataCache, MutationCacheInvalidations};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::{
     ALL_DELEGATED_DIRS_WILDCARD, BATCH_BYTES_WITH_TOKEN_AUTH_MAX, CHANGE_BATCH_BYTES_MAX,
@@ -43,14 +43,14 @@ use tokio::sync::Notify;
 
 /// If the metadata leader hasn't answered the change batch in flight for this long, new metadata
 /// changes block instead of being queued.
-const BATCH_AGE_TO_STOP_QUEUEING: Duration = Duration::from_millis(100);
+const BATCH_REPLY_BACKPRESSURE_THRESHOLD: Duration = Duration::from_millis(100);
 /// Requests to the metadata leader normally wait until the client's queued changes are applied. If
 /// a change batch has been unanswered for this long, the requests that don't depend on the queued
 /// changes stop waiting.
-const BATCH_AGE_TO_BYPASS_CHANGE_QUEUE: Duration = Duration::from_secs(1);
+const BATCH_REPLY_STALL_THRESHOLD: Duration = Duration::from_secs(1);
 /// After a mount has lost queued changes, all its metadata changes and syncs return an error for
 /// this long. The period begins when the first system call gets the error.
-const LOST_CHANGES_ERROR_DURATION: Duration = Duration::from_secs(5);
+const WRITE_BACK_ERROR_REPORTING_PERIOD: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
     /// This task-local value is set only in the background task that sends the client's queued
@@ -74,7 +74,7 @@ pub(crate) struct PendingChangeBatch {
     /// The directories that this batch changes inside a job, a temporary directory tree that ends
     /// with its program. If the job has ended, the metadata leader drops the changes in them, and
     /// the client doesn't report that as a loss (R87).
-    pub(crate) changed_job_dirs: BTreeSet<InodeId>,
+    pub(crate) modified_temporary_dirs: BTreeSet<InodeId>,
     shard: u8,
     /// Whether the batch changes the file system. `false` if it only gives directory delegations
     /// back to the metadata leader.
@@ -90,18 +90,18 @@ pub(crate) struct ChangeQueueObserver {
     metadata_cache: Arc<MetadataCache>,
     journal: Option<Arc<Journal>>,
     /// The change batches that the metadata leader has not answered yet, by batch number.
-    pub(crate) pending_batches_by_number: BTreeMap<u64, PendingChangeBatch>,
+    pub(crate) unacknowledged_change_batches: BTreeMap<u64, PendingChangeBatch>,
 }
 
 impl QueuedChangeObserver for ChangeQueueObserver {
     fn on_change_queued(&mut self, batch: &ChangeBatch, change: &DelegatedChange) {
         let now = Instant::now();
         let pending =
-            self.pending_batches_by_number.entry(batch.batch_number).or_insert_with(|| {
+            self.unacknowledged_change_batches.entry(batch.batch_number).or_insert_with(|| {
                 PendingChangeBatch {
                     first_and_last_queued_at: (now, now),
                     dropped_cache_leases: Vec::new(),
-                    changed_job_dirs: BTreeSet::new(),
+                    modified_temporary_dirs: BTreeSet::new(),
                     shard: batch.shard,
                     has_changes: false,
                     last_changed_dir: change.dir,
@@ -113,17 +113,18 @@ impl QueuedChangeObserver for ChangeQueueObserver {
             });
         (pending.first_and_last_queued_at.1, pending.last_changed_dir) = (now, change.dir);
         pending.has_changes |= !change.is_delegation_return();
-        self.metadata_cache.invalidate_for_queued_change(change, &mut pending.dropped_cache_leases);
+        self.metadata_cache
+            .drop_entries_modified_by_change(change, &mut pending.dropped_cache_leases);
         pending.journal_copy.iter_mut().for_each(|copy| copy.append_change(change));
     }
 }
 
 /// The record that queued changes were lost, after their system calls had already returned success.
-struct LostQueuedChanges {
+struct MetadataWriteBackFailure {
     error: ClientError,
     /// When a system call first failed with `error`. `None` if no system call has received that
     /// error yet.
-    first_reported_at: Option<Instant>,
+    first_returned_to_caller_at: Option<Instant>,
     _journal_record: Option<JournalRecordGuard>,
 }
 
@@ -133,7 +134,7 @@ pub(crate) struct ChangeQueueState {
     pub(crate) is_sender_task_running: bool,
     /// Whether the background task is running that gives idle and recalled directory delegations
     /// back to the metadata leader.
-    pub(crate) is_delegation_return_task_running: bool,
+    pub(crate) is_delegation_returner_running: bool,
     /// Callers are waiting for the change batches up to this number. These batches are sent to the
     /// metadata leader at once, instead of first collecting more changes.
     pub(crate) highest_awaited_batch_number: u64,
@@ -142,14 +143,14 @@ pub(crate) struct ChangeQueueState {
     /// Until this time, the bytes of small new files go to the data nodes, because the metadata
     /// plane had no space to store them as inline data. Index 1 is for temporary files in job
     /// directories, and index 0 for all other files.
-    pub(crate) inline_backoff_until_by_is_job: [Option<Instant>; 2],
+    pub(crate) inline_data_disabled_until: [Option<Instant>; 2],
     /// Whether the leader has recalled a delegation that is not returned yet. Another client may be
     /// waiting, so the return is sent without delay.
     pub(crate) has_pending_delegation_recall: bool,
-    lost_changes: Option<LostQueuedChanges>,
+    lost_changes: Option<MetadataWriteBackFailure>,
     /// Directories in which queued changes were lost, and in which no call has reported that loss
     /// yet.
-    pub(crate) dirs_with_lost_changes: BTreeSet<InodeId>,
+    pub(crate) dirs_with_write_back_error: BTreeSet<InodeId>,
     /// Set while the metadata leader refuses the change batch in flight because it doesn't accept
     /// the client, for example because the client's token has expired. The client keeps resending
     /// the batch, and callers that wait for it get this error.
@@ -157,11 +158,11 @@ pub(crate) struct ChangeQueueState {
     /// The numbers of the change batches that were lost, from the first to the last. A batch is
     /// lost if the metadata leader has not applied all its changes, or if it was queued behind such
     /// a batch.
-    pub(crate) lost_batch_numbers: Option<RangeInclusive<u64>>,
+    pub(crate) failed_change_batch_numbers: Option<RangeInclusive<u64>>,
     /// Whether a request has overtaken the client's queued changes on the way to the metadata
     /// leader. The reply then doesn't reflect these changes, but may have been cached. So while
     /// this is set, the metadata cache is cleared each time a change batch ends.
-    pub(crate) has_request_overtaken_changes: bool,
+    pub(crate) has_request_bypassed_queue: bool,
     /// The client is about to end, and queues no more changes.
     pub(crate) is_stopping: bool,
 }
@@ -175,9 +176,9 @@ impl ChangeQueueState {
         let record = ClientJournalRecord::ChangesLost(
             self.delegations.batch_queue.last_answered_or_failed_batch(),
         );
-        self.lost_changes = Some(LostQueuedChanges {
+        self.lost_changes = Some(MetadataWriteBackFailure {
             error: ClientError::ChangesLost(error.to_string()),
-            first_reported_at: None,
+            first_returned_to_caller_at: None,
             _journal_record: self
                 .delegations
                 .change_observer
@@ -191,8 +192,8 @@ impl ChangeQueueState {
     /// sync return an error. This happens once for each affected directory. One error for the whole
     /// mount would not be enough: an unrelated program might receive the error, and the affected
     /// program would never learn of the loss.
-    pub(crate) fn raise_error_if_dir_lost_changes(&mut self, dir: InodeId) {
-        if self.dirs_with_lost_changes.remove(&dir) {
+    pub(crate) fn activate_write_back_error_for_dir(&mut self, dir: InodeId) {
+        if self.dirs_with_write_back_error.remove(&dir) {
             self.record_lost_changes(&ClientError::UnsyncedLost);
         }
     }
@@ -203,11 +204,11 @@ impl ChangeQueueState {
     ///    answered yet. Batches that only give back delegations don't count.
     /// 2. Whether calls currently fail because the client had reported queued changes as
     ///    successful, but then could not make them durable.
-    pub(crate) fn pending_batch_count_and_loss_flag(&self) -> (u64, bool) {
+    pub(crate) fn pending_batch_count_and_has_error(&self) -> (u64, bool) {
         let batches = self
             .delegations
             .change_observer
-            .pending_batches_by_number
+            .unacknowledged_change_batches
             .values()
             .filter(|pending| pending.has_changes);
         (batches.count() as u64, self.lost_changes.is_some())
@@ -227,7 +228,7 @@ pub(crate) struct MetadataChangeQueue {
     pub(crate) sender_wakeup: Notify,
     /// Wakes the background task that gives idle and recalled directory delegations back to the
     /// metadata leader.
-    pub(crate) delegation_return_wakeup: Notify,
+    pub(crate) delegation_returner_wakeup: Notify,
     /// Wakes waiting callers when the metadata leader has answered a change batch, or the client
     /// has given up sending the batch.
     pub(crate) batch_ended_notify: Notify,
@@ -248,45 +249,45 @@ impl MetadataChangeQueue {
             ChangeQueueObserver {
                 metadata_cache,
                 journal,
-                pending_batches_by_number: BTreeMap::new(),
+                unacknowledged_change_batches: BTreeMap::new(),
             },
         );
         let (
             is_sender_task_running,
-            is_delegation_return_task_running,
+            is_delegation_returner_running,
             highest_awaited_batch_number,
             in_flight_batch_sent_at,
-            inline_backoff_until_by_is_job,
+            inline_data_disabled_until,
             lost_changes,
         ) = Default::default();
         let (
             has_pending_delegation_recall,
-            dirs_with_lost_changes,
+            dirs_with_write_back_error,
             batch_auth_error,
-            lost_batch_numbers,
-            has_request_overtaken_changes,
+            failed_change_batch_numbers,
+            has_request_bypassed_queue,
             is_stopping,
         ) = Default::default();
         let state = ChangeQueueState {
             delegations,
             is_sender_task_running,
-            is_delegation_return_task_running,
+            is_delegation_returner_running,
             highest_awaited_batch_number,
             in_flight_batch_sent_at,
-            inline_backoff_until_by_is_job,
+            inline_data_disabled_until,
             has_pending_delegation_recall,
             lost_changes,
-            dirs_with_lost_changes,
+            dirs_with_write_back_error,
             batch_auth_error,
-            lost_batch_numbers,
-            has_request_overtaken_changes,
+            failed_change_batch_numbers,
+            has_request_bypassed_queue,
             is_stopping,
         };
-        let (sender_wakeup, delegation_return_wakeup, batch_ended_notify) = Default::default();
+        let (sender_wakeup, delegation_returner_wakeup, batch_ended_notify) = Default::default();
         Self {
             state: Mutex::new(state),
             sender_wakeup,
-            delegation_return_wakeup,
+            delegation_returner_wakeup,
             batch_ended_notify,
         }
     }
@@ -308,7 +309,7 @@ pub(crate) struct PendingMutationGuard<'a> {
 impl Drop for PendingMutationGuard<'_> {
     fn drop(&mut self) {
         self.cluster.lock_change_queue().delegations.end_mutation(self.local_mutation_id);
-        if !self.cache_invalidations.recall_exempt_inodes_and_epochs.is_empty() {
+        if !self.cache_invalidations.inodes_not_to_recall_with_cache_epoch.is_empty() {
             if !self.is_outcome_known {
                 // The metadata leader may still apply the mutation later. The request told the
                 // leader not to recall this client's leases on the affected inodes (R84), so the
@@ -412,7 +413,7 @@ impl ClusterClientState {
     ) -> Result<()> {
         let batch = {
             let mut state = self.lock_change_queue();
-            if state.is_in_flight_batch_older_than(BATCH_AGE_TO_BYPASS_CHANGE_QUEUE) {
+            if state.is_in_flight_batch_older_than(BATCH_REPLY_STALL_THRESHOLD) {
                 return Ok(());
             }
             let batch = request(&mut state.delegations, Instant::now());
@@ -466,14 +467,14 @@ impl ClusterClientState {
         decide: impl FnOnce(&mut ClientDelegationTable, MonotonicAndWallTime) -> QueueChangeOutcome,
     ) -> QueueChangeOutcome {
         let (mut state, monotonic) = (self.lock_change_queue(), Instant::now());
-        state.raise_error_if_dir_lost_changes(inode);
+        state.activate_write_back_error_for_dir(inode);
         let can_queue = state.lost_changes.is_none()
             && !state.is_stopping
             && state.delegations.is_under_delegation(inode);
         if !can_queue || self.delegation_time_left(&mut state, inode).is_none() {
             return QueueChangeOutcome::SendToLeader;
         }
-        if state.is_in_flight_batch_older_than(BATCH_AGE_TO_STOP_QUEUEING) {
+        if state.is_in_flight_batch_older_than(BATCH_REPLY_BACKPRESSURE_THRESHOLD) {
             return QueueChangeOutcome::RetryAfterBatch(
                 state.delegations.batch_queue.last_answered_or_failed_batch() + 1,
             );
@@ -483,10 +484,14 @@ impl ClusterClientState {
             MonotonicAndWallTime { monotonic, wall_clock: crate::base::now() },
         );
         if let QueueChangeOutcome::Queued(Attr { is_in_job_dir: true, .. }) = decided
-            && let Some(pending) =
-                state.delegations.change_observer.pending_batches_by_number.values_mut().next_back()
+            && let Some(pending) = state
+                .delegations
+                .change_observer
+                .unacknowledged_change_batches
+                .values_mut()
+                .next_back()
         {
-            pending.changed_job_dirs.insert(pending.last_changed_dir);
+            pending.modified_temporary_dirs.insert(pending.last_changed_dir);
         }
         self.start_change_queue_tasks(&mut state);
         decided
@@ -507,20 +512,20 @@ impl ClusterClientState {
                 let mut state = self.lock_change_queue();
                 let may_return = touches.unlinked_name().is_some() || sets_replica_count;
                 match state.delegations.batch_requesting_delegations().filter(|_| {
-                    may_return
-                        && !state.is_in_flight_batch_older_than(BATCH_AGE_TO_BYPASS_CHANGE_QUEUE)
+                    may_return && !state.is_in_flight_batch_older_than(BATCH_REPLY_STALL_THRESHOLD)
                 }) {
                     Some(batch) => batch,
                     None => {
                         touches
                             .affected_names()
-                            .for_each(|place| state.raise_error_if_dir_lost_changes(place.dir));
-                        let named = OpTargetInodes::resolve_entry_names(&touches, |place| {
-                            state
-                                .delegations
-                                .last_known_inode(place)
-                                .or_else(|| self.metadata_cache.last_known_inode(place))
-                        });
+                            .for_each(|place| state.activate_write_back_error_for_dir(place.dir));
+                        let named =
+                            InodesOfChangedDirEntries::lookup_changed_entries(&touches, |place| {
+                                state
+                                    .delegations
+                                    .last_known_inode(place)
+                                    .or_else(|| self.metadata_cache.last_known_inode(place))
+                            });
                         if matches!(op, Op::EndJob { .. })
                             && state.delegations.delegated_dir_count() > 0
                         {
@@ -606,9 +611,13 @@ impl ClusterClientState {
             let is_own = |p: &PendingChangeBatch| {
                 p.has_changes && shard.is_none_or(|shard| shard == p.shard)
             };
-            let must_wait =
-                state.delegations.change_observer.pending_batches_by_number.values().any(is_own);
-            state.has_request_overtaken_changes |=
+            let must_wait = state
+                .delegations
+                .change_observer
+                .unacknowledged_change_batches
+                .values()
+                .any(is_own);
+            state.has_request_bypassed_queue |=
                 !must_wait && shard.is_some() && self.meta_client.shard_count() > 1;
             must_wait
         };
@@ -623,12 +632,12 @@ impl ClusterClientState {
         let failure = &mut self.lock_change_queue().lost_changes;
         // After queued changes were lost, a program that uses the client library gets the error
         // until it reconnects. A mount can't reconnect, and also serves unrelated programs. So a
-        // mount clears the error after `LOST_CHANGES_ERROR_DURATION`. `Syscall::current()` is set
-        // only in a mount.
+        // mount clears the error after `WRITE_BACK_ERROR_REPORTING_PERIOD`. `Syscall::current()` is
+        // set only in a mount.
         failure.take_if(|failure| {
             Syscall::current().is_some()
-                && failure.first_reported_at.get_or_insert(Instant::now()).elapsed()
-                    > LOST_CHANGES_ERROR_DURATION
+                && failure.first_returned_to_caller_at.get_or_insert(Instant::now()).elapsed()
+                    > WRITE_BACK_ERROR_REPORTING_PERIOD
         });
         failure.as_ref().map_or(Ok(()), |failure| Err(failure.error.clone()))
     }
@@ -651,7 +660,7 @@ impl ClusterClientState {
             {
                 let mut state = self.lock_change_queue();
                 if state.delegations.batch_queue.last_answered_or_failed_batch() >= batch
-                    || state.is_in_flight_batch_older_than(BATCH_AGE_TO_BYPASS_CHANGE_QUEUE)
+                    || state.is_in_flight_batch_older_than(BATCH_REPLY_STALL_THRESHOLD)
                         && !must_wait(&mut state)
                 {
                     return Ok(());
@@ -666,7 +675,7 @@ impl ClusterClientState {
             }
             self.change_queue.sender_wakeup.notify_one();
             let _ = tokio::time::timeout(
-                deadline.time_remaining().min(BATCH_AGE_TO_BYPASS_CHANGE_QUEUE),
+                deadline.time_remaining().min(BATCH_REPLY_STALL_THRESHOLD),
                 ended,
             )
             .await;

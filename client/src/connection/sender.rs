@@ -8,7 +8,7 @@ use crate::base::error::ClientError;
 use crate::connection::change::MutationSendOptions;
 use crate::connection::cluster::ClusterClientState;
 use crate::connection::queue::{ChangeQueueState, IS_BATCH_SENDER_TASK};
-use crate::journal::saved::MutationPurpose;
+use crate::journal::saved::MutationOrigin;
 use crate::known::leased::MutationCacheInvalidations;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::{BatchReply, ChangeBatch};
@@ -34,7 +34,7 @@ const DELEGATION_RETURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const BATCH_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of directories that keep an unreported loss of queued changes when more changes
 /// are lost. Beyond it, only the directories of the newest loss report an error.
-const DIRS_WITH_LOST_CHANGES_MAX: usize = 100_000;
+const DIRS_WITH_WRITE_BACK_ERROR_MAX: usize = 100_000;
 
 impl ChangeQueueState {
     /// Returns when the next change batch should be sent to the metadata leader. `None` means now.
@@ -43,7 +43,7 @@ impl ChangeQueueState {
         let (first, last) = self
             .delegations
             .change_observer
-            .pending_batches_by_number
+            .unacknowledged_change_batches
             .get(&(queue.last_answered_or_failed_batch() + 1))?
             .first_and_last_queued_at;
         let is_urgent = self.highest_awaited_batch_number > queue.last_answered_or_failed_batch()
@@ -71,11 +71,11 @@ impl ClusterClientState {
         } else if queue.has_full_batch() && state.in_flight_batch_sent_at.is_none() {
             self.change_queue.sender_wakeup.notify_one();
         }
-        if !state.is_delegation_return_task_running
+        if !state.is_delegation_returner_running
             && state.delegations.needs_periodic_maintenance()
             && !self.session.is_closed()
         {
-            state.is_delegation_return_task_running = true;
+            state.is_delegation_returner_running = true;
             self.runtime.spawn(run_delegation_return_loop(Weak::clone(&self.weak_self)));
         }
     }
@@ -97,7 +97,7 @@ impl ClusterClientState {
             state.has_pending_delegation_recall = true;
             self.expedite_queued_batches(&mut state);
             self.start_change_queue_tasks(&mut state);
-            self.change_queue.delegation_return_wakeup.notify_one();
+            self.change_queue.delegation_returner_wakeup.notify_one();
         }
     }
 
@@ -110,7 +110,7 @@ impl ClusterClientState {
                         .await;
             }
             let sent = Instant::now();
-            let (batch, (dropped, changed_job_dirs)) = {
+            let (batch, (dropped, modified_temporary_dirs)) = {
                 let mut state = self.lock_change_queue();
                 let taken = state.delegations.batch_queue.take_next_batch();
                 (state.is_sender_task_running, state.in_flight_batch_sent_at) =
@@ -119,10 +119,10 @@ impl ClusterClientState {
                 let pending = state
                     .delegations
                     .change_observer
-                    .pending_batches_by_number
+                    .unacknowledged_change_batches
                     .get_mut(&batch.batch_number);
                 let parts = pending.map(|own| {
-                    (take(&mut own.dropped_cache_leases), take(&mut own.changed_job_dirs))
+                    (take(&mut own.dropped_cache_leases), take(&mut own.modified_temporary_dirs))
                 });
                 (batch, parts.unwrap_or_default())
             };
@@ -132,8 +132,8 @@ impl ClusterClientState {
             let result = reply
                 .as_ref()
                 .map_err(Clone::clone)
-                .and_then(|r| check_no_changes_dropped(r, &changed_job_dirs));
-            if self.lock_change_queue().has_request_overtaken_changes {
+                .and_then(|r| check_leader_applied_all_changes(r, &modified_temporary_dirs));
+            if self.lock_change_queue().has_request_bypassed_queue {
                 self.metadata_cache.reset();
             }
             self.end_batch(batch, reply.ok(), &result, sent);
@@ -162,15 +162,15 @@ impl ClusterClientState {
                 state.delegations.handle_batch_reply(&later, None, sent, now);
             }
             if !dirs.is_empty() {
-                if state.dirs_with_lost_changes.len() > DIRS_WITH_LOST_CHANGES_MAX {
-                    state.dirs_with_lost_changes.clear();
+                if state.dirs_with_write_back_error.len() > DIRS_WITH_WRITE_BACK_ERROR_MAX {
+                    state.dirs_with_write_back_error.clear();
                 }
-                state.dirs_with_lost_changes.extend(dirs);
+                state.dirs_with_write_back_error.extend(dirs);
                 let first = state
-                    .lost_batch_numbers
+                    .failed_change_batch_numbers
                     .as_ref()
                     .map_or(taken.batch_number, |lost| *lost.start());
-                state.lost_batch_numbers =
+                state.failed_change_batch_numbers =
                     Some(first..=state.delegations.batch_queue.last_answered_or_failed_batch());
                 state.record_lost_changes(error);
             }
@@ -179,10 +179,10 @@ impl ClusterClientState {
         state
             .delegations
             .change_observer
-            .pending_batches_by_number
+            .unacknowledged_change_batches
             .retain(|number, _| *number > ended);
-        state.has_request_overtaken_changes &=
-            !state.delegations.change_observer.pending_batches_by_number.is_empty();
+        state.has_request_bypassed_queue &=
+            !state.delegations.change_observer.unacknowledged_change_batches.is_empty();
         self.start_change_queue_tasks(&mut state);
         drop(state);
         self.change_queue.batch_ended_notify.notify_waiters();
@@ -196,20 +196,20 @@ impl ClusterClientState {
         mut dropped_cache_leases: Vec<(InodeId, u64)>,
     ) -> Result<BatchReply> {
         dropped_cache_leases.truncate(CACHE_DROPS_PER_MUTATION_MAX);
-        let (mut cache_invalidations, mutation_purpose) = (
+        let (mut cache_invalidations, origin_for_crash_recovery) = (
             MutationCacheInvalidations {
                 dropped_cache_leases,
-                recall_exempt_inodes_and_epochs: Vec::new(),
+                inodes_not_to_recall_with_cache_epoch: Vec::new(),
             },
-            MutationPurpose::Repeatable,
+            MutationOrigin::Repeatable,
         );
         let (mut sequence_guard, mut unanswered_request) =
-            (self.allocate_request_sequence(mutation_purpose), None);
+            (self.allocate_request_sequence(origin_for_crash_recovery), None);
         loop {
-            let (required_session_epoch, deadline) = (None, self.new_call_deadline());
+            let (only_in_session_epoch, deadline) = (None, self.new_call_deadline());
             let how = MutationSendOptions {
-                mutation_purpose,
-                required_session_epoch,
+                origin_for_crash_recovery,
+                only_in_session_epoch,
                 deadline,
                 no_retry_reason: None,
             };
@@ -248,18 +248,18 @@ impl ClusterClientState {
 
 /// Fails if the metadata leader's reply to a change batch says that some changes were not applied.
 ///
-/// Changes in `changed_job_dirs` are an exception, unless the reply sets `has_lost_changes`. These
-/// directories belong to jobs, which are temporary directory trees. The leader drops changes there
-/// once the job has ended, and its files are removed anyway (R87).
-pub(crate) fn check_no_changes_dropped(
+/// Changes in `modified_temporary_dirs` are an exception, unless the reply sets `has_lost_changes`.
+/// These directories belong to jobs, which are temporary directory trees. The leader drops changes
+/// there once the job has ended, and its files are removed anyway (R87).
+pub(crate) fn check_leader_applied_all_changes(
     done: &BatchReply,
-    changed_job_dirs: &BTreeSet<InodeId>,
+    modified_temporary_dirs: &BTreeSet<InodeId>,
 ) -> Result<()> {
     match done
         .outcome
         .dirs_with_dropped_changes
         .iter()
-        .find(|dir| done.outcome.has_lost_changes || !changed_job_dirs.contains(dir))
+        .find(|dir| done.outcome.has_lost_changes || !modified_temporary_dirs.contains(dir))
     {
         Some(dir) => Err(FsError::Invalid(format!("directory {dir} takes no more changes")).into()),
         None => Ok(()),
@@ -274,9 +274,9 @@ async fn run_delegation_return_loop(shared: Weak<ClusterClientState>) {
     while let Some(shared) = shared.upgrade() {
         let open = {
             let mut state = shared.lock_change_queue();
-            state.is_delegation_return_task_running =
+            state.is_delegation_returner_running =
                 state.delegations.needs_periodic_maintenance() && !shared.session.is_closed();
-            if !state.is_delegation_return_task_running {
+            if !state.is_delegation_returner_running {
                 return;
             }
             let (held, open) = (
@@ -313,7 +313,7 @@ async fn run_delegation_return_loop(shared: Weak<ClusterClientState>) {
         }
         let _ = tokio::time::timeout(
             DELEGATION_RETURN_POLL_INTERVAL,
-            shared.change_queue.delegation_return_wakeup.notified(),
+            shared.change_queue.delegation_returner_wakeup.notified(),
         )
         .await;
     }

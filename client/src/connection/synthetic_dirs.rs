@@ -28,11 +28,11 @@ pub(crate) const TOKEN_RIGHTS_CACHE_TTL: Duration = Duration::from_secs(1);
 /// entries are dropped.
 const CACHED_VOLUME_ROOTS_MAX: usize = 16_384;
 /// The base timestamp of synthetic directories, which exist only in this client: 2026-01-01
-/// 00:00:00 UTC. `synthetic_ancestor_attr` adds a fraction of a second that encodes the cluster's
+/// 00:00:00 UTC. `synthetic_dir_attr` adds a fraction of a second that encodes the cluster's
 /// id, so that `ebb job` can tell the mounts of two clusters apart.
-const SYNTHETIC_ANCESTOR_TIMESTAMP: UnixNanos = UnixNanos(1_767_225_600_000_000_000);
+const SYNTHETIC_DIR_TIMESTAMP: UnixNanos = UnixNanos(1_767_225_600_000_000_000);
 
-struct SyntheticAncestorDirsState {
+struct SyntheticDirTableState {
     token_rights: Arc<TokenRights>,
     token_rights_fetched_at: Instant,
     /// The path of each synthetic directory. These directories exist only in this client. They
@@ -50,7 +50,7 @@ struct SyntheticAncestorDirsState {
 /// The directories that the client makes up locally if it uses a user's token. The token gives
 /// access only to certain directory trees (volumes), and these directories stand in for the
 /// ancestors of those trees.
-pub(crate) struct SyntheticAncestorDirs(Mutex<SyntheticAncestorDirsState>);
+pub(crate) struct SyntheticDirTable(Mutex<SyntheticDirTableState>);
 
 /// Whether an inode number can belong to a directory that the client has made up locally. Such
 /// numbers have zero upper bits. In each real inode except the root, the upper bits hold the
@@ -63,17 +63,17 @@ fn join(dir: &str, name: &str) -> String {
     if dir.is_empty() { name.to_owned() } else { format!("{dir}/{name}") }
 }
 
-fn is_synthetic_ancestor_path(rights: &TokenRights, path: &str) -> bool {
+fn is_synthetic_dir_path(rights: &TokenRights, path: &str) -> bool {
     let leads_to_jobs = rights.own_jobs_right.is_some() && [".ebb", JOBS_PATH].contains(&path);
     path.is_empty() || leads_to_jobs || !rights.visible_names_in_dir(path).is_empty()
 }
 
-impl SyntheticAncestorDirs {
+impl SyntheticDirTable {
     pub(crate) fn new(rights: TokenRights) -> Self {
         let (rights, token_rights_fetched_at) = (Arc::new(rights), Instant::now());
         let (dir_paths_by_inode, volume_roots_by_path, parent_dir_by_volume_root) =
             Default::default();
-        let state = SyntheticAncestorDirsState {
+        let state = SyntheticDirTableState {
             token_rights: Arc::clone(&rights),
             token_rights_fetched_at,
             dir_paths_by_inode,
@@ -86,7 +86,7 @@ impl SyntheticAncestorDirs {
         // without a new lookup.
         let mut paths = vec![String::new(), ".ebb".into(), JOBS_PATH.into()];
         while let Some(path) = paths.pop() {
-            if is_synthetic_ancestor_path(&rights, &path) {
+            if is_synthetic_dir_path(&rights, &path) {
                 synthetic.inode_for_path(&path);
                 paths.extend(
                     rights.visible_names_in_dir(&path).iter().map(|name| join(&path, name)),
@@ -96,7 +96,7 @@ impl SyntheticAncestorDirs {
         synthetic
     }
 
-    fn lock_state(&self) -> MutexGuard<'_, SyntheticAncestorDirsState> {
+    fn lock_state(&self) -> MutexGuard<'_, SyntheticDirTableState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -127,7 +127,7 @@ impl SyntheticAncestorDirs {
 
     /// Finds the volume that contains `path`. Returns the inode of the volume's root directory, and
     /// the number of path components up to it. `None` if that inode isn't cached.
-    pub(crate) fn cached_volume_root_on_path(
+    pub(crate) fn cached_volume_root_and_depth(
         &self,
         path: &[EntryName],
     ) -> Option<(InodeId, usize)> {
@@ -139,7 +139,7 @@ impl SyntheticAncestorDirs {
 
     /// Returns the error for an operation that would change one of the read-only directories that
     /// the client makes up above the token's volumes. Returns `None` for all other operations.
-    pub(crate) fn read_only_error_for(&self, op: &Op) -> Option<FsError> {
+    pub(crate) fn error_if_op_modifies_synthetic_dir(&self, op: &Op) -> Option<FsError> {
         let touches = op.effects();
         let dirs = touches.affected_names().map(|place| place.dir).chain(touches.target_inode);
         let dir = match op {
@@ -163,7 +163,7 @@ impl SyntheticAncestorDirs {
 impl ClusterClientState {
     async fn cached_or_fetched_token_rights(
         &self,
-        synthetic: &SyntheticAncestorDirs,
+        synthetic: &SyntheticDirTable,
         age_max: Duration,
     ) -> Result<Arc<TokenRights>> {
         if synthetic.lock_state().token_rights_fetched_at.elapsed() >= age_max {
@@ -184,11 +184,11 @@ impl ClusterClientState {
 
     /// Builds the attributes of the synthetic directory at `path`. The directory exists only in
     /// this client, so the metadata leader has no attributes for it.
-    fn synthetic_ancestor_attr(&self, synthetic: &SyntheticAncestorDirs, path: &str) -> Attr {
+    fn synthetic_dir_attr(&self, synthetic: &SyntheticDirTable, path: &str) -> Attr {
         // The directory's times encode the cluster's id, so that `ebb job` can tell the mounts of
         // two clusters apart.
         let time = UnixNanos(
-            SYNTHETIC_ANCESTOR_TIMESTAMP.0
+            SYNTHETIC_DIR_TIMESTAMP.0
                 + (self.cluster_map_cache.get().cluster.0 % 1_000_000_000) as i64,
         );
         let blank = Attr::blank(synthetic.inode_for_path(path), FileKind::Directory);
@@ -199,9 +199,9 @@ impl ClusterClientState {
     /// Answers a query about a synthetic directory, which exists only in this client. Returns
     /// `None` if the query is about a real inode, and must go to the metadata leader.
     #[boxed]
-    pub(crate) async fn query_synthetic_ancestor(
+    pub(crate) async fn answer_query_about_synthetic_dir(
         &self,
-        synthetic: &SyntheticAncestorDirs,
+        synthetic: &SyntheticDirTable,
         query: &Query,
     ) -> Result<Option<QueryReply>> {
         let inode = match query {
@@ -210,8 +210,9 @@ impl ClusterClientState {
                     { synthetic.lock_state().parent_dir_by_volume_root.get(dir).copied() } =>
             {
                 let parent = synthetic.path_of_inode(parent);
-                return Ok(parent
-                    .map(|path| QueryReply::Attr(self.synthetic_ancestor_attr(synthetic, &path))));
+                return Ok(
+                    parent.map(|path| QueryReply::Attr(self.synthetic_dir_attr(synthetic, &path)))
+                );
             }
             query => match query.required_rights() {
                 Some(ebb_metaplane_protocol::rights::RequiredRight::Inode(inode, _))
@@ -224,45 +225,45 @@ impl ClusterClientState {
         };
         let rights = self.cached_or_fetched_token_rights(synthetic, TOKEN_RIGHTS_CACHE_TTL).await?;
         let Some(dir) = synthetic.path_of_inode(inode) else { return Ok(None) };
-        if !is_synthetic_ancestor_path(&rights, &dir) {
+        if !is_synthetic_dir_path(&rights, &dir) {
             return Err(FsError::Stale.into());
         }
         Ok(Some(match query {
             Query::Lookup { name, .. } | Query::FetchName { name, .. } => {
                 let name = str::from_utf8(name).map_err(|_| FsError::NotFound)?;
                 QueryReply::Attr(
-                    self.lookup_in_synthetic_ancestor(synthetic, &rights, &dir, name).await?,
+                    self.lookup_in_synthetic_dir(synthetic, &rights, &dir, name).await?,
                 )
             }
             Query::ReadDir { after, limit, .. } | Query::ReadNames { after, limit, .. } => {
-                self.list_synthetic_ancestor(synthetic, &rights, &dir, after, *limit).await?
+                self.list_synthetic_dir(synthetic, &rights, &dir, after, *limit).await?
             }
             Query::Parent(_) => {
                 let parent = dir.rsplit_once('/').map_or("", |(parent, _)| parent);
-                QueryReply::Attr(self.synthetic_ancestor_attr(synthetic, parent))
+                QueryReply::Attr(self.synthetic_dir_attr(synthetic, parent))
             }
             Query::Xattrs(_) => QueryReply::Xattrs(Vec::new()),
             Query::IsWriteThrough(_) => QueryReply::IsWriteThrough(false),
             Query::ReadLink(_) => return Err(FsError::Invalid("not a symbolic link".into()).into()),
             Query::Locked(..) | Query::AnnounceClose(_) => QueryReply::Locked(None),
             Query::Fetch(..) => return Err(FsError::IsDirectory.into()),
-            _ => QueryReply::Attr(self.synthetic_ancestor_attr(synthetic, &dir)),
+            _ => QueryReply::Attr(self.synthetic_dir_attr(synthetic, &dir)),
         }))
     }
 
     /// Looks up `name` in `dir`, a synthetic directory that exists only in this client. The entry
     /// is either another synthetic directory, or the real root of a directory tree that the user
     /// may access.
-    async fn lookup_in_synthetic_ancestor(
+    async fn lookup_in_synthetic_dir(
         &self,
-        synthetic: &SyntheticAncestorDirs,
+        synthetic: &SyntheticDirTable,
         rights: &TokenRights,
         dir: &str,
         name: &str,
     ) -> Result<Attr> {
         let path = join(dir, name);
-        if is_synthetic_ancestor_path(rights, &path) {
-            return Ok(self.synthetic_ancestor_attr(synthetic, &path));
+        if is_synthetic_dir_path(rights, &path) {
+            return Ok(self.synthetic_dir_attr(synthetic, &path));
         }
         if dir != JOBS_PATH && rights.volume_containing_path(&path).is_none() {
             return Err(FsError::NotFound.into());
@@ -297,9 +298,9 @@ impl ClusterClientState {
         Ok(attr)
     }
 
-    async fn list_synthetic_ancestor(
+    async fn list_synthetic_dir(
         &self,
-        synthetic: &SyntheticAncestorDirs,
+        synthetic: &SyntheticDirTable,
         rights: &TokenRights,
         dir: &str,
         after: &[u8],
@@ -319,7 +320,7 @@ impl ClusterClientState {
             if entries.len() >= limit.max(1) as usize {
                 return Ok(QueryReply::Page { entries, end: false });
             }
-            match self.lookup_in_synthetic_ancestor(synthetic, rights, dir, &name).await {
+            match self.lookup_in_synthetic_dir(synthetic, rights, dir, &name).await {
                 Ok(attr) => {
                     entries.push(DirEntry {
                         name: name.into(),
@@ -331,7 +332,7 @@ impl ClusterClientState {
                 // synthetic directory `dir` exists only while the user may access something below
                 // it. Fetch the access token's rights again, to check that this is still so.
                 Err(ClientError::Fs(FsError::NotFound)) => {
-                    if !is_synthetic_ancestor_path(
+                    if !is_synthetic_dir_path(
                         &*self.cached_or_fetched_token_rights(synthetic, Duration::ZERO).await?,
                         dir,
                     ) {

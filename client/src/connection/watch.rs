@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 /// Pause before the next watch call, the client's long poll at the metadata leader, if the last
 /// call has not renewed the client's cache lease.
-const WATCH_RETRY_DELAY: Duration = Duration::from_millis(50);
+const LEASE_RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Pause after the server has refused the client's key or wire version. A handshake is expensive
 /// for the server, so it is not repeated quickly.
 const REFUSED_HANDSHAKE_PAUSE: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ const REFUSED_HANDSHAKE_PAUSE: Duration = Duration::from_secs(1);
 /// Renews the session and the leases until the client ends. For that, the client always has one
 /// long poll (a watch call) waiting at the leader of each metadata shard. The leader replies when
 /// it recalls a lease, or else after a while.
-pub(crate) async fn run_lease_watch_loop(shared: Weak<ClusterClientState>) {
+pub(crate) async fn run_lease_renewal_loop(shared: Weak<ClusterClientState>) {
     // The tasks for the other metadata shards. They are aborted when this function ends.
     let mut others = JoinSet::new();
     let (mut watched_shards, mut saved, mut last_reply_at) = (1, Vec::new(), Instant::now());
@@ -29,7 +29,7 @@ pub(crate) async fn run_lease_watch_loop(shared: Weak<ClusterClientState>) {
         let Some(strong) = shared.upgrade() else { return };
         let shards = strong.meta_client.shard_count();
         for shard in watched_shards..shards {
-            others.spawn(run_shard_lease_watch_loop(Weak::clone(&shared), shard));
+            others.spawn(run_shard_lease_renewal_loop(Weak::clone(&shared), shard));
         }
         watched_shards = watched_shards.max(shards);
         let addresses = strong.meta_client.known_addresses();
@@ -40,23 +40,23 @@ pub(crate) async fn run_lease_watch_loop(shared: Weak<ClusterClientState>) {
             strong.session.save_to_journal(&strong.meta_client);
             saved = addresses;
         }
-        if !try_send_watch_call(&strong, 0, &mut last_reply_at).await {
+        if !renew_leases_and_handle_recalls(&strong, 0, &mut last_reply_at).await {
             drop(strong);
-            tokio::time::sleep(WATCH_RETRY_DELAY).await;
+            tokio::time::sleep(LEASE_RENEWAL_RETRY_DELAY).await;
         }
     }
 }
 
-async fn run_shard_lease_watch_loop(shared: Weak<ClusterClientState>, shard: u8) {
+async fn run_shard_lease_renewal_loop(shared: Weak<ClusterClientState>, shard: u8) {
     let mut last_reply_at = Instant::now();
     loop {
         let Some(shared) = shared.upgrade() else { return };
         // After a restart the cluster may have fewer metadata shards. The task of a missing shard
         // only sleeps.
         let is_there = shard < shared.meta_client.shard_count();
-        if !is_there || !try_send_watch_call(&shared, shard, &mut last_reply_at).await {
+        if !is_there || !renew_leases_and_handle_recalls(&shared, shard, &mut last_reply_at).await {
             drop(shared);
-            tokio::time::sleep(WATCH_RETRY_DELAY).await;
+            tokio::time::sleep(LEASE_RENEWAL_RETRY_DELAY).await;
         }
     }
 }
@@ -65,7 +65,7 @@ async fn run_shard_lease_watch_loop(shared: Weak<ClusterClientState>, shard: u8)
 /// the client's session and cache lease. The reply lists the leases and delegations that the leader
 /// wants back. Updates `last_reply_at` if the leader answers. Returns whether the cache lease was
 /// renewed.
-async fn try_send_watch_call(
+async fn renew_leases_and_handle_recalls(
     shared: &Arc<ClusterClientState>,
     shard: u8,
     last_reply_at: &mut Instant,
@@ -106,7 +106,7 @@ async fn try_send_watch_call(
                         .metadata_cache
                         .spawn_lease_return_task(&answer.recalled_open_leases, answer.cache_epoch);
                 } else if !answer.recalled_open_leases.is_empty() {
-                    tokio::time::sleep(WATCH_RETRY_DELAY).await;
+                    tokio::time::sleep(LEASE_RENEWAL_RETRY_DELAY).await;
                 }
             }
             let RecallWatchReply { cache_epoch, cache_lease_ms, .. } = answer;

@@ -22,14 +22,14 @@ use std::time::Instant;
 /// Maximum number of delegated directories.
 const DELEGATED_DIRS_MAX: usize = 8_192;
 /// Maximum number of names in all delegated directories.
-const DELEGATED_NAMES_TOTAL_MAX: usize = 1_000_000;
+const ENTRIES_IN_ALL_DELEGATED_DIRS_MAX: usize = 1_000_000;
 /// Maximum number of inodes with cached attributes. At the limit, all of them are dropped, except
 /// for delegated directories and new files whose inline data is still to come.
-const DELEGATED_CACHED_INODES_MAX: usize = 65_536;
+const DELEGATION_ATTR_CACHE_INODES_MAX: usize = 65_536;
 /// Maximum number of files in one delegated directory that this client has created locally and
 /// still has open. The metadata leader doesn't know of these opens, and must be told of each before
 /// the delegation is given back.
-const OPENS_UNKNOWN_TO_LEADER_PER_DIR_MAX: usize = 64;
+const LOCAL_ONLY_OPEN_FILES_PER_DIR_MAX: usize = 64;
 /// Maximum length in bytes of the target of a symbolic link that the client creates locally in a
 /// delegated directory. A link with a longer target is created by the metadata leader.
 const SYMLINK_TARGET_BYTES_MAX: usize = 1_024;
@@ -138,7 +138,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// estimates an earliest and a latest value for the leader's clock from the last reply, and
     /// clamps its own time to that range.
     fn timestamp_for_change(&self, now: MonotonicAndWallTime) -> UnixNanos {
-        let Some((leader, sent, received)) = self.leader_time_with_sent_and_reply_at else {
+        let Some((leader, sent, received)) = self.leader_clock_sample else {
             return now.wall_clock;
         };
         let since = |then| now.monotonic.saturating_duration_since(then).as_nanos() as i64;
@@ -148,15 +148,15 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
 
     pub(super) fn has_room_for_more_entries(&self) -> bool {
         self.delegated_dirs.len() < DELEGATED_DIRS_MAX
-            && self.total_dir_entry_count < DELEGATED_NAMES_TOTAL_MAX
+            && self.total_dir_entry_count < ENTRIES_IN_ALL_DELEGATED_DIRS_MAX
     }
 
     /// Returns `None` if the client can now make a change in the delegated directory `dir` locally,
     /// and queue it. Otherwise returns what the caller must do instead: wait for a change batch, or
     /// send the change to the metadata leader directly.
-    fn outcome_if_cannot_queue(&self, dir: InodeId) -> Option<QueueChangeOutcome> {
+    fn fallback_if_cannot_queue_change(&self, dir: InodeId) -> Option<QueueChangeOutcome> {
         match (self.delegated_dirs.get(&dir), self.batch_requesting_delegations) {
-            (None | Some(DelegatedDir { is_being_returned: true, .. }), _) => {
+            (None | Some(DelegatedDir { is_returning_delegation: true, .. }), _) => {
                 Some(QueueChangeOutcome::SendToLeader)
             }
             // The client has asked the leader for more delegations, and awaits the reply. The reply
@@ -185,8 +185,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 .get(&held.attr.inode)
                 .map(|cached_inode| cached_inode.parent_dir);
         }
-        self.last_activity_and_idle_check_at = Some((now, now));
-        self.enqueue_in_shard_of_delegations(change);
+        self.idle_timer_timestamps = Some((now, now));
+        self.enqueue_in_active_shard(change);
     }
 
     /// Tries to create a file, a directory or a symbolic link locally in the delegated directory
@@ -198,15 +198,15 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         new: NewInodeSpec<'_>,
         now: MonotonicAndWallTime,
     ) -> QueueChangeOutcome {
-        if let Some(outcome) = self.outcome_if_cannot_queue(dir) {
+        if let Some(outcome) = self.fallback_if_cannot_queue_change(dir) {
             return outcome;
         }
         let (time, has_capacity) =
             (self.timestamp_for_change(now), self.has_room_for_more_entries());
         let (is_dir, kind) = (new.kind == FileKind::Directory, new.kind);
         let fits = |held: &&mut DelegatedDir| {
-            name.len() < held.s3_key_length_left_bytes
-                && held.opens_unknown_to_leader.len() < OPENS_UNKNOWN_TO_LEADER_PER_DIR_MAX
+            name.len() < held.remaining_s3_key_bytes
+                && held.local_only_open_files.len() < LOCAL_ONLY_OPEN_FILES_PER_DIR_MAX
                 && !held.entries.contains_key(name)
         };
         let is_valid = has_capacity && is_valid_entry_name(name) && new.is_valid();
@@ -247,11 +247,11 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         {
             held.revalidated_at = held.revalidated_at.max(now.monotonic);
         }
-        held.opens_unknown_to_leader.extend(awaits_inline_data.then(|| (inode, name.to_vec())));
+        held.local_only_open_files.extend(awaits_inline_data.then(|| (inode, name.to_vec())));
         if is_dir {
             let below = DelegatedDir::new(
                 attr.clone(),
-                held.s3_key_length_left_bytes - name.len() - 1,
+                held.remaining_s3_key_bytes - name.len() - 1,
                 now.monotonic,
             );
             self.delegated_dirs.insert(inode, below);
@@ -279,7 +279,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     }
 
     pub(super) fn cache_inode(&mut self, cached_inode: CachedInode) {
-        if self.cached_inodes.len() >= DELEGATED_CACHED_INODES_MAX {
+        if self.cached_inodes.len() >= DELEGATION_ATTR_CACHE_INODES_MAX {
             self.cached_inodes.retain(|inode, cached_inode| {
                 cached_inode.awaits_inline_data || self.delegated_dirs.contains_key(inode)
             });
@@ -353,8 +353,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         else {
             return QueueChangeOutcome::SendToLeader;
         };
-        let own = || self.outcome_if_cannot_queue(inode).filter(|_| self.is_dir_delegated(inode));
-        if let Some(outcome) = self.outcome_if_cannot_queue(dir).or_else(own) {
+        let own =
+            || self.fallback_if_cannot_queue_change(inode).filter(|_| self.is_dir_delegated(inode));
+        if let Some(outcome) = self.fallback_if_cannot_queue_change(dir).or_else(own) {
             return outcome;
         }
         let (Some(cached_inode), inline_data) = (self.cached_inodes.get_mut(&inode), inline_data())
@@ -404,7 +405,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         is_open: impl FnOnce(InodeId) -> bool,
         now: MonotonicAndWallTime,
     ) -> QueueChangeOutcome {
-        if let Some(outcome) = self.outcome_if_cannot_queue(dir) {
+        if let Some(outcome) = self.fallback_if_cannot_queue_change(dir) {
             return outcome;
         }
         let is_removable = |attr: &&Attr| match attr.kind {
@@ -429,7 +430,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             return QueueChangeOutcome::SendToLeader;
         };
         held.entries.remove(name);
-        held.predicted_subdir_removal_count += usize::from(is_dir);
+        held.rm_r_delegation_prefetch_count += usize::from(is_dir);
         let at = held.update_times_and_nlink(time, -i32::from(is_dir));
         self.total_dir_entry_count -= 1;
         self.cached_inodes.remove(&attr.inode);

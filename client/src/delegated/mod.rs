@@ -100,10 +100,10 @@ struct DelegatedDir {
     /// The files that this client has created locally in this directory and still has open, with
     /// their names. The metadata leader may not know of these opens, so each file needs a handle
     /// there before the delegation is given back.
-    opens_unknown_to_leader: BTreeMap<InodeId, EntryName>,
+    local_only_open_files: BTreeMap<InodeId, EntryName>,
     /// The number of bytes of S3's key length limit that are left for a path below this directory.
     /// A file's path is its S3 key, so the client creates a name locally only if the name fits.
-    s3_key_length_left_bytes: usize,
+    remaining_s3_key_bytes: usize,
     listed_at: Instant,
     /// When the client last asked the leader for this directory's listing.
     listing_requested_at: Instant,
@@ -123,10 +123,10 @@ struct DelegatedDir {
     kernel_cache_expiries: VecDeque<(Instant, InodeId)>,
     /// The number of this directory's subdirectories that a running `rm -r` is expected to remove
     /// next. The client asks for up to that many delegations in advance.
-    predicted_subdir_removal_count: usize,
+    rm_r_delegation_prefetch_count: usize,
     /// Whether the client is about to give this directory's delegation back to the metadata leader.
     /// From then on, the client makes no more local changes in the directory.
-    is_being_returned: bool,
+    is_returning_delegation: bool,
     /// Whether the metadata leader has recalled this delegation, because another request is blocked
     /// until the client gives the delegation back.
     is_recalled: bool,
@@ -146,7 +146,7 @@ struct ShardDelegationState {
     /// Whether the metadata plane may still list this session as the holder of delegations, even if
     /// the client has none in its table. If so, the client must still send the message that gives
     /// all delegations back.
-    may_hold_delegations: bool,
+    needs_final_delegation_return: bool,
     /// The leader has recalled all delegations. The client must return them before it asks for
     /// more.
     are_all_delegations_recalled: bool,
@@ -160,7 +160,7 @@ struct PendingMutation {
     affected_dir_entries: Vec<(InodeId, EntryName)>,
     affected_inode: Option<InodeId>,
     is_rename: bool,
-    is_answered_or_given_up: bool,
+    is_finished_waiting_for_reply: bool,
 }
 
 /// The directories that the metadata leader has delegated to this client for exclusive use, and the
@@ -181,19 +181,19 @@ pub struct DelegationTable<O = ()> {
     /// The mutations that this client is sending directly to the metadata leader, by number. A
     /// newly delegated directory arrives with a listing, which may miss the effect of a mutation.
     /// So while a request for delegations is unanswered, finished mutations stay here, too.
-    pending_mutations_by_local_id: BTreeMap<u64, PendingMutation>,
-    last_local_mutation_id: u64,
+    pending_mutations_by_id: BTreeMap<u64, PendingMutation>,
+    last_pending_mutation_id: u64,
     /// While the client waits for the metadata leader to grant directory delegations: the number of
     /// the change batch that carries this request.
     batch_requesting_delegations: Option<u64>,
     /// Whether the client has postponed giving a delegation back. No delegation is given back while
     /// a request for more delegations is unanswered. While this flag is set, the client makes no
     /// new such request, so that it can't postpone the return for ever.
-    has_deferred_delegation_return: bool,
+    is_delegation_return_postponed: bool,
     /// For each directory that is not delegated to this client: how many changes this client has
     /// made there in a row, and the time of the last change. After enough changes, the client asks
     /// for the directory's delegation.
-    consecutive_changes_by_dir: HashMap<InodeId, (u32, Instant)>,
+    change_count_and_last_time_by_dir: HashMap<InodeId, (u32, Instant)>,
     /// The directory and the time of the last queued change, if that change was a removal. Used to
     /// recognise `rm -r`.
     last_unlink_dir_and_time: Option<(InodeId, Instant)>,
@@ -202,15 +202,15 @@ pub struct DelegationTable<O = ()> {
     ///
     /// 1. When the client last queued a change or got a delegation. The idle timers pause for at
     ///    most [`DELEGATION_IDLE_TIMER_PAUSE_MAX`] after this instant.
-    /// 2. When `exclude_waits_from_idle_time` last ran.
-    last_activity_and_idle_check_at: Option<(Instant, Instant)>,
+    /// 2. When `extend_idle_timeouts_while_blocked` last ran.
+    idle_timer_timestamps: Option<(Instant, Instant)>,
     /// The last time at which the periodic maintenance found this client waiting for the metadata
     /// leader's reply to a mutation.
-    last_awaiting_mutation_reply_at: Option<Instant>,
+    last_waited_for_leader_at: Option<Instant>,
     /// The metadata leader's wall-clock time from its last reply to a change batch, followed by the
     /// local instants at which the batch was sent and the reply arrived. The leader read its clock
     /// between these two instants, which lets the client estimate the leader's current time.
-    leader_time_with_sent_and_reply_at: Option<(UnixNanos, Instant, Instant)>,
+    leader_clock_sample: Option<(UnixNanos, Instant, Instant)>,
     is_s3_delete_denied: bool,
     is_memory_node_space_low: bool,
 }
@@ -227,15 +227,15 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             cached_inodes: HashMap::default(),
             total_dir_entry_count: 0,
             shard_state: ShardDelegationState::default(),
-            pending_mutations_by_local_id: BTreeMap::new(),
-            last_local_mutation_id: 0,
+            pending_mutations_by_id: BTreeMap::new(),
+            last_pending_mutation_id: 0,
             batch_requesting_delegations: None,
-            has_deferred_delegation_return: false,
-            consecutive_changes_by_dir: HashMap::default(),
+            is_delegation_return_postponed: false,
+            change_count_and_last_time_by_dir: HashMap::default(),
             last_unlink_dir_and_time: None,
-            last_activity_and_idle_check_at: None,
-            last_awaiting_mutation_reply_at: None,
-            leader_time_with_sent_and_reply_at: None,
+            idle_timer_timestamps: None,
+            last_waited_for_leader_at: None,
+            leader_clock_sample: None,
             is_s3_delete_denied: false,
             is_memory_node_space_low: false,
         }
@@ -272,7 +272,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         (!self.delegated_dirs.is_empty()).then_some(self.shard_state.shard)
     }
 
-    fn enqueue_in_shard_of_delegations(&mut self, change: DelegatedChange) {
+    fn enqueue_in_active_shard(&mut self, change: DelegatedChange) {
         self.enqueue_in_shard(self.shard_state.shard, change);
     }
 
@@ -387,7 +387,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         let held = self
             .delegated_dirs
             .get_mut(&parent.unwrap_or(inode))
-            .filter(|held| !held.is_being_returned);
+            .filter(|held| !held.is_returning_delegation);
         let Some(held) = held else { return false };
         held.drop_expired_kernel_cache_entries(now);
         held.kernel_cache_expiries.push_back((now + KERNEL_CACHE_TTL, inode));
@@ -422,7 +422,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 .delegated_dirs
                 .get(dir)
                 .into_iter()
-                .flat_map(|held| &held.opens_unknown_to_leader);
+                .flat_map(|held| &held.local_only_open_files);
             // The leader must learn of each local open of a file that this mutation affects.
             // Normally the name identifies that file. But if another S3 writer has created the same
             // name, the leader renames the local file to `name.conflict-<id>`, without telling the
@@ -437,22 +437,22 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             affected_dir_entries,
             affected_inode,
             is_rename,
-            is_answered_or_given_up: false,
+            is_finished_waiting_for_reply: false,
         };
         self.invalidate_affected_entries(&mutation);
-        self.last_local_mutation_id += 1;
-        self.pending_mutations_by_local_id.insert(self.last_local_mutation_id, mutation);
-        (self.last_local_mutation_id, open)
+        self.last_pending_mutation_id += 1;
+        self.pending_mutations_by_id.insert(self.last_pending_mutation_id, mutation);
+        (self.last_pending_mutation_id, open)
     }
 
     /// Ends the tracking that [`Self::begin_mutation`] started. Call this when the metadata leader
     /// has answered the mutation, or the client has stopped waiting for the answer.
     pub fn end_mutation(&mut self, mutation_id: u64) {
-        match self.pending_mutations_by_local_id.get_mut(&mutation_id) {
+        match self.pending_mutations_by_id.get_mut(&mutation_id) {
             Some(mutation) if self.batch_requesting_delegations.is_some() => {
-                mutation.is_answered_or_given_up = true
+                mutation.is_finished_waiting_for_reply = true
             }
-            _ => drop(self.pending_mutations_by_local_id.remove(&mutation_id)),
+            _ => drop(self.pending_mutations_by_id.remove(&mutation_id)),
         }
     }
 
@@ -490,7 +490,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     pub fn invalidate_cached_inode(&mut self, inode: InodeId) {
         self.cached_inodes.remove(&inode);
         if let Some(held) = self.delegated_dirs.get_mut(&inode) {
-            (held.is_attr_current, held.is_being_returned) = (false, true);
+            (held.is_attr_current, held.is_returning_delegation) = (false, true);
         }
     }
 
@@ -508,15 +508,14 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         let Some(held) = self
             .delegated_dirs
             .get_mut(&dir)
-            .filter(|h| !h.is_attr_current && !h.is_being_returned)
+            .filter(|h| !h.is_attr_current && !h.is_returning_delegation)
         else {
             return;
         };
         let spares = |r: &PendingMutation| {
             !r.is_rename && r.affected_dir_entries.iter().all(|(at, _)| *at != dir)
         };
-        if let Some(attr) =
-            self.pending_mutations_by_local_id.values().all(spares).then(cached).flatten()
+        if let Some(attr) = self.pending_mutations_by_id.values().all(spares).then(cached).flatten()
         {
             (held.attr, held.is_attr_current) = (attr, true);
         }
@@ -526,8 +525,6 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// knowledge. Call this when the file was closed, or was opened at the leader. The delegation
     /// of `dir` can be given back only when that list is empty.
     pub fn untrack_open_unknown_to_leader(&mut self, dir: InodeId, file: InodeId) {
-        self.delegated_dirs
-            .get_mut(&dir)
-            .and_then(|held| held.opens_unknown_to_leader.remove(&file));
+        self.delegated_dirs.get_mut(&dir).and_then(|held| held.local_only_open_files.remove(&file));
     }
 }

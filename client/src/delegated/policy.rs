@@ -27,34 +27,34 @@ pub const DELEGATION_IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 pub const DELEGATION_IDLE_TIMER_PAUSE_MAX: Duration = Duration::from_secs(3);
 /// The client asks for a directory's delegation at this many consecutive changes in the directory.
 /// If the metadata leader refuses, the client asks again at 8, 16, 32, … changes.
-const CHANGES_TO_REQUEST_DELEGATION_MIN: u32 = 4;
+const DELEGATE_AFTER_CHANGE_COUNT: u32 = 4;
 /// The client repeats a refused request for a directory's delegation after 8, 16, 32, … consecutive
 /// changes there. The gap between two requests stops growing at this number of changes.
 const CHANGES_BETWEEN_DELEGATION_RETRIES_MAX: u32 = 256;
 /// The client accepts the delegation of a directory with up to this many entries for each
 /// consecutive change that it has made there. A delegation comes with the directory's whole
 /// listing, so a large directory is worth delegating only after many changes.
-const DELEGABLE_DIR_ENTRIES_PER_CHANGE: u32 = 64;
+const DIR_SIZE_LIMIT_STEP_ENTRIES: u32 = 64;
 /// Maximum number of directories for which the client counts its consecutive changes, in order to
 /// decide when to ask for a delegation. At the limit, all counts are dropped.
-const CHANGE_COUNTED_DIRS_MAX: usize = 4_096;
+const DIRS_WITH_CHANGE_COUNTERS_MAX: usize = 4_096;
 
 impl DelegatedDir {
-    pub(super) fn new(attr: Attr, s3_key_length_left_bytes: usize, now: Instant) -> Self {
+    pub(super) fn new(attr: Attr, remaining_s3_key_bytes: usize, now: Instant) -> Self {
         Self {
             attr,
             is_attr_current: true,
             entries: BTreeMap::new(),
-            opens_unknown_to_leader: BTreeMap::new(),
-            s3_key_length_left_bytes,
+            local_only_open_files: BTreeMap::new(),
+            remaining_s3_key_bytes,
             listed_at: now,
             listing_requested_at: now,
             revalidated_at: now,
             last_negative_lookup_at: now,
             last_used_at: now,
             kernel_cache_expiries: VecDeque::new(),
-            predicted_subdir_removal_count: 0,
-            is_being_returned: false,
+            rm_r_delegation_prefetch_count: 0,
+            is_returning_delegation: false,
             is_recalled: false,
         }
     }
@@ -64,7 +64,7 @@ impl DelegatedDir {
     }
 
     fn mark_recalled(&mut self) {
-        (self.is_being_returned, self.is_recalled) = (true, true);
+        (self.is_returning_delegation, self.is_recalled) = (true, true);
     }
 
     /// Decides whether the kernel's cache allows this directory's delegation to be given back now.
@@ -77,7 +77,7 @@ impl DelegatedDir {
     /// - The delegation is recalled.
     /// - This client has a pending mutation, which the delegation may be blocking.
     /// - The inodes fit into one message.
-    fn kernel_cached_inodes_if_returnable(
+    fn kernel_cached_inodes_or_must_wait(
         &self,
         has_pending_mutation: bool,
     ) -> Option<Vec<InodeId>> {
@@ -109,17 +109,17 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             self.delegated_dirs.get(last).is_some_and(|held| held.entries.is_empty())
         });
         let change_count = self
-            .consecutive_change_count(dir)
+            .recent_dir_change_count(dir)
             .wrapping_add(1)
-            .max(emptied.map_or(0, |_| CHANGES_TO_REQUEST_DELEGATION_MIN));
-        self.set_consecutive_change_count(dir, change_count, now);
+            .max(emptied.map_or(0, |_| DELEGATE_AFTER_CHANGE_COUNT));
+        self.set_recent_dir_change_count(dir, change_count, now);
         let is_due = change_count.is_power_of_two()
             || change_count.is_multiple_of(CHANGES_BETWEEN_DELEGATION_RETRIES_MAX);
-        if change_count < CHANGES_TO_REQUEST_DELEGATION_MIN || !is_due || dir == InodeId::ROOT {
+        if change_count < DELEGATE_AFTER_CHANGE_COUNT || !is_due || dir == InodeId::ROOT {
             return None;
         }
         let total_dir_entries_max = change_count
-            .saturating_mul(DELEGABLE_DIR_ENTRIES_PER_CHANGE)
+            .saturating_mul(DIR_SIZE_LIMIT_STEP_ENTRIES)
             .min(DELEGATED_ENTRIES_PER_BATCH_MAX);
         // If the parent of `dir` is already delegated, the program is probably working its way down
         // a tree. So ask for the delegations of the subdirectories of `dir`, too.
@@ -131,25 +131,22 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         })
     }
 
-    fn consecutive_change_count(&self, dir: InodeId) -> u32 {
+    fn recent_dir_change_count(&self, dir: InodeId) -> u32 {
         // For a subdirectory of a delegated directory, the count of changes starts just below
-        // `CHANGES_TO_REQUEST_DELEGATION_MIN`. So the first change in the subdirectory makes the
+        // `DELEGATE_AFTER_CHANGE_COUNT`. So the first change in the subdirectory makes the
         // client ask for its delegation.
-        let inherited = if self.cached_inodes.contains_key(&dir) {
-            CHANGES_TO_REQUEST_DELEGATION_MIN - 1
-        } else {
-            0
-        };
-        self.consecutive_changes_by_dir
+        let inherited =
+            if self.cached_inodes.contains_key(&dir) { DELEGATE_AFTER_CHANGE_COUNT - 1 } else { 0 };
+        self.change_count_and_last_time_by_dir
             .get(&dir)
             .map_or(inherited, |(change_count, _)| *change_count)
     }
 
-    fn set_consecutive_change_count(&mut self, dir: InodeId, change_count: u32, now: Instant) {
-        if self.consecutive_changes_by_dir.len() >= CHANGE_COUNTED_DIRS_MAX {
-            self.consecutive_changes_by_dir.clear();
+    fn set_recent_dir_change_count(&mut self, dir: InodeId, change_count: u32, now: Instant) {
+        if self.change_count_and_last_time_by_dir.len() >= DIRS_WITH_CHANGE_COUNTERS_MAX {
+            self.change_count_and_last_time_by_dir.clear();
         }
-        self.consecutive_changes_by_dir.insert(dir, (change_count, now));
+        self.change_count_and_last_time_by_dir.insert(dir, (change_count, now));
     }
 
     /// Records that this client has created `dir` in `parent` through the metadata leader. The
@@ -162,13 +159,13 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         now: Instant,
     ) {
         let change_count = if self.is_dir_delegated(parent) {
-            CHANGES_TO_REQUEST_DELEGATION_MIN
+            DELEGATE_AFTER_CHANGE_COUNT
         } else {
-            self.consecutive_change_count(parent)
+            self.recent_dir_change_count(parent)
         };
-        self.set_consecutive_change_count(
+        self.set_recent_dir_change_count(
             dir,
-            change_count.min(CHANGES_TO_REQUEST_DELEGATION_MIN - 1),
+            change_count.min(DELEGATE_AFTER_CHANGE_COUNT - 1),
             now,
         );
     }
@@ -191,7 +188,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             });
         };
         if last != dir
-            || held.is_being_returned
+            || held.is_returning_delegation
             || now < held.listing_requested_at + S3_REVALIDATION_INTERVAL
         {
             return None;
@@ -210,7 +207,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     fn predict_next_dirs_to_remove(&self, first: InodeId) -> Option<Vec<InodeId>> {
         self.delegated_dirs
             .get(&self.cached_inodes.get(&first)?.parent_dir)
-            .filter(|parent| !parent.is_being_returned)?;
+            .filter(|parent| !parent.is_returning_delegation)?;
         let is_wanted = |inode: &&InodeId| {
             let is_dir = |cached_inode: &CachedInode| cached_inode.attr.kind == FileKind::Directory;
             self.cached_inodes.get(inode).is_some_and(is_dir) && !self.is_dir_delegated(**inode)
@@ -223,7 +220,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         {
             let later = parent.entries.values().flatten().skip_while(|inode| **inode != at).skip(1);
             let most =
-                parent.predicted_subdir_removal_count.min(DELEGATION_REQUEST_DIRS_MAX - dirs.len());
+                parent.rm_r_delegation_prefetch_count.min(DELEGATION_REQUEST_DIRS_MAX - dirs.len());
             dirs.extend(
                 later.take(DELEGATED_ENTRIES_PER_BATCH_MAX as usize).filter(is_wanted).take(most),
             );
@@ -235,8 +232,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// Tries to select `shard` as the metadata shard for this client's directory delegations. Only
     /// one shard is allowed at a time, because the client has a single ordered queue of changes.
     /// Returns `false` if the client still has delegations or unconfirmed changes in another shard.
-    fn try_switch_delegations_to_shard(&mut self, shard: u8) -> bool {
-        let is_free = !self.shard_state.may_hold_delegations
+    fn try_select_shard_for_delegations(&mut self, shard: u8) -> bool {
+        let is_free = !self.shard_state.needs_final_delegation_return
             && self.batch_queue.last_answered_or_failed_batch()
                 == self.batch_queue.last_created_batch_number();
         if is_free && shard != self.shard_state.shard {
@@ -249,10 +246,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         let shard = shard_of_inode(*wanted.dirs.first()?, self.shard_count);
         let is_busy = self.batch_requesting_delegations.is_some()
             || self.shard_state.are_all_delegations_recalled
-            || self.has_deferred_delegation_return;
+            || self.is_delegation_return_postponed;
         if is_busy
             || !self.has_room_for_more_entries()
-            || !self.try_switch_delegations_to_shard(shard)
+            || !self.try_select_shard_for_delegations(shard)
         {
             return None;
         }
@@ -271,7 +268,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         sent: Instant,
         now: Instant,
     ) {
-        self.exclude_waits_from_idle_time(now);
+        self.extend_idle_timeouts_while_blocked(now);
         self.batch_queue.finish_batch_in_flight();
         let has_asked = self
             .batch_requesting_delegations
@@ -289,17 +286,17 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 is_memory_node_space_low,
             }) => {
                 self.is_memory_node_space_low = is_memory_node_space_low;
-                (self.leader_time_with_sent_and_reply_at, self.is_s3_delete_denied) =
+                (self.leader_clock_sample, self.is_s3_delete_denied) =
                     (Some((leader_time, sent, now)), is_s3_delete_denied);
                 let shard_state = &mut self.shard_state;
-                shard_state.may_hold_delegations |= !applied.delegated_dirs.is_empty();
+                shard_state.needs_final_delegation_return |= !applied.delegated_dirs.is_empty();
                 shard_state.reserved_inodes = applied.reserved_inodes;
                 shard_state.reserved_inodes.discard_numbers_below(shard_state.next_inode_number);
-                let is_recalled = shard_state.may_hold_delegations
+                let is_recalled = shard_state.needs_final_delegation_return
                     && applied.are_delegations_recalled
                     || shard_state.are_all_delegations_recalled;
                 listings.into_iter().for_each(|new| {
-                    self.install_delegated_listing(
+                    self.add_delegated_dir_from_listing(
                         new,
                         batch.delegation_request.includes_subdirs,
                         now,
@@ -314,14 +311,14 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             }
         }
         if has_asked {
-            let mut requests = std::mem::take(&mut self.pending_mutations_by_local_id);
+            let mut requests = std::mem::take(&mut self.pending_mutations_by_id);
             requests.values().for_each(|request| self.invalidate_affected_entries(request));
-            requests.retain(|_, request| !request.is_answered_or_given_up);
-            self.pending_mutations_by_local_id = requests;
+            requests.retain(|_, request| !request.is_finished_waiting_for_reply);
+            self.pending_mutations_by_id = requests;
         }
     }
 
-    fn install_delegated_listing(
+    fn add_delegated_dir_from_listing(
         &mut self,
         DelegatedDirListing { dir_attr, entries }: DelegatedDirListing,
         expects_removals: bool,
@@ -329,23 +326,23 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     ) {
         let (dir, mut held) =
             (dir_attr.inode, DelegatedDir::new(dir_attr, DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX, now));
-        held.predicted_subdir_removal_count =
+        held.rm_r_delegation_prefetch_count =
             if expects_removals { DELEGATION_REQUEST_DIRS_MAX } else { 0 };
         if let Some(DelegatedDir {
-            opens_unknown_to_leader,
+            local_only_open_files,
             kernel_cache_expiries,
-            is_being_returned,
+            is_returning_delegation,
             is_recalled,
-            predicted_subdir_removal_count,
+            rm_r_delegation_prefetch_count,
             ..
         }) = self.remove_delegated_dir(dir)
         {
             held = DelegatedDir {
-                opens_unknown_to_leader,
+                local_only_open_files,
                 kernel_cache_expiries,
-                is_being_returned,
+                is_returning_delegation,
                 is_recalled,
-                predicted_subdir_removal_count,
+                rm_r_delegation_prefetch_count,
                 ..held
             };
         }
@@ -366,9 +363,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             }
         }
         self.total_dir_entry_count += held.entries.len();
-        self.consecutive_changes_by_dir.remove(&dir);
+        self.change_count_and_last_time_by_dir.remove(&dir);
         self.delegated_dirs.insert(dir, held);
-        self.last_activity_and_idle_check_at = Some((now, now));
+        self.idle_timer_timestamps = Some((now, now));
     }
 
     fn remove_delegated_dir(&mut self, dir: InodeId) -> Option<DelegatedDir> {
@@ -384,7 +381,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// Recalled directories are only marked here. The caller must then call
     /// [`Self::return_due_and_list_blocking_opens`], which gives them back.
     pub fn handle_recall(&mut self, shard: u8, dir: InodeId) {
-        if !self.try_switch_delegations_to_shard(shard) {
+        if !self.try_select_shard_for_delegations(shard) {
             // This process has no delegations in that metadata shard. But it may have taken over
             // the session of a crashed mount server process that had some. So tell the shard's
             // leader that the session gives back all its delegations.
@@ -394,7 +391,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             );
         } else if dir == ALL_DELEGATED_DIRS_WILDCARD {
             (
-                self.shard_state.may_hold_delegations,
+                self.shard_state.needs_final_delegation_return,
                 self.shard_state.are_all_delegations_recalled,
             ) = (true, true);
             self.delegated_dirs.values_mut().for_each(DelegatedDir::mark_recalled);
@@ -407,13 +404,13 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             // While a request for delegations is unanswered, the client ignores such a recall
             // instead: the recall may have overtaken the reply that grants the delegation. The
             // leader then sends the recall again.
-            self.enqueue_in_shard_of_delegations(DelegatedChange::new_delegation_return(dir));
+            self.enqueue_in_active_shard(DelegatedChange::new_delegation_return(dir));
         }
     }
 
     /// Whether a delegation is about to be returned.
     pub fn is_returning_any_delegation(&self) -> bool {
-        self.delegated_dirs.values().any(|held| held.is_being_returned)
+        self.delegated_dirs.values().any(|held| held.is_returning_delegation)
     }
 
     /// Starts to give back all delegations, and drops their cached attributes. This is called when
@@ -430,34 +427,35 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// entries is kept, because the kernel may still have their names cached.
     pub(super) fn return_delegation_if_empty(&mut self, dir: InodeId) {
         let is_empty = |held: &DelegatedDir| {
-            held.entries.values().all(Option::is_none) && held.opens_unknown_to_leader.is_empty()
+            held.entries.values().all(Option::is_none) && held.local_only_open_files.is_empty()
         };
         if self.batch_requesting_delegations.is_none()
             && self.delegated_dirs.get(&dir).is_some_and(is_empty)
         {
             self.remove_delegated_dir(dir);
-            self.enqueue_in_shard_of_delegations(DelegatedChange::new_delegation_return(dir));
+            self.enqueue_in_active_shard(DelegatedChange::new_delegation_return(dir));
         }
     }
 
     /// Whether [`Self::return_due_and_list_blocking_opens`] must still be called periodically. It
-    /// has work while the client may hold delegations, and while `consecutive_changes_by_dir` has
-    /// counts that must expire.
+    /// has work while the client may hold delegations, and while
+    /// `change_count_and_last_time_by_dir` has counts that must expire.
     pub fn needs_periodic_maintenance(&self) -> bool {
-        !self.consecutive_changes_by_dir.is_empty() || self.shard_state.may_hold_delegations
+        !self.change_count_and_last_time_by_dir.is_empty()
+            || self.shard_state.needs_final_delegation_return
     }
 
     /// Keeps waiting time from counting as idle time, after which a delegation is given back. The
     /// client may be waiting for the metadata leader, or for a program to close a new file. If so,
     /// this function advances each delegation's `last_used_at` by the time since it last ran.
-    fn exclude_waits_from_idle_time(&mut self, now: Instant) {
-        let Some((worked, accounted)) = &mut self.last_activity_and_idle_check_at else { return };
+    fn extend_idle_timeouts_while_blocked(&mut self, now: Instant) {
+        let Some((worked, accounted)) = &mut self.idle_timer_timestamps else { return };
         let end = now.min(*worked + DELEGATION_IDLE_TIMER_PAUSE_MAX);
         let waited = end.saturating_duration_since(std::mem::replace(accounted, now));
-        let is_asking = self.batch_queue.has_batch_in_flight()
-            || !self.pending_mutations_by_local_id.is_empty();
+        let is_asking =
+            self.batch_queue.has_batch_in_flight() || !self.pending_mutations_by_id.is_empty();
         if is_asking
-            || self.delegated_dirs.values().any(|held| !held.opens_unknown_to_leader.is_empty())
+            || self.delegated_dirs.values().any(|held| !held.local_only_open_files.is_empty())
         {
             self.delegated_dirs.values_mut().for_each(|held| held.last_used_at += waited);
             self.last_unlink_dir_and_time.iter_mut().for_each(|(_, at)| *at += waited);
@@ -470,15 +468,14 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// On a slow link, the requests for a single file can take longer than that. So while the
     /// client keeps sending mutations, the most recently changed directory keeps its count for up
     /// to [`DELEGATION_IDLE_TIMER_PAUSE_MAX`].
-    fn expire_consecutive_change_counts(&mut self, now: Instant) {
-        if !self.pending_mutations_by_local_id.is_empty() {
-            self.last_awaiting_mutation_reply_at = Some(now);
+    fn expire_dir_change_counts(&mut self, now: Instant) {
+        if !self.pending_mutations_by_id.is_empty() {
+            self.last_waited_for_leader_at = Some(now);
         }
-        let is_waiting = self
-            .last_awaiting_mutation_reply_at
-            .is_some_and(|at| now < at + DELEGATION_IDLE_TIMEOUT);
+        let is_waiting =
+            self.last_waited_for_leader_at.is_some_and(|at| now < at + DELEGATION_IDLE_TIMEOUT);
         let latest = self
-            .consecutive_changes_by_dir
+            .change_count_and_last_time_by_dir
             .values()
             .map(|(_, last)| *last)
             .max()
@@ -490,7 +487,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 DELEGATION_IDLE_TIMEOUT
             }
         };
-        self.consecutive_changes_by_dir.retain(|_, (_, last)| now < *last + limit(*last));
+        self.change_count_and_last_time_by_dir.retain(|_, (_, last)| now < *last + limit(*last));
     }
 
     /// Gives the recalled and the idle delegations back to the metadata leader, through the change
@@ -500,24 +497,22 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// leader's knowledge. The result lists these files, as pairs of directory and file. The caller
     /// must open each file at the leader, and then call [`Self::untrack_open_unknown_to_leader`].
     pub fn return_due_and_list_blocking_opens(&mut self, now: Instant) -> Vec<(InodeId, InodeId)> {
-        self.exclude_waits_from_idle_time(now);
-        self.expire_consecutive_change_counts(now);
+        self.extend_idle_timeouts_while_blocked(now);
+        self.expire_dir_change_counts(now);
         let (mut open, mut due) = (Vec::new(), Vec::new());
         for (dir, held) in &mut self.delegated_dirs {
-            held.is_being_returned |= self.batch_requesting_delegations.is_none()
+            held.is_returning_delegation |= self.batch_requesting_delegations.is_none()
                 && now >= held.last_used_at + DELEGATION_IDLE_TIMEOUT;
             held.drop_expired_kernel_cache_entries(now);
-            if held.is_being_returned {
-                open.extend(held.opens_unknown_to_leader.keys().map(|file| (*dir, *file)));
+            if held.is_returning_delegation {
+                open.extend(held.local_only_open_files.keys().map(|file| (*dir, *file)));
                 let in_kernel = held
-                    .kernel_cached_inodes_if_returnable(
-                        !self.pending_mutations_by_local_id.is_empty(),
-                    )
-                    .filter(|_| held.opens_unknown_to_leader.is_empty());
+                    .kernel_cached_inodes_or_must_wait(!self.pending_mutations_by_id.is_empty())
+                    .filter(|_| held.local_only_open_files.is_empty());
                 due.extend(in_kernel.map(|inodes| (*dir, inodes)));
             }
         }
-        self.has_deferred_delegation_return =
+        self.is_delegation_return_postponed =
             self.batch_requesting_delegations.is_some() && !due.is_empty();
         if self.batch_requesting_delegations.is_some() {
             return open;
@@ -529,17 +524,17 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             // never skip it if the kernel still caches inodes of this directory: the wildcard
             // message can't list inodes.
             if !self.delegated_dirs.is_empty() || !in_kernel.is_empty() {
-                self.enqueue_in_shard_of_delegations(
-                    DelegatedChange::new_return_with_kernel_cache(dir, in_kernel),
-                );
+                self.enqueue_in_active_shard(DelegatedChange::new_return_with_kernel_cache(
+                    dir, in_kernel,
+                ));
             }
         }
-        if self.delegated_dirs.is_empty() && self.shard_state.may_hold_delegations {
+        if self.delegated_dirs.is_empty() && self.shard_state.needs_final_delegation_return {
             (
-                self.shard_state.may_hold_delegations,
+                self.shard_state.needs_final_delegation_return,
                 self.shard_state.are_all_delegations_recalled,
             ) = (false, false);
-            self.enqueue_in_shard_of_delegations(DelegatedChange::new_delegation_return(
+            self.enqueue_in_active_shard(DelegatedChange::new_delegation_return(
                 ALL_DELEGATED_DIRS_WILDCARD,
             ));
         }

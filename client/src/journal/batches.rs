@@ -63,14 +63,14 @@ impl JournaledBatch {
         self.record_and_payload_slot.1.write_at(self.record.payload_bytes as usize, &framed);
         self.record.payload_bytes += framed.len() as u32;
         self.record_and_payload_slot.0.overwrite(&ClientJournalRecord::Batch(self.record));
-        call.inspect(|call| self.keep_journaled_until_syscall_reply(call));
+        call.inspect(|call| self.pin_in_journal_for_syscall(call));
     }
 
     /// Keeps this batch of metadata changes in the mount's journal until the system call `call` is
     /// answered. After a crash, the next server process can then see that the call's change was
     /// already made.
-    pub(crate) fn keep_journaled_until_syscall_reply(&self, call: &Syscall) {
-        call.keep_journaled_batch_until_reply(Arc::clone(&self.record_and_payload_slot));
+    pub(crate) fn pin_in_journal_for_syscall(&self, call: &Syscall) {
+        call.pin_journal_batch(Arc::clone(&self.record_and_payload_slot));
     }
 
     /// Reads this batch of metadata changes back from the mount's crash recovery journal. Also

@@ -11,7 +11,7 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::journal::file::{JournalPayloadSlot, JournalRecordGuard};
-use crate::journal::saved::SyscallEffectKind;
+use crate::journal::saved::ModifiedMetadataKind;
 use crate::journal::sequence::UnansweredRequestGuard;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::Op;
@@ -41,27 +41,27 @@ struct SyscallState {
     /// Guards for the sequence numbers of the metadata mutations that this system call has sent.
     /// While a guard exists, its request counts as unanswered, so the metadata plane keeps the
     /// reply.
-    sequence_guards_until_reply: Vec<UnansweredRequestGuard>,
+    pinned_request_sequences: Vec<UnansweredRequestGuard>,
     /// A reference to the batch of queued metadata changes, in the mount's journal, that contains
     /// this system call's change. The reference keeps the batch in the journal until the call is
     /// answered.
-    journaled_batch_until_reply: Option<Arc<(JournalRecordGuard, JournalPayloadSlot)>>,
-    effects_before_crash: SyscallEffectsBeforeCrash,
+    pinned_journal_batch: Option<Arc<(JournalRecordGuard, JournalPayloadSlot)>>,
+    progress_before_resend: ResentSyscallProgress,
 }
 
 /// The effects that the mount's previous server process had already carried out for a system call
 /// that the kernel now repeats.
 #[derive(Debug, Default)]
-pub(crate) struct SyscallEffectsBeforeCrash {
+pub(crate) struct ResentSyscallProgress {
     /// The metadata mutations that a crashed server process had already made for this system call,
     /// each with its request sequence number. Resending a mutation with the same number returns the
     /// original reply. The number is `None` if the session has expired, which leaves the mutation's
     /// outcome unknown.
     pub(crate) mutations_with_sequence_guards:
-        Vec<(SyscallEffectKind, Option<UnansweredRequestGuard>)>,
+        Vec<(ModifiedMetadataKind, Option<UnansweredRequestGuard>)>,
     /// The handle number of the file that the call has already opened, and whether the call created
     /// the file.
-    pub(crate) opened_handle_and_is_created: Option<(u64, bool)>,
+    pub(crate) open_handle_and_created_flag: Option<(u64, bool)>,
     /// For a resent write: the file offset at which the mount's crashed server process had already
     /// written the data.
     pub(crate) write_offset: Option<u64>,
@@ -130,31 +130,28 @@ impl Syscall {
     /// Runs the closure `with` on the record of what was already done for this system call. The
     /// record is empty, unless the mount's server process crashed during the call, and the kernel
     /// has resent it.
-    pub(crate) fn with_effects_before_crash<T>(
+    pub(crate) fn with_resent_syscall_progress<T>(
         &self,
-        with: impl FnOnce(&mut SyscallEffectsBeforeCrash) -> T,
+        with: impl FnOnce(&mut ResentSyscallProgress) -> T,
     ) -> T {
-        with(&mut self.state().effects_before_crash)
+        with(&mut self.state().progress_before_resend)
     }
 
-    pub(crate) fn keep_journaled_batch_until_reply(
-        &self,
-        batch: Arc<(JournalRecordGuard, JournalPayloadSlot)>,
-    ) {
-        self.state().journaled_batch_until_reply = Some(batch);
+    pub(crate) fn pin_journal_batch(&self, batch: Arc<(JournalRecordGuard, JournalPayloadSlot)>) {
+        self.state().pinned_journal_batch = Some(batch);
     }
 
     /// Keeps the sequence number of a metadata mutation in use until this system call is answered.
     /// If this process crashes before that, the kernel resends the call, and the next process can
     /// find out by the number that the mutation was already made.
-    pub(crate) fn keep_sequence_guard_until_reply(&self, sequence_guard: UnansweredRequestGuard) {
-        self.state().sequence_guards_until_reply.push(sequence_guard);
+    pub(crate) fn pin_request_sequence(&self, sequence_guard: UnansweredRequestGuard) {
+        self.state().pinned_request_sequences.push(sequence_guard);
     }
 }
 
 /// Marks the current system call as having an effect. Must be called before each change that the
 /// calling program could notice. Fails if the call was already interrupted.
-pub(crate) fn begin_side_effect_unless_interrupted() -> Result<()> {
+pub(crate) fn check_interrupt_before_modifying_fs() -> Result<()> {
     let begin = |call: &Arc<Syscall>| {
         let mut state = call.state();
         state.may_have_side_effects |= !state.is_interrupted;
@@ -166,18 +163,20 @@ pub(crate) fn begin_side_effect_unless_interrupted() -> Result<()> {
 /// Returns the file offset at which the data of the current write call is already stored, or `None`
 /// if it isn't. The data can already be stored if the mount's server process crashed during the
 /// write, and the kernel has resent the call.
-pub(crate) fn write_offset_before_crash() -> Option<u64> {
+pub(crate) fn resent_syscall_write_offset() -> Option<u64> {
     CURRENT_SYSCALL
-        .try_with(|call| call.with_effects_before_crash(|earlier| earlier.write_offset))
+        .try_with(|call| call.with_resent_syscall_progress(|earlier| earlier.write_offset))
         .ok()?
 }
 
 /// Returns the inode that the current system call has already created or removed locally, in a
 /// delegated directory. This is `Some` only if the mount's server process crashed during the call,
 /// and the kernel has resent it.
-pub(crate) fn pre_crash_created_or_removed_inode() -> Option<InodeId> {
+pub(crate) fn inode_changed_by_resent_syscall() -> Option<InodeId> {
     CURRENT_SYSCALL
-        .try_with(|call| call.with_effects_before_crash(|earlier| earlier.created_or_removed_inode))
+        .try_with(|call| {
+            call.with_resent_syscall_progress(|earlier| earlier.created_or_removed_inode)
+        })
         .ok()?
 }
 
@@ -200,7 +199,7 @@ pub(crate) async fn run_interruptible<T>(work: impl Future<Output = Result<T>>) 
 /// Runs `work`, which must be safe to drop at any time. Fails with `Interrupted` if a signal
 /// interrupts the current system call meanwhile, unless that call may already have changed the file
 /// system.
-pub(crate) async fn run_interruptible_if_no_side_effect<T>(
+pub(crate) async fn run_cancel_safe_interruptible<T>(
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let given_up = async {
@@ -225,15 +224,15 @@ pub(crate) async fn run_interruptible_if_no_side_effect<T>(
 ///
 /// Returns `None` if `op` may safely be repeated, or only reports the result of earlier writes to
 /// the metadata plane.
-pub(crate) fn syscall_effect_of(op: &Op) -> Option<SyscallEffectKind> {
+pub(crate) fn classify_non_idempotent_op(op: &Op) -> Option<ModifiedMetadataKind> {
     let touches = op.effects();
     match op {
         Op::Commit(_) | Op::Publish(_) => None,
         _ if touches.is_repeatable_in_new_session => None,
-        _ if touches.affected_names().next().is_some() => Some(SyscallEffectKind::Names),
+        _ if touches.affected_names().next().is_some() => Some(ModifiedMetadataKind::Names),
         _ if touches.may_truncate || matches!(op, Op::Extend { .. }) => {
-            Some(SyscallEffectKind::Size)
+            Some(ModifiedMetadataKind::Size)
         }
-        _ => Some(SyscallEffectKind::Attributes),
+        _ => Some(ModifiedMetadataKind::Attributes),
     }
 }

@@ -35,11 +35,11 @@ const PAYLOAD_AREA_FILE_OFFSET: u64 = 1 << 30;
 /// The journal stores large data in 1 MiB slots. The first this many slots keep their memory pages
 /// between uses, until the client is idle. They are used for sequential writes and for queued
 /// metadata changes, which would otherwise allocate pages again and again.
-const PAGE_KEEPING_PAYLOAD_SLOT_COUNT: u32 = 32;
+const RESIDENT_PAYLOAD_SLOT_COUNT: u32 = 32;
 /// Maximum size in bytes of a takeover note that is stored directly in a journal record. A takeover
 /// note is state that the FUSE layer saves in order to survive a crash. A longer note goes into a
 /// separate 1 MiB payload slot.
-const INLINE_TAKEOVER_NOTE_BYTES_MAX: usize = 900;
+const INLINE_RECOVERY_STATE_BYTES_MAX: usize = 900;
 
 /// Allocates the numbers of fixed-size slots in the journal file, lowest free number first. The
 /// journal has one allocator for its 1 KiB record slots, and one for its 1 MiB payload slots.
@@ -70,11 +70,11 @@ struct FreeSpace {
     payload_slot_allocator: SlotAllocator,
     /// The numbers of the free resident slots, with the most recently used slot last. A resident
     /// slot is a 1 MiB area of the journal that keeps its memory pages between uses.
-    free_page_keeping_slots: Vec<u32>,
+    free_resident_payload_slots: Vec<u32>,
     /// How long no resident slot has been allocated, counted in calls of `free_idle_pages`.
     /// Resident slots are the journal's reusable 1 MiB buffers. `None` if their memory has already
     /// been freed.
-    kept_pages_idle_tick_count: Option<u32>,
+    ticks_since_resident_slot_use: Option<u32>,
 }
 
 /// A mount's crash recovery journal: a file in memory with the client's session, open files,
@@ -85,7 +85,7 @@ pub struct Journal {
     space: Mutex<FreeSpace>,
     /// Number of further writes that reach the journal file; 0 if the journal is read-only. Tests
     /// set this to simulate a crash at any write.
-    remaining_write_allowance: AtomicU64,
+    writes_left_before_read_only: AtomicU64,
     simulated_crash_hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -120,7 +120,7 @@ impl Journal {
     /// replaced by an empty journal. Fails if the file holds something other than a journal.
     pub fn open(file: OwnedFd) -> io::Result<InheritedJournal> {
         let file = File::from(file);
-        let records = match read_records_with_slots(&file)? {
+        let records = match read_records_and_their_indexes(&file)? {
             Some(records) => records,
             None => {
                 file.set_len(0)?;
@@ -134,18 +134,18 @@ impl Journal {
         let space = FreeSpace {
             record_slot_allocator: SlotAllocator::with_used_slots(1, &slots),
             payload_slot_allocator: SlotAllocator::with_used_slots(
-                PAGE_KEEPING_PAYLOAD_SLOT_COUNT,
+                RESIDENT_PAYLOAD_SLOT_COUNT,
                 &payload_slots,
             ),
-            free_page_keeping_slots: (0..PAGE_KEEPING_PAYLOAD_SLOT_COUNT)
+            free_resident_payload_slots: (0..RESIDENT_PAYLOAD_SLOT_COUNT)
                 .filter(|n| !payload_slots.contains(n))
                 .collect(),
-            kept_pages_idle_tick_count: Some(0),
+            ticks_since_resident_slot_use: Some(0),
         };
         let journal = Arc::new(Self {
             file,
             space: Mutex::new(space),
-            remaining_write_allowance: u64::MAX.into(),
+            writes_left_before_read_only: u64::MAX.into(),
             simulated_crash_hook: OnceLock::new(),
         });
         let entry = |slot_index| JournalRecordGuard { journal: Arc::clone(&journal), slot_index };
@@ -163,7 +163,7 @@ impl Journal {
     /// Lets `write_count` more writes reach the journal file, and ignores all later writes. Tests
     /// use this to simulate a crash at a given write.
     pub fn simulate_crash_after_writes(&self, write_count: u64) {
-        self.remaining_write_allowance.store(write_count, Ordering::SeqCst);
+        self.writes_left_before_read_only.store(write_count, Ordering::SeqCst);
     }
 
     /// Sets a function that is called in place of each write after the journal has become
@@ -174,13 +174,16 @@ impl Journal {
 
     /// Whether the journal ignores writes, so that it may no longer match the client's state.
     pub fn is_read_only(&self) -> bool {
-        self.remaining_write_allowance.load(Ordering::SeqCst) == 0
+        self.writes_left_before_read_only.load(Ordering::SeqCst) == 0
     }
 
-    fn try_consume_write_allowance(&self) -> bool {
+    fn count_write_if_not_read_only(&self) -> bool {
         let less = |left: u64| left.checked_sub(1);
-        let left =
-            self.remaining_write_allowance.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
+        let left = self.writes_left_before_read_only.fetch_update(
+            Ordering::SeqCst,
+            Ordering::SeqCst,
+            less,
+        );
         left.map_err(|_| self.simulated_crash_hook.get().map(|crash_hook| crash_hook())).is_ok()
     }
 
@@ -189,7 +192,7 @@ impl Journal {
     }
 
     fn write(&self, at: u64, bytes: &[u8]) {
-        if self.try_consume_write_allowance()
+        if self.count_write_if_not_read_only()
             && let Err(e) = self.file.write_all_at(bytes, at)
         {
             self.disable(&e.to_string());
@@ -213,7 +216,7 @@ impl Journal {
             payload_slot_file_offset(payload_slots.start),
             payload_slots.len() * PAYLOAD_SLOT_BYTES,
         );
-        if self.try_consume_write_allowance() {
+        if self.count_write_if_not_read_only() {
             // An error from punching the hole is harmless: the memory pages stay allocated, and are
             // reused the next time that this area of the journal is written.
             let _ = fallocate(&self.file, how, at as i64, bytes as i64);
@@ -225,16 +228,16 @@ impl Journal {
     /// eight calls of this function. The client's periodic maintenance calls this.
     pub(crate) fn free_idle_pages(&self) {
         let mut space = self.space();
-        space.kept_pages_idle_tick_count = match space.kept_pages_idle_tick_count {
+        space.ticks_since_resident_slot_use = match space.ticks_since_resident_slot_use {
             Some(ticks)
                 if ticks < 8
-                    || space.free_page_keeping_slots.len()
-                        < PAGE_KEEPING_PAYLOAD_SLOT_COUNT as usize =>
+                    || space.free_resident_payload_slots.len()
+                        < RESIDENT_PAYLOAD_SLOT_COUNT as usize =>
             {
                 Some(ticks.saturating_add(1))
             }
             Some(_) => {
-                self.free_payload_slot_pages(0..PAGE_KEEPING_PAYLOAD_SLOT_COUNT);
+                self.free_payload_slot_pages(0..RESIDENT_PAYLOAD_SLOT_COUNT);
                 None
             }
             None => None,
@@ -263,9 +266,9 @@ impl Journal {
     ) -> JournalPayloadSlot {
         let mut space = self.space();
         let resident_slot =
-            if prefers_resident { space.free_page_keeping_slots.pop() } else { None };
+            if prefers_resident { space.free_resident_payload_slots.pop() } else { None };
         if resident_slot.is_some() {
-            space.kept_pages_idle_tick_count = Some(0);
+            space.ticks_since_resident_slot_use = Some(0);
         }
         let number = resident_slot.unwrap_or_else(|| space.payload_slot_allocator.allocate());
         self.restore_payload_slot(number)
@@ -281,15 +284,15 @@ impl Journal {
     /// Stores up to 1 MiB of the caller's own bytes in the journal, for the process that takes over
     /// the mount after a crash. The bytes stay until the returned [`TakeoverNote`] is dropped.
     pub fn add_takeover_note(self: &Arc<Self>, bytes: &[u8]) -> TakeoverNote {
-        let (record, payload_slot) = self.build_takeover_note_record(bytes);
-        TakeoverNote { record_guard: self.add_record(&record), payload_slot_if_large: payload_slot }
+        let (record, payload_slot) = self.build_recovery_state_record(bytes);
+        TakeoverNote { record_guard: self.add_record(&record), overflow_payload_slot: payload_slot }
     }
 
-    fn build_takeover_note_record(
+    fn build_recovery_state_record(
         self: &Arc<Self>,
         bytes: &[u8],
     ) -> (ClientJournalRecord, Option<JournalPayloadSlot>) {
-        if bytes.len() <= INLINE_TAKEOVER_NOTE_BYTES_MAX {
+        if bytes.len() <= INLINE_RECOVERY_STATE_BYTES_MAX {
             return (ClientJournalRecord::TakeoverNote(bytes.to_vec()), None);
         }
         let payload_slot = self.allocate_payload_slot(false);
@@ -306,7 +309,9 @@ impl Journal {
 
 /// Reads all records of a journal file, each with its slot number. `None`: the file is empty,
 /// damaged, or of another version.
-fn read_records_with_slots(file: &File) -> io::Result<Option<Vec<(ClientJournalRecord, u32)>>> {
+fn read_records_and_their_indexes(
+    file: &File,
+) -> io::Result<Option<Vec<(ClientJournalRecord, u32)>>> {
     if file.metadata()?.len() == 0 {
         return Ok(None);
     }
@@ -377,11 +382,11 @@ impl InheritedJournal {
                 let payload_slot = self.journal.restore_payload_slot(payload_slot);
                 Ok((
                     payload_slot.read(len as usize)?,
-                    TakeoverNote { record_guard, payload_slot_if_large: Some(payload_slot) },
+                    TakeoverNote { record_guard, overflow_payload_slot: Some(payload_slot) },
                 ))
             }
             ClientJournalRecord::TakeoverNote(bytes) => {
-                Ok((bytes, TakeoverNote { record_guard, payload_slot_if_large: None }))
+                Ok((bytes, TakeoverNote { record_guard, overflow_payload_slot: None }))
             }
             _ => Err(io::Error::other("not a note")),
         };
@@ -448,8 +453,8 @@ impl JournalPayloadSlot {
 
 impl Drop for JournalPayloadSlot {
     fn drop(&mut self) {
-        if self.slot_index < PAGE_KEEPING_PAYLOAD_SLOT_COUNT {
-            return self.journal.space().free_page_keeping_slots.push(self.slot_index);
+        if self.slot_index < RESIDENT_PAYLOAD_SLOT_COUNT {
+            return self.journal.space().free_resident_payload_slots.push(self.slot_index);
         }
         self.journal.free_payload_slot_pages(self.slot_index..self.slot_index + 1);
         self.journal.space().payload_slot_allocator.free_slots.insert(self.slot_index);
@@ -461,16 +466,16 @@ impl Drop for JournalPayloadSlot {
 #[derive(Debug)]
 pub struct TakeoverNote {
     record_guard: JournalRecordGuard,
-    payload_slot_if_large: Option<JournalPayloadSlot>,
+    overflow_payload_slot: Option<JournalPayloadSlot>,
 }
 
 impl TakeoverNote {
     /// Atomically replaces the bytes that this guard keeps in the mount's journal. After a crash,
     /// the process that takes over the mount finds either the old or the new bytes.
     pub fn overwrite(&mut self, bytes: &[u8]) {
-        let (record, payload_slot) = self.record_guard.journal.build_takeover_note_record(bytes);
+        let (record, payload_slot) = self.record_guard.journal.build_recovery_state_record(bytes);
         self.record_guard.overwrite(&record);
-        self.payload_slot_if_large = payload_slot;
+        self.overflow_payload_slot = payload_slot;
     }
 }
 

@@ -13,7 +13,7 @@ pub(crate) enum ClientJournalRecord {
     Session(SessionRecord, Vec<String>),
     /// Records the request sequence number of a metadata mutation. The record exists while the
     /// request may be in flight, and for as long as the reply is still needed.
-    RequestSequence(Sequence, MutationPurpose),
+    RequestSequence(Sequence, MutationOrigin),
     File(OpenFileRecord),
     /// Records that the lock owner `owner` has requested a file lock through the open file `file`,
     /// and so possibly holds one.
@@ -59,12 +59,12 @@ pub(crate) struct SessionRecord {
 /// Why a metadata mutation was sent. If the mount's server process dies, its successor uses this to
 /// match the mutation's result with the system call or the file that caused the mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub(crate) enum MutationPurpose {
+pub(crate) enum MutationOrigin {
     /// After a crash, the mount's next server process doesn't need the metadata mutation's result:
     /// the mutation may safely be repeated, or no system call depends on it.
     Repeatable,
     /// The metadata mutation was sent on behalf of the system call with this id.
-    Syscall(u64, SyscallEffectKind),
+    Syscall(u64, ModifiedMetadataKind),
     /// The mutation reports an open file's new size and attributes to the metadata plane.
     ///
     /// - `inode`: not an inode number, but the `journal_key` of the file's [`OpenInodeRecord`].
@@ -76,7 +76,7 @@ pub(crate) enum MutationPurpose {
 /// What a metadata mutation modifies: names, the size, or other attributes. One system call makes
 /// at most one mutation of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub(crate) enum SyscallEffectKind {
+pub(crate) enum ModifiedMetadataKind {
     Names,
     Size,
     Attributes,
@@ -188,7 +188,7 @@ mod tests {
             ),
             ClientJournalRecord::RequestSequence(
                 sequence,
-                MutationPurpose::Syscall(19, SyscallEffectKind::Size),
+                MutationOrigin::Syscall(19, ModifiedMetadataKind::Size),
             ),
             ClientJournalRecord::File(OpenFileRecord {
                 file_handle: 20,

@@ -2,7 +2,7 @@
 //! lowest number without a reply (I7).
 
 use crate::journal::file::{Journal, JournalRecordGuard};
-use crate::journal::saved::{ClientJournalRecord, MutationPurpose};
+use crate::journal::saved::{ClientJournalRecord, MutationOrigin};
 use ebb_dataplane_protocol::Sequence;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -67,9 +67,9 @@ impl RequestSequenceAllocator {
 
     /// Allocates the next request sequence number. If `journal` is given, records the number and
     /// its `purpose` there.
-    pub(crate) fn allocate_journaled(
+    pub(crate) fn allocate_and_record_in_journal(
         &self,
-        purpose: MutationPurpose,
+        purpose: MutationOrigin,
         journal: Option<&Arc<Journal>>,
     ) -> UnansweredRequestGuard {
         let mut guard = self.allocate();

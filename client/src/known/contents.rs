@@ -94,7 +94,7 @@ impl SmallFileCache {
         // cache's accounting, so a file that has grown would be undercounted.
         all.remove(*inode);
         all.insert(*inode, content.clone(), *size as usize + ENTRY_OVERHEAD_BYTES);
-        all.rotate_if_due(Instant::now(), CONTENT_CACHE_BYTES_MAX, CONTENT_AGE_MAX);
+        all.evict_old_generation_if_due(Instant::now(), CONTENT_CACHE_BYTES_MAX, CONTENT_AGE_MAX);
     }
 
     /// The file's bytes, if the cache has them for the version in `attr`.
@@ -123,9 +123,14 @@ impl SmallFileCache {
         self.get_or_insert(attr)?.bytes.try_lock_owned().ok().filter(|bytes| bytes.is_none())
     }
 
-    /// Drops the older half of the cache, if that is due ([`TwoGenerationCache::rotate_if_due`]).
-    /// Regular calls keep the cached files within about [`CONTENT_AGE_MAX`].
+    /// Drops the older half of the cache, if that is due
+    /// ([`TwoGenerationCache::evict_old_generation_if_due`]). Regular calls keep the cached files
+    /// within about [`CONTENT_AGE_MAX`].
     pub(crate) fn evict_expired(&self) {
-        self.lock_entries().rotate_if_due(Instant::now(), CONTENT_CACHE_BYTES_MAX, CONTENT_AGE_MAX);
+        self.lock_entries().evict_old_generation_if_due(
+            Instant::now(),
+            CONTENT_CACHE_BYTES_MAX,
+            CONTENT_AGE_MAX,
+        );
     }
 }

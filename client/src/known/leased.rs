@@ -5,7 +5,7 @@
 use crate::Result;
 use crate::known::contents::{CachedFileContent, SmallFileCache};
 use crate::lease::{
-    FileOpenedUnderLease, LeasedMetadataCache, MetadataCacheStats, RequestStartMarker,
+    CacheStateAtRequestStart, FileOpenedUnderLease, LeasedMetadataCache, MetadataCacheStats,
 };
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
@@ -48,7 +48,7 @@ pub enum CacheInvalidationCause {
 /// No leader ever issues the `cache_epoch` value `u64::MAX`, so the dummy always counts as
 /// outdated. That makes the client open the file properly, with a handle that the leader records in
 /// its Raft log.
-pub(crate) const RESTORED_OPEN_DUMMY_LEASE: CacheLease =
+pub(crate) const PLACEHOLDER_LEASE_AFTER_CRASH: CacheLease =
     CacheLease { cache_epoch: u64::MAX, lease_number: 0 };
 
 /// The lease under which a file is open for reading. Such an open is only in the metadata leader's
@@ -58,7 +58,7 @@ pub(crate) struct OpenFileLease {
     pub(crate) lease: CacheLease,
     /// Marks the moment just before the lease was requested. The cache compares later invalidations
     /// with this mark, to detect that the lease was recalled since.
-    pub(crate) request_start: RequestStartMarker,
+    pub(crate) request_start: CacheStateAtRequestStart,
 }
 
 /// The next step of an open for reading.
@@ -67,7 +67,7 @@ pub(crate) enum OpenForReadPlan {
     Cached(Box<FileOpenedUnderLease>),
     /// The caller must ask the leader for a lease to open the file. The same request may prefetch
     /// the files in the `OpenPrefetchRequest`.
-    Fetch(RequestStartMarker, OpenPrefetchRequest),
+    Fetch(CacheStateAtRequestStart, OpenPrefetchRequest),
     /// The first metadata shard has not registered this client's cache (the cache epoch is 0). So
     /// the client can get no lease, and the file must be opened with a handle.
     NoLease,
@@ -108,27 +108,30 @@ pub(crate) struct MutationCacheInvalidations {
     /// because the client doesn't cache them until [`MetadataCache::end_local_mutation`]. Each
     /// inode is paired with the cache epoch, a number that changes when the client's cache is
     /// reset. The exemption holds only in that epoch.
-    pub(crate) recall_exempt_inodes_and_epochs: Vec<(InodeId, u64)>,
+    pub(crate) inodes_not_to_recall_with_cache_epoch: Vec<(InodeId, u64)>,
 }
 
 /// The inodes behind the directory entries that a metadata mutation, such as a rename, removes or
 /// adds. Only inodes known from this client's caches are included.
 #[derive(Clone, Copy)]
-pub(crate) struct OpTargetInodes {
+pub(crate) struct InodesOfChangedDirEntries {
     /// The inode that loses a link, because the metadata mutation removes or replaces its directory
     /// entry.
     pub(crate) unlinked_inode: Option<InodeId>,
-    old_and_new_entry_inodes: [Option<InodeId>; 2],
+    source_and_destination_inodes: [Option<InodeId>; 2],
 }
 
-impl OpTargetInodes {
-    pub(crate) fn resolve_entry_names(
+impl InodesOfChangedDirEntries {
+    pub(crate) fn lookup_changed_entries(
         touches: &OpEffects<'_>,
         lookup: impl Fn(NameInDir<'_>) -> Option<InodeId>,
     ) -> Self {
-        let old_and_new_entry_inodes =
+        let source_and_destination_inodes =
             [touches.removed_name, touches.added_name].map(|place| lookup(place?));
-        Self { unlinked_inode: touches.unlinked_name().and_then(lookup), old_and_new_entry_inodes }
+        Self {
+            unlinked_inode: touches.unlinked_name().and_then(lookup),
+            source_and_destination_inodes,
+        }
     }
 }
 
@@ -152,7 +155,7 @@ pub(crate) struct MetadataCache {
     open_file_tables: Mutex<Vec<Weak<dyn OpenFileTable>>>,
     /// Held by the task that gives recalled leases on open files back to the leader, so that only
     /// one such task runs.
-    lease_return_lock: Arc<tokio::sync::Mutex<()>>,
+    lease_return_task_lock: Arc<tokio::sync::Mutex<()>>,
     /// True until the open files of the mount's previous server process are restored. Meanwhile the
     /// client gives back no delegation and no lease on an open file. The leader repeats its recalls
     /// later.
@@ -181,7 +184,7 @@ impl MetadataCache {
     /// Records that this process has restored the files that were open when the mount's previous
     /// server process died. Until then, the client ignores the leader's recalls of delegations, and
     /// of leases on open files. From now on it obeys them.
-    pub(crate) fn finish_takeover_file_restore(&self) {
+    pub(crate) fn mark_open_files_restored_after_crash(&self) {
         self.is_takeover_restoring_files.store(false, Ordering::SeqCst);
     }
 
@@ -191,12 +194,13 @@ impl MetadataCache {
 
     /// Restores a read-only open of the mount's previous server process, for which the leader had
     /// granted only an in-memory lease and no handle. That lease was lost with the process. Returns
-    /// a dummy lease, [`RESTORED_OPEN_DUMMY_LEASE`], which the client soon replaces by a handle.
-    pub(crate) fn restore_dummy_open_lease(&self, inode: InodeId) -> OpenFileLease {
+    /// a dummy lease, [`PLACEHOLDER_LEASE_AFTER_CRASH`], which the client soon replaces by a
+    /// handle.
+    pub(crate) fn new_placeholder_lease_after_crash(&self, inode: InodeId) -> OpenFileLease {
         let mut cache = self.cache();
-        cache.retain_open_lease(inode, 0);
+        cache.increment_open_lease_refcount(inode, 0);
         let request_start = cache.mark_request_start(Instant::now());
-        OpenFileLease { lease: RESTORED_OPEN_DUMMY_LEASE, request_start }
+        OpenFileLease { lease: PLACEHOLDER_LEASE_AFTER_CRASH, request_start }
     }
 
     fn cache(&self) -> MutexGuard<'_, LeasedMetadataCache> {
@@ -247,14 +251,14 @@ impl MetadataCache {
 
     /// Notes the time of a query, for [`Self::store_query_reply`]. Must be called before the query
     /// is sent.
-    pub(crate) fn mark_request_start(&self) -> RequestStartMarker {
+    pub(crate) fn mark_request_start(&self) -> CacheStateAtRequestStart {
         self.cache().mark_request_start(Instant::now())
     }
 
     /// Caches the leader's reply to a query. Returns the same reply without the lease information.
     pub(crate) fn store_query_reply(
         &self,
-        request_start: RequestStartMarker,
+        request_start: CacheStateAtRequestStart,
         query: &Query,
         reply: QueryReply,
     ) -> Result<QueryReply> {
@@ -306,7 +310,7 @@ impl MetadataCache {
         store_reply: impl FnOnce(&mut LeasedMetadataCache),
     ) {
         let inodes = Vec::from_iter(
-            invalidated.recall_exempt_inodes_and_epochs.drain(..).map(|(inode, _)| inode),
+            invalidated.inodes_not_to_recall_with_cache_epoch.drain(..).map(|(inode, _)| inode),
         );
         self.cache().end_local_mutation(&inodes, store_reply);
     }
@@ -314,10 +318,10 @@ impl MetadataCache {
     /// Caches the changed attributes from the reply to this client's mutation `op`. While `op` was
     /// in flight, caching was suspended for the inodes that it changes. This function resumes it,
     /// by calling [`Self::end_local_mutation`].
-    pub(crate) fn store_attrs_and_end_mutation(
+    pub(crate) fn store_mutation_reply(
         &self,
         invalidated: &mut MutationCacheInvalidations,
-        request_start: RequestStartMarker,
+        request_start: CacheStateAtRequestStart,
         op: &Op,
         changed: &CacheUpdate,
     ) {
@@ -364,7 +368,7 @@ impl MetadataCache {
     /// `fetched.prefetched_files`.
     pub(crate) fn store_open_reply(
         &self,
-        request_start: RequestStartMarker,
+        request_start: CacheStateAtRequestStart,
         fetched: &mut OpenWithLeaseReply,
     ) -> Option<FileOpenedUnderLease> {
         let (mut cache, lease) = (self.cache(), fetched.cache_lease);
@@ -380,9 +384,9 @@ impl MetadataCache {
 
     /// Caches the leader's reply to an open by name, including the directory entry. Then opens the
     /// file under the lease from that reply, as [`Self::store_open_reply`] does.
-    pub(crate) fn store_dir_entry_and_open_reply(
+    pub(crate) fn store_open_by_name_reply(
         &self,
-        request_start: RequestStartMarker,
+        request_start: CacheStateAtRequestStart,
         dir: InodeId,
         name: &[u8],
         fetched: &mut OpenWithLeaseReply,
@@ -407,7 +411,7 @@ impl MetadataCache {
     /// file would need a request.
     pub(crate) fn small_file_content(&self, inode: InodeId, age_max: Duration) -> Option<Bytes> {
         let attr =
-            self.cache().touch_open_lease_and_get_attr(inode, Instant::now(), age_max)?.clone();
+            self.cache().record_read_and_get_cached_attr(inode, Instant::now(), age_max)?.clone();
         self.small_file_cache.bytes_of(&attr)
     }
 
@@ -465,14 +469,15 @@ impl MetadataCache {
     ) {
         let mut cache = self.cache();
         cache.handle_recall_of_open_leases(recalled);
-        if cache_epoch == 0 || recalled.is_empty() && cache.are_open_leases_reconciled(cache_epoch)
+        if cache_epoch == 0
+            || recalled.is_empty() && cache.are_outdated_leases_replaced(cache_epoch)
         {
             return;
         }
         drop(cache);
         // If another task is already giving leases back, skip the leases in `recalled`. The leader
         // will recall them again.
-        let Ok(guard) = Arc::clone(&self.lease_return_lock).try_lock_owned() else { return };
+        let Ok(guard) = Arc::clone(&self.lease_return_task_lock).try_lock_owned() else { return };
         let files = self.open_file_tables();
         let recalled: HashSet<InodeId> = recalled.iter().map(|w| w.0).collect();
         let leased = Arc::clone(self);
@@ -484,7 +489,7 @@ impl MetadataCache {
                     return;
                 }
             }
-            leased.cache().mark_open_leases_reconciled(cache_epoch);
+            leased.cache().mark_outdated_leases_replaced(cache_epoch);
         });
     }
 
@@ -563,7 +568,7 @@ impl MetadataCache {
     pub(crate) fn begin_local_mutation(
         &self,
         touches: &OpEffects<'_>,
-        target_inodes: OpTargetInodes,
+        target_inodes: InodesOfChangedDirEntries,
         shard: u8,
     ) -> MutationCacheInvalidations {
         let mut invalidated = MutationCacheInvalidations::default();
@@ -574,7 +579,7 @@ impl MetadataCache {
         let unlinked_inode =
             target_inodes.unlinked_inode.filter(|inode| !cache.has_cached_children(*inode));
         let stay = target_inodes
-            .old_and_new_entry_inodes
+            .source_and_destination_inodes
             .into_iter()
             .flatten()
             .chain(touches.target_inode.filter(|_| touches.may_change_attrs));
@@ -600,21 +605,21 @@ impl MetadataCache {
             let lease = lease.filter(|_| *inode != InodeId::ROOT);
             let shard = lease.map_or(shard, |(number, _)| shard_of_lease_or_cache_epoch(number));
             invalidated
-                .recall_exempt_inodes_and_epochs
+                .inodes_not_to_recall_with_cache_epoch
                 .push(cache.begin_local_mutation(*inode, shard));
         }
         // The mutation may reach any metadata shard. Each shard knows this client's cache by a
         // different number, the cache epoch. List the epochs of all shards, so that any shard
         // recognises the mutation as this client's own (R171).
         if let Some(first) = leases.keys().next() {
-            for other in cache.shards_tracking_this_cache() {
+            for other in cache.shards_with_registered_cache() {
                 if invalidated
-                    .recall_exempt_inodes_and_epochs
+                    .inodes_not_to_recall_with_cache_epoch
                     .iter()
                     .all(|(_, epoch)| *epoch != cache.cache_epoch(other))
                 {
                     invalidated
-                        .recall_exempt_inodes_and_epochs
+                        .inodes_not_to_recall_with_cache_epoch
                         .push(cache.begin_local_mutation(*first, other));
                 }
             }
@@ -628,7 +633,7 @@ impl MetadataCache {
     /// Drops the cached names and attributes that `change` modifies. `change` is a create, removal
     /// or attribute change that the client has queued in a delegated directory. If nothing of an
     /// inode stays cached, adds the inode and its lease number to `dropped_cache_leases`.
-    pub(crate) fn invalidate_for_queued_change(
+    pub(crate) fn drop_entries_modified_by_change(
         &self,
         change: &DelegatedChange,
         dropped_leases: &mut Vec<(InodeId, u64)>,
@@ -691,7 +696,7 @@ impl MetadataCache {
     ) {
         let mut kernel_cache_expiry = self.lock_kernel_cache_expiry();
         let mut cache = self.cache();
-        let cleared = cache.dirs_invalidated_by_reply(shard, answer);
+        let cleared = cache.dirs_to_drop_if_cache_epoch_changed(shard, answer);
         cache.handle_watch_reply(shard, watch, sent, answer);
         drop(cache);
         *kernel_cache_expiry = self

@@ -10,7 +10,7 @@
 //! own streak, and prefetch the next entries of their directory.
 
 use super::cache::CachedDirEntry;
-use super::{LeasedMetadataCache, RequestStartMarker};
+use super::{CacheStateAtRequestStart, LeasedMetadataCache};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::FileKind;
 use ebb_metaplane_protocol::lease::CacheLease;
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 /// Opens or lookups count as one sequential scan of a directory only while the pauses between them
 /// are shorter than this.
-const DIR_SCAN_PAUSE_MAX: Duration = Duration::from_secs(1);
+const DIR_SCAN_DETECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Prefetching starts once a program has opened this many files in a row, in the order in which
 /// their directory lists them.
 const OPENS_BEFORE_PREFETCH_MIN: u32 = 2;
@@ -29,30 +29,30 @@ const OPENS_BEFORE_PREFETCH_MIN: u32 = 2;
 const LOOKUPS_BEFORE_PREFETCH_MIN: u32 = 8;
 /// Maximum number of cached directory entries that one open examines to choose files for
 /// prefetching.
-const PREFETCH_PLAN_DIR_ENTRIES_MAX: usize = 512;
+const PREFETCH_LOOKAHEAD_ENTRIES_MAX: usize = 512;
 
 /// Detects a program that scans a directory, for prefetching. Counts the opens that followed the
 /// order of the directory's listing, or the lookups that came in name order. An access out of order
-/// halves the count, and a pause of [`DIR_SCAN_PAUSE_MAX`] resets it.
+/// halves the count, and a pause of [`DIR_SCAN_DETECTION_TIMEOUT`] resets it.
 #[derive(Default)]
 pub(super) struct DirScanDetector {
-    in_order_access_count: u32,
+    sequential_access_count: u32,
     last_open_or_lookup_at: Option<Instant>,
 }
 
 impl DirScanDetector {
-    fn in_order_access_count_at(&self, now: Instant) -> u32 {
-        let is_recent = |at| now.saturating_duration_since(at) < DIR_SCAN_PAUSE_MAX;
+    fn current_sequential_access_count(&self, now: Instant) -> u32 {
+        let is_recent = |at| now.saturating_duration_since(at) < DIR_SCAN_DETECTION_TIMEOUT;
         if self.last_open_or_lookup_at.is_some_and(is_recent) {
-            self.in_order_access_count
+            self.sequential_access_count
         } else {
             0
         }
     }
 
     fn record_access(&mut self, is_sequential: bool, now: Instant) {
-        let length = self.in_order_access_count_at(now);
-        self.in_order_access_count =
+        let length = self.current_sequential_access_count(now);
+        self.sequential_access_count =
             if is_sequential { (length + 1).min(PREFETCH_FILES_MAX) } else { length / 2 };
         self.last_open_or_lookup_at = Some(now);
     }
@@ -72,13 +72,13 @@ impl LeasedMetadataCache {
         let next = names.and_then(|n| n.range::<[u8], _>((Excluded(name), Unbounded)).next());
         let next = next.and_then(|(_, (entry, _))| self.inode_and_kind_of(entry));
         let is_last = next.is_none_or(|(inode, _)| self.unexpired_attr(inode, now).is_none());
-        self.lookup_scan_detector.record_access(exists && is_last, now);
+        self.sequential_lookup_detector.record_access(exists && is_last, now);
     }
 
     /// The number of following directory entries that the next lookup request should prefetch. 0
     /// unless recent lookups came in name order.
     pub fn dir_entry_prefetch_count(&self, now: Instant) -> u32 {
-        Some(self.lookup_scan_detector.in_order_access_count_at(now))
+        Some(self.sequential_lookup_detector.current_sequential_access_count(now))
             .filter(|length| *length >= LOOKUPS_BEFORE_PREFETCH_MIN)
             .unwrap_or(0)
     }
@@ -86,7 +86,8 @@ impl LeasedMetadataCache {
     /// Counts an open for reading, to detect a program that opens files in the order in which their
     /// directory lists them. Must be called before [`Self::open_cached`].
     pub fn record_open_for_read(&mut self, inode: InodeId, now: Instant) {
-        let is_recent = |at: Instant| now.saturating_duration_since(at) < DIR_SCAN_PAUSE_MAX;
+        let is_recent =
+            |at: Instant| now.saturating_duration_since(at) < DIR_SCAN_DETECTION_TIMEOUT;
         let opened = |file| {
             self.open_leases.cached_leases_by_inode.get(file).map(|cached| cached.last_opened_at)
         };
@@ -99,7 +100,7 @@ impl LeasedMetadataCache {
                 .flatten()
                 .is_some_and(is_recent),
         };
-        self.open_scan_detector.record_access(is_sequential, now);
+        self.sequential_open_detector.record_access(is_sequential, now);
     }
 
     /// An inode's directory and name, if that directory was listed.
@@ -123,7 +124,7 @@ impl LeasedMetadataCache {
             .range::<[u8], _>((Unbounded, Excluded(name)));
         let mut before = before
             .rev()
-            .take(PREFETCH_PLAN_DIR_ENTRIES_MAX)
+            .take(PREFETCH_LOOKAHEAD_ENTRIES_MAX)
             .filter_map(|(_, e)| self.inode_and_kind_of(&e.0));
         before.find(|(_, kind)| *kind == FileKind::File).map(|(file, _)| file)
     }
@@ -140,12 +141,13 @@ impl LeasedMetadataCache {
         now: Instant,
         age_max: Duration,
     ) -> OpenPrefetchRequest {
-        if self.open_scan_detector.in_order_access_count < OPENS_BEFORE_PREFETCH_MIN {
+        if self.sequential_open_detector.sequential_access_count < OPENS_BEFORE_PREFETCH_MIN {
             return OpenPrefetchRequest::default();
         }
-        let files_max = (2 * self.open_scan_detector.in_order_access_count).min(PREFETCH_FILES_MAX);
+        let files_max =
+            (2 * self.sequential_open_detector.sequential_access_count).min(PREFETCH_FILES_MAX);
         let (mut next, mut at) = (Vec::new(), self.parent_and_name_from_listing(inode));
-        for _ in 0..PREFETCH_PLAN_DIR_ENTRIES_MAX {
+        for _ in 0..PREFETCH_LOOKAHEAD_ENTRIES_MAX {
             let Some((dir, after)) = at.filter(|_| next.len() < files_max as usize) else { break };
             let names = self.dirs.get(&dir).map(|dir| &dir.entry_and_shard_by_name);
             let entry = names.and_then(|n| n.range::<[u8], _>((Excluded(after), Unbounded)).next());
@@ -172,7 +174,7 @@ impl LeasedMetadataCache {
     /// open.
     pub fn store_listings(
         &mut self,
-        request_start: RequestStartMarker,
+        request_start: CacheStateAtRequestStart,
         lease: CacheLease,
         all: &[(InodeId, Vec<DirEntry>)],
     ) {

@@ -68,7 +68,7 @@ impl Program {
         Self { tree, cache, now, requests: 0, fetched: BTreeSet::new() }
     }
 
-    fn request(&mut self) -> (RequestStartMarker, CacheLease) {
+    fn request(&mut self) -> (CacheStateAtRequestStart, CacheLease) {
         self.requests += 1;
         (
             self.cache.mark_request_start(self.now),

@@ -29,7 +29,7 @@ const ATTRS_TTL: Duration = Duration::from_secs(30);
 /// The file may be flushed at any moment. The leader starts to watch the new S3 object for other
 /// writers' changes only when a client next asks for the file. This time is short, so that the
 /// client asks soon.
-const DIRTY_ATTRS_TTL: Duration = Duration::from_secs(4);
+const UNFLUSHED_FILE_ATTRS_TTL: Duration = Duration::from_secs(4);
 /// How long the cache trusts that a name doesn't exist, or that a directory listing is complete.
 /// Another S3 writer may create the name meanwhile, and the leader checks the bucket only when it
 /// gets a request.
@@ -50,7 +50,7 @@ pub(super) struct CachedDir {
     /// has entries from several shards.
     pub(super) entry_and_shard_by_name: BTreeMap<EntryName, (CachedDirEntry, u8)>,
     /// The number of the latest lease on this directory's entries.
-    latest_lease_number: u64,
+    latest_lease_serial_number: u64,
     /// Whether some of the cached entries came from a directory listing, not from single lookups.
     pub(super) has_entries_from_listing: bool,
     /// When the cache last had all entries of the directory, from a listing that the leader had
@@ -87,12 +87,12 @@ struct ShardLeaseState {
 /// it arrives.
 #[derive(Clone, Copy, Debug)]
 #[must_use]
-pub struct RequestStartMarker {
-    invalidation_clock_at_start: u64,
+pub struct CacheStateAtRequestStart {
+    invalidation_count_at_start: u64,
     request_sent_at: Instant,
 }
 
-impl RequestStartMarker {
+impl CacheStateAtRequestStart {
     /// Returns the time just before the request was sent to the metadata leader.
     pub fn request_sent_at(self) -> Instant {
         self.request_sent_at
@@ -120,8 +120,8 @@ pub struct LeasedMetadataCache {
     pub(super) attrs: HashMap<InodeId, CachedAttr>,
     pub(super) dirs: HashMap<InodeId, CachedDir>,
     pub(super) open_leases: OpenLeases,
-    pub(super) open_scan_detector: DirScanDetector,
-    pub(super) lookup_scan_detector: DirScanDetector,
+    pub(super) sequential_open_detector: DirScanDetector,
+    pub(super) sequential_lookup_detector: DirScanDetector,
     dir_entry_count: usize,
     /// The number of metadata shards, as reported with the root directory's attributes; 0 until
     /// such a reply is cached. All shards share the root directory. So its cached attributes are
@@ -129,20 +129,20 @@ pub struct LeasedMetadataCache {
     metadata_shard_count: u8,
     is_full: bool,
     /// A logical clock that advances each time an inode is dropped from the cache. Each request
-    /// notes this value in its [`RequestStartMarker`]. A reply is outdated if its inode was dropped
-    /// after the noted value.
-    invalidation_clock: u64,
-    invalidation_tick_by_inode: HashMap<InodeId, u64>,
+    /// notes this value in its [`CacheStateAtRequestStart`]. A reply is outdated if its inode was
+    /// dropped after the noted value.
+    cache_invalidation_count: u64,
+    last_invalidation_number_by_inode: HashMap<InodeId, u64>,
     /// For each recently invalidated inode: the number of the latest lease that the client was
     /// granted but didn't use. That happens if the inode is invalidated while the reply is in
     /// flight. The leader keeps the lease on record until this client reports its number (R84).
-    discarded_reply_lease_by_inode: HashMap<InodeId, u64>,
+    unused_lease_number_by_inode: HashMap<InodeId, u64>,
     /// For each inode, the number of this client's operations in flight that change it. Replies
     /// about such an inode are not cached.
-    local_mutations_in_flight: HashMap<InodeId, u32>,
-    /// The value that `invalidation_clock` had at the last invalidation of all inodes.
+    in_flight_mutation_count_by_inode: HashMap<InodeId, u32>,
+    /// The value that `cache_invalidation_count` had at the last invalidation of all inodes.
     /// Replies to requests that began before that are not cached.
-    last_full_invalidation_tick: u64,
+    last_full_invalidation_number: u64,
     stats: MetadataCacheStats,
     /// This cache numbers its watch calls (the long polls that renew the cache lease) from above
     /// this value. After a crash, the mount continues the session of its dead server process, and
@@ -206,7 +206,7 @@ impl LeasedMetadataCache {
 
     /// Returns the metadata shards whose data this client may cache. These are the shards that have
     /// registered the client's cache, by assigning it a non-zero number (the cache epoch).
-    pub fn shards_tracking_this_cache(&self) -> Vec<u8> {
+    pub fn shards_with_registered_cache(&self) -> Vec<u8> {
         self.leases_by_shard
             .iter()
             .filter(|(_, of)| of.cache_epoch != 0)
@@ -220,7 +220,11 @@ impl LeasedMetadataCache {
     ///
     /// The caller must invalidate them in the kernel, too. The kernel may still use entries that
     /// came from other shards, whose leases have not expired.
-    pub fn dirs_invalidated_by_reply(&self, shard: u8, answer: &RecallWatchReply) -> Vec<InodeId> {
+    pub fn dirs_to_drop_if_cache_epoch_changed(
+        &self,
+        shard: u8,
+        answer: &RecallWatchReply,
+    ) -> Vec<InodeId> {
         match answer.cache_epoch == self.cache_epoch(shard) {
             true => Vec::new(),
             false => self.dirs.keys().copied().collect(),
@@ -305,10 +309,10 @@ impl LeasedMetadataCache {
         self.dirs.clear();
         self.dir_entry_count = 0;
         (self.is_full, self.metadata_shard_count) = (false, 0);
-        self.invalidation_clock += 1;
-        self.last_full_invalidation_tick = self.invalidation_clock;
-        self.invalidation_tick_by_inode.clear();
-        self.discarded_reply_lease_by_inode.clear();
+        self.cache_invalidation_count += 1;
+        self.last_full_invalidation_number = self.cache_invalidation_count;
+        self.last_invalidation_number_by_inode.clear();
+        self.unused_lease_number_by_inode.clear();
         self.stats.reset_count += 1;
     }
 
@@ -330,7 +334,7 @@ impl LeasedMetadataCache {
         };
         let Attr { is_dirty, is_in_job_dir, kind, .. } = known.attr;
         let awaits_object = is_dirty && !is_in_job_dir && kind != FileKind::Directory;
-        let age_max = if awaits_object { DIRTY_ATTRS_TTL } else { ATTRS_TTL };
+        let age_max = if awaits_object { UNFLUSHED_FILE_ATTRS_TTL } else { ATTRS_TTL };
         Some((&known.attr, until?.min(known.requested_at + age_max)))
     }
 
@@ -398,11 +402,11 @@ impl LeasedMetadataCache {
         known
     }
 
-    /// Returns a [`RequestStartMarker`] that marks the start of a request, for storing its reply
-    /// later. Must be called before the request is sent.
-    pub fn mark_request_start(&self, now: Instant) -> RequestStartMarker {
-        RequestStartMarker {
-            invalidation_clock_at_start: self.invalidation_clock,
+    /// Returns a [`CacheStateAtRequestStart`] that marks the start of a request, for storing its
+    /// reply later. Must be called before the request is sent.
+    pub fn mark_request_start(&self, now: Instant) -> CacheStateAtRequestStart {
+        CacheStateAtRequestStart {
+            invalidation_count_at_start: self.cache_invalidation_count,
             request_sent_at: now,
         }
     }
@@ -412,7 +416,7 @@ impl LeasedMetadataCache {
     /// client may be in flight.
     pub(super) fn can_cache_reply(
         &self,
-        request_start: RequestStartMarker,
+        request_start: CacheStateAtRequestStart,
         lease: CacheLease,
         inode: InodeId,
     ) -> bool {
@@ -421,29 +425,32 @@ impl LeasedMetadataCache {
                 .leases_by_shard
                 .get(&shard_of_lease_or_cache_epoch(lease.cache_epoch))
                 .is_some_and(|of| of.cache_epoch == lease.cache_epoch)
-            && request_start.invalidation_clock_at_start >= self.last_full_invalidation_tick
+            && request_start.invalidation_count_at_start >= self.last_full_invalidation_number
             && self
-                .invalidation_tick_by_inode
+                .last_invalidation_number_by_inode
                 .get(&inode)
-                .is_none_or(|at| *at <= request_start.invalidation_clock_at_start)
-            && !self.local_mutations_in_flight.contains_key(&inode)
+                .is_none_or(|at| *at <= request_start.invalidation_count_at_start)
+            && !self.in_flight_mutation_count_by_inode.contains_key(&inode)
     }
 
     /// Returns whether a reply about `inode` is fresh enough to be cached
     /// ([`Self::can_cache_reply`]). If not, and the inode was invalidated recently, remembers that
     /// `lease`, which came with the reply, is unused. The client can later tell the leader that it
     /// caches nothing under that lease.
-    fn try_admit_reply(
+    fn check_reply_is_cacheable(
         &mut self,
-        request_start: RequestStartMarker,
+        request_start: CacheStateAtRequestStart,
         lease: CacheLease,
         inode: InodeId,
     ) -> bool {
         let may_cache_reply = self.can_cache_reply(request_start, lease, inode);
         let is_of_epoch =
             lease.cache_epoch == self.cache_epoch(shard_of_lease_or_cache_epoch(lease.cache_epoch));
-        if !may_cache_reply && is_of_epoch && self.invalidation_tick_by_inode.contains_key(&inode) {
-            let latest = self.discarded_reply_lease_by_inode.entry(inode).or_default();
+        if !may_cache_reply
+            && is_of_epoch
+            && self.last_invalidation_number_by_inode.contains_key(&inode)
+        {
+            let latest = self.unused_lease_number_by_inode.entry(inode).or_default();
             *latest = lease.lease_number.max(*latest);
         }
         may_cache_reply
@@ -459,11 +466,11 @@ impl LeasedMetadataCache {
     /// Caches attributes from a reply.
     pub fn store_attr(
         &mut self,
-        request_start: RequestStartMarker,
+        request_start: CacheStateAtRequestStart,
         lease: CacheLease,
         attr: &Attr,
     ) {
-        if !self.try_admit_reply(request_start, lease, attr.inode) {
+        if !self.check_reply_is_cacheable(request_start, lease, attr.inode) {
             return;
         }
         if self.attrs.len() >= CACHED_ATTRS_MAX && !self.attrs.contains_key(&attr.inode) {
@@ -498,7 +505,7 @@ impl LeasedMetadataCache {
     /// expire as soon as the lease from any shard expires.
     pub fn store_root_dir_attr(
         &mut self,
-        request_start: RequestStartMarker,
+        request_start: CacheStateAtRequestStart,
         leases: &[CacheLease],
         attr: &Attr,
     ) {
@@ -524,7 +531,7 @@ impl LeasedMetadataCache {
     /// Caches an entry, or its absence, from a reply.
     pub fn store_dir_entry(
         &mut self,
-        request_start: RequestStartMarker,
+        request_start: CacheStateAtRequestStart,
         lease: CacheLease,
         dir: InodeId,
         name: &[u8],
@@ -533,7 +540,7 @@ impl LeasedMetadataCache {
         if let Some(attr) = attr {
             self.store_attr(request_start, lease, attr);
         }
-        if !self.try_admit_reply(request_start, lease, dir) {
+        if !self.check_reply_is_cacheable(request_start, lease, dir) {
             return;
         }
         if self.dir_entry_count >= CACHED_DIR_ENTRIES_MAX {
@@ -546,9 +553,9 @@ impl LeasedMetadataCache {
         if let Some(known) = attr.and_then(|attr| self.attrs.get_mut(&attr.inode)) {
             known.parent_and_name = Some((dir, name.to_vec()));
         }
-        let CachedDir { entry_and_shard_by_name, latest_lease_number, .. } =
+        let CachedDir { entry_and_shard_by_name, latest_lease_serial_number, .. } =
             self.dirs.entry(dir).or_default();
-        *latest_lease_number = lease.lease_number.max(*latest_lease_number);
+        *latest_lease_serial_number = lease.lease_number.max(*latest_lease_serial_number);
         let entry = (entry, shard_of_lease_or_cache_epoch(lease.lease_number));
         self.dir_entry_count +=
             usize::from(entry_and_shard_by_name.insert(name.to_vec(), entry).is_none());
@@ -560,7 +567,7 @@ impl LeasedMetadataCache {
     /// revalidated the directory against S3.
     pub(super) fn store_listing_entries(
         &mut self,
-        request_start: RequestStartMarker,
+        request_start: CacheStateAtRequestStart,
         lease: CacheLease,
         dir: InodeId,
         page: &[DirEntry],
@@ -574,27 +581,28 @@ impl LeasedMetadataCache {
         for e in page.iter().filter(|e| e.attr_completeness == AttrCompleteness::Attrs) {
             self.store_dir_entry(request_start, lease, dir, &e.name, Some(&e.attr));
         }
-        if self.try_admit_reply(request_start, lease, dir) {
+        if self.check_reply_is_cacheable(request_start, lease, dir) {
             // Each listed directory counts as one name in the cache's limit. Otherwise the number
             // of cached empty directories would be unbounded.
             let cached = self.dirs.entry(dir).or_default();
             self.dir_entry_count +=
                 usize::from(!std::mem::replace(&mut cached.has_entries_from_listing, true));
-            cached.latest_lease_number = lease.lease_number.max(cached.latest_lease_number);
+            cached.latest_lease_serial_number =
+                lease.lease_number.max(cached.latest_lease_serial_number);
             if is_all && page.iter().all(|e| e.attr_completeness == AttrCompleteness::Attrs) {
                 cached.fully_listed_at =
                     cached.fully_listed_at.max(Some(request_start.request_sent_at));
             }
         }
         if is_all {
-            self.mark_files_revalidated(page, request_start.request_sent_at);
+            self.mark_files_revalidated_against_s3(page, request_start.request_sent_at);
         }
     }
 
     /// Caches one page of the listing of `dir`. The page begins after the name `after`.
     pub fn store_readdir_reply(
         &mut self,
-        request_start: RequestStartMarker,
+        request_start: CacheStateAtRequestStart,
         dir: InodeId,
         after: &[u8],
         page: &LeasedDirPage,
@@ -602,7 +610,7 @@ impl LeasedMetadataCache {
         let is_all = page.is_revalidated_against_s3 && page.is_last_page && after.is_empty();
         self.store_listing_entries(request_start, page.cache_lease, dir, &page.entries, is_all);
         if page.is_revalidated_against_s3 && !is_all {
-            self.mark_files_revalidated(&page.entries, request_start.request_sent_at);
+            self.mark_files_revalidated_against_s3(&page.entries, request_start.request_sent_at);
         }
     }
 
@@ -612,7 +620,7 @@ impl LeasedMetadataCache {
             dir.fully_listed_at
                 .is_some_and(|at| now.saturating_duration_since(at) < NEGATIVE_ENTRY_TTL)
                 && self
-                    .lease_expires_at(shard_of_lease_or_cache_epoch(dir.latest_lease_number))
+                    .lease_expires_at(shard_of_lease_or_cache_epoch(dir.latest_lease_serial_number))
                     .is_some_and(|until| now < until)
         })
     }
@@ -639,13 +647,13 @@ impl LeasedMetadataCache {
     /// Records that an inode was dropped from the cache, so that replies to earlier requests about
     /// the inode aren't cached.
     pub(super) fn record_invalidation(&mut self, inode: InodeId) {
-        self.invalidation_clock += 1;
-        if self.invalidation_tick_by_inode.len() >= INVALIDATION_RECORDS_MAX {
-            self.invalidation_tick_by_inode.clear();
-            self.discarded_reply_lease_by_inode.clear();
-            self.last_full_invalidation_tick = self.invalidation_clock;
+        self.cache_invalidation_count += 1;
+        if self.last_invalidation_number_by_inode.len() >= INVALIDATION_RECORDS_MAX {
+            self.last_invalidation_number_by_inode.clear();
+            self.unused_lease_number_by_inode.clear();
+            self.last_full_invalidation_number = self.cache_invalidation_count;
         }
-        self.invalidation_tick_by_inode.insert(inode, self.invalidation_clock);
+        self.last_invalidation_number_by_inode.insert(inode, self.cache_invalidation_count);
     }
 
     /// Removes all that is cached for an inode: its attributes, its directory entries, and the
@@ -653,7 +661,7 @@ impl LeasedMetadataCache {
     fn invalidate_inode(&mut self, inode: InodeId) -> Option<u64> {
         self.record_invalidation(inode);
         self.evict_cached_open_lease(inode);
-        let names = self.invalidate_dir_entries(inode);
+        let names = self.drop_dir_entries_returning_lease(inode);
         self.invalidate_attr(inode).max(names)
     }
 
@@ -663,16 +671,16 @@ impl LeasedMetadataCache {
         self.attrs
             .remove(&inode)
             .map(|a| a.lease_number)
-            .max(self.discarded_reply_lease_by_inode.remove(&inode))
+            .max(self.unused_lease_number_by_inode.remove(&inode))
     }
 
     /// Removes all entries of a directory from the cache. Returns the serial number of the latest
     /// lease on the entries.
-    fn invalidate_dir_entries(&mut self, dir: InodeId) -> Option<u64> {
+    fn drop_dir_entries_returning_lease(&mut self, dir: InodeId) -> Option<u64> {
         let dir = self.dirs.remove(&dir)?;
         self.dir_entry_count -=
             dir.entry_and_shard_by_name.len() + usize::from(dir.has_entries_from_listing);
-        Some(dir.latest_lease_number)
+        Some(dir.latest_lease_serial_number)
     }
 
     /// The inode that a cached name points to, even if the name's lease has ended.
@@ -713,7 +721,7 @@ impl LeasedMetadataCache {
         let number = self.invalidate_attr(dir);
         let Some(CachedDir {
             entry_and_shard_by_name,
-            latest_lease_number: latest,
+            latest_lease_serial_number: latest,
             fully_listed_at,
             ..
         }) = self.dirs.get_mut(&dir)
@@ -725,7 +733,7 @@ impl LeasedMetadataCache {
         *latest = number.unwrap_or(0).max(*latest);
         let (latest, keeps) = (*latest, !entry_and_shard_by_name.is_empty());
         if !keeps {
-            self.invalidate_dir_entries(dir);
+            self.drop_dir_entries_returning_lease(dir);
         }
         Some((latest, keeps))
     }
@@ -737,7 +745,7 @@ impl LeasedMetadataCache {
     /// this client's cache (the cache epoch). The pair tells the leader not to recall the inode
     /// from this client.
     pub fn begin_local_mutation(&mut self, inode: InodeId, shard: u8) -> (InodeId, u64) {
-        *self.local_mutations_in_flight.entry(inode).or_default() += 1;
+        *self.in_flight_mutation_count_by_inode.entry(inode).or_default() += 1;
         (inode, self.cache_epoch(shard))
     }
 
@@ -749,9 +757,9 @@ impl LeasedMetadataCache {
     pub fn end_local_mutation(&mut self, inodes: &[InodeId], store_reply: impl FnOnce(&mut Self)) {
         for inode in inodes {
             if let Some(others @ 1..) =
-                self.local_mutations_in_flight.remove(inode).map(|all| all - 1)
+                self.in_flight_mutation_count_by_inode.remove(inode).map(|all| all - 1)
             {
-                self.local_mutations_in_flight.insert(*inode, others);
+                self.in_flight_mutation_count_by_inode.insert(*inode, others);
             }
         }
         store_reply(self);

@@ -46,8 +46,8 @@ struct Op {
 }
 
 enum Message {
-    Lookup { dir: usize, ticket: RequestStartMarker },
-    Found { dir: usize, ticket: RequestStartMarker, version: u64, lease: CacheLease },
+    Lookup { dir: usize, ticket: CacheStateAtRequestStart },
+    Found { dir: usize, ticket: CacheStateAtRequestStart, version: u64, lease: CacheLease },
     Op(Op),
     Watch { shard: u8, watch: RecallWatchRequest, sent: Instant },
     WatchReply { shard: u8, watch: RecallWatchRequest, sent: Instant, answer: RecallWatchReply },
@@ -176,14 +176,14 @@ impl Sim {
             Message::Op(op) => {
                 let shard = usize::from(self.shard_of[op.dir]);
                 let dirs = match self.without {
-                    Break::AnyEpoch => SenderRecallExemption::cache_epoch_only_entry(
+                    Break::AnyEpoch => SenderRecallExemption::entry_exempting_no_inode(
                         mount.cache.cache_epoch(shard as u8),
                     ),
-                    _ => SenderRecallExemption::cache_epoch_only_entry(op.epochs[shard]),
+                    _ => SenderRecallExemption::entry_exempting_no_inode(op.epochs[shard]),
                 };
                 let own = SenderRecallExemption {
                     session: session(m),
-                    exempt_dirs_with_cache_epoch: dirs.as_slice(),
+                    kept_dirs_and_cache_epochs: dirs.as_slice(),
                 };
                 let changes = self.leaders[shard].invalidate_caches_for_command(
                     &[],
@@ -200,14 +200,19 @@ impl Sim {
                 });
             }
             Message::Watch { shard, watch, sent } => {
-                let answer =
-                    self.leaders[usize::from(shard)].handle_watch_call(session(m), &watch, now);
+                let answer = self.leaders[usize::from(shard)].renew_lease_and_exchange_recalls(
+                    session(m),
+                    &watch,
+                    now,
+                );
                 self.send(m, Message::WatchReply { shard, watch, sent, answer });
             }
             Message::WatchReply { shard, watch, sent, answer } => {
                 mount.is_watching[usize::from(shard)] = false;
                 if self.without != Break::ClearedSilently {
-                    mount.forgotten(&mount.cache.dirs_invalidated_by_reply(shard, &answer));
+                    mount.forgotten(
+                        &mount.cache.dirs_to_drop_if_cache_epoch_changed(shard, &answer),
+                    );
                 }
                 mount.cache.handle_watch_reply(shard, &watch, sent, &answer);
                 mount.forgotten(&answer.recalled_inodes);
@@ -337,10 +342,11 @@ fn only_other_sessions_read_an_inode_after_its_grace_period() {
     let (holder, other) = (session(0), session(1));
     leases.reset_if_new_leader_term(0, 1);
     leases.begin_kernel_cache_grace(holder, &[id(0)], began);
-    assert_eq!(leases.delay_read_for_kernel_caches(holder, &[id(0)], began), None);
-    assert_eq!(leases.delay_read_for_kernel_caches(other, &[id(1)], began), None);
+    assert_eq!(leases.delay_reply_until_kernel_expiry(holder, &[id(0)], began), None);
+    assert_eq!(leases.delay_reply_until_kernel_expiry(other, &[id(1)], began), None);
 
-    let wait = leases.delay_read_for_kernel_caches(other, &[id(0), id(1)], began).expect("a wait");
+    let wait =
+        leases.delay_reply_until_kernel_expiry(other, &[id(0), id(1)], began).expect("a wait");
     // A later change of what the reply shows must not become visible before the reply.
     assert_eq!(leases.invalidate_caches_for_command(&[], &[id(1)], None, began), [wait]);
     leases.expire(began + IN_KERNEL);
@@ -348,5 +354,5 @@ fn only_other_sessions_read_an_inode_after_its_grace_period() {
     let over = began + ebb_metaplane_protocol::lease::KERNEL_CACHE_GRACE_PERIOD_MAX;
     leases.expire(over);
     assert!(!leases.is_any_invalidation_pending(&[wait]));
-    assert_eq!(leases.delay_read_for_kernel_caches(other, &[id(0)], over), None);
+    assert_eq!(leases.delay_reply_until_kernel_expiry(other, &[id(0)], over), None);
 }

@@ -6,9 +6,9 @@
 //! lease, and names the inodes that the leader recalls.
 //!
 //! A lookup first asks the [`LeasedMetadataCache`] (`cache`). On a miss the caller takes a
-//! [`RequestStartMarker`], sends the request, and then passes the reply and the
-//! `RequestStartMarker` to the cache. If the inode was recalled in between, the reply may be stale,
-//! and the cache refuses it.
+//! [`CacheStateAtRequestStart`], sends the request, and then passes the reply and the
+//! `CacheStateAtRequestStart` to the cache. If the inode was recalled in between, the reply may be
+//! stale, and the cache refuses it.
 //!
 //! An open for reading needs no request if `open_leases` has a cached lease on the file. Otherwise
 //! `ahead` decides which other files the request prefetches. `recent` has the map that stores these
@@ -29,6 +29,6 @@ mod recent;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use cache::{LeasedMetadataCache, MetadataCacheStats, RequestStartMarker};
+pub use cache::{CacheStateAtRequestStart, LeasedMetadataCache, MetadataCacheStats};
 pub use open_leases::FileOpenedUnderLease;
 pub use recent::TwoGenerationCache;

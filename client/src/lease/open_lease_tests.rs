@@ -11,7 +11,7 @@ use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::{
     CACHE_LEASE_DURATION, CacheLease, RecallWatchReply, RecallWatchRequest,
 };
-use ebb_voter::leases::{CacheLeaseTable, OpenLeaseTable};
+use ebb_voter::leases::{CacheLeaseTable, OpenFileLeaseTable};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -54,11 +54,11 @@ enum Message {
     /// The first file is that of the open.
     Fetch {
         files: Vec<InodeId>,
-        ask: (u64, RequestStartMarker),
+        ask: (u64, CacheStateAtRequestStart),
     },
-    OpenLeaseTable {
+    OpenFileLeaseTable {
         files: Vec<InodeId>,
-        ask: (u64, RequestStartMarker),
+        ask: (u64, CacheStateAtRequestStart),
         lease: Option<CacheLease>,
     },
     Watch {
@@ -113,7 +113,7 @@ struct Sim {
     without: Break,
     now: Instant,
     leases: CacheLeaseTable,
-    open_leases: OpenLeaseTable,
+    open_leases: OpenFileLeaseTable,
     term: u64,
     serves_from: Instant,
     files: BTreeMap<InodeId, File>,
@@ -139,7 +139,7 @@ impl Sim {
             without,
             now,
             leases: CacheLeaseTable::default(),
-            open_leases: OpenLeaseTable::default(),
+            open_leases: OpenFileLeaseTable::default(),
             term: 0,
             serves_from: now,
             files: BTreeMap::new(),
@@ -220,7 +220,7 @@ impl Sim {
         while let Some(i) = self.net.iter().position(|m| {
             let to_client = matches!(
                 m.2,
-                Message::OpenLeaseTable { .. }
+                Message::OpenFileLeaseTable { .. }
                     | Message::WatchReply { .. }
                     | Message::Opened { .. }
             );
@@ -253,7 +253,7 @@ impl Sim {
         }
         let unnamed = self.files.iter().filter(|f| !f.1.named && !f.1.reaped).map(|f| *f.0);
         for file in unnamed.collect::<Vec<_>>() {
-            if self.open_leases.recall_leases_and_check_deletable(file, |_| ())
+            if self.open_leases.recall_and_check_file_is_unopened(file, |_| ())
                 || self.without == Break::NobodyAsked
             {
                 let at = self.now + self.ms(100);
@@ -349,7 +349,7 @@ impl Sim {
         }
         let old = |hold: &Hold| matches!(hold, Hold::Leased(l) | Hold::Taking(l) if l.cache_epoch != epoch);
         if epoch != 0 && !c.open.values().any(|(_, hold)| old(hold)) {
-            c.cache.mark_open_leases_reconciled(epoch);
+            c.cache.mark_outdated_leases_replaced(epoch);
         }
         if c.calling.is_none() {
             let watch = c.cache.build_watch_call(0);
@@ -374,9 +374,9 @@ impl Sim {
                         self.open_leases.try_grant(session(client), *f, l.lease_number)
                     })
                 });
-                self.send(client, Message::OpenLeaseTable { files, ask, lease });
+                self.send(client, Message::OpenFileLeaseTable { files, ask, lease });
             }
-            Message::OpenLeaseTable { files, ask: (local, mut ticket), lease } => {
+            Message::OpenFileLeaseTable { files, ask: (local, mut ticket), lease } => {
                 let c = &mut self.clients[client];
                 // Each request has one reply.
                 let Some(&(own, Hold::Asked)) = c.open.get(&local) else { return };
@@ -410,7 +410,8 @@ impl Sim {
                 }
                 self.open_leases
                     .release_returned_leases(session(client), &watch.returned_open_leases);
-                let mut answer = self.leases.handle_watch_call(session(client), &watch, now);
+                let mut answer =
+                    self.leases.renew_lease_and_exchange_recalls(session(client), &watch, now);
                 if watch.open_leases_granted_in_epoch != 0
                     && watch.open_leases_granted_in_epoch == answer.cache_epoch
                     || without == Break::SettledEarly

@@ -5,7 +5,7 @@
 //! [`LeasedMetadataCache`] holds another, together with the file's signed access grant, so that the
 //! next open needs no request. When the last reference is dropped, the client gives the lease back.
 
-use super::{LeasedMetadataCache, RequestStartMarker, TwoGenerationCache};
+use super::{CacheStateAtRequestStart, LeasedMetadataCache, TwoGenerationCache};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{InodeId, SignedGrant};
 use ebb_metaplane_protocol::attr::Attr;
@@ -23,7 +23,7 @@ const CACHED_OPEN_LEASES_MAX: usize = 32_768;
 /// is evicted.
 const CACHED_OPEN_LEASE_AGE_MAX: Duration = Duration::from_secs(60);
 
-pub(super) struct CachedOpenLease {
+pub(super) struct CachedFileOpenLease {
     grant: SignedGrant,
     lease: CacheLease,
     /// When the leader last revalidated the file against its object in S3.
@@ -37,12 +37,12 @@ pub(super) struct CachedOpenLease {
 #[derive(Debug)]
 pub struct FileOpenedUnderLease {
     /// The file's attributes, and the signed access grant for reading the file on the data nodes.
-    pub attr_and_access_grant: FileWithOpenLease,
+    pub file_with_open_lease: FileWithOpenLease,
     /// Identifies the lease under which the file is open, as the metadata leader has numbered it.
     pub lease: CacheLease,
     /// Marks the moment of the open. [`LeasedMetadataCache::is_open_lease_valid`] compares later
     /// invalidations with this mark, to detect that the leader has recalled the lease since.
-    pub request_start: RequestStartMarker,
+    pub request_start: CacheStateAtRequestStart,
 }
 
 /// The leases under which this client may open files for reading, without a Raft log entry.
@@ -52,17 +52,17 @@ pub(super) struct OpenLeases {
     /// For each file: the reference count of its lease, and the highest lease number granted for
     /// the file. Only that number is remembered and given back. So if two metadata shards have
     /// granted a lease on the file, one of them has to recall its lease.
-    refcount_and_number_by_inode: HashMap<InodeId, (usize, u64)>,
-    pub(super) cached_leases_by_inode: TwoGenerationCache<CachedOpenLease>,
+    refcount_and_lease_number_by_inode: HashMap<InodeId, (usize, u64)>,
+    pub(super) cached_leases_by_inode: TwoGenerationCache<CachedFileOpenLease>,
     /// The unused leases on files (inode and lease number) that the client will give back with its
     /// next long poll at the leader. The list needs no limit of its own: these leases still count
     /// toward the leader's limit for this session.
-    lease_numbers_to_return: Vec<(InodeId, u64)>,
+    leases_to_return_to_leader: Vec<(InodeId, u64)>,
     /// For each metadata shard: the cache epoch to which all leases of this client's open files are
     /// known to belong. A cache epoch is a number that changes with a new leader or a reset of the
     /// cache. If the value is the current epoch, no open file relies on an outdated lease. Set by
-    /// [`LeasedMetadataCache::mark_open_leases_reconciled`].
-    reconciled_cache_epoch_by_shard: HashMap<u8, u64>,
+    /// [`LeasedMetadataCache::mark_outdated_leases_replaced`].
+    cache_epoch_of_open_files_by_shard: HashMap<u8, u64>,
     #[cfg(test)]
     pub(super) uses_replies_from_before_a_return: bool,
 }
@@ -70,9 +70,9 @@ pub(super) struct OpenLeases {
 impl LeasedMetadataCache {
     /// Adds one reference to the inode's open lease (the leader's in-memory record of an open for
     /// reading), which was granted with `lease_number`.
-    pub fn retain_open_lease(&mut self, inode: InodeId, lease_number: u64) {
+    pub fn increment_open_lease_refcount(&mut self, inode: InodeId, lease_number: u64) {
         let (uses, latest) =
-            self.open_leases.refcount_and_number_by_inode.entry(inode).or_default();
+            self.open_leases.refcount_and_lease_number_by_inode.entry(inode).or_default();
         (*uses, *latest) = (*uses + 1, lease_number.max(*latest));
     }
 
@@ -80,7 +80,8 @@ impl LeasedMetadataCache {
     /// file is closed, or when the client replaces the lease by an ordinary file handle from the
     /// leader. After the last reference, the client gives the lease back.
     pub fn release_open_lease(&mut self, inode: InodeId) {
-        let Some((uses, number)) = self.open_leases.refcount_and_number_by_inode.get_mut(&inode)
+        let Some((uses, number)) =
+            self.open_leases.refcount_and_lease_number_by_inode.get_mut(&inode)
         else {
             return;
         };
@@ -88,8 +89,8 @@ impl LeasedMetadataCache {
         if *uses > 0 {
             return;
         }
-        self.open_leases.lease_numbers_to_return.push((inode, *number));
-        self.open_leases.refcount_and_number_by_inode.remove(&inode);
+        self.open_leases.leases_to_return_to_leader.push((inode, *number));
+        self.open_leases.refcount_and_lease_number_by_inode.remove(&inode);
         #[cfg(test)]
         if self.open_leases.uses_replies_from_before_a_return {
             return;
@@ -107,7 +108,7 @@ impl LeasedMetadataCache {
     /// - No mutation of the inode by this client is in flight.
     pub fn is_open_lease_valid(
         &self,
-        request_start: RequestStartMarker,
+        request_start: CacheStateAtRequestStart,
         lease: CacheLease,
         inode: InodeId,
     ) -> bool {
@@ -118,19 +119,19 @@ impl LeasedMetadataCache {
     /// request. If the lease is already invalid, gives it back and returns `false`.
     pub fn try_store_open_lease(
         &mut self,
-        request_start: RequestStartMarker,
+        request_start: CacheStateAtRequestStart,
         lease: CacheLease,
         file: &FileWithOpenLease,
     ) -> bool {
         let inode = file.attr.inode;
-        self.retain_open_lease(inode, lease.lease_number);
+        self.increment_open_lease_refcount(inode, lease.lease_number);
         if !self.is_open_lease_valid(request_start, lease, inode) {
             self.release_open_lease(inode);
             return false;
         }
         self.store_attr(request_start, lease, &file.attr);
         self.evict_expired_open_leases(request_start.request_sent_at());
-        let cached = CachedOpenLease {
+        let cached = CachedFileOpenLease {
             grant: file.grant.clone(),
             lease,
             revalidated_at: request_start.request_sent_at(),
@@ -150,7 +151,7 @@ impl LeasedMetadataCache {
     /// Returns whether a cached lease allows opening the file without a request. The leader must
     /// have revalidated the file against S3 within `age_max`.
     pub(super) fn has_cached_lease(&self, inode: InodeId, now: Instant, age_max: Duration) -> bool {
-        let is_good = |(cached, attr): (&CachedOpenLease, &Attr)| {
+        let is_good = |(cached, attr): (&CachedFileOpenLease, &Attr)| {
             // Other S3 writers can't change the temporary files in a job directory, so those files
             // need no recent revalidation against S3.
             attr.is_in_job_dir || now.saturating_duration_since(cached.revalidated_at) < age_max
@@ -181,7 +182,7 @@ impl LeasedMetadataCache {
     /// Acts like an open that is closed at once, without a request. Returns the file's attributes,
     /// or `None` if the client has no usable cached lease on the file. The access counts for
     /// prefetching. The caller has nothing to release.
-    pub fn touch_open_lease_and_get_attr(
+    pub fn record_read_and_get_cached_attr(
         &mut self,
         inode: InodeId,
         now: Instant,
@@ -203,16 +204,16 @@ impl LeasedMetadataCache {
     /// reply the check would fail.
     pub fn open_under_new_lease(
         &mut self,
-        attr_and_access_grant: FileWithOpenLease,
+        file_with_open_lease: FileWithOpenLease,
         now: Instant,
     ) -> Option<FileOpenedUnderLease> {
         let cached =
-            self.open_leases.cached_leases_by_inode.get_mut(attr_and_access_grant.attr.inode)?;
+            self.open_leases.cached_leases_by_inode.get_mut(file_with_open_lease.attr.inode)?;
         cached.last_opened_at = Some(now);
         let lease = cached.lease;
-        self.retain_open_lease(attr_and_access_grant.attr.inode, lease.lease_number);
+        self.increment_open_lease_refcount(file_with_open_lease.attr.inode, lease.lease_number);
         Some(FileOpenedUnderLease {
-            attr_and_access_grant,
+            file_with_open_lease,
             lease,
             request_start: self.mark_request_start(now),
         })
@@ -220,7 +221,7 @@ impl LeasedMetadataCache {
 
     /// Records that the leader has revalidated the files in `entries` against S3 at the time `at`.
     /// This extends the period in which the client may open these files from its cache.
-    pub(super) fn mark_files_revalidated(&mut self, entries: &[DirEntry], at: Instant) {
+    pub(super) fn mark_files_revalidated_against_s3(&mut self, entries: &[DirEntry], at: Instant) {
         // Skip files with several hard links. Their S3 object may be in another directory, and the
         // leader has revalidated only the directory that `entries` came from.
         for attr in entries.iter().map(|entry| &entry.attr).filter(|attr| attr.nlink == 1) {
@@ -241,7 +242,7 @@ impl LeasedMetadataCache {
     /// Evicts cached leases on files, so that the cache stays within [`CACHED_OPEN_LEASE_AGE_MAX`]
     /// and [`CACHED_OPEN_LEASES_MAX`].
     pub fn evict_expired_open_leases(&mut self, now: Instant) {
-        let dropped = self.open_leases.cached_leases_by_inode.rotate_if_due(
+        let dropped = self.open_leases.cached_leases_by_inode.evict_old_generation_if_due(
             now,
             CACHED_OPEN_LEASES_MAX,
             CACHED_OPEN_LEASE_AGE_MAX,
@@ -254,7 +255,7 @@ impl LeasedMetadataCache {
     /// queued to be given back.
     pub fn handle_recall_of_open_leases(&mut self, recalled_leases: &[(InodeId, u64)]) {
         for &(inode, number) in recalled_leases {
-            self.retain_open_lease(inode, number);
+            self.increment_open_lease_refcount(inode, number);
             // Drop the cache's own reference to the recalled lease, or the lease would never be
             // given back. The cache may still have one, because the leader recalls leases not only
             // for unlinked files (R143).
@@ -266,18 +267,18 @@ impl LeasedMetadataCache {
     /// Records that this client's open files no longer use any outdated lease from one metadata
     /// shard. All their leases from that shard belong to `cache_epoch`, a number that changes with
     /// a new leader or a reset of the cache. The shard's number is encoded in `cache_epoch`.
-    pub fn mark_open_leases_reconciled(&mut self, cache_epoch: u64) {
+    pub fn mark_outdated_leases_replaced(&mut self, cache_epoch: u64) {
         self.open_leases
-            .reconciled_cache_epoch_by_shard
+            .cache_epoch_of_open_files_by_shard
             .insert(shard_of_lease_or_cache_epoch(cache_epoch), cache_epoch);
     }
 
-    /// Returns whether [`Self::mark_open_leases_reconciled`] has recorded `cache_epoch`, the
+    /// Returns whether [`Self::mark_outdated_leases_replaced`] has recorded `cache_epoch`, the
     /// number by which a metadata shard knows this client's cache. If so, no open file still relies
     /// on an older lease from that shard, such as a previous leader's.
-    pub fn are_open_leases_reconciled(&self, cache_epoch: u64) -> bool {
+    pub fn are_outdated_leases_replaced(&self, cache_epoch: u64) -> bool {
         self.open_leases
-            .reconciled_cache_epoch_by_shard
+            .cache_epoch_of_open_files_by_shard
             .get(&shard_of_lease_or_cache_epoch(cache_epoch))
             == Some(&cache_epoch)
     }
@@ -286,7 +287,7 @@ impl LeasedMetadataCache {
     /// listed leases that the client gives back, and may not have arrived. So this queues those
     /// leases again, for the next watch call.
     pub fn requeue_unacked_lease_returns(&mut self, watch: &RecallWatchRequest) {
-        self.open_leases.lease_numbers_to_return.extend_from_slice(&watch.returned_open_leases);
+        self.open_leases.leases_to_return_to_leader.extend_from_slice(&watch.returned_open_leases);
     }
 }
 
@@ -299,10 +300,10 @@ impl OpenLeases {
         watch: &mut RecallWatchRequest,
     ) {
         let own = self
-            .lease_numbers_to_return
+            .leases_to_return_to_leader
             .extract_if(.., |(_, number)| shard_of_lease_or_cache_epoch(*number) == shard);
         watch.returned_open_leases = own.take(OPEN_LEASE_RETURNS_PER_WATCH_MAX).collect();
         watch.open_leases_granted_in_epoch =
-            self.reconciled_cache_epoch_by_shard.get(&shard).copied().unwrap_or(0);
+            self.cache_epoch_of_open_files_by_shard.get(&shard).copied().unwrap_or(0);
     }
 }

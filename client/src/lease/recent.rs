@@ -7,7 +7,7 @@ use ebb_dataplane_protocol::hash::HashMap;
 use std::time::{Duration, Instant};
 
 /// A cache by inode that evicts the values that were inserted longest ago, in bulk. See
-/// [`Self::rotate_if_due`].
+/// [`Self::evict_old_generation_if_due`].
 pub struct TwoGenerationCache<V> {
     young_entries: HashMap<InodeId, V>,
     old_entries: HashMap<InodeId, V>,
@@ -48,7 +48,7 @@ impl<V> TwoGenerationCache<V> {
     }
 
     /// Inserts a value, and returns the value that it replaces. Evicts nothing: the caller must
-    /// call [`Self::rotate_if_due`] for that.
+    /// call [`Self::evict_old_generation_if_due`] for that.
     pub fn insert(&mut self, inode: InodeId, value: V, weight: usize) -> Option<V> {
         let earlier = self.young_entries.insert(inode, value);
         if earlier.is_none() {
@@ -62,7 +62,7 @@ impl<V> TwoGenerationCache<V> {
     ///
     /// A rotation is due when the young entries weigh half of `weight_max`, or when half of
     /// `age_max` has passed since the last rotation.
-    pub fn rotate_if_due(
+    pub fn evict_old_generation_if_due(
         &mut self,
         now: Instant,
         weight_max: usize,

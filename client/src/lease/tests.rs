@@ -101,23 +101,23 @@ enum Break {
 enum Message {
     Query {
         id: usize,
-        ticket: RequestStartMarker,
+        ticket: CacheStateAtRequestStart,
     },
     Told {
         id: usize,
-        ticket: RequestStartMarker,
+        ticket: CacheStateAtRequestStart,
         saw: Vec<Version>,
         lease: Option<CacheLease>,
     },
     Op {
         id: usize,
-        ticket: RequestStartMarker,
+        ticket: CacheStateAtRequestStart,
         dropped: Vec<(InodeId, u64)>,
         exempted: Vec<(InodeId, u64)>,
     },
     Done {
         id: usize,
-        ticket: RequestStartMarker,
+        ticket: CacheStateAtRequestStart,
         saw: Vec<Version>,
         lease: Option<CacheLease>,
     },
@@ -438,14 +438,14 @@ fn a_client_that_confirms_recalls_slowly_loses_its_lease() {
     let (mut leader, mut now, session) = (CacheLeaseTable::default(), Instant::now(), SessionId(1));
     leader.reset_if_new_leader_term(0, 1);
     let mut watch = RecallWatchRequest { watch_call_number: 1, ..RecallWatchRequest::default() };
-    watch.cache_epoch = leader.handle_watch_call(session, &watch, now).cache_epoch;
+    watch.cache_epoch = leader.renew_lease_and_exchange_recalls(session, &watch, now).cache_epoch;
     let inodes: Vec<InodeId> = (1..20_000).map(InodeId).collect();
     leader.grant(session, &inodes, now).expect("leased");
     let (changes, began) = (leader.invalidate_caches_for_command(&[], &inodes, None, now), now);
     while leader.is_any_invalidation_pending(&changes) {
         watch.watch_call_number += 1;
         watch.completed_recall_number =
-            leader.handle_watch_call(session, &watch, now).last_recall_number;
+            leader.renew_lease_and_exchange_recalls(session, &watch, now).last_recall_number;
         now += CACHE_LEASE_DURATION / 2;
         leader.expire(now);
     }

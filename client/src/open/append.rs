@@ -88,7 +88,7 @@ impl OpenInode {
     /// Copies `data` into the write buffer at the file's end offset, if that needs no waiting.
     /// Never blocks. `Ok(None)`: nothing was copied.
     pub(crate) fn try_append(self: &Arc<Self>, data: &[u8]) -> Result<Option<AppendResult>> {
-        if let Some(offset) = crate::journal::call::write_offset_before_crash() {
+        if let Some(offset) = crate::journal::call::resent_syscall_write_offset() {
             return Ok(Some(AppendResult {
                 offset,
                 unsent_segments: UnsentWriteSegments::new(self, Vec::new()),
@@ -137,7 +137,7 @@ impl OpenInode {
         self.drain_write_buffer().await;
         self.commit_size_and_attrs().await?;
         let (opened, epoch) = self
-            .send_grant_op_with_leader_handle(true, deadline, |handle| Op::Append {
+            .send_op_on_open_file_to_leader(true, deadline, |handle| Op::Append {
                 inode: self.id,
                 handle: Some(handle),
             })

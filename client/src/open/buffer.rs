@@ -41,7 +41,7 @@ struct InFlightSegment {
     /// process. The crashed process may already have sent the bytes under this request sequence
     /// number. The new process resends them under the same number, so that the write is applied
     /// only once.
-    request_sequence_from_journal: Option<UnansweredRequestGuard>,
+    restored_request_guard: Option<UnansweredRequestGuard>,
 }
 
 /// A copy of one contiguous range of buffered bytes in the mount's journal, where the bytes survive
@@ -72,11 +72,11 @@ pub(crate) struct WriteBuffer {
     /// Each segment (a contiguous range of buffered bytes) has an increasing id. Segments with an
     /// id up to this value are sent as soon as possible, even if they have not reached
     /// `segment_bytes_max`.
-    force_send_up_to_id: SegmentId,
-    /// Turns off [`Self::mark_first_write_for_eager_send`], which sends a file's first short write
+    last_segment_id_due_for_sending: SegmentId,
+    /// Turns off [`Self::force_send_if_small_first_write`], which sends a file's first short write
     /// to a data node at once. Set for a new file whose bytes may go to the metadata plane instead,
     /// as inline data.
-    is_eager_first_write_disabled: bool,
+    is_first_write_early_send_disabled: bool,
     /// The mount's journal, and the number that identifies this open inode in the journal.
     journal_and_inode_key: Option<(Arc<Journal>, u64)>,
 }
@@ -92,8 +92,8 @@ impl WriteBuffer {
             dirty_by_offset: BTreeMap::new(),
             in_flight_by_offset: BTreeMap::new(),
             next_id: 1,
-            force_send_up_to_id: 0,
-            is_eager_first_write_disabled: false,
+            last_segment_id_due_for_sending: 0,
+            is_first_write_early_send_disabled: false,
         }
     }
 
@@ -279,14 +279,14 @@ impl WriteBuffer {
                 (self.new_id(), copy.payload_slot.read(len as usize)?, Some(copy));
             bytes += data.len();
             if is_in_flight {
-                let (data, request_sequence_from_journal) = (
+                let (data, restored_request_guard) = (
                     Bytes::from(data),
                     request_sequence.map(|s| sequences.restore_unanswered_request(s, None)),
                 );
                 ready.push((request_sequence.is_none(), file_offset, data.clone()));
                 self.in_flight_by_offset.insert(
                     file_offset,
-                    InFlightSegment { id, data, journal_copy: copy, request_sequence_from_journal },
+                    InFlightSegment { id, data, journal_copy: copy, restored_request_guard },
                 );
             } else {
                 self.dirty_by_offset.insert(
@@ -314,7 +314,7 @@ impl WriteBuffer {
             return sequences.allocate();
         };
         let sequence_guard =
-            in_flight.request_sequence_from_journal.take().unwrap_or_else(|| sequences.allocate());
+            in_flight.restored_request_guard.take().unwrap_or_else(|| sequences.allocate());
         if let Some(copy) = &mut in_flight.journal_copy {
             copy.update_record(|saved| {
                 saved.request_sequence = Some(sequence_guard.request_sequence())
@@ -327,10 +327,10 @@ impl WriteBuffer {
     /// [`STREAMING_WRITE_BYTES_MIN`] bytes. Most new files are written in one call. Sending early
     /// overlaps the transfer with the program's chmod and utimes calls before the close. Later
     /// writes are buffered as usual.
-    pub(crate) fn mark_first_write_for_eager_send(&mut self) {
+    pub(crate) fn force_send_if_small_first_write(&mut self) {
         let first = self.next_id == 2
-            && self.force_send_up_to_id == 0
-            && !self.is_eager_first_write_disabled;
+            && self.last_segment_id_due_for_sending == 0
+            && !self.is_first_write_early_send_disabled;
         if first && self.dirty_by_offset.values().all(|d| d.data.len() < STREAMING_WRITE_BYTES_MIN)
         {
             self.force_send_all_segments();
@@ -338,17 +338,17 @@ impl WriteBuffer {
     }
 
     /// Turns off the optimisation that sends a file's first write to a data node at once
-    /// ([`Self::mark_first_write_for_eager_send`]). Used for a new file whose bytes may instead go
+    /// ([`Self::force_send_if_small_first_write`]). Used for a new file whose bytes may instead go
     /// to the metadata plane at the close, as inline data.
-    pub(crate) fn disable_eager_first_write(&mut self) {
-        self.is_eager_first_write_disabled = true;
+    pub(crate) fn disable_early_send_of_first_write(&mut self) {
+        self.is_first_write_early_send_disabled = true;
     }
 
     /// Marks all buffered byte ranges (segments) for sending to the data nodes, even those that
     /// could still grow. Returns the newest segment's id, for [`Self::has_segments_up_to`].
     pub(crate) fn force_send_all_segments(&mut self) -> SegmentId {
-        self.force_send_up_to_id = self.next_id - 1;
-        self.force_send_up_to_id
+        self.last_segment_id_due_for_sending = self.next_id - 1;
+        self.last_segment_id_due_for_sending
     }
 
     /// Marks all buffered data for sending, if any unsent data has been in the buffer since
@@ -372,7 +372,8 @@ impl WriteBuffer {
             .filter(|(start, d)| {
                 let end = **start + d.data.len() as u64;
                 let full = end.is_multiple_of(self.segment_bytes_max);
-                (full || d.id <= self.force_send_up_to_id) && !self.overlaps_in_flight(**start, end)
+                (full || d.id <= self.last_segment_id_due_for_sending)
+                    && !self.overlaps_in_flight(**start, end)
             })
             .map(|(start, _)| *start)
             .collect();
@@ -390,7 +391,7 @@ impl WriteBuffer {
                         id,
                         data: data.clone(),
                         journal_copy: copy,
-                        request_sequence_from_journal: None,
+                        restored_request_guard: None,
                     },
                 );
                 out.push((start, data));
@@ -426,7 +427,7 @@ impl WriteBuffer {
 
     /// Returns the buffer's unsent data as one byte vector that starts at file offset 0. Gaps are
     /// filled with zeros.
-    pub(crate) fn contiguous_bytes(&self) -> Vec<u8> {
+    pub(crate) fn unsent_data_from_offset_zero(&self) -> Vec<u8> {
         let mut all = Vec::with_capacity(self.end_offset() as usize);
         for (start, segment) in &self.dirty_by_offset {
             all.resize(*start as usize, 0);
@@ -641,14 +642,14 @@ mod tests {
     fn only_the_first_short_segment_goes_early() {
         let mut b = WriteBuffer::new(1 << 20, None);
         b.write(0, &[1; 10], Instant::now());
-        b.mark_first_write_for_eager_send();
+        b.force_send_if_small_first_write();
         assert_eq!(b.take_sendable_segments().len(), 1);
         b.write(10, &[2; 10], Instant::now());
-        b.mark_first_write_for_eager_send();
+        b.force_send_if_small_first_write();
         assert!(b.take_sendable_segments().is_empty(), "the second write is collected");
         let mut stream = WriteBuffer::new(1 << 20, None);
         stream.write(0, &[1; STREAMING_WRITE_BYTES_MIN], Instant::now());
-        stream.mark_first_write_for_eager_send();
+        stream.force_send_if_small_first_write();
         assert!(
             stream.take_sendable_segments().is_empty(),
             "a long write is sent in whole segments"
@@ -658,9 +659,9 @@ mod tests {
     #[test]
     fn a_first_write_that_may_become_inline_data_stays_in_the_buffer() {
         let mut b = WriteBuffer::new(1 << 20, None);
-        b.disable_eager_first_write();
+        b.disable_early_send_of_first_write();
         b.write(0, &[1; 10], Instant::now());
-        b.mark_first_write_for_eager_send();
+        b.force_send_if_small_first_write();
         assert!(b.take_sendable_segments().is_empty());
     }
 

@@ -5,10 +5,10 @@ use crate::Result;
 use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
 use crate::connection::change::MutationSendOptions;
-use crate::journal::saved::MutationPurpose;
+use crate::journal::saved::MutationOrigin;
 use crate::journal::sequence::UnansweredRequestGuard;
 use crate::open::inode::OpenInode;
-use crate::open::phase::OpenFileRegistration;
+use crate::open::phase::OpenFileStateAtLeader;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::HandleId;
 use ebb_metaplane_protocol::attr::{FileKind, SetAttr, TimeChange};
@@ -39,14 +39,14 @@ impl OpenInode {
         epoch: u64,
         deadline: ebb_rpc::awake::Instant,
     ) -> (Result<(OpReply, u64)>, UnansweredRequestGuard) {
-        let (cluster, mutation_purpose) = (
+        let (cluster, origin_for_crash_recovery) = (
             &self.fs_state.cluster,
-            MutationPurpose::Commit { inode: self.journal_key, change_count },
+            MutationOrigin::Commit { inode: self.journal_key, change_count },
         );
-        let mut sequence_guard = cluster.allocate_request_sequence(mutation_purpose);
+        let mut sequence_guard = cluster.allocate_request_sequence(origin_for_crash_recovery);
         let how = MutationSendOptions {
-            mutation_purpose,
-            required_session_epoch: Some(epoch),
+            origin_for_crash_recovery,
+            only_in_session_epoch: Some(epoch),
             deadline,
             no_retry_reason: None,
         };
@@ -56,7 +56,7 @@ impl OpenInode {
     /// Records that the metadata plane has applied `done`, which covered the file's first
     /// `change_count` writes and attribute changes.
     fn record_successful_commit(&self, done: &WriteCommitRequest, change_count: u64) {
-        self.clear_committed_changes(done, change_count);
+        self.clear_attr_changes_acked_by_leader(done, change_count);
         let mut state = self.state();
         state.committed_change_count = state.committed_change_count.max(change_count);
     }
@@ -66,14 +66,14 @@ impl OpenInode {
     /// the file reports the error once.
     fn fail_commit_as_stale(&self, commit: &WriteCommitRequest) {
         self.mark_stale();
-        self.clear_committed_changes(commit, u64::MAX);
+        self.clear_attr_changes_acked_by_leader(commit, u64::MAX);
         self.state().record_write_failure(ClientError::Stale);
     }
 
     /// Clears the pending size and attribute changes that the request `done` has reported to the
     /// metadata plane. A value stays pending if it has changed again since `done` was built.
     /// `change_count` is the inode's count of local changes at that time.
-    fn clear_committed_changes(&self, done: &WriteCommitRequest, change_count: u64) {
+    fn clear_attr_changes_acked_by_leader(&self, done: &WriteCommitRequest, change_count: u64) {
         let mut state = self.state();
         // A data node may have acknowledged another write while the size update `done` was in
         // flight. Then keep the newest end offset for the next size update, even if the file has
@@ -134,15 +134,15 @@ impl OpenInode {
             // client would go on holding back attribute changes, such as chmod, after the close.
             !state.is_create_uncommitted && state.committed_change_count >= wanted
         };
-        if covered { Ok(()) } else { self.commit_with_lock_held(deadline).await }
+        if covered { Ok(()) } else { self.commit_size_and_attrs_locked(deadline).await }
     }
 
     /// Like [`Self::commit_size_and_attrs`], for a caller that has locked `commit_lock`.
-    pub(crate) async fn commit_with_lock_held(
+    pub(crate) async fn commit_size_and_attrs_locked(
         self: &Arc<Self>,
         deadline: ebb_rpc::awake::Instant,
     ) -> Result<()> {
-        self.commit_with_op_builder(&|commit, _| Op::Commit(commit), deadline).await
+        self.commit_size_and_attrs_in_custom_op(&|commit, _| Op::Commit(commit), deadline).await
     }
 
     /// Reports the file's pending size and attribute changes to the metadata plane. `op_of` builds
@@ -150,7 +150,7 @@ impl OpenInode {
     /// combine the report with another operation, such as giving the file its name. The caller must
     /// hold `commit_lock`.
     #[boxed]
-    pub(crate) async fn commit_with_op_builder(
+    pub(crate) async fn commit_size_and_attrs_in_custom_op(
         &self,
         op_of: &(dyn Fn(WriteCommitRequest, HandleId) -> Op + Sync),
         deadline: ebb_rpc::awake::Instant,
@@ -165,13 +165,14 @@ impl OpenInode {
         // client's current session. If the session expires meanwhile, the next attempt opens the
         // file again (PROTOCOL §5).
         for _ in 0..3 {
-            let remote = self.get_or_open_leader_handle(true, deadline).await.inspect_err(|e| {
-                if matches!(e, ClientError::Stale) {
-                    self.fail_commit_as_stale(&commit);
-                }
-            })?;
+            let remote =
+                self.get_or_open_server_side_handle(true, deadline).await.inspect_err(|e| {
+                    if matches!(e, ClientError::Stale) {
+                        self.fail_commit_as_stale(&commit);
+                    }
+                })?;
             let op = op_of(commit.clone(), remote.handle);
-            let _own = self.predict_etag_after_commit(&commit);
+            let _own = self.expect_etag_from_write_commit(&commit);
             let (reply, _sequence_guard) = self
                 .send_size_and_attrs_commit(&op, change_count, remote.session_epoch, deadline)
                 .await;
@@ -212,7 +213,7 @@ impl OpenInode {
             if !state.is_write_through {
                 return Ok(());
             }
-            state.change_count_at_last_flush = Some(state.committed_change_count);
+            state.local_change_count_at_s3_flush = Some(state.committed_change_count);
         }
         self.fs_state.cluster.flush_to_s3_and_wait(self.id).await
     }
@@ -233,11 +234,11 @@ impl OpenInode {
             || state
                 .registrations_by_file_handle
                 .values()
-                .all(OpenFileRegistration::is_under_open_lease)
+                .all(OpenFileStateAtLeader::is_opened_under_lease)
         {
             return false;
         }
-        if crate::journal::call::begin_side_effect_unless_interrupted().is_err() {
+        if crate::journal::call::check_interrupt_before_modifying_fs().is_err() {
             return false;
         }
         let fixed = |t: TimeChange| match t {
@@ -271,7 +272,7 @@ impl OpenInode {
     /// Waits for a running request that may carry this file's earlier, deferred attribute changes
     /// to the metadata plane. Without this wait, a newer attribute change could arrive first, and
     /// be overwritten by the older values.
-    pub(crate) async fn wait_for_deferred_attrs(&self) -> Result<()> {
+    pub(crate) async fn wait_for_attr_commit_in_flight(&self) -> Result<()> {
         if self.state().has_uncommitted_changes() {
             drop(
                 lock_with_deadline(&self.commit_lock, self.fs_state.cluster.new_call_deadline())
@@ -293,7 +294,7 @@ impl OpenInode {
         if let Ok((OpReply::Attr(attr), _)) = &result {
             self.record_truncate(attr);
         }
-        self.unblock_writes();
+        self.resume_writes_after_truncate();
         result.map(|_| ())
     }
 
@@ -303,7 +304,7 @@ impl OpenInode {
     pub(crate) fn record_truncate(&self, attr: &ebb_metaplane_protocol::Attr) {
         let mut state = self.state();
         state.uncommitted_end_offsets.clear();
-        state.change_count_at_last_flush = None;
+        state.local_change_count_at_s3_flush = None;
         // The truncate is later than any write whose times the client has not yet reported. So the
         // truncate's mtime and ctime replace those pending times.
         (state.uncommitted_mtime, state.uncommitted_ctime) = (None, None);
@@ -315,8 +316,8 @@ impl OpenInode {
         self.fs_state.read_budget.release(freed as usize);
     }
 
-    /// Makes writes wait until [`Self::unblock_writes`]. If another truncate runs, waits for its
-    /// end first.
+    /// Makes writes wait until [`Self::resume_writes_after_truncate`]. If another truncate runs,
+    /// waits for its end first.
     pub(crate) async fn block_writes(&self) {
         loop {
             let changed = self.write_or_truncate_finished.notified();
@@ -333,7 +334,7 @@ impl OpenInode {
         }
     }
 
-    pub(crate) fn unblock_writes(&self) {
+    pub(crate) fn resume_writes_after_truncate(&self) {
         self.state().is_truncating = false;
         self.write_or_truncate_finished.notify_waiters();
     }

@@ -4,8 +4,8 @@
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
-use crate::open::inode::{LeaderFileHandle, OpenInode};
-use crate::open::phase::OpenFileRegistration;
+use crate::open::inode::{OpenInode, ServerSideFileHandle};
+use crate::open::phase::OpenFileStateAtLeader;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{AccessGrantMode, FileAccessGrant, HandleId, SignedGrant};
 use ebb_metaplane_protocol::op::{OpenFileReply, OpenMode};
@@ -33,7 +33,7 @@ impl CachedAccessGrant {
 
     /// Whether the grant allows a write up to the end offset `write_end`. For `None`, whether it
     /// allows a read, which every grant does.
-    pub(crate) fn allows_access(&self, write_end: Option<u64>) -> bool {
+    pub(crate) fn allows_read_or_write_up_to(&self, write_end: Option<u64>) -> bool {
         match write_end {
             None => true,
             Some(end) => {
@@ -77,7 +77,7 @@ impl OpenInode {
         refused: Option<&Arc<CachedAccessGrant>>,
         deadline: Instant,
     ) -> Result<Arc<CachedAccessGrant>> {
-        let _guard = lock_with_deadline(&self.grant_request_lock, deadline).await?;
+        let _guard = lock_with_deadline(&self.access_grant_renewal_lock, deadline).await?;
         if let Some(grant) = self.usable_cached_grant(write_end, refused)? {
             return Ok(grant);
         }
@@ -85,16 +85,15 @@ impl OpenInode {
         // The metadata leader issues a signed access grant only for a file that is open there. So
         // open the file at the leader if necessary. The reply to that open includes a grant, which
         // may save the request below.
-        self.get_or_open_leader_handle(write, deadline).await?;
+        self.get_or_open_server_side_handle(write, deadline).await?;
         if let Some(grant) = self.usable_cached_grant(write_end, refused)? {
             return Ok(grant);
         }
         let regrant =
             |handle| Op::Regrant { handle, write, write_end: write_end.unwrap_or_default() };
-        let (opened, epoch) =
-            self.send_grant_op_with_leader_handle(write, deadline, regrant).await?;
+        let (opened, epoch) = self.send_op_on_open_file_to_leader(write, deadline, regrant).await?;
         let grant = self.apply_open_reply(&opened, epoch)?;
-        if !grant.allows_access(write_end) {
+        if !grant.allows_read_or_write_up_to(write_end) {
             return Err(ClientError::Metadata(
                 "the metadata plane returned a grant with fewer rights than requested".into(),
             ));
@@ -106,7 +105,7 @@ impl OpenInode {
     /// signed access grant. `op` builds the operation for the given handle. Retries in a new
     /// session if the session expires. Returns the reply, and the epoch number that identifies the
     /// session that was used.
-    pub(crate) async fn send_grant_op_with_leader_handle(
+    pub(crate) async fn send_op_on_open_file_to_leader(
         &self,
         write: bool,
         deadline: Instant,
@@ -115,7 +114,7 @@ impl OpenInode {
         // If the session expires during an attempt, the next attempt opens a handle in the new
         // session. Three attempts are enough for that.
         for _ in 0..3 {
-            let remote = self.get_or_open_leader_handle(write, deadline).await?;
+            let remote = self.get_or_open_server_side_handle(write, deadline).await?;
             let op = op(remote.handle);
             match self
                 .fs_state
@@ -142,12 +141,12 @@ impl OpenInode {
     /// Returns whether this client no longer has the handle `remote`, because it was released while
     /// a request that used it was in flight. An error from that request then doesn't mean that the
     /// file is gone.
-    fn is_handle_released(&self, remote: &LeaderFileHandle) -> bool {
+    fn is_handle_released(&self, remote: &ServerSideFileHandle) -> bool {
         let state = self.state();
         let mut handles = state
             .registrations_by_file_handle
             .values()
-            .filter_map(OpenFileRegistration::leader_handle);
+            .filter_map(OpenFileStateAtLeader::server_side_handle);
         !handles.any(|r| r.handle == remote.handle && r.session_epoch == remote.session_epoch)
     }
 
@@ -171,7 +170,7 @@ impl OpenInode {
             .as_ref()
             .filter(|g| {
                 g.session_epoch == epoch
-                    && g.allows_access(write_end)
+                    && g.allows_read_or_write_up_to(write_end)
                     && !refused.is_some_and(|b| Arc::ptr_eq(b, g))
             })
             .cloned())
@@ -181,11 +180,11 @@ impl OpenInode {
     /// session. Opens a new handle if there is none, for example after the session has expired.
     /// Fails with ESTALE if the file's S3 object was replaced since the file was opened (PROTOCOL
     /// §5).
-    pub(crate) async fn get_or_open_leader_handle(
+    pub(crate) async fn get_or_open_server_side_handle(
         &self,
         write: bool,
         deadline: Instant,
-    ) -> Result<LeaderFileHandle> {
+    ) -> Result<ServerSideFileHandle> {
         let (_, epoch) = self.fs_state.cluster.session.id_and_epoch();
         self.fail_if_file_locks_lost(epoch)?;
         let old = {
@@ -193,7 +192,7 @@ impl OpenInode {
             let handles = state
                 .registrations_by_file_handle
                 .values()
-                .filter_map(OpenFileRegistration::leader_handle);
+                .filter_map(OpenFileStateAtLeader::server_side_handle);
             // Prefer a handle that is open for writing. The leader delays a file's flush to S3
             // while a handle that got permission to write is open (R107). A reader's handle may
             // stay open long after the writer has closed the file.
@@ -206,7 +205,7 @@ impl OpenInode {
         };
         let Some(file_handle) = old else { return Err(ClientError::BadHandle) };
         let remote =
-            self.open_new_leader_handle(write, deadline).await?.ok_or(ClientError::Stale)?;
+            self.open_new_server_side_handle(write, deadline).await?.ok_or(ClientError::Stale)?;
         let old = {
             let mut state = self.state();
             // `remote` is the leader's new handle for this file. Assign it to one of the local
@@ -221,11 +220,11 @@ impl OpenInode {
             owner.and_then(|owner| {
                 state
                     .registrations_by_file_handle
-                    .insert(owner, OpenFileRegistration::Handle(remote))
+                    .insert(owner, OpenFileStateAtLeader::Handle(remote))
             })
         };
         let Some(old) = old else {
-            self.fs_state.release_handle_or_lease(self.id, OpenFileRegistration::Handle(remote));
+            self.fs_state.release_handle_or_lease(self.id, OpenFileStateAtLeader::Handle(remote));
             return Err(ClientError::BadHandle);
         };
         self.fs_state.release_handle_or_lease(self.id, old);
@@ -235,11 +234,11 @@ impl OpenInode {
     /// Opens another handle of this file. `None`: the file no longer exists or its S3 object was
     /// replaced, and the inode is marked as stale.
     #[boxed]
-    pub(crate) async fn open_new_leader_handle(
+    pub(crate) async fn open_new_server_side_handle(
         &self,
         is_open_for_write: bool,
         deadline: Instant,
-    ) -> Result<Option<LeaderFileHandle>> {
+    ) -> Result<Option<ServerSideFileHandle>> {
         let open = OpenMode { write: is_open_for_write, truncate: false };
         let op = Op::Open { inode: self.id, open };
         let (opened, epoch) =
@@ -253,7 +252,7 @@ impl OpenInode {
                 Err(e) => return Err(e),
             };
         let remote =
-            LeaderFileHandle { handle: opened.handle, session_epoch: epoch, is_open_for_write };
+            ServerSideFileHandle { handle: opened.handle, session_epoch: epoch, is_open_for_write };
         match self.apply_open_reply(&opened, epoch) {
             Ok(_) => Ok(Some(remote)),
             Err(ClientError::Stale) => {

@@ -8,9 +8,9 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::delegated::QueueChangeOutcome;
-use crate::journal::call::run_interruptible_if_no_side_effect;
+use crate::journal::call::run_cancel_safe_interruptible;
 use crate::open::inode::{InodeState, OpenInode};
-use crate::open::phase::OpenFileRegistration;
+use crate::open::phase::OpenFileStateAtLeader;
 use ebb_dataplane_protocol::InlineData;
 use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
 
@@ -20,11 +20,11 @@ impl InodeState {
     /// - this client has no more than one `FileHandle` for the file;
     /// - the file is not open at the leader, and has no signed access grant;
     /// - no truncate is running, and the inode isn't stale.
-    pub(crate) fn are_opens_unknown_to_leader(&self) -> bool {
+    pub(crate) fn is_open_only_locally(&self) -> bool {
         let is_unknown = self
             .registrations_by_file_handle
             .values()
-            .all(OpenFileRegistration::is_unknown_to_leader);
+            .all(OpenFileStateAtLeader::is_unknown_to_leader);
         is_unknown
             && self.open_file_count <= 1
             && self.access_grant.is_none()
@@ -36,8 +36,8 @@ impl InodeState {
     /// a data node. The file must be small, and none of its bytes may have been sent yet. Also, the
     /// client must have created it in a delegated directory, without asking the leader.
     pub(crate) fn can_inline(&self) -> bool {
-        self.registrations_by_file_handle.values().any(OpenFileRegistration::awaits_inline_data)
-            && self.are_opens_unknown_to_leader()
+        self.registrations_by_file_handle.values().any(OpenFileStateAtLeader::awaits_inline_data)
+            && self.is_open_only_locally()
             && self.write_failure_count == 0
             && self.buffer.has_nothing_in_flight()
             && self.size() <= InlineData::BYTES_MAX as u64
@@ -50,14 +50,14 @@ impl OpenInode {
     /// made durable, records a write failure, which each handle reports once.
     pub(crate) async fn sync_inline_data(&self) -> Result<()> {
         let cluster = &self.fs_state.cluster;
-        let synced = run_interruptible_if_no_side_effect(
-            cluster.sync_queued_changes(cluster.new_call_deadline()),
-        )
-        .await;
+        let synced =
+            run_cancel_safe_interruptible(cluster.sync_queued_changes(cluster.new_call_deadline()))
+                .await;
         let (queue, mut state) = (cluster.lock_change_queue(), self.state());
-        let is_lost =
-            |batch: &mut u64| queue.lost_batch_numbers.as_ref().is_some_and(|l| l.contains(batch));
-        if state.inline_data_change_batch_number.take_if(is_lost).is_some() {
+        let is_lost = |batch: &mut u64| {
+            queue.failed_change_batch_numbers.as_ref().is_some_and(|l| l.contains(batch))
+        };
+        if state.batch_number_carrying_content.take_if(is_lost).is_some() {
             state.record_write_failure(ClientError::UnsyncedLost);
         }
         synced
@@ -70,7 +70,7 @@ impl OpenInode {
     /// `is_last_close` says that the file has no other descriptor. Before the last close, an empty
     /// file's content is not queued, so that a later close can still queue it. A shell, for
     /// example, closes one descriptor before it writes through another.
-    pub(crate) async fn try_queue_content_as_inline_data(
+    pub(crate) async fn try_queue_small_file_for_leader(
         &self,
         is_last_close: bool,
     ) -> Result<bool> {
@@ -89,7 +89,7 @@ impl OpenInode {
                 return QueueChangeOutcome::SendToLeader;
             }
             let has_data = is_last_close || !state.buffer.is_empty();
-            let data = || has_data.then(|| InlineData(state.buffer.contiguous_bytes()));
+            let data = || has_data.then(|| InlineData(state.buffer.unsent_data_from_offset_zero()));
             let decided = core.try_queue_inline_data(
                 self.id,
                 DelegatedInodeAttrs::from(&state.effective_attr()),
@@ -104,13 +104,13 @@ impl OpenInode {
                 // queued, a later close may queue the content. The loop changes at most one entry,
                 // because `can_inline` requires that the file has a single open.
                 for registration in state.registrations_by_file_handle.values_mut() {
-                    if let OpenFileRegistration::Queued { awaits_inline_data } = registration {
+                    if let OpenFileStateAtLeader::Queued { awaits_inline_data } = registration {
                         *awaits_inline_data = !has_data;
                     }
                 }
-                state.inline_data_change_batch_number =
+                state.batch_number_carrying_content =
                     Some(core.batch_queue.last_created_batch_number());
-                state.set_attr_after_queued_change(attr);
+                state.set_attr_and_clear_pending_changes(attr);
             }
             decided
         });

@@ -14,7 +14,7 @@ use crate::known::contents::CachedFileContent;
 use crate::open::append::AppendLock;
 use crate::open::buffer::WriteBuffer;
 use crate::open::grant::CachedAccessGrant;
-use crate::open::phase::OpenFileRegistration;
+use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::readahead::ReadaheadBlockCache;
 use crate::open::refresh::OpenFileRefreshState;
 use crate::open::shared::FileSystemState;
@@ -33,7 +33,7 @@ use tokio::sync::Notify;
 /// The handle under which the metadata plane knows an open file. It is valid only in the session
 /// that opened it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LeaderFileHandle {
+pub(crate) struct ServerSideFileHandle {
     pub(crate) handle: HandleId,
     /// The epoch of the client's session in which the handle was opened.
     pub(crate) session_epoch: u64,
@@ -42,14 +42,14 @@ pub(crate) struct LeaderFileHandle {
 }
 
 /// Maximum number of unanswered write(2) calls that the mount's journal records for one file, in
-/// [`InodeState::write_syscall_ids_and_offsets`]. The limit keeps the inode's journal record within
+/// [`InodeState::unanswered_write_syscalls`]. The limit keeps the inode's journal record within
 /// its fixed size.
 ///
 /// Beyond this, the oldest call is forgotten. After a crash of the mount's server, that write may
 /// be applied twice, which is harmless at a fixed offset. It would harm an append. But an append is
 /// never forgotten, because the kernel sends no other write to the file until the append is
 /// answered.
-const JOURNALED_WRITE_SYSCALLS_MAX: usize = 32;
+const JOURNALED_WRITE_CALLS_PER_FILE_MAX: usize = 32;
 
 /// A shared future for the bytes of one readahead block, which may still be in flight.
 pub(crate) type ReadaheadFuture = SharedFuture<BoxFuture<'static, Result<Bytes>>>;
@@ -67,7 +67,7 @@ pub(crate) struct OpenInode {
     pub(crate) write_or_truncate_finished: Notify,
     /// Held while a task asks the leader for a signed access grant to this file, so that only one
     /// such request is in flight.
-    pub(crate) grant_request_lock: tokio::sync::Mutex<()>,
+    pub(crate) access_grant_renewal_lock: tokio::sync::Mutex<()>,
     /// Held while the file's new size and attributes are reported to the metadata plane, so that
     /// only one such request runs at a time.
     pub(crate) commit_lock: tokio::sync::Mutex<()>,
@@ -94,7 +94,7 @@ pub(crate) struct InodeState {
     pub(crate) session_epoch_of_file_locks: Option<u64>,
     /// How the metadata leader knows of each open of this inode: by a handle in its log, a lease or
     /// a delegation. The key is the number of the client's own `FileHandle`.
-    pub(crate) registrations_by_file_handle: BTreeMap<u64, OpenFileRegistration>,
+    pub(crate) registrations_by_file_handle: BTreeMap<u64, OpenFileStateAtLeader>,
     /// Number of `FileHandle`s through which this client has the inode open.
     pub(crate) open_file_count: usize,
     pub(crate) access_grant: Option<Arc<CachedAccessGrant>>,
@@ -106,12 +106,12 @@ pub(crate) struct InodeState {
     /// delegated to it. The delegation table lists such a file as open, and the close uses this
     /// field to remove the file from that list. So the field stays set even after the file was
     /// opened at the leader.
-    pub(crate) delegated_parent_dir: Option<InodeId>,
+    pub(crate) delegated_dir_of_local_create: Option<InodeId>,
     /// Set if this small new file's bytes were queued for the metadata plane: the number of the
     /// batch of queued changes that has them. An fsync uses the number to check whether that batch
     /// was lost. Every fsync must check that, so the field stays set even after the file was opened
     /// at the leader.
-    pub(crate) inline_data_change_batch_number: Option<u64>,
+    pub(crate) batch_number_carrying_content: Option<u64>,
     pub(crate) buffer: WriteBuffer,
     /// The end offsets of acknowledged writes that the client must still report to the metadata
     /// plane, which derives the file's size from them. Each flush to S3 begins a new write
@@ -158,7 +158,7 @@ pub(crate) struct InodeState {
     /// For a write-through file: the value of `committed_change_count` when this client last asked
     /// for a flush to S3. If the file has not changed since, the close needs no further flush.
     /// `None` after a truncate.
-    pub(crate) change_count_at_last_flush: Option<u64>,
+    pub(crate) local_change_count_at_s3_flush: Option<u64>,
     /// Whether a truncate of this file is running. Writes wait until it has ended.
     pub(crate) is_truncating: bool,
     /// The blocks that were read ahead, or are being read ahead.
@@ -168,7 +168,7 @@ pub(crate) struct InodeState {
     ///
     /// The list is saved in the mount's journal. After a crash of the mount's server, the kernel
     /// resends unanswered calls. The list keeps their data from being written twice.
-    pub(crate) write_syscall_ids_and_offsets: Vec<(Weak<Syscall>, u64, u64)>,
+    pub(crate) unanswered_write_syscalls: Vec<(Weak<Syscall>, u64, u64)>,
     /// The mount's journal, and the number that identifies this open inode in the journal.
     journal_and_inode_key: Option<(Arc<Journal>, u64)>,
     /// The inode's record in the journal, as it was last written.
@@ -221,7 +221,7 @@ impl OpenInode {
             fs_state,
             state: Mutex::new(state),
             write_or_truncate_finished: Notify::new(),
-            grant_request_lock: tokio::sync::Mutex::default(),
+            access_grant_renewal_lock: tokio::sync::Mutex::default(),
             commit_lock: tokio::sync::Mutex::default(),
             user_write_budget: OnceLock::new(),
         }
@@ -267,8 +267,8 @@ impl InodeState {
             open_file_count: 0,
             access_grant: None,
             is_stale: false,
-            delegated_parent_dir: None,
-            inline_data_change_batch_number: None,
+            delegated_dir_of_local_create: None,
+            batch_number_carrying_content: None,
             buffer: WriteBuffer::new(segment_bytes, journal_and_inode_key.clone()),
             uncommitted_end_offsets: BTreeMap::new(),
             uncommitted_mtime: None,
@@ -285,11 +285,11 @@ impl InodeState {
             last_write_error: None,
             last_no_space_at: None,
             is_write_through: false,
-            change_count_at_last_flush: None,
+            local_change_count_at_s3_flush: None,
             write_failure_count: 0,
             is_truncating: false,
             readahead_blocks: ReadaheadBlockCache::default(),
-            write_syscall_ids_and_offsets: Vec::new(),
+            unanswered_write_syscalls: Vec::new(),
             journal_and_inode_key,
             journal_record: None,
             attr,
@@ -304,7 +304,7 @@ impl InodeState {
             journal_key: *number,
             write_buffer_end_offset: self.buffer.end_offset(),
             write_offsets_by_syscall_id: self
-                .write_syscall_ids_and_offsets
+                .unanswered_write_syscalls
                 .iter()
                 .map(|(_, call, offset)| (*call, *offset))
                 .collect(),
@@ -344,11 +344,11 @@ impl InodeState {
     /// keeps that server from writing the data again.
     pub(crate) fn record_write_syscall(&mut self, offset: u64) {
         if let Some(call) = self.journal_and_inode_key.as_ref().and_then(|_| Syscall::current()) {
-            self.write_syscall_ids_and_offsets.retain(|(call, ..)| call.strong_count() > 0);
-            if self.write_syscall_ids_and_offsets.len() >= JOURNALED_WRITE_SYSCALLS_MAX {
-                self.write_syscall_ids_and_offsets.remove(0);
+            self.unanswered_write_syscalls.retain(|(call, ..)| call.strong_count() > 0);
+            if self.unanswered_write_syscalls.len() >= JOURNALED_WRITE_CALLS_PER_FILE_MAX {
+                self.unanswered_write_syscalls.remove(0);
             }
-            self.write_syscall_ids_and_offsets.push((Arc::downgrade(&call), call.id(), offset));
+            self.unanswered_write_syscalls.push((Arc::downgrade(&call), call.id(), offset));
         }
     }
 
@@ -384,7 +384,7 @@ impl InodeState {
     /// Stores the attributes that result from a change which the client has queued in a delegated
     /// directory. Also clears the inode's pending times and attribute changes. They are part of the
     /// queued change, and needn't be reported separately.
-    pub(crate) fn set_attr_after_queued_change(&mut self, attr: &Attr) {
+    pub(crate) fn set_attr_and_clear_pending_changes(&mut self, attr: &Attr) {
         (self.attr, self.attr_fetched_at, self.is_create_uncommitted) =
             (attr.clone(), Instant::now(), false);
         (

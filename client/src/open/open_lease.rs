@@ -10,10 +10,10 @@
 
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
-use crate::known::leased::{OpenFileLease, RESTORED_OPEN_DUMMY_LEASE};
+use crate::known::leased::{OpenFileLease, PLACEHOLDER_LEASE_AFTER_CRASH};
 use crate::open::file::OpenFile;
 use crate::open::inode::OpenInode;
-use crate::open::phase::OpenFileRegistration;
+use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::shared::FileSystemState;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::lease::shard_of_lease_or_cache_epoch;
@@ -35,12 +35,12 @@ impl FileSystemState {
     pub(crate) fn release_handle_or_lease(
         self: &Arc<Self>,
         inode: InodeId,
-        registration: OpenFileRegistration,
+        registration: OpenFileStateAtLeader,
     ) {
         match registration {
-            OpenFileRegistration::Queued { .. } | OpenFileRegistration::Restored => {}
-            OpenFileRegistration::Handle(remote) => self.queue_handle_release(remote),
-            OpenFileRegistration::Leased(_) => {
+            OpenFileStateAtLeader::Queued { .. } | OpenFileStateAtLeader::Restored => {}
+            OpenFileStateAtLeader::Handle(remote) => self.queue_handle_release(remote),
+            OpenFileStateAtLeader::Leased(_) => {
                 self.cluster.metadata_cache.release_open_lease(inode)
             }
         }
@@ -48,7 +48,7 @@ impl FileSystemState {
 
     /// Returns the files that are open under a lease, filtered by `matches`, which gets each file's
     /// inode and lease.
-    fn leased_open_files_matching(
+    fn filter_files_open_under_lease(
         &self,
         matches: impl Fn(InodeId, &OpenFileLease) -> bool,
     ) -> Vec<Arc<OpenFile>> {
@@ -58,7 +58,7 @@ impl FileSystemState {
             .registrations_by_file_handle
             .get(&file.id)
         {
-            Some(OpenFileRegistration::Leased(open_lease)) => matches(file.inode.id, open_lease),
+            Some(OpenFileStateAtLeader::Leased(open_lease)) => matches(file.inode.id, open_lease),
             _ => false,
         };
         self.open_files_by_handle().values().filter(has).cloned().collect()
@@ -71,7 +71,7 @@ impl FileSystemState {
     /// - leases that one metadata shard granted before its leader changed or the client's cache was
     ///   reset. `cache_epoch` identifies that shard and the current cache;
     /// - leases of the mount's previous server process.
-    pub(crate) async fn return_open_leases(
+    pub(crate) async fn replace_leases_with_server_handles(
         self: &Arc<Self>,
         recalled: &HashSet<InodeId>,
         cache_epoch: u64,
@@ -79,14 +79,14 @@ impl FileSystemState {
         let is_old = |of: u64| {
             of != cache_epoch
                 && shard_of_lease_or_cache_epoch(of) == shard_of_lease_or_cache_epoch(cache_epoch)
-                || of == RESTORED_OPEN_DUMMY_LEASE.cache_epoch
+                || of == PLACEHOLDER_LEASE_AFTER_CRASH.cache_epoch
         };
         let matches = |inode: InodeId, open_lease: &OpenFileLease| {
             is_old(open_lease.lease.cache_epoch) || recalled.contains(&inode)
         };
         let deadline = self.cluster.new_call_deadline();
-        for file in self.leased_open_files_matching(matches) {
-            file.inode.acquire_leader_handle(file.id, deadline).await?;
+        for file in self.filter_files_open_under_lease(matches) {
+            file.inode.ensure_open_has_server_handle(file.id, deadline).await?;
         }
         Ok(())
     }
@@ -104,12 +104,12 @@ impl OpenInode {
             state
                 .registrations_by_file_handle
                 .iter()
-                .filter(|h| h.1.lacks_leader_handle())
+                .filter(|h| h.1.lacks_server_side_handle())
                 .map(|h| *h.0)
                 .collect()
         };
         for file_handle in without_handle {
-            self.acquire_leader_handle(file_handle, deadline).await?;
+            self.ensure_open_has_server_handle(file_handle, deadline).await?;
         }
         Ok(())
     }
@@ -117,29 +117,29 @@ impl OpenInode {
     /// Registers the local open `file_handle` in the metadata leader's Raft log. Does nothing if
     /// that open is already registered there. If the file no longer exists, later calls on the
     /// inode fail with ESTALE.
-    async fn acquire_leader_handle(
+    async fn ensure_open_has_server_handle(
         &self,
         file_handle: u64,
         deadline: ebb_rpc::awake::Instant,
     ) -> Result<()> {
-        // If the leader doesn't know of this open yet, don't wait for `grant_request_lock`, which a
-        // write may hold for a long time. The directory's delegation can't be given back until the
-        // leader knows of the open, and other clients may be waiting for that.
+        // If the leader doesn't know of this open yet, don't wait for `access_grant_renewal_lock`,
+        // which a write may hold for a long time. The directory's delegation can't be given back
+        // until the leader knows of the open, and other clients may be waiting for that.
         let is_local = self
             .state()
             .registrations_by_file_handle
             .get(&file_handle)
-            .is_some_and(OpenFileRegistration::is_unknown_to_leader);
+            .is_some_and(OpenFileStateAtLeader::is_unknown_to_leader);
         let _guard = if is_local {
             None
         } else {
-            Some(lock_with_deadline(&self.grant_request_lock, deadline).await?)
+            Some(lock_with_deadline(&self.access_grant_renewal_lock, deadline).await?)
         };
         let needs_handle = || {
             self.state()
                 .registrations_by_file_handle
                 .get(&file_handle)
-                .is_some_and(OpenFileRegistration::lacks_leader_handle)
+                .is_some_and(OpenFileStateAtLeader::lacks_server_side_handle)
         };
         if !needs_handle() {
             return Ok(());
@@ -147,20 +147,22 @@ impl OpenInode {
         let opened = if self.state().is_stale {
             None
         } else {
-            self.open_new_leader_handle(false, deadline).await?
+            self.open_new_server_side_handle(false, deadline).await?
         };
         let ended = {
             let mut state = self.state();
             match (state.registrations_by_file_handle.get(&file_handle), &opened) {
-                (Some(registration), Some(remote)) if registration.lacks_leader_handle() => state
-                    .registrations_by_file_handle
-                    .insert(file_handle, OpenFileRegistration::Handle(*remote)),
-                (Some(OpenFileRegistration::Leased(_)), None) => {
+                (Some(registration), Some(remote)) if registration.lacks_server_side_handle() => {
+                    state
+                        .registrations_by_file_handle
+                        .insert(file_handle, OpenFileStateAtLeader::Handle(*remote))
+                }
+                (Some(OpenFileStateAtLeader::Leased(_)), None) => {
                     state.registrations_by_file_handle.remove(&file_handle)
                 }
                 // While the request to the leader was in flight, the file was closed or got another
                 // handle. So release the handle that the request has just opened.
-                (_, Some(remote)) => Some(OpenFileRegistration::Handle(*remote)),
+                (_, Some(remote)) => Some(OpenFileStateAtLeader::Handle(*remote)),
                 (_, None) => None,
             }
         };

@@ -22,13 +22,13 @@
 //! shared by all opens of an inode, and so are kept elsewhere.
 
 use crate::known::leased::OpenFileLease;
-use crate::open::inode::LeaderFileHandle;
+use crate::open::inode::ServerSideFileHandle;
 
 /// How one open of a file is registered at the metadata leader, so that an unlink doesn't delete
 /// the file while it is open. The open is covered by the parent directory's delegation, by a lease
 /// in the leader's memory, or by a handle in the Raft log. Nothing covers a `Restored` open.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum OpenFileRegistration {
+pub(crate) enum OpenFileStateAtLeader {
     /// The client has created the file by itself, in a directory that is delegated to it. The
     /// leader doesn't know of the open, but no other client can delete the file while the
     /// delegation lasts.
@@ -44,7 +44,7 @@ pub(crate) enum OpenFileRegistration {
     /// The open is recorded in the metadata plane's Raft log, and the leader has returned this
     /// handle for it. If the handle's session has expired, the client opens a new handle at the
     /// next use.
-    Handle(LeaderFileHandle),
+    Handle(ServerSideFileHandle),
     /// The mount's server process has crashed, and its successor has restored this open file from
     /// the journal. But the leader no longer knows that the file is open: the old session has
     /// expired, or the file is gone. Until the client opens the file at the leader again, nothing
@@ -52,21 +52,21 @@ pub(crate) enum OpenFileRegistration {
     Restored,
 }
 
-impl OpenFileRegistration {
+impl OpenFileStateAtLeader {
     /// Returns the metadata leader's handle for this open, if there is one. The handle may be
     /// invalid, if the session that opened it has expired.
-    pub(crate) fn leader_handle(&self) -> Option<LeaderFileHandle> {
+    pub(crate) fn server_side_handle(&self) -> Option<ServerSideFileHandle> {
         match self {
             Self::Handle(handle) => Some(*handle),
             Self::Queued { .. } | Self::Leased(_) | Self::Restored => None,
         }
     }
 
-    pub(crate) fn lacks_leader_handle(&self) -> bool {
-        self.leader_handle().is_none()
+    pub(crate) fn lacks_server_side_handle(&self) -> bool {
+        self.server_side_handle().is_none()
     }
 
-    pub(crate) fn is_under_open_lease(&self) -> bool {
+    pub(crate) fn is_opened_under_lease(&self) -> bool {
         matches!(self, Self::Leased(_))
     }
 

@@ -11,7 +11,8 @@ use crate::connection::pool::DataNodeCoreAddress;
 use crate::known::contents::ContentFetchGuard;
 use crate::open::grant::CachedAccessGrant;
 use crate::open::transfer::{
-    SMALL_READ_CONNECTION_INDEX, data_request_context, send_request_with_grant, verify_read_reply,
+    SMALL_READ_CONNECTION_INDEX, build_data_request_context, send_request_with_access_grant,
+    verify_read_reply,
 };
 use bytes::Bytes;
 use ebb_dataplane_protocol::header::FLAG_CACHE_MISS;
@@ -83,7 +84,7 @@ fn plan_prefetch(
         map.pg_of(inode, chunk).filter(|_| map.version >= grant.decoded_grant.min_map_version)?;
     let length_in_chunk = file.attr.size as u32;
     let header = Header { pg, inode, chunk, length_in_chunk, ..Header::request(Opcode::Read, 0) };
-    let body = Bytes::copy_from_slice(&data_request_context(&grant, map, entry).encode());
+    let body = Bytes::copy_from_slice(&build_data_request_context(&grant, map, entry).encode());
     let request = Frame::new(header, body, Bytes::new());
     Some((entry.primary()?, SmallFilePrefetch { access_grant: grant, request, cache_entry_guard }))
 }
@@ -108,7 +109,7 @@ async fn prefetch_from_core(
     let read = async |SmallFilePrefetch { access_grant, request, mut cache_entry_guard }| {
         let length = u64::from(request.header.length_in_chunk);
         let (status, reply, _) =
-            send_request_with_grant(&link, &access_grant, request).await.ok()?;
+            send_request_with_access_grant(&link, &access_grant, request).await.ok()?;
         let bytes =
             verify_read_reply(&reply, 0, length).ok().filter(|_| status == ReplyStatus::Ok)?;
         // The bytes are copied, so that the cache doesn't pin the reply's larger buffer: the reply

@@ -55,7 +55,7 @@ impl OpenInode {
         offset: u64,
         len: u64,
     ) -> Result<Bytes> {
-        self.fs_state.file_opens_since_any_read.store(0, Relaxed);
+        self.fs_state.open_count_since_last_read.store(0, Relaxed);
         if let Some(content) = self.current_cached_content() {
             let size = content.file_attr.size;
             let (start, end) = (offset.min(size), offset.saturating_add(len).min(size));
@@ -90,7 +90,7 @@ impl OpenInode {
             let hint_flags = detector.read_hint_flags();
             drop(detector);
             let parts = match ahead {
-                0 => plan_read_requests_by_chunk(offset, end, hint_flags),
+                0 => split_read_at_chunk_boundaries(offset, end, hint_flags),
                 ahead => self.plan_read_with_readahead(&mut state, offset, end, ahead, hint_flags),
             };
             (overlay, parts, offset, end)
@@ -248,7 +248,11 @@ impl OpenInode {
 }
 
 /// Splits the byte range `offset..end` into one read request for each chunk that it touches.
-fn plan_read_requests_by_chunk(offset: u64, end: u64, hint_flags: u16) -> Vec<ReadSegmentSource> {
+fn split_read_at_chunk_boundaries(
+    offset: u64,
+    end: u64,
+    hint_flags: u16,
+) -> Vec<ReadSegmentSource> {
     let mut parts = Vec::new();
     let mut start = offset;
     while start < end {
@@ -268,7 +272,7 @@ mod tests {
         let chunk = u64::from(CHUNK_BYTES);
         for (a, b) in [(0, 1), (0, chunk), (chunk - 1, chunk + 1), (5, 3 * chunk + 7)] {
             let mut at = a;
-            for part in plan_read_requests_by_chunk(a, b, 0) {
+            for part in split_read_at_chunk_boundaries(a, b, 0) {
                 let ReadSegmentSource::Request { start, end, .. } = part else { panic!("asked") };
                 assert_eq!(start, at);
                 assert_eq!(start / chunk, (end - 1) / chunk);

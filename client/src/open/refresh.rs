@@ -24,11 +24,11 @@ use tokio::sync::Semaphore;
 const CONCURRENT_FILE_REFRESHES_MAX: usize = 16;
 /// Timeout of each request with which the client checks an open file for changes by other clients.
 /// It keeps one slow file from holding up the checks of other files.
-const REFRESH_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const REMOTE_CHANGE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the invalidation of a file's cached pages waits for a read of the file's last byte.
 /// That byte is needed when another client has made the file longer: storing it in the page cache
 /// makes the kernel raise the file's size.
-const LAST_BYTE_READ_WAIT_MAX: Duration = Duration::from_millis(100);
+const INVALIDATION_DELAY_FOR_GROWTH_MAX: Duration = Duration::from_millis(100);
 /// Interval at which the client polls the leader for changes of an open file on which it has no
 /// lease. With a lease no polling is needed, because the leader announces a change by recalling the
 /// lease.
@@ -36,7 +36,7 @@ const UNLEASED_ATTR_POLL_INTERVAL: Duration = Duration::from_millis(750);
 /// The longest time that a restart of the mount's server is assumed to take. Another client may
 /// change a file unnoticed during the restart. So the new server drops the kernel's cached pages of
 /// each open file whose ctime is more recent than this.
-const RESTART_CHANGE_LOOKBACK: Duration = Duration::from_secs(3_600);
+const ASSUMED_MOUNT_RESTART_DURATION_MAX: Duration = Duration::from_secs(3_600);
 
 /// A callback that drops the cached bytes of an open file. If the file has grown, the callback also
 /// gets the new attributes and the file's last byte. A mount stores that byte in the page cache,
@@ -73,14 +73,14 @@ impl OpenFileRefresher {
 pub(crate) struct OpenFileRefreshState {
     /// The etag that the file will have once the metadata plane has applied this client's pending
     /// write or size change. Any other new etag means that another client has changed the file.
-    etag_expected_from_own_change: Option<Etag>,
+    expected_etag_after_local_write: Option<Etag>,
     is_cached_data_outdated: bool,
     /// Whether another client has made the file longer since this client last dropped the file's
     /// cached bytes.
     has_file_grown_remotely: bool,
     is_running: bool,
     /// Whether the file's S3 object was replaced or deleted. Then the file needs no more refreshes.
-    is_object_gone: bool,
+    is_s3_object_replaced_or_deleted: bool,
     next_refresh_allowed_at: Option<Instant>,
 }
 
@@ -89,7 +89,7 @@ impl OpenFileRefreshState {
     /// this client's own change, marks the cached bytes as outdated.
     pub(crate) fn detect_remote_change(&mut self, known: &Attr, new: &Attr) {
         if new.etag != known.etag {
-            let is_remote_change = self.etag_expected_from_own_change.take() != Some(new.etag);
+            let is_remote_change = self.expected_etag_after_local_write.take() != Some(new.etag);
             self.is_cached_data_outdated |= is_remote_change;
             self.has_file_grown_remotely |= is_remote_change && new.size > known.size;
         }
@@ -101,14 +101,14 @@ impl OpenFileRefreshState {
 /// that the change is its own, and keeps its cached bytes. Hold the guard until the reply's
 /// attributes are stored.
 #[must_use]
-pub(crate) struct OwnChangeEtagGuard<'a>(&'a OpenInode);
+pub(crate) struct ExpectedEtagGuard<'a>(&'a OpenInode);
 
-impl Drop for OwnChangeEtagGuard<'_> {
+impl Drop for ExpectedEtagGuard<'_> {
     fn drop(&mut self) {
         // Forget the etag that this client's own change was expected to produce. If the change has
         // failed, another client's change could produce that same etag, and must not be mistaken
         // for this client's own.
-        self.0.state().refresh_state.etag_expected_from_own_change = None;
+        self.0.state().refresh_state.expected_etag_after_local_write = None;
     }
 }
 
@@ -125,13 +125,13 @@ impl InodeState {
 
     /// Returns whether the client should ask the leader if this open file has changed. `leased` has
     /// the file's attributes from the metadata cache, if their lease is still valid.
-    fn may_be_outdated(&self, leased: Option<&Attr>) -> bool {
+    fn needs_remote_change_check(&self, leased: Option<&Attr>) -> bool {
         // Whether this client has created the file in a directory delegated to it, and the leader
         // doesn't know of the open yet. No other client can have changed such a file.
-        let is_queued = self.delegated_parent_dir.is_some() && self.are_opens_unknown_to_leader();
+        let is_queued = self.delegated_dir_of_local_create.is_some() && self.is_open_only_locally();
         !leased.is_some_and(|attr| self.is_same_version_as(attr))
             && !is_queued
-            && !self.refresh_state.is_object_gone
+            && !self.refresh_state.is_s3_object_replaced_or_deleted
             && self.attr_fetched_at.elapsed() >= MAINTENANCE_INTERVAL
             && self
                 .refresh_state
@@ -145,27 +145,27 @@ impl OpenInode {
     /// metadata plane computes each new etag from the previous one, so the client can do the same.
     /// One change may advance the etag several times. The closure `etag_change_count` returns how
     /// many times, given the current attributes.
-    fn predict_etag_after_local_change(
+    fn expect_etag_from_local_change(
         &self,
         etag_change_count: impl FnOnce(&Attr) -> usize,
-    ) -> OwnChangeEtagGuard<'_> {
+    ) -> ExpectedEtagGuard<'_> {
         let mut state = self.state();
         let known = state.last_known_attr();
         let etag = (0..etag_change_count(known))
             .fold(known.etag, |etag, _| etag.derive_after_write(self.id, known.ctime));
-        state.refresh_state.etag_expected_from_own_change = Some(etag);
-        OwnChangeEtagGuard(self)
+        state.refresh_state.expected_etag_after_local_write = Some(etag);
+        ExpectedEtagGuard(self)
     }
 
     /// Predicts the file's etag after the metadata plane has applied `commit`, the report of this
     /// client's writes. `commit` lists the file offsets at which these writes end. The metadata
     /// plane advances the etag once if that list isn't empty, and once more for each offset that
     /// makes the file longer.
-    pub(crate) fn predict_etag_after_commit(
+    pub(crate) fn expect_etag_from_write_commit(
         &self,
         commit: &WriteCommitRequest,
-    ) -> OwnChangeEtagGuard<'_> {
-        self.predict_etag_after_local_change(|known| {
+    ) -> ExpectedEtagGuard<'_> {
+        self.expect_etag_from_local_change(|known| {
             let (mut size, mut etag_change_count) =
                 (known.size, usize::from(!commit.end_offsets_by_generation.is_empty()));
             for (_, end) in &commit.end_offsets_by_generation {
@@ -179,8 +179,8 @@ impl OpenInode {
     /// Predicts and records the etag that the file will have after this client extends it to `end`
     /// bytes. The client then doesn't mistake the new etag for another client's change, and keeps
     /// its cached bytes. A truncate needs no prediction, because it drops all cached bytes anyway.
-    pub(crate) fn predict_etag_after_file_growth(&self, end: u64) -> OwnChangeEtagGuard<'_> {
-        self.predict_etag_after_local_change(|known| usize::from(end > known.size))
+    pub(crate) fn expect_etag_from_file_growth(&self, end: u64) -> ExpectedEtagGuard<'_> {
+        self.expect_etag_from_local_change(|known| usize::from(end > known.size))
     }
 
     /// Fetches the file's attributes, but avoids a needless recall of another client's delegation.
@@ -189,7 +189,7 @@ impl OpenInode {
     /// first sends `Query::Version`, which recalls nothing. A reply without a lease means that the
     /// directory may be delegated. If such a reply shows that the file is unchanged, this returns
     /// `None` and asks no further.
-    async fn poll_attr_sparing_delegation(&self) -> Result<Option<Attr>> {
+    async fn poll_attr_avoiding_delegation_recall(&self) -> Result<Option<Attr>> {
         let cluster = &self.fs_state.cluster;
         if cluster.metadata_cache.attr(self.id).is_none()
             && let QueryReply::Attr(attr) = cluster.query(Query::Version(self.id)).await?
@@ -203,16 +203,19 @@ impl OpenInode {
 
     /// Asks the leader for the file's current version, which also renews the lease on the file.
     /// Marks the inode as stale if its S3 object was replaced.
-    async fn refresh_version_from_leader(&self) {
-        let asked =
-            tokio::time::timeout(REFRESH_REQUEST_TIMEOUT, self.poll_attr_sparing_delegation())
-                .await;
+    async fn check_leader_for_remote_change(&self) {
+        let asked = tokio::time::timeout(
+            REMOTE_CHANGE_CHECK_TIMEOUT,
+            self.poll_attr_avoiding_delegation_recall(),
+        )
+        .await;
         let is_leased = self.fs_state.cluster.metadata_cache.attr(self.id).is_some();
         let mut state = self.state();
         state.refresh_state.next_refresh_allowed_at =
             (!is_leased).then(|| Instant::now() + UNLEASED_ATTR_POLL_INTERVAL);
         let Ok(Ok(Some(attr))) = asked else { return };
-        state.refresh_state.is_object_gone = attr.object_lineage.0 > state.object_lineage.0;
+        state.refresh_state.is_s3_object_replaced_or_deleted =
+            attr.object_lineage.0 > state.object_lineage.0;
         if state.is_backing_object_replaced(&attr) {
             (state.is_stale, state.refresh_state.is_cached_data_outdated) = (true, true);
         }
@@ -220,7 +223,7 @@ impl OpenInode {
 
     /// If another client has made the file longer, returns the file's attributes and its new last
     /// byte. `None` otherwise, or if that byte can't be read.
-    async fn read_last_byte_if_file_grew(self: &Arc<Self>) -> Option<(Attr, u8)> {
+    async fn fetch_new_eof_for_page_cache(self: &Arc<Self>) -> Option<(Attr, u8)> {
         let attr = {
             let mut state = self.state();
             std::mem::take(&mut state.refresh_state.has_file_grown_remotely)
@@ -229,7 +232,7 @@ impl OpenInode {
         let detector = Mutex::default();
         let read = self.read(&detector, attr.size.checked_sub(1)?, 1);
         let last =
-            *tokio::time::timeout(REFRESH_REQUEST_TIMEOUT, read).await.ok()?.ok()?.first()?;
+            *tokio::time::timeout(REMOTE_CHANGE_CHECK_TIMEOUT, read).await.ok()?.ok()?.first()?;
         Some((attr, last))
     }
 
@@ -251,9 +254,11 @@ impl OpenInode {
             });
         }
         self.drop_readahead_blocks();
-        let mut attr_and_last_byte = std::pin::pin!(self.read_last_byte_if_file_grew());
+        let mut attr_and_last_byte = std::pin::pin!(self.fetch_new_eof_for_page_cache());
         let attr_and_last_byte =
-            match tokio::time::timeout(LAST_BYTE_READ_WAIT_MAX, &mut attr_and_last_byte).await {
+            match tokio::time::timeout(INVALIDATION_DELAY_FOR_GROWTH_MAX, &mut attr_and_last_byte)
+                .await
+            {
                 Ok(attr_and_last_byte) => attr_and_last_byte,
                 // Fetching the grown file's last byte takes too long. Invalidate the kernel's
                 // cached pages now, so that a slow data node doesn't keep outdated data in use.
@@ -283,10 +288,10 @@ impl OpenInode {
 
     /// Starts a task that checks the file for changes by other clients and drops outdated bytes,
     /// unless the file is known to be current or such a task is running.
-    fn refresh_if_due(self: Arc<Self>) {
+    fn spawn_remote_change_check_if_due(self: Arc<Self>) {
         let leased = self.fs_state.cluster.metadata_cache.attr(self.id);
         let state = self.state();
-        let must_ask = state.may_be_outdated(leased.as_ref());
+        let must_ask = state.needs_remote_change_check(leased.as_ref());
         if state.refresh_state.is_running
             || !must_ask && !state.refresh_state.is_cached_data_outdated
         {
@@ -299,7 +304,7 @@ impl OpenInode {
             // is never closed.
             let _permit = self.fs_state.refresher.concurrency_permits.acquire().await;
             if must_ask && self.state().open_file_count > 0 {
-                self.refresh_version_from_leader().await;
+                self.check_leader_for_remote_change().await;
             }
             self.invalidate_outdated_data().await;
             self.state().refresh_state.is_running = false;
@@ -317,7 +322,7 @@ impl FileSystemState {
         let open = Vec::from_iter(
             self.open_files_by_handle().values().map(|file| Arc::clone(&file.inode)),
         );
-        open.into_iter().for_each(OpenInode::refresh_if_due);
+        open.into_iter().for_each(OpenInode::spawn_remote_change_check_if_due);
     }
 
     /// Registers a callback that invalidates another cache of file data, such as the kernel's page
@@ -327,7 +332,9 @@ impl FileSystemState {
     /// also marks the cached bytes of all dirty or recently changed open files as outdated.
     pub(crate) fn add_data_invalidation_callback(&self, drop_bytes: DataInvalidationCallback) {
         self.refresher.data_invalidation_callbacks().push(drop_bytes);
-        let since = crate::base::now().0.saturating_sub(RESTART_CHANGE_LOOKBACK.as_nanos() as i64);
+        let since = crate::base::now()
+            .0
+            .saturating_sub(ASSUMED_MOUNT_RESTART_DURATION_MAX.as_nanos() as i64);
         let open = Vec::from_iter(self.open_inodes().values().cloned());
         for inode in open {
             let mut state = inode.state();

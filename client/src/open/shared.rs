@@ -8,7 +8,7 @@ use crate::base::error::ClientError;
 use crate::connection::cluster::{self};
 use crate::known::leased::{CacheInvalidationCause, OpenFileTable};
 use crate::open::file::{FileHandle, OpenFile};
-use crate::open::inode::{LeaderFileHandle, OpenInode};
+use crate::open::inode::{OpenInode, ServerSideFileHandle};
 use crate::open::owners::FileLockTracker;
 use crate::open::refresh::OpenFileRefresher;
 use ebb_dataplane_protocol::InodeId;
@@ -50,17 +50,17 @@ pub(crate) struct FileSystemState {
     open_files_by_handle: Mutex<HashMap<u64, Arc<OpenFile>>>,
     /// The counter that numbers `FileHandle`s and open inodes. An open inode's number identifies it
     /// in the mount's crash-recovery journal.
-    next_mount_unique_id: AtomicU64,
+    next_handle_or_journal_id: AtomicU64,
     /// The first handle number of this process. Files with lower numbers were opened by earlier
     /// server processes of the mount.
     pub(crate) first_file_handle: u64,
     /// Handles that were closed here, but not yet released at the metadata plane. The maintenance
     /// task sends them in one request; they are sent earlier if there are many.
-    handles_to_release: Mutex<Vec<LeaderFileHandle>>,
+    closed_handles_to_release: Mutex<Vec<ServerSideFileHandle>>,
     /// Number of opens for reading since this client last got a read call. Many opens without a
     /// read mean that the kernel serves the reads from its page cache. Prefetching files is then
     /// useless.
-    pub(crate) file_opens_since_any_read: AtomicU32,
+    pub(crate) open_count_since_last_read: AtomicU32,
     pub(crate) locks: FileLockTracker,
     pub(crate) refresher: OpenFileRefresher,
     /// One mutex for each file, so that only one task at a time acquires or returns the right to
@@ -89,10 +89,10 @@ impl FileSystemState {
             write_request_permits: Semaphore::new(config.writes_in_flight_max.max(1)),
             open_inodes: Mutex::default(),
             open_files_by_handle: Mutex::default(),
-            next_mount_unique_id: AtomicU64::new(first_number),
+            next_handle_or_journal_id: AtomicU64::new(first_number),
             first_file_handle: first_number,
-            handles_to_release: Mutex::default(),
-            file_opens_since_any_read: AtomicU32::new(0),
+            closed_handles_to_release: Mutex::default(),
+            open_count_since_last_read: AtomicU32::new(0),
             locks: FileLockTracker::default(),
             refresher: OpenFileRefresher::default(),
             append_mutexes_by_inode: Mutex::default(),
@@ -119,12 +119,12 @@ impl FileSystemState {
     /// Allocates a unique number, for a `FileHandle` or to identify an open inode in the mount's
     /// crash-recovery journal. No earlier server process of the mount has used the number. The
     /// number is even, because bit 0 of a handle means "open for writing".
-    pub(crate) fn allocate_mount_unique_id(&self) -> u64 {
-        self.next_mount_unique_id.fetch_add(2, Ordering::Relaxed)
+    pub(crate) fn allocate_handle_or_journal_id(&self) -> u64 {
+        self.next_handle_or_journal_id.fetch_add(2, Ordering::Relaxed)
     }
 
     pub(crate) fn allocate_file_handle(&self, write: bool) -> FileHandle {
-        FileHandle(self.allocate_mount_unique_id() | u64::from(write))
+        FileHandle(self.allocate_handle_or_journal_id() | u64::from(write))
     }
 
     pub(crate) fn open_inodes(&self) -> MutexGuard<'_, HashMap<InodeId, Arc<OpenInode>>> {
@@ -178,7 +178,7 @@ impl FileSystemState {
 
     /// Returns whether `instant` is later than this client's last removal or replacement of a name.
     /// If so, a link count that was fetched at `instant` already reflects that removal.
-    pub(crate) fn is_after_last_local_unlink(&self, instant: Instant) -> bool {
+    pub(crate) fn has_no_local_unlink_since(&self, instant: Instant) -> bool {
         lock(&self.last_local_unlink_at).is_none_or(|unlinked_at| unlinked_at < instant)
     }
 
@@ -219,9 +219,9 @@ impl FileSystemState {
     /// Queues the handle of a closed file for release at the metadata plane. Releases are sent
     /// later, many in one request. The file's new size and attributes must already have been
     /// reported.
-    pub(crate) fn queue_handle_release(self: &Arc<Self>, remote: LeaderFileHandle) {
+    pub(crate) fn queue_handle_release(self: &Arc<Self>, remote: ServerSideFileHandle) {
         let many = {
-            let mut pending_releases = lock(&self.handles_to_release);
+            let mut pending_releases = lock(&self.closed_handles_to_release);
             pending_releases.push(remote);
             pending_releases.len() >= HANDLES_PER_RELEASE_MAX / 2
         };
@@ -234,7 +234,7 @@ impl FileSystemState {
     /// Skips the handles of an expired session, which are already gone. If the request fails, its
     /// handles stay until the session ends.
     fn send_handle_releases(self: &Arc<Self>) {
-        let closed = std::mem::take(&mut *lock(&self.handles_to_release));
+        let closed = std::mem::take(&mut *lock(&self.closed_handles_to_release));
         let (_, epoch) = self.cluster.session.id_and_epoch();
         let handles: Vec<_> =
             closed.iter().filter(|r| r.session_epoch == epoch).map(|r| r.handle).collect();
@@ -311,7 +311,7 @@ impl OpenFileTable for FileSystemState {
         recalled: &HashSet<InodeId>,
         epoch: u64,
     ) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move { self.return_open_leases(recalled, epoch).await })
+        Box::pin(async move { self.replace_leases_with_server_handles(recalled, epoch).await })
     }
 
     fn acquire_leader_handles(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>> {

@@ -121,7 +121,7 @@ pub(crate) async fn write_chunk_range(
         if let Some(reply) = WriteReply::decode(&frame.body) {
             return Ok(reply.write_generation);
         }
-        t.unanswered_write_grant = Some(grant);
+        t.grant_of_unanswered_write = Some(grant);
         t.record_unanswered_attempt();
         t.back_off_with_retry_limit("the reply to a write has no generation".to_owned()).await?;
     }
@@ -154,7 +154,7 @@ pub(crate) fn verify_read_reply(
     Ok(frame.payload.slice((start - first) as usize..(end - first) as usize))
 }
 
-pub(crate) fn data_request_context(
+pub(crate) fn build_data_request_context(
     grant: &CachedAccessGrant,
     map: &ClusterMap,
     entry: &PgEntry,
@@ -173,25 +173,25 @@ pub(crate) fn data_request_context(
 /// Sends a read or write to a data node, and returns the status, the reply and its
 /// `retry_after_ms`. If the file's signed access grant has not been sent on this connection yet,
 /// pipelines the grant ahead of the request.
-pub(crate) async fn send_request_with_grant(
+pub(crate) async fn send_request_with_access_grant(
     link: &DataNodeConnection,
     grant: &CachedAccessGrant,
     request: Frame,
 ) -> std::result::Result<(ReplyStatus, Frame, u32), RpcError> {
     let inode = request.header.inode;
     let grant_version = grant.decoded_grant.version();
-    if link.was_grant_sent(inode, grant_version) {
+    if link.was_access_grant_sent(inode, grant_version) {
         let [frame] = link.rpc_connection.call_pipelined([request]).await?;
         let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
         return Ok((status, frame, retry));
     }
     // Mark the signed access grant as sent before the reply arrives, so that concurrent requests on
     // this connection needn't send it again.
-    link.set_sent_grant_version(inode, Some(grant_version));
+    link.record_access_grant_sent_to_node(inode, Some(grant_version));
     let [presented, frame] = link.send_grant_and_request(&grant.signed_grant, request).await?;
     let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
     if presented.header.status != ReplyStatus::Ok {
-        link.set_sent_grant_version(inode, None);
+        link.record_access_grant_sent_to_node(inode, None);
         if status == ReplyStatus::NeedGrant {
             return Ok((presented.header.status, frame, presented.header.retry_after_ms));
         }
@@ -224,13 +224,13 @@ struct ChunkTransfer<'a> {
     last_refused_grant: Option<Arc<CachedAccessGrant>>,
     /// The signed access grant of a write attempt that got no reply. The write must be repeated
     /// under the same grant, so that the data node can recognise a duplicate.
-    unanswered_write_grant: Option<Arc<CachedAccessGrant>>,
+    grant_of_unanswered_write: Option<Arc<CachedAccessGrant>>,
     /// The placement group's epoch at the last attempt.
     last_attempt_pg_epoch: PgEpoch,
     /// The placement group's epoch at the first attempt that got no reply. A primary recognises
     /// retries by remembering which writes it has applied. If the placement group has lost that
     /// memory since this epoch, a retry could apply the write twice, so the write fails (R27).
-    first_lost_reply_pg_epoch: Option<PgEpoch>,
+    pg_epoch_at_first_lost_reply: Option<PgEpoch>,
     failed_attempt_count: u32,
     grant_refusal_count: u32,
     next_retry_delay: Duration,
@@ -244,7 +244,7 @@ struct EnospcRetryState {
     flush_progress_polled_at: Instant,
     /// Two cluster-wide values from the last poll: the dirty bytes, and a counter that rises while
     /// uploads send bytes to S3. A change in either value shows that flushes make progress.
-    last_dirty_bytes_and_progress: Option<(u64, u64)>,
+    last_flush_progress_sample: Option<(u64, u64)>,
 }
 
 impl<'a> ChunkTransfer<'a> {
@@ -265,9 +265,9 @@ impl<'a> ChunkTransfer<'a> {
             deadline: Instant::now() + cluster.config.call_timeout,
             enospc_retry_state: None,
             last_refused_grant: None,
-            unanswered_write_grant: None,
+            grant_of_unanswered_write: None,
             last_attempt_pg_epoch: PgEpoch(0),
-            first_lost_reply_pg_epoch: None,
+            pg_epoch_at_first_lost_reply: None,
             failed_attempt_count: 0,
             grant_refusal_count: 0,
             next_retry_delay: RETRY_DELAY_MIN,
@@ -278,14 +278,15 @@ impl<'a> ChunkTransfer<'a> {
     /// record is never cleared: even if a later attempt is refused, the earlier attempt may have
     /// been applied.
     fn record_unanswered_attempt(&mut self) {
-        self.first_lost_reply_pg_epoch.get_or_insert(self.last_attempt_pg_epoch);
+        self.pg_epoch_at_first_lost_reply.get_or_insert(self.last_attempt_pg_epoch);
     }
 
     /// Returns the id of this request, for logs and error messages. The id includes the client's
     /// session. For a write that got no reply, that is the session in which it was sent, even if
     /// the client has a new session by now.
     fn id(&self) -> RequestId {
-        let sent_by = self.unanswered_write_grant.as_ref().map(|grant| grant.decoded_grant.session);
+        let sent_by =
+            self.grant_of_unanswered_write.as_ref().map(|grant| grant.decoded_grant.session);
         let session = sent_by.unwrap_or_else(|| self.cluster.session.id_and_epoch().0);
         match &self.write_payload {
             Some(out) => RequestId(session, out.request_sequence),
@@ -361,7 +362,7 @@ impl<'a> ChunkTransfer<'a> {
     #[boxed]
     async fn send_with_retries(&mut self) -> Result<(Frame, Arc<CachedAccessGrant>)> {
         loop {
-            let grant = match &self.unanswered_write_grant {
+            let grant = match &self.grant_of_unanswered_write {
                 Some(grant) if grant.session_epoch == self.cluster.session.id_and_epoch().1 => {
                     Arc::clone(grant)
                 }
@@ -392,7 +393,7 @@ impl<'a> ChunkTransfer<'a> {
                 self.fetch_newer_cluster_map(&map, false).await?;
                 continue;
             };
-            if self.first_lost_reply_pg_epoch.is_some_and(|sent| entry.windows_since > sent) {
+            if self.pg_epoch_at_first_lost_reply.is_some_and(|sent| entry.windows_since > sent) {
                 return Err(self.lost_write_error());
             }
             let Some(primary) = entry.primary() else {
@@ -447,7 +448,7 @@ impl<'a> ChunkTransfer<'a> {
             );
             match answer {
                 Ok((status, frame, retry)) => {
-                    self.unanswered_write_grant = None;
+                    self.grant_of_unanswered_write = None;
                     match retry_action_for_status(status, retry) {
                         None => return Ok((frame, grant)),
                         Some(a) => {
@@ -457,7 +458,7 @@ impl<'a> ChunkTransfer<'a> {
                 }
                 Err(e) => {
                     if self.write_payload.is_some() && e.may_have_taken_effect() {
-                        self.unanswered_write_grant = Some(grant);
+                        self.grant_of_unanswered_write = Some(grant);
                         self.record_unanswered_attempt();
                     }
                     link.close();
@@ -552,7 +553,7 @@ impl<'a> ChunkTransfer<'a> {
             flags: self.header_flags,
             ..Header::request(opcode, 0)
         };
-        let mut context = data_request_context(grant, map, entry);
+        let mut context = build_data_request_context(grant, map, entry);
         let (body, payload) = match &self.write_payload {
             None => (Bytes::copy_from_slice(&context.encode()), Bytes::new()),
             Some(out) => {
@@ -565,7 +566,7 @@ impl<'a> ChunkTransfer<'a> {
                 (body.freeze(), out.data.clone())
             }
         };
-        send_request_with_grant(link, grant, Frame::new(header, body, payload)).await
+        send_request_with_access_grant(link, grant, Frame::new(header, body, payload)).await
     }
 
     /// Prepares the next attempt after a data node has answered with the error `status`. Carries
@@ -587,7 +588,7 @@ impl<'a> ChunkTransfer<'a> {
         tracing::debug!(target: RequestId::LOG_TARGET, request = %self.id(), start = self.start_offset, ?status, ?action, "refused");
         match action {
             RetryAction::Present => {
-                link.set_sent_grant_version(self.inode.id, None);
+                link.record_access_grant_sent_to_node(self.inode.id, None);
                 // The data node has asked for the file's signed access grant. A second refusal
                 // means that the node keeps a different grant for this file, and won't replace it
                 // with ours. The node accepts only a newer grant, so get one from the leader.
@@ -659,7 +660,7 @@ impl<'a> ChunkTransfer<'a> {
         let space_wait = self.enospc_retry_state.get_or_insert(EnospcRetryState {
             deadline: now + NO_SPACE_TIMEOUT,
             flush_progress_polled_at: now,
-            last_dirty_bytes_and_progress: None,
+            last_flush_progress_sample: None,
         });
         // If another write to this file has just failed for lack of space, this write fails at
         // once: it was queued behind that write, and so has waited long enough.
@@ -670,7 +671,7 @@ impl<'a> ChunkTransfer<'a> {
             return Err(ClientError::NoSpace(self.id()));
         }
         tokio::time::sleep(pause).await;
-        if space_wait.last_dirty_bytes_and_progress.is_none()
+        if space_wait.last_flush_progress_sample.is_none()
             || space_wait.flush_progress_polled_at.elapsed() >= FLUSH_PROGRESS_POLL_INTERVAL
         {
             space_wait.flush_progress_polled_at = Instant::now();
@@ -680,7 +681,7 @@ impl<'a> ChunkTransfer<'a> {
                 // New writes don't explain such a change, because full data nodes refuse them.
                 let flush_progress = (s.dirty_bytes, s.upload_progress_count);
                 if space_wait
-                    .last_dirty_bytes_and_progress
+                    .last_flush_progress_sample
                     .replace(flush_progress)
                     .is_some_and(|before| before != flush_progress)
                 {

@@ -7,8 +7,7 @@ use crate::base::budget::MemoryBudget;
 use crate::base::config::ClientConfig;
 use crate::base::error::ClientError;
 use crate::journal::call::{
-    begin_side_effect_unless_interrupted, run_interruptible_if_no_side_effect,
-    write_offset_before_crash,
+    check_interrupt_before_modifying_fs, resent_syscall_write_offset, run_cancel_safe_interruptible,
 };
 use crate::open::buffer::SegmentId;
 use crate::open::inode::{InodeState, OpenInode};
@@ -22,7 +21,7 @@ use tokio::sync::Semaphore;
 
 /// A buffered write of up to this many bytes starts its transfer on the calling thread. For a
 /// larger write, a task is spawned at once.
-const CALLER_THREAD_SEND_BYTES_MAX: usize = 64 << 10;
+const SEND_WITHOUT_SPAWN_BYTES_MAX: usize = 64 << 10;
 
 /// Segments of the write buffer that are ready to be sent, as pairs of file offset and data.
 pub(crate) type SendableWriteSegments = Vec<(u64, Bytes)>;
@@ -99,7 +98,7 @@ impl OpenInode {
         // reservation.
         while !self.try_reserve_buffer(bytes) {
             for budget in own.into_iter().chain([&self.fs_state.write_budget]) {
-                run_interruptible_if_no_side_effect(
+                run_cancel_safe_interruptible(
                     budget
                         .wait_for_space(bytes, || self.fs_state.send_all_buffered_writes())
                         .map(Ok),
@@ -123,7 +122,7 @@ impl OpenInode {
         data: &[u8],
     ) -> Result<Option<UnsentWriteSegments>> {
         check_end_offset(offset, data.len())?;
-        if write_offset_before_crash().is_some() {
+        if resent_syscall_write_offset().is_some() {
             return Ok(Some(UnsentWriteSegments::new(self, SendableWriteSegments::new())));
         }
         let mut state = self.state();
@@ -140,7 +139,7 @@ impl OpenInode {
     /// Copies a write into the buffer. Waits for space, and for a running truncate.
     pub(crate) async fn write(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
         check_end_offset(offset, data.len())?;
-        if write_offset_before_crash().is_some() {
+        if resent_syscall_write_offset().is_some() {
             return Ok(());
         }
         // Buffer the data in pieces of at most `write_segment_bytes`, so that a write can be larger
@@ -186,7 +185,7 @@ impl OpenInode {
         offset: u64,
         data: &[u8],
     ) -> Result<SendableWriteSegments> {
-        begin_side_effect_unless_interrupted().inspect_err(|_| self.release_buffer(data.len()))?;
+        check_interrupt_before_modifying_fs().inspect_err(|_| self.release_buffer(data.len()))?;
         state.record_write_syscall(offset);
         let grown = state.buffer.write(offset, data, Instant::now());
         state.record_write_time(crate::base::now());
@@ -194,7 +193,7 @@ impl OpenInode {
         // been sent to the metadata plane yet.
         state.deferred_setattr.mtime = None;
         if state.is_create_uncommitted {
-            state.buffer.mark_first_write_for_eager_send();
+            state.buffer.force_send_if_small_first_write();
         }
         self.release_buffer(data.len() - grown);
         Ok(state.buffer.take_sendable_segments())
@@ -206,7 +205,7 @@ impl OpenInode {
         for (start, data) in ready {
             let len = data.len();
             let sending = Arc::clone(self).send_segment_to_node(start, data);
-            if len <= CALLER_THREAD_SEND_BYTES_MAX {
+            if len <= SEND_WITHOUT_SPAWN_BYTES_MAX {
                 poll_inline_then_spawn(&self.fs_state.runtime, sending);
             } else {
                 self.fs_state.runtime.spawn(sending);

@@ -170,7 +170,7 @@ impl FileSystem {
                     owner,
                     replace_condition: FileReplaceCondition::Any,
                 };
-                inode = self.publish_tmpfile_under_name(to.handle, parent, name, new).await?.inode;
+                inode = self.link_tmpfile_under_name(to.handle, parent, name, new).await?.inode;
             }
             self.setattr(inode, mtime_update_from(source)).await?;
             self.flush(to.handle).await?;

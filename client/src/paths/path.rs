@@ -71,9 +71,8 @@ impl FileSystem {
     /// instead, as Linux does. Otherwise returns `result` unchanged.
     pub async fn enoent_if_dir_removed<T>(&self, dirs: &[InodeId], result: Result<T>) -> Result<T> {
         if result.as_ref().is_err_and(|e| e.errno() == nix::libc::ESTALE) {
-            for dir in dirs
-                .iter()
-                .filter(|dir| self.state.cluster.synthetic_ancestor_path(**dir).is_none())
+            for dir in
+                dirs.iter().filter(|dir| self.state.cluster.synthetic_dir_path(**dir).is_none())
             {
                 // Check at the leader whether `dir` still exists. The cache may still have `dir`
                 // after another client has removed it, because the recall of this client's lease
@@ -109,7 +108,7 @@ impl FileSystem {
         // Fetch the token's rights and the cluster map from the leader, because the client's cached
         // copies may be out of date.
         let ask = |query| self.state.cluster.query_leader_uncached(SessionId(0), query);
-        if self.state.cluster.synthetic_ancestor_dirs.is_some()
+        if self.state.cluster.synthetic_dir_table.is_some()
             && volume != VolumeId::NONE
             && let QueryReply::Rights(rights) = ask(Query::Rights(None)).await?
             && rights.right_in(volume).is_none()
@@ -207,9 +206,9 @@ impl FileSystem {
     fn cached_inode(&self, path: &[Vec<u8>]) -> Option<InodeId> {
         let cluster = &self.state.cluster;
         let top = cluster
-            .synthetic_ancestor_dirs
+            .synthetic_dir_table
             .as_ref()
-            .and_then(|synthetic| synthetic.cached_volume_root_on_path(path));
+            .and_then(|synthetic| synthetic.cached_volume_root_and_depth(path));
         let (from, depth) = top.unwrap_or((InodeId::ROOT, 0));
         cluster.metadata_cache.cached_inode_at_path(from, &path[depth..])
     }

@@ -26,7 +26,7 @@ pub const USER_AGENT_METADATA_KEY: &str = "user-agent";
 const EBB_USER_AGENT: &str = "ebbtide";
 /// The name of the object metadata entry that says which Ebbtide cluster, and which of its
 /// requests, wrote the object ([`ObjectWriterTag`]).
-pub const WRITER_TAG_METADATA_KEY: &str = "ebb";
+pub const UPLOAD_ORIGIN_METADATA_KEY: &str = "ebb";
 /// The name of the object metadata entry that marks the objects of a hard-linked file as one file
 /// (docs/change/PROTOCOL.md, R58).
 pub const HARD_LINK_METADATA_KEY: &str = "ebb-link";
@@ -49,7 +49,7 @@ pub const EBBTIDE_METADATA_KEYS: [&str; 10] = [
     GROUP_METADATA_KEY,
     OWNER_METADATA_KEY,
     PERMISSIONS_METADATA_KEY,
-    WRITER_TAG_METADATA_KEY,
+    UPLOAD_ORIGIN_METADATA_KEY,
 ];
 
 const S_IFMT: u32 = 0o170000;
@@ -262,11 +262,11 @@ impl ObjectWriterTag {
     /// Reads the metadata entry that marks an object as written by Ebbtide. Returns `None` if the
     /// entry is missing or damaged. The object then counts as another writer's.
     pub fn from_metadata(metadata: &Metadata) -> Option<Self> {
-        Self::parse(metadata.get(WRITER_TAG_METADATA_KEY)?)
+        Self::parse(metadata.get(UPLOAD_ORIGIN_METADATA_KEY)?)
     }
 
     pub fn write_to_metadata(&self, metadata: &mut Metadata) {
-        metadata.insert(WRITER_TAG_METADATA_KEY.into(), self.to_string());
+        metadata.insert(UPLOAD_ORIGIN_METADATA_KEY.into(), self.to_string());
     }
 
     pub fn parse(text: &str) -> Option<Self> {

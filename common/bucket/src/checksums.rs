@@ -35,7 +35,7 @@ pub struct Checksums {
 
 impl Checksums {
     pub(crate) fn of(pieces: &[Bytes]) -> Self {
-        let (mut md5, mut units) = (Md5::new(), CrcPer256KibHasher::default());
+        let (mut md5, mut units) = (Md5::new(), SegmentedCrcHasher::default());
         for piece in pieces {
             md5.update(piece);
             units.update(piece);
@@ -96,35 +96,35 @@ impl Checksums {
 
 /// Computes the CRC-32C of each 256 KiB of an object while the bytes arrive.
 #[derive(Debug, Default)]
-pub(crate) struct CrcPer256KibHasher {
-    finished_crcs: Vec<u32>,
-    unfinished_crc: u32,
-    /// Number of bytes that `unfinished_crc` covers so far. At 256 KiB that CRC is complete, and
-    /// the next one begins.
-    bytes_in_unfinished_crc: u64,
+pub(crate) struct SegmentedCrcHasher {
+    completed_segment_crcs: Vec<u32>,
+    current_segment_crc: u32,
+    /// Number of bytes that `current_segment_crc` covers so far. At 256 KiB that CRC is complete,
+    /// and the next one begins.
+    current_segment_bytes: u64,
 }
 
-impl CrcPer256KibHasher {
+impl SegmentedCrcHasher {
     fn update(&mut self, mut piece: &[u8]) {
         while !piece.is_empty() {
-            let left = usize::try_from(CHECKSUM_UNIT_BYTES - self.bytes_in_unfinished_crc)
+            let left = usize::try_from(CHECKSUM_UNIT_BYTES - self.current_segment_bytes)
                 .unwrap_or(usize::MAX);
             let (now, later) = piece.split_at(piece.len().min(left));
-            self.unfinished_crc = crc32c::crc32c_append(self.unfinished_crc, now);
-            self.bytes_in_unfinished_crc += now.len() as u64;
-            if self.bytes_in_unfinished_crc == CHECKSUM_UNIT_BYTES {
-                self.finished_crcs.push(std::mem::take(&mut self.unfinished_crc));
-                self.bytes_in_unfinished_crc = 0;
+            self.current_segment_crc = crc32c::crc32c_append(self.current_segment_crc, now);
+            self.current_segment_bytes += now.len() as u64;
+            if self.current_segment_bytes == CHECKSUM_UNIT_BYTES {
+                self.completed_segment_crcs.push(std::mem::take(&mut self.current_segment_crc));
+                self.current_segment_bytes = 0;
             }
             piece = later;
         }
     }
 
     fn finish(mut self) -> Vec<u32> {
-        if self.bytes_in_unfinished_crc > 0 {
-            self.finished_crcs.push(self.unfinished_crc);
+        if self.current_segment_bytes > 0 {
+            self.completed_segment_crcs.push(self.current_segment_crc);
         }
-        self.finished_crcs
+        self.completed_segment_crcs
     }
 }
 
@@ -158,7 +158,7 @@ pub(crate) enum ChecksumVerifier {
     /// first such piece are not verified.
     Units {
         skip: u64,
-        found: CrcPer256KibHasher,
+        found: SegmentedCrcHasher,
         known: Vec<Option<u32>>,
         is_certain: bool,
     },
@@ -194,7 +194,7 @@ impl ChecksumVerifier {
         };
         let known = known.take(end.saturating_sub(first) as usize).collect();
         let skip = first * CHECKSUM_UNIT_BYTES - range.start;
-        Self::Units { skip, found: CrcPer256KibHasher::default(), known, is_certain }
+        Self::Units { skip, found: SegmentedCrcHasher::default(), known, is_certain }
     }
 
     /// Starts to verify a whole object against its etag, for lack of other checksums. The etag is

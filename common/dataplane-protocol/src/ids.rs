@@ -145,16 +145,16 @@ impl UserId {
 impl VolumeId {
     /// The volume id of inodes that are in no volume.
     pub const NONE: Self = Self(0);
-    const JOB_VOLUME_FLAG: u64 = 1 << 63;
-    const JOB_NUMBER_BITS: u32 = 40;
+    const IS_JOB_DIRECTORY_FLAG: u64 = 1 << 63;
+    const JOB_NUMBER_BIT_WIDTH: u32 = 40;
 
     /// Returns the volume id for a job's directory of temporary files. Each job counts as a volume
     /// of its own, whose id encodes the job's owner and number.
     pub const fn for_job(owner: UserId, job: u64) -> Self {
         Self(
-            Self::JOB_VOLUME_FLAG
-                | (owner.0 as u64) << Self::JOB_NUMBER_BITS
-                | job & ((1 << Self::JOB_NUMBER_BITS) - 1),
+            Self::IS_JOB_DIRECTORY_FLAG
+                | (owner.0 as u64) << Self::JOB_NUMBER_BIT_WIDTH
+                | job & ((1 << Self::JOB_NUMBER_BIT_WIDTH) - 1),
         )
     }
     /// Returns the volume id that stands for all of one user's jobs (directories of temporary
@@ -171,8 +171,9 @@ impl VolumeId {
     /// Returns the user who owns the job with this volume id, or `None` for an ordinary volume. A
     /// job is a directory of temporary files, and counts as a volume of its own.
     pub fn owner_if_job_volume(self) -> Option<UserId> {
-        (self.0 & Self::JOB_VOLUME_FLAG != 0)
-            .then_some(UserId(((self.0 ^ Self::JOB_VOLUME_FLAG) >> Self::JOB_NUMBER_BITS) as u32))
+        (self.0 & Self::IS_JOB_DIRECTORY_FLAG != 0).then_some(UserId(
+            ((self.0 ^ Self::IS_JOB_DIRECTORY_FLAG) >> Self::JOB_NUMBER_BIT_WIDTH) as u32,
+        ))
     }
 }
 
@@ -184,16 +185,16 @@ impl InodeId {
     pub const INODE_COUNTER_BITS: u32 = 36;
     /// Number of bits of an inode id that hold the cluster incarnation. That counter rises each
     /// time that a new cluster takes over the bucket, as after `ebb down`.
-    pub const CLUSTER_INCARNATION_BITS: u32 = 16;
+    pub const CLUSTER_INCARNATION_BIT_WIDTH: u32 = 16;
     /// Number of high bits of an inode id that name the file's pool of placement groups (4 bits)
     /// and its metadata shard (8 bits). See [`Self::pg_pool_and_shard_bits`].
-    const PG_POOL_AND_SHARD_BITS: u32 = 12;
+    const PG_POOL_AND_SHARD_BIT_WIDTH: u32 = 12;
     /// Number of low bits of `st_ino` that hold fixed-width fields ([`Self::to_st_ino`]):
     ///
     /// - 12 bits are [`Self::pg_pool_and_shard_bits`];
     /// - 4 bits give the width of the variable-width field above them, which holds
     ///   [`Self::cluster_incarnation`].
-    const ST_INO_FIXED_FIELDS_BITS: u32 = Self::PG_POOL_AND_SHARD_BITS + 4;
+    const ST_INO_HEADER_BIT_WIDTH: u32 = Self::PG_POOL_AND_SHARD_BIT_WIDTH + 4;
 
     /// Builds an inode id from its fields. Only the low 12 bits of `pool_and_shard` are used.
     /// Panics unless `counter` fits into 36 bits.
@@ -201,7 +202,7 @@ impl InodeId {
         assert!(counter < 1 << Self::INODE_COUNTER_BITS, "inode counter exhausted");
         Self(
             ((pool_and_shard as u64 & 0xfff)
-                << (Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BITS))
+                << (Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BIT_WIDTH))
                 | ((incarnation.0 as u64) << Self::INODE_COUNTER_BITS)
                 | counter,
         )
@@ -210,13 +211,13 @@ impl InodeId {
     /// Returns the upper 12 bits of the inode id. They name the pool of placement groups for the
     /// file's data, and the metadata shard in which the inode was created.
     pub const fn pg_pool_and_shard_bits(self) -> u16 {
-        (self.0 >> (Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BITS)) as u16
+        (self.0 >> (Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BIT_WIDTH)) as u16
     }
     /// Returns this inode id with its upper 12 bits replaced by `pool_and_shard`. Those bits name
     /// the pool of placement groups and the metadata shard.
     #[must_use]
     pub const fn with_pg_pool_and_shard_bits(self, pool_and_shard: u16) -> Self {
-        let shift = Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BITS;
+        let shift = Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BIT_WIDTH;
         Self((pool_and_shard as u64 & 0xfff) << shift | self.0 & ((1 << shift) - 1))
     }
     /// Returns the pool of placement groups in which the file was created, which is stored in the
@@ -228,7 +229,7 @@ impl InodeId {
     /// Returns the cluster incarnation in which the inode was created. That number rises each time
     /// that a cluster is started on the bucket. 0 for the root directory.
     pub const fn cluster_incarnation(self) -> u64 {
-        self.0 >> Self::INODE_COUNTER_BITS & ((1 << Self::CLUSTER_INCARNATION_BITS) - 1)
+        self.0 >> Self::INODE_COUNTER_BITS & ((1 << Self::CLUSTER_INCARNATION_BIT_WIDTH) - 1)
     }
 
     /// Returns the exclusive upper limit for the serial numbers of new inodes, so that their
@@ -238,7 +239,7 @@ impl InodeId {
     /// `incarnation` leaves fewer bits for the serial number.
     pub const fn counter_limit_to_fit_st_ino(incarnation: Incarnation) -> u64 {
         let free_bits =
-            u64::BITS - Self::ST_INO_FIXED_FIELDS_BITS - significant_bits(incarnation.0 as u64);
+            u64::BITS - Self::ST_INO_HEADER_BIT_WIDTH - significant_bits(incarnation.0 as u64);
         1 << if free_bits < Self::INODE_COUNTER_BITS { free_bits } else { Self::INODE_COUNTER_BITS }
     }
 
@@ -261,7 +262,7 @@ impl InodeId {
         let counter = self.0 & ((1 << Self::INODE_COUNTER_BITS) - 1);
         let bits = significant_bits(self.cluster_incarnation());
         let upper = (counter << bits | self.cluster_incarnation()) << 4 | (bits - 1) as u64;
-        upper << Self::PG_POOL_AND_SHARD_BITS | self.pg_pool_and_shard_bits() as u64
+        upper << Self::PG_POOL_AND_SHARD_BIT_WIDTH | self.pg_pool_and_shard_bits() as u64
     }
 
     /// Returns the other numbers, besides [`Self::to_st_ino`], that [`Self::from_st_ino`] decodes
@@ -272,14 +273,15 @@ impl InodeId {
     /// directory.
     pub fn noncanonical_st_ino_encodings(self) -> impl Iterator<Item = u64> {
         let counter = self.0 & ((1 << Self::INODE_COUNTER_BITS) - 1);
-        let lengths = significant_bits(self.cluster_incarnation())..=Self::CLUSTER_INCARNATION_BITS;
+        let lengths =
+            significant_bits(self.cluster_incarnation())..=Self::CLUSTER_INCARNATION_BIT_WIDTH;
         let numbers = lengths.flat_map(move |bits| {
-            let spare = (u64::BITS - Self::ST_INO_FIXED_FIELDS_BITS - Self::INODE_COUNTER_BITS)
+            let spare = (u64::BITS - Self::ST_INO_HEADER_BIT_WIDTH - Self::INODE_COUNTER_BITS)
                 .saturating_sub(bits);
             (0..1 << spare).map(move |above: u64| {
                 let upper = (above << Self::INODE_COUNTER_BITS | counter) << bits
                     | self.cluster_incarnation();
-                (upper << 4 | u64::from(bits - 1)) << Self::PG_POOL_AND_SHARD_BITS
+                (upper << 4 | u64::from(bits - 1)) << Self::PG_POOL_AND_SHARD_BIT_WIDTH
                     | u64::from(self.pg_pool_and_shard_bits())
             })
         });
@@ -294,11 +296,11 @@ impl InodeId {
         if number == Self::ROOT.0 {
             return Self::ROOT;
         }
-        let bits = (number >> Self::PG_POOL_AND_SHARD_BITS & 0xf) as u32 + 1;
-        let upper = number >> Self::ST_INO_FIXED_FIELDS_BITS;
+        let bits = (number >> Self::PG_POOL_AND_SHARD_BIT_WIDTH & 0xf) as u32 + 1;
+        let upper = number >> Self::ST_INO_HEADER_BIT_WIDTH;
         let counter = upper >> bits & ((1 << Self::INODE_COUNTER_BITS) - 1);
         let incarnation = Incarnation((upper & ((1 << bits) - 1)) as u16);
-        let pool_and_shard = number & ((1 << Self::PG_POOL_AND_SHARD_BITS) - 1);
+        let pool_and_shard = number & ((1 << Self::PG_POOL_AND_SHARD_BIT_WIDTH) - 1);
         Self::new(pool_and_shard as u16, incarnation, counter)
     }
 }
@@ -375,23 +377,23 @@ impl PgCount {
     pub const MEMORY_NODE_PG_POOL_INDEX: u16 = Self::PG_POOL_COUNT - 1;
     /// Maximum number of placement groups per pool, in a cluster with several pools.
     pub const PGS_PER_POOL_MAX: u16 = 256;
-    const HAS_POOLS_FLAG: u16 = 1 << 15;
+    const HAS_MULTIPLE_PG_POOLS_FLAG: u16 = 1 << 15;
 
     /// Builds the `PgCount` of a new cluster. Placement groups come in pools of `groups` each, and
     /// all groups of a pool have the same replica count. The cluster gets several pools if `groups`
     /// is at most [`Self::PGS_PER_POOL_MAX`], and otherwise only one.
     pub const fn new(groups: u16) -> Self {
         match groups {
-            1..=Self::PGS_PER_POOL_MAX => Self(groups | Self::HAS_POOLS_FLAG),
-            _ => Self(groups & !Self::HAS_POOLS_FLAG),
+            1..=Self::PGS_PER_POOL_MAX => Self(groups | Self::HAS_MULTIPLE_PG_POOLS_FLAG),
+            _ => Self(groups & !Self::HAS_MULTIPLE_PG_POOLS_FLAG),
         }
     }
     /// Decodes a placement group count from the 16-bit form in which the superblock and the cluster
     /// map store it. Returns `None` if the value is invalid.
     pub const fn from_encoded(raw: u16) -> Option<Self> {
-        match raw & !Self::HAS_POOLS_FLAG {
+        match raw & !Self::HAS_MULTIPLE_PG_POOLS_FLAG {
             1..=Self::PGS_PER_POOL_MAX => Some(Self(raw)),
-            _ if raw & Self::HAS_POOLS_FLAG == 0 => Some(Self(raw)),
+            _ if raw & Self::HAS_MULTIPLE_PG_POOLS_FLAG == 0 => Some(Self(raw)),
             _ => None,
         }
     }
@@ -403,12 +405,12 @@ impl PgCount {
     /// Returns whether the cluster has several pools of placement groups. If so, the top four bits
     /// of an inode id select the file's pool.
     pub const fn has_multiple_pg_pools(self) -> bool {
-        self.0 & Self::HAS_POOLS_FLAG != 0
+        self.0 & Self::HAS_MULTIPLE_PG_POOLS_FLAG != 0
     }
     /// Returns the number of placement groups in each pool. A pool is the set of groups with one
     /// replication setting.
     pub const fn per_pool(self) -> u16 {
-        self.0 & !Self::HAS_POOLS_FLAG
+        self.0 & !Self::HAS_MULTIPLE_PG_POOLS_FLAG
     }
     /// Number of placement groups in all pools together. All group ids are below this number.
     pub const fn total(self) -> u16 {
@@ -426,7 +428,7 @@ impl PgCount {
 /// its groups into pools. The number is capped at 32,767.
 impl From<u16> for PgCount {
     fn from(groups: u16) -> Self {
-        Self(groups.min(!Self::HAS_POOLS_FLAG))
+        Self(groups.min(!Self::HAS_MULTIPLE_PG_POOLS_FLAG))
     }
 }
 

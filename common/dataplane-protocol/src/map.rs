@@ -250,13 +250,12 @@ impl ClusterMap {
     /// is not in use yet. A group with a non-default replica count comes into use when a directory
     /// is configured with that setting.
     pub fn pg(&self, pg: PgId) -> Option<&PgEntry> {
-        self.pgs.get(usize::from(pg.0)).filter(|_| self.is_pg_in_enabled_pool(pg))
+        self.pgs.get(usize::from(pg.0)).filter(|_| self.is_pg_in_use(pg))
     }
     /// The placement groups of all pools in use.
     pub fn pgs_in_use(&self) -> impl Iterator<Item = (PgId, &PgEntry)> {
         let all = self.pgs.iter().take(usize::from(u16::MAX)).enumerate();
-        all.map(|(i, entry)| (PgId(i as u16), entry))
-            .filter(|(pg, _)| self.is_pg_in_enabled_pool(*pg))
+        all.map(|(i, entry)| (PgId(i as u16), entry)).filter(|(pg, _)| self.is_pg_in_use(*pg))
     }
     /// Returns the replication setting of the placement group's pool. `None`: the cluster's default
     /// applies.
@@ -292,7 +291,7 @@ impl ClusterMap {
     /// always is. Each other pool provides one replication setting, and comes into use when a
     /// directory is configured with that setting. A `min_in_sync` above 0 shows that this has
     /// happened.
-    fn is_pg_in_enabled_pool(&self, pg: PgId) -> bool {
+    fn is_pg_in_use(&self, pg: PgId) -> bool {
         let asked = |e: &PgEntry| e.min_in_sync > 0;
         self.per_pool == 0
             || pg.0 < self.per_pool

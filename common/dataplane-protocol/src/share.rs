@@ -14,7 +14,7 @@ pub const fn is_user_within_table_fair_share(
 }
 
 #[test]
-fn one_user_leaves_a_quarter_to_the_others() {
+fn one_user_leaves_quarter_of_table_free() {
     for size in 2..100_usize {
         let taken = (0..size).take_while(|n| is_user_within_table_fair_share(size, *n, *n)).count();
         assert_eq!(taken, (size - size.div_ceil(4)).max(1), "of {size}");

@@ -10,7 +10,7 @@ const SYNC_LATENCY_SAMPLES_MAX: usize = 9;
 /// as 0.
 const MEDIAN_SAMPLE_COUNT_MIN: usize = 3;
 /// Only disk syncs that ended less than this many ms ago count for the median sync latency.
-const RECENT_SYNC_AGE_MAX_MS: u64 = 30_000;
+const DISK_SYNC_SAMPLE_AGE_MAX_MS: u64 = 30_000;
 /// A disk sync that has been running for this many ms counts as stuck.
 /// [`DiskSyncLatency::recent_sync_latency_ms`] then returns its age, if that exceeds the median of
 /// the completed syncs.
@@ -82,7 +82,7 @@ pub struct DiskSyncLatency {
     /// When the sync in progress began.
     current_sync_started_at_ms: Option<u64>,
     /// The most recent syncs, as (end time, duration) in ms.
-    sync_end_and_duration_samples_ms: [Option<(u64, u64)>; SYNC_LATENCY_SAMPLES_MAX],
+    recent_sync_samples: [Option<(u64, u64)>; SYNC_LATENCY_SAMPLES_MAX],
 }
 
 impl DiskSyncLatency {
@@ -95,7 +95,7 @@ impl DiskSyncLatency {
     pub fn record_sync_end(&mut self, now_ms: u64) {
         let Some(started_at_ms) = self.current_sync_started_at_ms.take() else { return };
         let took_ms = now_ms.saturating_sub(started_at_ms);
-        self.sync_end_and_duration_samples_ms[self.count as usize % SYNC_LATENCY_SAMPLES_MAX] =
+        self.recent_sync_samples[self.count as usize % SYNC_LATENCY_SAMPLES_MAX] =
             Some((now_ms, took_ms));
         self.count += 1;
         self.total_ms += took_ms;
@@ -107,14 +107,9 @@ impl DiskSyncLatency {
     ///
     /// If a sync is stuck, and has run for longer than the median, returns that sync's age instead.
     pub fn recent_sync_latency_ms(&self, now_ms: u64) -> u64 {
-        let is_recent = |(end_ms, _): &&(u64, u64)| now_ms < end_ms + RECENT_SYNC_AGE_MAX_MS;
-        let mut times: Vec<u64> = self
-            .sync_end_and_duration_samples_ms
-            .iter()
-            .flatten()
-            .filter(is_recent)
-            .map(|s| s.1)
-            .collect();
+        let is_recent = |(end_ms, _): &&(u64, u64)| now_ms < end_ms + DISK_SYNC_SAMPLE_AGE_MAX_MS;
+        let mut times: Vec<u64> =
+            self.recent_sync_samples.iter().flatten().filter(is_recent).map(|s| s.1).collect();
         times.sort_unstable();
         let median =
             if times.len() < MEDIAN_SAMPLE_COUNT_MIN { 0 } else { times[(times.len() - 1) / 2] };
@@ -140,7 +135,7 @@ mod tests {
             }
             (
                 times.recent_sync_latency_ms(now_ms),
-                times.recent_sync_latency_ms(now_ms + RECENT_SYNC_AGE_MAX_MS),
+                times.recent_sync_latency_ms(now_ms + DISK_SYNC_SAMPLE_AGE_MAX_MS),
             )
         };
         assert_eq!(after(&[900]), (0, 0), "one sync says nothing");

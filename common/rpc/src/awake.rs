@@ -36,18 +36,18 @@ const CLOCK_ADVANCE_PER_TICK_MAX: Duration = Duration::from_secs(1);
 ///
 /// The probe imitates a data node's heartbeat. To connect and send a heartbeat, a task must be
 /// scheduled equally often, and must finish within twice this delay.
-const OVERLOAD_SCHEDULING_DELAY: Duration = Duration::from_millis(500);
+const OVERLOAD_LATENCY_THRESHOLD: Duration = Duration::from_millis(500);
 const TASK_YIELDS_PER_OVERLOAD_CHECK: usize = 5;
 /// The server logs that it is overloaded after its periodic clock task has run late this many times
 /// in a row. A single stall of the process makes the task late only once.
-const OVERLOADED_TICKS_BEFORE_WARNING: u64 = 3;
+const OVERLOAD_CHECKS_BEFORE_WARNING: u64 = 3;
 /// The factor by which timeouts slow down while the tokio runtime is overloaded. The periodic task
 /// that keeps their clock running then does so only once in this many runs. That leaves enough time
 /// to hear from a live peer.
 ///
 /// Timeouts must not stop for good, because a dead peer must be noticed eventually. The retries of
 /// that peer's clients may be the cause of the overload.
-const OVERLOAD_CLOCK_SLOWDOWN_FACTOR: u64 = 8;
+const OVERLOAD_TIMEOUT_STRETCH_FACTOR: u64 = 8;
 /// Minimum pause between two checks whether a deadline has passed. Time in which the process is
 /// overloaded doesn't count towards deadlines. So a nearly expired deadline may not get closer, and
 /// without this pause the check would spin.
@@ -55,31 +55,31 @@ const TIMEOUT_POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// A clock that excludes the time in which the process was stalled. Callers pass in the system's
 /// monotonic time, in ns.
-struct ProcessStallExcludingClock {
+struct RunningTimeClock {
     /// Total time in ns for which the process was stalled. This clock shows the system's monotonic
     /// time minus this value. Updated by each call of `tick`.
     total_stalled_ns: AtomicU64,
     /// The highest time in ns that this clock can show. Each call of `tick` moves this limit
     /// forward, so the clock stops when the process stalls and the ticks cease.
-    running_time_limit_ns: AtomicU64,
+    stops_advancing_at_ns: AtomicU64,
 }
 
-impl ProcessStallExcludingClock {
+impl RunningTimeClock {
     fn new() -> Self {
         Self {
             total_stalled_ns: AtomicU64::new(0),
-            running_time_limit_ns: AtomicU64::new(CLOCK_ADVANCE_PER_TICK_MAX.as_nanos() as u64),
+            stops_advancing_at_ns: AtomicU64::new(CLOCK_ADVANCE_PER_TICK_MAX.as_nanos() as u64),
         }
     }
 
     /// Returns how long the process has been running, and how long it has been stalled, both in ns.
     ///
-    /// The order of the reads matters: first `running_time_limit_ns`, then `total_stalled_ns`, then
+    /// The order of the reads matters: first `stops_advancing_at_ns`, then `total_stalled_ns`, then
     /// the system time. With this order the running time never goes back, even if the calling
     /// thread is suspended between two reads.
     fn running_and_stalled_ns(&self, monotonic_ns: impl FnOnce() -> u64) -> (u64, u64) {
         let (limit, stalled) =
-            (self.running_time_limit_ns.load(SeqCst), self.total_stalled_ns.load(SeqCst));
+            (self.stops_advancing_at_ns.load(SeqCst), self.total_stalled_ns.load(SeqCst));
         let machine = monotonic_ns();
         let awake = machine.saturating_sub(stalled).min(limit);
         (awake, machine - awake)
@@ -91,7 +91,7 @@ impl ProcessStallExcludingClock {
     fn tick(&self, monotonic_ns: impl FnOnce() -> u64) {
         let (awake, stalled) = self.running_and_stalled_ns(monotonic_ns);
         self.total_stalled_ns.store(stalled, SeqCst);
-        self.running_time_limit_ns
+        self.stops_advancing_at_ns
             .store(awake + CLOCK_ADVANCE_PER_TICK_MAX.as_nanos() as u64, SeqCst);
     }
 }
@@ -100,7 +100,7 @@ impl ProcessStallExcludingClock {
 /// the thread or task that regularly *ticks* the clock to show that the process is running.
 struct GlobalTimeoutClock {
     started_at: std::time::Instant,
-    clock: ProcessStallExcludingClock,
+    clock: RunningTimeClock,
     /// Whether a tokio task keeps the timeout clock running by calling `tick`. If false, a
     /// dedicated thread does that.
     is_driven_by_tokio_task: AtomicBool,
@@ -116,7 +116,7 @@ struct GlobalTimeoutClock {
 
 static GLOBAL_TIMEOUT_CLOCK: LazyLock<GlobalTimeoutClock> = LazyLock::new(|| GlobalTimeoutClock {
     started_at: std::time::Instant::now(),
-    clock: ProcessStallExcludingClock::new(),
+    clock: RunningTimeClock::new(),
     is_driven_by_tokio_task: AtomicBool::new(false),
     tick_thread_pid: AtomicU32::new(0),
     tick_lock_holder_pid: AtomicU32::new(0),
@@ -129,7 +129,7 @@ impl GlobalTimeoutClock {
 
     fn running_and_stalled_ns(&'static self) -> (u64, u64) {
         let (awake, stalled) = self.clock.running_and_stalled_ns(|| self.monotonic_elapsed_ns());
-        if awake >= self.clock.running_time_limit_ns.load(SeqCst)
+        if awake >= self.clock.stops_advancing_at_ns.load(SeqCst)
             || self.tick_thread_pid.load(SeqCst) == 0
         {
             self.start_tick_thread();
@@ -151,7 +151,7 @@ impl GlobalTimeoutClock {
         });
         if let Err(error) = ticks {
             tracing::warn!(%error, "no thread for the clock: stalls count against deadlines");
-            self.clock.running_time_limit_ns.store(u64::MAX, SeqCst);
+            self.clock.stops_advancing_at_ns.store(u64::MAX, SeqCst);
         }
     }
 
@@ -177,10 +177,10 @@ pub fn spawn_clock_tick_task() {
         GLOBAL_TIMEOUT_CLOCK.is_driven_by_tokio_task.store(true, SeqCst);
         let mut overloaded_ticks = 0;
         loop {
-            if overloaded_ticks % OVERLOAD_CLOCK_SLOWDOWN_FACTOR == 0 {
+            if overloaded_ticks % OVERLOAD_TIMEOUT_STRETCH_FACTOR == 0 {
                 GLOBAL_TIMEOUT_CLOCK.tick();
             }
-            if overloaded_ticks == OVERLOADED_TICKS_BEFORE_WARNING {
+            if overloaded_ticks == OVERLOAD_CHECKS_BEFORE_WARNING {
                 tracing::warn!("this server can't keep up; until it does, its timeouts are longer");
             }
             let due = std::time::Instant::now() + TICK_INTERVAL;
@@ -189,7 +189,7 @@ pub fn spawn_clock_tick_task() {
                 tokio::task::yield_now().await;
             }
             overloaded_ticks =
-                if due.elapsed() > OVERLOAD_SCHEDULING_DELAY { overloaded_ticks + 1 } else { 0 };
+                if due.elapsed() > OVERLOAD_LATENCY_THRESHOLD { overloaded_ticks + 1 } else { 0 };
         }
     });
 }
@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn a_stall_counts_as_one_second_before_and_after_the_next_tick() {
-        let clock = ProcessStallExcludingClock::new();
+        let clock = RunningTimeClock::new();
         for ms in (0..=10_000).step_by(250) {
             clock.tick(|| ms * MS);
         }

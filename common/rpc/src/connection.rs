@@ -33,11 +33,11 @@ const CALLS_RESERVED_FOR_LEASE_RENEWAL: usize = 16;
 
 /// If at least this many calls are already in flight, a new request is queued and not written at
 /// once. Requests of several callers can then share one system call.
-const WRITE_BATCHING_CALL_THRESHOLD: usize = 2;
+const WRITE_BATCHING_QUEUE_DEPTH_MIN: usize = 2;
 
 /// Number of times within a ping's timeout that the connection checks whether any bytes have
 /// arrived.
-const RECEIVE_CHECKS_PER_PING_TIMEOUT: u32 = 4;
+const IDLE_CHECKS_PER_PING_TIMEOUT: u32 = 4;
 
 /// A client's connection to one server port. It carries many calls at once.
 #[derive(Clone)]
@@ -67,7 +67,7 @@ struct ConnectionState {
     call_permits: Semaphore,
     /// The permits for metadata requests other than lease renewals. There are fewer of them than
     /// `call_permits`, so some call slots always stay free for renewals.
-    non_renewal_call_permits: Semaphore,
+    normal_priority_call_permits: Semaphore,
     stop: CancellationToken,
 }
 
@@ -164,7 +164,7 @@ impl Connection {
             received_bytes: Arc::clone(&read.received_bytes),
             is_closed: AtomicBool::new(false),
             call_permits: Semaphore::new(CALLS_IN_FLIGHT_MAX),
-            non_renewal_call_permits: Semaphore::new(
+            normal_priority_call_permits: Semaphore::new(
                 CALLS_IN_FLIGHT_MAX - CALLS_RESERVED_FOR_LEASE_RENEWAL,
             ),
             stop,
@@ -240,7 +240,7 @@ impl Connection {
         let _permits = permits.map_err(|_| inner.closed_error())?;
         let (calls, should_batch) = {
             let mut pending_calls = inner.pending_calls();
-            let should_batch = pending_calls.len() >= WRITE_BATCHING_CALL_THRESHOLD;
+            let should_batch = pending_calls.len() >= WRITE_BATCHING_QUEUE_DEPTH_MIN;
             let calls = frames.each_mut().map(|frame| {
                 let id = inner.next_request_id.fetch_add(1, Ordering::Relaxed);
                 let (tx, rx) = oneshot::channel();
@@ -287,17 +287,19 @@ impl Connection {
     /// slow link, the ping and its reply wait behind large frames. A server that is still receiving
     /// a large request sends keepalives meanwhile.
     pub async fn ping(&self, timeout: Duration) -> Result<Option<Frame>, RpcError> {
-        let ConnectionState { call_permits, non_renewal_call_permits, .. } = &*self.inner;
-        if call_permits.available_permits().min(non_renewal_call_permits.available_permits()) == 0 {
+        let ConnectionState { call_permits, normal_priority_call_permits, .. } = &*self.inner;
+        if call_permits.available_permits().min(normal_priority_call_permits.available_permits())
+            == 0
+        {
             return Ok(None);
         }
         let header = Header::request(Opcode::Ping, 0);
         let mut call = pin!(self.call_pipelined([Frame::new(header, Bytes::new(), Bytes::new())]));
         let mut silent_checks = 0;
-        while silent_checks < RECEIVE_CHECKS_PER_PING_TIMEOUT {
+        while silent_checks < IDLE_CHECKS_PER_PING_TIMEOUT {
             let before = self.inner.received_bytes.load(Ordering::Relaxed);
             if let Ok(replies) = crate::awake::timeout_excluding_stalls(
-                timeout / RECEIVE_CHECKS_PER_PING_TIMEOUT,
+                timeout / IDLE_CHECKS_PER_PING_TIMEOUT,
                 &mut call,
             )
             .await
@@ -345,7 +347,7 @@ impl Connection {
         if !is_lease_renewal(request) {
             let permit = crate::awake::timeout_at_excluding_stalls(
                 deadline,
-                self.inner.non_renewal_call_permits.acquire(),
+                self.inner.normal_priority_call_permits.acquire(),
             )
             .await;
             _permit = permit.map_err(|_| self.timeout_error(timeout))?.ok();

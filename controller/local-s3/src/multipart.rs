@@ -23,7 +23,7 @@ use super::{
         validate_user_metadata,
     },
     service::{PAGE_ENTRIES_MAX, S3RequestHandler, listing_page_size},
-    stage::{BODY_BYTES_MAX, CopyBodySource, DeclaredBodyInfo},
+    stage::{BODY_BYTES_MAX, CopyBodySource, ExpectedBodyLengthAndChecksums},
 };
 use ebb_bucket::PART_NUMBER_MAX;
 
@@ -81,7 +81,7 @@ impl S3RequestHandler {
         let number = validate_part_number(input.part_number)?;
         let bucket = self.store.bucket(&input.bucket)?;
         let upload = bucket.uploads.find(&input.key, &input.upload_id)?;
-        let declared = DeclaredBodyInfo {
+        let declared = ExpectedBodyLengthAndChecksums {
             length,
             md5: input.content_md5,
             checksum: Checksum {
@@ -136,7 +136,7 @@ impl S3RequestHandler {
         let body = vec![CopyBodySource::Range(file, offset + range.start..offset + range.end)];
         let staged = bucket
             .staging
-            .stage_concatenation(new_part_file_header(&input.key), body, true)
+            .copy_sources_to_staged_file(new_part_file_header(&input.key), body, true)
             .await?;
         let entry = upload.put_part(number, staged).await?;
         let result = CopyPartResult {

@@ -24,7 +24,7 @@ use super::{
     format::ObjectFileHeader,
     now_ns,
     service::S3RequestHandler,
-    stage::{BODY_BYTES_MAX, CopyBodySource, DeclaredBodyInfo},
+    stage::{BODY_BYTES_MAX, CopyBodySource, ExpectedBodyLengthAndChecksums},
 };
 
 /// Maximum size of an object's user metadata, names and values together. AWS allows only 2 KiB.
@@ -85,7 +85,7 @@ pub(super) fn request_headers_to_store(given: &HeaderMap) -> BTreeMap<String, St
 }
 
 /// The headers for the destination of a copy.
-fn copied_headers(
+fn copy_destination_headers(
     mut source: BTreeMap<String, String>,
     request: &HeaderMap,
     replaces_metadata: bool,
@@ -179,7 +179,7 @@ impl S3RequestHandler {
             headers,
             upload: None,
         };
-        let declared = DeclaredBodyInfo {
+        let declared = ExpectedBodyLengthAndChecksums {
             length,
             md5: input.content_md5,
             checksum: Checksum {
@@ -325,7 +325,7 @@ impl S3RequestHandler {
             .is_some_and(|d| d.as_str() == MetadataDirective::REPLACE);
         let metadata =
             if replace { validate_user_metadata(input.metadata)? } else { source.metadata };
-        let headers = copied_headers(source.headers, &req.headers, replace);
+        let headers = copy_destination_headers(source.headers, &req.headers, replace);
         // The etag of a single-PUT object is its MD5, which the copy can keep. The etag of a
         // multipart object isn't, so the copy's MD5 must be computed.
         let of_parts = source.etag.contains('-');
@@ -339,7 +339,7 @@ impl S3RequestHandler {
             upload: None,
         };
         let body = vec![CopyBodySource::Range(file, offset..offset + source.size)];
-        let staged = bucket.staging.stage_concatenation(head, body, of_parts).await?;
+        let staged = bucket.staging.copy_sources_to_staged_file(head, body, of_parts).await?;
         let entry = bucket.commit_staged_object(staged, if_match, if_none_match).await?;
         let result = CopyObjectResult {
             e_tag: Some(strong_etag(&entry.etag)),

@@ -48,7 +48,7 @@ const STREAMED_BODIES_MAX: usize = 64;
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Objects up to this size in bytes are written even if the disk is nearly full. So a cluster can
 /// still renew its owner object, the small S3 object that says which cluster owns the bucket.
-const FREE_SPACE_CHECK_THRESHOLD_BYTES: u64 = 4096;
+const DISK_FULL_EXEMPT_BODY_BYTES_MAX: u64 = 4096;
 const COPY_BUFFER_BYTES: usize = 256 * 1024;
 /// Maximum size in bytes of the body of one PUT or one multipart part: 5 GiB, as in AWS S3.
 pub(super) const BODY_BYTES_MAX: u64 = 5 * 1024 * 1024 * 1024;
@@ -82,7 +82,7 @@ impl Drop for StagedFile {
 /// The length and checksums that the client has declared for a request body. The received bytes are
 /// verified against them.
 #[derive(Default)]
-pub(super) struct DeclaredBodyInfo {
+pub(super) struct ExpectedBodyLengthAndChecksums {
     pub(super) length: Option<i64>,
     pub(super) md5: Option<String>,
     pub(super) checksum: Checksum,
@@ -179,7 +179,7 @@ impl StagedFileWriter {
     /// (`disk_bytes_to_keep_free`). This server fails only below half of that reserve, so flushes
     /// of existing files can still finish.
     fn check_free_space(&self, bytes: u64) -> io::Result<()> {
-        if self.written_body_bytes + bytes <= FREE_SPACE_CHECK_THRESHOLD_BYTES {
+        if self.written_body_bytes + bytes <= DISK_FULL_EXEMPT_BODY_BYTES_MAX {
             return Ok(());
         }
         let disk = nix::sys::statvfs::fstatvfs(&self.file)?;
@@ -242,7 +242,7 @@ impl StagingDir {
         &self,
         head: ObjectFileHeader,
         body: Option<StreamingBlob>,
-        declared: DeclaredBodyInfo,
+        declared: ExpectedBodyLengthAndChecksums,
     ) -> S3Result<StagedFile> {
         let expected = match declared.length.map(u64::try_from) {
             None => None,
@@ -353,7 +353,10 @@ impl StagingDir {
         self.stage_request_body(
             head,
             None,
-            DeclaredBodyInfo { length: Some(0), ..DeclaredBodyInfo::default() },
+            ExpectedBodyLengthAndChecksums {
+                length: Some(0),
+                ..ExpectedBodyLengthAndChecksums::default()
+            },
         )
         .await
     }
@@ -362,7 +365,7 @@ impl StagingDir {
     ///
     /// If `hash` is true, computes the MD5 of the result, which becomes the etag. Otherwise the
     /// caller must have set `head.etag`, and the kernel copies the bytes.
-    pub(super) async fn stage_concatenation(
+    pub(super) async fn copy_sources_to_staged_file(
         &self,
         head: ObjectFileHeader,
         sources: Vec<CopyBodySource>,
@@ -440,7 +443,7 @@ const CHECKSUM_HEADERS: [&str; 5] = [
 /// Returns a hasher for the checksums that the request's headers declare. The names of trailers are
 /// unknown before the end of the body, so if there are any, the hasher also computes all CRCs,
 /// which are cheap.
-fn hasher_for(declared: &DeclaredBodyInfo) -> ChecksumHasher {
+fn hasher_for(declared: &ExpectedBodyLengthAndChecksums) -> ChecksumHasher {
     let claimed = &declared.checksum;
     let trailers = declared.trailers.is_some();
     let mut hasher = ChecksumHasher::default();
@@ -463,7 +466,7 @@ fn hasher_for(declared: &DeclaredBodyInfo) -> ChecksumHasher {
 }
 
 fn verify_checksums(
-    declared: &DeclaredBodyInfo,
+    declared: &ExpectedBodyLengthAndChecksums,
     digest: &[u8; 16],
     sums: &Checksum,
 ) -> S3Result<()> {

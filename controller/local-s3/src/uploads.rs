@@ -323,7 +323,7 @@ impl BucketStore {
                     size: part.size,
                 })
                 .collect();
-            let staged = this.staging.stage_concatenation(head, sources, false).await?;
+            let staged = this.staging.copy_sources_to_staged_file(head, sources, false).await?;
             let entry = this.commit_staged_object(staged, if_match, if_none_match).await?;
             state.accepts_parts = false;
             this.delete_upload_files(&upload).await;

@@ -31,7 +31,7 @@ const DISK_OP_BYTES_MAX: usize = 1 << 30;
 /// A device read of at least this many bytes is submitted in an extra `io_uring_enter`, so that it
 /// needn't wait for the queued network sends (see `Reactor::run_event_loop_turn`). The extra system
 /// call is cheap compared with a read of this size.
-const EARLY_SUBMIT_READ_BYTES_MIN: usize = 64 << 10;
+const PRIORITY_READ_BYTES_MIN: usize = 64 << 10;
 
 /// The device counts as saturated while this many operations or more are in flight: then each one
 /// waits for others. Fast devices need up to 16 at a time to reach their speed.
@@ -118,7 +118,7 @@ impl Reactor {
         if let Err(reason) = check() {
             return Err(RejectedOp { reason, returned_input: buf });
         }
-        let urgent = buf_range.len() >= EARLY_SUBMIT_READ_BYTES_MIN;
+        let urgent = buf_range.len() >= PRIORITY_READ_BYTES_MIN;
         let op = DiskReadOp { file: file.0, token, buf, buf_range, offset, transferred_bytes: 0 };
         match self.start_disk_op(file, Op::Read(op)) {
             Ok(key) => {

@@ -86,11 +86,12 @@ pub(crate) async fn attrs_from_head_reply(
     let mut xattrs = xattrs_of(&info.metadata);
     if attrs.kind == FileKind::File {
         let unusual = foreign_s3_metadata_entries(&info.metadata)
-            .filter(|(name, value)| !is_default_metadata_entry(key, name, value));
+            .filter(|(name, value)| !is_default_s3_header_for_object(key, name, value));
         headers::import_headers_into_xattrs(unusual, info.etag.as_str(), &mut xattrs);
     }
     let mark = info.metadata.get(HARD_LINK_METADATA_KEY);
-    let link = mark.and_then(|mark| link_mark::verify_hard_link_mark(mark, key, info.size, &found));
+    let link =
+        mark.and_then(|mark| link_mark::verify_hard_link_signature(mark, key, info.size, &found));
     let text = match info.size {
         _ if !attrs.kind.has_content_in_inode() => None,
         0 => Some(Vec::new()),
@@ -158,7 +159,7 @@ fn foreign_s3_metadata_entries(metadata: &Metadata) -> impl Iterator<Item = (&St
 }
 
 /// Whether a metadata entry has the value that an object with this key would get by default.
-fn is_default_metadata_entry(key: &str, name: &str, value: &str) -> bool {
+fn is_default_s3_header_for_object(key: &str, name: &str, value: &str) -> bool {
     match name {
         CONTENT_TYPE_METADATA_KEY => {
             value.ends_with("/octet-stream") || Some(value) == content_type(key)
@@ -176,7 +177,7 @@ fn is_default_metadata_entry(key: &str, name: &str, value: &str) -> bool {
 fn has_foreign_s3_metadata(key: &str, metadata: &Metadata) -> bool {
     ObjectWriterTag::from_metadata(metadata).is_none()
         || !foreign_s3_metadata_entries(metadata)
-            .all(|(name, value)| is_default_metadata_entry(key, name, value))
+            .all(|(name, value)| is_default_s3_header_for_object(key, name, value))
 }
 
 /// Returns the metadata for an object that replaces an older one: Ebbtide's entries `ours`, plus
@@ -236,7 +237,7 @@ pub(crate) fn s3_metadata_for_upload(
         metadata.remove(USER_AGENT_METADATA_KEY);
         metadata.insert(
             HARD_LINK_METADATA_KEY.to_owned(),
-            link_mark::sign_hard_link_mark(secret, version, &plan.key),
+            link_mark::make_hard_link_signature(secret, version, &plan.key),
         );
     }
     headers::add_xattrs_to_s3_metadata(metadata, plan)

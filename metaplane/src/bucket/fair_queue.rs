@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 /// the leader's own requests, and a few from each connection.
 const WAITING_REQUESTS_MAX: usize = 32_768;
 /// A connection may always have this many waiting requests, even if the queue is full.
-const GUARANTEED_WAITERS_PER_CONNECTION: usize = 4;
+const RESERVED_QUEUE_SLOTS_PER_CONNECTION: usize = 4;
 
 tokio::task_local! {
     static CURRENT_S3_REQUESTER: S3Requester;
@@ -71,7 +71,7 @@ pub(crate) fn spawn_inheriting_s3_requester<T: Send + 'static>(
 }
 
 /// The user to whom an S3 request is accounted. `None` stands for the leader's own loops.
-type AccountedUser = Option<UserId>;
+type UserIdOrNoneIfInternal = Option<UserId>;
 
 /// The running and waiting S3 requests of one user.
 #[derive(Default)]
@@ -113,19 +113,19 @@ struct QueueState {
     waiting_request_count: usize,
     /// The users with waiting requests, in round-robin order. The next permit goes to the first
     /// user that holds less than its fair share of the permits.
-    round_robin_users: VecDeque<AccountedUser>,
+    round_robin_users: VecDeque<UserIdOrNoneIfInternal>,
     /// The queue of each user. The size of the user table bounds the number of entries.
-    queues_by_user: HashMap<AccountedUser, UserQueue>,
+    queues_by_user: HashMap<UserIdOrNoneIfInternal, UserQueue>,
 }
 
 impl QueueState {
-    fn can_enqueue_request(&self, account: AccountedUser, connection: u64) -> bool {
+    fn can_enqueue_request(&self, account: UserIdOrNoneIfInternal, connection: u64) -> bool {
         let queue = self.queues_by_user.get(&account);
         let own = queue
             .and_then(|queue| queue.waiters_by_connection.get(&connection))
             .map_or(0, VecDeque::len);
         account.is_none()
-            || own < GUARANTEED_WAITERS_PER_CONNECTION
+            || own < RESERVED_QUEUE_SLOTS_PER_CONNECTION
             || self.waiting_request_count < WAITING_REQUESTS_MAX
                 && is_user_within_table_fair_share(
                     WAITING_REQUESTS_MAX,
@@ -145,7 +145,7 @@ pub(crate) struct S3RequestFairQueue {
 /// The right to have one request in flight at S3.
 pub(crate) struct S3Permit {
     fair_queue: Arc<S3RequestFairQueue>,
-    user: AccountedUser,
+    user: UserIdOrNoneIfInternal,
 }
 
 impl Drop for S3Permit {
@@ -210,7 +210,7 @@ impl S3RequestFairQueue {
         } = &mut *state;
         let mut chosen = Vec::new();
         while *running < self.permits_max {
-            let may_run = |account: &AccountedUser| {
+            let may_run = |account: &UserIdOrNoneIfInternal| {
                 is_user_within_table_fair_share(
                     self.permits_max,
                     *running,
@@ -283,7 +283,7 @@ mod tests {
         assert_eq!((running.len(), waiting.len()), (36, WAITING_REQUESTS_MAX / 4 * 3));
         let (others, waiting) = send(&fair_queue, 2, 2, 100);
         assert_eq!((others.len(), waiting.len()), (12, 88));
-        assert_eq!(send(&fair_queue, 1, 3, 100).1.len(), GUARANTEED_WAITERS_PER_CONNECTION);
+        assert_eq!(send(&fair_queue, 1, 3, 100).1.len(), RESERVED_QUEUE_SLOTS_PER_CONNECTION);
     }
 
     #[test]

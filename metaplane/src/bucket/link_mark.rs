@@ -18,12 +18,12 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
 /// The format version at the start of the signed S3 metadata entry that identifies a hard-linked
 /// file. Entries of version 1 had no signature, and are ignored.
-const HARD_LINK_MARK_FORMAT_PREFIX: &str = "2.";
+const HARD_LINK_SIGNATURE_PREFIX: &str = "2.";
 
 /// Returns a signed metadata entry which proves that the S3 object at `key` is one of the names of
 /// a hard-linked file. `version` identifies that file and its current version. `key` is relative to
 /// the cluster's prefix in the bucket.
-pub(super) fn sign_hard_link_mark(
+pub(super) fn make_hard_link_signature(
     secret: &ClusterKey,
     version: HardLinkedFileVersion,
     key: &str,
@@ -33,7 +33,7 @@ pub(super) fn sign_hard_link_mark(
     let seed = secret.sign(&[b"ebb-link", &numbers.concat()]);
     let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("a MAC is as long as a seed");
     let bytes = [pair.public_key().as_ref(), pair.sign(key.as_bytes()).as_ref()].concat();
-    format!("{HARD_LINK_MARK_FORMAT_PREFIX}{}", BASE64.encode(bytes))
+    format!("{HARD_LINK_SIGNATURE_PREFIX}{}", BASE64.encode(bytes))
 }
 
 /// Verifies `mark`, the signed metadata entry which says that an S3 object is one name of a
@@ -43,14 +43,14 @@ pub(super) fn sign_hard_link_mark(
 /// The hash covers the object's size, mode and owner. If another writer changes one of these but
 /// keeps the entry, the object gets a different hash. It is then imported as a separate file, and
 /// can't affect the other names.
-pub(super) fn verify_hard_link_mark(
+pub(super) fn verify_hard_link_signature(
     mark: &str,
     key: &str,
     size: u64,
     attrs: &PosixAttributes,
 ) -> Option<HardLinkTag> {
     let bytes: [u8; 96] = BASE64
-        .decode(mark.trim().strip_prefix(HARD_LINK_MARK_FORMAT_PREFIX)?)
+        .decode(mark.trim().strip_prefix(HARD_LINK_SIGNATURE_PREFIX)?)
         .ok()?
         .try_into()
         .ok()?;
@@ -70,12 +70,17 @@ mod tests {
         HardLinkedFileVersion { inode_id: 7, content_id: 1, attr_version: 2 };
 
     fn tag(mark: &str, key: &str) -> Option<HardLinkTag> {
-        verify_hard_link_mark(mark, key, 5, &PosixAttributes::default_for(key, TimestampNanos(0)))
+        verify_hard_link_signature(
+            mark,
+            key,
+            5,
+            &PosixAttributes::default_for(key, TimestampNanos(0)),
+        )
     }
 
     #[test]
     fn a_link_mark_counts_only_at_its_own_key() {
-        let mark = sign_hard_link_mark(&ClusterKey::new([1; 32]), FILE, "a/b");
+        let mark = make_hard_link_signature(&ClusterKey::new([1; 32]), FILE, "a/b");
         assert!(tag(&mark, "a/b").is_some());
         for other in ["a/c", "b", "backup/a/b", ""] {
             assert_eq!(tag(&mark, other), None, "{other}");
@@ -89,19 +94,19 @@ mod tests {
     fn only_the_cluster_that_stored_a_file_adds_a_name_to_it() {
         let (ours, theirs) = (ClusterKey::new([1; 32]), ClusterKey::new([2; 32]));
         let of = |secret, version, key| {
-            tag(&sign_hard_link_mark(secret, version, key), key).expect("valid")
+            tag(&make_hard_link_signature(secret, version, key), key).expect("valid")
         };
         let file = of(&ours, FILE, "a");
         assert_eq!(of(&ours, FILE, "b"), file);
         assert_ne!(of(&theirs, FILE, "b"), file);
         assert_ne!(of(&ours, HardLinkedFileVersion { content_id: 2, ..FILE }, "b"), file);
         let (mark, plain) = (
-            sign_hard_link_mark(&ours, FILE, "b"),
+            make_hard_link_signature(&ours, FILE, "b"),
             PosixAttributes::default_for("b", TimestampNanos(0)),
         );
-        assert_ne!(verify_hard_link_mark(&mark, "b", 6, &plain), Some(file));
+        assert_ne!(verify_hard_link_signature(&mark, "b", 6, &plain), Some(file));
         assert_ne!(
-            verify_hard_link_mark(&mark, "b", 5, &PosixAttributes { uid: 1, ..plain }),
+            verify_hard_link_signature(&mark, "b", 5, &PosixAttributes { uid: 1, ..plain }),
             Some(file)
         );
     }

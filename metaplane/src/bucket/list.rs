@@ -94,12 +94,12 @@ impl BucketManager {
 
     async fn fetch_and_commit_listing_page(&self, dir: InodeId) -> FsResult<bool> {
         let lock = self.dir_listing_locks.mutex_for_key(dir);
-        let before = self.listing_prefix_state_and_sequence(dir)?;
+        let before = self.read_dir_listing_progress(dir)?;
         let S3ListingState::Listing { continuation: seen } = &before.1 else { return Ok(true) };
         let _listing = lock.lock().await;
         // Reads the progress again: another task may have listed this page while we waited for the
         // lock.
-        let (prefix, listing_state, sequence) = self.listing_prefix_state_and_sequence(dir)?;
+        let (prefix, listing_state, sequence) = self.read_dir_listing_progress(dir)?;
         let S3ListingState::Listing { continuation } = listing_state else { return Ok(true) };
         if continuation != *seen {
             return Ok(false);
@@ -197,10 +197,7 @@ impl BucketManager {
 
     /// Returns a directory's S3 prefix, the progress of its listing, and the number of commands
     /// that the state machine has applied so far.
-    fn listing_prefix_state_and_sequence(
-        &self,
-        dir: InodeId,
-    ) -> FsResult<(String, S3ListingState, u64)> {
+    fn read_dir_listing_progress(&self, dir: InodeId) -> FsResult<(String, S3ListingState, u64)> {
         let read = self.voter.read_local_state(|_, r| {
             let (prefix, listing_state) = r.s3_prefix_and_listing_state(dir)?;
             Ok((prefix, listing_state, r.last_applied_command_sequence()?))
@@ -210,7 +207,7 @@ impl BucketManager {
 
     /// Whether at least the first page of a directory's S3 listing has been committed.
     pub(super) fn has_imported_first_listing_page(&self, dir: InodeId) -> FsResult<bool> {
-        Ok(self.listing_prefix_state_and_sequence(dir)?.1
+        Ok(self.read_dir_listing_progress(dir)?.1
             != S3ListingState::Listing { continuation: String::new() })
     }
 

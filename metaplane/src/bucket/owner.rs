@@ -591,7 +591,7 @@ impl BucketManager {
 
     /// Records in the S3 object `.ebb/owner` that this cluster has shut down cleanly. The bucket
     /// then has everything that a new cluster needs, and a new cluster may take it.
-    pub(crate) async fn mark_owner_object_shut_down(&self) -> FsResult<()> {
+    pub(crate) async fn record_shutdown_in_bucket(&self) -> FsResult<()> {
         self.renew_bucket_ownership_or_fail(BucketOwnershipUpdate::MarkShutDown).await?;
         self.raft_term_of_bucket_ownership.store(0, Ordering::Release);
         Ok(())

@@ -52,7 +52,7 @@ impl MetadataShardService {
                 // Otherwise a cluster that restarts from the bucket would accept revoked tokens
                 // again (R119).
                 self.bucket_manager.upload_user_table_if_outdated(false).await?;
-                self.bucket_manager.mark_owner_object_shut_down().await
+                self.bucket_manager.record_shutdown_in_bucket().await
             };
             let released = tokio::time::timeout(BUCKET_RELEASE_TIMEOUT, release);
             let silent = |_| FsError::S3Unavailable("the bucket could not be released".into());
@@ -89,7 +89,7 @@ impl MetadataShardService {
                 self.bucket_manager.upload_user_table_if_outdated(true).await?;
                 self.upload_billing_lines(None).await?;
                 self.call_other_shard_leaders(&ShardCall::StoreHours).await?;
-                self.bucket_manager.mark_owner_object_shut_down().await?;
+                self.bucket_manager.record_shutdown_in_bucket().await?;
                 self.flusher.flush_tracker.is_flushing_everything.store(false, Ordering::Release);
                 break FlushReport::default();
             }

@@ -142,7 +142,7 @@ impl MetadataShardService {
         request: Option<&Request>,
     ) -> FsResult<AuthenticatedCaller> {
         let read = self.voter.read_local_state(|_, r| {
-            let mut caller = self.authenticate_token_with_reader(r, claims, token_identity_hash)?;
+            let mut caller = self.validate_token_and_get_rights(r, claims, token_identity_hash)?;
             if let Some(Request::Query { session, query }) = request {
                 let is_own = |opener: SessionTokenInfo| {
                     caller.can_use_session_opened_by(&opener)
@@ -160,7 +160,7 @@ impl MetadataShardService {
         read.map_err(fs_error)?
     }
 
-    fn authenticate_token_with_reader(
+    fn validate_token_and_get_rights(
         &self,
         r: StateReader<'_>,
         claims: &Claims,
@@ -354,7 +354,7 @@ impl MetadataShardService {
                 // rights, because even a refusal for lack of rights stores a reply.
                 let distance = request_sequence.0.saturating_sub(lowest_unanswered_sequence.0);
                 if let Err(again) =
-                    self.user_limiter.check_cached_reply_limit(caller.rights.user, distance)
+                    self.user_limiter.check_user_reply_cache_quota(caller.rights.user, distance)
                 {
                     return Response::Op(Err(again));
                 }
@@ -392,7 +392,7 @@ impl MetadataShardService {
         match query {
             Query::Rights(None) => Ok(QueryReply::Rights(TokenRights::clone(rights))),
             Query::Resolve { path } if rights.cluster_wide_right.is_none() => {
-                let top = self.volume_root_component_count(rights, &path)?;
+                let top = self.depth_of_volume_root_in_path(rights, &path)?;
                 let mut attr = self.resolve_path(NO_SESSION, InodeId::ROOT, &path[..top]).await?;
                 if path.len() > top {
                     attr = self.resolve_path(session, attr.inode, &path[top..]).await?;
@@ -432,7 +432,7 @@ impl MetadataShardService {
 
     /// Returns how many leading components of `path` name the top directory of a volume or job that
     /// the token may access. Fails with `NotFound` if the path is in no such volume or job.
-    fn volume_root_component_count(
+    fn depth_of_volume_root_in_path(
         &self,
         rights: &TokenRights,
         path: &[EntryName],

@@ -180,7 +180,8 @@ impl MetadataShardService {
         if let Op::SetXattr { inode, name, .. } = op
             && name == DURABILITY_XATTR
         {
-            Box::pin(self.wait_for_queued_changes_within(*inode, DELEGATION_RETURN_WAIT_MAX)).await?;
+            Box::pin(self.wait_for_queued_changes_within(*inode, DELEGATION_RETURN_WAIT_MAX))
+                .await?;
         }
         // Creating a file doesn't wait for S3: the new file is uploaded when it is closed.
         let adds =
@@ -190,7 +191,7 @@ impl MetadataShardService {
             return Ok(());
         }
         let (service, op) = (Arc::clone(self), op.clone());
-        let storing = tokio::spawn(async move { service.flush_dir_changes_of_op(&op).await });
+        let storing = tokio::spawn(async move { service.sync_name_changes_to_s3(&op).await });
         match tokio::time::timeout(WRITE_THROUGH_WAIT_MAX, storing).await {
             Ok(stored) => stored.map_err(|e| FsError::Io(e.to_string()))?,
             // The operation is already committed. So the client's retry isn't executed again: it
@@ -199,7 +200,7 @@ impl MetadataShardService {
         }
     }
 
-    async fn flush_dir_changes_of_op(self: &Arc<Self>, op: &Op) -> FsResult<()> {
+    async fn sync_name_changes_to_s3(self: &Arc<Self>, op: &Op) -> FsResult<()> {
         let touches = op.effects();
         for place in touches
             .added_name
@@ -210,7 +211,8 @@ impl MetadataShardService {
                 self.voter.read_local_state(|_, r| r.lookup_without_s3(place.dir, place.name));
             if let LookupWithoutS3Result::Found { attr, .. } = found.map_err(fs_error)?? {
                 if touches.is_rename() && attr.kind == FileKind::Directory {
-                    self.wait_for_queued_changes_within(attr.inode, DELEGATION_RETURN_WAIT_MAX).await?;
+                    self.wait_for_queued_changes_within(attr.inode, DELEGATION_RETURN_WAIT_MAX)
+                        .await?;
                 }
                 self.flush_subtree_until_clean(attr.inode).await?;
             }
@@ -251,7 +253,7 @@ impl MetadataShardService {
             Err(FsError::Stale | FsError::NotFound) => return Ok(()),
             Err(e) => return Err(e),
         };
-        self.delete_stale_objects_under_path(S3PathPrefix(
+        self.delete_leftover_s3_objects_under(S3PathPrefix(
             prefix + &String::from_utf8_lossy(place.name),
         ))
         .await
@@ -279,7 +281,7 @@ impl MetadataShardService {
                 keys.contains_key(key)
             })
             .await?;
-            self.delete_stale_objects_under_path(keys).await?;
+            self.delete_leftover_s3_objects_under(keys).await?;
         }
         Ok(report)
     }
@@ -296,7 +298,10 @@ impl MetadataShardService {
         }
     }
 
-    async fn delete_stale_objects_under_path(self: &Arc<Self>, keys: S3PathPrefix) -> FsResult<()> {
+    async fn delete_leftover_s3_objects_under(
+        self: &Arc<Self>,
+        keys: S3PathPrefix,
+    ) -> FsResult<()> {
         let (term, asked) = (self.voter.leading_term(), std::time::Instant::now());
         let failures = &self.flusher.flush_tracker.failures_by_s3_key;
         failures.end_backoff_where(|key| keys.contains_key(key));

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 /// Maximum number of `ebb fsck` findings that are kept until the client fetches them. Further
 /// findings are only counted.
-const UNFETCHED_FINDINGS_MAX: usize = 10 * FINDINGS_PER_CALL_MAX;
+const BUFFERED_FSCK_FINDINGS_MAX: usize = 10 * FINDINGS_PER_CALL_MAX;
 /// A consistency check (`ebb fsck`) is cancelled if no client polls it for this long.
 const FSCK_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -62,7 +62,7 @@ impl FsckRun {
                 (_, Err(e)) => Err(e.to_string()),
             };
             let mut state = self.state();
-            let capacity = UNFETCHED_FINDINGS_MAX
+            let capacity = BUFFERED_FSCK_FINDINGS_MAX
                 .saturating_sub(state.progress.findings.len())
                 .min(found.len());
             state.progress.omitted_finding_count += (found.len() - capacity) as u64;

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 /// How long no new delegation is given after a request, such as the rename of a directory, had to
 /// recall the delegations of a whole subtree.
-const ALL_DIRS_REDELEGATION_DELAY: Duration = Duration::from_millis(250);
+const DELEGATION_PAUSE_AFTER_TREE_RECALL: Duration = Duration::from_millis(250);
 /// Maximum number of directories that are remembered as temporarily barred from delegation. At the
 /// limit, the table is cleared.
-const DELEGATION_BACKOFF_DIRS_MAX: usize = 65_536;
+const DELEGATION_BACKOFF_TABLE_SIZE_MAX: usize = 65_536;
 
 /// Maps each directory that is temporarily barred from delegation to the time at which it may be
 /// delegated again. The key [`ALL_DELEGATED_DIRS_WILDCARD`] stands for all directories.
@@ -27,7 +27,7 @@ impl DelegationBackoff {
 
     pub(crate) fn back_off_dir_for(&self, dir: InodeId, time: Duration) {
         let mut all = self.backoff_deadlines_by_dir();
-        if all.len() >= DELEGATION_BACKOFF_DIRS_MAX {
+        if all.len() >= DELEGATION_BACKOFF_TABLE_SIZE_MAX {
             all.clear();
         }
         all.insert(dir, Instant::now() + time);
@@ -37,7 +37,7 @@ impl DelegationBackoff {
     /// need all delegations in a subtree to be returned. Without this pause such a request could
     /// starve: while a client creates files there, some directory is always delegated.
     pub(crate) fn back_off_all_dirs(&self) {
-        self.back_off_dir_for(ALL_DELEGATED_DIRS_WILDCARD, ALL_DIRS_REDELEGATION_DELAY);
+        self.back_off_dir_for(ALL_DELEGATED_DIRS_WILDCARD, DELEGATION_PAUSE_AFTER_TREE_RECALL);
     }
 
     pub(crate) fn is_dir_backed_off(&self, dir: InodeId) -> bool {

@@ -19,9 +19,9 @@ use std::time::{Duration, Instant};
 
 /// After a client has closed a locked file, conflicting lock requests wait up to this long for the
 /// client to release its locks.
-const LOCK_RELEASE_AFTER_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+const PENDING_UNLOCK_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of recent closes of locked files that are remembered.
-const RECENT_LOCKED_FILE_CLOSES_MAX: usize = 10_000;
+const PENDING_UNLOCKS_MAX: usize = 10_000;
 
 /// Maximum number of waiting lock requests that one search for a deadlock follows. Linux follows
 /// 10.
@@ -38,7 +38,7 @@ pub(crate) type GlobalLockOwner = (SessionId, u64);
 /// the last descriptor, the client will release the locks in a moment, so conflicting lock requests
 /// wait briefly instead of failing.
 #[derive(Debug)]
-struct RecentLockedFileClose {
+struct PendingUnlock {
     user: UserId,
     /// Conflicting lock requests wait until this time for the client to release its locks. After
     /// this time, the close is ignored.
@@ -51,12 +51,12 @@ struct LockWaitTable {
     /// The file and the lock that each request waits for, by the request's lock owner and a unique
     /// number.
     requests_by_owner_and_waiter_id: BTreeMap<(GlobalLockOwner, u64), (InodeId, RangeLockRequest)>,
-    recent_locked_file_closes: BTreeMap<(InodeId, SessionId), RecentLockedFileClose>,
-    /// The number of entries that each user has in `recent_locked_file_closes`. Each user gets only
+    pending_unlocks: BTreeMap<(InodeId, SessionId), PendingUnlock>,
+    /// The number of entries that each user has in `pending_unlocks`. Each user gets only
     /// a fair share of that table, so that one user can't crowd out the others (R122).
-    locked_file_close_count_by_user: BTreeMap<UserId, usize>,
-    /// When expired entries were last removed from `recent_locked_file_closes`.
-    expired_closes_removed_at: Option<Instant>,
+    pending_unlock_count_by_user: BTreeMap<UserId, usize>,
+    /// When expired entries were last removed from `pending_unlocks`.
+    pending_unlocks_pruned_at: Option<Instant>,
 }
 
 /// The table of all requests that wait for a file lock on this leader. It detects deadlocks.
@@ -88,23 +88,22 @@ impl LockWaits {
     ) {
         let now = Instant::now();
         let LockWaitTable {
-            recent_locked_file_closes: closing,
-            locked_file_close_count_by_user: closing_by_user,
-            expired_closes_removed_at: swept,
+            pending_unlocks: closing,
+            pending_unlock_count_by_user: closing_by_user,
+            pending_unlocks_pruned_at: swept,
             ..
         } = &mut *self.table();
-        if swept.is_none_or(|at| at + LOCK_RELEASE_AFTER_CLOSE_TIMEOUT / 10 < now) {
+        if swept.is_none_or(|at| at + PENDING_UNLOCK_WAIT_MAX / 10 < now) {
             closing.retain(|_, close| now < close.expires_at);
             closing_by_user.clear();
             closing.values().for_each(|close| *closing_by_user.entry(close.user).or_default() += 1);
             *swept = Some(now);
         }
         let own = closing_by_user.entry(user).or_default();
-        if closing.len() < RECENT_LOCKED_FILE_CLOSES_MAX
-            && is_user_within_table_fair_share(RECENT_LOCKED_FILE_CLOSES_MAX, closing.len(), *own)
+        if closing.len() < PENDING_UNLOCKS_MAX
+            && is_user_within_table_fair_share(PENDING_UNLOCKS_MAX, closing.len(), *own)
         {
-            let close =
-                RecentLockedFileClose { user, expires_at: now + LOCK_RELEASE_AFTER_CLOSE_TIMEOUT };
+            let close = PendingUnlock { user, expires_at: now + PENDING_UNLOCK_WAIT_MAX };
             *own += usize::from(closing.insert((inode, session), close).is_none());
         }
     }
@@ -117,7 +116,7 @@ impl LockWaits {
         inode: InodeId,
         lockers: &[GlobalLockOwner],
     ) -> Option<Instant> {
-        let closing = &self.table().recent_locked_file_closes;
+        let closing = &self.table().pending_unlocks;
         lockers
             .iter()
             .map(|(session, _)| Some(closing.get(&(inode, *session))?.expires_at))
@@ -205,11 +204,9 @@ mod tests {
     #[test]
     fn one_user_gets_three_quarters_of_the_remembered_closes() {
         let waits = LockWaits::default();
-        (0..2 * RECENT_LOCKED_FILE_CLOSES_MAX as u64)
+        (0..2 * PENDING_UNLOCKS_MAX as u64)
             .for_each(|n| waits.record_locked_file_close(UserId(1), SessionId(1), InodeId(n)));
-        assert!(
-            waits.table().recent_locked_file_closes.len() <= RECENT_LOCKED_FILE_CLOSES_MAX / 4 * 3
-        );
+        assert!(waits.table().pending_unlocks.len() <= PENDING_UNLOCKS_MAX / 4 * 3);
         waits.record_locked_file_close(UserId(2), SessionId(2), InodeId(1));
         assert!(waits.expected_unlock_deadline(InodeId(1), &[(SessionId(2), 1)]).is_some());
     }

@@ -19,9 +19,9 @@ impl Default for LastShutdownRequestTime {
 
 /// A guard that is held during one call of `ebb down`. Dropping it records the time of the call,
 /// which keeps the leader from cancelling the shutdown as abandoned.
-pub(crate) struct ShutdownRequestGuard<'a>(MutexGuard<'a, Instant>);
+pub(crate) struct ShutdownCallLockGuard<'a>(MutexGuard<'a, Instant>);
 
-impl Drop for ShutdownRequestGuard<'_> {
+impl Drop for ShutdownCallLockGuard<'_> {
     fn drop(&mut self) {
         *self.0 = Instant::now();
     }
@@ -30,8 +30,8 @@ impl Drop for ShutdownRequestGuard<'_> {
 impl LastShutdownRequestTime {
     /// Waits until no other call is advancing, confirming or cancelling the shutdown, and returns a
     /// guard that keeps such calls out.
-    pub(crate) async fn lock_for_shutdown_request(&self) -> ShutdownRequestGuard<'_> {
-        ShutdownRequestGuard(self.0.lock().await)
+    pub(crate) async fn lock_for_shutdown_request(&self) -> ShutdownCallLockGuard<'_> {
+        ShutdownCallLockGuard(self.0.lock().await)
     }
 }
 

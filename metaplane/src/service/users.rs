@@ -32,7 +32,7 @@ const CACHED_REPLIES_PER_USER_MAX: u64 = 65_536;
 /// The state machine stores a reply for each of a session's outstanding mutations, in order to
 /// answer retries. Each session may store this many replies even if its user has reached
 /// [`CACHED_REPLIES_PER_USER_MAX`]. So every session can make progress.
-const CACHED_REPLIES_RESERVED_PER_SESSION: u64 = 16;
+const REPLY_CACHE_SLOTS_PER_SESSION_MIN: u64 = 16;
 
 /// The semaphores that limit one user's concurrent requests.
 pub(crate) struct UserConcurrencyLimits {
@@ -97,7 +97,7 @@ impl PerUserLimiter {
         )
     }
 
-    fn session_record_counts(&self, user: UserId) -> SessionRecordCounts {
+    fn resource_counts_of_user(&self, user: UserId) -> SessionRecordCounts {
         self.state().session_record_counts_by_user.get(&user).copied().unwrap_or_default()
     }
 
@@ -109,12 +109,12 @@ impl PerUserLimiter {
                 if (lock.mode, lock.first_byte, lock.last_byte)
                     != (LockMode::Unlock, 0, u64::MAX)
                     && lock.owner != APPEND_LOCK_OWNER
-                    && self.session_record_counts(user).lock_count >= LOCKS_PER_USER_MAX =>
+                    && self.resource_counts_of_user(user).lock_count >= LOCKS_PER_USER_MAX =>
             {
                 Err(FsError::NoLocks)
             }
             _ if op.may_open_handle()
-                && self.session_record_counts(user).handle_count >= HANDLES_PER_USER_MAX =>
+                && self.resource_counts_of_user(user).handle_count >= HANDLES_PER_USER_MAX =>
             {
                 Err(FsError::NotPermitted("this user has too many open files".into()))
             }
@@ -125,16 +125,16 @@ impl PerUserLimiter {
     /// Limits the mutation replies that the state machine stores per user in order to answer
     /// retries. At the limit, tells the client to retry later (`FsError::Again`).
     ///
-    /// A session's oldest [`CACHED_REPLIES_RESERVED_PER_SESSION`] outstanding mutations are exempt,
+    /// A session's oldest [`REPLY_CACHE_SLOTS_PER_SESSION_MIN`] outstanding mutations are exempt,
     /// so the session can always make progress. `sequences_past_lowest_unanswered` is this
     /// mutation's sequence number minus that of the session's oldest unanswered one.
-    pub(crate) fn check_cached_reply_limit(
+    pub(crate) fn check_user_reply_cache_quota(
         &self,
         user: UserId,
         sequences_past_lowest_unanswered: u64,
     ) -> FsResult<()> {
-        match sequences_past_lowest_unanswered >= CACHED_REPLIES_RESERVED_PER_SESSION
-            && self.session_record_counts(user).cached_reply_count >= CACHED_REPLIES_PER_USER_MAX
+        match sequences_past_lowest_unanswered >= REPLY_CACHE_SLOTS_PER_SESSION_MIN
+            && self.resource_counts_of_user(user).cached_reply_count >= CACHED_REPLIES_PER_USER_MAX
         {
             true => Err(ebb_namespace::retry_later_error(
                 ebb_namespace::why::RETRY_REASON_REPLY_CACHE_FULL,

@@ -230,13 +230,13 @@ impl MetadataShardService {
     /// first shard.
     pub(crate) async fn run_session_end_propagation_loop(self: &Arc<Self>, stop: StopSignal) {
         while !stop.is_stopped_after_sleep(ENDED_SESSION_POLL_INTERVAL).await {
-            if let Err(e) = self.copy_session_ends_from_first_shard().await {
+            if let Err(e) = self.poll_and_remove_ended_sessions().await {
                 tracing::debug!(error = %e, "asking for ended sessions failed");
             }
         }
     }
 
-    async fn copy_session_ends_from_first_shard(&self) -> FsResult<()> {
+    async fn poll_and_remove_ended_sessions(&self) -> FsResult<()> {
         let known =
             self.voter.read_local_state(|_, r| r.session_ids_and_labels()).map_err(fs_error)??;
         let known: Vec<SessionId> = known.into_iter().map(|s| s.0).collect();

@@ -175,9 +175,9 @@ impl MetadataShardService {
                 ShardReply::Number(self.count_shutdown_blockers(&mut progress).await?)
             }
             ShardCall::Prepare(p, by) => {
-                let _own = self.register_renaming_client(by, p.transaction_id);
+                let _own = self.skip_kernel_cache_wait_for_renamer(by, p.transaction_id);
                 let tx = p.transaction_id;
-                let payload = self.prepare_rename_and_export_records(p).await?;
+                let payload = self.prepare_rename_at_source_shard(p).await?;
                 let mut in_grace = self.voter.leases().unleased_kernel_cached_inodes(by.session);
                 if !in_grace.is_empty() {
                     let moved = self
@@ -189,7 +189,7 @@ impl MetadataShardService {
                 ShardReply::Payload(payload, in_grace)
             }
             ShardCall::Finish(tx, committed, by) => {
-                let _own = by.and_then(|by| self.register_renaming_client(by, tx));
+                let _own = by.and_then(|by| self.skip_kernel_cache_wait_for_renamer(by, tx));
                 let finish = Command::Shard(ShardCommand::Finish(tx, committed));
                 self.submit_server_command(finish).await.map(done)?
             }

@@ -15,7 +15,7 @@ use ebb_metaplane_protocol::shards::{
 };
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Op, UnixNanos};
 use ebb_namespace::{OutgoingCrossShardRename, why};
-use ebb_voter::leases::{CommandId, SenderRecallExemption, SenderRecallExemptionGuard};
+use ebb_voter::leases::{CommandId, RecallExemptionGuard, SenderRecallExemption};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random_u128;
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ const RENAME_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 const RENAME_OUTCOME_QUERY_DELAY_NS: i64 = 2_000_000_000;
 /// Maximum number of items of each kind that one iteration of `run_cross_shard_work_loop` handles:
 /// undecided renames, committed renames, and messages to other metadata shards.
-const CROSS_SHARD_ITEMS_PER_PASS_MAX: usize = 1_000;
+const RENAME_OR_MESSAGE_BATCH_SIZE_MAX: usize = 1_000;
 
 /// Sleeps, and doubles the pause for the next time.
 async fn back_off(pause: &mut Duration) {
@@ -94,7 +94,7 @@ impl MetadataShardService {
         let leases = self.voter.leases();
         let (payload, in_grace, renamer) = loop {
             self.inject_rename_step_delay().await;
-            let source_shard_cache_epoch = leases.sender_cache_epoch_for_shard(
+            let source_shard_cache_epoch = leases.requesting_client_cache_epoch(
                 CommandId::Request(session, request_sequence),
                 source,
             );
@@ -219,12 +219,12 @@ impl MetadataShardService {
     /// The rename's commands in this shard still recall that client's leases. But they don't wait
     /// for the cache in that client's kernel to expire, because the kernel already knows of its own
     /// rename (R171).
-    pub(super) fn register_renaming_client(
+    pub(super) fn skip_kernel_cache_wait_for_renamer(
         &self,
         by: CrossShardRenameRequester,
         tx: u128,
-    ) -> Option<SenderRecallExemptionGuard<'_>> {
-        let dirs = Vec::from_iter(SenderRecallExemption::cache_epoch_only_entry(
+    ) -> Option<RecallExemptionGuard<'_>> {
+        let dirs = Vec::from_iter(SenderRecallExemption::entry_exempting_no_inode(
             by.source_shard_cache_epoch,
         ));
         self.voter.leases().exempt_dirs_from_recall(CommandId::Transaction(tx), by.session, dirs)
@@ -232,7 +232,7 @@ impl MetadataShardService {
 
     /// Prepares, in the source shard, a rename to another metadata shard. Returns the encoded
     /// metadata of the files to move, once nothing can change those files any more.
-    pub(super) async fn prepare_rename_and_export_records(
+    pub(super) async fn prepare_rename_at_source_shard(
         self: &Arc<Self>,
         p: PrepareCrossShardRename,
     ) -> FsResult<Vec<u8>> {
@@ -383,7 +383,7 @@ impl MetadataShardService {
         let undecided = self
             .voter
             .read_local_state(|_, r| {
-                r.undecided_cross_shard_renames(old, CROSS_SHARD_ITEMS_PER_PASS_MAX)
+                r.undecided_cross_shard_renames(old, RENAME_OR_MESSAGE_BATCH_SIZE_MAX)
             })
             .map_err(fs_error)??;
         for (tx, OutgoingCrossShardRename { destination_shard, .. }) in undecided {
@@ -404,7 +404,7 @@ impl MetadataShardService {
         for (tx, source) in self
             .voter
             .read_local_state(|_, r| {
-                r.committed_rename_ids_and_sources(CROSS_SHARD_ITEMS_PER_PASS_MAX)
+                r.committed_rename_ids_and_sources(RENAME_OR_MESSAGE_BATCH_SIZE_MAX)
             })
             .map_err(fs_error)??
         {
@@ -417,7 +417,7 @@ impl MetadataShardService {
         let mut by_shard: BTreeMap<u8, Vec<ShardMessage>> = BTreeMap::new();
         for message in self
             .voter
-            .read_local_state(|_, r| r.outgoing_shard_messages(CROSS_SHARD_ITEMS_PER_PASS_MAX))
+            .read_local_state(|_, r| r.outgoing_shard_messages(RENAME_OR_MESSAGE_BATCH_SIZE_MAX))
             .map_err(fs_error)??
         {
             by_shard.entry(message.destination_shard).or_default().push(message);

@@ -19,7 +19,7 @@ const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Assumed upper bound on the time that the controller takes from reading the cluster's status to
 /// sending its autoscaling decision. During this time after `ebb scale` has set the node count, a
 /// decision based on the old status may still overwrite the count.
-const AUTOSCALE_RACE_WINDOW: Duration = Duration::from_secs(1);
+const STALE_AUTOSCALE_DECISION_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The command-line arguments of `ebb scale`.
 #[derive(Args, Debug)]
@@ -128,7 +128,10 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
             }
             Err(e) => return Err(e.into()),
         };
-        if autoscale_stays_on && s.desired_nodes > 0 && started.elapsed() < AUTOSCALE_RACE_WINDOW {
+        if autoscale_stays_on
+            && s.desired_nodes > 0
+            && started.elapsed() < STALE_AUTOSCALE_DECISION_AGE_MAX
+        {
             // The node count was just set to zero, and is already above zero again. Probably the
             // controller's autoscaling has overwritten the count, based on an outdated status. Set
             // the count again.

@@ -472,7 +472,7 @@ async fn copy_file_into_cluster(
                 owner,
                 replace_condition: FileReplaceCondition::Any,
             };
-            let named = fs.publish_tmpfile_under_name(file.handle, parent, name, new);
+            let named = fs.link_tmpfile_under_name(file.handle, parent, name, new);
             inode = named.await.map_err(|e| with_path(&e))?.inode;
         }
         // Set the attributes after writing the data, because writes would change the times.

@@ -54,7 +54,7 @@ pub(crate) async fn flush_command(cli: &GlobalOptions, args: &FlushArgs) -> Resu
     let old_conflicts = fetch_s3_key_conflicts(&meta).await;
     let report = tokio::select! {
         report = flush_subtrees(&meta, &subtrees, args.wait) => report,
-        error = show_progress_until_stalled(&meta, timeout, |text| spinner.set_message(text)) => Err(error),
+        error = poll_flush_and_fail_on_stall(&meta, timeout, |text| spinner.set_message(text)) => Err(error),
     };
     spinner.finish_and_clear();
     let report = report?;
@@ -101,7 +101,7 @@ fn flush_report_from_reply(reply: Response) -> Result<FlushReport, CliError> {
 
 /// Polls and shows the progress of the flush. Returns an error when there was no progress for
 /// `timeout`.
-async fn show_progress_until_stalled(
+async fn poll_flush_and_fail_on_stall(
     meta: &MetaClient,
     timeout: Duration,
     show: impl Fn(String),

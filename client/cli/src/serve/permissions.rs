@@ -13,7 +13,7 @@ const GROUP_AND_OTHERS_MODE_BITS: u32 = 0o077;
 /// The Unix permission bits for users who are neither a file's owner nor in its group.
 const OTHERS_MODE_BITS: u32 = 0o007;
 /// The prefixes of the file names that metadata servers and data nodes create in their directories.
-const OWN_STATE_FILE_NAME_PREFIXES: &[&str] = &[
+const SERVER_FILE_NAME_PREFIXES: &[&str] = &[
     "building.",
     "incoming.",
     "lock",
@@ -51,7 +51,7 @@ pub(crate) fn make_server_dir_private(dir: &Path) -> Result<(), CliError> {
     for entry in entries {
         let entry = entry.map_err(failed)?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if !OWN_STATE_FILE_NAME_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+        if !SERVER_FILE_NAME_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
             let path = entry.path();
             tracing::warn!(path = %path.display(), "this file is not Ebbtide's, so others may still read its directory");
             is_shared = true;

@@ -55,7 +55,7 @@ fn parse_oidc_identity(text: &str) -> Result<OidcIdentity, String> {
 /// Returns the default limit on the number of files and directories in a user's jobs, derived from
 /// the user's byte quota. The byte quota alone doesn't limit empty files, each of which takes space
 /// on the metadata servers' disks.
-fn default_job_file_count_limit(bytes: u64) -> u64 {
+fn inode_quota_from_byte_quota(bytes: u64) -> u64 {
     none_if_unlimited(bytes).map_or(u64::MAX, |bytes| (bytes / (64 << 10)).clamp(10_000, 1_000_000))
 }
 
@@ -72,7 +72,7 @@ pub(crate) async fn user_command(
             logins: login.clone(),
             job_limits: job_quota.map(|bytes| QuotaLimits {
                 bytes,
-                names: job_names.unwrap_or(default_job_file_count_limit(bytes)),
+                names: job_names.unwrap_or(inode_quota_from_byte_quota(bytes)),
             }),
         },
         UserCommand::Revoke { name } => UserTableChange::Revoke(name.clone()),

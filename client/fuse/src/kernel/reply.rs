@@ -24,10 +24,10 @@ const BACKGROUND_REQUESTS_MAX: u16 = 64;
 const SECTOR_BYTES: u64 = 512;
 /// Shown in `st_blksize`, and the unit of statfs(2).
 const BLOCK_BYTES: u32 = 4096;
-/// The free space in bytes that `df` shows. This value and `REPORTED_FREE_INODES` are arbitrary
+/// The free space in bytes that `df` shows. This value and `STATFS_FAKE_FREE_INODES` are arbitrary
 /// large numbers, because S3 has no capacity limit.
-const REPORTED_FREE_BYTES: u64 = 1 << 50;
-const REPORTED_FREE_INODES: u64 = 1 << 36;
+const STATFS_FAKE_FREE_BYTES: u64 = 1 << 50;
+const STATFS_FAKE_FREE_INODES: u64 = 1 << 36;
 /// Size in bytes of the kernel's `struct fuse_entry_out`.
 const FUSE_ENTRY_OUT_BYTES: usize = 128;
 const FUSE_DIRENT_HEADER_BYTES: usize = 24;
@@ -204,11 +204,12 @@ impl ReplyBody {
     /// Builds the reply to STATFS (`fuse_statfs_out`).
     pub(crate) fn from_statfs(s: &StatFs) -> Self {
         let block = u64::from(BLOCK_BYTES);
-        let (used, free) = (s.used_bytes.div_ceil(block), REPORTED_FREE_BYTES / block);
+        let (used, free) = (s.used_bytes.div_ceil(block), STATFS_FAKE_FREE_BYTES / block);
         let name_bytes = ebb_dataplane_protocol::NAME_BYTES_MAX as u32;
         let body = Self::default().put_u64(used + free).put_u64(free).put_u64(free);
-        let body =
-            body.put_u64(s.used_inode_count + REPORTED_FREE_INODES).put_u64(REPORTED_FREE_INODES);
+        let body = body
+            .put_u64(s.used_inode_count + STATFS_FAKE_FREE_INODES)
+            .put_u64(STATFS_FAKE_FREE_INODES);
         body.put_u32(BLOCK_BYTES).put_u32(name_bytes).put_u32(BLOCK_BYTES).put_bytes(&[0; 28])
     }
 }

@@ -145,7 +145,7 @@ impl Sim {
 /// Puts items of a reply into a client's cache.
 fn keep(
     cache: &mut LeasedMetadataCache,
-    ticket: RequestStartMarker,
+    ticket: CacheStateAtRequestStart,
     lease: Option<CacheLease>,
     saw: &[Version],
 ) {

@@ -104,7 +104,7 @@ impl Sim {
                 }
                 let exemption = SenderRecallExemption {
                     session: session(exempt),
-                    exempt_dirs_with_cache_epoch: &exempted,
+                    kept_dirs_and_cache_epochs: &exempted,
                 };
                 let mut waits = self.apply(shard, asked, exemption);
                 if self.without == Break::OpsDoNotWait {
@@ -117,13 +117,16 @@ impl Sim {
                 if self.without == Break::LateCall {
                     watch.watch_call_number += self.rng.random_range(0..1_000_000);
                 }
-                let mut answer =
-                    self.leases[shard].handle_watch_call(session(client), &watch, self.now);
+                let mut answer = self.leases[shard].renew_lease_and_exchange_recalls(
+                    session(client),
+                    &watch,
+                    self.now,
+                );
                 if answer.recalled_inodes.is_empty() {
                     // Delayed for a while, as in the real server; the reply has the recalls that
                     // came meanwhile.
-                    (answer.recalled_inodes, answer.last_recall_number) = self.leases[shard]
-                        .next_recalls_and_last_number(session(client), answer.cache_epoch);
+                    (answer.recalled_inodes, answer.last_recall_number) =
+                        self.leases[shard].next_recall_batch(session(client), answer.cache_epoch);
                 }
                 self.recalls += answer.recalled_inodes.len() as u64;
                 self.send(client, Message::WatchReply { shard, watch, sent, answer });

@@ -104,7 +104,7 @@ pub(super) async fn build_sdk_client(config: &BucketConfig) -> Client {
         .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
         .force_path_style(config.path_style.unwrap_or(endpoint.is_some()))
         .identity_cache(IdentityCache::no_cache())
-        .interceptor(PreSendCheckInterceptor {
+        .interceptor(RequestRejectionInterceptor {
             is_read_only: config.read_only,
             tls_config_error: tls_config_error.filter(|_| !plain),
         })
@@ -140,14 +140,14 @@ pub(super) async fn build_sdk_client(config: &BucketConfig) -> Client {
 /// An SDK interceptor that fails S3 requests before they are sent: all requests if the TLS settings
 /// are unusable, and all mutations if the cluster is read-only.
 #[derive(Debug)]
-struct PreSendCheckInterceptor {
+struct RequestRejectionInterceptor {
     /// If set, every request that would change the bucket is refused (R105).
     is_read_only: bool,
     /// If set, the client's TLS settings are unusable, and all requests are refused with this text.
     tls_config_error: Option<String>,
 }
 
-impl Intercept for PreSendCheckInterceptor {
+impl Intercept for RequestRejectionInterceptor {
     fn name(&self) -> &'static str {
         "ebb-gate"
     }

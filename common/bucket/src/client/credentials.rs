@@ -62,14 +62,14 @@ struct CredentialsProviderState {
 }
 
 /// Inode, size and time of the last change of each profile file.
-type ProfileFileStatFingerprints = Vec<Option<(u64, u64, i64, i64)>>;
+type ProfileFileFingerprints = Vec<Option<(u64, u64, i64, i64)>>;
 
 #[derive(Debug, Default)]
 struct CachedCredentials {
     credentials: Option<Credentials>,
     renew_at: Option<SystemTime>,
     /// The inode, size and ctime of each profile file just before credentials were last loaded.
-    profile_file_fingerprints: ProfileFileStatFingerprints,
+    profile_file_fingerprints: ProfileFileFingerprints,
     last_loaded_at: Option<Instant>,
     /// Whether S3 has refused a request since credentials were last loaded.
     was_refused_since_load: bool,
@@ -81,7 +81,7 @@ impl CachedCredentials {
     /// The credentials, unless they have expired or a profile file has changed.
     fn usable_credentials(
         &self,
-        file_fingerprints: &ProfileFileStatFingerprints,
+        file_fingerprints: &ProfileFileFingerprints,
     ) -> Option<Credentials> {
         let is_live = |c: &Credentials| c.expiry().is_none_or(|end| SystemTime::now() < end);
         self.credentials
@@ -94,9 +94,9 @@ impl CachedCredentials {
     ///
     /// Requests that have waited for that load reuse its result, even an error or expired
     /// credentials. Without this, each of them would in turn ask the failing provider again.
-    fn recent_load_result(
+    fn recent_reload_result(
         &self,
-        file_fingerprints: &ProfileFileStatFingerprints,
+        file_fingerprints: &ProfileFileFingerprints,
     ) -> Option<provider::Result> {
         self.last_loaded_at.filter(|at| {
             at.elapsed() < CREDENTIALS_RELOAD_INTERVAL_MIN
@@ -144,7 +144,7 @@ impl RenewingCredentialsProvider {
         self.0.cached_credentials.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn stat_profile_files(&self) -> ProfileFileStatFingerprints {
+    fn stat_profile_files(&self) -> ProfileFileFingerprints {
         let version = |m: std::fs::Metadata| (m.ino(), m.size(), m.ctime(), m.ctime_nsec());
         self.0.profile_files.iter().map(|file| file.metadata().ok().map(version)).collect()
     }
@@ -152,7 +152,7 @@ impl RenewingCredentialsProvider {
     /// The usable credentials, and whether it is time to look for newer ones.
     fn cached_credentials(
         &self,
-        file_fingerprints: &ProfileFileStatFingerprints,
+        file_fingerprints: &ProfileFileFingerprints,
     ) -> (Option<Credentials>, bool) {
         let state = self.lock_cached_credentials();
         (state.usable_credentials(file_fingerprints), state.is_reload_due())
@@ -173,7 +173,8 @@ impl RenewingCredentialsProvider {
         if let (Some(credentials), false) = self.cached_credentials(&file_fingerprints) {
             return Ok(credentials);
         }
-        if let Some(outcome) = self.lock_cached_credentials().recent_load_result(&file_fingerprints)
+        if let Some(outcome) =
+            self.lock_cached_credentials().recent_reload_result(&file_fingerprints)
         {
             return outcome;
         }

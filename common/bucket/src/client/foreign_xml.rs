@@ -66,7 +66,7 @@ impl Intercept for XmlReplyInterceptor {
     ) -> Result<(), BoxError> {
         let body = context.response_mut().body_mut();
         let inner = std::mem::replace(body, SdkBody::taken());
-        let renamed = XmlRootRenamingBody {
+        let renamed = XmlReplyRewriter {
             inner,
             buffered_bytes: BytesMut::new(),
             interceptor: *self,
@@ -77,14 +77,14 @@ impl Intercept for XmlReplyInterceptor {
     }
 }
 
-struct XmlRootRenamingBody {
+struct XmlReplyRewriter {
     inner: SdkBody,
     buffered_bytes: BytesMut,
     interceptor: XmlReplyInterceptor,
     is_fully_read: bool,
 }
 
-impl Body for XmlRootRenamingBody {
+impl Body for XmlReplyRewriter {
     type Data = Bytes;
     type Error = BoxError;
 

@@ -20,7 +20,7 @@ use crate::error::S3Error;
 
 /// The limit on upload bytes in flight is the estimated upload speed to S3, multiplied by this many
 /// seconds.
-const IN_FLIGHT_UPLOAD_SECONDS_MAX: f64 = 40.0;
+const UPLOAD_BACKLOG_SECONDS_MAX: f64 = 40.0;
 /// The upload speed that is assumed before the first measurement, in bytes per second. The bytes in
 /// flight are limited to 40 s at the estimated speed, so this value just admits one 16 MiB part of
 /// a multipart upload.
@@ -31,13 +31,13 @@ const UPLOAD_BYTES_PER_S_MIN: f64 = 50_000.0;
 const UPLOAD_TIMEOUT_SAFETY_FACTOR: f64 = 4.0;
 /// Uploads that show no visible progress count as stalled only after this factor times their
 /// expected transfer time. That time is the bytes in flight divided by the estimated speed.
-const STALL_TO_TRANSFER_TIME_RATIO: f64 = 1.5;
+const UPLOAD_STALL_TIMEOUT_FACTOR: f64 = 1.5;
 /// Uploads of fewer bytes than this start at once, however many bytes are in flight.
 const UPLOAD_LIMITER_BYPASS_BYTES: u64 = 64 << 10;
 /// Maximum number of small PUTs that may run although the limit on upload bytes in flight is
 /// reached. With a higher number, small PUTs would take so much bandwidth that large uploads would
 /// time out ([`UPLOAD_TIMEOUT_SAFETY_FACTOR`]).
-const SMALL_PUT_OVERCOMMIT_PERMITS: usize = 3;
+const SMALL_PUTS_OVER_LIMIT_MAX: usize = 3;
 /// An upload updates the speed estimate only if it has at least this many bytes, or takes at least
 /// [`BANDWIDTH_SAMPLE_DURATION_MIN`]. A small, quick upload would measure latency, not bandwidth.
 const BANDWIDTH_SAMPLE_BYTES_MIN: u64 = 1 << 20;
@@ -49,7 +49,7 @@ pub(super) struct UploadLimiter {
     /// Keeps uploads in order while they wait for the bytes in flight to fall below the limit.
     admission_order_lock: tokio::sync::Mutex<()>,
     bytes_freed: Notify,
-    small_put_overcommit_permits: Semaphore,
+    limit_bypass_permits: Semaphore,
     upload_progress: UploadProgressCounter,
 }
 
@@ -60,7 +60,7 @@ impl Default for UploadLimiter {
             state,
             admission_order_lock,
             bytes_freed,
-            small_put_overcommit_permits: Semaphore::new(SMALL_PUT_OVERCOMMIT_PERMITS),
+            limit_bypass_permits: Semaphore::new(SMALL_PUTS_OVER_LIMIT_MAX),
             upload_progress,
         }
     }
@@ -86,12 +86,12 @@ impl Default for UploadLimiterState {
 
 impl UploadLimiterState {
     /// Returns whether the running uploads are presumably still transmitting, rather than stalled.
-    /// That holds until [`STALL_TO_TRANSFER_TIME_RATIO`] times their expected transfer time has
+    /// That holds until [`UPLOAD_STALL_TIMEOUT_FACTOR`] times their expected transfer time has
     /// passed since the last large upload began.
     fn is_sending(&self, now: Instant) -> bool {
         let expected_s = self.in_flight_bytes as f64 / self.estimated_bytes_per_s;
         now.saturating_duration_since(self.last_admitted_at).as_secs_f64()
-            < STALL_TO_TRANSFER_TIME_RATIO * expected_s
+            < UPLOAD_STALL_TIMEOUT_FACTOR * expected_s
     }
 }
 
@@ -118,7 +118,7 @@ pub(super) struct UploadReservation<'a> {
     started_at: Instant,
     /// The permit of a small PUT that may exceed the limit on bytes in flight. Such a PUT reserves
     /// no bytes.
-    small_put_overcommit_permit: Option<SemaphorePermit<'a>>,
+    limit_bypass_permit: Option<SemaphorePermit<'a>>,
 }
 
 impl UploadLimiter {
@@ -164,15 +164,15 @@ impl UploadLimiter {
         tokio::select! {
             biased;
             reservation = self.admit(bytes) => reservation,
-            Ok(permit) = self.small_put_overcommit_permits.acquire() => {
+            Ok(permit) = self.limit_bypass_permits.acquire() => {
                 let in_flight_bytes_at_start = self.state().in_flight_bytes + bytes;
-                let (started_at, small_put_overcommit_permit) = (Instant::now(), Some(permit));
+                let (started_at, limit_bypass_permit) = (Instant::now(), Some(permit));
                 UploadReservation {
                     limiter: self,
                     reserved_bytes: 0,
                     in_flight_bytes_at_start,
                     started_at,
-                    small_put_overcommit_permit,
+                    limit_bypass_permit,
                 }
             }
         }
@@ -182,12 +182,12 @@ impl UploadLimiter {
         let mut state = self.state();
         let in_flight_bytes_at_start = state.in_flight_bytes + bytes;
         // Admit the upload if the bytes in flight stay within what the link carries in
-        // `IN_FLIGHT_UPLOAD_SECONDS_MAX`. Also admit it if almost nothing else is in flight.
+        // `UPLOAD_BACKLOG_SECONDS_MAX`. Also admit it if almost nothing else is in flight.
         // Without that exception, an upload larger than the limit would never start.
         let fits = bytes < UPLOAD_LIMITER_BYPASS_BYTES
             || state.in_flight_bytes < BANDWIDTH_SAMPLE_BYTES_MIN
             || in_flight_bytes_at_start as f64
-                <= state.estimated_bytes_per_s * IN_FLIGHT_UPLOAD_SECONDS_MAX;
+                <= state.estimated_bytes_per_s * UPLOAD_BACKLOG_SECONDS_MAX;
         fits.then(|| {
             let started_at = Instant::now();
             state.in_flight_bytes = in_flight_bytes_at_start;
@@ -199,7 +199,7 @@ impl UploadLimiter {
                 reserved_bytes: bytes,
                 in_flight_bytes_at_start,
                 started_at,
-                small_put_overcommit_permit: None,
+                limit_bypass_permit: None,
             }
         })
     }
@@ -219,7 +219,7 @@ impl UploadReservation<'_> {
     pub(super) fn record_upload_result(self, error: Option<&S3Error>) {
         self.limiter.upload_progress.0.1.store(error.is_some(), Ordering::Relaxed);
         self.limiter.upload_progress.record_progress();
-        if self.small_put_overcommit_permit.is_none() {
+        if self.limit_bypass_permit.is_none() {
             self.update_bandwidth_estimate(self.started_at.elapsed(), error.is_none());
         }
     }
@@ -303,7 +303,7 @@ mod tests {
         assert!(queued.as_mut().now_or_never().is_none());
         let small = || link.admit_small_put(1 << 20).now_or_never();
         let passed: Vec<_> = std::iter::from_fn(small).take(100).collect();
-        assert_eq!(passed.len(), SMALL_PUT_OVERCOMMIT_PERMITS);
+        assert_eq!(passed.len(), SMALL_PUTS_OVER_LIMIT_MAX);
         drop(part);
         assert!(queued.now_or_never().is_some(), "small PUTs keep a part out of the window");
     }

@@ -85,7 +85,7 @@ pub struct Bucket {
     is_probing_s3_capabilities: bool,
     /// While the client tests which form of etag the S3 server accepts in `If-Match` (quoted or
     /// bare): the form under test. It overrides the form in [`SharedS3EndpointState`].
-    etag_form_under_probe: Option<EtagForm>,
+    etag_quoting_override: Option<EtagForm>,
 }
 
 struct BucketState {
@@ -120,7 +120,7 @@ struct SharedS3EndpointState {
 /// Maximum number of concurrent GETs that read the stored checksums of multipart objects. These
 /// GETs have their own limit. The GET that needs the checksums already holds a normal request
 /// permit, and could deadlock if it waited for another one.
-const CRC_TABLE_GETS_IN_FLIGHT_MAX: usize = 8;
+const CHECKSUM_GETS_IN_FLIGHT_MAX: usize = 8;
 
 impl std::fmt::Debug for Bucket {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -151,10 +151,10 @@ impl Bucket {
                 inner: Arc::new(inner),
                 backdated_signing_time: None,
                 is_probing_s3_capabilities: false,
-                etag_form_under_probe: None,
+                etag_quoting_override: None,
             }
         };
-        over(config.concurrency.clamp(1, 4096), Some(over(CRC_TABLE_GETS_IN_FLIGHT_MAX, None)))
+        over(config.concurrency.clamp(1, 4096), Some(over(CHECKSUM_GETS_IN_FLIGHT_MAX, None)))
     }
 
     /// Returns a counter that rises while uploads send bytes to S3, so that callers can detect
@@ -166,7 +166,7 @@ impl Bucket {
     /// Returns a clone of this client for testing what the S3 server supports. The clone sends
     /// `If-Match` in the given form, and its failed requests don't count as errors.
     pub(crate) fn for_capability_probe(&self, form: EtagForm) -> Self {
-        Self { is_probing_s3_capabilities: true, etag_form_under_probe: Some(form), ..self.clone() }
+        Self { is_probing_s3_capabilities: true, etag_quoting_override: Some(form), ..self.clone() }
     }
 
     /// Returns the form of etag (quoted or bare) that the S3 server accepts in `If-Match`. Returns
@@ -182,7 +182,7 @@ impl Bucket {
     /// Formats an etag for `If-Match`, with or without quotes as this server needs it.
     fn if_match_header_value(&self, etag: &Etag) -> String {
         match self
-            .etag_form_under_probe
+            .etag_quoting_override
             .or(self.if_match_etag_form())
             .unwrap_or(self.config().etag_form)
         {

@@ -164,14 +164,14 @@ impl ClusterStats {
             .gauge("ebb_node_clock_offset_seconds", "How far its clock is ahead of the leader's.")
             .set_by_label("node", heard().map(|n| (n.node, n.clock_ahead_ms as f64 / 1e3)));
         let parts: Vec<_> = heard().map(|n| (n.node.to_string(), &n.cores[..])).collect();
-        write_core_metrics(metrics, "node", &parts);
+        write_aggregated_thread_metrics(metrics, "node", &parts);
     }
 }
 
 /// Writes the metrics of the cores of one data node.
 pub fn write_node_core_metrics(metrics: &mut MetricSet, cores: &[CoreStats]) {
     let parts: Vec<_> = cores.chunks(1).enumerate().map(|(i, c)| (i.to_string(), c)).collect();
-    write_core_metrics(metrics, "core", &parts);
+    write_aggregated_thread_metrics(metrics, "core", &parts);
 }
 
 /// Defines a metric that each thread (core) of a data node reports. The fields are the name without
@@ -198,14 +198,14 @@ const CORE_COUNTERS: [CoreMetric; 9] = [
     ("syncs", "Syncs of the device.", |c| c.syncs),
 ];
 
-const CORE_TIME_COUNTERS_MS: [CoreMetric; 2] = [
+const CORE_DURATION_METRICS: [CoreMetric; 2] = [
     ("sync_seconds", "Time of the syncs.", |c| c.sync_ms),
     ("busy_seconds", "Processor time of the cores.", |c| c.busy_ms),
 ];
 
 /// Gauges that report the maximum over a node's cores. The functions return milliseconds or
 /// permille, which are divided by 1000 to give seconds or a ratio.
-const GAUGES_TAKING_MAX_OF_CORES: [CoreMetric; 2] = [
+const WORST_CORE_GAUGES: [CoreMetric; 2] = [
     ("recent_sync_seconds", "Time of a sync of the device, lately.", |c| c.recent_sync_ms),
     ("pressure_ratio", "Used share of the capacity for dirty data.", |c| {
         c.pressure_permille.into()
@@ -217,7 +217,7 @@ const GAUGES_TAKING_MAX_OF_CORES: [CoreMetric; 2] = [
 ///
 /// Each entry of `parts` becomes one series. An entry is a pair: the label's value, and the cores
 /// to aggregate.
-fn write_core_metrics(
+fn write_aggregated_thread_metrics(
     metrics: &mut MetricSet,
     label: &'static str,
     parts: &[(String, &[CoreStats])],
@@ -231,7 +231,7 @@ fn write_core_metrics(
             .gauge(format!("ebb_{label}_{name}"), help)
             .set_by_label(label, each(of, u64::saturating_add));
     }
-    for (name, help, of) in GAUGES_TAKING_MAX_OF_CORES {
+    for (name, help, of) in WORST_CORE_GAUGES {
         let series = each(of, u64::max).map(thousandths);
         metrics.gauge(format!("ebb_{label}_{name}"), help).set_by_label(label, series);
     }
@@ -240,7 +240,7 @@ fn write_core_metrics(
             .counter(format!("ebb_{label}_{name}"), help)
             .set_by_label(label, each(of, u64::saturating_add));
     }
-    for (name, help, of) in CORE_TIME_COUNTERS_MS {
+    for (name, help, of) in CORE_DURATION_METRICS {
         let series = each(of, u64::saturating_add).map(thousandths);
         metrics.counter(format!("ebb_{label}_{name}"), help).set_by_label(label, series);
     }

@@ -16,7 +16,7 @@ use std::time::Instant;
 /// an inode on which the client has no lease any more. A grace period lasts
 /// `KERNEL_CACHE_GRACE_PERIOD_MAX` at most.
 #[derive(Default)]
-pub(super) struct KernelCacheGracePeriods {
+pub(super) struct ClientKernelCacheDeadlines {
     /// For each inode, the sessions whose kernels may still cache it, each with the time at which
     /// that kernel cache expires.
     deadlines_by_inode: HashMap<InodeId, Vec<(SessionId, Instant)>>,
@@ -25,16 +25,16 @@ pub(super) struct KernelCacheGracePeriods {
     expiry_queue: VecDeque<(Instant, InodeId)>,
 }
 
-impl KernelCacheGracePeriods {
+impl ClientKernelCacheDeadlines {
     pub(super) fn is_empty(&self) -> bool {
         self.deadlines_by_inode.is_empty()
     }
 
-    pub(super) fn contains_inode(&self, inode: InodeId) -> bool {
+    pub(super) fn has_deadline_for_inode(&self, inode: InodeId) -> bool {
         self.deadlines_by_inode.contains_key(&inode)
     }
 
-    pub(super) fn start_or_extend_for_inode(
+    pub(super) fn set_or_extend_deadline(
         &mut self,
         session: SessionId,
         inode: InodeId,
@@ -50,7 +50,7 @@ impl KernelCacheGracePeriods {
 
     /// Returns the latest time until which some client's kernel may still cache the inode, although
     /// that client has returned its lease. Ignores the client `excluded_session`.
-    pub(super) fn latest_grace_deadline(
+    pub(super) fn latest_deadline_of_inode(
         &self,
         inode: InodeId,
         excluded_session: Option<SessionId>,

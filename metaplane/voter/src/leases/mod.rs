@@ -18,7 +18,7 @@ mod grace;
 mod open_leases;
 mod table;
 
-pub use open_leases::OpenLeaseTable;
+pub use open_leases::OpenFileLeaseTable;
 pub use table::{CacheLeaseTable, SenderRecallExemption};
 
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
@@ -68,10 +68,10 @@ pub struct SharedCacheLeases {
 #[derive(Default)]
 struct LeaseTables {
     cache_leases: CacheLeaseTable,
-    open_leases: OpenLeaseTable,
+    open_leases: OpenFileLeaseTable,
     /// For each session with a pending watch call (the client's long poll), the notification that
     /// wakes the call when there is a recall.
-    watch_call_wakers: HashMap<SessionId, Arc<Notify>>,
+    recall_poll_wakers_by_session: HashMap<SessionId, Arc<Notify>>,
     /// Sessions that get no new leases of any kind, because their user has too many (R122).
     sessions_over_lease_quota: HashSet<SessionId>,
     /// For each session, the delegated directories that it must be asked to return. The reply to
@@ -83,7 +83,7 @@ struct LeaseTables {
     ///
     /// Each directory comes with the client's cache epoch. The exemption is void if the client has
     /// reset its cache since, which starts a new epoch.
-    sender_exemptions_by_command: HashMap<CommandId, (SessionId, Vec<(InodeId, u64)>)>,
+    recall_exemptions_by_command: HashMap<CommandId, (SessionId, Vec<(InodeId, u64)>)>,
 }
 
 impl LeaseTables {
@@ -96,11 +96,11 @@ impl LeaseTables {
 /// While this guard exists, a command doesn't recall the directories that it changes from its own
 /// sender's cache. The sender updates these directories in its cache itself. Returned by
 /// [`SharedCacheLeases::exempt_dirs_from_recall`].
-pub struct SenderRecallExemptionGuard<'a>(&'a SharedCacheLeases, CommandId);
+pub struct RecallExemptionGuard<'a>(&'a SharedCacheLeases, CommandId);
 
-impl Drop for SenderRecallExemptionGuard<'_> {
+impl Drop for RecallExemptionGuard<'_> {
     fn drop(&mut self) {
-        self.0.tables_guard().sender_exemptions_by_command.remove(&self.1);
+        self.0.tables_guard().recall_exemptions_by_command.remove(&self.1);
     }
 }
 
@@ -134,7 +134,7 @@ impl SharedCacheLeases {
         self.has_no_leases_or_waiters
             .store(state.cache_leases.has_no_leases_or_waiters(), Ordering::SeqCst);
         self.has_pending_invalidations.store(
-            after > 0 || state.cache_leases.has_kernel_cache_grace_periods(),
+            after > 0 || state.cache_leases.has_client_kernel_cache_deadlines(),
             Ordering::SeqCst,
         );
         // Tasks in `wait_for_invalidations` sleep until the earliest expiry of a client's lease or
@@ -189,14 +189,14 @@ impl SharedCacheLeases {
         command: CommandId,
         session: SessionId,
         dirs_with_cache_epoch: Vec<(InodeId, u64)>,
-    ) -> Option<SenderRecallExemptionGuard<'_>> {
+    ) -> Option<RecallExemptionGuard<'_>> {
         if dirs_with_cache_epoch.is_empty() {
             return None;
         }
         self.tables_guard()
-            .sender_exemptions_by_command
+            .recall_exemptions_by_command
             .insert(command, (session, dirs_with_cache_epoch));
-        Some(SenderRecallExemptionGuard(self, command))
+        Some(RecallExemptionGuard(self, command))
     }
 
     /// Returns the cache epoch that a client sent for metadata shard `shard`, with the request that
@@ -204,10 +204,10 @@ impl SharedCacheLeases {
     ///
     /// A cache epoch is the number of a client's cache at one shard. It changes whenever the client
     /// resets that cache.
-    pub fn sender_cache_epoch_for_shard(&self, command: CommandId, shard: u8) -> u64 {
+    pub fn requesting_client_cache_epoch(&self, command: CommandId, shard: u8) -> u64 {
         let state = self.tables_guard();
         let epochs = state
-            .sender_exemptions_by_command
+            .recall_exemptions_by_command
             .get(&command)
             .into_iter()
             .flat_map(|(_, dirs)| dirs)
@@ -261,18 +261,18 @@ impl SharedCacheLeases {
     ) -> PendingInvalidationIds {
         self.with_locked_tables(|s| {
             let exemption =
-                command_id.and_then(|command_id| s.sender_exemptions_by_command.get(&command_id));
-            let exemption = exemption.map(|(session, exempt_dirs_with_cache_epoch)| {
-                SenderRecallExemption { session: *session, exempt_dirs_with_cache_epoch }
+                command_id.and_then(|command_id| s.recall_exemptions_by_command.get(&command_id));
+            let exemption = exemption.map(|(session, kept_dirs_and_cache_epochs)| {
+                SenderRecallExemption { session: *session, kept_dirs_and_cache_epochs }
             });
             let now = Instant::now();
             let mut waits =
                 s.cache_leases.invalidate_caches_for_command(read, written, exemption, now);
             if let Some(CommandId::Request(session, _)) = command_id {
-                waits.extend(s.cache_leases.delay_read_for_kernel_caches(session, read, now));
+                waits.extend(s.cache_leases.delay_reply_until_kernel_expiry(session, read, now));
             }
             for session in s.cache_leases.sessions_with_unconfirmed_recalls() {
-                if let Some(call) = s.watch_call_wakers.get(&session) {
+                if let Some(call) = s.recall_poll_wakers_by_session.get(&session) {
                     call.notify_one();
                 }
             }
@@ -297,11 +297,9 @@ impl SharedCacheLeases {
         self.with_locked_tables(|s| {
             let mut waits = s.cache_leases.invalidation_ids_blocking_read(seen);
             let now = Instant::now();
-            waits.extend(
-                reader.and_then(|reader| {
-                    s.cache_leases.delay_read_for_kernel_caches(reader, seen, now)
-                }),
-            );
+            waits.extend(reader.and_then(|reader| {
+                s.cache_leases.delay_reply_until_kernel_expiry(reader, seen, now)
+            }));
             waits
         })
     }
@@ -372,16 +370,16 @@ impl SharedCacheLeases {
     /// For each remaining file, asks the clients to return their open leases.
     pub fn recall_and_list_deletable_files(&self, files: &[InodeId]) -> Vec<InodeId> {
         let mut state = self.tables_guard();
-        let LeaseTables { open_leases, watch_call_wakers, .. } = &mut *state;
+        let LeaseTables { open_leases, recall_poll_wakers_by_session, .. } = &mut *state;
         let mut wake = |session| {
-            if let Some(call) = watch_call_wakers.get(&session) {
+            if let Some(call) = recall_poll_wakers_by_session.get(&session) {
                 call.notify_one();
             }
         };
         files
             .iter()
             .copied()
-            .filter(|file| open_leases.recall_leases_and_check_deletable(*file, &mut wake))
+            .filter(|file| open_leases.recall_and_check_file_is_unopened(*file, &mut wake))
             .collect()
     }
 
@@ -409,7 +407,7 @@ impl SharedCacheLeases {
         self.with_locked_tables(|s| {
             s.cache_leases.remove_session(session);
             s.open_leases.remove_session(session);
-            s.watch_call_wakers.remove(&session);
+            s.recall_poll_wakers_by_session.remove(&session);
             s.delegation_recalls_by_session.remove(&session);
         });
     }
@@ -431,7 +429,8 @@ impl SharedCacheLeases {
     ) -> RecallWatchReply {
         self.with_locked_tables(|s| {
             s.open_leases.release_returned_leases(session, &request.returned_open_leases);
-            let answer = s.cache_leases.handle_watch_call(session, request, Instant::now());
+            let answer =
+                s.cache_leases.renew_lease_and_exchange_recalls(session, request, Instant::now());
             // A client gets a new cache epoch when its cache is reset, for example by a new leader.
             // With `open_leases_granted_in_epoch` it reports that it has given up all open leases
             // from before that epoch.
@@ -472,7 +471,7 @@ impl SharedCacheLeases {
         let mut state = self.tables_guard();
         if state.cache_leases.has_client(session) {
             state.delegation_recalls_by_session.entry(session).or_default().insert(dir);
-            if let Some(call) = state.watch_call_wakers.get(&session) {
+            if let Some(call) = state.recall_poll_wakers_by_session.get(&session) {
                 call.notify_one();
             }
         }
@@ -508,23 +507,24 @@ impl SharedCacheLeases {
         // A session may have an older watch call (long poll) still waiting here. Only the latest
         // call gets the recalls of cached inodes, so the older one is woken and returns.
         if let Some(before) =
-            self.tables_guard().watch_call_wakers.insert(session, Arc::clone(&call))
+            self.tables_guard().recall_poll_wakers_by_session.insert(session, Arc::clone(&call))
         {
             before.notify_one();
         }
-        let (recalled, through) = self.with_locked_tables(|s| {
-            s.cache_leases.next_recalls_and_last_number(session, answer.cache_epoch)
-        });
+        let (recalled, through) = self
+            .with_locked_tables(|s| s.cache_leases.next_recall_batch(session, answer.cache_epoch));
         (answer.recalled_inodes, answer.last_recall_number) =
             (recalled, through.max(answer.last_recall_number));
-        if answer.recalled_inodes.is_empty() && !self.has_open_lease_or_delegation_recalls(session)
-        {
+        if answer.recalled_inodes.is_empty() && !self.has_file_or_dir_recall_to_send(session) {
             let _ = tokio::time::timeout(WATCH_REPLY_DELAY_MAX, call.notified()).await;
             self.with_locked_tables(|s| {
-                if s.watch_call_wakers.get(&session).is_some_and(|c| Arc::ptr_eq(c, &call)) {
-                    s.watch_call_wakers.remove(&session);
+                if s.recall_poll_wakers_by_session
+                    .get(&session)
+                    .is_some_and(|c| Arc::ptr_eq(c, &call))
+                {
+                    s.recall_poll_wakers_by_session.remove(&session);
                     let (recalled, through) =
-                        s.cache_leases.next_recalls_and_last_number(session, answer.cache_epoch);
+                        s.cache_leases.next_recall_batch(session, answer.cache_epoch);
                     (answer.recalled_inodes, answer.last_recall_number) =
                         (recalled, through.max(answer.last_recall_number));
                 }
@@ -537,7 +537,7 @@ impl SharedCacheLeases {
     /// Whether a recall of a delegation or of an open lease is waiting to be sent to this session.
     /// An open lease records that the client has a file open for reading. Recalls of cached inodes
     /// don't count here.
-    fn has_open_lease_or_delegation_recalls(&self, session: SessionId) -> bool {
+    fn has_file_or_dir_recall_to_send(&self, session: SessionId) -> bool {
         let state = self.tables_guard();
         state.open_leases.has_unsent_recalls(session)
             || state.delegation_recalls_by_session.contains_key(&session)

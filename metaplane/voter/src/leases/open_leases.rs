@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 const OPEN_LEASES_MAX: usize = 2_000_000;
 
 #[derive(Default)]
-struct SessionOpenLeases {
+struct SessionOpenFileLeases {
     files: HashSet<InodeId>,
     /// The client has reported that it no longer uses leases with numbers below this one. Lease
     /// numbers rise with each lease that the leader grants.
@@ -31,18 +31,18 @@ struct SessionOpenLeases {
 /// An open lease doesn't expire with the client's cache lease. It ends when the session returns it,
 /// or when the session ends.
 #[derive(Default)]
-pub struct OpenLeaseTable {
+pub struct OpenFileLeaseTable {
     term: u64,
     holders_by_inode: HashMap<InodeId, Vec<(SessionId, u64)>>,
-    sessions: HashMap<SessionId, SessionOpenLeases>,
-    open_lease_count: usize,
+    sessions: HashMap<SessionId, SessionOpenFileLeases>,
+    total_open_file_leases: usize,
     /// The sessions that may still have files open for reading under leases from an earlier leader.
     /// This leader doesn't know which files these are. `None` until this leader has read the list
     /// of sessions from the state machine.
     prior_term_lease_holders: Option<HashSet<SessionId>>,
 }
 
-impl OpenLeaseTable {
+impl OpenFileLeaseTable {
     /// Empties the table if this voter has become the leader in a new Raft `term`. Call this before
     /// using any other method of the table.
     pub fn reset_if_new_leader_term(&mut self, term: u64) {
@@ -80,13 +80,13 @@ impl OpenLeaseTable {
     /// between that check and this call.
     pub fn try_grant(&mut self, session: SessionId, inode: InodeId, lease_number: u64) -> bool {
         let has = self.sessions.get(&session).map_or(0, |b| b.files.len());
-        if has >= OPEN_LEASES_PER_SESSION_MAX || self.open_lease_count >= OPEN_LEASES_MAX {
+        if has >= OPEN_LEASES_PER_SESSION_MAX || self.total_open_file_leases >= OPEN_LEASES_MAX {
             return false;
         }
         let leases = self.sessions.entry(session).or_default();
         let holders = self.holders_by_inode.entry(inode).or_default();
         if leases.files.insert(inode) {
-            self.open_lease_count += 1;
+            self.total_open_file_leases += 1;
             holders.push((session, lease_number));
         } else if let Some(holder) = holders.iter_mut().find(|h| h.0 == session) {
             holder.1 = lease_number;
@@ -100,7 +100,7 @@ impl OpenLeaseTable {
         let own = sessions.iter().filter_map(|s| self.sessions.get(s)).map(|b| b.files.len()).sum();
         ebb_dataplane_protocol::share::is_user_within_table_fair_share(
             OPEN_LEASES_MAX,
-            self.open_lease_count,
+            self.total_open_file_leases,
             own,
         )
     }
@@ -153,7 +153,7 @@ impl OpenLeaseTable {
 
     fn remove(&mut self, session: SessionId, inode: InodeId) {
         if let Some(leases) = self.sessions.get_mut(&session) {
-            self.open_lease_count -= usize::from(leases.files.remove(&inode));
+            self.total_open_file_leases -= usize::from(leases.files.remove(&inode));
             leases.recall_state_by_inode.remove(&inode);
             if leases.files.is_empty() {
                 self.sessions.remove(&session);
@@ -206,7 +206,7 @@ impl OpenLeaseTable {
     ///
     /// If the file has leases from this leader, queues their recalls, and calls `wake` for each
     /// session whose recall is new.
-    pub fn recall_leases_and_check_deletable(
+    pub fn recall_and_check_file_is_unopened(
         &mut self,
         inode: InodeId,
         mut wake: impl FnMut(SessionId),

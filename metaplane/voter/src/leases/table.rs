@@ -2,7 +2,7 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use super::grace::KernelCacheGracePeriods;
+use super::grace::ClientKernelCacheDeadlines;
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::{
@@ -56,22 +56,22 @@ struct PendingCacheInvalidation {
     ///
     /// A later command that changes one of these inodes is held back, too. Otherwise its reply
     /// could overtake a reply that shows the inode's older state.
-    inodes_in_delayed_replies: HashSet<InodeId>,
+    inodes_read_by_blocked_requests: HashSet<InodeId>,
     /// The number of events that this cache invalidation still waits for; at zero it is complete.
     /// Each recall that a client hasn't confirmed counts as one. A wait for kernel caches to expire
     /// (`kernel_cache_expires_at`) also counts as one.
-    remaining_wait_count: usize,
+    pending_ack_or_timer_count: usize,
     /// If set, a client's kernel may cache the old metadata until this time, and the invalidation
     /// can't complete earlier. The same time is in
     /// [`CacheLeaseTable::invalidation_ids_by_deadline`].
     kernel_cache_expires_at: Option<Instant>,
     /// The session of the client that sent the command, if that client is still waiting for the
     /// reply.
-    sender_awaiting_reply: Option<SessionId>,
-    /// The inodes that only the client `sender_awaiting_reply` has changed since this cache
+    waiting_requester_session: Option<SessionId>,
+    /// The inodes that only the client `waiting_requester_session` has changed since this cache
     /// invalidation began. That client's kernel requested the changes, so what it caches of these
     /// inodes is current. There is no need to wait for that kernel cache to expire (R171).
-    inodes_changed_by_no_other_client: HashSet<InodeId>,
+    inodes_changed_only_by_requester: HashSet<InodeId>,
 }
 
 /// Exempts the client that sent a command from the recalls that its own command causes. The client
@@ -88,7 +88,7 @@ pub struct SenderRecallExemption<'a> {
     /// The inodes, normally directories, on which `session` keeps its lease although its request
     /// changes them. Each comes with the client's cache epoch at the time of the request. The
     /// exemption is void if the client has since reset its cache, which starts a new epoch.
-    pub exempt_dirs_with_cache_epoch: &'a [(InodeId, u64)],
+    pub kept_dirs_and_cache_epochs: &'a [(InodeId, u64)],
 }
 
 impl SenderRecallExemption<'_> {
@@ -104,17 +104,17 @@ impl SenderRecallExemption<'_> {
     ///
     /// With this entry, the client gets all recalls as usual. But the entry lets the leader check
     /// that the client hasn't reset its cache, and so still waits for the command's reply.
-    pub fn cache_epoch_only_entry(epoch: u64) -> Option<(InodeId, u64)> {
+    pub fn entry_exempting_no_inode(epoch: u64) -> Option<(InodeId, u64)> {
         (epoch != 0).then_some((InodeId(0), epoch))
     }
 
     /// Whether this exemption spares `session` the recall of `inode`. `epoch` is the session's
     /// current cache epoch, which changes whenever the client's cache is reset.
-    fn exempts_inode_in_cache_epoch(&self, session: SessionId, inode: InodeId, epoch: u64) -> bool {
+    fn lets_session_keep_lease(&self, session: SessionId, inode: InodeId, epoch: u64) -> bool {
         let keeps = |entry: &(InodeId, u64)| {
             *entry == Self::ALL_INODES_WILDCARD_ENTRY || *entry == (inode, epoch)
         };
-        self.session == session && self.exempt_dirs_with_cache_epoch.iter().any(keeps)
+        self.session == session && self.kept_dirs_and_cache_epochs.iter().any(keeps)
     }
 }
 
@@ -130,7 +130,7 @@ pub struct CacheLeaseTable {
     holders_by_inode: HashMap<InodeId, Vec<SessionId>>,
     lease_count: usize,
     pending_invalidations_by_id: BTreeMap<u64, PendingCacheInvalidation>,
-    kernel_cache_grace_periods: KernelCacheGracePeriods,
+    client_kernel_cache_deadlines: ClientKernelCacheDeadlines,
     /// The invalidations that wait for a client's kernel cache to expire, as pairs of expiry time
     /// and invalidation id. The earliest expiry sorts first.
     invalidation_ids_by_deadline: BTreeSet<(Instant, u64)>,
@@ -143,7 +143,7 @@ pub struct CacheLeaseTable {
     /// a job. So it gets cache invalidations of its own, which don't wait for other inodes, and one
     /// user's slow client can't delay all users. See
     /// [`CacheLeaseTable::scope_recall_wait_to_shared_dir`].
-    shared_jobs_dir: Option<InodeId>,
+    job_temp_root_dir: Option<InodeId>,
 }
 
 impl CacheLeaseTable {
@@ -166,14 +166,14 @@ impl CacheLeaseTable {
     pub fn has_no_leases_or_waiters(&self) -> bool {
         self.lease_count == 0
             && self.pending_invalidations_by_id.is_empty()
-            && self.kernel_cache_grace_periods.is_empty()
+            && self.client_kernel_cache_deadlines.is_empty()
     }
 
     /// Whether any client may cache the inode. This includes a client that has just returned its
     /// lease, but whose kernel cache hasn't expired yet.
     pub fn is_cached_by_any_client(&self, inode: InodeId) -> bool {
         self.holders_by_inode.contains_key(&inode)
-            || self.kernel_cache_grace_periods.contains_inode(inode)
+            || self.client_kernel_cache_deadlines.has_deadline_for_inode(inode)
     }
 
     /// Returns how many cache invalidations had to wait for a client's kernel cache to expire, in
@@ -229,7 +229,7 @@ impl CacheLeaseTable {
     ///
     /// The caller must have confirmed this voter's leadership after the call arrived. Otherwise a
     /// deposed leader could renew a lease that the new leader doesn't wait for.
-    pub fn handle_watch_call(
+    pub fn renew_lease_and_exchange_recalls(
         &mut self,
         session: SessionId,
         request: &RecallWatchRequest,
@@ -305,13 +305,12 @@ impl CacheLeaseTable {
             .min(KERNEL_CACHE_GRACE_PERIOD_MAX);
         for recall in done {
             if !grace.is_zero() {
-                self.handle_recall_ack_with_grace(session, &recall, now + grace);
+                self.handle_ack_before_kernel_expiry(session, &recall, now + grace);
             }
-            self.decrement_remaining_waits(recall.invalidation_id);
+            self.count_down_invalidation(recall.invalidation_id);
         }
         let cache_lease_ms = u32::try_from(lease.as_millis()).unwrap_or(0);
-        let (recalled_inodes, last_recall_number) =
-            self.next_recalls_and_last_number(session, cache_epoch);
+        let (recalled_inodes, last_recall_number) = self.next_recall_batch(session, cache_epoch);
         RecallWatchReply {
             cache_epoch,
             cache_lease_ms,
@@ -328,7 +327,7 @@ impl CacheLeaseTable {
     ///   pending until `end`.
     /// - If this client made the change itself, the kernel's copy is current, and the invalidation
     ///   needn't wait. Only later reads and changes by other clients must wait until `end`.
-    fn handle_recall_ack_with_grace(
+    fn handle_ack_before_kernel_expiry(
         &mut self,
         session: SessionId,
         recall: &UnconfirmedRecall,
@@ -337,10 +336,10 @@ impl CacheLeaseTable {
         let Some(change) = self.pending_invalidations_by_id.get_mut(&recall.invalidation_id) else {
             return;
         };
-        if change.sender_awaiting_reply == Some(session)
-            && change.inodes_changed_by_no_other_client.contains(&recall.inode)
+        if change.waiting_requester_session == Some(session)
+            && change.inodes_changed_only_by_requester.contains(&recall.inode)
         {
-            self.kernel_cache_grace_periods.start_or_extend_for_inode(session, recall.inode, end);
+            self.client_kernel_cache_deadlines.set_or_extend_deadline(session, recall.inode, end);
         } else {
             self.delay_invalidation_until(recall.invalidation_id, end);
         }
@@ -358,7 +357,7 @@ impl CacheLeaseTable {
                 _ = self.invalidation_ids_by_deadline.remove(&(earlier, invalidation_id))
             }
             None => {
-                change.remaining_wait_count += 1;
+                change.pending_ack_or_timer_count += 1;
                 self.kernel_cache_wait_count += 1;
             }
         }
@@ -381,9 +380,9 @@ impl CacheLeaseTable {
         inodes: &[InodeId],
         now: Instant,
     ) {
-        self.expire_client_kernel_cache_waits(now);
+        self.process_passed_kernel_deadlines(now);
         inodes.iter().for_each(|inode| {
-            self.kernel_cache_grace_periods.start_or_extend_for_inode(
+            self.client_kernel_cache_deadlines.set_or_extend_deadline(
                 session,
                 *inode,
                 now + KERNEL_CACHE_GRACE_PERIOD_MAX,
@@ -393,8 +392,8 @@ impl CacheLeaseTable {
 
     /// Whether any session has a kernel cache grace period, so that replies to other sessions may
     /// have to wait.
-    pub fn has_kernel_cache_grace_periods(&self) -> bool {
-        !self.kernel_cache_grace_periods.is_empty()
+    pub fn has_client_kernel_cache_deadlines(&self) -> bool {
+        !self.client_kernel_cache_deadlines.is_empty()
     }
 
     /// Notes that a call of `session` has read these inodes. If another session has a kernel cache
@@ -403,23 +402,23 @@ impl CacheLeaseTable {
     ///
     /// The other session's kernel may still show an older state of the inode, because the leader
     /// changes delegated inodes by itself, and tells their holder nothing.
-    pub fn delay_read_for_kernel_caches(
+    pub fn delay_reply_until_kernel_expiry(
         &mut self,
         session: SessionId,
         inodes: &[InodeId],
         now: Instant,
     ) -> Option<u64> {
         let ends = inodes.iter().filter_map(|inode| {
-            self.kernel_cache_grace_periods.latest_grace_deadline(*inode, Some(session))
+            self.client_kernel_cache_deadlines.latest_deadline_of_inode(*inode, Some(session))
         });
         let grace_end = ends.max().filter(|end| now < *end)?;
-        self.begin_invalidation(0, Some(grace_end), None, inodes, &[], self.shared_jobs_dir)
+        self.begin_invalidation(0, Some(grace_end), None, inodes, &[], self.job_temp_root_dir)
     }
 
     /// Returns the inodes that the session's kernel may still cache for a short grace period,
     /// although the session has no lease on them.
     pub fn unleased_kernel_cached_inodes(&self, session: SessionId) -> Vec<InodeId> {
-        self.kernel_cache_grace_periods.inodes_of(session).collect()
+        self.client_kernel_cache_deadlines.inodes_of(session).collect()
     }
 
     /// Returns the session that sent a command, if that client still waits for the reply.
@@ -427,22 +426,22 @@ impl CacheLeaseTable {
     /// A client that gives up on a request resets its cache, and gets a new cache epoch number
     /// (R84). Its kernel never learns of the change, and so must be treated like any other client's
     /// kernel. Therefore returns `None` if the request carries an outdated epoch.
-    fn sender_if_awaiting_reply(
+    fn session_of_waiting_requester(
         &self,
         exemption: Option<SenderRecallExemption<'_>>,
     ) -> Option<SessionId> {
-        let SenderRecallExemption { session, exempt_dirs_with_cache_epoch } = exemption?;
+        let SenderRecallExemption { session, kept_dirs_and_cache_epochs } = exemption?;
         let epoch = self.clients.get(&session).map(|client| client.cache_epoch);
         let is_current = |dir: &(InodeId, u64)| {
             *dir == SenderRecallExemption::ALL_INODES_WILDCARD_ENTRY || Some(dir.1) == epoch
         };
-        exempt_dirs_with_cache_epoch.iter().any(is_current).then_some(session)
+        kept_dirs_and_cache_epochs.iter().any(is_current).then_some(session)
     }
 
     /// Returns up to `RECALLS_PER_REPLY_MAX` inodes that `session` must still drop from its cache,
     /// and marks these recalls as sent. Also returns the number of the last recall that was sent,
     /// which the client uses to confirm them all.
-    pub fn next_recalls_and_last_number(
+    pub fn next_recall_batch(
         &mut self,
         session: SessionId,
         cache_epoch: u64,
@@ -542,10 +541,10 @@ impl CacheLeaseTable {
     /// chains. A reply that contains `dir` waits only for the recalls of `dir` itself. So one
     /// user's slow client can't delay all users.
     pub fn scope_recall_wait_to_shared_dir(&mut self, dir: InodeId) {
-        if self.shared_jobs_dir.replace(dir) != Some(dir) {
+        if self.job_temp_root_dir.replace(dir) != Some(dir) {
             self.pending_invalidations_by_id
                 .values_mut()
-                .for_each(|change| _ = change.inodes_in_delayed_replies.remove(&dir));
+                .for_each(|change| _ = change.inodes_read_by_blocked_requests.remove(&dir));
         }
     }
 
@@ -565,22 +564,22 @@ impl CacheLeaseTable {
         exemption: Option<SenderRecallExemption<'_>>,
         now: Instant,
     ) -> Vec<u64> {
-        self.expire_client_kernel_cache_waits(now);
+        self.process_passed_kernel_deadlines(now);
         let (mut waits, jobs_dir, author) =
-            (Vec::new(), self.shared_jobs_dir, self.sender_if_awaiting_reply(exemption));
+            (Vec::new(), self.job_temp_root_dir, self.session_of_waiting_requester(exemption));
         for (id, change) in &mut self.pending_invalidations_by_id {
-            if change.sender_awaiting_reply != author
-                && !change.inodes_changed_by_no_other_client.is_empty()
+            if change.waiting_requester_session != author
+                && !change.inodes_changed_only_by_requester.is_empty()
             {
                 written
                     .iter()
-                    .for_each(|inode| _ = change.inodes_changed_by_no_other_client.remove(inode));
+                    .for_each(|inode| _ = change.inodes_changed_only_by_requester.remove(inode));
             }
             let after = read.iter().chain(written).any(|i| change.changed_inodes.contains(i))
-                || written.iter().any(|i| change.inodes_in_delayed_replies.contains(i));
+                || written.iter().any(|i| change.inodes_read_by_blocked_requests.contains(i));
             if after {
                 change.changed_inodes.extend(inodes_except(jobs_dir, written));
-                change.inodes_in_delayed_replies.extend(inodes_except(jobs_dir, read));
+                change.inodes_read_by_blocked_requests.extend(inodes_except(jobs_dir, read));
                 waits.push(*id);
             }
         }
@@ -611,10 +610,10 @@ impl CacheLeaseTable {
     ) -> (usize, Option<Instant>) {
         let invalidation_id = self.last_lease_or_invalidation_id + 1;
         let (mut recalls, mut grace_end, author) =
-            (0, None, self.sender_if_awaiting_reply(exemption));
+            (0, None, self.session_of_waiting_requester(exemption));
         for inode in inodes {
-            grace_end =
-                grace_end.max(self.kernel_cache_grace_periods.latest_grace_deadline(inode, author));
+            grace_end = grace_end
+                .max(self.client_kernel_cache_deadlines.latest_deadline_of_inode(inode, author));
             let Some(holders) = self.holders_by_inode.remove(&inode) else { continue };
             self.lease_count -= holders.len();
             for session in holders {
@@ -623,7 +622,7 @@ impl CacheLeaseTable {
                     continue;
                 };
                 if exemption.is_some_and(|exemption| {
-                    exemption.exempts_inode_in_cache_epoch(session, inode, client.cache_epoch)
+                    exemption.lets_session_keep_lease(session, inode, client.cache_epoch)
                 }) {
                     client.lease_numbers_by_inode.insert(inode, lease_number);
                     self.holders_by_inode.insert(inode, vec![session]);
@@ -650,26 +649,26 @@ impl CacheLeaseTable {
     /// expire.
     fn begin_invalidation(
         &mut self,
-        remaining_wait_count: usize,
+        pending_ack_or_timer_count: usize,
         grace_end: Option<Instant>,
-        sender_awaiting_reply: Option<SessionId>,
+        waiting_requester_session: Option<SessionId>,
         read: &[InodeId],
         written: &[InodeId],
         left_out: Option<InodeId>,
     ) -> Option<u64> {
         let invalidation_id =
-            (remaining_wait_count > 0 || grace_end.is_some()).then(|| self.allocate_id())?;
+            (pending_ack_or_timer_count > 0 || grace_end.is_some()).then(|| self.allocate_id())?;
         let [inodes, read] =
             [written, read].map(|inodes| inodes_except(left_out, inodes).collect());
-        let inodes_changed_by_no_other_client =
-            sender_awaiting_reply.map_or_else(HashSet::default, |_| HashSet::clone(&inodes));
+        let inodes_changed_only_by_requester =
+            waiting_requester_session.map_or_else(HashSet::default, |_| HashSet::clone(&inodes));
         let change = PendingCacheInvalidation {
             changed_inodes: inodes,
-            inodes_in_delayed_replies: read,
-            remaining_wait_count,
+            inodes_read_by_blocked_requests: read,
+            pending_ack_or_timer_count,
             kernel_cache_expires_at: None,
-            sender_awaiting_reply,
-            inodes_changed_by_no_other_client,
+            waiting_requester_session,
+            inodes_changed_only_by_requester,
         };
         self.pending_invalidations_by_id.insert(invalidation_id, change);
         if let Some(end) = grace_end {
@@ -693,8 +692,8 @@ impl CacheLeaseTable {
         for (id, change) in &mut self.pending_invalidations_by_id {
             if inodes.iter().any(|i| change.changed_inodes.contains(i)) {
                 change
-                    .inodes_in_delayed_replies
-                    .extend(inodes_except(self.shared_jobs_dir, inodes));
+                    .inodes_read_by_blocked_requests
+                    .extend(inodes_except(self.job_temp_root_dir, inodes));
                 waits.push(*id);
             }
         }
@@ -737,8 +736,8 @@ impl CacheLeaseTable {
         leases.chain(self.earliest_kernel_cache_expiry()).min()
     }
 
-    fn expire_client_kernel_cache_waits(&mut self, now: Instant) {
-        self.kernel_cache_grace_periods.expire(now);
+    fn process_passed_kernel_deadlines(&mut self, now: Instant) {
+        self.client_kernel_cache_deadlines.expire(now);
         while let Some(&(_, change)) =
             self.invalidation_ids_by_deadline.first().filter(|(end, _)| *end <= now)
         {
@@ -746,14 +745,14 @@ impl CacheLeaseTable {
             self.pending_invalidations_by_id
                 .entry(change)
                 .and_modify(|change| change.kernel_cache_expires_at = None);
-            self.decrement_remaining_waits(change);
+            self.count_down_invalidation(change);
         }
     }
 
     /// Handles the deadlines that have passed by `now`. Ends the waits for clients' kernel caches
     /// that have expired by then. Also removes the clients whose cache leases have expired.
     pub fn expire(&mut self, now: Instant) {
-        self.expire_client_kernel_cache_waits(now);
+        self.process_passed_kernel_deadlines(now);
         let ended = self.clients.iter().filter(|(_, c)| c.lease_expires_at <= now);
         for session in ended.map(|(s, _)| *s).collect::<Vec<_>>() {
             self.remove_session(session);
@@ -769,14 +768,14 @@ impl CacheLeaseTable {
             self.remove_holder(inode, session);
         }
         for recall in client.unconfirmed_recalls {
-            self.decrement_remaining_waits(recall.invalidation_id);
+            self.count_down_invalidation(recall.invalidation_id);
         }
     }
 
-    fn decrement_remaining_waits(&mut self, invalidation_id: u64) {
+    fn count_down_invalidation(&mut self, invalidation_id: u64) {
         if let Some(c) = self.pending_invalidations_by_id.get_mut(&invalidation_id) {
-            c.remaining_wait_count -= 1;
-            if c.remaining_wait_count == 0 {
+            c.pending_ack_or_timer_count -= 1;
+            if c.pending_ack_or_timer_count == 0 {
                 self.pending_invalidations_by_id.remove(&invalidation_id);
             }
         }
