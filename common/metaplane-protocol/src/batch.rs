@@ -15,8 +15,8 @@ pub const CHANGES_PER_BATCH_MAX: usize = 512;
 /// them.
 pub const CHANGE_BATCH_BYTES_MAX: usize = 768 << 10;
 /// Maximum size in bytes of a [`ChangeBatch`] from a client that authenticates with a user's token.
-/// It is below [`CHANGE_BATCH_BYTES_MAX`], because all requests of these clients must be smaller
-/// than those of clients with the cluster key.
+/// It is below [`CHANGE_BATCH_BYTES_MAX`], because a metadata server takes no request of more than
+/// 192 KiB from such a client.
 pub const BATCH_BYTES_WITH_TOKEN_AUTH_MAX: usize = 160 << 10;
 /// Maximum number of directories whose delegation a client can request with one [`ChangeBatch`].
 pub const DELEGATION_REQUEST_DIRS_MAX: usize = 32;

@@ -224,7 +224,7 @@ impl CoreEventLoop {
     /// connection if it was paused at its request limit.
     pub(super) fn on_reply_sent(&mut self, id: ConnId) {
         let key = Self::to_incoming_conn_id(id);
-        self.end_user_request(key);
+        self.uncount_answered_request(key);
         let Some(conn) = self.conns.get_mut(&key) else { return };
         conn.requests_in_flight = conn.requests_in_flight.saturating_sub(1);
         (conn.queued_reply_count, conn.last_send_progress_at_ms) =

@@ -95,7 +95,7 @@ impl CoreEventLoop {
     /// There is one count per buffer size, but the reactor doesn't say which request was answered.
     /// So this subtracts the connection's smallest request. That errs on the safe side: the larger
     /// buffers stay counted.
-    pub(super) fn end_user_request(&mut self, key: IncomingConnId) {
+    pub(super) fn uncount_answered_request(&mut self, key: IncomingConnId) {
         let Some(conn) = self.conns.get_mut(&key) else { return };
         let Some(id) = conn.user else { return };
         let mut ended = RequestCountsBySizeClass::default();

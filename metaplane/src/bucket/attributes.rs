@@ -212,8 +212,8 @@ pub(crate) fn merge_with_foreign_s3_metadata(
     merged
 }
 
-/// Builds the S3 user metadata for the upload of a file: the file's attributes, and a tag with the
-/// random number that identifies this S3 request.
+/// Builds the S3 user metadata for the upload of a file: the file's attributes, and an entry that
+/// names the cluster and the S3 request that wrote the object.
 pub(crate) fn s3_metadata_for_upload(
     cluster: ClusterId,
     secret: &ClusterKey,

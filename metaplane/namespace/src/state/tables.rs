@@ -41,7 +41,7 @@
 //! | `v` | path, with a slash at its end | its volume: see [`crate::users::volume`] |
 //! | `Q` | volume | its quota, and how much is used: see [`crate::users::quota`] |
 //! | `b` | hour, volume | a billing line: see [`crate::users::bill`] |
-//! | `X` | id of an on-device store (u128) | number of its abandoned data node |
+//! | `X` | id of an on-device store (u128) | number of placement groups that only its abandoned node had |
 //! | `W` | placement group (u16), session, request sequence number | lowest unanswered sequence number, write generation: see [`crate::nodes::windows`] |
 //!
 //! With several metadata shards there are also these tables (see [`crate::shards`]):
