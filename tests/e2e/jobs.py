@@ -86,7 +86,7 @@ def test_a_jobs_files_go_with_its_command():
         check((m / "kept/part").read_bytes() == b"x" * 100_000, "what was kept is an ordinary file")
         shown = c.ebb("job", "show", "etl").stdout
         check(
-            "1 files" in shown and "1.0 TiB (the data nodes have" in shown,
+            "1 file," in shown and "1.0 TiB (the data nodes have" in shown,
             f"a hint beyond the machine is shown as one: {shown}",
         )
         c.ebb("flush", "/", "--wait")
