@@ -56,8 +56,8 @@ pub(crate) struct SessionRecord {
     pub(crate) session_epoch: u64,
 }
 
-/// Why a metadata mutation was sent. If the mount's server process dies, its successor uses this to
-/// match the mutation's result with the system call or the file that caused the mutation.
+/// Why a metadata mutation was sent. If the mount's server process dies, the next server uses this
+/// to match the mutation's result with the system call or the file that caused the mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) enum MutationOrigin {
     /// After a crash, the mount's next server process doesn't need the metadata mutation's result:

@@ -45,7 +45,7 @@ pub(crate) enum OpenFileStateAtLeader {
     /// handle for it. If the handle's session has expired, the client opens a new handle at the
     /// next use.
     Handle(ServerSideFileHandle),
-    /// The mount's server process has crashed, and its successor has restored this open file from
+    /// The mount's server process has crashed, and the next server has restored this open file from
     /// the journal. But the leader no longer knows that the file is open: the old session has
     /// expired, or the file is gone. Until the client opens the file at the leader again, nothing
     /// keeps the file from being deleted.

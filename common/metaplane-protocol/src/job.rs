@@ -49,7 +49,7 @@ pub enum TmpfileTargetDirKind {
 
 impl TmpfileTargetDirKind {
     /// Returns what kind of directory `dir` is: ordinary, or a job's temporary directory on devices
-    /// or in RAM. A nameless file (O_TMPFILE) that will be linked into `dir` is stored accordingly.
+    /// or in RAM. A tmpfile (O_TMPFILE) that will be linked into `dir` is stored accordingly.
     pub fn from_dir_attr(dir: &Attr) -> Self {
         match (dir.is_in_job_dir, dir.inode.pg_pool_index()) {
             (false, _) => Self::Bucket,

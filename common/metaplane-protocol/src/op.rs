@@ -158,7 +158,7 @@ pub enum Op {
         dir: InodeId,
     },
     /// Creates a file under a name, so that it appears atomically with all its bytes. The bytes are
-    /// either in the request, or already written to a nameless file from [`Op::CreateTmpfile`].
+    /// either in the request, or already written to a tmpfile from [`Op::CreateTmpfile`].
     /// Reply [`OpReply::Attr`] or [`OpReply::WriteThrough`].
     Publish(AtomicFilePublishRequest),
     /// Locks or unlocks a byte range of a file that the session has open. If another owner's lock
@@ -357,7 +357,7 @@ pub enum NewFileContentSource {
     /// The client has already written the new file's bytes to data nodes, into a file without a
     /// name that [`Op::CreateTmpfile`] created.
     Reserved {
-        /// The client's handle of the nameless file to which it has written the new file's content.
+        /// The client's handle of the tmpfile to which it has written the new file's content.
         handle: HandleId,
         /// The end offsets and the time of the client's writes to the file, as reported at a close.
         /// They give the new file's size and times.

@@ -151,7 +151,7 @@ impl SupervisorLink {
                     // The supervisor has died. Its parent (systemd, or the caller of `ebb mount
                     // --fd`) holds the mount's descriptors, and will restart both supervisor and
                     // server. So this server kills itself, and leaves the journal intact for its
-                    // successor.
+                    // next server.
                     journal.set_read_only();
                     let _ = signal_hook::low_level::raise(libc::SIGKILL);
                 }

@@ -1,6 +1,6 @@
 //! Creates a file atomically, so that its name appears only with the complete content (PROTOCOL
 //! R50). A small file's content is in the request itself, as inline data (R142). For a larger file,
-//! the client first creates and writes a nameless tmpfile, and then has it named.
+//! the client first creates and writes a tmpfile, and then has it named.
 //!
 //! A tmpfile is open and dirty from the start, because a file must be listed as dirty before data
 //! nodes accept its bytes (I2). If the session ends before the tmpfile has a name, the data nodes
@@ -129,7 +129,7 @@ impl CommandContext<'_> {
     }
 
     /// Creates a file with its complete content in one step. The content is either in the request,
-    /// or in a nameless tmpfile that the client has already written. All checks come before the
+    /// or in a tmpfile that the client has already written. All checks come before the
     /// first change, so a failure changes nothing.
     pub(crate) fn publish_complete_file(
         &mut self,
