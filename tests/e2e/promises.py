@@ -420,6 +420,17 @@ def test_calls_wait_a_second_for_a_silent_s3_and_get_the_cached_metadata():
 @also_delegated
 def test_calls_fail_after_a_minute_without_the_leader_a_node_or_s3():
     """Three clusters wait at the same time."""
+    # No thread starts a program while another one's mount stands still. The program would inherit
+    # that thread's open file, and wait in its close, with this whole process.
+    together = threading.Barrier(3, timeout=180)
+
+    @contextlib.contextmanager
+    def with_the_others():
+        together.wait()
+        try:
+            yield
+        finally:
+            together.wait()
 
     def check_minute(what, call, promised=60):
         begun = time.monotonic()
@@ -433,7 +444,7 @@ def test_calls_fail_after_a_minute_without_the_leader_a_node_or_s3():
             fd, leader = os.open(d, os.O_RDONLY), c.pid("meta")
             # A call of the holder would keep the kernel's lock of the directory for its own minute.
             stop_holders(d)
-            with paused_process(leader):
+            with with_the_others(), paused_process(leader):
                 calls = (os.mkdir(str(n), dir_fd=fd) for n in itertools.count())
                 return check_minute("leader", lambda: all(call is None for call in calls))
 
@@ -442,7 +453,8 @@ def test_calls_fail_after_a_minute_without_the_leader_a_node_or_s3():
             fd = os.open(directory(c.mount() / "d") / "f", os.O_CREAT | os.O_WRONLY)
             os.write(fd, bytes(200_000))
             os.fsync(fd)
-            with paused_process(c.pid("node-1")):
+            node = c.pid("node-1")
+            with with_the_others(), paused_process(node):
                 os.write(fd, bytes(200_000))
                 return check_minute("node", lambda: os.fsync(fd))
 
@@ -452,7 +464,8 @@ def test_calls_fail_after_a_minute_without_the_leader_a_node_or_s3():
             os.setxattr(d, DURABILITY, b"through")
             stop_holders(d)
             c.s3.front.rule = lambda r: refuse(500, "InternalError") if r.key == "d/f" else None
-            return check_minute("S3", lambda: (d / "f").write_text("kept"))
+            with with_the_others():
+                return check_minute("S3", lambda: (d / "f").write_text("kept"))
 
     with ThreadPoolExecutor() as pool:
         return ", ".join(pool.map(lambda test: test(), [without_leader, without_node, without_s3]))
