@@ -46,7 +46,7 @@ const APPLIED_POSITION_KEY: &str = "applied";
 const FORMAT_VERSION_KEY: &str = "format";
 /// The version of the encoding of the state's key-value pairs and of the Raft log's commands. It
 /// must be raised when an encoded type changes. State with any other version is refused.
-const FORMAT_VERSION: u32 = 30;
+const FORMAT_VERSION: u32 = 31;
 
 /// The name of the state's database file, and its temporary name while it is created or rewritten.
 const STATE_FILE_NAME: &str = "state.redb";
