@@ -27,5 +27,6 @@ pub use monitor::{
     fetch_voter_statuses,
 };
 pub use process::{
-    cgroup_memory_limit_bytes, current_and_peak_rss_bytes, write_http_reply_metrics,
+    cgroup_memory_limit_bytes, current_and_peak_rss_bytes, usable_memory_bytes,
+    write_http_reply_metrics,
 };

@@ -44,6 +44,13 @@ pub fn write_http_reply_metrics(metrics: &mut MetricSet, replies: &ReplyCounters
         .set_value(replies.total_latency().as_secs_f64());
 }
 
+/// Returns the memory that this process may use, in bytes: the machine's memory, or the limit of
+/// the process's cgroup if that is lower. Several default limits are derived from it.
+pub fn usable_memory_bytes() -> u64 {
+    let machine = nix::sys::sysinfo::sysinfo().map_or(1 << 30, |machine| machine.ram_total());
+    cgroup_memory_limit_bytes().map_or(machine, |limit| limit.min(machine))
+}
+
 /// Returns the lowest memory limit among this process's cgroups and their ancestors, in bytes.
 pub fn cgroup_memory_limit_bytes() -> Option<u64> {
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
