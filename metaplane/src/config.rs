@@ -105,7 +105,7 @@ pub struct MetaConfig {
     #[serde(default = "state_db_cache_bytes_default")]
     pub cache_bytes: usize,
     /// Minimum number of bytes appended to the Raft log between two snapshots. If the last snapshot
-    /// is larger than this, the snapshot's size applies instead.
+    /// is larger than this, the snapshot's size applies instead, as far as the disk has space.
     #[serde(default = "snapshot_log_threshold_default")]
     pub snapshot_log_bytes: u64,
     /// The server's intervals and timeouts.

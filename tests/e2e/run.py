@@ -58,6 +58,7 @@ MODULES = [
     "gateway_tools",
     "kills",
     "voters",
+    "snapshots",
     "shards",
     "histories",
     "soak",

@@ -254,6 +254,9 @@ impl MetadataShardService {
             counters.push((name.to_owned(), value.load(Ordering::Relaxed)));
         }
         counters.push(("log_entries".into(), self.voter.last_log_index()));
+        counters.push(("log_bytes".into(), self.voter.log.bytes_appended_since_open()));
+        counters.push(("snapshot_bytes".into(), self.voter.built_snapshot_bytes()));
+        counters.push(("snapshots_sent".into(), self.voter.sent_snapshot_count()));
         counters.push(("notices_pending".into(), counts.notifications_to_primaries_count));
         // Counts the unlinked files that are kept because a client may still have them open. The
         // count stops at `UNLINKED_FILES_PER_PAGE`.

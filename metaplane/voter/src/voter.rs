@@ -1,6 +1,7 @@
 //! A voter: log, state and Raft of one process. Submits commands, and reads the state linearizably.
 
 use crate::leases::{PendingInvalidationIds, SharedCacheLeases};
+use crate::raft::catch_up::CatchUpTracker;
 use crate::raft::compaction::Compaction;
 use crate::raft::disk::{self, Disk};
 use crate::raft::environment::VoterEnvironment;
@@ -10,7 +11,7 @@ use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::network::{Network, PeerClientFactory, send_heartbeats};
 use crate::raft::pieces::MessageReassembler;
 use crate::raft::propose::{LeadershipConfirmer, ProposeError, Proposer};
-use crate::raft::snapshot::{SnapshotFragment, SnapshotReceiver};
+use crate::raft::snapshot::{Installation, SnapshotFragment, SnapshotReceiver};
 use crate::raft::state::{StateStore, StateStoreHandle};
 use crate::raft::wire::{self, IdentityHandshakeReply, Message};
 use crate::raft::{Raft, TypeConfig, VoterNode};
@@ -56,6 +57,7 @@ pub struct Voter {
     leadership_confirmer: LeadershipConfirmer,
     state: StateStoreHandle,
     pub log: LogStore,
+    catch_ups: CatchUpTracker,
     snapshot_receiver: Arc<Mutex<SnapshotReceiver>>,
     message_reassembler: Mutex<MessageReassembler>,
     client_requests_in_progress: Arc<AtomicUsize>,
@@ -147,7 +149,13 @@ impl Voter {
         let settings =
             Arc::new(settings.validate().map_err(|e| VoterError::Config(e.to_string()))?);
         let network = Network::new(env.dialer, own.clone());
-        let peers = PeerClientFactory::new(network.clone(), log.clone(), &env.raft_tuning);
+        let catch_ups = CatchUpTracker::default();
+        let peers = PeerClientFactory::new(
+            network.clone(),
+            log.clone(),
+            catch_ups.clone(),
+            &env.raft_tuning,
+        );
         let raft = Raft::new(id, settings, peers, log.clone(), store)
             .await
             .map_err(|e| VoterError::Raft(e.to_string()))?;
@@ -163,8 +171,14 @@ impl Voter {
             env.raft_tuning.state_db_persist_interval_ms,
         ));
         let (tuning, least) = (&env.raft_tuning, config.log_bytes_between_snapshots_min);
-        let compaction =
-            Compaction::new(raft.clone(), log.clone(), state.clone(), least, tuning.clone());
+        let compaction = Compaction::new(
+            raft.clone(),
+            log.clone(),
+            state.clone(),
+            catch_ups.clone(),
+            least,
+            tuning.clone(),
+        );
         tokio::spawn(compaction.run());
         tokio::spawn(send_heartbeats(
             raft.clone(),
@@ -183,6 +197,7 @@ impl Voter {
             identity_file_write_lock: Mutex::default(),
             state,
             log,
+            catch_ups,
             snapshot_receiver: incoming,
             message_reassembler: Mutex::default(),
             client_requests_in_progress: request_count,
@@ -353,6 +368,16 @@ impl Voter {
     /// after a purge, so this also counts the entries that were ever appended.
     pub fn last_log_index(&self) -> u64 {
         self.raft.metrics().borrow_watched().last_log_index.unwrap_or(0)
+    }
+
+    /// Returns the bytes of all snapshots that this process has built.
+    pub fn built_snapshot_bytes(&self) -> u64 {
+        self.state.built_snapshot_bytes()
+    }
+
+    /// Returns how often this process has begun to send a snapshot to another voter.
+    pub fn sent_snapshot_count(&self) -> u64 {
+        self.catch_ups.sent_snapshot_count()
     }
 
     /// The term in which this node leads, as Raft last published it.
@@ -625,11 +650,17 @@ impl Voter {
         // The lock is held until the snapshot is installed. Otherwise another incoming snapshot
         // could overwrite the file that is being installed.
         let mut incoming = Arc::clone(&self.snapshot_receiver).lock_owned().await;
+        if let Some(answer) = incoming.reply_if_installed(&piece) {
+            return Ok(Some(answer));
+        }
         let add = move || incoming.add_fragment(piece).map(|file| (incoming, file));
         let (mut incoming, file) = disk::run_blocking(&*self.disk, add).await??;
         let Some(snapshot) = file else { return Ok(None) };
-        let answer = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
+        let snapshot = Snapshot { meta: meta.clone(), snapshot };
+        let answer = self.raft.install_full_snapshot(vote, snapshot).await;
         let answer = answer.map_err(io::Error::other)?;
+        let installation = Installation { leader_vote: vote, meta, own_vote: answer.vote };
+        incoming.remember_installation(installation);
         disk::run_blocking(&*self.disk, move || incoming.delete_temporary_file()).await??;
         Ok(Some(answer))
     }

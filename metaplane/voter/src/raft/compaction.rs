@@ -1,40 +1,46 @@
-//! Limits the size of a voter's files: builds snapshots, and purges the Raft log (PROTOCOL R145).
+//! Limits the size of a voter's files: builds snapshots, and purges the Raft log (PROTOCOL R145,
+//! R228).
 //!
 //! A snapshot has the whole state, so frequent snapshots of a large namespace would cost more than
 //! the log. Therefore a snapshot is due when the log has grown by the size of the last snapshot.
-//! Then log and snapshots together write about twice as much as the log alone, until the state is
-//! so large that the caps below apply. (Redis rewrites its append-only file at 100 % growth in the
-//! same way.)
-//!
-//! The amount of log between two snapshots is called an *interval*. It is capped by
-//! [`LOG_BYTES_BETWEEN_SNAPSHOTS_MAX`] and [`LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX`], so the log is
-//! bounded as long as the disk has room for a snapshot (invariant I9).
+//! Then log and snapshots together write about twice as much as the log alone, at any size of the
+//! state. (Redis rewrites its append-only file at 100 % growth in the same way.) The amount of log
+//! between two snapshots is called an *interval*.
 //!
 //! Of the entries that a snapshot covers, every voter keeps the newest few. A leader also keeps up
-//! to two intervals of entries that a follower lacks. That is enough for a follower that receives
-//! data faster than the log grows. The snapshot that it gets is at most one interval old, and the
-//! log grows by less than another interval during the transfer.
+//! to two intervals of entries that a follower lacks. While a follower is catching up from a
+//! snapshot (`catch_up.rs`), the leader keeps more, and postpones its next snapshot.
+//!
+//! None of these amounts may exceed half of the disk space that the log could take. So the log is
+//! bounded as long as the disk has room for a snapshot (invariant I9).
 //!
 //! When the disk's free space is at or near its reserve, the log must stop growing. Then a snapshot
 //! is due as soon as it frees enough space, and a mostly empty state database file is rewritten.
 
 use super::Raft;
+use super::catch_up::CatchUpTracker;
 use super::log::{LogSize, LogStore};
 use super::state::{StateSize, StateStoreHandle};
 use crate::raft::environment::RaftTuning;
 use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
 use openraft::LogIdOptionExt;
 use openraft::async_runtime::WatchReceiver;
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Maximum number of bytes of Raft log between two snapshots. A restart replays that much in some
-/// seconds.
-const LOG_BYTES_BETWEEN_SNAPSHOTS_MAX: u64 = 2 << 30;
-/// Maximum number of Raft log entries between two snapshots. The log's in-memory index takes some
-/// 70 MB for that many.
-const LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX: u64 = 1_000_000;
+/// Number of Raft log entries that an interval may have at any size of the state. The log's
+/// in-memory index takes some 70 MB for that many.
+const INTERVAL_ENTRIES_MIN: u64 = 1_000_000;
+/// A large amount of log may have one entry for each so many of its bytes. So the log's in-memory
+/// index stays below 2 % of these bytes, however small the entries are. A synced write of a small
+/// entry costs the disk a block of this size anyway.
+const LOG_BYTES_PER_ENTRY: u64 = 4_096;
+/// Maximum amount of Raft log that a leader keeps for a follower that is catching up from a
+/// snapshot, as a multiple of the snapshot's size. The snapshot is up to one interval old. The rest
+/// lets the log grow seven times as fast as the follower receives and installs the snapshot.
+pub(crate) const CATCH_UP_LOG_FACTOR: u64 = 8;
 /// Maximum amount of Raft log that a leader keeps for a lagging follower, as a multiple of the log
 /// between two snapshots.
 pub(crate) const FOLLOWER_LOG_RETENTION_INTERVALS: u64 = 2;
@@ -51,17 +57,54 @@ const STATE_SIZE_SCAN_PAUSE_FACTOR: u32 = 10;
 /// Pause between two checks whether the disk has space for a snapshot.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Limits `wanted`, the number of bytes of Raft log between two snapshots, to the range from
-/// `interval_bytes_min` to [`LOG_BYTES_BETWEEN_SNAPSHOTS_MAX`]. If the minimum is above the
-/// maximum, the minimum wins.
-fn clamp_log_bytes_between_snapshots(wanted: u64, interval_bytes_min: u64) -> u64 {
-    wanted.clamp(interval_bytes_min, LOG_BYTES_BETWEEN_SNAPSHOTS_MAX.max(interval_bytes_min))
+/// How large the Raft log may become.
+#[derive(Clone, Copy, Debug)]
+struct LogLimits {
+    /// The next snapshot is due when the log since the last one reaches this size.
+    interval: LogSize,
+    /// The newest log that a leader keeps if a follower lacks it.
+    for_followers: LogSize,
 }
 
-/// Whether a snapshot is due. `log` is the size of the Raft log since the last snapshot. A snapshot
-/// is due once that size reaches `interval_bytes` or [`LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX`] entries.
-fn is_snapshot_due(log: LogSize, interval_bytes: u64) -> bool {
-    log.bytes >= interval_bytes || log.entry_count >= LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX
+/// The sizes from which the [`LogLimits`] follow.
+#[derive(Clone, Copy, Debug)]
+struct LogLimitInputs {
+    last_snapshot_bytes: u64,
+    /// An interval has at least this many bytes, even if the disk has less space.
+    interval_bytes_min: u64,
+    /// See [`DiskSpace::log_bytes_max`].
+    log_bytes_max: u64,
+}
+
+impl LogLimits {
+    fn new(sizes: LogLimitInputs, tuning: &RaftTuning, is_follower_catching_up: bool) -> Self {
+        let LogLimitInputs { last_snapshot_bytes, interval_bytes_min, log_bytes_max } = sizes;
+        let size = |bytes: u64, intervals: u64| LogSize {
+            bytes,
+            entry_count: (bytes / LOG_BYTES_PER_ENTRY).max(intervals * INTERVAL_ENTRIES_MIN),
+        };
+        let interval_bytes = (last_snapshot_bytes * tuning.snapshot_at_log_growth_percent / 100)
+            .min(log_bytes_max)
+            .max(interval_bytes_min);
+        let (catch_up_bytes, intervals) = match is_follower_catching_up {
+            true => (
+                (last_snapshot_bytes * tuning.catch_up_log_factor).min(log_bytes_max),
+                FOLLOWER_LOG_RETENTION_INTERVALS,
+            ),
+            false => (0, 1),
+        };
+        let lag_bytes =
+            (interval_bytes * tuning.follower_log_retention_intervals).min(log_bytes_max);
+        Self {
+            interval: size(interval_bytes.max(catch_up_bytes), intervals),
+            for_followers: size(lag_bytes.max(catch_up_bytes), FOLLOWER_LOG_RETENTION_INTERVALS),
+        }
+    }
+
+    /// Whether a snapshot is due. `log` is the size of the Raft log since the last snapshot.
+    fn is_snapshot_due(self, log: LogSize) -> bool {
+        log.bytes >= self.interval.bytes || log.entry_count >= self.interval.entry_count
+    }
 }
 
 /// Whether rewriting the state's database file would shrink it by more than `saved_bytes_min`. The
@@ -98,6 +141,19 @@ impl DiskSpace {
         self.free_bytes < self.bytes_to_keep_free + self.bytes_to_keep_free / 4
     }
 
+    /// Returns the most bytes that the Raft log should have. `log_bytes` is its present size, and
+    /// `state_bytes` the size of the next snapshot.
+    ///
+    /// This is half of the space that the reserve and that snapshot leave. The log needs the other
+    /// half while the snapshot is being written.
+    fn log_bytes_max(self, log_bytes: u64, state_bytes: u64) -> u64 {
+        if self.is_low() {
+            return 0;
+        }
+        let needed = self.bytes_to_keep_free + state_bytes + state_bytes / 8;
+        (self.free_bytes + log_bytes).saturating_sub(needed) / 2
+    }
+
     /// Whether the disk has room for a new snapshot or database file of this size, plus a safety
     /// margin. The margin is for the Raft log, which keeps growing while the file is written. A
     /// voter that runs out of disk space stops.
@@ -111,9 +167,8 @@ impl DiskSpace {
 struct RaftLogProgress {
     first_index_after_snapshot: u64,
     first_unapplied_index: u64,
-    /// The first log index that some follower isn't known to have. `u64::MAX` if this voter has no
-    /// followers.
-    slowest_follower_next_index: u64,
+    /// The first log index that each follower isn't known to have. Empty unless this voter leads.
+    next_index_by_follower: BTreeMap<u64, u64>,
 }
 
 /// The task that builds snapshots and purges the log.
@@ -121,6 +176,7 @@ pub(crate) struct Compaction {
     raft: Raft,
     log: LogStore,
     state: StateStoreHandle,
+    catch_ups: CatchUpTracker,
     /// Minimum number of bytes of Raft log between two snapshots.
     log_bytes_between_snapshots_min: u64,
     tuning: RaftTuning,
@@ -144,6 +200,7 @@ impl Compaction {
         raft: Raft,
         log: LogStore,
         state: StateStoreHandle,
+        catch_ups: CatchUpTracker,
         interval_bytes_min: u64,
         tuning: RaftTuning,
     ) -> Self {
@@ -152,6 +209,7 @@ impl Compaction {
             raft,
             log,
             state,
+            catch_ups,
             log_bytes_between_snapshots_min: interval_bytes_min,
             tuning,
             applied_index_at_snapshot_request: requested,
@@ -210,10 +268,28 @@ impl Compaction {
         RaftLogProgress {
             first_index_after_snapshot: metrics.snapshot.next_index(),
             first_unapplied_index: metrics.last_applied.next_index(),
-            slowest_follower_next_index: followers
-                .map(|(_, has)| has.next_index())
-                .min()
-                .unwrap_or(u64::MAX),
+            next_index_by_follower: followers.map(|(id, has)| (*id, has.next_index())).collect(),
+        }
+    }
+
+    fn log_limits(
+        &self,
+        last_snapshot_bytes: u64,
+        space: DiskSpace,
+        progress: &RaftLogProgress,
+    ) -> LogLimits {
+        let log_bytes = self.log.size_between(0, u64::MAX).bytes;
+        let sizes = LogLimitInputs {
+            last_snapshot_bytes,
+            interval_bytes_min: self.log_bytes_between_snapshots_min,
+            log_bytes_max: space.log_bytes_max(log_bytes, self.state.stored_bytes()),
+        };
+        // A follower that lacks less than one interval is safe under the usual limits.
+        let usual = LogLimits::new(sizes, &self.tuning, false);
+        let caught_up_index = self.log.first_index_of_newest_entries(usual.interval);
+        match self.catch_ups.is_any_catching_up(&progress.next_index_by_follower, caught_up_index) {
+            true => LogLimits::new(sizes, &self.tuning, true),
+            false => usual,
         }
     }
 
@@ -223,16 +299,8 @@ impl Compaction {
             DiskSpace { free_bytes: free, bytes_to_keep_free: disk_bytes_to_keep_free(total) };
         let (snapshot_bytes, is_building) = self.state.snapshot_size_and_is_building();
         let progress = self.progress();
-        let interval_bytes = clamp_log_bytes_between_snapshots(
-            snapshot_bytes * self.tuning.snapshot_at_log_growth_percent / 100,
-            self.log_bytes_between_snapshots_min,
-        );
-        let follower_lag_bytes = if space.is_low() {
-            0
-        } else {
-            interval_bytes * self.tuning.follower_log_retention_intervals
-        };
-        self.purge_snapshotted_log(&progress, follower_lag_bytes).await?;
+        let limits = self.log_limits(snapshot_bytes, space, &progress);
+        self.purge_snapshotted_log(&progress, limits.for_followers).await?;
         if is_building {
             return Ok(());
         }
@@ -240,8 +308,8 @@ impl Compaction {
             progress.first_index_after_snapshot.max(self.applied_index_at_snapshot_request),
             progress.first_unapplied_index,
         );
-        let is_due = is_snapshot_due(grown, interval_bytes);
-        if is_due && space.has_room_for_file(self.state.snapshot_bytes_upper_bound()?) {
+        let is_due = limits.is_snapshot_due(grown);
+        if is_due && space.has_room_for_file(self.state.snapshot_bytes_upper_bound()) {
             return self.request_snapshot(&progress).await;
         }
         if !(is_due || space.is_low()) || Instant::now() < self.next_state_size_scan_at {
@@ -282,22 +350,18 @@ impl Compaction {
     }
 
     /// Purges the Raft log entries that the last snapshot includes. Keeps up to
-    /// `follower_lag_bytes` of the log if a follower still needs these entries.
+    /// `for_followers` of the log if a follower still needs these entries.
     async fn purge_snapshotted_log(
         &self,
         progress: &RaftLogProgress,
-        follower_lag_bytes: u64,
+        for_followers: LogSize,
     ) -> io::Result<()> {
-        let start_of_newest = |bytes| {
-            self.log.first_index_of_newest_entries(LogSize {
-                bytes,
-                entry_count: FOLLOWER_LOG_RETENTION_INTERVALS * LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX,
-            })
-        };
-        let wanted = start_of_newest(self.retained_log_bytes_min())
-            .min(progress.slowest_follower_next_index);
-        let until = wanted
-            .max(start_of_newest(follower_lag_bytes.max(self.retained_log_bytes_min())))
+        let start_of_newest =
+            |bytes| self.log.first_index_of_newest_entries(LogSize { bytes, ..for_followers });
+        let slowest = progress.next_index_by_follower.values().copied().min().unwrap_or(u64::MAX);
+        let until = start_of_newest(self.retained_log_bytes_min())
+            .min(slowest)
+            .max(start_of_newest(for_followers.bytes.max(self.retained_log_bytes_min())))
             .min(progress.first_index_after_snapshot);
         let freed = self.log.size_between(self.log.first_kept_index(), until);
         if freed.entry_count == 0
@@ -336,19 +400,44 @@ impl Compaction {
 mod tests {
     use super::*;
 
+    const MIB: u64 = 1 << 20;
+    const GIB: u64 = 1 << 30;
+
+    /// The limits of a voter with an empty log, and a state as large as its last snapshot.
+    fn limits(state_bytes: u64, free_bytes: u64, is_follower_catching_up: bool) -> LogLimits {
+        let space = DiskSpace { free_bytes, bytes_to_keep_free: 256 * MIB };
+        let sizes = LogLimitInputs {
+            last_snapshot_bytes: state_bytes,
+            interval_bytes_min: 64 * MIB,
+            log_bytes_max: space.log_bytes_max(0, state_bytes),
+        };
+        LogLimits::new(sizes, &RaftTuning::default(), is_follower_catching_up)
+    }
+
     #[test]
     fn a_snapshot_is_due_when_the_log_is_as_large() {
-        let (mib, gib) = (1 << 20, 1 << 30);
         let due = |bytes, entry_count, snapshot| {
-            is_snapshot_due(
-                LogSize { bytes, entry_count },
-                clamp_log_bytes_between_snapshots(snapshot, 64 * mib),
-            )
+            limits(snapshot, 1_000 * GIB, false).is_snapshot_due(LogSize { bytes, entry_count })
         };
-        assert!(!due(64 * mib - 1, 1, 0) && due(64 * mib, 1, 0), "no snapshot for a few entries");
-        assert!(!due(900 * mib, 1, gib) && due(gib, 1, gib));
-        assert!(due(2 * gib, 1, 100 * gib), "a start reads the log");
-        assert!(due(mib, 1_000_000, gib), "each entry takes memory");
+        assert!(!due(64 * MIB - 1, 1, 0) && due(64 * MIB, 1, 0), "no snapshot for a few entries");
+        assert!(!due(900 * MIB, 1, GIB) && due(GIB, 1, GIB));
+        assert!(!due(62 * GIB, 16_000_000, 63 * GIB) && due(63 * GIB, 1, 63 * GIB));
+        assert!(due(MIB, 1_000_000, GIB), "each entry takes memory");
+        assert!(due(GIB, 17_000_000, 63 * GIB), "each entry takes memory");
+    }
+
+    #[test]
+    fn the_log_leaves_room_for_the_next_snapshot() {
+        for free_bytes in [72 * GIB, 100 * GIB, 300 * GIB] {
+            for is_follower_catching_up in [false, true] {
+                let limits = limits(63 * GIB, free_bytes, is_follower_catching_up);
+                let log_bytes = limits.interval.bytes.max(limits.for_followers.bytes);
+                let left = free_bytes - 2 * log_bytes;
+                let space = DiskSpace { free_bytes: left, bytes_to_keep_free: 256 * MIB };
+                assert!(space.has_room_for_file(63 * GIB), "{free_bytes} free: {limits:?}");
+            }
+        }
+        assert_eq!(limits(GIB, 300 * MIB, true).for_followers.bytes, 0, "near the reserve");
     }
 
     #[test]

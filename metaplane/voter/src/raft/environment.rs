@@ -28,6 +28,9 @@ pub struct RaftTuning {
     /// interval: the amount by which the log grows between two snapshots. A follower that lags
     /// further gets a snapshot.
     pub follower_log_retention_intervals: u64,
+    /// Limits the Raft log that a leader keeps for a follower that is catching up from a snapshot,
+    /// as a multiple of the snapshot's size.
+    pub catch_up_log_factor: u64,
     /// How long a voter waits for another voter's reply to a small message, such as a heartbeat, in
     /// ms. After this timeout the connection is replaced.
     pub reply_timeout_ms: u64,
@@ -46,6 +49,7 @@ impl Default for RaftTuning {
             snapshot_at_log_growth_percent: 100,
             follower_log_retention_intervals:
                 crate::raft::compaction::FOLLOWER_LOG_RETENTION_INTERVALS,
+            catch_up_log_factor: crate::raft::compaction::CATCH_UP_LOG_FACTOR,
             reply_timeout_ms: VOTER_REPLY_TIMEOUT_MS,
             message_fragment_bytes_min: crate::raft::pieces::MESSAGE_FRAGMENT_BYTES_MIN,
             log_segment_bytes: crate::raft::log::LogOptions::default().segment_bytes,

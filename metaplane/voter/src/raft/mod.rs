@@ -13,9 +13,11 @@
 //! 3. When a majority has the entry, `state.rs` applies it. The file system logic is in the crate
 //!    `ebb-namespace`, which accesses its records through `kv.rs`.
 //! 4. The changes stay in memory (`layers.rs`, `changes.rs`) until `state.rs` writes many of them
-//!    to redb. `rows.rs` and `skips.rs` speed up reads.
-//! 5. Later `compaction.rs` has `snapshot.rs` write the whole state, and purges the log.
+//!    to redb (`state_file.rs`). `rows.rs` and `skips.rs` speed up reads.
+//! 5. Later `compaction.rs` has `snapshot.rs` write the whole state, and purges the log. It
+//!    keeps more log while `catch_up.rs` says that a follower is catching up from a snapshot.
 
+pub(crate) mod catch_up;
 mod changes;
 pub mod clock;
 pub(crate) mod compaction;
@@ -33,6 +35,7 @@ mod rows;
 mod skips;
 pub mod snapshot;
 pub mod state;
+mod state_file;
 pub mod wire;
 pub mod write_gate;
 

@@ -9,6 +9,7 @@
 //! name of its data directory. If either differs from what the Raft membership records, the peer
 //! gets no messages, and so doesn't count for a majority.
 
+use super::catch_up::CatchUpTracker;
 use super::dial::{Dialer, VoterLink};
 use super::identity::VoterIdentity;
 use super::log::LogStore;
@@ -30,7 +31,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
-use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2, ServerState};
+use openraft::{LogIdOptionExt, OptionalSend, RaftNetworkFactory, RaftNetworkV2, ServerState};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -187,6 +188,7 @@ impl ControlConnection {
 pub(crate) struct PeerClientFactory {
     network: Network,
     log: LogStore,
+    catch_ups: CatchUpTracker,
     /// How long to wait for another voter's reply to a small message, such as a heartbeat or a
     /// vote. Log entries and snapshots get extra time for their bytes.
     reply_timeout: Duration,
@@ -195,12 +197,18 @@ pub(crate) struct PeerClientFactory {
 }
 
 impl PeerClientFactory {
-    pub(crate) fn new(network: Network, log: LogStore, tuning: &RaftTuning) -> Self {
+    pub(crate) fn new(
+        network: Network,
+        log: LogStore,
+        catch_ups: CatchUpTracker,
+        tuning: &RaftTuning,
+    ) -> Self {
         let (timeout, fragment_bytes_min) =
             (Duration::from_millis(tuning.reply_timeout_ms), tuning.message_fragment_bytes_min);
         Self {
             network,
             log,
+            catch_ups,
             reply_timeout: timeout,
             fragment_bytes_min,
             control_connections_by_voter_id: Arc::default(),
@@ -387,6 +395,7 @@ impl PeerClient {
             .await;
         let reply = reply.map_err(|e| to_raft_rpc_error(&e))?;
         self.bulk_connection = Some(bulk);
+        self.client_factory.catch_ups.record_append_reply(self.target_voter_id);
         parse_json_reply(&reply)
     }
 
@@ -408,6 +417,8 @@ impl PeerClient {
             if offset + bytes == total {
                 timeout += Duration::from_secs(total / ASSUMED_SNAPSHOT_INSTALL_BYTES_PER_S);
             }
+            let (follower, next_index) = (self.target_voter_id, meta.last_log_id.next_index());
+            self.client_factory.catch_ups.begin_snapshot_piece(follower, next_index, timeout);
             let reply = bulk
                 .send_fragment(wire::encode(&message, &[]), piece.map_err(network_error)?, timeout)
                 .await;
@@ -421,6 +432,9 @@ impl PeerClient {
                 }
                 to_raft_rpc_error(&e)
             })?;
+            if offset == 0 {
+                self.client_factory.catch_ups.count_sent_snapshot();
+            }
             if let Some(answer) = parse_json_reply(&reply)? {
                 return Ok(answer);
             }

@@ -8,9 +8,10 @@
 //! ```
 
 use super::disk::{self, Disk, DiskFile, OpenMode};
-use super::{SnapshotMeta, Vote};
+use super::{SnapshotMeta, TypeConfig, Vote};
 use bytes::Bytes;
 use ebb_dataplane_protocol::{crc32c, crc32c_append};
+use openraft::raft::SnapshotResponse;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,6 +23,11 @@ const END_OF_KEY_VALUE_PAIRS_MARKER: u32 = u32::MAX;
 /// Maximum length in bytes of a key or a value in a snapshot. A greater length means that the file
 /// is damaged.
 const KEY_OR_VALUE_BYTES_MAX: u32 = 64 << 20;
+
+/// Returns the bytes that a key and its value take in a snapshot.
+pub(super) fn pair_bytes(key: &[u8], value: &[u8]) -> u64 {
+    (8 + key.len() + value.len()) as u64
+}
 
 /// A complete snapshot file. It stays readable as long as this handle exists, even after a newer
 /// snapshot replaced it.
@@ -295,11 +301,20 @@ struct PartialSnapshot {
     total_file_bytes: u64,
 }
 
+/// A snapshot that was handed to Raft, and Raft's reply.
+pub(crate) struct Installation {
+    pub(crate) leader_vote: Vote,
+    pub(crate) meta: SnapshotMeta,
+    /// This voter's vote afterwards, which is all that the reply contains.
+    pub(crate) own_vote: Vote,
+}
+
 /// Receives snapshots in pieces, under a temporary name.
 pub(crate) struct SnapshotReceiver {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     partial_snapshot: Option<PartialSnapshot>,
+    last_installation: Option<Installation>,
 }
 
 impl SnapshotReceiver {
@@ -308,7 +323,24 @@ impl SnapshotReceiver {
             disk: Arc::clone(disk),
             path: dir.join(INCOMING_SNAPSHOT_FILE_NAME),
             partial_snapshot: None,
+            last_installation: None,
         }
+    }
+
+    /// Returns the reply to the last installation, if `piece` belongs to that snapshot. The leader
+    /// repeats the last piece if the installation has outlasted its timeout or its connection.
+    /// Refusing that piece would make it send the whole snapshot again (R228).
+    pub(crate) fn reply_if_installed(
+        &self,
+        piece: &SnapshotFragment,
+    ) -> Option<SnapshotResponse<TypeConfig>> {
+        let last = self.last_installation.as_ref()?;
+        (last.leader_vote == piece.vote && last.meta == piece.meta)
+            .then(|| SnapshotResponse::new(last.own_vote))
+    }
+
+    pub(crate) fn remember_installation(&mut self, installation: Installation) {
+        self.last_installation = Some(installation);
     }
 
     /// Writes a received fragment of a snapshot to the temporary file. After the snapshot's last

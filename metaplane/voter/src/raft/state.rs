@@ -16,20 +16,23 @@
 //! written.
 
 use super::disk::{self, Disk, OpenMode};
-use super::kv::{DiskTable, PointInTimeStateView, StateKvReader, StateKvWriter};
+use super::kv::{PointInTimeStateView, StateKvReader, StateKvWriter};
 use super::layers::LayeredKvStore;
 use super::log::entry_bytes;
-use super::snapshot::{self, SnapshotFile, SnapshotWriter};
+use super::snapshot::{self, SnapshotFile, SnapshotWriter, pair_bytes};
+use super::state_file::{
+    AppliedPosition, RAFT_TABLE, STATE_FILE_NAME, STATE_TEMP_FILE_NAME, SUMMARY_KEY, StateSummary,
+    begin_durable_write, copy_table, create_database, open_disk_table,
+};
 use super::{AppliedEntry, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::leases::SharedCacheLeases;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use redb::{
-    Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata,
-    TableDefinition, WriteTransaction,
+    Database, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata,
+    TableDefinition,
 };
-use serde::{Deserialize, Serialize};
 use std::io;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
@@ -40,17 +43,10 @@ use tokio::sync::Notify;
 /// The redb table with all key-value pairs of the namespace.
 pub(super) const NAMESPACE_TABLE: TableDefinition<'static, &[u8], &[u8]> =
     TableDefinition::new("namespace");
-/// The redb table with the last applied Raft log id, the membership, and the format version.
-const RAFT_TABLE: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("raft");
-const APPLIED_POSITION_KEY: &str = "applied";
 const FORMAT_VERSION_KEY: &str = "format";
 /// The version of the encoding of the state's key-value pairs and of the Raft log's commands. It
 /// must be raised when an encoded type changes. State with any other version is refused.
 const FORMAT_VERSION: u32 = 31;
-
-/// The name of the state's database file, and its temporary name while it is created or rewritten.
-const STATE_FILE_NAME: &str = "state.redb";
-const STATE_TEMP_FILE_NAME: &str = "state.tmp";
 
 /// Maximum number of Raft log entries that are applied under one hold of the state's write lock.
 const APPLY_BATCH_ENTRIES_MAX: usize = 512;
@@ -70,13 +66,6 @@ const UNPERSISTED_ENTRIES_SOFT_MAX: u64 = 10_000;
 /// When the state's in-memory changes reach this many bytes, no more entries are applied until the
 /// changes are on disk.
 const UNPERSISTED_BYTES_HARD_MAX: usize = 64 << 20;
-
-/// The last Raft log entry that the state includes, and the membership as of that entry.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-struct AppliedPosition {
-    last: Option<LogId>,
-    membership: StoredMembership,
-}
 
 /// Converts a redb error to the I/O error that openraft expects. openraft stops this voter when it
 /// gets such an error.
@@ -122,6 +111,10 @@ struct SharedStateMachineStore {
     snapshot_dir: PathBuf,
     /// Bytes of the last snapshot. 0: there is none.
     last_snapshot_size_bytes: AtomicU64,
+    /// Bytes of all snapshots that this process has built.
+    built_snapshot_bytes: AtomicU64,
+    /// A copy of [`StateSummary::stored_bytes`]. It changes only under the lock on `database`.
+    stored_bytes: AtomicU64,
     /// A snapshot is being built.
     is_building_snapshot: AtomicBool,
     /// Wakes the waiting tasks, such as log compaction, after entries were applied.
@@ -159,21 +152,26 @@ impl SharedStateMachineStore {
         };
         let written = (|| {
             let txn = begin_durable_write(database)?;
+            let mut stored_bytes = self.stored_bytes.load(Ordering::Relaxed);
             {
                 let mut pairs = txn.open_table(NAMESPACE_TABLE).map_err(redb_to_io_error)?;
                 for (key, value) in changes.iter_in_key_order() {
-                    match value {
+                    let key = key.as_slice();
+                    let old = match value {
                         Some(value) => {
-                            pairs.insert(key.as_slice(), value).map_err(redb_to_io_error)?;
+                            stored_bytes += pair_bytes(key, value);
+                            pairs.insert(key, value)
                         }
-                        None => {
-                            pairs.remove(key.as_slice()).map_err(redb_to_io_error)?;
-                        }
+                        None => pairs.remove(key),
+                    };
+                    if let Some(old) = old.map_err(redb_to_io_error)? {
+                        stored_bytes -= pair_bytes(key, old.value());
                     }
                 }
             }
-            store_applied_log_position(&txn, &position)?;
+            StateSummary { position, stored_bytes }.write(&txn)?;
             txn.commit().map_err(redb_to_io_error)?;
+            self.stored_bytes.store(stored_bytes, Ordering::Relaxed);
             open_disk_table(database)
         })();
         let mut state = self.state_write_guard();
@@ -210,7 +208,7 @@ impl SharedStateMachineStore {
         let pairs = txn.open_table(NAMESPACE_TABLE).map_err(redb_to_io_error)?;
         let stats = pairs.stats().map_err(redb_to_io_error)?;
         Ok(StateSize {
-            snapshot_bytes: stats.stored_bytes() + 8 * pairs.len().map_err(redb_to_io_error)?,
+            snapshot_bytes: self.stored_bytes.load(Ordering::Relaxed),
             used_page_bytes: stats.stored_bytes()
                 + stats.metadata_bytes()
                 + stats.fragmented_bytes(),
@@ -271,57 +269,6 @@ pub(crate) struct StateSize {
     pub(crate) used_page_bytes: u64,
     /// The size of the whole database file, including free pages.
     pub(crate) file_bytes: u64,
-}
-
-fn copy_table<K: redb::Key + 'static>(
-    from: &ReadTransaction,
-    to: &WriteTransaction,
-    table: TableDefinition<'_, K, &'static [u8]>,
-) -> io::Result<()> {
-    let mut to = to.open_table(table).map_err(redb_to_io_error)?;
-    for pair in
-        from.open_table(table).map_err(redb_to_io_error)?.iter().map_err(redb_to_io_error)?
-    {
-        let (key, value) = pair.map_err(redb_to_io_error)?;
-        to.insert(key.value(), value.value()).map_err(redb_to_io_error)?;
-    }
-    Ok(())
-}
-
-/// Begins a durable transaction that also saves redb's allocator state. Without that, opening the
-/// file after a crash would read all of it: minutes for ten million inodes.
-fn begin_durable_write(database: &Database) -> io::Result<WriteTransaction> {
-    let mut txn = database.begin_write().map_err(redb_to_io_error)?;
-    txn.set_durability(Durability::Immediate).map_err(redb_to_io_error)?;
-    txn.set_quick_repair(true);
-    Ok(txn)
-}
-
-/// Creates an empty redb database at `path`. The file is initialized under a temporary name and
-/// then renamed, because a crash could otherwise leave a partial file that redb can't open.
-fn create_database(disk: &dyn Disk, dir: &Path, path: &Path) -> io::Result<()> {
-    let temporary = dir.join(STATE_TEMP_FILE_NAME);
-    drop(disk.open_database(&temporary, 1 << 20).map_err(redb_to_io_error)?);
-    disk.rename(&temporary, path)?;
-    disk.sync_dir(dir)
-}
-
-fn open_disk_table(database: &Database) -> io::Result<DiskTable> {
-    database
-        .begin_read()
-        .map_err(redb_to_io_error)?
-        .open_table(NAMESPACE_TABLE)
-        .map_err(redb_to_io_error)
-}
-
-fn store_applied_log_position(
-    txn: &WriteTransaction,
-    position: &AppliedPosition,
-) -> io::Result<()> {
-    let json = serde_json::to_vec(position).map_err(io::Error::other)?;
-    let mut raft = txn.open_table(RAFT_TABLE).map_err(redb_to_io_error)?;
-    raft.insert(APPLIED_POSITION_KEY, json.as_slice()).map_err(redb_to_io_error)?;
-    Ok(())
 }
 
 fn wrong_format_error(dir: &Path) -> io::Error {
@@ -411,8 +358,18 @@ impl StateStoreHandle {
     }
 
     /// Returns an upper bound in bytes for the size of a snapshot, without reading the state.
-    pub(crate) fn snapshot_bytes_upper_bound(&self) -> io::Result<u64> {
-        Ok(self.shared.file_bytes()? + 2 * UNPERSISTED_BYTES_HARD_MAX as u64)
+    pub(crate) fn snapshot_bytes_upper_bound(&self) -> u64 {
+        self.stored_bytes() + 2 * UNPERSISTED_BYTES_HARD_MAX as u64
+    }
+
+    /// Returns the size in bytes of a snapshot of the state that is on disk.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.shared.stored_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the bytes of all snapshots that this process has built.
+    pub(crate) fn built_snapshot_bytes(&self) -> u64 {
+        self.shared.built_snapshot_bytes.load(Ordering::Relaxed)
     }
 
     /// Measures the state's exact sizes on disk, which reads the whole state.
@@ -483,26 +440,18 @@ impl StateStore {
         // process is writing snapshots in this directory.
         snapshot::discard_incomplete(&**disk, &snapshots)?;
         let txn = begin_durable_write(&database)?;
-        let position = {
+        let StateSummary { position, stored_bytes } = {
             txn.open_table(NAMESPACE_TABLE).map_err(redb_to_io_error)?;
             let mut raft = txn.open_table(RAFT_TABLE).map_err(redb_to_io_error)?;
-            let known = raft
-                .get(APPLIED_POSITION_KEY)
-                .map_err(redb_to_io_error)?
-                .map(|json| json.value().to_vec());
+            let has_summary = raft.get(SUMMARY_KEY).map_err(redb_to_io_error)?.is_some();
             let format =
                 raft.get(FORMAT_VERSION_KEY).map_err(redb_to_io_error)?.map(|f| f.value().to_vec());
             let current = FORMAT_VERSION.to_le_bytes();
-            if format.as_deref().is_some_and(|f| f != current)
-                || known.is_some() && format.is_none()
-            {
+            if format.as_deref().is_some_and(|f| f != current) || has_summary && format.is_none() {
                 return Err(wrong_format_error(dir));
             }
             raft.insert(FORMAT_VERSION_KEY, current.as_slice()).map_err(redb_to_io_error)?;
-            match known {
-                Some(json) => serde_json::from_slice(&json).map_err(io::Error::other)?,
-                None => AppliedPosition::default(),
-            }
+            StateSummary::read(&raft)?
         };
         txn.commit().map_err(redb_to_io_error)?;
         let kv_store = LayeredKvStore::new(open_disk_table(&database)?);
@@ -518,6 +467,8 @@ impl StateStore {
             is_persist_scheduled: AtomicBool::new(false),
             snapshot_dir: snapshots,
             last_snapshot_size_bytes: AtomicU64::new(snapshot),
+            built_snapshot_bytes: AtomicU64::new(0),
+            stored_bytes: AtomicU64::new(stored_bytes),
             is_building_snapshot: AtomicBool::new(false),
             entries_applied: Notify::new(),
             store_failed: Notify::new(),
@@ -630,6 +581,9 @@ impl StateStore {
         Ok(())
     }
 
+    /// Replaces the state in one transaction, so that a crash leaves the old state or the new one.
+    /// That doesn't take memory for the whole state: redb writes the transaction's pages to its
+    /// file when its cache is full.
     fn install_snapshot_file(&self, meta: &SnapshotMeta, file: &SnapshotFile) -> io::Result<()> {
         let position =
             AppliedPosition { last: meta.last_log_id, membership: meta.last_membership.clone() };
@@ -637,14 +591,17 @@ impl StateStore {
         let database = guard.as_ref().ok_or_else(store_closed_error)?;
         let txn = begin_durable_write(database)?;
         txn.delete_table(NAMESPACE_TABLE).map_err(redb_to_io_error)?;
+        let mut stored_bytes = 0;
         {
             let mut pairs = txn.open_table(NAMESPACE_TABLE).map_err(redb_to_io_error)?;
             file.for_each_key_value(|key, value| {
+                stored_bytes += pair_bytes(key, value);
                 pairs.insert(key, value).map(drop).map_err(redb_to_io_error)
             })?;
         }
-        store_applied_log_position(&txn, &position)?;
+        StateSummary { position: position.clone(), stored_bytes }.write(&txn)?;
         txn.commit().map_err(redb_to_io_error)?;
+        self.shared.stored_bytes.store(stored_bytes, Ordering::Relaxed);
         let kv_store = LayeredKvStore::new(open_disk_table(database)?);
         *self.shared.state_write_guard() =
             AppliedState { kv_store, position, unpersisted_entries: 0, fatal_error: None };
@@ -665,22 +622,21 @@ impl SnapshotBuilder {
         // `persist_and_begin_full_scan` first makes the state durable. That is needed, because the
         // Raft log up to this point may be deleted as soon as the snapshot is reported.
         let (txn, _reader) = self.shared.persist_and_begin_full_scan()?;
-        let position: AppliedPosition = {
-            let raft = txn.open_table(RAFT_TABLE).map_err(redb_to_io_error)?;
-            match raft.get(APPLIED_POSITION_KEY).map_err(redb_to_io_error)? {
-                Some(json) => serde_json::from_slice(json.value()).map_err(io::Error::other)?,
-                None => AppliedPosition::default(),
-            }
-        };
+        let StateSummary { position, stored_bytes } =
+            StateSummary::read(&txn.open_table(RAFT_TABLE).map_err(redb_to_io_error)?)?;
         let meta =
             SnapshotMeta { last_log_id: position.last, last_membership: position.membership };
         let mut out = SnapshotWriter::create(&self.shared.disk, &self.shared.snapshot_dir, &meta)?;
         let pairs = txn.open_table(NAMESPACE_TABLE).map_err(redb_to_io_error)?;
+        let mut written_bytes = 0;
         for pair in pairs.iter().map_err(redb_to_io_error)? {
             let (key, value) = pair.map_err(redb_to_io_error)?;
             out.write_pair(key.value(), value.value())?;
+            written_bytes += pair_bytes(key.value(), value.value());
         }
+        debug_assert_eq!(written_bytes, stored_bytes);
         let file = out.finish()?;
+        self.shared.built_snapshot_bytes.fetch_add(file.size_bytes(), Ordering::Relaxed);
         self.shared.last_snapshot_size_bytes.store(file.size_bytes(), Ordering::Relaxed);
         Ok(Snapshot { meta, snapshot: file })
     }

@@ -258,6 +258,9 @@ impl VoterLink for SimLine {
                 }
                 _ => false,
             };
+            if last_piece {
+                world.count("last pieces of snapshots");
+            }
             let bytes = body.len() + payload.len();
             let frame = Arc::new(Frame::new(header, body, payload));
             if last_piece && !world.faults_ended.load(Ordering::SeqCst) && world.rng.chance(0.2) {

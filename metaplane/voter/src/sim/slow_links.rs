@@ -22,13 +22,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 /// 20 Mbit/s, and 30 ms in each direction.
-const SLOW: Link = Link { bytes_per_ms: 2_500, latency_ms: 30 };
-const FAST: Link = Link { bytes_per_ms: 125_000, latency_ms: 0 };
-const FILE_BYTES: usize = 100_000;
+pub(super) const SLOW: Link = Link { bytes_per_ms: 2_500, latency_ms: 30 };
+pub(super) const FAST: Link = Link { bytes_per_ms: 125_000, latency_ms: 0 };
+pub(super) const FILE_BYTES: usize = 100_000;
 /// The least bytes of log between two snapshots.
 const INTERVAL: u64 = 2 << 20;
 
-fn simulate<F: Future<Output = ()>>(play: impl Fn(u64) -> F) {
+pub(super) fn simulate<F: Future<Output = ()>>(play: impl Fn(u64) -> F) {
     for seed in seeds_by_form(2, 20) {
         println!("seed {seed}");
         let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -37,7 +37,7 @@ fn simulate<F: Future<Output = ()>>(play: impl Fn(u64) -> F) {
     }
 }
 
-async fn wait_for(what: &str, seconds: u64, mut is_true: impl FnMut() -> bool) {
+pub(super) async fn wait_for(what: &str, seconds: u64, mut is_true: impl FnMut() -> bool) {
     let wait = async {
         while !is_true() {
             sleep(Duration::from_millis(20)).await;
@@ -48,6 +48,14 @@ async fn wait_for(what: &str, seconds: u64, mut is_true: impl FnMut() -> bool) {
 
 /// Three voters, each with this link. Returns their leader.
 async fn group(seed: u64, link: Link) -> (Arc<World>, Arc<Process>) {
+    group_with_tuning(seed, link, &RaftTuning::default()).await
+}
+
+pub(super) async fn group_with_tuning(
+    seed: u64,
+    link: Link,
+    tuning: &RaftTuning,
+) -> (Arc<World>, Arc<Process>) {
     let world = World::new(seed, None);
     world.faults_ended.store(true, Ordering::SeqCst);
     world.nodes().clear();
@@ -57,7 +65,7 @@ async fn group(seed: u64, link: Link) -> (Arc<World>, Arc<Process>) {
         world.net.faults().links.insert(id, link);
     }
     for node in world.nodes().values_mut() {
-        node.pace = RaftTuning { log_segment_bytes: 1 << 20, ..RaftTuning::default() };
+        node.pace = RaftTuning { log_segment_bytes: 1 << 20, ..tuning.clone() };
         (node.config.log_bytes_between_snapshots_min, node.is_short) = (INTERVAL, false);
     }
     (1..=3).for_each(|id| world.start(id));
@@ -102,7 +110,7 @@ fn put(session: SessionId, sequence: u64) -> Command {
 }
 
 /// Each client replaces its file so many times. Returns the bytes of all files.
-async fn load(leader: &Process, clients: std::ops::Range<u128>, rounds: u64) -> u64 {
+pub(super) async fn load(leader: &Process, clients: std::ops::Range<u128>, rounds: u64) -> u64 {
     let client = async |client| {
         let session = open_session(leader, client).await;
         for sequence in 1..=rounds {
@@ -116,7 +124,7 @@ async fn load(leader: &Process, clients: std::ops::Range<u128>, rounds: u64) -> 
 }
 
 /// Runs `check` again and again until `work` is done.
-async fn beside<T>(work: impl Future<Output = T>, mut check: impl AsyncFnMut()) -> T {
+pub(super) async fn beside<T>(work: impl Future<Output = T>, mut check: impl AsyncFnMut()) -> T {
     let checks = async {
         loop {
             check().await;
@@ -126,7 +134,7 @@ async fn beside<T>(work: impl Future<Output = T>, mut check: impl AsyncFnMut()) 
     tokio::select! { biased; done = work => done, never = checks => never }
 }
 
-async fn all_agree(world: &Arc<World>) {
+pub(super) async fn all_agree(world: &Arc<World>) {
     wait_for("all voters to catch up", 60, || world.agree()).await;
     world.check_voters(true);
     assert_eq!(world.failure(), None);

@@ -215,6 +215,7 @@ impl World {
             // Makes many snapshots, for any size of the state.
             snapshot_at_log_growth_percent: 0,
             follower_log_retention_intervals: self.lag_intervals,
+            catch_up_log_factor: 4 * self.lag_intervals,
             // Messages are lost here, which TCP would send again. So the timeout is short.
             reply_timeout_ms: 2 * speed,
             message_fragment_bytes_min: self.piece_bytes,

@@ -26,8 +26,11 @@ struct IndexedLogEntry {
     /// ([`RaftLogIndex::bytes_appended_since_open`] at that time).
     cumulative_start_byte_offset: u64,
     location: Option<EntryLocation>,
-    cached_entry: Option<Entry>,
+    /// Boxed, because few entries are cached, and the index may have millions.
+    cached_entry: Option<Box<Entry>>,
 }
+
+const _: () = assert!(size_of::<IndexedLogEntry>() <= 72);
 
 /// The result of looking up a log entry: the cached entry, or its position on disk.
 #[derive(Debug)]
@@ -154,8 +157,8 @@ impl RaftLogIndex {
         let (log_id, offset) = (entry.log_id, self.bytes_appended_since_open);
         self.bytes_appended_since_open += entry_bytes(&entry) as u64;
         // An entry that is on disk already is read from there when it is needed.
-        let cached_entry = location.is_none().then_some(entry);
-        self.cache_used_bytes += cached_entry.as_ref().map_or(0, cache_cost_bytes);
+        let cached_entry = location.is_none().then(|| Box::new(entry));
+        self.cache_used_bytes += cached_entry.as_deref().map_or(0, cache_cost_bytes);
         self.entries.push_back(IndexedLogEntry {
             log_id,
             cumulative_start_byte_offset: offset,
@@ -191,7 +194,7 @@ impl RaftLogIndex {
         while self.entries.back().is_some_and(|s| keep.is_none_or(|k| s.log_id.index > k.index)) {
             if let Some(slot) = self.entries.pop_back() {
                 self.bytes_appended_since_open = slot.cumulative_start_byte_offset;
-                self.cache_used_bytes -= slot.cached_entry.as_ref().map_or(0, cache_cost_bytes);
+                self.cache_used_bytes -= slot.cached_entry.as_deref().map_or(0, cache_cost_bytes);
             }
         }
         self.evicted_entry_count = self.evicted_entry_count.min(self.entries.len());
@@ -201,7 +204,7 @@ impl RaftLogIndex {
     pub(super) fn purge(&mut self, through: LogId) {
         while self.entries.front().is_some_and(|s| s.log_id.index <= through.index) {
             if let Some(slot) = self.entries.pop_front() {
-                self.cache_used_bytes -= slot.cached_entry.as_ref().map_or(0, cache_cost_bytes);
+                self.cache_used_bytes -= slot.cached_entry.as_deref().map_or(0, cache_cost_bytes);
                 self.evicted_entry_count = self.evicted_entry_count.saturating_sub(1);
             }
         }
@@ -226,7 +229,8 @@ impl RaftLogIndex {
             if slot.cached_entry.is_some() && slot.location.is_none() {
                 return;
             }
-            self.cache_used_bytes -= slot.cached_entry.take().as_ref().map_or(0, cache_cost_bytes);
+            self.cache_used_bytes -=
+                slot.cached_entry.take().as_deref().map_or(0, cache_cost_bytes);
             self.evicted_entry_count += 1;
         }
     }
@@ -240,7 +244,7 @@ impl RaftLogIndex {
         self.entries
             .range(from..to)
             .filter_map(|s| match (&s.cached_entry, s.location) {
-                (Some(entry), _) => Some(EntryOrLocation::Cached(entry.clone())),
+                (Some(entry), _) => Some(EntryOrLocation::Cached(Entry::clone(entry))),
                 (None, Some(location)) => Some(EntryOrLocation::OnDisk(s.log_id, location)),
                 // This can't happen: `evict_over_cache_limit` never evicts an entry before it is on
                 // disk.

@@ -1,0 +1,78 @@
+"""A voter is added to a large namespace, while programs work."""
+
+import os
+import re
+import threading
+from pathlib import Path
+
+from harness import check, cluster, slow, wait_for
+from voters import complete
+
+# The size of the long test. It takes about 6 KB of disk for each file.
+FILES = int(os.environ.get("EBB_E2E_KNOWN_FILES", "1000000"))
+
+
+class LogFiller(threading.Thread):
+    """Replaces small files, whose bytes go into the log."""
+
+    def __init__(self, root):
+        super().__init__(daemon=True)
+        self.root, self.error, self.stop_asked = root, None, threading.Event()
+
+    def run(self):
+        data, n = os.urandom(100_000), 0
+        try:
+            while not self.stop_asked.is_set():
+                path = self.root / str(n := n + 1)
+                path.write_bytes(data)
+                if n > 20:
+                    (self.root / str(n - 20)).unlink()
+        except OSError as e:
+            self.error = e
+
+
+def peak_memory(pid):
+    return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) << 10
+
+
+def add_voter_under_load(files):
+    with cluster(nodes=1) as c:
+        counters = lambda: dict(c.status()["counters"])
+        small = ["--clients", 1, "--files", 1, "--entries", 1, "--runs", 1]
+        c.ebb("bench", "meta", "--known", files, *small, timeout=3000)
+        root = c.mount() / "load"
+        root.mkdir()
+        load = LogFiller(root)
+        load.start()
+        # The first snapshot that begins from now on has all files.
+        before = counters()["snapshot_bytes"]
+        has_all = lambda: counters()["snapshot_bytes"] - before > 300 * files
+        wait_for("a snapshot of all files", lambda: load.error or has_all(), 1200, pause=0.5)
+        begun = counters()
+        c.ebb("meta", "add", timeout=3000)
+        load.stop_asked.set()
+        load.join()
+        check(not load.error, f"a call failed: {load.error!r}")
+        complete(c, 2)
+        end, memory = counters(), peak_memory(c.pid("meta-2"))
+        newest = max(f.stat().st_size for f in c.dir.glob("meta/**/snapshots/*.snapshot"))
+        said = (
+            f"{files} files: {end['snapshots_sent']} snapshots of {newest >> 20} MiB sent, "
+            f"{(end['log_bytes'] - begun['log_bytes']) >> 20} MiB of log meanwhile; "
+            f"{end['snapshot_bytes'] / end['log_bytes']:.2f} bytes of snapshots for each byte of "
+            f"log; the new voter took {memory >> 20} MiB of memory"
+        )
+        check(end["snapshots_sent"] == 1, said)
+        # The log that pays for the newest snapshot is still to come.
+        check(end["snapshot_bytes"] - newest <= end["log_bytes"], said)
+        check(memory < 1 << 30, said)
+        return said
+
+
+def test_a_voter_that_is_added_under_load_gets_one_snapshot():
+    return add_voter_under_load(5_000)
+
+
+@slow
+def test_a_voter_that_is_added_to_a_million_files_gets_one_snapshot():
+    return add_voter_under_load(FILES)
