@@ -34,11 +34,14 @@ pub struct FsAccessSettings {
     pub is_read_only: bool,
     /// Permission bits, uid and gid of the root directory, which has no object in S3 to store them.
     pub root_mode_uid_gid: (u32, u32, u32),
+    /// Length of the prefix below which the cluster keeps its objects in the bucket. S3 counts it
+    /// towards the length of a key, so paths must be shorter by this much.
+    pub bucket_prefix_bytes: u32,
 }
 
 impl Default for FsAccessSettings {
     fn default() -> Self {
-        Self { is_read_only: false, root_mode_uid_gid: (0o755, 0, 0) }
+        Self { is_read_only: false, root_mode_uid_gid: (0o755, 0, 0), bucket_prefix_bytes: 0 }
     }
 }
 

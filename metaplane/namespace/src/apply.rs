@@ -297,6 +297,9 @@ impl CommandContext<'_> {
         if access.is_read_only {
             self.kv.set_counter(StateCounter::ReadOnly, 1);
         }
+        if access.bucket_prefix_bytes > 0 {
+            self.kv.set_counter(StateCounter::BucketPrefixBytes, access.bucket_prefix_bytes.into());
+        }
         self.kv.set_counter(StateCounter::ClusterHigh, (cluster.0 >> 64) as u64);
         self.kv.set_counter(StateCounter::ClusterLow, cluster.0 as u64);
         self.kv.set_counter(StateCounter::Incarnation, u64::from(incarnation.0));

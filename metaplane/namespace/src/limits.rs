@@ -33,9 +33,8 @@ pub const SAVED_DEDUP_ENTRIES_PER_PG_MAX: usize = 65_536;
 pub const SESSION_LABEL_BYTES_MAX: usize = 256;
 /// Maximum length of a symbolic link's target, in bytes.
 pub const SYMLINK_BYTES_MAX: usize = 4_095;
-/// Maximum length in bytes of the S3 key that a path maps to. This doesn't count the prefix below
-/// which the cluster keeps its objects in the bucket. S3's own limit is also 1,024 bytes, but does
-/// count that prefix.
+/// S3's limit on the length of a key, in bytes. It includes the prefix below which the cluster
+/// keeps its objects in the bucket, so a path gets less (`StateReader::s3_key_bytes_max`).
 pub const S3_KEY_BYTES_MAX: usize = 1_024;
 /// Maximum number of deleted S3 keys that are remembered, so that an older listing doesn't bring
 /// their names back.
@@ -56,8 +55,7 @@ pub const CLIENT_REQUEST_RETRY_DELAY_MS: u32 = 5;
 /// Maximum number of path components in one query.
 pub const PATH_COMPONENTS_MAX: usize = 1_024;
 
-/// Maximum length in bytes of a directory's S3 key prefix, if the directory is to be delegated. The
-/// limit leaves room in the key for a file's name, and for the suffix `.conflict-<id>`, which is
-/// added if that name turns out to be taken.
-pub(crate) const DELEGATED_DIR_PREFIX_BYTES_MAX: usize =
-    S3_KEY_BYTES_MAX - DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX - 64;
+/// The bytes that must be left in a key after a directory's S3 key prefix, if the directory is to
+/// be delegated. They are for a file's name, and for the suffix `.conflict-<id>`, which is added if
+/// that name turns out to be taken.
+pub(crate) const DELEGATED_DIR_SPARE_KEY_BYTES: usize = DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX + 64;

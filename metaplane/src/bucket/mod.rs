@@ -128,6 +128,7 @@ impl BucketManager {
         FsAccessSettings {
             is_read_only: bucket.read_only,
             root_mode_uid_gid: (bucket.dir_mode, bucket.uid, bucket.gid),
+            bucket_prefix_bytes: bucket.key_prefix().len() as u32,
         }
     }
 

@@ -173,3 +173,31 @@ async fn a_delegation_outlives_the_server_that_gave_it() {
     assert!(other.query(lookup()).await.is_ok(), "the delegation ended with its session");
     meta.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_prefix_of_the_bucket_counts_towards_the_length_of_a_key() {
+    let world = World::new().await;
+    let mut config = world.config(7, "meta");
+    // With their slashes, the prefix and the directories take 250 bytes each.
+    let long = "n".repeat(249);
+    config.bucket.prefix = format!("{long}/{long}");
+    let deepest = [long.as_str(); 4].join("/");
+    world.put(&format!("{deepest}/theirs"), b"").await;
+    let meta = world.start_with(config).await;
+    let c = meta.session().await;
+    let top = c.lookup(ROOT, &long).await.expect("in the bucket").inode;
+    let dir = c.lookup(top, &long).await.expect("in the bucket").inode;
+    let (fits, too_long) = ("f".repeat(24), "f".repeat(25));
+    assert_eq!(c.lookup(dir, &too_long).await.err(), Some(FsError::NotFound));
+    assert_eq!(c.create(dir, &too_long).await.err(), Some(FsError::NameTooLong));
+    assert_eq!(c.mkdir(dir, &fits).await.err(), Some(FsError::NameTooLong));
+    c.touch(dir, &fits).await;
+    let renamed = c.rename(ROOT, &long, ROOT, &format!("{long}n"), 0).await;
+    assert_eq!(renamed.err(), Some(FsError::NameTooLong), "a key below would be too long");
+    assert_eq!(c.flush().await.dirty_inode_count, 0);
+    assert!(world.head(&format!("{deepest}/{fits}")).await.is_some());
+    let empty = c.mkdir(top, "empty").await.expect("made").inode;
+    let delegated = c.batch(1, vec![empty]).await.delegated_dirs;
+    assert!(delegated.is_empty(), "its holder could make keys that are too long");
+    meta.stop().await;
+}

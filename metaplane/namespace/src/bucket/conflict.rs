@@ -3,7 +3,6 @@
 //! the unflushed file is renamed to `name.conflict-<id>`. Both steps are one atomic command of the
 //! state machine. Nothing is lost or overwritten.
 
-use crate::limits::S3_KEY_BYTES_MAX;
 use crate::state::tables::CommandContext;
 use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
@@ -67,7 +66,8 @@ impl CommandContext<'_> {
     ) -> FsResult<Vec<u8>> {
         let before =
             self.reader().s3_prefix_of_dir(dir)?.len() + RESCUED_RANGE_KEY_SUFFIX_BYTES_MAX;
-        let name_bytes_max = S3_KEY_BYTES_MAX.saturating_sub(before).min(NAME_BYTES_MAX);
+        let name_bytes_max =
+            self.reader().s3_key_bytes_max()?.saturating_sub(before).min(NAME_BYTES_MAX);
         for salt in 0u32.. {
             let suffix = match salt {
                 0 => format!(".conflict-{:x}", id.0),

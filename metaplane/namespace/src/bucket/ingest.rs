@@ -7,7 +7,7 @@
 //! since the listing began, is about to delete, or still uses for a renamed file.
 
 use crate::bucket::key_state::{ExpectedObject, S3KeyState};
-use crate::limits::{S3_KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
+use crate::limits::SYMLINK_BYTES_MAX;
 use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
@@ -88,7 +88,7 @@ impl CommandContext<'_> {
         }
         let is_dir = e.attrs.kind == FileKind::Directory;
         let s3_key = self.reader().join_s3_key(prefix, &e.name, is_dir)?;
-        let fits = s3_key.len() <= S3_KEY_BYTES_MAX
+        let fits = s3_key.len() <= self.reader().s3_key_bytes_max()?
             && e.s3_object.as_ref().map_or(is_dir, |o| o.key == s3_key);
         if !fits {
             return Ok(());

@@ -9,7 +9,7 @@
 //! has ended, by another client.
 
 use crate::clients::late::EndedSessionChangeBatchState;
-use crate::limits::{S3_KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
+use crate::limits::SYMLINK_BYTES_MAX;
 use crate::state::client_records::DelegationState;
 use crate::state::counters::StateCounter;
 use crate::state::inode::{Inode, LoadedInode};
@@ -365,7 +365,7 @@ impl CommandContext<'_> {
             pending.delegation_state.mark_recalled();
         }
         let length = name.len() + usize::from(is_dir);
-        if pending.s3_key_prefix.len() + length > S3_KEY_BYTES_MAX {
+        if pending.s3_key_prefix.len() + length > self.reader().s3_key_bytes_max()? {
             return Ok(false);
         }
         let mut n = Inode::new(id, kind, dir, &name, Permissions::default(), self.now);

@@ -54,6 +54,8 @@ pub(crate) enum StateCounter {
     /// 1 while a namespace dump is being loaded. New sessions and imports from S3 are refused
     /// meanwhile.
     Loading = 30,
+    /// Length of the prefix that S3 requests add to each key.
+    BucketPrefixBytes = 31,
     /// A copy of the cluster map's version, so that opening a file needn't decode the whole map for
     /// the signed access grant. 0: an older release wrote the state, and the version must be read
     /// from the map.

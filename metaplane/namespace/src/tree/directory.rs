@@ -266,10 +266,16 @@ impl StateReader<'_> {
             && !self.has_entries(id))
     }
 
+    /// Returns the maximum length of the S3 key of a path: S3's limit, less the bucket's prefix.
+    pub(crate) fn s3_key_bytes_max(&self) -> FsResult<usize> {
+        let prefix_bytes = self.counter(StateCounter::BucketPrefixBytes)?;
+        Ok(S3_KEY_BYTES_MAX.saturating_sub(prefix_bytes as usize))
+    }
+
     /// Fails with ENAMETOOLONG if the S3 key prefix of `dir`, plus `suffix_bytes` more bytes,
     /// exceeds S3's limit on key length.
     pub(crate) fn check_s3_key_length(&self, dir: InodeId, suffix_bytes: usize) -> FsResult<()> {
-        if self.s3_prefix_of_dir(dir)?.len() + suffix_bytes > S3_KEY_BYTES_MAX {
+        if self.s3_prefix_of_dir(dir)?.len() + suffix_bytes > self.s3_key_bytes_max()? {
             return Err(FsError::NameTooLong);
         }
         Ok(())
@@ -356,6 +362,10 @@ impl StateReader<'_> {
             return Ok(LookupWithoutS3Result::Absent);
         }
         let (file_key, dir_key) = self.file_and_dir_s3_keys(parent, name)?;
+        // S3 can't have such a key, and refuses a request for it.
+        if file_key.len() > self.s3_key_bytes_max()? {
+            return Ok(LookupWithoutS3Result::Absent);
+        }
         Ok(LookupWithoutS3Result::AskS3 { file_key, dir_key })
     }
 

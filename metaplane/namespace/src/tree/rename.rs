@@ -6,7 +6,7 @@
 //! upload to its key names the replaced object's etag as the precondition.
 
 use crate::StateReader;
-use crate::limits::DELEGATED_DIR_PREFIX_BYTES_MAX;
+use crate::limits::DELEGATED_DIR_SPARE_KEY_BYTES;
 use crate::state::inode::Inode;
 use crate::state::inode_parts::S3ListingState;
 use crate::state::tables::CommandContext;
@@ -73,7 +73,8 @@ impl StateReader<'_> {
         // A client may have created files in a delegated directory without telling this server yet.
         // The rename could make the S3 keys of these files too long. So if the new keys come near
         // the length limit, recall the delegations first.
-        let is_long = self.s3_prefix_of_dir(to)?.len() + below > DELEGATED_DIR_PREFIX_BYTES_MAX;
+        let is_long = self.s3_prefix_of_dir(to)?.len() + below + DELEGATED_DIR_SPARE_KEY_BYTES
+            > self.s3_key_bytes_max()?;
         match is_long && !self.delegation_holders_and_epochs(n.volume)?.is_empty() {
             true => Err(crate::retry_later_error(crate::why::RETRY_REASON_SUBTREE_DELEGATED)),
             false => Ok(()),
