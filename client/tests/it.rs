@@ -26,6 +26,7 @@ mod refresh;
 mod relay;
 mod reopen;
 mod shards;
+mod slow_holders;
 mod takeover;
 mod tokens;
 mod xattrs;

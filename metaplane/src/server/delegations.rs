@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 /// Maximum time for which the leader holds a request while it waits for a recalled delegation to be
 /// returned.
-pub(super) const DELEGATION_RETURN_WAIT_MAX: Duration = Duration::from_secs(2);
+const DELEGATION_RETURN_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Longest pause between two checks whether a delegation was returned.
 const DELEGATION_POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 /// After a delegation was recalled for another session, the directory isn't delegated again for
@@ -369,28 +369,49 @@ impl MetadataShardService {
     /// a client whose cache lease has ended. Fails with `Again` if changes are still missing after
     /// `REQUESTED_FLUSH_STALL_TIMEOUT`.
     pub(crate) async fn wait_for_queued_changes(&self, inode: InodeId) -> FsResult<()> {
-        match self.wait_for_queued_changes_within(inode, REQUESTED_FLUSH_STALL_TIMEOUT).await? {
+        self.wait_for_queued_changes_before_reply(inode, NO_SESSION).await
+    }
+
+    /// Like [`Self::wait_for_queued_changes`], while the leader holds its reply to a mutation of
+    /// `caller` (R229).
+    ///
+    /// Until that reply, the caller's reply cache can only grow, and a full cache blocks the
+    /// caller's own change batches. So this function waits only briefly for the caller. It fails if
+    /// the caller and another holder both have full caches, because each may wait for the other.
+    pub(super) async fn wait_for_queued_changes_before_reply(
+        &self,
+        inode: InodeId,
+        caller: SessionId,
+    ) -> FsResult<()> {
+        let (holders, begun) = (self.recall_delegations_of_subtree(inode)?, Instant::now());
+        let is_awaited = |holder: SessionId, delegation_epoch: u64| {
+            let now = self.voter.read_local_state(|_, r| {
+                r.delegation_epoch_if_held(holder, ALL_DELEGATED_DIRS_WILDCARD)
+            });
+            matches!(now, Ok(Ok(Some(now))) if now == delegation_epoch)
+                && self.voter.leases().recall_delegation(holder, ALL_DELEGATED_DIRS_WILDCARD)
+                && (holder != caller || begun.elapsed() < DELEGATION_RETURN_WAIT_MAX)
+        };
+        let is_blocked = |session| -> FsResult<bool> {
+            self.voter.read_local_state(|_, r| r.is_reply_cache_full(session)).map_err(fs_error)?
+        };
+        let term = self.voter.leading_term();
+        let are_returned = || {
+            self.check_still_leader(term)?;
+            let mut have_all_returned = true;
+            for (holder, _) in holders.iter().filter(|(holder, epoch)| is_awaited(*holder, *epoch))
+            {
+                if *holder != caller && is_blocked(caller)? && is_blocked(*holder)? {
+                    let why = "the change is made, but another client can't send its own changes";
+                    return Err(FsError::Io(why.into()));
+                }
+                have_all_returned = false;
+            }
+            Ok(have_all_returned)
+        };
+        match wait_until(REQUESTED_FLUSH_STALL_TIMEOUT, are_returned).await? {
             true => Ok(()),
             false => Err(retry_later_error("a client is still sending its changes")),
         }
-    }
-
-    /// Like [`Self::wait_for_queued_changes`], but returns `false` after `timeout`. A client's
-    /// mutation must go on after a short wait: while the mutation has no reply, the reply cache of
-    /// its session can fill up, and then blocks the very batch that is awaited.
-    pub(super) async fn wait_for_queued_changes_within(
-        &self,
-        inode: InodeId,
-        timeout: Duration,
-    ) -> FsResult<bool> {
-        let holders = self.recall_delegations_of_subtree(inode)?;
-        let is_coming = |(holder, delegation_epoch): &(SessionId, u64)| {
-            let now = self.voter.read_local_state(|_, r| {
-                r.delegation_epoch_if_held(*holder, ALL_DELEGATED_DIRS_WILDCARD)
-            });
-            matches!(now, Ok(Ok(Some(now))) if now == *delegation_epoch)
-                && self.voter.leases().recall_delegation(*holder, ALL_DELEGATED_DIRS_WILDCARD)
-        };
-        wait_until(timeout, || Ok(!holders.iter().any(is_coming))).await
     }
 }

@@ -119,7 +119,7 @@ impl MetadataShardService {
                         self.loop_wakeups.file_lock_released.notify_waiters();
                     }
                     self.wait_for_truncate_acks(session, &op, &outcome).await?;
-                    self.flush_op_if_write_through(&op, is_write_through_removal).await?;
+                    self.flush_op_if_write_through(session, &op, is_write_through_removal).await?;
                     return Ok((
                         self.build_signed_reply(session, &op, outcome),
                         self.cache_update_after_op(session, &op),

@@ -5,7 +5,6 @@
 //! For file data, the client requests the upload, because only the client knows when the program
 //! calls fsync or close. In both cases the program doesn't wait for uploads of unrelated files.
 
-use super::delegations::DELEGATION_RETURN_WAIT_MAX;
 use super::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::base::fs_error;
 use crate::flush::failures::{FailureCause, S3WriteFailure};
@@ -174,14 +173,17 @@ impl MetadataShardService {
     /// [`Self::is_removal_from_write_through_dir`]).
     pub(super) async fn flush_op_if_write_through(
         self: &Arc<Self>,
+        session: SessionId,
         op: &Op,
         is_write_through_removal: bool,
     ) -> FsResult<()> {
         if let Op::SetXattr { inode, name, .. } = op
             && name == DURABILITY_XATTR
         {
-            Box::pin(self.wait_for_queued_changes_within(*inode, DELEGATION_RETURN_WAIT_MAX))
-                .await?;
+            let returned = self.wait_for_queued_changes_before_reply(*inode, session);
+            Box::pin(tokio::time::timeout(WRITE_THROUGH_WAIT_MAX, returned))
+                .await
+                .map_err(|_| retry_later_error("a client is still sending its changes"))??;
         }
         // Creating a file doesn't wait for S3: the new file is uploaded when it is closed.
         let adds =
@@ -191,7 +193,8 @@ impl MetadataShardService {
             return Ok(());
         }
         let (service, op) = (Arc::clone(self), op.clone());
-        let storing = tokio::spawn(async move { service.sync_name_changes_to_s3(&op).await });
+        let storing =
+            tokio::spawn(async move { service.sync_name_changes_to_s3(session, &op).await });
         match tokio::time::timeout(WRITE_THROUGH_WAIT_MAX, storing).await {
             Ok(stored) => stored.map_err(|e| FsError::Io(e.to_string()))?,
             // The operation is already committed. So the client's retry isn't executed again: it
@@ -200,7 +203,11 @@ impl MetadataShardService {
         }
     }
 
-    async fn sync_name_changes_to_s3(self: &Arc<Self>, op: &Op) -> FsResult<()> {
+    async fn sync_name_changes_to_s3(
+        self: &Arc<Self>,
+        session: SessionId,
+        op: &Op,
+    ) -> FsResult<()> {
         let touches = op.effects();
         for place in touches
             .added_name
@@ -211,8 +218,7 @@ impl MetadataShardService {
                 self.voter.read_local_state(|_, r| r.lookup_without_s3(place.dir, place.name));
             if let LookupWithoutS3Result::Found { attr, .. } = found.map_err(fs_error)?? {
                 if touches.is_rename() && attr.kind == FileKind::Directory {
-                    self.wait_for_queued_changes_within(attr.inode, DELEGATION_RETURN_WAIT_MAX)
-                        .await?;
+                    self.wait_for_queued_changes_before_reply(attr.inode, session).await?;
                 }
                 self.flush_subtree_until_clean(attr.inode).await?;
             }

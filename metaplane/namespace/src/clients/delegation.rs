@@ -259,7 +259,8 @@ impl StateReader<'_> {
             && self.delegation_holder_except(&n, session)?.is_none()
             && self.check_job_dir_accepts_changes(&n).is_ok()
             && self.may_stay_delegated(&n)?
-            && self.s3_prefix_of_dir(dir)?.len() + DELEGATED_DIR_SPARE_KEY_BYTES <= self.s3_key_bytes_max()?
+            && self.s3_prefix_of_dir(dir)?.len() + DELEGATED_DIR_SPARE_KEY_BYTES
+                <= self.s3_key_bytes_max()?
             // The client that gets the delegation will decide locally about an rmdir of this
             // directory or its subdirectories. But only the leader knows two obstacles to an rmdir,
             // so delegate only if neither exists:

@@ -62,6 +62,12 @@ fn sanitize_label(label: &str) -> String {
 }
 
 impl StateReader<'_> {
+    /// Whether a session has so many stored replies that its new requests must wait, until the
+    /// client has the reply to its oldest request.
+    pub fn is_reply_cache_full(&self, id: SessionId) -> FsResult<bool> {
+        Ok(self.session(id)?.is_some_and(|s| s.cached_reply_count >= s.cached_replies_max()))
+    }
+
     pub(crate) fn session(&self, id: SessionId) -> FsResult<Option<Session>> {
         let memo = self.0.decoded_record_cache();
         if let Some(known) = memo.and_then(|m| m.session(id)) {
