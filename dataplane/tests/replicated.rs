@@ -407,3 +407,41 @@ async fn a_full_backup_is_asked_to_be_dropped_unless_it_is_needed() {
     }
     first.shutdown().await;
 }
+
+/// R230. The journal of these nodes has the minimum size, where a record has at most 64 KiB.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_joins_although_a_chunks_writes_do_not_fit_into_one_record() {
+    let world = World::new(64 * MIB, 1).await;
+    world.meta().many = true;
+    let first = world.spawn().await;
+    let beside = world.another("beside");
+    let second = world.spawn_with(&beside).await;
+    let (one, two) = (NODE, NodeId(NODE.0 + 1));
+    world.beats(4).await;
+    let mut file = File::new(100);
+    let never_confirms = |client| Client { unanswered_max: u64::MAX, ..client };
+    let writer = never_confirms(client(&world, first.port(), 11).await);
+    assert_eq!(writer.present(&file).await, ReplyStatus::Ok);
+    let block = pattern(1, 4096);
+    for _ in 0..40 {
+        futures::future::join_all((0..50).map(|n| writer.write(&file, 0, n * 4096, &block))).await;
+    }
+    members(&world, &[one], &[two], false).await;
+    eventually("the primary asks to make the member in-sync", || {
+        let requests = world.meta().membership_requests.get(&one).cloned().unwrap_or_default();
+        requests.members_to_mark_in_sync.len() == usize::from(PGS)
+    })
+    .await;
+    members(&world, &[one, two], &[], false).await;
+
+    first.kill9();
+    world.meta().behind.insert(one);
+    world.meta().map.nodes.retain(|n| n.id == two);
+    members(&world, &[two], &[], true).await;
+    let again = never_confirms(client(&world, second.port(), 11).await);
+    file.least_map = again.map_version;
+    assert_eq!(again.present(&file).await, ReplyStatus::Ok);
+    // This has the sequence number of the first write, so it is a retry and changes nothing.
+    again.write(&file, 0, 0, &pattern(2, 4096)).await;
+    assert!(again.read(&file, 0, 0, 4096).await == block, "a write was applied twice");
+}

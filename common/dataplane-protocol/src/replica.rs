@@ -47,7 +47,11 @@ pub enum ReplicationOp {
     /// Starts a backfill, which copies the placement group's unflushed data to the receiving
     /// member. The member notes which inodes and chunks arrive, so that it can drop all others at
     /// [`ReplicationOp::End`].
-    Begin,
+    Begin {
+        /// Whether the member could become the primary before this backfill ends: it is in sync, or
+        /// the primary may have asked to mark it so (R47).
+        may_take_over: bool,
+    },
     /// A page of write deduplication entries, by which a member recognises retried writes.
     ///
     /// During a backfill, the member must not store an entry before the data of that write. So it

@@ -7,6 +7,7 @@
 //! durable.
 
 use super::PgBackupRole;
+use super::incoming_backfill::IncomingPgBackfill;
 use crate::core::buffer::Buffer;
 use crate::core::event::{IncomingConnId, IoCommand, PeerInfo};
 use crate::core::pending::{BLOCKED_REQUEST_TIMEOUT_MS, DurabilityWaiter, PendingIo, ReplyTo};
@@ -17,14 +18,14 @@ use ebb_dataplane_protocol::replica::{
     ReplicationOp,
 };
 use ebb_dataplane_protocol::{
-    ChunkIndex, CoreRef, Generation, InodeId, MapVersion, PgEpoch, PgId, ReplyStatus, codec, crc32c,
+    ChunkIndex, CoreRef, InodeId, MapVersion, PgEpoch, PgId, ReplyStatus, codec, crc32c,
 };
 use ebb_store::{
     BLOCK_SIZE, BackingObjectLayout, ControlOperationError, DEDUP_ENTRIES_PER_RECORD_MAX,
     FileLayoutUpdate, FileScopeInPg, JournalTicket, StagedBackfillBlocks, WriteError, WriteOp,
     WritePlan,
 };
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 /// Maximum number of replicated mutations of one placement group that may wait on a backup to be
@@ -52,38 +53,6 @@ pub(crate) struct IncomingReplicationStream<B> {
     /// `None` while no mutation lacks space.
     device_full_since_ms: Option<u64>,
     backfill: Option<IncomingPgBackfill>,
-}
-
-/// A backup's state while it is backfilled, that is, while it receives all of a placement group's
-/// unflushed data from the primary.
-#[derive(Default)]
-struct IncomingPgBackfill {
-    /// The inodes that this backup had when the backfill began. Each is removed from the set when
-    /// the primary sends it. The inodes that remain at the end of the backfill are dropped from the
-    /// store.
-    files_not_sent_by_primary: BTreeSet<FileScopeInPg>,
-    /// The files that the primary has changed while this backfill was running, for example by
-    /// replicating a client's write. The backfill's own messages and the drop of an inode don't
-    /// count.
-    files_mutated_during_backfill: BTreeSet<FileScopeInPg>,
-    /// The chunks that the primary has announced so far for the inode that is being copied.
-    chunks_listed_by_primary: BTreeSet<ChunkIndex>,
-    /// The deduplication entries (records of applied writes) that the primary has sent, by chunk.
-    /// The backup keeps them here until it can journal them together with the chunk's backfilled
-    /// data.
-    dedup_entries_by_chunk: BTreeMap<(InodeId, ChunkIndex), Vec<DedupEntry>>,
-    staged_block_allocations: Vec<StagedBackfillBlocks>,
-    staged_block_crcs: Vec<u32>,
-    generations_pinned_for_flush: Vec<Generation>,
-    /// The primary sends a chunk's blocks first, and the backup writes them to the device before it
-    /// journals them. This set has the blocks that are journaled already, by their position among
-    /// the blocks received for the chunk. If the backfill is aborted, only the other blocks may be
-    /// freed.
-    staged_block_indexes_in_journal: BTreeSet<u16>,
-    /// The number (journal ticket) of the newest journal record that installs a backfilled chunk. A
-    /// later delete, truncate or flush step must wait until that record is durable (see
-    /// [`requires_inode_in_index`]).
-    last_chunk_install_ticket: Option<JournalTicket>,
 }
 
 impl<B> IncomingReplicationStream<B> {
@@ -193,7 +162,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
         let Some((pg_epoch, primary_core, _)) = follows.filter(serves) else {
             return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::StaleEpoch));
         };
-        if message.op == ReplicationOp::Begin {
+        if let ReplicationOp::Begin { may_take_over } = message.op {
             self.end_incoming_stream(pg);
             let stream = IncomingReplicationStream {
                 pg_epoch,
@@ -204,7 +173,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                 queue: VecDeque::new(),
                 last_journal_ticket: None,
                 device_full_since_ms: None,
-                backfill: Some(IncomingPgBackfill::default()),
+                backfill: Some(IncomingPgBackfill { may_take_over, ..Default::default() }),
             };
             self.replication.incoming_streams.insert(pg, stream);
         }
@@ -495,7 +464,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                     .map_err(|_| None)?;
                 Ok(Some(ticket))
             }
-            ReplicationOp::Begin => {
+            ReplicationOp::Begin { .. } => {
                 // Wait until all journal records from the previous replication stream are durable.
                 // An inode that such a record adds appears in the store's list only then, and that
                 // list is read below.
@@ -559,7 +528,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                 pins.extend(list.sealed_generation);
                 let left = list.is_last_list.then(|| pins.clone());
                 let key = (list.inode, list.chunk);
-                let entries = copy.dedup_entries_by_chunk.get(&key).cloned().unwrap_or_default();
+                let entries = copy.dedup_entries_for_record(key).to_vec();
                 let done = self.store.install_backfill_extents(
                     list,
                     &copy.staged_block_allocations,
@@ -577,7 +546,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                         .extend(list.extents.iter().flat_map(numbers));
                 }
                 if done.is_ok() && list.is_last_list {
-                    copy.dedup_entries_by_chunk.remove(&key);
+                    copy.forget_journaled_dedup_entries(key);
                     self.store
                         .finish_chunk_backfill(std::mem::take(&mut copy.staged_block_allocations));
                     copy.staged_block_crcs.clear();
@@ -684,13 +653,13 @@ impl<B: Buffer> PgBackupRole<'_, B> {
             }
             let key = (scope.inode, chunk);
             let copy = self.incoming_backfill_mut(scope.pg).ok_or(None)?;
-            let entries = copy.dedup_entries_by_chunk.get(&key).cloned().unwrap_or_default();
+            let entries = copy.dedup_entries_for_record(key).to_vec();
             let done = self.store.drop_chunk_missing_on_primary(scope.inode, chunk, entries);
             let ticket = done.map_err(|e| match e {
                 ControlOperationError::Wait(_) => Some(()),
                 _ => None,
             })?;
-            self.incoming_backfill_mut(scope.pg).ok_or(None)?.dedup_entries_by_chunk.remove(&key);
+            self.incoming_backfill_mut(scope.pg).ok_or(None)?.forget_journaled_dedup_entries(key);
             last = last.max(Some(ticket));
         }
         Ok(last)

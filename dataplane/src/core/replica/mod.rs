@@ -11,7 +11,8 @@
 //!    client.
 //!
 //! Each replication stream begins with a backfill ([`copy`]), which brings the backup up to date.
-//! [`full`] handles a backup that has no space, on both sides.
+//! `incoming_backfill.rs` has its state at the backup. [`full`] handles a backup that has no space,
+//! on both sides.
 //!
 //! The cluster map names the members, and says which of them are in sync. A primary can only
 //! request changes, in its heartbeat report. [`lead`] keeps the primary's state of each member.
@@ -19,6 +20,7 @@
 pub(crate) mod copy;
 pub(crate) mod follow;
 mod full;
+mod incoming_backfill;
 pub(crate) mod lead;
 mod ops;
 mod stream;

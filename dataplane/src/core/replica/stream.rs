@@ -511,6 +511,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
             let id = self.io.next_task_or_io_id();
             let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { continue };
             let Some(m) = term.backups.get_mut(&member) else { continue };
+            let may_take_over = m.is_ack_required;
             m.replication_stream = Some(OutgoingReplicationStream {
                 id,
                 conn_id: None,
@@ -530,7 +531,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
                 pg,
                 member,
                 ReplicationRequestKind::Begin,
-                ReplicationOp::Begin,
+                ReplicationOp::Begin { may_take_over },
                 Vec::new(),
             );
         }
