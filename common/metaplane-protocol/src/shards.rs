@@ -398,6 +398,9 @@ pub enum ShardMessageBody {
         /// later moves: the inode may since have come back, been flushed to the same S3 key, and
         /// left again.
         tx: u128,
+        /// Whether the object must stay, because the rename was reverted (R98). The receiving shard
+        /// then treats the object like another writer's.
+        keeps_object: bool,
     },
     /// Forwards the close of a file handle. The session sent its close to the metadata shard in
     /// which it had opened the file. But a rename has since moved the file, with its handles, into

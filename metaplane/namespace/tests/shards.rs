@@ -456,6 +456,48 @@ fn shards_are_one_tree_if_any_leader_dies_at_any_step_of_a_rename() {
     assert!(between > 100 && again > 10);
 }
 
+/// R98: a revert changes nothing in the bucket, also where another shard has the old keys.
+#[test]
+fn a_reverted_rename_between_shards_leaves_the_objects_and_frees_their_keys() {
+    let shard_of = |name: &str| shard_of_root_dir_entry(name.as_bytes(), SHARDS);
+    let old_name = TOP[0];
+    let new_name = TOP.into_iter().find(|name| shard_of(name) != shard_of(old_name)).expect("one");
+    let (from, to) = (vec![old_name.to_owned()], vec![new_name.to_owned()]);
+    for is_dir in [true, false] {
+        let mut w = World::new(1);
+        let (shard, parent, name) = w.place(&from).expect("in the root");
+        let (op, node) = match is_dir {
+            true => (Op::Mkdir { parent, name, mode: 0o700, uid: 1, gid: 2 }, Node::Dir),
+            false => {
+                (crate::common::symlink(parent, name, b"t".into(), 1, 2), Node::Leaf("t".into()))
+            }
+        };
+        w.op(shard, op).expect("made");
+        w.model.insert(from.clone(), node);
+        let settle = |w: &mut World| {
+            for _ in 0..10 {
+                (0..SHARDS).for_each(|own| w.send_messages(own));
+                (0..SHARDS).for_each(|own| w.store(own));
+            }
+        };
+        settle(&mut w);
+        let before = w.bucket.clone();
+        let key = before.keys().next().expect("an object");
+        while w.between == 0 {
+            let (source, dest) = (w.place(&from).expect("old"), w.place(&to).expect("new"));
+            w.rename_between(source, &from, dest, &to, 0, true);
+            w.recover();
+        }
+        let (new_shard, inode) = w.find(&to).expect("renamed");
+        w.done(new_shard, Command::Revert { inodes: vec![inode], deletes: Vec::new() });
+        assert_eq!(w.reader(new_shard).unflushed_change(inode), Ok(None));
+        settle(&mut w);
+        assert_eq!(w.bucket, before);
+        assert_eq!(w.reader(shard).inode_backed_by_s3_key(key), Ok(None));
+        assert!(w.shards.iter().all(|kv| check(kv).is_empty()));
+    }
+}
+
 /// R68: the first Raft group that asks becomes the shard, however often it asks.
 #[test]
 fn a_shard_is_founded_once() {

@@ -357,14 +357,11 @@ impl CommandContext<'_> {
     }
 
     /// Records that the object at an S3 key no longer backs the inode `owner`. Unlike
-    /// `release_s3_key_for_delete`, this doesn't schedule a delete of the object in this metadata
-    /// shard. But if a rename has left the inode's object behind in another shard, both functions
-    /// ask that shard to delete it.
+    /// `release_s3_key_for_delete`, this never schedules a delete of the object.
     pub(crate) fn clear_s3_key_owner(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
-        if self.reader().inode_backed_by_s3_key(s3_key)? != Some(owner) {
-            return self.request_delete_in_other_shard(s3_key, owner);
+        if self.reader().inode_backed_by_s3_key(s3_key)? == Some(owner) {
+            self.kv.delete(&key(INODE_BY_S3_KEY_TABLE, &[s3_key.as_bytes()]));
         }
-        self.kv.delete(&key(INODE_BY_S3_KEY_TABLE, &[s3_key.as_bytes()]));
         Ok(())
     }
 

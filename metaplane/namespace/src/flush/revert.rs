@@ -65,11 +65,22 @@ impl CommandContext<'_> {
 
     fn revert_unflushed_inode_change(&mut self, inode: InodeId) -> FsResult<()> {
         let Some(mut n) = self.reader().find_inode(inode)? else { return Ok(()) };
-        if n.flush_phase != FlushPhase::Dirty || !can_revert_change_without_loss(&n) {
+        if n.flush_phase != FlushPhase::Dirty
+            || n.is_moving_shards()
+            || !can_revert_change_without_loss(&n)
+        {
             return Ok(());
         }
         let wanted = self.reader().s3_key_of_inode(&n)?;
         let old = n.layout.backing_object.clone();
+        // After a rename between metadata shards, the old shard still manages the object. That
+        // shard gives the object up without a delete. Here the object is recorded as this shard's
+        // own for a moment, so that the steps below detach it like any other.
+        if let Some(object) = &old
+            && self.release_object_in_other_shard(&object.key, inode, true)?
+        {
+            self.set_s3_key_owner(&object.key, inode);
+        }
         if n.is_dir() {
             // Keep the directory itself, because it may contain files. If the directory was
             // renamed, its marker object `dir/` is still at the S3 key of the old path. Detach that

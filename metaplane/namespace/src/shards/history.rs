@@ -44,11 +44,12 @@ pub(crate) struct S3ObjectInOtherShard {
 }
 
 impl S3ObjectInOtherShard {
-    fn into_s3_key_released_event(self) -> ShardMessageBody {
+    fn into_s3_key_released_event(self, keeps_object: bool) -> ShardMessageBody {
         ShardMessageBody::Released {
             key: self.s3_key,
             inode: self.inode_in_key_shard,
             tx: self.move_transaction_id,
+            keeps_object,
         }
     }
 }
@@ -83,13 +84,25 @@ impl CommandContext<'_> {
         s3_key: &str,
         inode: InodeId,
     ) -> FsResult<()> {
+        self.release_object_in_other_shard(s3_key, inode, false).map(drop)
+    }
+
+    /// Tells another metadata shard that the object at `s3_key` no longer belongs to `inode`. That
+    /// shard deletes the object, unless `keeps_object` is set. Returns `false`, and does nothing,
+    /// unless a rename has moved `inode` to this shard, and has left its object behind at that key.
+    pub(crate) fn release_object_in_other_shard(
+        &mut self,
+        s3_key: &str,
+        inode: InodeId,
+        keeps_object: bool,
+    ) -> FsResult<bool> {
         let shard = self.reader().shard()?;
         if !shard.has_other_shards() {
-            return Ok(());
+            return Ok(false);
         }
-        let Some(mut history) = self.reader().shard_history_of_inode(inode)? else { return Ok(()) };
+        let mut history = self.reader().shard_history_of_inode(inode)?.unwrap_or_default();
         let Some(object) = history.s3_object_in_other_shard.take_if(|o| o.s3_key == s3_key) else {
-            return Ok(());
+            return Ok(false);
         };
         self.kv.put(
             &key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]),
@@ -97,8 +110,9 @@ impl CommandContext<'_> {
         );
         self.queue_message_to_shard(
             shard_of_s3_key(&object.s3_key, shard.shard_count),
-            object.into_s3_key_released_event(),
-        )
+            object.into_s3_key_released_event(keeps_object),
+        )?;
+        Ok(true)
     }
 
     /// Removes and returns the record which says that another metadata shard still manages an
@@ -132,7 +146,7 @@ impl CommandContext<'_> {
         let n = self.reader().inode(inode)?;
         if n.layout.backing_object.as_ref().is_none_or(|b| b.key != object.s3_key) {
             let to = shard_of_s3_key(&object.s3_key, self.reader().shard()?.shard_count);
-            return self.queue_message_to_shard(to, object.into_s3_key_released_event());
+            return self.queue_message_to_shard(to, object.into_s3_key_released_event(false));
         }
         self.kv.delete(&key(INODE_BY_S3_KEY_TABLE, &[object.s3_key.as_bytes()]));
         let history = InodeShardHistory {

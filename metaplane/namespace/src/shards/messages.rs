@@ -98,7 +98,7 @@ impl CommandContext<'_> {
                 ShardMessageBody::Closed(session, handle) => {
                     self.close_handle_in_owning_shard(*session, *handle)?
                 }
-                ShardMessageBody::Released { key: s3_key, inode, tx } => {
+                ShardMessageBody::Released { key: s3_key, inode, tx, keeps_object } => {
                     if self.reader().move_transaction_of_s3_key(s3_key)? != *tx {
                         continue;
                     }
@@ -106,7 +106,13 @@ impl CommandContext<'_> {
                         .reader()
                         .find_inode(*inode)?
                         .and_then(|n| n.layout.backing_object.clone());
-                    if backing.is_none_or(|b| b.key != *s3_key) {
+                    if backing.is_some_and(|b| b.key == *s3_key) {
+                        continue;
+                    }
+                    if *keeps_object {
+                        self.clear_s3_key_owner(s3_key, *inode)?;
+                        self.forget_unreferenced_s3_object(s3_key)?;
+                    } else {
                         self.release_s3_key_for_delete(s3_key, *inode)?;
                     }
                 }

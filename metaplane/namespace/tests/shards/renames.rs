@@ -62,7 +62,7 @@ impl World {
     }
 
     /// The leader may die at each step.
-    fn rename_between(
+    pub(super) fn rename_between(
         &mut self,
         source: (u8, InodeId, Vec<u8>),
         from: &Path,
