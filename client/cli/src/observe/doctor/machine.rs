@@ -69,11 +69,8 @@ fn check_io_uring_and_rlimits(findings: &mut Findings) {
             findings.add_error("io_uring", e, "allow it as above; a mount alone doesn't need it")
         }
     }
-    // Only the hard limits are checked. Servers raise their soft limit of open files by themselves,
-    // but not that of locked memory.
-    let hard_limit = |resource| getrlimit(resource).map_or(0, |(_, hard)| hard);
-    let (files, locked) =
-        (hard_limit(Resource::RLIMIT_NOFILE), hard_limit(Resource::RLIMIT_MEMLOCK));
+    // Servers raise their soft limit of open files by themselves, so the hard one counts.
+    let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(_, hard)| hard);
     match files < OPEN_FILES_LIMIT_MIN {
         true => findings.add_warning(
             "limits",
@@ -82,8 +79,15 @@ fn check_io_uring_and_rlimits(findings: &mut Findings) {
         ),
         false => findings.add_ok("limits", format!("{files} open files")),
     }
-    let wanted = ebb_controller::tuning::ClusterTuning::default().arena_bytes;
-    if locked < wanted && !nix::unistd::geteuid().is_root() {
+    if !nix::unistd::geteuid().is_root() {
+        check_memlock_limit(getrlimit(Resource::RLIMIT_MEMLOCK).unwrap_or_default(), findings);
+    }
+}
+
+/// Checks the soft and the hard limit of locked memory. The soft one counts, because data nodes
+/// don't raise it.
+fn check_memlock_limit((locked, _hard): (u64, u64), findings: &mut Findings) {
+    if locked < ebb_controller::tuning::ClusterTuning::default().arena_bytes {
         findings.add_warning(
             "limits",
             format!(
@@ -237,6 +241,15 @@ pub(super) fn check_ports_are_free(targets: &DoctorCheckTargets, findings: &mut 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_low_soft_limit_of_locked_memory_is_reported() {
+        let mut findings = Findings::default();
+        check_memlock_limit((u64::MAX, u64::MAX), &mut findings);
+        assert!(findings.0.is_empty());
+        check_memlock_limit((8 << 20, u64::MAX), &mut findings);
+        assert_eq!(findings.0[0].level, Severity::Warning);
+    }
 
     #[test]
     fn a_kernel_is_judged_by_its_numbers_and_not_by_their_text() {
