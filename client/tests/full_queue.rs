@@ -321,6 +321,42 @@ async fn a_mount_reports_a_loss_in_its_directory_although_another_program_got_th
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_second_loss_does_not_hide_the_first_from_its_directory() {
+    let cluster = TestCluster::start_hidden().await;
+    let other = cluster.fs("other").await;
+    // Once the session has ended, the batch with this file is lost, because its directory is gone.
+    let work = async |fs: &FileSystem, dir: &Attr| put(fs, dir, 0, 9).await;
+    let (Holder { fs, relay, dir: first, path, .. }, _) =
+        Holder::cut_off(&cluster, "", queueing(), Cut::DelaysRequests, work).await;
+    let mkdir =
+        |dir| Syscall::new(1, false).run_as_current_syscall(fs.mkdir(dir, b"done", 0o755, OWNER));
+    let lose_queue = async |name: &[u8]| {
+        cluster.end_session(fs.cluster().session_id()).await;
+        other.remove_tree(ROOT, name).await.expect("removed");
+        relay.restore();
+        assert_eq!(mkdir(ROOT).await.expect_err("a file is lost").errno(), libc::EIO);
+        until("the mount goes on", || async { mkdir(ROOT).await.ok() }).await;
+        other.rmdir(ROOT, b"done").await.expect("removed");
+    };
+    lose_queue(&path.as_bytes()[1..]).await;
+    let second = fs.mkdir(ROOT, b"second", 0o755, OWNER).await.expect("a mkdir");
+    until("another change joins the queue", || async {
+        delegate(&fs, &second).await;
+        relay.cut(Cut::DelaysRequests);
+        let queued = unconstrained(work(&fs, &second)).now_or_never();
+        if queued.is_none() {
+            relay.restore();
+        }
+        queued
+    })
+    .await;
+    lose_queue(b"second").await;
+    let error = mkdir(first.inode).await.expect_err("a file is missing");
+    assert!(matches!(error, ClientError::ChangesLost(_)), "{error:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn an_open_file_outlives_its_session_although_another_client_takes_its_name() {
     let cluster = TestCluster::start_hidden().await;
     let (other, config, cut) = (cluster.fs("other").await, queueing(), Cut::DelaysRequests);
