@@ -165,6 +165,20 @@ fn each_lost_record_is_found_and_derived_ones_are_made_again() {
     assert!(tables.is_superset(&"BCDEGHIMOPQRShrtTvx".chars().collect()), "{tables:?}");
 }
 
+/// The object of a further name is a copy of the file, and may be the last one.
+#[test]
+fn a_repair_keeps_the_object_of_a_link_whose_file_is_lost() {
+    let mut w = World::new();
+    let s = w.session();
+    let file = w.put_file(s, InodeId::ROOT, "file", b"bytes");
+    w.link(s, file, InodeId::ROOT, "link").expect("linked");
+    w.settle_all();
+    let mut kv = w.kv.clone();
+    kv.0.remove(&[&b"I"[..], &file.0.to_be_bytes()].concat()).expect("the file's record");
+    assert_eq!(check_and_repair(&mut kv), []);
+    assert_eq!(StateReader(&kv).s3_keys_awaiting_delete(None, 9), Ok(Vec::new()));
+}
+
 /// Exchanges values, changes names and lowers counters. The repairs must lead to a sound tree with
 /// every inode, or leave findings.
 #[test]
