@@ -363,18 +363,21 @@ async fn start_meta_server_as_voter(cli: &GlobalOptions) -> Result<u64, CliError
     let added = added.await;
     spinner.finish_and_clear();
     if let Err(e) = added {
-        // The server may have become a Raft voter in spite of the error, and the group may need it
-        // for a majority. So it is stopped only if the leaders say that it is no voter. Otherwise
-        // the operator can remove it with `ebb meta remove`.
-        let is_surely_no_voter = fetch_voters_of_all_shards(&meta)
-            .await
-            .is_ok_and(|all| all.iter().all(|s| s.voter.id != new.id));
-        if is_surely_no_voter {
+        if may_stop_after_failed_add(new.id, &fetch_voters_of_all_shards(&meta).await) {
             remove_from_voters_file(&cluster_dir, new.id)?;
         }
         return Err(e);
     }
     Ok(new.id)
+}
+
+/// Whether the server `id` may be stopped after the call that adds it has failed.
+///
+/// The server may have become a Raft voter in spite of the error, and the group may need it for a
+/// majority. So it is stopped only if the leaders say that it is no voter. Otherwise the operator
+/// can remove it with `ebb meta remove`.
+fn may_stop_after_failed_add(id: u64, voters: &Result<Vec<ShardVoter>, CliError>) -> bool {
+    voters.as_ref().is_ok_and(|all| all.iter().all(|s| s.voter.id != id))
 }
 
 async fn wait_until_meta_server_ready(cluster_dir: &ClusterDir, id: u64) -> Result<(), CliError> {
@@ -418,4 +421,25 @@ async fn remove_voter(cli: &GlobalOptions, id: u64) -> Result<(), CliError> {
         remove_from_voters_file(&cluster_dir, id)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_add_stops_no_server_that_may_be_a_voter() {
+        let voter = VoterStatus {
+            id: 2,
+            address: "meta-2:7400".into(),
+            role: VoterRole::Follower,
+            lag: None,
+            lag_bytes: 0,
+            heard_ms: None,
+        };
+        let listed = Ok(vec![ShardVoter { shard: 1, voter }]);
+        assert!(may_stop_after_failed_add(3, &listed));
+        assert!(!may_stop_after_failed_add(2, &listed));
+        assert!(!may_stop_after_failed_add(2, &Err(CliError::new("no leader replies"))));
+    }
 }
