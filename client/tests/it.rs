@@ -27,6 +27,7 @@ mod relay;
 mod reopen;
 mod shards;
 mod slow_holders;
+mod stopping_leader;
 mod takeover;
 mod tokens;
 mod xattrs;
