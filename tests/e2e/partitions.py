@@ -98,13 +98,13 @@ class Machines(Cluster):
 
 
 def inode_id(number):
-    """The id of the inode to which a mount gives this inode number (`InodeId::of_number`)."""
+    """The id of the inode to which a mount gives this inode number (`InodeId::from_st_ino`)."""
     bits, upper = (number >> 12 & 15) + 1, number >> 16
     return (number & 0xFFF) << 52 | (upper & (1 << bits) - 1) << 36 | upper >> bits
 
 
 def group_of(path):
-    """The placement group of a file of up to 16 MiB. This is part of the format (`PgId::of`)."""
+    """The placement group of a file of up to 16 MiB, as `PgId::of_stripe` computes it."""
 
     def mix(z):
         z = (z ^ (z >> 30)) * 0xBF58_476D_1CE4_E5B9 % 2**64
