@@ -26,17 +26,19 @@ struct SlabEntry<T> {
 }
 
 /// A table with a fixed capacity that gives each inserted value a [`SlabKey`]. Its memory is
-/// allocated once.
+/// allocated once, but a slot is first written when it is needed. So unused slots take no RAM.
 pub(crate) struct Slab<T> {
     entries: Vec<SlabEntry<T>>,
+    /// The slots of `entries` that have no value.
     free_indexes: Vec<u32>,
+    capacity: usize,
 }
 
 impl<T> Slab<T> {
     pub(crate) fn new(capacity: u32) -> Self {
-        let entries =
-            (0..capacity).map(|_| SlabEntry { generation: 1, value: None }).collect::<Vec<_>>();
-        Slab { entries, free_indexes: (0..capacity).rev().collect() }
+        let capacity = capacity as usize;
+        let (entries, free_indexes) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
+        Slab { entries, free_indexes, capacity }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -44,15 +46,19 @@ impl<T> Slab<T> {
     }
 
     pub(crate) fn free_count(&self) -> usize {
-        self.free_indexes.len()
+        self.capacity - self.len()
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.free_indexes.is_empty()
+        self.free_count() == 0
     }
 
     /// Inserts a value and returns its key. If the slab is full, returns the value as the error.
     pub(crate) fn insert(&mut self, value: T) -> Result<SlabKey, T> {
+        if self.free_indexes.is_empty() && !self.is_full() {
+            self.free_indexes.push(self.entries.len() as u32);
+            self.entries.push(SlabEntry { generation: 1, value: None });
+        }
         let Some(index) = self.free_indexes.pop() else { return Err(value) };
         let entry = &mut self.entries[index as usize];
         debug_assert!(entry.value.is_none());
@@ -135,6 +141,8 @@ mod tests {
     #[test]
     fn generations_go_round_without_zero() {
         let mut slab = Slab::new(1);
+        let first = slab.insert(0).unwrap();
+        slab.remove(first);
         slab.entries[0].generation = u32::MAX;
         let last = slab.insert(1).unwrap();
         assert_eq!((last.generation, slab.remove(last)), (u32::MAX, Some(1)));
