@@ -74,15 +74,12 @@ async fn one_user_gets_three_quarters_of_the_sessions_and_the_jobs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_user_gets_three_quarters_of_the_connections_and_clients_leave_some_to_servers() {
-    use nix::sys::resource::{Resource, getrlimit, setrlimit};
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit");
-    setrlimit(Resource::RLIMIT_NOFILE, most, most).expect("raised");
     let team = Team::start(1).await;
     let token = team.token("bob").await;
     let bob = team.liar(token.clone()).await;
     let node = team.cluster.status().await.map.nodes.remove(0);
     let ports = [
-        (team.cluster.address.clone(), 4_096, None),
+        (team.cluster.address.clone(), 4_096 + 256, None),
         (format!("{}:{}", node.host, node.ports[0]), 1_536, Some(&bob)),
     ];
     let mut held = Vec::new();
@@ -357,7 +354,7 @@ async fn a_session_with_many_handles_loses_its_right_before_it_has_ended() {
     let renewed = bob.call(Request::Session(SessionCall::renewal(bob.session))).await;
     assert!(renewed.error().is_some(), "{renewed:?}");
     until("the node closes the connection", || async { core.is_closed().then_some(()) }).await;
-    let sessions = async || team.cluster.status().await.sessions.len();
+    let sessions = async || team.cluster.status().await.session_count as usize;
     until("only the operator has a session", || async { (sessions().await == 1).then_some(()) })
         .await;
     team.cluster.stop().await;

@@ -32,6 +32,7 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
         pending_keys: 0,
         inodes: 0,
         sessions: vec![],
+        session_count: 0,
         bucket: String::new(),
         warnings: vec![],
         controller_warnings: vec![],

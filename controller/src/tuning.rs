@@ -39,6 +39,10 @@ pub struct ClusterTuning {
     /// latency-sensitive jobs. With 0 there is no such node, and those files go to ordinary data
     /// nodes.
     pub memory_bytes: u64,
+    /// Maximum number of clients. 0: as many as the memory and the limit of open files allow.
+    pub clients_max: u64,
+    /// Maximum number of clients' connections to each core of a data node. 0: likewise.
+    pub connections_max: u32,
     /// Data nodes run on other machines. `ebb up` starts none.
     pub nodes_elsewhere: bool,
     /// Program that starts and stops data nodes on other machines. Empty: operators start them.
@@ -80,6 +84,8 @@ impl Default for ClusterTuning {
             index_bytes: 144 << 20,
             dram_bytes: 32 << 20,
             memory_bytes: 1 << 30,
+            clients_max: 0,
+            connections_max: 0,
             nodes_elsewhere: false,
             exec: PathBuf::new(),
             meta_shards: 1,
@@ -161,6 +167,8 @@ impl ClusterTuning {
                 1 << 44,
             )?;
         }
+        within("clients_max", self.clients_max, 0, 65_536)?;
+        within("connections_max", self.connections_max.into(), 0, 58_000)?;
         within("meta_shards", self.meta_shards.into(), 1, 64)?;
         if self.exec != Path::new("") && !(self.exec.is_absolute() && self.exec.is_file()) {
             let exec = self.exec.display();

@@ -25,6 +25,16 @@ pub(crate) const PER_CORE_MEMORY_BUDGET_BYTES_MIN: u64 = 16 << 20;
 /// connections and replies of S3.
 const PROCESS_MEMORY_OVERHEAD_BYTES: u64 = 112 << 20;
 
+/// Number of a core's connections that clients can't take: they are for other cores, metadata
+/// servers and handshakes (R180).
+pub(crate) const RESERVED_CONNECTIONS_PER_CORE: u32 = 1024;
+/// The highest value of `connections_max`. A core's io_uring reactor takes 60,000 in all.
+const CLIENT_CONNECTIONS_PER_CORE_MAX: u32 = 58_000;
+/// The default of `connections_max` is at least this, however low the node's limits are.
+const CONNECTIONS_MAX_DEFAULT_MIN: u32 = 256;
+/// The memory that one idle connection may take, with its buffers and its TLS state.
+const MEMORY_BYTES_PER_CONNECTION: u64 = 48 << 10;
+
 /// The default buffer memory of a core.
 const IO_BUFFER_ARENA_BYTES_DEFAULT: u64 = 128 << 20;
 /// The default RAM, in bytes, for caching blocks that are read often (the `dram` tier).
@@ -96,6 +106,10 @@ pub struct NodeConfig {
     /// clean data. Dirty data must be flushed to S3 before it can be evicted.
     #[serde(default = "default_index_memory_bytes")]
     pub index_bytes: u64,
+    /// Maximum number of clients' connections to each core. A client that reads or writes has one
+    /// to three. 0: as many as an eighth of the memory and the limit of open files allow.
+    #[serde(default)]
+    pub connections_max: u32,
     /// The cluster's id, as 32 hexadecimal digits. If empty, the id is taken from the cluster key
     /// in `key_file`.
     #[serde(default)]
@@ -218,6 +232,9 @@ impl NodeConfig {
         if self.index_bytes < STORE_INDEX_MEMORY_BYTES_MIN {
             return bad("index_bytes", self.index_bytes.to_string(), "at least 16 MiB");
         }
+        if self.connections_max > CLIENT_CONNECTIONS_PER_CORE_MAX {
+            return bad("connections_max", self.connections_max.to_string(), "at most 58000");
+        }
         if let Some(name) = self.name.as_ref().filter(|name| !(1..=253).contains(&name.len())) {
             return bad("name", format!("{name:?}"), "1 to 253 bytes long");
         }
@@ -259,6 +276,25 @@ impl NodeConfig {
             );
         }
         Ok(())
+    }
+
+    /// Gives `connections_max` its default if it is 0, and lowers it to what the open files allow
+    /// (R180). The node has `memory_bytes`, and may have `open_files` connections.
+    pub(crate) fn fit_connections_max(&mut self, memory_bytes: u64, open_files: u64) {
+        let cores = u64::from(self.cores);
+        let within_range = |count: u64| {
+            let count = u32::try_from(count).unwrap_or(u32::MAX);
+            count.clamp(CONNECTIONS_MAX_DEFAULT_MIN, CLIENT_CONNECTIONS_PER_CORE_MAX)
+        };
+        let by_files =
+            within_range((open_files / cores).saturating_sub(RESERVED_CONNECTIONS_PER_CORE.into()));
+        let by_memory = within_range(memory_bytes / 8 / MEMORY_BYTES_PER_CONNECTION / cores);
+        if self.connections_max > by_files {
+            let connections_max = by_files;
+            tracing::warn!(connections_max, "the limit of open files lowers `connections_max`");
+        }
+        let wanted = if self.connections_max == 0 { by_memory } else { self.connections_max };
+        self.connections_max = wanted.min(by_files);
     }
 
     /// The cluster's id.
@@ -328,6 +364,22 @@ mod tests {
             );
             assert!(mib < 1_024 || c == NodeConfig { cores, ..usual.clone() });
         }
+    }
+
+    #[test]
+    fn the_limit_of_connections_follows_memory_and_open_files() {
+        let fitted = |connections_max, cores, memory_bytes, open_files| {
+            let usual: NodeConfig = toml::from_str(LEAST).expect("valid");
+            let mut c = NodeConfig { connections_max, cores, ..usual };
+            c.fit_connections_max(memory_bytes, open_files);
+            c.connections_max
+        };
+        assert_eq!(fitted(0, 1, 3 << 30, 1 << 20), 8_192);
+        assert_eq!(fitted(0, 16, 96 << 30, 1 << 20), 16_384);
+        assert_eq!(fitted(0, 1, 1 << 40, 1 << 20), CLIENT_CONNECTIONS_PER_CORE_MAX);
+        assert_eq!(fitted(0, 2, 1 << 40, 8_192), 3_072);
+        assert_eq!(fitted(50_000, 2, 1 << 30, 8_192), 3_072);
+        assert_eq!(fitted(8, 1, 1 << 30, 1 << 20), 8);
     }
 
     #[test]

@@ -233,7 +233,14 @@ impl HeartbeatTask {
                 Err(e @ (RpcError::WrongKey { .. } | RpcError::Malformed(_))) => {
                     tracing::error!(error = %e, "heartbeat refused");
                 }
-                Err(error) => tracing::warn!(%error, "no answer to a heartbeat"),
+                Err(error) => {
+                    tracing::warn!(%error, "no answer to a heartbeat");
+                    // The lease is running out, so go on looking for a leader without the usual
+                    // pause (R185). The call has already paused between its attempts.
+                    if matches!(error, RpcError::NoLeader { .. }) {
+                        continue;
+                    }
+                }
             }
             // Cores can ask for an immediate heartbeat to get a newer cluster map. This pause
             // limits the rate of such heartbeats.

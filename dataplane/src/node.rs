@@ -10,7 +10,8 @@
 
 use crate::clock;
 use crate::config::{
-    ConfigError, NodeConfig, PER_CORE_MEMORY_BUDGET_BYTES_MIN, UPLOAD_MEMORY_BYTES,
+    ConfigError, NodeConfig, PER_CORE_MEMORY_BUDGET_BYTES_MIN, RESERVED_CONNECTIONS_PER_CORE,
+    UPLOAD_MEMORY_BYTES,
 };
 use crate::core::{CoreHeartbeatReport, CoreLimits};
 use crate::device_files::{DeviceFileError, DirectoryLock, PreparedDeviceFile};
@@ -38,8 +39,6 @@ use tokio::sync::{Notify, mpsc, watch};
 /// Maximum number of retries to bind a port that is in use.
 const BIND_RETRIES_MAX: u32 = 100;
 const BIND_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(50);
-/// Maximum number of connections of a core. Each client opens three.
-const CONNS_PER_CORE_MAX: u32 = 1536;
 /// The percentage of a core's buffer memory that is reserved for replication.
 const REPLICATION_ARENA_PERCENT: u8 = 12;
 
@@ -137,8 +136,10 @@ fn run_node_as_boxed_future(
     Box::pin(run_node(config, shutdown))
 }
 
-async fn run_node(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), NodeError> {
+async fn run_node(mut config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), NodeError> {
     config.validate()?;
+    let open_files = ebb_rpc::limits::open_files_for_connections();
+    config.fit_connections_max(ebb_http::metrics::usable_memory_bytes(), open_files);
     let key = config.read_cluster_key()?;
     let cluster = config.cluster_id()?;
 
@@ -232,7 +233,7 @@ async fn run_node(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), N
             core_count: u64::from(config.cores),
             node,
         };
-        let reactor_config = ring_config(&config);
+        let (reactor_config, client_conns_max) = (ring_config(&config), config.connections_max);
         let (report, refresh) = (Arc::clone(report), Arc::clone(&refresh));
         let local_core = CoreRef { node, core: CoreId(core) };
         let caller = CoreIdentity {
@@ -251,6 +252,7 @@ async fn run_node(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), N
             let setup = CoreEventLoopParams {
                 core_index: core,
                 reactor_config,
+                client_conns_max: client_conns_max as usize,
                 listener,
                 device,
                 store: core_store,
@@ -468,7 +470,7 @@ fn ring_config(config: &NodeConfig) -> ebb_ring::ReactorConfig {
         arena_bytes: usize::try_from(config.arena_bytes).unwrap_or(usize::MAX),
         arena_percent_by_size_class: [3, 15, 46, 36],
         percent_of_buffers_by_pool: [52, REPLICATION_ARENA_PERCENT, 36],
-        conns_max: CONNS_PER_CORE_MAX,
+        conns_max: config.connections_max + RESERVED_CONNECTIONS_PER_CORE,
         ..ebb_ring::ReactorConfig::default()
     }
 }
@@ -499,6 +501,7 @@ fn bind_core_listeners(config: &NodeConfig) -> Result<(Vec<TcpListener>, Vec<u16
         let address = format!("{}:{port}", config.listen);
         let fail = |source| NodeError::Listen { address: address.clone(), source };
         let listener = bind_with_retries(&address).map_err(fail)?;
+        ebb_rpc::limits::maximize_backlog(&listener);
         ports.push(listener.local_addr().map_err(fail)?.port());
         listeners.push(listener);
     }

@@ -7,6 +7,8 @@ use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_metaplane_protocol::shards::SHARDS_MAX;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
+use ebb_namespace::limits::SESSIONS_MAX;
+use ebb_rpc::server::RESERVED_CONNECTIONS;
 use ebb_voter::VoterConfig;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -19,6 +21,14 @@ pub type NodeScalingPlanner = fn(&ClusterStatus) -> Vec<AdminCall>;
 /// Minimum memory in bytes that a server needs for each of its metadata shards. At most a quarter
 /// of a shard's memory is for the cache of its state store.
 const MEMORY_BYTES_PER_SHARD_MIN: u64 = 256 << 20;
+
+/// The memory that one client's connection may take, with its buffers and its TLS state.
+const MEMORY_BYTES_PER_CONNECTION: u64 = 64 << 10;
+/// Number of connections that a server allows to clients beyond `clients_max` in each metadata
+/// shard. So callers that get no session leave room for clients that have one and must reconnect.
+const SPARE_CLIENT_CONNECTIONS: u64 = 256;
+/// The default of `clients_max` is at least this, however low the server's limits are.
+const CLIENTS_MAX_DEFAULT_MIN: u64 = 256;
 
 /// The configuration of one metadata server.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -104,6 +114,10 @@ pub struct MetaConfig {
     /// Bytes of the state store's cache.
     #[serde(default = "state_db_cache_bytes_default")]
     pub cache_bytes: usize,
+    /// Maximum number of clients: of their sessions, and of their connections to each metadata
+    /// shard. 0: as many as a quarter of the memory and the limit of open files allow.
+    #[serde(default)]
+    pub clients_max: u64,
     /// Minimum number of bytes appended to the Raft log between two snapshots. If the last snapshot
     /// is larger than this, the snapshot's size applies instead, as far as the disk has space.
     #[serde(default = "snapshot_log_threshold_default")]
@@ -224,6 +238,7 @@ impl MetaConfig {
             ready_file: None,
             s3_start_timeout_s: s3_start_timeout_s_default(),
             cache_bytes: state_db_cache_bytes_default(),
+            clients_max: 0,
             snapshot_log_bytes: snapshot_log_threshold_default(),
             timings: MetaServerTimings::default(),
             bucket,
@@ -287,6 +302,29 @@ impl MetaConfig {
         Ok(())
     }
 
+    /// Gives `clients_max` its default if it is 0, and lowers it to what the open files allow
+    /// (R180). The server has `memory_bytes`, and may have `open_files` connections.
+    pub(crate) fn fit_clients_max(&mut self, memory_bytes: u64, open_files: u64) {
+        let clients = |connections: u64| {
+            let each =
+                connections.saturating_sub(SPARE_CLIENT_CONNECTIONS) / u64::from(self.shards);
+            each.clamp(CLIENTS_MAX_DEFAULT_MIN, SESSIONS_MAX)
+        };
+        let by_files = clients(open_files.saturating_sub(RESERVED_CONNECTIONS as u64));
+        let by_memory = clients(memory_bytes / 4 / MEMORY_BYTES_PER_CONNECTION);
+        if self.clients_max > by_files {
+            tracing::warn!(clients_max = by_files, "the limit of open files lowers `clients_max`");
+        }
+        let wanted = if self.clients_max == 0 { by_memory } else { self.clients_max };
+        self.clients_max = wanted.min(by_files);
+    }
+
+    /// Maximum number of clients' connections. A client has one for each metadata shard, and one
+    /// server may lead all shards.
+    pub(crate) fn client_connections_max(&self) -> usize {
+        (self.clients_max * u64::from(self.shards) + SPARE_CLIENT_CONNECTIONS) as usize
+    }
+
     /// The cluster's id.
     pub fn cluster_id(&self) -> Result<ClusterId, MetaError> {
         if self.cluster.is_empty() {
@@ -316,6 +354,9 @@ impl MetaConfig {
         }
         if self.shards == 0 || self.shards > SHARDS_MAX {
             return Err(MetaError::Config(format!("shards must be 1 to {SHARDS_MAX}")));
+        }
+        if self.clients_max > SESSIONS_MAX {
+            return Err(MetaError::Config(format!("clients_max must be at most {SESSIONS_MAX}")));
         }
         if self.replicas == 0 || self.min_in_sync == 0 || self.min_in_sync > self.replicas {
             return Err(MetaError::Config(format!(

@@ -75,6 +75,8 @@ async fn run_server_until_shutdown(
     shutdown: BoxedFuture<()>,
 ) -> Result<(), MetaError> {
     config.validate()?;
+    let open_files = ebb_rpc::limits::open_files_for_connections();
+    config.fit_clients_max(ebb_http::metrics::usable_memory_bytes(), open_files);
     let key = config.read_cluster_key()?;
     let cluster_id = config.cluster_id()?;
     std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
@@ -195,6 +197,7 @@ impl ProcessResources {
             ),
             lock_waits: Default::default(),
             session_renewals: Default::default(),
+            term_open_to_heartbeats: Default::default(),
             compensated_leader_stall_time: Default::default(),
             last_shutdown_request_time: Default::default(),
             shard_shutdown_progress: Default::default(),

@@ -122,7 +122,7 @@ def test_a_crowd_of_unauthenticated_peers_locks_no_client_out():
     short."""
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    with cluster(nodes=1) as c:
+    with cluster(nodes=1, clients_max=3840, connections_max=512) as c:
         m = c.mount()
         (m / "f").write_text("here")
         c.ebb("flush", "/", "--wait")

@@ -76,6 +76,7 @@ MODULES = [
     "moves",
     "sizing",
     "limits",
+    "connections",
     "stalls",
     "jobs",
     "spills",

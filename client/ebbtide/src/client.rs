@@ -109,8 +109,9 @@ impl Client {
     /// Connects to a cluster. Must be called in a tokio runtime, which then does the background
     /// work.
     ///
-    /// A refused token is [`ErrorKind::Denied`]. Every other failure is [`ErrorKind::NoCluster`],
-    /// including a timeout.
+    /// A refused token is [`ErrorKind::Denied`], and a full cluster
+    /// [`ErrorKind::TooManyClients`]. Every other failure is [`ErrorKind::NoCluster`], including a
+    /// timeout.
     pub async fn connect(config: Config) -> Result<Self> {
         let client_config = ebb_client::ClientConfig {
             registers_for_shutdown_cleanup: false,
@@ -122,7 +123,7 @@ impl Client {
         let cluster = Cluster::connect(meta_addresses, credential, &session_label, client_config)
             .await
             .map_err(|e| {
-                if e.is_auth_or_version_error() {
+                if e.is_auth_or_version_error() || e.errno() == nix::libc::EUSERS {
                     return Error::map_client_error(&named)(e);
                 }
                 let hint = "is the cluster running? (`ebb status`)";

@@ -42,6 +42,9 @@ pub enum ErrorKind {
     /// The cluster or S3 did not reply in time. A later attempt may succeed. A change that fails
     /// this way may still have happened.
     Unavailable,
+    /// The cluster has no room for this client's session or connection. The message says which
+    /// setting to raise. A later attempt succeeds if other clients have ended.
+    TooManyClients,
     /// The connection was lost during a change. Check whether the change happened before you repeat
     /// it.
     MayHaveHappened,
@@ -63,6 +66,7 @@ impl Error {
             ErrorKind::Denied => nix::libc::EACCES,
             ErrorKind::NoCluster => nix::libc::ENOTCONN,
             ErrorKind::Unavailable => nix::libc::ETIMEDOUT,
+            ErrorKind::TooManyClients => nix::libc::EUSERS,
             ErrorKind::MayHaveHappened | ErrorKind::Other => nix::libc::EIO,
         };
         Self { kind, errno, message: text.into() }
@@ -86,6 +90,7 @@ impl Error {
                 ClientError::Fs(FsError::NotEmpty) => ErrorKind::NotEmpty,
                 ClientError::Fs(FsError::Stale) | ClientError::Stale => ErrorKind::Changed,
                 ClientError::Fs(FsError::Denied(_)) => ErrorKind::Denied,
+                ClientError::Fs(FsError::TooManyClients(_)) => ErrorKind::TooManyClients,
                 ClientError::NoSpace(_) => ErrorKind::NoSpace,
                 ClientError::WrongKey(_) | ClientError::WireVersion(_) => ErrorKind::NoCluster,
                 ClientError::OutcomeLost(_) | ClientError::WriteLost { .. } => {

@@ -14,7 +14,9 @@ pub(crate) fn log_and_get_errno(what: &str, e: &ClientError) -> i32 {
         (ClientError::Fs(FsError::NoSpace), n) => tracing::debug!(what, errno = n, "refused"),
         // Programs show only "Operation not permitted", so the reason is logged as a warning.
         (ClientError::Fs(FsError::NotPermitted(why)), _) => tracing::warn!(what, why, "refused"),
-        (_, libc::EIO | libc::ENOSPC | libc::EACCES) => tracing::error!(what, error = %e, "failed"),
+        (_, libc::EIO | libc::ENOSPC | libc::EACCES | libc::EUSERS) => {
+            tracing::error!(what, error = %e, "failed")
+        }
         (_, n) => tracing::debug!(what, errno = n, error = %e, "refused"),
     }
     e.errno()

@@ -139,6 +139,7 @@ impl ClientError {
             Self::Metadata(_)
                 | Self::Data { .. }
                 | Self::Fs(FsError::S3Unavailable(_) | FsError::Again { .. })
+                | Self::Fs(FsError::TooManyClients(_))
         )
     }
 }
@@ -165,6 +166,7 @@ impl From<RpcError> for ClientError {
             RpcError::Status { status: ReplyStatus::Forbidden, message, .. } => {
                 FsError::Denied(message).into()
             }
+            RpcError::Full(why) => FsError::TooManyClients(why).into(),
             other => Self::Metadata(other.to_string()),
         }
     }

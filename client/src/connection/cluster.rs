@@ -123,6 +123,8 @@ impl Cluster {
         config: ClientConfig,
         setup: Option<MountRecoveryContext>,
     ) -> Result<Self> {
+        // A client has up to three connections to each core of the cluster.
+        ebb_rpc::limits::raise_open_files_limit();
         let earlier = setup.as_ref().and_then(|setup| setup.previous_session);
         let meta =
             MetaClient::new(addresses, CallerIdentity::new(credential.clone(), CallerRole::Client));

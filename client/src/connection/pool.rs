@@ -3,13 +3,19 @@
 //!
 //! A read or write needs a signed access grant for its file. The client sends each grant only once
 //! per connection, so each connection remembers which grants were sent on it.
+//!
+//! A connection that no call has used for a while is closed (R182). Callers get a connection only
+//! under the pool's lock, and hold it until they have their reply. So under that lock, a connection
+//! that only the pool holds has no call, and can't get one.
 
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::hash::HashMap;
-use ebb_dataplane_protocol::{ClusterMap, CoreRef, GrantVersion, Header, InodeId, Opcode, codec};
-use ebb_rpc::{CallerIdentity, Connection, Frame, RpcError};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use ebb_dataplane_protocol::{
+    ClusterMap, CoreRef, GrantVersion, Header, InodeId, MapVersion, Opcode, codec,
+};
+use ebb_rpc::{CallerIdentity, Connection, Frame, LogLimiter, RpcError};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 /// Maximum number of files for which a connection to a data node remembers that it has already sent
@@ -18,6 +24,10 @@ use std::time::Duration;
 const SENT_ACCESS_GRANT_CACHE_FILES_MAX: usize = 8192;
 /// Timeout of a connect with its handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time between two checks for idle connections.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// A connection is closed when this many checks in a row find it unused: after 10 to 15 s.
+const IDLE_CHECKS_BEFORE_CLOSE: u32 = 3;
 
 /// The host and port on which one core of a data node listens.
 #[derive(Clone, Copy)]
@@ -33,6 +43,8 @@ pub(crate) struct DataNodeConnection {
     session_epoch: u64,
     host: String,
     port: u16,
+    /// Number of checks for idle connections since this connection was last used.
+    idle_check_count: AtomicU32,
     sent_access_grant_versions: Mutex<HashMap<InodeId, GrantVersion>>,
 }
 
@@ -107,22 +119,61 @@ type SharedConnectFailures = Arc<ConnectFailures>;
 
 #[derive(Default)]
 struct ConnectFailures {
-    /// The address and the error message of the last failed attempt to connect. The mutex is held
-    /// during an attempt.
-    last_failed_address_and_error: tokio::sync::Mutex<Option<(String, String)>>,
+    /// The last failed attempt to connect. The mutex is held during an attempt.
+    last_failure: tokio::sync::Mutex<Option<ConnectFailure>>,
     failure_count: AtomicU64,
+}
+
+struct ConnectFailure {
+    address: String,
+    why: String,
+    /// Whether a limit of connections was the cause.
+    is_full: bool,
 }
 
 #[derive(Default)]
 struct ConnectionPoolState {
     connections: HashMap<CoreAndConnectionIndex, Arc<DataNodeConnection>>,
     connect_failures: HashMap<CoreAndConnectionIndex, SharedConnectFailures>,
+    /// The version of the cluster map with which the pool was last compared.
+    map_version: MapVersion,
+    /// Whether a task runs [`close_idle_connections`].
+    is_checking_for_idle: bool,
+}
+
+impl ConnectionPoolState {
+    /// Does one check for idle connections, and drops those that have been idle for long enough.
+    fn drop_idle_connections(&mut self) {
+        self.connections.retain(|_, link| {
+            if Arc::strong_count(link) > 1 {
+                link.idle_check_count.store(0, Ordering::Relaxed);
+                return true;
+            }
+            link.idle_check_count.fetch_add(1, Ordering::Relaxed) + 1 < IDLE_CHECKS_BEFORE_CLOSE
+        });
+        self.connect_failures.retain(|_, slot| Arc::strong_count(slot) > 1);
+    }
+}
+
+/// Closes idle connections until the pool is empty or dropped.
+async fn close_idle_connections(pool: Weak<Mutex<ConnectionPoolState>>) {
+    loop {
+        tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
+        let Some(pool) = pool.upgrade() else { return };
+        let mut state = lock(&pool);
+        state.drop_idle_connections();
+        state.is_checking_for_idle = !state.connections.is_empty();
+        if !state.is_checking_for_idle {
+            return;
+        }
+    }
 }
 
 /// The client's open connections to data nodes.
 #[derive(Default)]
 pub(crate) struct DataNodeConnectionPool {
-    state: Mutex<ConnectionPoolState>,
+    state: Arc<Mutex<ConnectionPoolState>>,
+    full_log_limiter: LogLimiter,
 }
 
 impl DataNodeConnectionPool {
@@ -135,6 +186,7 @@ impl DataNodeConnectionPool {
         let state = lock(&self.state);
         let link = state.connections.get(&key)?;
         let same = link.session_epoch == epoch && link.port == at.port && link.host == at.host;
+        link.idle_check_count.store(0, Ordering::Relaxed);
         (same && !link.rpc_connection.is_closed()).then(|| Arc::clone(link))
     }
 
@@ -157,19 +209,28 @@ impl DataNodeConnectionPool {
         }
         let slot = Arc::clone(lock(&self.state).connect_failures.entry(key).or_default());
         let before = slot.failure_count.load(Ordering::Acquire);
-        let mut failed = slot.last_failed_address_and_error.lock().await;
+        let mut failed = slot.last_failure.lock().await;
         if let Some(link) = self.find_open_connection(key, session_epoch, at) {
             return Ok(link);
         }
         let address = format!("{}:{}", at.host, at.port);
         if slot.failure_count.load(Ordering::Acquire) != before
-            && let Some((_, why)) = failed.as_ref().filter(|(at, _)| *at == address)
+            && let Some(failure) = failed.as_ref().filter(|failure| failure.address == address)
         {
-            return Err(RpcError::Unreachable { address, why: why.clone() });
+            return Err(match failure.is_full {
+                true => RpcError::Full(failure.why.clone()),
+                false => RpcError::Unreachable { address, why: failure.why.clone() },
+            });
         }
         let connection = Connection::connect(&address, &identity(), CONNECT_TIMEOUT).await;
         let connection = connection.inspect_err(|e| {
-            *failed = Some((address.clone(), e.to_string()));
+            let is_full = matches!(e, RpcError::Full(_));
+            if is_full && let Some(others) = self.full_log_limiter.try_log_and_take_omitted_count()
+            {
+                tracing::warn!(error = %e, others, "no connection: reads fail, and writes wait");
+            }
+            let (address, why) = (address.clone(), e.to_string());
+            *failed = Some(ConnectFailure { address, why, is_full });
             slot.failure_count.fetch_add(1, Ordering::Release);
         })?;
         let link = Arc::new(DataNodeConnection {
@@ -177,15 +238,17 @@ impl DataNodeConnectionPool {
             session_epoch,
             host: at.host.to_owned(),
             port: at.port,
+            idle_check_count: AtomicU32::new(0),
             sent_access_grant_versions: Mutex::default(),
         });
         let mut state = lock(&self.state);
-        // Drops closed connections, and those to data nodes that have left the cluster map, so that
-        // the pool doesn't grow without bound.
-        state.connections.retain(|(core, _), l| {
-            !l.rpc_connection.is_closed() && map.nodes.iter().any(|n| n.id == core.node)
-        });
-        state.connect_failures.retain(|(core, _), _| map.nodes.iter().any(|n| n.id == core.node));
+        // Drops the connections to data nodes that have left the cluster map.
+        if std::mem::replace(&mut state.map_version, map.version) != map.version {
+            state.connections.retain(|(core, _), _| map.node(core.node).is_some());
+        }
+        if !std::mem::replace(&mut state.is_checking_for_idle, true) {
+            tokio::spawn(close_idle_connections(Arc::downgrade(&self.state)));
+        }
         if let Some(old) = state.connections.insert(key, Arc::clone(&link)) {
             old.close();
         }
@@ -197,5 +260,51 @@ impl DataNodeConnectionPool {
         for (_, link) in lock(&self.state).connections.drain() {
             link.close();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
+    use ebb_dataplane_protocol::{ClusterId, CoreId, NodeId, ReplyStatus};
+    use ebb_rpc::server::{Peer, RpcRequestHandler, serve};
+
+    struct Answer;
+    impl RpcRequestHandler for Answer {
+        async fn handle(&self, _: Peer, frame: Frame) -> Frame {
+            Frame::refusal(&frame.header, ReplyStatus::Ok, "")
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_connection_that_no_call_holds_is_closed_as_idle() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let port = listener.local_addr().expect("bound").port();
+        let (key, handler) = (ClusterKey::new([1; 32]), Arc::new(Answer));
+        let (counters, stop) = Default::default();
+        tokio::spawn(serve(listener, key.clone(), ClusterId(1), 1024, handler, counters, stop));
+        let (pool, map) = (DataNodeConnectionPool::default(), ClusterMap::default());
+        let connect = async || {
+            let core = CoreRef { node: NodeId(1), core: CoreId(0) };
+            let at = DataNodeCoreAddress { host: "127.0.0.1", port };
+            let identity = || CallerIdentity::new(key.clone(), CallerRole::Client);
+            pool.get_or_connect(&map, core, at, 0, 1, identity).await.expect("connected")
+        };
+        let count_after_checks = |checks| {
+            let mut state = lock(&pool.state);
+            (0..checks).for_each(|_| state.drop_idle_connections());
+            state.connections.len()
+        };
+        let held = connect().await;
+        assert_eq!(count_after_checks(100), 1);
+        drop(held);
+        for _ in 0..3 {
+            assert_eq!(count_after_checks(IDLE_CHECKS_BEFORE_CLOSE - 1), 1);
+            drop(connect().await);
+        }
+        assert_eq!(count_after_checks(IDLE_CHECKS_BEFORE_CLOSE), 0);
+        let again = connect().await;
+        again.rpc_connection.ping(Duration::from_secs(60)).await.expect("answered");
     }
 }

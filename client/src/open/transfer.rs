@@ -39,6 +39,9 @@ const SMALL_READ_BYTES_MAX: u64 = 64 << 10;
 /// The client has several connections to each data node core. The connection with this index is
 /// reserved for small reads.
 pub(crate) const SMALL_READ_CONNECTION_INDEX: u32 = BULK_CONNECTIONS_PER_CORE;
+/// In a cluster with more cores than this, a client's large reads from a core share one connection.
+/// They are spread over so many cores that a second connection to each would gain nothing.
+const SMALL_CLUSTER_CORES_MAX: usize = 16;
 /// Maximum number of attempts of a request that end in `BackingChanged`, `Forbidden`, `Internal`,
 /// `Corrupt` or a damaged reply, counted together. Then the request fails with EIO.
 const FAILED_ATTEMPTS_MAX: u32 = 6;
@@ -55,6 +58,9 @@ const NODE_STARTUP_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 const PRIMARY_CHANGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which a write that waits for space checks whether flushes make progress.
 const FLUSH_PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause before a write tries again to connect to a core that has no room for it.
+const FULL_CORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Reads the file range `start..end`, which must lie in one 4 MiB chunk, from a data node. Verifies
 /// the checksums, and returns exactly that range. `hint_flags` tell the node whether the reader is
@@ -325,6 +331,16 @@ impl<'a> ChunkTransfer<'a> {
         self.sleep_before_retry(pause, why).await
     }
 
+    /// Handles a core that has no room for a connection; `why` says what to do (R181). A read fails
+    /// at once. A write waits until its deadline, because its bytes would be lost.
+    async fn wait_for_free_connection(&self, why: String) -> Result<()> {
+        if self.write_payload.is_none() || Instant::now() + FULL_CORE_RETRY_DELAY >= self.deadline {
+            return Err(FsError::TooManyClients(why).into());
+        }
+        tokio::time::sleep(FULL_CORE_RETRY_DELAY).await;
+        Ok(())
+    }
+
     /// Counts a failed attempt and waits, or fails after [`FAILED_ATTEMPTS_MAX`] attempts.
     async fn back_off_with_retry_limit(&mut self, why: String) -> Result<()> {
         self.failed_attempt_count += 1;
@@ -349,10 +365,18 @@ impl<'a> ChunkTransfer<'a> {
     /// Chooses which of the client's several connections to the primary carries this request. Small
     /// reads have their own connection, so that they don't wait behind a large reply, and so that
     /// many of them share a system call on both sides.
-    fn connection_index(&self, chunk: ChunkIndex) -> u32 {
-        let small = self.write_payload.is_none()
-            && self.end_offset - self.start_offset <= SMALL_READ_BYTES_MAX;
-        if small { SMALL_READ_CONNECTION_INDEX } else { chunk.0 % BULK_CONNECTIONS_PER_CORE }
+    ///
+    /// All writes to a chunk use the same connection, however the cluster grows (R19).
+    fn connection_index(&self, chunk: ChunkIndex, map: &ClusterMap) -> u32 {
+        if self.write_payload.is_none() {
+            if self.end_offset - self.start_offset <= SMALL_READ_BYTES_MAX {
+                return SMALL_READ_CONNECTION_INDEX;
+            }
+            if map.nodes.iter().map(|n| n.ports.len()).sum::<usize>() > SMALL_CLUSTER_CORES_MAX {
+                return 0;
+            }
+        }
+        chunk.0 % BULK_CONNECTIONS_PER_CORE
     }
 
     /// Sends the request, and retries until the reply is `Ok` or a final error.
@@ -414,7 +438,7 @@ impl<'a> ChunkTransfer<'a> {
                 continue;
             };
             let (address, connection_index) =
-                (DataNodeCoreAddress { host, port }, self.connection_index(chunk));
+                (DataNodeCoreAddress { host, port }, self.connection_index(chunk, &map));
             let (session, epoch) = self.cluster.session.id_and_epoch();
             if epoch != grant.session_epoch {
                 continue;
@@ -429,6 +453,11 @@ impl<'a> ChunkTransfer<'a> {
             {
                 Ok(link) => link,
                 Err(e @ RpcError::WrongKey { .. }) => return Err(e.into()),
+                Err(RpcError::Full(why)) => {
+                    self.wait_for_free_connection(why).await?;
+                    self.fetch_newer_cluster_map(&map, false).await?;
+                    continue;
+                }
                 Err(e) => {
                     self.wait_with_backoff(e.to_string()).await?;
                     self.fetch_newer_cluster_map(&map, false).await?;

@@ -163,6 +163,7 @@ impl TestCluster {
             meta.listen.clone()
         });
         meta.shards = shards;
+        meta.clients_max = 4_096;
         meta.timings.usage_scan_ms = usage_scan_ms;
         meta.ready_file = Some(ready.clone());
         let meta = tokio::spawn(async move {
@@ -195,6 +196,7 @@ impl TestCluster {
                 ports,
                 cores: 1,
                 cpus: Vec::new(),
+                connections_max: 1_536,
                 devices: Vec::new(),
                 memory: false,
                 capacity_bytes,

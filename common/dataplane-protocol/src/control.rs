@@ -415,6 +415,10 @@ pub struct CoreStats {
     pub peer_reads: u64,
     /// Live connections.
     pub connections: u64,
+    /// Those of `connections` that are from clients.
+    pub client_connections: u64,
+    /// Maximum number of connections from clients: the node's setting `connections_max`.
+    pub client_connections_max: u64,
     /// Number of members without a complete copy, in the placement groups that this core leads: new
     /// members, and members that fell behind after a lost connection.
     pub members_syncing: u64,

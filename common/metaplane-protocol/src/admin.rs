@@ -551,8 +551,10 @@ pub struct ClusterStatus {
     pub pending_keys: u64,
     /// Number of inodes in the metadata.
     pub inodes: u64,
-    /// A description of each live client session.
+    /// Descriptions of the live client sessions: of the oldest 1,000, if there are more.
     pub sessions: Vec<String>,
+    /// Number of live client sessions.
+    pub session_count: u64,
     /// The URL of the cluster's bucket, as `s3://BUCKET/PREFIX`.
     pub bucket: String,
     /// Warnings, such as features that the S3 server lacks.

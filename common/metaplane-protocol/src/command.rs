@@ -85,6 +85,9 @@ pub enum Command {
         /// The user, expiry and identity of the token that the client authenticated with. `None`:
         /// the client has the cluster key.
         holder: Option<SessionTokenInfo>,
+        /// No new session is opened if there are this many. The leader's setting travels in the
+        /// command, so that all voters decide alike (R180).
+        sessions_max: u64,
     },
     /// Ends sessions that were closed or have expired: deletes their handles, and fences the files
     /// that they had open for writing, so that late writes are refused (PROTOCOL §4).

@@ -128,6 +128,10 @@ pub enum FsError {
     /// EBUSY: a volume's directory, and the directories above it, can't be renamed or removed.
     #[error("a volume's directory and those above it keep their names: see `ebb volume list`")]
     Busy,
+    /// EUSERS: a limit of sessions or connections is reached. The text says which, and what setting
+    /// to raise.
+    #[error("too many clients: {0}")]
+    TooManyClients(String),
 }
 
 impl FsError {
@@ -137,6 +141,7 @@ impl FsError {
             Self::NotFound | Self::NoJob(_) => 2,
             Self::S3Refused(_) | Self::Denied(_) => 13,
             Self::Busy => 16,
+            Self::TooManyClients(_) => 87,
             Self::Exists => 17,
             Self::NotDirectory => 20,
             Self::IsDirectory => 21,

@@ -117,6 +117,16 @@ async fn connect_to_any(address: &str) -> std::io::Result<TcpStream> {
     TcpStream::connect(&all[..]).await
 }
 
+fn connect_error(address: &str, source: std::io::Error) -> RpcError {
+    if source.raw_os_error() == Some(nix::libc::EMFILE) {
+        return RpcError::Full(format!(
+            "cannot connect to {address}, because this process has too many open files: raise \
+             `ulimit -Hn`, or use fewer clients in one process"
+        ));
+    }
+    RpcError::Connect { address: address.to_owned(), source }
+}
+
 impl Connection {
     /// Connects, and runs the handshake in which both sides authenticate (I12). `timeout` covers
     /// both steps.
@@ -127,9 +137,8 @@ impl Connection {
         timeout: Duration,
     ) -> Result<Self, RpcError> {
         let opening = async {
-            let stream = connect_to_any(address)
-                .await
-                .map_err(|source| RpcError::Connect { address: address.to_owned(), source })?;
+            let stream =
+                connect_to_any(address).await.map_err(|source| connect_error(address, source))?;
             // Disables Nagle's algorithm: requests are written as whole frames, so waiting for more
             // bytes would only add 40 ms.
             let _ = stream.set_nodelay(true);
@@ -137,6 +146,7 @@ impl Connection {
             Socket::connect(stream, identity).await.map_err(|e| match e {
                 HandshakeError::WrongKey => RpcError::WrongKey { address },
                 HandshakeError::Version(theirs) => RpcError::WireVersion { address, theirs },
+                HandshakeError::Full(why) => RpcError::Full(format!("{address}: {why}")),
                 HandshakeError::Refused(why) if why == crate::handshake::INVALID_TOKEN_MESSAGE => {
                     RpcError::Status {
                         status: ebb_dataplane_protocol::ReplyStatus::Forbidden,
@@ -202,6 +212,11 @@ impl Connection {
     /// Whether there are calls in flight.
     pub fn has_calls_in_flight(&self) -> bool {
         !self.inner.pending_calls().is_empty()
+    }
+
+    /// Number of bytes received from the peer so far.
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.inner.received_bytes.load(Ordering::Relaxed)
     }
 
     /// Closes the connection. Calls in flight fail with `Closed`.

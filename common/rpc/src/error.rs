@@ -53,6 +53,10 @@ pub enum RpcError {
         /// The server's address, as host:port.
         address: String,
     },
+    /// A limit of connections is reached, at the server or in this process. Nothing was sent. The
+    /// text says what is full, and which setting to raise (R181).
+    #[error("{0}")]
+    Full(String),
     /// The connection was closed. A request in flight may have taken effect.
     #[error("{address} closed the connection")]
     Closed {

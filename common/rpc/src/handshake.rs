@@ -127,6 +127,9 @@ pub enum HandshakeError {
     /// The other side sent something that no version of ebb sends.
     #[error("it sent {0}")]
     Invalid(&'static str),
+    /// The server has no room for this caller. The text says which setting to raise.
+    #[error("{0}")]
+    Full(String),
     /// The server refused the hello, for this reason.
     #[error("{0}")]
     Refused(String),
@@ -204,8 +207,9 @@ impl ClientHandshake {
         local: SocketAddr,
         server: SocketAddr,
     ) -> Result<Self, HandshakeError> {
-        let mut transport =
-            HandshakeTransport::new(Tls::new_client(identity.credential.server_public_key())?);
+        let is_server = identity.role != CallerRole::Client;
+        let tls = Tls::new_client(identity.credential.server_public_key(), is_server)?;
+        let mut transport = HandshakeTransport::new(tls);
         transport.tls.take_outgoing_records(&mut transport.outgoing_bytes);
         let ends =
             identity.should_offer_to_skip_tls.then(|| describe_connection_addresses(local, server));
@@ -245,6 +249,9 @@ impl ClientHandshake {
         };
         if header.status != ReplyStatus::Ok {
             let why = String::from_utf8_lossy(body).into_owned();
+            if header.status == ReplyStatus::Busy {
+                return Err(HandshakeError::Full(why));
+            }
             return Err(wire_version_in_refusal(&why)
                 .map_or(HandshakeError::Refused(why), HandshakeError::Version));
         }
@@ -340,6 +347,7 @@ impl ListenerAuth {
             listener_auth: self.clone(),
             caller_hello_header,
             non_tls_bytes: Vec::new(),
+            claims_to_be_server: false,
         })
     }
 }
@@ -354,6 +362,7 @@ pub struct ServerHandshake {
     caller_hello_header: Header,
     /// The first bytes of a caller that doesn't speak TLS.
     non_tls_bytes: Vec<u8>,
+    claims_to_be_server: bool,
 }
 
 impl ServerHandshake {
@@ -363,6 +372,16 @@ impl ServerHandshake {
     /// version of ebb gets no bytes.
     pub fn take_outgoing_bytes(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.transport.outgoing_bytes)
+    }
+
+    /// Whether the caller says that it is a server or an operator's tool, and no client. `bytes`
+    /// are received and not processed yet. Anybody can say so: use it only to order handshakes.
+    pub fn claims_to_be_server(&mut self, bytes: &[u8]) -> bool {
+        if self.transport.received_bytes == 0 {
+            let name = tls::NAME_SENT_BY_SERVERS.as_bytes();
+            self.claims_to_be_server = bytes.windows(name.len()).any(|window| window == name);
+        }
+        self.claims_to_be_server
     }
 
     /// Processes bytes received from the caller; an empty slice means that the connection has
@@ -439,8 +458,17 @@ impl ServerHandshake {
     /// Queues a refusal of the caller's handshake request. The server must send the bytes from
     /// [`Self::take_outgoing_bytes`], and then close the connection.
     pub fn refuse_hello(&mut self, why: &str) {
-        let header =
-            self.caller_hello_header.reply(ReplyStatus::Forbidden).with_body(why.as_bytes());
+        self.send_refusal(ReplyStatus::Forbidden, why);
+    }
+
+    /// Like [`Self::refuse_hello`], for a caller for which the server has no room. `why` must say
+    /// what is full, and which setting to raise (R181).
+    pub fn refuse_hello_as_full(&mut self, why: &str) {
+        self.send_refusal(ReplyStatus::Busy, why);
+    }
+
+    fn send_refusal(&mut self, status: ReplyStatus, why: &str) {
+        let header = self.caller_hello_header.reply(status).with_body(why.as_bytes());
         // If the refusal can't be encrypted, the caller only sees the connection close.
         let _ = self.transport.send(&header.encode(), why.as_bytes());
     }
@@ -540,6 +568,19 @@ mod tests {
         let (reply, _) = server.accept_hello(false).expect("encrypted");
         let welcome = reply.iter().map(|byte| caller.receive(&[*byte]).expect("valid")).last();
         assert_eq!(welcome, Some(Some(HelloReply { cluster: ClusterId(7), skips_tls: false })));
+    }
+
+    #[test]
+    fn the_first_message_tells_a_server_from_a_client() {
+        let at = SocketAddr::from(([127, 0, 0, 1], 1));
+        for (role, is_server) in [(CallerRole::Client, false), (CallerRole::Data, true)] {
+            let identity = CallerIdentity::new(key(1), role);
+            let mut caller = ClientHandshake::new(&identity, at, at).expect("begun");
+            let (mut server, first) = (pair(1).1, caller.take_outgoing_bytes());
+            assert_eq!(server.claims_to_be_server(&first), is_server);
+            server.receive(&first).expect("TLS");
+            assert_eq!(server.claims_to_be_server(b"later bytes"), is_server);
+        }
     }
 
     #[test]

@@ -11,12 +11,14 @@
 //!
 //! 1. `shards.rs` selects the metadata shard, and `meta.rs` finds its leader and retries.
 //! 2. `connection.rs` connects: `socket.rs` runs the [`handshake`] over [`tls`], with a secret from
-//!    `credential.rs`.
+//!    `credential.rs`. At a busy server the handshake waits in `handshake_queue.rs`.
 //! 3. `writer.rs` sends the request as a frame (`frame.rs`). The request's timeout excludes time in
 //!    which this process is stalled ([`awake`]).
 //! 4. [`server`] reads the frame, and `keepalive.rs` sends keepalives if that takes long.
 //!    `users.rs` limits the resources of each user, and the server's handler makes the reply.
 //! 5. `connection.rs` matches the reply to its call by the request id.
+//!
+//! [`limits`] raises the operating system's limits on sockets.
 //!
 //! What the calls mean, and how access grants, cluster maps and sessions are used, is in
 //! ebb-client.
@@ -28,7 +30,9 @@ mod credential;
 mod error;
 mod frame;
 pub mod handshake;
+mod handshake_queue;
 mod keepalive;
+pub mod limits;
 mod log_limiter;
 mod meta;
 pub mod server;
@@ -43,6 +47,7 @@ pub use credential::Credential;
 pub use error::RpcError;
 pub use frame::Frame;
 pub use handshake::CallerIdentity;
+pub use handshake_queue::HandshakeQueue;
 pub use log_limiter::LogLimiter;
 pub use meta::LeaderClient;
 pub use shards::MetaClient;

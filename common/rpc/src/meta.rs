@@ -4,6 +4,9 @@
 //! Every metadata request can be repeated safely: changes have a session and a sequence number, the
 //! others are idempotent. So after a broken connection, a timeout or a leader change the client
 //! tries again, with growing pauses, until the caller's timeout.
+//!
+//! Thousands of clients lose their leader at the same moment. So their pauses are random, and a
+//! client keeps its connections to followers while it looks for the new leader (R184).
 
 use crate::awake::Instant;
 use crate::connection::{Connection, WeakConnection};
@@ -13,8 +16,10 @@ use crate::frame::Frame;
 use crate::handshake::CallerIdentity;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::ReplyStatus;
-use ebb_metaplane_protocol::{AdminCall, Request, Response};
+use ebb_dataplane_protocol::auth::CallerRole;
+use ebb_metaplane_protocol::{AdminCall, Request, Response, SessionCall};
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
 use std::pin::Pin;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -36,6 +41,9 @@ const FAILOVER_PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// the Raft voters' addresses. This rate is enough to learn of new voters before the old voters are
 /// gone.
 const IDLE_PING_INTERVAL_MULTIPLIER: u32 = 10;
+/// A client without calls closes its connection only when this many pings in a row have timed out.
+/// If all idle clients left a slow server at once, their return would make it slower still.
+const IDLE_PING_TIMEOUTS_MAX: u32 = 4;
 /// Maximum number of metadata server addresses that a client remembers (I9).
 const KNOWN_ADDRESSES_MAX: usize = 64;
 /// Maximum number of redirects to another leader that a call follows without a pause.
@@ -43,6 +51,8 @@ const IMMEDIATE_REDIRECTS_MAX: u32 = 2;
 /// First pause between attempts. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
+/// The pause between attempts of a call that only renews a session. No program waits for it.
+const SESSION_RENEWAL_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A client that finds and calls the leader of one metadata shard's Raft group. The
 /// `connection_index` of its [`CallerIdentity`] is the number of that shard. Clones are cheap, and
@@ -115,6 +125,32 @@ struct KnownServers {
     membership_log_index: u64,
     /// Index of the address to try next.
     next_address_index: usize,
+    /// Open connections to voters that have said that they don't lead, at most one for each. They
+    /// are closed when a leader replies.
+    follower_connections: Vec<Connection>,
+    /// Whether a leader has ever replied to this client.
+    has_reached_leader: bool,
+}
+
+impl KnownServers {
+    /// Keeps a connection to a server that doesn't lead, to ask that server again later. Only a
+    /// voter's own address is kept: another name may lead to a different server each time.
+    fn keep_follower_connection(&mut self, connection: Connection) {
+        let voters = &self.voter_addresses;
+        self.follower_connections.retain(|kept| kept.address() != connection.address());
+        self.follower_connections.push(connection);
+        self.follower_connections.retain(|kept| voters.iter().any(|a| a == kept.address()));
+    }
+
+    fn take_follower_connection(&mut self, address: &str) -> Option<Connection> {
+        let index = self.follower_connections.iter().position(|kept| kept.address() == address)?;
+        Some(self.follower_connections.swap_remove(index)).filter(|kept| !kept.is_closed())
+    }
+}
+
+/// Returns a random time between half and one and a half times `pause`.
+fn with_jitter(pause: Duration) -> Duration {
+    pause / 2 + pause * (RandomState::new().hash_one(0u8) % 1024) as u32 / 1024
 }
 
 impl LeaderClientState {
@@ -122,10 +158,14 @@ impl LeaderClientState {
         self.known_servers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the Raft log index of the last membership change that a reply reported. A newer
-    /// index than the known index triggers a ping, which fetches the voters' addresses.
-    fn record_membership_log_index(&self, membership: u64) {
-        if membership > self.lock_known_servers().membership_log_index {
+    /// Records a reply of the leader. `membership` is the Raft log index of the last membership
+    /// change. A newer index than the known one triggers a ping, which fetches the voters'
+    /// addresses.
+    fn record_reply_of_leader(&self, membership: u64) {
+        let mut known = self.lock_known_servers();
+        known.has_reached_leader = true;
+        known.follower_connections.clear();
+        if membership > known.membership_log_index {
             self.membership_changed.notify_one();
         }
     }
@@ -167,6 +207,8 @@ impl LeaderClient {
             voter_addresses,
             membership_log_index: 0,
             next_address_index: 0,
+            follower_connections: Vec::new(),
+            has_reached_leader: false,
         };
         let (current_connection, known) = (Mutex::default(), std::sync::Mutex::new(known));
         let membership_changed = Arc::default();
@@ -208,7 +250,8 @@ impl LeaderClient {
 
     /// Sends a request to the leader, with retries for at most `timeout`, and returns the reply. A
     /// wrong cluster key fails the call at once. A wire version mismatch fails the call as soon as
-    /// all known servers were tried without finding a compatible server.
+    /// all known servers were tried without finding a compatible server. A server that is full
+    /// fails the calls of a new client at once; a client that was served before keeps trying.
     #[boxed]
     pub async fn call(&self, request: &Request, timeout: Duration) -> Result<Response, RpcError> {
         self.call_and_detect_lost_reply(request, timeout).await.map(|(response, _)| response)
@@ -230,6 +273,11 @@ impl LeaderClient {
             let error = match self.attempt_call(request, deadline, &mut has_lost_reply).await {
                 Ok(response) => return Ok((response, has_lost_reply)),
                 Err(e @ (RpcError::WrongKey { .. } | RpcError::Malformed(_))) => return Err(e),
+                Err(e @ RpcError::Full(_))
+                    if !has_lost_reply && !self.inner.lock_known_servers().has_reached_leader =>
+                {
+                    return Err(e);
+                }
                 Err(e) => e,
             };
             if let Some(other_version) =
@@ -266,15 +314,32 @@ impl LeaderClient {
                 continue;
             }
             redirect_count = 0;
+            let longest = backoff.max(deadline.time_remaining() / 2);
+            let pause = self.pause_before_retry(request, backoff).min(longest);
             if Instant::now() + backoff >= deadline {
+                if matches!(error, RpcError::Full(_)) {
+                    return Err(error);
+                }
                 return Err(RpcError::NoLeader {
                     addresses: self.known_addresses().join(","),
                     ms: timeout.as_millis() as u64,
                     last: error.to_string(),
                 });
             }
-            tokio::time::sleep(backoff).await;
+            tokio::time::sleep(pause).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+
+    /// Returns the pause before the next attempt of `request`. Servers are few and in a hurry, so
+    /// only clients' pauses are random.
+    fn pause_before_retry(&self, request: &Request, backoff: Duration) -> Duration {
+        match request {
+            _ if self.inner.identity.role != CallerRole::Client => backoff,
+            Request::Session(SessionCall::Watch(_, watch)) if watch.watch_call_number == 0 => {
+                with_jitter(SESSION_RENEWAL_BACKOFF)
+            }
+            _ => with_jitter(backoff),
         }
     }
 
@@ -287,6 +352,7 @@ impl LeaderClient {
             .is_none_or(|last| last.token() != last.with_token_reloaded_from_file().token())
         {
             current.leader_hint = current.connection.take().map(|c| c.address().to_owned());
+            self.inner.lock_known_servers().follower_connections.clear();
         }
     }
 
@@ -308,7 +374,7 @@ impl LeaderClient {
         };
         let result = connection.call_and_get_membership_log_index(request, timeout).await;
         if let Ok((_, membership)) = &result {
-            self.inner.record_membership_log_index(*membership);
+            self.inner.record_reply_of_leader(*membership);
         }
         let result = result.map(|(response, _)| response);
         let refused = |e: &RpcError| matches!(e, RpcError::Status { status, .. } if *status != ReplyStatus::Superseded);
@@ -316,8 +382,13 @@ impl LeaderClient {
         match &result {
             Err(RpcError::Status { status, message, .. }) if is_redirect(*status) => {
                 let mut current = self.inner.current_connection.lock().await;
-                current.connection = None;
-                current.leader_hint = (!message.is_empty()).then(|| message.clone());
+                // Another call may have got the same reply earlier, and have moved on already.
+                if current.connection.as_ref().is_none_or(|c| c.address() == connection.address()) {
+                    if let Some(follower) = current.connection.take() {
+                        self.inner.lock_known_servers().keep_follower_connection(follower);
+                    }
+                    current.leader_hint = (!message.is_empty()).then(|| message.clone());
+                }
                 if message.is_empty() {
                     // The server doesn't know the leader, so fetch the voters' addresses again.
                     self.inner.membership_changed.notify_one();
@@ -357,6 +428,11 @@ impl LeaderClient {
             });
             (address.unwrap_or_default(), known.addresses.len() <= 1)
         };
+        let kept = self.inner.lock_known_servers().take_follower_connection(&address);
+        if let Some(kept) = kept {
+            current.connection = Some(kept.clone());
+            return Ok(kept);
+        }
         let limit = if alone { CONNECT_TIMEOUT } else { FAILOVER_CONNECT_TIMEOUT };
         let left = deadline.time_remaining().max(BACKOFF_MIN);
         let last = current.credential.as_ref().unwrap_or(&self.inner.identity.credential);
@@ -412,7 +488,9 @@ async fn ping_and_track_voters(
     connection: WeakConnection,
     membership_changed: Arc<Notify>,
 ) {
-    for turn in 0u32.. {
+    let is_client = inner.upgrade().is_some_and(|i| i.identity.role == CallerRole::Client);
+    let (mut received_bytes, mut intervals_without_ping, mut ping_timeouts) = (0, 0, 0);
+    loop {
         let changed_now =
             tokio::time::timeout(PING_INTERVAL, membership_changed.notified()).await.is_ok();
         let Some(connection) = connection.upgrade().filter(|c| !c.is_closed()) else {
@@ -425,23 +503,40 @@ async fn ping_and_track_voters(
             }
             return;
         };
-        if !changed_now
-            && !connection.has_calls_in_flight()
-            && turn % IDLE_PING_INTERVAL_MULTIPLIER != 0
-        {
+        // Any reply shows that the server is alive, and tells of a change of the voters. Clients
+        // are many, so they ping only a silent server. Servers can't spare that half second.
+        let before = std::mem::replace(&mut received_bytes, connection.received_bytes());
+        let is_heard = is_client && received_bytes != before;
+        intervals_without_ping = if is_heard { 0 } else { intervals_without_ping + 1 };
+        let is_due = intervals_without_ping >= IDLE_PING_INTERVAL_MULTIPLIER
+            || !is_heard && connection.has_calls_in_flight();
+        if !changed_now && !is_due {
             continue;
         }
+        intervals_without_ping = 0;
         let Some(alone) = inner.upgrade().map(|i| i.lock_known_servers().addresses.len() <= 1)
         else {
             return;
         };
         let limit = if alone { PING_TIMEOUT } else { FAILOVER_PING_TIMEOUT };
-        match connection.ping(limit).await {
+        let pinged = connection.ping(limit).await;
+        received_bytes = connection.received_bytes();
+        ping_timeouts = if pinged.is_ok() { 0 } else { ping_timeouts + 1 };
+        match pinged {
             Ok(Some(ping_reply)) => {
                 let Some(inner) = inner.upgrade() else { return };
                 inner.update_voters_from_ping(&ping_reply);
             }
             Ok(None) => {}
+            Err(RpcError::Timeout { .. })
+                if is_client
+                    && !alone
+                    && !changed_now
+                    && !connection.has_calls_in_flight()
+                    && ping_timeouts < IDLE_PING_TIMEOUTS_MAX =>
+            {
+                intervals_without_ping = IDLE_PING_INTERVAL_MULTIPLIER;
+            }
             Err(error) => {
                 tracing::debug!(%error, "a metadata server does not reply to pings");
                 connection.close();
@@ -456,6 +551,16 @@ async fn ping_and_track_voters(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pauses_spread_evenly_around_their_mean() {
+        let mut counts_by_tenth = [0; 10];
+        for _ in 0..10_000 {
+            let ms = with_jitter(Duration::from_secs(1)).as_millis() as usize;
+            counts_by_tenth[(ms - 500) / 100] += 1;
+        }
+        assert!(counts_by_tenth.iter().all(|count| *count > 500), "{counts_by_tenth:?}");
+    }
 
     #[test]
     fn another_version_fails_a_call_only_if_no_server_of_this_version_replies() {

@@ -5,17 +5,17 @@
 //!
 //! If the limit of connections is reached, a new connection replaces the oldest unauthenticated
 //! connection (R83). Some connections are reserved for servers and operators, so that clients can't
-//! take them all (R150).
+//! take them all (R150). A client for which there is no room is told so in the handshake (R181).
 //!
 //! Requests of one connection run concurrently up to a limit. Above that limit the server stops
 //! reading from the connection, which slows the sender.
 
 use crate::frame::{Frame, SERVER_READ_BUFFER_BYTES, TOKEN_USER_FRAME_TRANSFER_TIMEOUT};
-use crate::handshake::ListenerAuth;
+use crate::handshake::{HandshakeError, ListenerAuth};
 use crate::keepalive::KeepaliveSender;
 use crate::log_limiter::LogLimiter;
-use crate::socket::Socket;
-use crate::users::UserLimiters;
+use crate::socket::{HandshakeTurns, ReadHalf, Socket, WriteHalf};
+use crate::users::{ConnectionRefToUserLimiter, UserLimiters};
 use crate::writer::FrameWriter;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::{AuthProof, CallerRole, ClusterKey, HelloRequest};
@@ -28,16 +28,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of connections to the metadata server, so that its memory is bounded (I9). If
-/// that many connections are authenticated, a further connection is closed at once.
-const CONNECTIONS_MAX: usize = 5120;
-/// Maximum number of connections from clients. The rest of [`CONNECTIONS_MAX`] is reserved for
-/// servers, operators' commands and handshakes.
-const CLIENT_CONNECTIONS_MAX: usize = 4096;
+/// Number of connections that clients can't take: they are for servers, operators' commands and
+/// handshakes (R150). If all connections are authenticated, a further one is closed at once.
+pub const RESERVED_CONNECTIONS: usize = 1024;
+/// A client's connection is closed if no byte arrives during one whole interval of this length. A
+/// live client pings every few seconds, so this one hangs, or its machine is gone (R182).
+const SILENT_CLIENT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of requests in progress per connection.
 const REQUESTS_PER_CONNECTION_MAX: usize = 256;
 /// Timeout of the handshake.
@@ -90,6 +90,11 @@ pub trait RpcRequestHandler: Send + Sync + 'static {
     fn is_token_valid(&self, _claims: &Claims) -> bool {
         false
     }
+
+    /// Maximum number of clients' connections. The listener asks once, at its start.
+    fn client_connections_max(&self) -> usize {
+        RESERVED_CONNECTIONS
+    }
 }
 
 /// Serves a port until `shutdown` is cancelled. Then all connections are closed.
@@ -103,10 +108,23 @@ pub async fn serve<H: RpcRequestHandler>(
     shutdown: CancellationToken,
 ) {
     let listener_auth = ListenerAuth::new(key, cluster).with_user_tokens();
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let client_permits = Arc::new(Semaphore::new(CLIENT_CONNECTIONS_MAX));
-    let unauthenticated = Arc::new(UnauthenticatedTasksByConnection::default());
-    let users = Arc::new(UserLimiters::default());
+    crate::limits::maximize_backlog(&listener);
+    let client_connections_max = handler.client_connections_max();
+    let slots = Arc::new(Semaphore::new(client_connections_max + RESERVED_CONNECTIONS));
+    let context = Arc::new(ConnectionContext {
+        body_bytes_max,
+        handler,
+        listener_auth,
+        server_counters: Arc::clone(&counters),
+        handshake_turns: Arc::default(),
+        unauthenticated_connection_tasks: Mutex::default(),
+        user_limiters: UserLimiters::default(),
+        client_connections_max,
+        client_connection_permits: Semaphore::new(client_connections_max),
+    });
+    let turns = Arc::clone(&context.handshake_turns).run();
+    tokio::spawn(shutdown.clone().run_until_cancelled_owned(turns));
+    let unauthenticated = &context.unauthenticated_connection_tasks;
     let mut connection = 0u64;
     loop {
         let accepted = tokio::select! {
@@ -133,24 +151,12 @@ pub async fn serve<H: RpcRequestHandler>(
         // connection was just aborted, and its slot is about to be released.
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
         connection += 1;
-        let (listener_auth, handler, counters) =
-            (listener_auth.clone(), Arc::clone(&handler), Arc::clone(&counters));
-        let stop = shutdown.child_token();
-        let (others, users, client_permits) =
-            (Arc::clone(&unauthenticated), Arc::clone(&users), Arc::clone(&client_permits));
+        let (context, stop) = (Arc::clone(&context), shutdown.child_token());
         let serving = async move {
             let _slot = slot;
-            let serving = ConnectionContext {
-                body_bytes_max,
-                handler,
-                server_counters: counters,
-                unauthenticated_connection_tasks: others,
-                user_limiters: users,
-                client_connection_permits: client_permits,
-            };
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = serving.serve_connection(stream, address, connection, &listener_auth) => {}
+                () = context.serve_connection(stream, address, connection) => {}
             }
         };
         // The task is spawned under the lock, so that it is in the table of unauthenticated
@@ -160,13 +166,38 @@ pub async fn serve<H: RpcRequestHandler>(
     }
 }
 
+/// What all connections of a listener share.
 struct ConnectionContext<H> {
     body_bytes_max: u32,
     handler: Arc<H>,
+    listener_auth: ListenerAuth,
     server_counters: Arc<RpcServerCounters>,
-    unauthenticated_connection_tasks: Arc<UnauthenticatedTasksByConnection>,
-    user_limiters: Arc<UserLimiters>,
-    client_connection_permits: Arc<Semaphore>,
+    handshake_turns: Arc<HandshakeTurns>,
+    unauthenticated_connection_tasks: UnauthenticatedTasksByConnection,
+    user_limiters: UserLimiters,
+    client_connections_max: usize,
+    client_connection_permits: Semaphore,
+}
+
+/// An authenticated caller, with its share of the listener's limits.
+struct AdmittedCaller<'c> {
+    peer: Peer,
+    /// `false` for a token that has expired or was revoked.
+    is_valid: bool,
+    user: Option<ConnectionRefToUserLimiter>,
+    _client_permit: Option<SemaphorePermit<'c>>,
+}
+
+/// Returns when `received_bytes` hasn't grown for [`SILENT_CLIENT_TIMEOUT`].
+async fn wait_for_silence(received_bytes: &AtomicU64) {
+    loop {
+        let before = received_bytes.load(Ordering::Relaxed);
+        let never = std::future::pending::<()>();
+        let _ = crate::awake::timeout_excluding_stalls(SILENT_CLIENT_TIMEOUT, never).await;
+        if received_bytes.load(Ordering::Relaxed) == before {
+            return;
+        }
+    }
 }
 
 impl<H: RpcRequestHandler> ConnectionContext<H> {
@@ -179,24 +210,14 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
         }
     }
 
-    async fn serve_connection(
-        self,
-        stream: TcpStream,
+    /// Takes an authenticated caller's share of the limits of connections. The error says which
+    /// limit is reached, and what to do.
+    fn admit(
+        &self,
+        hello: HelloRequest,
         address: SocketAddr,
-        connection: u64,
-        listener_auth: &ListenerAuth,
-    ) {
-        let _ = stream.set_nodelay(true);
-        let proving = Socket::accept(stream, listener_auth);
-        let proved = crate::awake::timeout_excluding_stalls(HANDSHAKE_TIMEOUT, proving).await;
-        let unauthenticated =
-            || self.unauthenticated_connection_tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        let own_task = unauthenticated().remove(&connection);
-        let (socket, hello) = match proved {
-            Ok(Ok(proved)) => proved,
-            Ok(Err(reason)) => return self.record_refused_handshake(address, &reason.to_string()),
-            Err(_) => return self.record_refused_handshake(address, "the handshake timed out"),
-        };
+        connection_id: u64,
+    ) -> Result<AdmittedCaller<'_>, String> {
         let token_claims_and_hash = match &hello.auth_proof {
             AuthProof::Key(_) => None,
             AuthProof::Token(text, _) if let Ok(claims) = Claims::parse(text) => {
@@ -205,49 +226,63 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
             }
             // Unreachable, because the handshake has refused both cases: a token with malformed
             // claims, and a `Pass`, which is a credential that only data nodes accept.
-            AuthProof::Token(..) | AuthProof::Pass(..) => return,
+            AuthProof::Token(..) | AuthProof::Pass(..) => return Err("a wrong credential".into()),
         };
-        let mut user = None;
-        let is_valid = token_claims_and_hash
-            .as_deref()
-            .is_none_or(|(claims, _)| self.handler.is_token_valid(claims));
-        if let Some((claims, _)) = token_claims_and_hash.as_deref() {
-            // Apply the per-user connection limit. All connections with invalid tokens count as one
-            // user. When the server reaches its total connection limit, it closes connections with
-            // invalid tokens first, like unauthenticated connections.
-            user = match is_valid {
-                true => {
-                    let used =
-                        CLIENT_CONNECTIONS_MAX - self.client_connection_permits.available_permits();
-                    self.user_limiters.try_admit_connection(
-                        &claims.user,
-                        CLIENT_CONNECTIONS_MAX,
-                        used,
-                    )
-                }
-                false => self.user_limiters.try_admit_connection(
-                    "",
-                    CLIENT_CONNECTIONS_MAX,
-                    CLIENT_CONNECTIONS_MAX,
-                ),
-            };
-            if user.is_none() {
-                return self.record_refused_handshake(address, "its user has too many connections");
+        let claims = token_claims_and_hash.as_deref().map(|(claims, _)| claims);
+        let is_valid = claims.is_none_or(|claims| self.handler.is_token_valid(claims));
+        let (most, permits) = (self.client_connections_max, &self.client_connection_permits);
+        let full = |what: &str| {
+            format!("{what}: end some clients, or raise the metadata servers' `clients_max`")
+        };
+        // Apply the per-user connection limit. All connections with invalid tokens count as one
+        // user.
+        let user = match claims {
+            None => None,
+            Some(claims) if is_valid => Some(
+                self.user_limiters
+                    .try_admit_connection(&claims.user, most, most - permits.available_permits())
+                    .ok_or_else(|| full("this user has too many connections"))?,
+            ),
+            Some(_) => {
+                Some(self.user_limiters.try_admit_connection("", most, most).ok_or(
+                    "the token is no longer valid, and too many such tokens are connected",
+                )?)
             }
-            unauthenticated().extend(own_task.filter(|_| !is_valid).map(|task| (connection, task)));
-        }
-        let client = (is_valid && hello.caller_role == CallerRole::Client)
-            .then(|| self.client_connection_permits.try_acquire());
-        if matches!(client, Some(Err(_))) {
-            self.server_counters.connections_over_limit.fetch_add(1, Ordering::Relaxed);
-            return self.record_refused_handshake(address, "there are too many clients");
-        }
-        let peer = Peer {
-            hello: Arc::new(hello),
-            token_claims_and_hash,
-            address,
-            connection_id: connection,
         };
+        let _client_permit = (is_valid && hello.caller_role == CallerRole::Client)
+            .then(|| permits.try_acquire())
+            .transpose()
+            .map_err(|_| full(&format!("all {most} connections for clients are in use")))?;
+        let peer = Peer { hello: Arc::new(hello), token_claims_and_hash, address, connection_id };
+        Ok(AdmittedCaller { peer, is_valid, user, _client_permit })
+    }
+
+    async fn serve_connection(&self, stream: TcpStream, address: SocketAddr, connection: u64) {
+        let _ = stream.set_nodelay(true);
+        let admit = |hello| self.admit(hello, address, connection);
+        // The handshake's state is boxed, so that an idle connection doesn't keep its memory.
+        let proving =
+            Box::pin(Socket::accept(stream, &self.listener_auth, &self.handshake_turns, admit));
+        let proved = crate::awake::timeout_excluding_stalls(HANDSHAKE_TIMEOUT, proving).await;
+        let unauthenticated =
+            || self.unauthenticated_connection_tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let own_task = unauthenticated().remove(&connection);
+        let (socket, AdmittedCaller { peer, is_valid, user, _client_permit }) = match proved {
+            Ok(Ok(proved)) => proved,
+            Ok(Err(reason)) => {
+                if matches!(reason, HandshakeError::Full(_)) {
+                    self.server_counters.connections_over_limit.fetch_add(1, Ordering::Relaxed);
+                }
+                return self.record_refused_handshake(address, &reason.to_string());
+            }
+            Err(_) => return self.record_refused_handshake(address, "the handshake timed out"),
+        };
+        // When the server reaches its total connection limit, it closes connections with invalid
+        // tokens first, like unauthenticated connections.
+        unauthenticated().extend(own_task.filter(|_| !is_valid).map(|task| (connection, task)));
+        let (read, write) = socket.split(SERVER_READ_BUFFER_BYTES);
+        let received_bytes = Arc::clone(&read.received_bytes);
+        let is_client = peer.hello.caller_role == CallerRole::Client;
         let until_dead = async {
             let Some((claims, _)) = peer.token_claims_and_hash.as_deref() else {
                 return std::future::pending().await;
@@ -259,20 +294,21 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
         };
         tokio::select! {
             biased;
-            () = self.serve_requests(socket, &peer, user) => {}
+            () = self.serve_requests(read, write, &peer, user) => {}
             () = until_dead => {}
+            () = wait_for_silence(&received_bytes), if is_client => {}
         }
         unauthenticated().remove(&connection);
     }
 
     async fn serve_requests(
         &self,
-        socket: Socket,
+        mut read: ReadHalf,
+        write: WriteHalf,
         peer: &Peer,
-        user: Option<crate::users::ConnectionRefToUserLimiter>,
+        user: Option<ConnectionRefToUserLimiter>,
     ) {
         let address = peer.address;
-        let (mut read, write) = socket.split(SERVER_READ_BUFFER_BYTES);
         // Cancelling `ended` on return closes the connection, even if handlers of its requests are
         // still running.
         let ended = CancellationToken::new();

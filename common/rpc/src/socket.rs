@@ -7,6 +7,7 @@
 use crate::handshake::{
     CallerIdentity, ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, ListenerAuth,
 };
+use crate::handshake_queue::HandshakeQueue;
 use crate::tls::{ENCRYPT_BATCH_BYTES, Tls};
 use bytes::{Buf, Bytes};
 use ebb_dataplane_protocol::ClusterId;
@@ -20,6 +21,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::sync::{Notify, oneshot};
 
 /// Maximum number of buffers in one vectored write, or in one batch that TLS encrypts.
 const BUFFERS_PER_WRITE_MAX: usize = 128;
@@ -28,6 +30,45 @@ const BUFFERS_PER_WRITE_MAX: usize = 128;
 pub(crate) struct Socket {
     stream: TcpStream,
     tls: Option<Tls>,
+}
+
+/// Lets each thread of a server do one step of a handshake between two rounds of its other tasks.
+/// So a crowd of new connections doesn't delay Raft's messages and heartbeats (R183).
+#[derive(Default)]
+pub(crate) struct HandshakeTurns {
+    queue: Mutex<HandshakeQueue<oneshot::Sender<()>>>,
+    queued: Notify,
+}
+
+impl HandshakeTurns {
+    fn lock_queue(&self) -> MutexGuard<'_, HandshakeQueue<oneshot::Sender<()>>> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for a handshake's turn. Fails if the queue has dropped the handshake for newer ones.
+    async fn wait_for_turn(&self, is_server: bool) -> Result<(), HandshakeError> {
+        let (sender, turn) = oneshot::channel();
+        self.lock_queue().push(sender, is_server);
+        self.queued.notify_one();
+        turn.await.map_err(|_| HandshakeError::Refused("too many handshakes wait".into()))
+    }
+
+    /// Gives out the turns. Never returns.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let threads = tokio::runtime::Handle::current().metrics().num_workers();
+        loop {
+            self.queued.notified().await;
+            while self.start_handshakes(threads) > 0 {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    /// Gives at most `count` handshakes their turn, and returns how many got one.
+    fn start_handshakes(&self, count: usize) -> usize {
+        let mut queue = self.lock_queue();
+        std::iter::from_fn(|| queue.pop()).filter_map(|turn| turn.send(()).ok()).take(count).count()
+    }
 }
 
 /// Sends `output`, and returns the next received bytes of the handshake. The result is empty if the
@@ -69,22 +110,35 @@ impl Socket {
         }
     }
 
-    /// Runs the server's side of the handshake, and returns once the caller is authenticated. The
-    /// connection stays encrypted.
-    pub(crate) async fn accept(
+    /// Runs the server's side of the handshake, and returns once the caller is authenticated and
+    /// admitted. The connection stays encrypted.
+    ///
+    /// `admit` takes the caller's share of the server's limits. Its error says which limit is
+    /// reached, and is sent to the caller.
+    pub(crate) async fn accept<T>(
         mut stream: TcpStream,
         listener_auth: &ListenerAuth,
-    ) -> Result<(Self, HelloRequest), HandshakeError> {
+        turns: &HandshakeTurns,
+        admit: impl FnOnce(HelloRequest) -> Result<T, String>,
+    ) -> Result<(Self, T), HandshakeError> {
         let mut handshake = listener_auth.begin_handshake()?;
         loop {
             let input = send_then_receive(&mut stream, &handshake.take_outgoing_bytes()).await;
+            turns.wait_for_turn(handshake.claims_to_be_server(&input)).await?;
             match handshake.receive(&input) {
                 Ok(None) => {}
-                Ok(Some(hello)) => {
-                    let (reply, tls) = handshake.accept_hello(false)?;
-                    stream.write_all(&reply).await.map_err(|_| HandshakeError::Closed)?;
-                    return Ok((Self { stream, tls }, hello));
-                }
+                Ok(Some(hello)) => match admit(hello) {
+                    Ok(admitted) => {
+                        let (reply, tls) = handshake.accept_hello(false)?;
+                        stream.write_all(&reply).await.map_err(|_| HandshakeError::Closed)?;
+                        return Ok((Self { stream, tls }, admitted));
+                    }
+                    Err(why) => {
+                        handshake.refuse_hello_as_full(&why);
+                        let _ = stream.write_all(&handshake.take_outgoing_bytes()).await;
+                        return Err(HandshakeError::Full(why));
+                    }
+                },
                 Err(e) => {
                     let _ = stream.write_all(&handshake.take_outgoing_bytes()).await;
                     return Err(e);

@@ -32,6 +32,10 @@ const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x
 /// What precedes the 32 bytes of a public Ed25519 key (RFC 8410, section 4).
 const SPKI_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 
+/// The TLS server name that every caller except a client sends. It travels unencrypted in the first
+/// message, so a port can tell servers from clients before it does any cryptography (R183).
+pub(crate) const NAME_SENT_BY_SERVERS: &str = "from-server.ebb.invalid";
+
 /// Returns the cryptographic algorithms for TLS. Both ends are ebb, so one cipher suite and one key
 /// exchange are enough.
 fn crypto_provider() -> Arc<CryptoProvider> {
@@ -172,10 +176,16 @@ impl Tls {
     }
 
     /// Creates the client end of a TLS connection, which accepts only a server with this public
-    /// key.
-    pub(crate) fn new_client(server_public_key: [u8; 32]) -> Result<Self, TlsError> {
+    /// key. `is_server` says whether the caller is itself one of the cluster's servers.
+    pub(crate) fn new_client(
+        server_public_key: [u8; 32],
+        is_server: bool,
+    ) -> Result<Self, TlsError> {
         // rustls needs a server name. If that is an IP address, it is not sent to the server.
-        let name = ServerName::from(Ipv4Addr::UNSPECIFIED);
+        let name = match is_server {
+            true => ServerName::try_from(NAME_SENT_BY_SERVERS).expect("it is a valid host name"),
+            false => ServerName::from(Ipv4Addr::UNSPECIFIED),
+        };
         Ok(Self::new(
             ClientConnection::new(client_config_for_server_key(server_public_key)?, name)?.into(),
         ))
@@ -267,7 +277,7 @@ mod tests {
     #[test]
     fn a_connection_outlives_changes_of_its_keys() {
         let key = ClusterKey::new([1; 32]);
-        let mut a = Tls::new_client(public_key(&key)).expect("begun");
+        let mut a = Tls::new_client(public_key(&key), false).expect("begun");
         let mut b = Tls::new_server(&server_config(&key)).expect("begun");
         while a.is_handshaking() || b.is_handshaking() {
             pass(&mut a, &mut b, b"");

@@ -14,6 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 const SECOND: Duration = Duration::from_secs(10);
+const CLIENT_CONNECTIONS_MAX: usize = 400;
 
 /// Echoes body and payload. A request with the body "hang" never gets a reply, and one with
 /// "work" keeps its thread for a millisecond.
@@ -31,6 +32,10 @@ impl RpcRequestHandler for Echo {
 
     fn is_token_valid(&self, _: &Claims) -> bool {
         true
+    }
+
+    fn client_connections_max(&self) -> usize {
+        CLIENT_CONNECTIONS_MAX
     }
 }
 
@@ -270,4 +275,24 @@ async fn a_ping_behind_large_frames_fails_only_if_no_byte_arrives() {
     cut.cancel();
     let ping = c.ping(Duration::from_millis(100)).await;
     assert!(matches!(ping, Err(RpcError::Timeout { .. })), "{:?}", ping.map(drop));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_beyond_the_limit_is_told_at_once_and_servers_still_connect() {
+    ebb_rpc::limits::raise_open_files_limit();
+    let port = port([1; 32], 7).await;
+    let connect = async |identity| Connection::connect(&port.address, &identity, 6 * SECOND).await;
+    let mut held = Vec::new();
+    for _ in 0..CLIENT_CONNECTIONS_MAX {
+        held.push(connect(me([1; 32])).await.expect("there is room"));
+    }
+    let client = ebb_rpc::MetaClient::new(vec![port.address.clone()], me([1; 32]));
+    let status = ebb_metaplane_protocol::Request::Admin(ebb_metaplane_protocol::AdminCall::Status);
+    let refused = client.call(&status, 6 * SECOND).await;
+    assert!(matches!(&refused, Err(RpcError::Full(why)) if why.contains("`clients_max`")));
+    let accepted = port.counters.accepted_connections.load(Ordering::Relaxed);
+    assert_eq!(accepted, CLIENT_CONNECTIONS_MAX as u64 + 1, "it made one attempt");
+    for role in [CallerRole::Data, CallerRole::Meta, CallerRole::Controller] {
+        connect(CallerIdentity { role, ..me([1; 32]) }).await.expect("a server has room");
+    }
 }

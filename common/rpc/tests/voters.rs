@@ -157,3 +157,47 @@ async fn old_lists_of_voters_are_not_believed() {
     call(&client).await;
     assert_eq!(client.known_addresses(), both);
 }
+
+/// One of several voters that elect a leader only after clients have asked them often.
+struct Candidate {
+    addresses: String,
+    refusals_left: Arc<Mutex<u32>>,
+}
+
+impl RpcRequestHandler for Candidate {
+    async fn handle(&self, _peer: Peer, frame: Frame) -> Frame {
+        let mut refusals_left = self.refusals_left.lock().expect("whole");
+        let body = match frame.header.opcode {
+            Opcode::Ping => Bytes::from(self.addresses.clone()),
+            _ if *refusals_left > 0 => {
+                *refusals_left -= 1;
+                return Frame::refusal(&frame.header, ReplyStatus::NotLeader, "");
+            }
+            _ => codec::encode(&Response::Session(Ok(SessionReply::Done))).into(),
+        };
+        Frame::new(frame.header.reply(ReplyStatus::Ok), body, Bytes::new())
+    }
+}
+
+#[tokio::test]
+async fn during_an_election_a_client_makes_one_handshake_with_each_voter() {
+    let mut listeners = Vec::new();
+    for _ in 0..2 {
+        listeners.push(TcpListener::bind("127.0.0.1:0").await.expect("bind"));
+    }
+    let all = Vec::from_iter(listeners.iter().map(|l| l.local_addr().expect("bound").to_string()));
+    let (refusals_left, counters) = (Arc::new(Mutex::new(0)), Arc::<RpcServerCounters>::default());
+    for listener in listeners {
+        let voter = Candidate { addresses: all.join(","), refusals_left: refusals_left.clone() };
+        let (key, counters, stop) = (ClusterKey::new(KEY), counters.clone(), Default::default());
+        tokio::spawn(serve(listener, key, ClusterId(7), 1024, Arc::new(voter), counters, stop));
+    }
+    let identity = CallerIdentity::new(ClusterKey::new(KEY), CallerRole::Client);
+    let client = MetaClient::new(all[..1].to_vec(), identity);
+    call(&client).await;
+    knows(&client, &all[1]).await;
+    *refusals_left.lock().expect("whole") = 8;
+    let request = Request::Session(SessionCall::Close(SessionId(1)));
+    client.call(&request, TIMEOUT).await.expect("a leader replies");
+    assert_eq!(counters.accepted_connections.load(std::sync::atomic::Ordering::Relaxed), 2);
+}

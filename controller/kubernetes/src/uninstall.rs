@@ -57,8 +57,10 @@ async fn shut_down_cluster(meta: &MetaClient, timeout_s: u64) -> Result<()> {
         let status = fetch_cluster_status_with_timeout(meta, Duration::from_secs(timeout_s)).await;
         let status =
             status.map_err(|e| format!("{e}. If the release has never worked, use --no-hooks"))?;
-        let mounts =
+        let unlisted = status.session_count - status.sessions.len() as u64;
+        let mut mounts =
             Vec::from_iter(status.sessions.into_iter().filter(|s| s.contains("mount on ")));
+        mounts.extend((unlisted > 0).then(|| format!("{unlisted} clients that may be mounts")));
         if mounts.is_empty() && status.is_down {
             return Ok(());
         } else if mounts.is_empty() {

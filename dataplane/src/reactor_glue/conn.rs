@@ -2,6 +2,7 @@
 
 use super::{CoreEventLoop, IncomingConnId};
 use crate::core::PeerInfo;
+use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{CoreRef, Header, Opcode, SessionId, UserId};
 use ebb_ring::{Buf, BufferPool, BufferSizeClass, ConnId};
 use std::net::SocketAddr;
@@ -33,6 +34,11 @@ const PAYLOAD_RECV_STALL_TIMEOUT_MS: u64 = 2000;
 /// While buffers are scarce, a connection is closed if its peer reads no reply for this many ms,
 /// because unsent replies hold buffers.
 const UNREAD_REPLY_TIMEOUT_MS: u64 = 10_000;
+/// A client's connection is closed after this many ms without a request. A live client closes an
+/// idle connection much earlier, so this one hangs, or its machine is gone (R182).
+const IDLE_CLIENT_TIMEOUT_MS: u64 = 600_000;
+/// The same, while half of the connections for clients are in use.
+const CROWDED_IDLE_CLIENT_TIMEOUT_MS: u64 = 30_000;
 
 /// The state of a connection's handshake.
 #[derive(Debug)]
@@ -126,6 +132,19 @@ impl IncomingConn {
         if is_core && replicates { BufferPool::Replication } else { BufferPool::Clients }
     }
 
+    /// Whether the peer has authenticated as a client.
+    fn is_client(&self) -> bool {
+        matches!(self.state, IncomingConnState::Ready(PeerInfo { role: CallerRole::Client, .. }))
+    }
+
+    /// For how many ms the connection has had no request in progress.
+    fn idle_ms(&self, now_ms: u64) -> u64 {
+        let is_idle = self.requests_in_flight == 0
+            && self.partial_frame.is_none()
+            && self.unparsed_range.is_empty();
+        if is_idle { now_ms.saturating_sub(self.last_send_progress_at_ms) } else { 0 }
+    }
+
     /// Whether the peer ties up buffers that other clients need, without making progress: it has
     /// stopped in the middle of sending a write's payload, or has stopped reading its replies.
     fn is_stalled(&self, now_ms: u64) -> bool {
@@ -162,6 +181,7 @@ impl CoreEventLoop {
             is_closing: false,
         };
         self.conns.insert(Self::to_incoming_conn_id(id), conn);
+        self.unauthenticated_conns.insert((self.now_ms, Self::to_incoming_conn_id(id).0));
         self.net.start_server_handshake(id, &self.listener_auth);
         if self.net.reactor.free_conn_slots() < FREE_CONN_SLOTS_LOW_WATERMARK {
             self.close_oldest_unauthenticated_conn();
@@ -169,16 +189,8 @@ impl CoreEventLoop {
     }
 
     fn close_oldest_unauthenticated_conn(&mut self) {
-        let unauthenticated = self
-            .conns
-            .iter()
-            .filter(|(_, c)| !c.is_closing && !matches!(c.state, IncomingConnState::Ready(_)));
-        let (count, oldest) = unauthenticated.fold((0, None), |(n, oldest), (key, c)| {
-            let this = (c.opened_at_ms, key.0);
-            (n + 1, Some(oldest.map_or(this, |o: (u64, u64)| o.min(this))))
-        });
-        if let Some((_, key)) = oldest
-            && count > FREE_CONN_SLOTS_LOW_WATERMARK / 2
+        if self.unauthenticated_conns.len() > FREE_CONN_SLOTS_LOW_WATERMARK / 2
+            && let Some((_, key)) = self.unauthenticated_conns.pop_first()
         {
             self.core.stats.refused_handshakes += 1;
             self.close_conn(IncomingConnId(key));
@@ -240,6 +252,7 @@ impl CoreEventLoop {
         let Some(conn) = self.conns.get_mut(&key) else { return };
         if !std::mem::replace(&mut conn.is_closing, true) {
             let id = conn.id;
+            self.unauthenticated_conns.remove(&(conn.opened_at_ms, key.0));
             if let Some(caller_key) = conn.caller_conn_key.take()
                 && self.conn_by_caller_key.get(&caller_key) == Some(&key)
             {
@@ -252,6 +265,8 @@ impl CoreEventLoop {
     pub(super) fn on_conn_closed(&mut self, id: ConnId) {
         let key = Self::to_incoming_conn_id(id);
         if let Some(conn) = self.conns.remove(&key) {
+            self.unauthenticated_conns.remove(&(conn.opened_at_ms, key.0));
+            self.client_conn_count -= usize::from(conn.is_client());
             if let Some(user) = conn.user {
                 self.subtract_user_conns_and_requests(user, 1, conn.user_request_counts);
             }
@@ -264,6 +279,17 @@ impl CoreEventLoop {
                 self.core.stats.refused_handshakes += 1;
             }
         }
+    }
+
+    /// Closes the connections that clients have left idle for long.
+    pub(super) fn close_idle_client_conns(&mut self) {
+        let timeout_ms = match self.client_conn_count * 2 >= self.client_conns_max {
+            true => CROWDED_IDLE_CLIENT_TIMEOUT_MS,
+            false => IDLE_CLIENT_TIMEOUT_MS,
+        };
+        let is_idle = |c: &IncomingConn| c.is_client() && c.idle_ms(self.now_ms) >= timeout_ms;
+        let idle = Vec::from_iter(self.conns.iter().filter(|(_, c)| is_idle(c)).map(|(k, _)| *k));
+        idle.into_iter().for_each(|key| self.close_conn(key));
     }
 
     /// Closes connections that took too long to authenticate or to complete a frame.

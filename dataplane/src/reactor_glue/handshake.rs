@@ -10,11 +10,11 @@
 use super::CoreEventLoop;
 use super::conn::{CallerConnKey, IncomingConn, IncomingConnState, RECEIVE_BUFFER_BYTES};
 use super::link::CoreIdentity;
-use crate::core::PeerInfo;
+use crate::core::{IncomingConnId, PeerInfo};
 use ebb_dataplane_protocol::auth::{
     AuthProof, CallerRole, CoreToCoreHello, HelloRequest, LiveTokenSessions,
 };
-use ebb_dataplane_protocol::{CoreRef, SessionId};
+use ebb_dataplane_protocol::{CoreRef, SessionId, UserId};
 use ebb_ring::{Buf, ConnId};
 use ebb_rpc::handshake::HandshakeError;
 use std::sync::Arc;
@@ -27,14 +27,20 @@ impl CoreEventLoop {
             Some(_) if self.live_sessions.has_ended(hello.session) => {
                 Err("the session has ended".into())
             }
-            Some(user) => self.admit_user_connection(key, user).map(|()| node),
-            None => Ok(node),
+            _ => Ok(node),
         });
-        let node = match caller {
+        let is_client = hello.caller_role == CallerRole::Client;
+        let admitted = caller.map_err(HandshakeError::Refused).and_then(|node| match is_client {
+            true => {
+                self.admit_client(key, hello, user).map(|()| node).map_err(HandshakeError::Full)
+            }
+            false => Ok(node),
+        });
+        let node = match admitted {
             Ok(node) => node,
             Err(why) => {
                 self.net.refuse_hello(id, &why);
-                return self.on_handshake_failed(id, &HandshakeError::Refused(why));
+                return self.on_handshake_failed(id, &why);
             }
         };
         let Some(conn) = self.conns.get_mut(&key).filter(|c| !c.is_closing) else { return };
@@ -50,6 +56,8 @@ impl CoreEventLoop {
             session: hello.session,
             node_hello: node,
         });
+        self.unauthenticated_conns.remove(&(conn.opened_at_ms, key.0));
+        self.client_conn_count += usize::from(is_client);
         conn.receive_buf = Some(Buf::unpooled(RECEIVE_BUFFER_BYTES));
         let caller_key = match node {
             Some(peer) => Some(CallerConnKey::Core(peer.caller_core, hello.connection_index)),
@@ -65,6 +73,32 @@ impl CoreEventLoop {
             }
         }
         self.start_next_receive(key);
+    }
+
+    /// Checks that the core has room for a client's new connection, and counts it for its user. The
+    /// error says what is full, and what to do (R181).
+    fn admit_client(
+        &mut self,
+        key: IncomingConnId,
+        hello: &HelloRequest,
+        user: Option<UserId>,
+    ) -> Result<(), String> {
+        // A connection that replaces an older one needs no room.
+        let caller_key = CallerConnKey::Session(hello.session, hello.connection_index);
+        if !self.conn_by_caller_key.contains_key(&caller_key) {
+            let advice = "end some clients, or raise the data nodes' `connections_max`";
+            let most = self.client_conns_max;
+            if self.client_conn_count >= most {
+                return Err(format!("all {most} connections of this core are in use: {advice}"));
+            }
+            if user.is_some_and(|user| !self.is_within_share_of_conns(user)) {
+                return Err(format!("this user has too many connections to this core: {advice}"));
+            }
+        }
+        if let Some(user) = user {
+            self.count_user_conn(key, user);
+        }
+        Ok(())
     }
 
     /// Closes the connections of token users whose sessions have ended. A session's permissions to
@@ -115,6 +149,7 @@ impl CoreEventLoop {
         if std::mem::replace(&mut conn.is_closing, true) {
             return;
         }
+        self.unauthenticated_conns.remove(&(conn.opened_at_ms, Self::to_incoming_conn_id(id).0));
         self.core.stats.refused_handshakes += 1;
         // Don't log a peer that just closed the connection: health checks do that all the time.
         if !matches!(why, HandshakeError::Closed)

@@ -50,7 +50,7 @@ pub(crate) use link::CoreIdentity;
 use net::{NetEvent, TlsReactor};
 use nix::time::{ClockId, clock_gettime};
 use peers::PeerConnPool;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -76,6 +76,8 @@ const DRAIN_TIMEOUT_MS: u64 = 5000;
 pub(crate) struct CoreEventLoopParams {
     pub(crate) core_index: u16,
     pub(crate) reactor_config: ebb_ring::ReactorConfig,
+    /// Maximum number of connections from clients.
+    pub(crate) client_conns_max: usize,
     pub(crate) listener: TcpListener,
     pub(crate) device: DeviceFile,
     pub(crate) store: Store,
@@ -148,6 +150,12 @@ pub(crate) struct CoreEventLoop {
     device_file: FileId,
     listener: Option<ListenerId>,
     conns: HashMap<IncomingConnId, IncomingConn>,
+    /// The connections that have not authenticated yet, as (time of the accept in ms, id). So the
+    /// oldest comes first.
+    unauthenticated_conns: BTreeSet<(u64, u64)>,
+    /// Number of clients' connections that have completed their handshake, and its limit.
+    client_conn_count: usize,
+    client_conns_max: usize,
     /// The open connections, by caller and connection index. A caller is a client's session or a
     /// thread of another data node; it opens several parallel connections, and gives each an index.
     /// When a caller reconnects, this map finds the old connection, which must be closed.
@@ -237,6 +245,9 @@ impl CoreEventLoop {
             device_file: file,
             listener: Some(listener),
             conns: HashMap::default(),
+            unauthenticated_conns: BTreeSet::new(),
+            client_conn_count: 0,
+            client_conns_max: setup.client_conns_max,
             conn_by_caller_key: HashMap::default(),
             usage_by_user: HashMap::default(),
             users_to_unthrottle: Vec::new(),
@@ -475,6 +486,7 @@ impl CoreEventLoop {
     fn run_periodic_tasks(&mut self) {
         self.next_tick_at_ms = self.now_ms + TICK_INTERVAL_MS;
         self.close_timed_out_conns();
+        self.close_idle_client_conns();
         // A new cluster map makes this function run early. Sample the thread's CPU load and the
         // device's statistics only if a full `TICK_INTERVAL_MS` has passed since the last sample.
         if self.now_ms >= self.last_load_sample.sampled_at_ms + TICK_INTERVAL_MS {
@@ -498,6 +510,8 @@ impl CoreEventLoop {
     fn update_heartbeat_report(&mut self) {
         self.heartbeat_report_updated_at_ms = self.now_ms;
         self.core.stats.connections = self.conns.len() as u64;
+        self.core.stats.client_connections = self.client_conn_count as u64;
+        self.core.stats.client_connections_max = self.client_conns_max as u64;
         if let Ok(used) = clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID) {
             self.core.stats.busy_ms = Duration::from(used).as_millis() as u64;
         }

@@ -36,22 +36,18 @@ pub(super) struct UserUsage {
 }
 
 impl CoreEventLoop {
-    /// Counts a new connection of a user, unless the user has too many.
-    pub(super) fn admit_user_connection(
-        &mut self,
-        key: IncomingConnId,
-        id: UserId,
-    ) -> Result<(), String> {
-        let (used, own) =
-            (self.conns.len(), self.usage_by_user.get(&id).map_or(0, |user| user.open_conn_count));
-        if !is_user_within_table_fair_share(used + self.net.reactor.free_conn_slots(), used, own) {
-            return Err("this user has too many connections to this data node".into());
-        }
+    /// Whether a user may have one more connection.
+    pub(super) fn is_within_share_of_conns(&self, id: UserId) -> bool {
+        let own = self.usage_by_user.get(&id).map_or(0, |user| user.open_conn_count);
+        is_user_within_table_fair_share(self.client_conns_max, self.client_conn_count, own)
+    }
+
+    /// Counts a new connection of a user.
+    pub(super) fn count_user_conn(&mut self, key: IncomingConnId, id: UserId) {
         if let Some(conn) = self.conns.get_mut(&key) {
             conn.user = Some(id);
             self.usage_by_user.entry(id).or_default().open_conn_count += 1;
         }
-        Ok(())
     }
 
     /// Counts a new request against its user's limits. Returns `false` if the user is at a limit;

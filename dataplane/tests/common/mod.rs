@@ -226,6 +226,7 @@ impl World {
             ports: Vec::new(),
             cores,
             cpus: Vec::new(),
+            connections_max: 0,
             capacity_bytes,
             arena_bytes: 64 << 20,
             dram_bytes: 8 << 20,

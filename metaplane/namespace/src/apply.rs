@@ -84,8 +84,8 @@ impl CommandContext<'_> {
                     |ctx| ctx.apply_client_op(*session, op),
                 ))
             }
-            Command::OpenSession { client, label, holder } => {
-                CommandReply::Session(self.open_session(*client, label, *holder))
+            Command::OpenSession { client, label, holder, sessions_max } => {
+                CommandReply::Session(self.open_session(*client, label, *holder, *sessions_max))
             }
             Command::EndSessions(ids) => command_reply_from_result(self.end_sessions(ids)),
             Command::RegisterNode(call) => {

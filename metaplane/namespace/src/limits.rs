@@ -7,8 +7,9 @@ use ebb_metaplane_protocol::batch::DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX;
 pub const LOCKS_PER_INODE_MAX: usize = 4_096;
 /// Maximum number of open handles of one session.
 pub const HANDLES_PER_SESSION_MAX: u32 = 65_536;
-/// Maximum number of open sessions.
-pub const SESSIONS_MAX: u64 = 4_096;
+/// The highest value of the setting `clients_max`, which limits the open sessions. A data node core
+/// remembers the applied writes of this many sessions.
+pub const SESSIONS_MAX: u64 = 65_536;
 /// Maximum number of replies that are stored for answering retries, for a session that
 /// authenticated with a user's token. At the limit, new requests must wait until the client
 /// acknowledges earlier replies.

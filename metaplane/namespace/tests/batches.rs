@@ -100,6 +100,7 @@ fn commands_do_the_same_together_and_one_by_one() {
             client: u128::from(n),
             label: "a client".into(),
             holder: None,
+            sessions_max: u64::MAX,
         }));
         for step in 1..60 {
             let commands = match step {

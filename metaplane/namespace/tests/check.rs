@@ -304,7 +304,12 @@ fn a_load_is_for_an_empty_namespace_and_refuses_nonsense() {
     );
     let mut kv = World::new().kv;
     assert_eq!(apply(&mut kv, begin()), CommandReply::Done);
-    let open = Command::OpenSession { client: 1, label: String::new(), holder: None };
+    let open = Command::OpenSession {
+        client: 1,
+        label: String::new(),
+        holder: None,
+        sessions_max: u64::MAX,
+    };
     let reply = apply(&mut kv, open.clone());
     assert!(matches!(&reply, CommandReply::Session(Err(FsError::NotPermitted(_)))), "{reply:?}");
     let file = records.iter().find(|r| r.kind == FileKind::File).expect("a file").clone();

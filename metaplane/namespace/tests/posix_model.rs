@@ -472,7 +472,12 @@ fn the_tree_is_posix() {
         });
         let mut sessions = Vec::new();
         for client in 0..3 {
-            match r.apply(Command::OpenSession { client, label: "m".into(), holder: None }) {
+            match r.apply(Command::OpenSession {
+                client,
+                label: "m".into(),
+                holder: None,
+                sessions_max: u64::MAX,
+            }) {
                 CommandReply::Session(Ok(s)) => sessions.push(s),
                 other => panic!("{other:?}"),
             }

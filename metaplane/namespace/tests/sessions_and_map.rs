@@ -63,10 +63,27 @@ fn the_oldest_request_is_taken_when_there_is_no_room_for_replies() {
 }
 
 #[test]
+fn the_limit_of_sessions_is_that_of_the_command_and_spares_known_clients() {
+    let mut w = World::new();
+    let mut open = |client, sessions_max| {
+        let (label, holder) = (String::new(), None);
+        match w.apply(Command::OpenSession { client, label, holder, sessions_max }) {
+            CommandReply::Session(opened) => opened,
+            other => panic!("{other:?}"),
+        }
+    };
+    let first = open(101, 1).expect("there is room");
+    assert!(matches!(open(102, 1), Err(FsError::TooManyClients(_))));
+    assert_eq!(open(101, 1), Ok(first));
+    open(102, 2).expect("another leader has a higher limit");
+}
+
+#[test]
 fn sessions_are_found_again_and_leave_nothing() {
     let mut w = World::new();
     let before = w.read().namespace_status().expect("readable");
-    let open = Command::OpenSession { client: 9, label: "h".into(), holder: None };
+    let open =
+        Command::OpenSession { client: 9, label: "h".into(), holder: None, sessions_max: u64::MAX };
     let CommandReply::Session(Ok(s)) = w.apply(open.clone()) else { panic!("a session") };
     assert_eq!(w.apply(open), CommandReply::Session(Ok(s)));
     let h = w.create(s, InodeId::ROOT, "f").expect("create");

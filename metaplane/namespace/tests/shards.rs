@@ -148,7 +148,12 @@ impl World {
             );
             w.done(own, format);
             let open = match own {
-                0 => Command::OpenSession { client: 9, label: "client".into(), holder: None },
+                0 => Command::OpenSession {
+                    client: 9,
+                    label: "client".into(),
+                    holder: None,
+                    sessions_max: u64::MAX,
+                },
                 _ => Command::Shard(ShardCommand::AdmitSession {
                     session: SESSION,
                     client: 9,

@@ -49,7 +49,12 @@ impl World {
             expires_at_unix_s: u64::MAX,
             user_table_version: version,
         });
-        match self.apply(Command::OpenSession { client, label: String::new(), holder }) {
+        match self.apply(Command::OpenSession {
+            client,
+            label: String::new(),
+            holder,
+            sessions_max: u64::MAX,
+        }) {
             CommandReply::Session(Ok(session)) => session,
             other => panic!("{other:?}"),
         }

@@ -110,11 +110,13 @@ pub(crate) async fn run(service: Arc<MetadataShardService>, shutdown: Cancellati
                 tracing::warn!(term = lead.term, "no majority of voters in reach; serving stops");
                 service.end_leadership(lead);
                 lead.is_serving = false;
-            } else if !lead.is_serving
-                && heard
-                && service.can_serve().await
-                && service.have_old_leader_leases_expired(lead.elected_at)
-            {
+            }
+            let is_confirmed = !lead.is_serving && heard && service.can_serve().await;
+            if is_confirmed {
+                // Heartbeats change no file, so they needn't wait for clients' old leases (R185).
+                service.term_open_to_heartbeats.store(lead.term, Ordering::Release);
+            }
+            if is_confirmed && service.have_old_leader_leases_expired(lead.elected_at) {
                 lead.stop = shutdown.child_token();
                 lead.is_serving = true;
                 if !was_down && began.elapsed() >= CLUSTER_STARTUP_PERIOD {
@@ -212,6 +214,7 @@ impl MetadataShardService {
             tracing::info!(term = lead.term, "this voter is no longer the leader");
         }
         lead.stop.cancel();
+        self.term_open_to_heartbeats.store(0, Ordering::Release);
         self.voter.stop_serving_clients();
     }
 

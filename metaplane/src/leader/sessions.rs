@@ -15,6 +15,9 @@ use std::time::Duration;
 /// How often to check for expired sessions.
 const SESSION_EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(1_000);
 
+/// Maximum number of sessions that one Raft command ends. So other commands run in between when
+/// many clients die at once (R186).
+const SESSIONS_PER_END_COMMAND_MAX: usize = 128;
 /// Maximum number of client sessions that the leader ends concurrently. Applies to sessions that
 /// authenticated with a user's token, because these are ended individually, not all in one Raft
 /// command.
@@ -42,10 +45,12 @@ impl MetadataShardService {
         // Take the time before reading the list of sessions. Whatever slows that read also delays
         // the clients' lease renewals, so the read's duration must not count against the sessions.
         let now = Instant::now();
-        let all = self.voter.read(|_, r| r.session_ids_and_labels()).await.map_err(fs_error)??;
-        let gone = self
-            .session_renewals
-            .find_expired_sessions(all.into_iter().map(|(id, _)| id).collect(), now);
+        let count = self.voter.read_local_state(|_, r| r.session_count()).map_err(fs_error)??;
+        if !self.session_renewals.is_check_due(count, now) {
+            return Ok(());
+        }
+        let all = self.voter.read(|_, r| r.session_ids()).await.map_err(fs_error)??;
+        let gone = self.session_renewals.find_expired_sessions(all, now);
         if gone.is_empty() {
             return Ok(());
         }
@@ -87,11 +92,11 @@ impl MetadataShardService {
 
     /// Ends sessions, and forgets their leases.
     pub(crate) async fn end_sessions(&self, ended: Vec<SessionId>) -> FsResult<()> {
-        // One Raft command ends all sessions that authenticated with the cluster key. A session
+        // One Raft command ends many sessions that authenticated with the cluster key. A session
         // that authenticated with a user's token is ended separately, because closing its handles
         // may take several commands. The token sessions are ended concurrently, because each may
         // wait for clients to answer cache recalls.
-        let (token_sessions, cluster_key_sessions): (Vec<_>, Vec<_>) =
+        let (token_sessions, cluster_key_sessions): (Vec<SessionId>, Vec<SessionId>) =
             ended.iter().partition(|id| id.is_token_authenticated());
         let ends = token_sessions.into_iter().map(|session| self.end_session_in_steps(session));
         let (mut ends, mut result) = (
@@ -99,8 +104,8 @@ impl MetadataShardService {
                 .buffer_unordered(CONCURRENT_SESSION_ENDS_MAX),
             Ok(()),
         );
-        if !cluster_key_sessions.is_empty() {
-            self.submit_command(Command::EndSessions(cluster_key_sessions)).await?;
+        for batch in cluster_key_sessions.chunks(SESSIONS_PER_END_COMMAND_MAX) {
+            self.submit_command(Command::EndSessions(batch.to_vec())).await?;
         }
         while let Some(end) = ends.next().await {
             result = result.and(end);

@@ -9,7 +9,6 @@ use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Request, SessionCall};
-use ebb_namespace::limits::SESSIONS_MAX;
 use ebb_namespace::{
     InlineDataSpaceWarning, QUOTA_OVERRUN_BYTES_MAX, SessionRecordCounts, limiting_quota_account_id,
 };
@@ -81,20 +80,25 @@ impl MetadataShardService {
     }
 
     /// Fails if the user already has too many sessions to open another. The caller must hold
-    /// `UserConcurrencyLimits::session_open_lock`.
-    pub(crate) fn check_session_limit(&self, user: UserId) -> FsResult<()> {
+    /// `UserConcurrencyLimits::session_open_lock`. A `client` that has a session opens no other.
+    pub(crate) fn check_session_limit(&self, user: UserId, client: u128) -> FsResult<()> {
         let read = self.voter.read_local_state(|_, r| -> FsResult<bool> {
-            let (size, used) = (SESSIONS_MAX as usize, r.session_count()? as usize);
+            let (size, used) = (self.config.clients_max as usize, r.session_count()? as usize);
             let own = || {
                 r.token_authenticated_sessions()
                     .map(|all| all.iter().filter(|s| s.1.user == user).count())
             };
             Ok(is_user_within_table_fair_share(size, used, used)
+                || r.has_session_of_client(client)
                 || is_user_within_table_fair_share(size, used, own()?))
         });
         match read.map_err(fs_error)?? {
             true => Ok(()),
-            false => Err(FsError::NotPermitted("this user has too many sessions".into())),
+            false => Err(FsError::TooManyClients(
+                "this user has too many sessions: end some clients, or raise the metadata servers' \
+                 `clients_max`"
+                    .into(),
+            )),
         }
     }
 

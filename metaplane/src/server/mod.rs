@@ -54,8 +54,8 @@ use ebb_metaplane_protocol::lease::{
     CACHE_DROPS_PER_MUTATION_MAX, CACHE_LEASE_DURATION, OPEN_LEASE_RETURNS_PER_WATCH_MAX,
 };
 use ebb_metaplane_protocol::{
-    AdminCall, Command, CommandReply, FsError, FsResult, Op, Query, QueryReply, Request, Response,
-    SessionCall, SessionReply,
+    AdminCall, Command, CommandReply, FsError, FsResult, NodeCall, Op, Query, QueryReply, Request,
+    Response, SessionCall, SessionReply,
 };
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::Frame;
@@ -109,6 +109,10 @@ impl RpcRequestHandler for RpcHandler {
         })
     }
 
+    fn client_connections_max(&self) -> usize {
+        self.services_by_shard[0].config.client_connections_max()
+    }
+
     async fn handle(&self, peer: Peer, frame: Frame) -> Frame {
         let shard = usize::try_from(peer.hello.connection_index)
             .ok()
@@ -133,6 +137,9 @@ impl RpcRequestHandler for RpcHandler {
             }
             Opcode::Meta if !self.is_ready.load(Ordering::Acquire) => {
                 Frame::refusal(&frame.header, ReplyStatus::NotLeader, "")
+            }
+            Opcode::Meta if let Some(term) = early_heartbeat_term(service, &peer, &frame) => {
+                self.handle_metadata_request(service, &peer, &frame, term).await
             }
             Opcode::Meta => {
                 match service
@@ -271,6 +278,17 @@ impl RpcHandler {
             .with_raft_membership_index(service.voter.membership_log_index());
         Frame::new(header, body, Bytes::new())
     }
+}
+
+/// Returns the Raft term if `frame` is a data node's heartbeat, and this server is a new leader
+/// that answers heartbeats but nothing else yet (R185).
+fn early_heartbeat_term(service: &MetadataShardService, peer: &Peer, frame: &Frame) -> Option<u64> {
+    let term = service.term_open_to_heartbeats.load(Ordering::Acquire);
+    let is_early_heartbeat = peer.hello.caller_role == CallerRole::Data
+        && service.voter.serving_term_or_leader_hint().is_err()
+        && service.voter.leading_term() == Some(term)
+        && matches!(codec::decode(&frame.body), Ok(Request::Node(NodeCall::Heartbeat { .. })));
+    (term != 0 && is_early_heartbeat).then_some(term)
 }
 
 /// Returns how long a request may wait at a newly elected leader. A new leader doesn't serve until
@@ -469,10 +487,10 @@ impl MetadataShardService {
                     Some(user_limits) => Some(user_limits.session_open_lock.lock().await),
                     None => None,
                 };
-                token_info.map_or(Ok(()), |_| self.check_session_limit(user))?;
-                let reply = self
-                    .submit_command(Command::OpenSession { client, label, holder: token_info })
-                    .await?;
+                token_info.map_or(Ok(()), |_| self.check_session_limit(user, client))?;
+                let (holder, sessions_max) = (token_info, self.config.clients_max);
+                let open = Command::OpenSession { client, label, holder, sessions_max };
+                let reply = self.submit_command(open).await?;
                 let CommandReply::Session(opened) = reply else {
                     return Err(unexpected_reply_error(&reply));
                 };

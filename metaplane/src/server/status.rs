@@ -29,6 +29,36 @@ const CLOCK_SKEW_WARNING_MS: i64 = 5_000;
 /// doesn't come and go.
 const S3_FAILURE_WARNING_TTL_MS: u64 = 35_000;
 
+/// Maximum number of sessions that the status lists. It counts all.
+const LISTED_SESSIONS_MAX: usize = 1_000;
+
+/// The status warns when this many percent of the sessions, or of a core's connections, are in use.
+/// One user is refused at 75 % (R122).
+const CLIENT_LIMIT_WARNING_PERCENT: u64 = 70;
+
+/// The warnings that come before clients are refused (R181).
+fn format_client_limit_warnings(sessions: u64, most: u64, nodes: &[NodeStatus]) -> Vec<String> {
+    let is_near =
+        |used: u64, most: u64| most > 0 && used * 100 >= most * CLIENT_LIMIT_WARNING_PERCENT;
+    let mut warnings = Vec::new();
+    if is_near(sessions, most) {
+        warnings.push(format!(
+            "{sessions} of {most} sessions are in use, and clients beyond the limit are refused: \
+             raise the metadata servers' `clients_max`"
+        ));
+    }
+    let cores = nodes.iter().flat_map(|n| n.cores.iter().map(move |core| (n.node, core)));
+    let crowded = cores.filter(|(_, c)| is_near(c.client_connections, c.client_connections_max));
+    if let Some((node, core)) = crowded.max_by_key(|(_, c)| c.client_connections) {
+        warnings.push(format!(
+            "{} of {} connections to a core of node {node} are in use, and clients beyond the \
+             limit are refused: raise the data nodes' `connections_max`",
+            core.client_connections, core.client_connections_max
+        ));
+    }
+    warnings
+}
+
 /// The warning for a disk whose syncs take long.
 fn format_slow_disk_warning(whose: &str, sync_ms: u64, effect: &str) -> Option<String> {
     (sync_ms >= SLOW_SYNC_MS).then(|| {
@@ -123,13 +153,13 @@ impl MetadataShardService {
                 Ok((
                     r.cluster_map()?,
                     r.namespace_status()?,
-                    r.session_ids_and_labels()?,
+                    r.session_ids_and_labels(LISTED_SESSIONS_MAX)?,
                     r.replica_and_min_in_sync_counts()?,
                 ))
             })
             .await
             .map_err(fs_error)??;
-        let mut warnings = Vec::new();
+        let (mut warnings, session_count) = (Vec::new(), counts.session_count);
         let others = self.add_stats_of_other_shards(&mut counts).await;
         let are_shards_silent = others.is_err();
         let others = others.unwrap_or_else(|e| {
@@ -201,6 +231,8 @@ impl MetadataShardService {
                 jumped_ms / 1000
             ));
         }
+        let clients_max = self.config.clients_max;
+        warnings.extend(format_client_limit_warnings(session_count, clients_max, &nodes));
         let s3_warning = self.s3_warning(&nodes);
         let s3_failing = s3_warning.is_some();
         warnings.extend(s3_warning);
@@ -303,6 +335,7 @@ impl MetadataShardService {
             pending_keys: counts.pending_s3_key_op_count,
             inodes: counts.inode_count,
             sessions: sessions.into_iter().map(|s| format!("{} {}", s.0, s.1)).collect(),
+            session_count,
             bucket: format!("s3://{}/{}", bucket.bucket, bucket.key_prefix()),
             warnings,
             controller_warnings,

@@ -52,6 +52,9 @@ pub(crate) struct MetadataShardService {
     /// The requests that wait for a lock.
     pub(crate) lock_waits: lock_waits::LockWaits,
     pub(crate) session_renewals: sessions::SessionRenewals,
+    /// The Raft term in which this voter answers data nodes' heartbeats, or 0. A new leader does so
+    /// before it serves anything else (R185).
+    pub(crate) term_open_to_heartbeats: std::sync::atomic::AtomicU64,
     /// When this process stalls, the leader extends all jobs' time limits by the length of the
     /// stall. This is the total stall time that is already compensated in that way.
     pub(crate) compensated_leader_stall_time: tokio::sync::Mutex<std::time::Duration>,

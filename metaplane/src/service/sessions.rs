@@ -34,6 +34,13 @@ impl SessionRenewals {
         self.lock_renewals().insert(session, Instant::now());
     }
 
+    /// Whether [`Self::find_expired_sessions`] may have work at `now`: a renewal is overdue, or the
+    /// state machine has `session_count` sessions and this table has not.
+    pub(crate) fn is_check_due(&self, session_count: u64, now: Instant) -> bool {
+        let all = self.lock_renewals();
+        all.len() as u64 != session_count || all.values().any(|at| *at + SESSION_TTL <= now)
+    }
+
     /// Returns the sessions that haven't been renewed for `SESSION_TTL`.
     ///
     /// `sessions` must list all sessions that the state machine has. A listed session without a
@@ -65,6 +72,8 @@ mod tests {
         let find_expired =
             |after| clock.find_expired_sessions(vec![renewed, unknown], start + after);
         assert_eq!(find_expired(SESSION_TTL - SECOND), []);
+        assert!(!clock.is_check_due(2, start) && clock.is_check_due(3, start));
+        assert!(clock.is_check_due(2, start + SESSION_TTL));
         assert_eq!(find_expired(SESSION_TTL), [renewed]);
         assert_eq!(find_expired(2 * (SESSION_TTL - SECOND)), [renewed]);
         assert_eq!(find_expired(2 * SESSION_TTL), [renewed, unknown]);

@@ -8,7 +8,7 @@
 
 use crate::base::{StopSignal, fs_error};
 use crate::service::MetadataShardService;
-use ebb_dataplane_protocol::{MapVersion, SessionId};
+use ebb_dataplane_protocol::MapVersion;
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::shards::{
     ClusterWideState, ShardCall, ShardReply, unexpected_shard_reply_error,
@@ -237,9 +237,7 @@ impl MetadataShardService {
     }
 
     async fn poll_and_remove_ended_sessions(&self) -> FsResult<()> {
-        let known =
-            self.voter.read_local_state(|_, r| r.session_ids_and_labels()).map_err(fs_error)??;
-        let known: Vec<SessionId> = known.into_iter().map(|s| s.0).collect();
+        let known = self.voter.read_local_state(|_, r| r.session_ids()).map_err(fs_error)??;
         if known.is_empty() {
             return Ok(());
         }

@@ -36,6 +36,7 @@ impl Nodes {
                 ports: Vec::new(),
                 cores: 1,
                 cpus: Vec::new(),
+                connections_max: 0,
                 capacity_bytes: 512 << 20,
                 arena_bytes: 64 << 20,
                 index_bytes: 144 << 20,

@@ -9,6 +9,7 @@ mod data_nodes;
 mod faults;
 mod metrics;
 mod names;
+mod new_leader;
 mod outside;
 mod owner;
 mod renames;

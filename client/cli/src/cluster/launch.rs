@@ -182,6 +182,7 @@ fn meta_config_toml(
     meta.listing_is_enough = config.tuning.listing_is_enough;
     meta.timings.usage_scan_ms = config.tuning.usage_scan_ms;
     meta.timings.outside_ms = config.tuning.outside_ms;
+    meta.clients_max = config.tuning.clients_max;
     meta.replicas = config.replicas;
     meta.min_in_sync = config.tuning.min_in_sync;
     meta.timings.flush_after_ms = config.tuning.flush_after_ms;
@@ -216,6 +217,7 @@ fn data_node_config_toml(
             config.tuning.cores_per_node
         },
         cpus: vec![],
+        connections_max: config.tuning.connections_max,
         capacity_bytes: if memory {
             config.tuning.memory_bytes
         } else {

@@ -7,6 +7,7 @@ use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_fuse::{MountError, MountStats};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, Request, Response};
 use ebb_rpc::awake::Instant;
 use nix::mount::{MntFlags, umount2};
 use std::os::unix::process::CommandExt;
@@ -193,7 +194,16 @@ pub(crate) async fn local_mount_points(cli: &GlobalOptions) -> Vec<String> {
     };
     let status =
         ebb_controller::run::fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await;
-    let sessions = status.map_or(Vec::new(), |status| status.sessions);
+    let Ok(status) = status else { return Vec::new() };
+    let mut sessions = status.sessions;
+    if status.session_count > sessions.len() as u64 {
+        // The status lists only the oldest sessions.
+        let labels = Request::Admin(AdminCall::Labels("mount on ".into()));
+        let reply = meta.call(&labels, STATUS_TIMEOUT).await;
+        if let Ok(Response::Admin(Ok(AdminReply::Labels(labels)))) = reply {
+            sessions.extend(labels);
+        }
+    }
     mounts.retain(|mount| sessions.iter().any(|s| s.contains(&format!("mount on {mount}, pid"))));
     mounts
 }

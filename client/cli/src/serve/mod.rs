@@ -74,7 +74,7 @@ pub(crate) async fn serve_command(args: &ServeArgs) -> Result<(), CliError> {
     // Set the name that `ps` shows. The kernel names a process after its executable, which would be
     // "exe" if the server was started as /proc/self/exe.
     let _ = nix::sys::prctl::set_name(c"ebb");
-    raise_open_files_limit();
+    ebb_rpc::limits::raise_open_files_limit();
     let seed = getrandom::u64().map_err(|e| CliError::new(format!("no random bytes: {e}")))?;
     ebb_dataplane_protocol::hash::set_process_hash_seed(seed);
     match &args.subcommand {
@@ -164,17 +164,6 @@ fn write_start_error_file_if_failed(
         let _ = write_atomically(&ready.with_extension("failed"), report.as_bytes());
     }
     result
-}
-
-/// Raises the limit of open files as far as allowed. The usual limit is too low for a server with
-/// many connections.
-fn raise_open_files_limit() {
-    use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, setrlimit};
-    let raised = getrlimit(RLIMIT_NOFILE)
-        .and_then(|(_, hard_limit)| setrlimit(RLIMIT_NOFILE, hard_limit, hard_limit));
-    if let Err(error) = raised {
-        tracing::warn!(%error, "cannot raise the limit of open files");
-    }
 }
 
 fn read_config<T: serde::de::DeserializeOwned>(file: &ConfigFile) -> Result<T, CliError> {

@@ -118,7 +118,7 @@ impl ClusterStats {
             .gauge("ebb_groups_moving", "Groups that move to other nodes.")
             .set_value(s.moves.len());
         metrics.gauge("ebb_jobs", "Jobs that run.").set_value(s.jobs.jobs);
-        metrics.gauge("ebb_sessions", "Mounts and other clients.").set_value(s.sessions.len());
+        metrics.gauge("ebb_sessions", "Mounts and other clients.").set_value(s.session_count);
     }
 
     fn write_metadata_metrics(&self, metrics: &mut MetricSet) {

@@ -24,11 +24,11 @@ use ebb_dataplane_protocol::hash::HashMap;
 use ebb_ring::{
     Buf, CompletionToken, ConnId, Event, IoSegments, OpRejectReason, Reactor, RejectedOp,
 };
-use ebb_rpc::CallerIdentity;
 use ebb_rpc::handshake::{
     self, ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, ListenerAuth, ServerHandshake,
 };
 use ebb_rpc::tls::Tls;
+use ebb_rpc::{CallerIdentity, HandshakeQueue};
 use encrypted::EncryptedConn;
 pub(super) use encrypted::TLS_TAMPERED_ERROR;
 use nix::time::{ClockId, clock_gettime};
@@ -80,8 +80,9 @@ pub(super) struct TlsReactor {
     conns_to_encrypt: Vec<ConnId>,
     /// Received bytes of incoming TLS handshakes that are not processed yet, as (connection,
     /// buffer, number of bytes). They are queued because handshakes get only a limited share of a
-    /// busy thread's CPU time (`share.rs`). Each connection has at most one entry.
-    unprocessed_handshake_reads: VecDeque<(ConnId, Buf, usize)>,
+    /// busy thread's CPU time (`share.rs`). Each connection has at most one entry. If the
+    /// queue drops an entry, that handshake times out.
+    unprocessed_handshake_reads: HandshakeQueue<(ConnId, Buf, usize)>,
     handshake_cpu_budget: HandshakeCpuBudget,
 }
 
@@ -93,7 +94,7 @@ impl TlsReactor {
             reactor_events: Vec::with_capacity(1024),
             tls_events: VecDeque::new(),
             conns_to_encrypt: Vec::new(),
-            unprocessed_handshake_reads: VecDeque::new(),
+            unprocessed_handshake_reads: HandshakeQueue::default(),
             handshake_cpu_budget: HandshakeCpuBudget::default(),
         }
     }
@@ -129,9 +130,10 @@ impl TlsReactor {
             match self.reactor_events.pop()? {
                 Event::Sent { token: HANDSHAKE_IO_TOKEN, .. } => {}
                 Event::Received { conn, token: HANDSHAKE_IO_TOKEN, buf, result, .. } => {
-                    match (result, self.tls_state_by_conn.get(&conn)) {
-                        (Ok(n), Some(TlsState::ServerHandshake(_))) => {
-                            self.unprocessed_handshake_reads.push_back((conn, buf, n))
+                    match (result, self.tls_state_by_conn.get_mut(&conn)) {
+                        (Ok(n), Some(TlsState::ServerHandshake(handshake))) => {
+                            let is_server = handshake.claims_to_be_server(&buf[..n]);
+                            self.unprocessed_handshake_reads.push((conn, buf, n), is_server)
                         }
                         (n, _) => self.process_handshake_bytes(conn, buf, n.unwrap_or(0)),
                     }
@@ -166,14 +168,10 @@ impl TlsReactor {
                     }
                 }
                 event @ Event::Closed { conn, .. } => {
-                    match self.tls_state_by_conn.remove(&conn) {
-                        Some(TlsState::Encrypted(encrypted)) => {
-                            self.tls_events.extend(encrypted.into_unsent_events())
-                        }
-                        Some(TlsState::ServerHandshake(_)) => {
-                            self.unprocessed_handshake_reads.retain(|(of, ..)| *of != conn)
-                        }
-                        Some(TlsState::ClientHandshake(_)) | None => {}
+                    if let Some(TlsState::Encrypted(encrypted)) =
+                        self.tls_state_by_conn.remove(&conn)
+                    {
+                        self.tls_events.extend(encrypted.into_unsent_events());
                     }
                     self.tls_events.push_back(NetEvent::Ring(event));
                 }
@@ -209,7 +207,7 @@ impl TlsReactor {
         }
     }
 
-    /// Processes the received bytes of incoming TLS handshakes, oldest first. `is_busy` says that
+    /// Processes the received bytes of incoming TLS handshakes, in turns. `is_busy` says that
     /// this thread also has requests to serve. In that case, handshakes get at most a tenth of the
     /// thread's time, and the remaining bytes stay queued.
     pub(super) fn run_queued_handshakes(&mut self, now_ms: u64, is_busy: bool) {
@@ -218,7 +216,7 @@ impl TlsReactor {
             self.handshake_cpu_budget = HandshakeCpuBudget::default();
         }
         while self.handshake_cpu_budget.is_handshake_allowed(now_ms) {
-            let Some((conn, buf, n)) = self.unprocessed_handshake_reads.pop_front() else { return };
+            let Some((conn, buf, n)) = self.unprocessed_handshake_reads.pop() else { return };
             let before = used().unwrap_or_default();
             self.process_handshake_bytes(conn, buf, n);
             self.handshake_cpu_budget
@@ -280,9 +278,12 @@ impl TlsReactor {
     }
 
     /// Refuses a hello, and closes the connection.
-    pub(super) fn refuse_hello(&mut self, conn: ConnId, why: &str) {
+    pub(super) fn refuse_hello(&mut self, conn: ConnId, why: &HandshakeError) {
         if let Some(TlsState::ServerHandshake(handshake)) = self.tls_state_by_conn.get_mut(&conn) {
-            handshake.refuse_hello(why);
+            match why {
+                HandshakeError::Full(why) => handshake.refuse_hello_as_full(why),
+                why => handshake.refuse_hello(&why.to_string()),
+            }
             let output = handshake.take_outgoing_bytes();
             self.send_handshake_bytes(conn, output);
         }

@@ -105,14 +105,29 @@ impl StateReader<'_> {
     }
 
     pub(crate) fn all_sessions(&self) -> FsResult<Vec<(SessionId, Session)>> {
-        let all = self.scan_prefix(&[SESSION_TABLE], None, SESSIONS_MAX as usize);
+        self.first_sessions(usize::MAX)
+    }
+
+    fn first_sessions(&self, count: usize) -> FsResult<Vec<(SessionId, Session)>> {
+        let all = self.scan_prefix(&[SESSION_TABLE], None, count);
         let session = |v: &[u8]| codec::decode(v).map_err(|_| corrupt_record_error("session"));
         all.iter().map(|(k, v)| Ok((SessionId(u64_at(k, 1)?), session(v)?))).collect()
     }
 
-    /// All sessions in order, each with its label.
-    pub fn session_ids_and_labels(&self) -> FsResult<Vec<(SessionId, String)>> {
-        Ok(self.all_sessions()?.into_iter().map(|(id, s)| (id, s.session_label)).collect())
+    /// The ids of all sessions, in order.
+    pub fn session_ids(&self) -> FsResult<Vec<SessionId>> {
+        let all = self.scan_prefix(&[SESSION_TABLE], None, usize::MAX);
+        all.iter().map(|(k, _)| u64_at(k, 1).map(SessionId)).collect()
+    }
+
+    /// The first `count` sessions in order, each with its label.
+    pub fn session_ids_and_labels(&self, count: usize) -> FsResult<Vec<(SessionId, String)>> {
+        Ok(self.first_sessions(count)?.into_iter().map(|(id, s)| (id, s.session_label)).collect())
+    }
+
+    /// Whether the client with this id has a session.
+    pub fn has_session_of_client(&self, client: u128) -> bool {
+        self.0.get(&key(SESSION_BY_CLIENT_TABLE, &[&client.to_be_bytes()])).is_some()
     }
 
     /// Returns the session labels that begin with `label_prefix`. Only sessions that authenticated
@@ -223,6 +238,7 @@ impl CommandContext<'_> {
         client: u128,
         label: &str,
         holder: Option<SessionTokenInfo>,
+        sessions_max: u64,
     ) -> FsResult<SessionId> {
         let client_key = key(SESSION_BY_CLIENT_TABLE, &[&client.to_be_bytes()]);
         if let Some(v) = self.kv.get(&client_key) {
@@ -241,8 +257,12 @@ impl CommandContext<'_> {
             return Err(FsError::ShuttingDown);
         }
         self.reader().check_no_dump_is_loading()?;
-        if self.reader().counter(StateCounter::Sessions)? >= SESSIONS_MAX {
-            return Err(FsError::NotPermitted("too many sessions".into()));
+        let sessions_max = sessions_max.min(SESSIONS_MAX);
+        if self.reader().session_count()? >= sessions_max {
+            return Err(FsError::TooManyClients(format!(
+                "all {sessions_max} sessions are in use: end some clients, or raise the metadata \
+                 servers' `clients_max`"
+            )));
         }
         let number = self.kv.increment_counter(StateCounter::NextSession)?;
         let id = if holder.is_some() {

@@ -139,7 +139,12 @@ impl World {
     }
     pub fn session(&mut self) -> SessionId {
         let client = 1_000 + self.nonce();
-        match self.apply(Command::OpenSession { client, label: "test".into(), holder: None }) {
+        match self.apply(Command::OpenSession {
+            client,
+            label: "test".into(),
+            holder: None,
+            sessions_max: u64::MAX,
+        }) {
             CommandReply::Session(Ok(s)) => s,
             other => panic!("{other:?}"),
         }

@@ -210,8 +210,12 @@ impl Client {
             access: Default::default(),
         };
         self.submit(|_| format.clone()).await;
-        let open =
-            Command::OpenSession { client: self.id.into(), label: "sim".into(), holder: None };
+        let open = Command::OpenSession {
+            client: self.id.into(),
+            label: "sim".into(),
+            holder: None,
+            sessions_max: u64::MAX,
+        };
         match self.submit(|_| open.clone()).await {
             CommandReply::Session(Ok(session)) => self.session = session,
             other => self.world.fail(format!("no session: {other:?}")),

@@ -84,7 +84,8 @@ fn follower_of(leader: &Process) -> u64 {
 }
 
 async fn open_session(leader: &Process, client: u128) -> SessionId {
-    let open = Command::OpenSession { client, label: "sim".into(), holder: None };
+    let open =
+        Command::OpenSession { client, label: "sim".into(), holder: None, sessions_max: u64::MAX };
     match leader.voter.submit(open).await {
         Ok(CommandReply::Session(Ok(session))) => session,
         other => panic!("no session: {other:?}"),

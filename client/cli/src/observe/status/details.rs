@@ -67,7 +67,7 @@ pub(super) fn render_verbose_sections(
         render_replication_section(text, status);
     }
     render_s3_section(text, cluster);
-    text.add_heading("Sessions", &format_count(status.sessions.len() as u64, "client"));
+    text.add_heading("Sessions", &format_count(status.session_count, "client"));
     for session in &status.sessions {
         render_section_item(text, session);
     }

@@ -1,0 +1,32 @@
+//! The operating system's limits on sockets: open files, and the queue of a listening socket.
+
+use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, setrlimit};
+use nix::sys::socket::{Backlog, listen};
+use std::os::fd::AsFd;
+
+/// The soft limit of open files is raised to at most this. Child processes inherit it, and some
+/// programs close every possible descriptor at their start.
+const OPEN_FILES_MAX: u64 = 1 << 20;
+
+/// Raises this process's limit of open files as far as it may, and returns the limit. The usual
+/// soft limit of 1,024 is too low for a server, and for a client of a large cluster.
+pub fn raise_open_files_limit() -> u64 {
+    let Ok((soft, hard)) = getrlimit(RLIMIT_NOFILE) else { return 1024 };
+    let wanted = hard.min(OPEN_FILES_MAX);
+    if soft < wanted && setrlimit(RLIMIT_NOFILE, wanted, hard).is_ok() { wanted } else { soft }
+}
+
+/// Returns how many connections a server can accept within its limit of open files, after raising
+/// that limit. An eighth stays for its files, and for its connections to S3 and to other servers.
+pub fn open_files_for_connections() -> u64 {
+    raise_open_files_limit() / 8 * 7
+}
+
+/// Gives a listening socket the longest queue of new connections that the kernel allows
+/// (`net.core.somaxconn`, usually 4,096). Rust's default is 128, and a caller that finds the queue
+/// full loses a second (R183).
+pub fn maximize_backlog(listener: &impl AsFd) {
+    if let Err(error) = listen(listener, Backlog::MAXALLOWABLE) {
+        tracing::warn!(%error, "cannot lengthen the queue of new connections");
+    }
+}
