@@ -9,7 +9,8 @@ use std::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of one user's requests in progress, until their replies are sent. Each 4 KiB of a
-/// request's body count as one more request.
+/// request's body count as one more request. A client always has one watch call in progress, so the
+/// port's limit of clients' connections is added to this.
 const REQUESTS_PER_USER_MAX: usize = 16_384;
 /// A user's time slice, in microseconds. After this much work for one user, that user's next
 /// request first yields to all other tasks.
@@ -59,7 +60,8 @@ impl UserLimiters {
             return None;
         }
         connections.upgrade().or_else(|| {
-            let user = Arc::new(limiter.upgrade().unwrap_or_else(UserLimiter::new));
+            let user =
+                Arc::new(limiter.upgrade().unwrap_or_else(|| UserLimiter::new(connections_max)));
             all.retain(|_, (_, limiter)| limiter.strong_count() > 0);
             all.insert(name.to_owned(), (Arc::downgrade(&user), Arc::downgrade(&*user)));
             Some(user)
@@ -68,8 +70,8 @@ impl UserLimiters {
 }
 
 impl UserLimiter {
-    fn new() -> Arc<Self> {
-        let request_permits = Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX));
+    fn new(connections_max: usize) -> Arc<Self> {
+        let request_permits = Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX + connections_max));
         Arc::new(Self {
             request_permits,
             cpu_time_since_yield_us: AtomicU64::new(0),
@@ -117,8 +119,8 @@ mod tests {
         let connect = || users.try_admit_connection("bob", 4, 0).expect("there is room");
         let limiter = Arc::clone(&*connect());
         let request = limiter.acquire_permits(0).await;
-        assert_eq!(connect().request_permits.available_permits(), REQUESTS_PER_USER_MAX - 1);
+        assert_eq!(connect().request_permits.available_permits(), REQUESTS_PER_USER_MAX + 3);
         drop(request);
-        assert_eq!(connect().request_permits.available_permits(), REQUESTS_PER_USER_MAX);
+        assert_eq!(connect().request_permits.available_permits(), REQUESTS_PER_USER_MAX + 4);
     }
 }

@@ -93,6 +93,9 @@ use write::WriteTask;
 
 /// Maximum number of requests in progress on a core. Further requests are answered `Busy`.
 pub(crate) const REQUESTS_IN_FLIGHT_PER_CORE_MAX: usize = 8192;
+/// Number of further requests that only servers may have in progress, so that a crowd of readers
+/// doesn't stop flushes and replication (R180).
+const RESERVED_REQUESTS: usize = 1024;
 /// How many recently deleted inodes a core remembers. It refuses requests for these inodes, so that
 /// a delayed write doesn't create data of a deleted file again.
 const REMEMBERED_DROPPED_INODES_MAX: usize = 65_536;
@@ -486,7 +489,8 @@ impl<B: Buffer> Core<B> {
         if r.header.is_reply() {
             return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
         }
-        if self.io.unanswered_request_count > REQUESTS_IN_FLIGHT_PER_CORE_MAX {
+        let reserve = if r.peer.role == CallerRole::Client { 0 } else { RESERVED_REQUESTS };
+        if self.io.unanswered_request_count > REQUESTS_IN_FLIGHT_PER_CORE_MAX + reserve {
             return self.io.refuse(
                 reply_to,
                 RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS),

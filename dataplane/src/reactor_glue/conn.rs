@@ -113,6 +113,8 @@ pub(super) struct IncomingConn {
     pub(super) user: Option<UserId>,
     /// This connection's requests in progress that count against its user's limits.
     pub(super) user_request_counts: super::users::RequestCountsBySizeClass,
+    /// Whether this connection is in its user's list of paused connections.
+    pub(super) is_paused_by_user_limit: bool,
     pub(super) is_closing: bool,
 }
 
@@ -178,6 +180,7 @@ impl CoreEventLoop {
             caller_conn_key: None,
             user: None,
             user_request_counts: Default::default(),
+            is_paused_by_user_limit: false,
             is_closing: false,
         };
         self.conns.insert(Self::to_incoming_conn_id(id), conn);

@@ -76,7 +76,7 @@ impl CoreEventLoop {
                 all,
             )
         {
-            if !user.paused_conns.contains(&key) {
+            if !std::mem::replace(&mut conn.is_paused_by_user_limit, true) {
                 user.paused_conns.push(key);
             }
             return false;
@@ -129,7 +129,11 @@ impl CoreEventLoop {
         for id in std::mem::take(&mut self.users_to_unthrottle) {
             let waiting =
                 self.usage_by_user.get_mut(&id).map(|user| std::mem::take(&mut user.paused_conns));
-            waiting.into_iter().flatten().for_each(|key| self.parse_frames(key));
+            for key in waiting.into_iter().flatten() {
+                let Some(conn) = self.conns.get_mut(&key) else { continue };
+                conn.is_paused_by_user_limit = false;
+                self.parse_frames(key);
+            }
         }
     }
 
