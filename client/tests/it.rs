@@ -16,6 +16,7 @@ mod library;
 mod locks;
 mod lost_node;
 mod lost_replies;
+mod many;
 mod model;
 mod objects;
 mod open_leases;

@@ -343,6 +343,7 @@ fn reads(dir: InodeId, inode: InodeId) -> Vec<Query> {
         Query::Fetch(inode, Default::default()),
         Query::Lookup { parent: dir, name: b"f".into(), prefetch: 0 },
         Query::FetchName { parent: dir, name: b"f".into() },
+        Query::FetchPaths { dir, paths: vec![vec![b"f".into()]] },
         Query::ReadDir { inode: dir, after: Vec::new(), limit: 9 },
         Query::ReadNames { inode: dir, after: Vec::new(), limit: 9 },
         Query::Locked(

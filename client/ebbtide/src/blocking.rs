@@ -65,6 +65,11 @@ impl Client {
         self.runtime.block_on(self.client.get(path))
     }
 
+    /// Reads many whole files with few requests. See [`crate::Client::get_many`].
+    pub fn get_many<P: AsRef<str> + Sync>(&self, paths: &[P]) -> Vec<Result<Bytes>> {
+        self.runtime.block_on(self.client.get_many(paths))
+    }
+
     /// Reads a range of a file's bytes. See [`crate::Client::get_range`].
     pub fn get_range(&self, path: &str, range: Range<u64>) -> Result<Bytes> {
         self.runtime.block_on(self.client.get_range(path, range))

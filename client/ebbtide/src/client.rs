@@ -228,6 +228,20 @@ impl Client {
         self.fs()?.read_file(path.as_bytes()).await.map_err(Error::map_client_error(path))
     }
 
+    /// Reads many whole files. Returns the result of [`Self::get`] for each path, in the same order.
+    ///
+    /// For small files this is much faster than a `get` of each. Up to 256 files share one request
+    /// to the metadata servers, and one round trip to each core of the data nodes.
+    pub async fn get_many<P: AsRef<str> + Sync>(&self, paths: &[P]) -> Vec<Result<Bytes>> {
+        let fs = match self.fs() {
+            Ok(fs) => fs,
+            Err(e) => return vec![Err(e); paths.len()],
+        };
+        let as_bytes: Vec<&[u8]> = paths.iter().map(|path| path.as_ref().as_bytes()).collect();
+        let results = fs.read_files(&as_bytes).await.into_iter().zip(paths);
+        results.map(|(got, path)| got.map_err(Error::map_client_error(path.as_ref()))).collect()
+    }
+
     /// Reads a range of bytes. The result is shorter, or empty, if the file ends first.
     pub async fn get_range(&self, path: &str, range: Range<u64>) -> Result<Bytes> {
         self.reader(path).await?.read_at(range).await
@@ -465,6 +479,12 @@ impl Client {
     /// `if_version` are checked in [`Writer::finish`].
     pub async fn writer_with(&self, path: &str, how: WriteOptions) -> Result<Writer> {
         Writer::create_unnamed_file(self, path, how).await
+    }
+
+    /// The number of this client's session, as `ebb status --verbose` shows it. It changes if the
+    /// cluster has ended the session, after 30 s without contact.
+    pub fn session_id(&self) -> u64 {
+        self.0.fs.cluster().session_id().0
     }
 
     /// Waits until all puts of this client are durable in the cluster, with their names. It does

@@ -79,7 +79,9 @@ class Files(PathScope):
         return run(_steps.get_ranges(connection, path, ranges))
 
     def get_many(self, paths: Iterable[Path]) -> builtins.list[bytes]:
-        """Reads several files, 64 at a time. Raises the error of the first one that fails."""
+        """Reads several files. Raises the error of the first one that fails.
+
+        Up to 256 files share one request, so small files come much faster than with `get`."""
         return run(_steps.get_many(self._session.connection(), whole_files(self, paths)))
 
     def read_into(

@@ -329,6 +329,11 @@ impl Connection {
         ranges: Vec<(String, Option<i64>, Option<i64>)>,
     ) -> PyResult<Call> {
         self.wrap_client_future_for_python(py, async move |client| {
+            if ranges.iter().all(|(_, start, end)| start.is_none() && end.is_none()) {
+                let paths: Vec<String> = ranges.into_iter().map(|(path, ..)| path).collect();
+                let all = client.get_many(&paths).await.into_iter();
+                return Ok(all.map(|got| got.map_err(CallError::from)).collect::<Vec<_>>());
+            }
             let mut files = BTreeMap::<_, Vec<_>>::new();
             for (index, (path, start, end)) in ranges.into_iter().enumerate() {
                 files.entry(path).or_default().push((index, SliceBounds(start, end)));

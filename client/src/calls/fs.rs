@@ -85,12 +85,7 @@ impl FileSystem {
                     .then(|| delegations.request_delegations_ahead_of_rm(parent, now))?
             })
             .await?;
-        let query = Query::Lookup {
-            parent,
-            name: name.to_vec(),
-            prefetch: cluster.metadata_cache.dir_entry_prefetch_count(),
-        };
-        self.state.query_attr(query).await
+        self.state.query_attr(cluster.metadata_cache.plan_lookup(parent, name)).await
     }
 
     /// Returns the attributes of an inode. They include the effect of this client's writes that the

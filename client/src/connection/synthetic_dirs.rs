@@ -246,6 +246,7 @@ impl ClusterClientState {
             Query::IsWriteThrough(_) => QueryReply::IsWriteThrough(false),
             Query::ReadLink(_) => return Err(FsError::Invalid("not a symbolic link".into()).into()),
             Query::Locked(..) | Query::AnnounceClose(_) => QueryReply::Locked(None),
+            Query::FetchPaths { .. } => QueryReply::FetchedPaths(None),
             Query::Fetch(..) => return Err(FsError::IsDirectory.into()),
             _ => QueryReply::Attr(self.synthetic_dir_attr(synthetic, &dir)),
         }))

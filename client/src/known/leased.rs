@@ -9,13 +9,13 @@ use crate::lease::{
 };
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::attr::Attr;
+use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::batch::{DelegatedChange, DelegatedChangeKind};
 use ebb_metaplane_protocol::lease::{
     CacheLease, CacheUpdate, RecallWatchReply, RecallWatchRequest, shard_of_lease_or_cache_epoch,
 };
 use ebb_metaplane_protocol::query::{
-    DIR_PAGE_ENTRIES_MAX, LeasedDirPage, OpenPrefetchRequest, OpenWithLeaseReply,
+    DIR_PAGE_ENTRIES_MAX, FetchPathsReply, LeasedDirPage, OpenPrefetchRequest, OpenWithLeaseReply,
 };
 use ebb_metaplane_protocol::touches::{NameInDir, OpEffects};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
@@ -243,10 +243,14 @@ impl MetadataCache {
         Some(attr.map(QueryReply::Attr).ok_or_else(|| FsError::NotFound.into()))
     }
 
-    /// Returns how many directory entries after the looked-up name the next lookup request should
-    /// prefetch.
-    pub(crate) fn dir_entry_prefetch_count(&self) -> u32 {
-        self.cache().dir_entry_prefetch_count(Instant::now())
+    /// Returns the query for a lookup. It also asks for what the program will probably need next:
+    /// the following entries of the directory, or an open lease on the file (R169, R224).
+    pub(crate) fn plan_lookup(&self, parent: InodeId, name: &[u8]) -> Query {
+        let (cache, now, name) = (self.cache(), Instant::now(), name.to_vec());
+        match cache.dir_entry_prefetch_count(now) {
+            0 if cache.should_open_with_lookup(now) => Query::FetchName { parent, name },
+            prefetch => Query::Lookup { parent, name, prefetch },
+        }
     }
 
     /// Notes the time of a query, for [`Self::store_query_reply`]. Must be called before the query
@@ -262,12 +266,27 @@ impl MetadataCache {
         query: &Query,
         reply: QueryReply,
     ) -> Result<QueryReply> {
-        if let Query::Lookup { parent, name, .. } = query {
-            let exists =
-                matches!(reply, QueryReply::Leased(Some(_), _) | QueryReply::LeasedPage(_));
-            self.cache().record_uncached_lookup(*parent, name, exists, Instant::now());
+        if let Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } = query {
+            let found = match &reply {
+                QueryReply::Leased(attr, _) => attr.as_ref(),
+                QueryReply::LeasedPage(page) => page.entries.first().map(|own| &own.attr),
+                QueryReply::Fetched(Some(fetched)) => Some(&fetched.opened_file.attr),
+                _ => None,
+            };
+            let (mut cache, now) = (self.cache(), Instant::now());
+            cache.record_uncached_lookup(*parent, name, found.is_some(), now);
+            if let Some(file) = found.filter(|attr| attr.kind == FileKind::File) {
+                cache.record_looked_up_file(file.inode, now);
+            }
         }
         let (attr, lease) = match reply {
+            QueryReply::Fetched(Some(fetched)) if matches!(query, Query::FetchName { .. }) => {
+                let OpenWithLeaseReply { cache_lease, opened_file, .. } = *fetched;
+                let mut cache = self.cache();
+                cache.try_store_open_lease(request_start, cache_lease, &opened_file);
+                cache.mark_opened(opened_file.attr.inode, Instant::now());
+                (Some(opened_file.attr), cache_lease)
+            }
             QueryReply::LeasedPage(page) if let Query::Lookup { parent, name, .. } = query => {
                 self.cache().store_readdir_reply(request_start, *parent, name, &page);
                 (page.entries.into_iter().next().map(|own| own.attr), page.cache_lease)
@@ -405,6 +424,21 @@ impl MetadataCache {
             self.reset();
         }
         self.store_open_reply(request_start, fetched)
+    }
+
+    /// Caches the open leases in the leader's reply to an open of many paths. Removes the files
+    /// whose leases are invalid already from `reply`.
+    pub(crate) fn store_fetch_paths_reply(
+        &self,
+        request_start: CacheStateAtRequestStart,
+        reply: &mut FetchPathsReply,
+    ) {
+        let (mut cache, lease) = (self.cache(), reply.cache_lease);
+        for file in &mut reply.files {
+            file.take_if(|file| !cache.try_store_open_lease(request_start, lease, file));
+        }
+        let now = Instant::now();
+        reply.files.iter().flatten().for_each(|file| cache.mark_opened(file.attr.inode, now));
     }
 
     /// Returns all bytes of a small file from the cache. Returns `None` if opening or reading the

@@ -8,6 +8,9 @@
 //!
 //! `git status` lists nothing first, but looks names up in sorted order. Such lookups form their
 //! own streak, and prefetch the next entries of their directory.
+//!
+//! A data loader opens files in random order, so the kernel looks each name up just before the
+//! open. Such opens form a third streak, during which a lookup also gets the open lease (R224).
 
 use super::cache::CachedDirEntry;
 use super::{CacheStateAtRequestStart, LeasedMetadataCache};
@@ -15,6 +18,7 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::FileKind;
 use ebb_metaplane_protocol::lease::CacheLease;
 use ebb_metaplane_protocol::query::{DirEntry, OpenPrefetchRequest, PREFETCH_FILES_MAX};
+use std::collections::VecDeque;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
@@ -27,6 +31,8 @@ const OPENS_BEFORE_PREFETCH_MIN: u32 = 2;
 /// Minimum number of consecutive lookups in name order, before a lookup prefetches further entries.
 /// It is higher than [`OPENS_BEFORE_PREFETCH_MIN`], because resolving any path takes a few lookups.
 const LOOKUPS_BEFORE_PREFETCH_MIN: u32 = 8;
+/// Lookups also get open leases once this many files in a row were opened after their lookups.
+const OPENS_AFTER_LOOKUPS_MIN: u32 = 8;
 /// Maximum number of cached directory entries that one open examines to choose files for
 /// prefetching.
 const PREFETCH_LOOKAHEAD_ENTRIES_MAX: usize = 512;
@@ -58,7 +64,33 @@ impl DirScanDetector {
     }
 }
 
+/// Detects programs that open the files that they look up.
+#[derive(Default)]
+pub(super) struct OpenAfterLookupDetector {
+    /// The last files, at most [`PREFETCH_FILES_MAX`], that the leader has looked up for this
+    /// client, and that were not opened since.
+    unopened_files: VecDeque<InodeId>,
+    /// Counts the opens of such files. A file that leaves the list unopened halves the count.
+    streak: DirScanDetector,
+}
+
 impl LeasedMetadataCache {
+    /// Counts a lookup that missed the cache and found a regular file.
+    pub fn record_looked_up_file(&mut self, inode: InodeId, now: Instant) {
+        let OpenAfterLookupDetector { unopened_files, streak } = &mut self.open_after_lookup;
+        unopened_files.push_back(inode);
+        if unopened_files.len() > PREFETCH_FILES_MAX as usize {
+            unopened_files.pop_front();
+            streak.record_access(false, now);
+        }
+    }
+
+    /// Whether the next lookup request should also get an open lease on the file that it finds.
+    pub fn should_open_with_lookup(&self, now: Instant) -> bool {
+        self.open_after_lookup.streak.current_sequential_access_count(now)
+            >= OPENS_AFTER_LOOKUPS_MIN
+    }
+
     /// Counts a lookup that missed the cache, to detect lookups in name order. Must be called
     /// before the reply is stored.
     pub fn record_uncached_lookup(
@@ -86,6 +118,11 @@ impl LeasedMetadataCache {
     /// Counts an open for reading, to detect a program that opens files in the order in which their
     /// directory lists them. Must be called before [`Self::open_cached`].
     pub fn record_open_for_read(&mut self, inode: InodeId, now: Instant) {
+        let OpenAfterLookupDetector { unopened_files, streak } = &mut self.open_after_lookup;
+        if let Some(position) = unopened_files.iter().position(|file| *file == inode) {
+            unopened_files.remove(position);
+            streak.record_access(true, now);
+        }
         let is_recent =
             |at: Instant| now.saturating_duration_since(at) < DIR_SCAN_DETECTION_TIMEOUT;
         let opened = |file| {

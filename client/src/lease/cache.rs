@@ -1,7 +1,7 @@
 //! The client's cache of attributes, names and directory listings, and of the leases that allow
 //! opening a file without a request.
 
-use super::ahead::DirScanDetector;
+use super::ahead::{DirScanDetector, OpenAfterLookupDetector};
 use super::open_leases::OpenLeases;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
@@ -122,6 +122,7 @@ pub struct LeasedMetadataCache {
     pub(super) open_leases: OpenLeases,
     pub(super) sequential_open_detector: DirScanDetector,
     pub(super) sequential_lookup_detector: DirScanDetector,
+    pub(super) open_after_lookup: OpenAfterLookupDetector,
     dir_entry_count: usize,
     /// The number of metadata shards, as reported with the root directory's attributes; 0 until
     /// such a reply is cached. All shards share the root directory. So its cached attributes are

@@ -196,6 +196,14 @@ impl LeasedMetadataCache {
         self.unexpired_attr(inode, now)
     }
 
+    /// Records that a program has asked for this file, whose lease is cached. So the file doesn't
+    /// count as prefetched, and its next open doesn't count as one in the order of a listing.
+    pub fn mark_opened(&mut self, inode: InodeId, now: Instant) {
+        if let Some(cached) = self.open_leases.cached_leases_by_inode.get_mut(inode) {
+            cached.last_opened_at = Some(now);
+        }
+    }
+
     /// Opens a file under the lease that has just arrived from the leader, and that
     /// [`Self::try_store_open_lease`] has cached.
     ///

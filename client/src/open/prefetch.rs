@@ -1,6 +1,7 @@
 //! Prefetches the bytes of small files that a program will probably open next. When a program opens
 //! files in listing order, the leader's reply to one open also has leases and access grants for the
-//! following files (docs/change/PROTOCOL.md, R169).
+//! following files (docs/change/PROTOCOL.md, R169). A program may also name many files at once
+//! (`paths/many.rs`).
 //!
 //! All requests that go to the same thread (core) of a data node are sent together, and none is
 //! retried. If a prefetch fails, the file's first read sends its own request, and reports any
@@ -39,9 +40,9 @@ struct SmallFilePrefetch {
 /// Starts to prefetch the bytes of each of `files` that is small and not cached yet.
 /// `session_epoch` is the epoch of the client session to which the leader has granted access to the
 /// files.
-pub(crate) fn prefetch_small_files(
+pub(crate) fn prefetch_small_files<'a>(
     shared: &crate::open::shared::FileSystemState,
-    files: &[FileWithOpenLease],
+    files: impl IntoIterator<Item = &'a FileWithOpenLease>,
     session_epoch: u64,
 ) {
     let (cluster, mut by_core) =

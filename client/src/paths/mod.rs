@@ -3,7 +3,8 @@
 //! For `ebb cat`, `path.rs` splits the path into names and looks each one up, from the cache if it
 //! can. It opens the last name, reads the file, and releases it. `copy.rs` resolves the source and
 //! target paths in the same way. It writes the whole copy first, and only then gives the copy the
-//! target's name.
+//! target's name. `many.rs` reads many files with few requests.
 
 pub(crate) mod copy;
+mod many;
 pub mod path;

@@ -17,6 +17,11 @@ pub const DIR_PAGE_ENTRIES_MAX: u32 = 1000;
 /// file that the request is for.
 pub const PREFETCH_FILES_MAX: u32 = 64;
 
+/// Maximum number of paths in one [`Query::FetchPaths`].
+pub const FETCH_PATHS_MAX: usize = 256;
+/// Maximum number of names in one of those paths.
+pub const FETCH_PATH_DEPTH_MAX: usize = 32;
+
 /// A linearizable read of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Query {
@@ -97,6 +102,16 @@ pub enum Query {
         parent: InodeId,
         /// The name in the directory.
         name: EntryName,
+    },
+    /// Opens many files for reading as [`Query::Fetch`] does, by their paths
+    /// (docs/change/PROTOCOL-CLIENTS.md, R222). Follows no symbolic link. Reply
+    /// [`QueryReply::FetchedPaths`].
+    FetchPaths {
+        /// The directory at which all paths begin.
+        dir: InodeId,
+        /// At most [`FETCH_PATHS_MAX`] paths, each with at most [`FETCH_PATH_DEPTH_MAX`] names. The
+        /// first path chooses the metadata shard.
+        paths: Vec<Vec<EntryName>>,
     },
     /// Lists all jobs, oldest first. A job is a temporary directory for one run of a program
     /// ([`crate::job`]). Reply [`QueryReply::Jobs`].
@@ -227,6 +242,8 @@ pub enum QueryReply {
     /// The file that [`Query::Fetch`] has opened for reading without a Raft log entry. `None`: that
     /// wasn't possible, and the client must send an ordinary `Op::Open`.
     Fetched(Option<Box<OpenWithLeaseReply>>),
+    /// The files that [`Query::FetchPaths`] has opened. `None`: the leader has opened none.
+    FetchedPaths(Option<FetchPathsReply>),
     /// All jobs (temporary directories), at most [`JOBS_MAX`](crate::job::JOBS_MAX).
     Jobs(Vec<JobInfo>),
     /// What a token allows.
@@ -278,6 +295,17 @@ pub struct OpenWithLeaseReply {
     pub prefetched_files: Vec<FileWithOpenLease>,
     /// Directories, each with all its entries; at most [`DIR_PAGE_ENTRIES_MAX`] entries in all.
     pub prefetched_dirs: Vec<(InodeId, Vec<DirEntry>)>,
+}
+
+/// The reply to [`Query::FetchPaths`].
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub struct FetchPathsReply {
+    /// The lease on the files' attributes. Its number is also that of their open leases. The names
+    /// on the paths have no lease.
+    pub cache_lease: CacheLease,
+    /// The file at each path, in the request's order. `None`: the client must open that path in the
+    /// ordinary way. A reply with much inline data covers only the first paths.
+    pub files: Vec<Option<FileWithOpenLease>>,
 }
 
 /// The capacity and usage of the file system, for statfs.

@@ -304,6 +304,7 @@ impl Query {
         match self {
             Self::Lookup { parent: inode, .. }
             | Self::FetchName { parent: inode, .. }
+            | Self::FetchPaths { dir: inode, .. }
             | Self::GetAttr(inode)
             | Self::Version(inode)
             | Self::ReadDir { inode, .. }

@@ -185,6 +185,10 @@ pub fn shard_of_request(request: &Request, shard_count: u8) -> u8 {
             Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } => {
                 shard_of_dir_entry(*parent, name, shard_count)
             }
+            Query::FetchPaths { dir, paths } => {
+                let name = paths.first().and_then(|path| path.first());
+                name.map_or(0, |name| shard_of_dir_entry(*dir, name, shard_count))
+            }
             Query::Resolve { path } => {
                 path.first().map_or(0, |name| shard_of_root_dir_entry(name, shard_count))
             }

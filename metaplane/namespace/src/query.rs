@@ -39,6 +39,7 @@ impl NamespaceStateMachine {
                 Ok(QueryReply::Page { entries, end: is_last_page })
             }
             Query::Fetch(..) => Ok(QueryReply::Fetched(None)),
+            Query::FetchPaths { .. } => Ok(QueryReply::FetchedPaths(None)),
             Query::Locked(..)
             | Query::AnnounceClose(_)
             | Query::Rights(_)

@@ -187,6 +187,9 @@ impl MetadataShardService {
                 let path = self.path_of_entry(NameInDir { dir: *parent, name });
                 AuditEvent { path: Some(path), ..event("open", false) }
             }
+            Request::Query { query: Query::FetchPaths { dir, .. }, .. } => {
+                AuditEvent { inode: Some(*dir), ..event("open", true) }
+            }
             Request::Query { query, .. } => match query.required_rights() {
                 Some(RequiredRight::Inode(inode, _)) => {
                     AuditEvent { inode: Some(inode), ..event("read", true) }
@@ -200,10 +203,11 @@ impl MetadataShardService {
         })
     }
 
-    /// Writes one audit line per file, for the two kinds of request that concern many files:
+    /// Writes one audit line per file, for the kinds of request that concern many files:
     /// - A batch of changes that a client has queued gets a line for each change.
     /// - An open gets a line for each extra file that the reply prefetches. The client can later
     ///   open these files without another request, so they must be logged now.
+    /// - An open of many paths gets a line for each file that it has opened.
     pub(super) fn write_per_file_audit_lines(
         &self,
         peer: &Peer,
@@ -231,9 +235,17 @@ impl MetadataShardService {
                 );
             }
         }
-        let Response::Query(Ok(QueryReply::Fetched(Some(fetched)))) = response else { return };
-        for file in &fetched.prefetched_files {
-            let (path, detail) = (Some(self.path_text(file.attr.inode)), Some("ahead".into()));
+        let (files, detail): (Vec<_>, _) = match response {
+            Response::Query(Ok(QueryReply::Fetched(Some(fetched)))) => {
+                (fetched.prefetched_files.iter().collect(), Some("ahead"))
+            }
+            Response::Query(Ok(QueryReply::FetchedPaths(Some(fetched)))) => {
+                (fetched.files.iter().flatten().collect(), None)
+            }
+            _ => return,
+        };
+        for file in files {
+            let (path, detail) = (Some(self.path_text(file.attr.inode)), detail.map(String::from));
             write_audit_line(
                 peer,
                 &AuditEvent { path, detail, dir_action_path_per_change: Vec::new(), ..*event },

@@ -23,12 +23,12 @@ use std::sync::Arc;
 /// The reply to an open also prefetches other files, including the content of small files that the
 /// metadata plane stores (inline data). Prefetching stops once the reply has this many bytes of
 /// such content.
-const PREFETCH_INLINE_BYTES_MAX: u32 = 512 << 10;
+pub(super) const PREFETCH_INLINE_BYTES_MAX: u32 = 512 << 10;
 
 /// The session that asks for files, and the rights of its token (`None` if no rights need
 /// checking).
 #[derive(Clone, Copy)]
-struct SessionWithRights<'a>(SessionId, Option<&'a TokenRights>);
+pub(super) struct SessionWithRights<'a>(pub(super) SessionId, pub(super) Option<&'a TokenRights>);
 
 /// A directory, and a name in it.
 type ParentAndName<'a> = (InodeId, &'a [u8]);
@@ -80,7 +80,7 @@ fn dir_entries_starting_at_name(
 }
 
 /// A file or a directory listing that can be sent to a client before the client asks for it.
-enum PrefetchedFileOrListing {
+pub(super) enum PrefetchedFileOrListing {
     File(Box<(Attr, FileAccessGrant)>),
     Listing(Vec<DirEntry>),
 }
@@ -293,7 +293,7 @@ impl MetadataShardService {
     /// - S3 would have to be asked first, or another session's delegation recalled.
     /// - Opening the file would need a Raft command.
     /// - The directory is the root, or has more than `entries_left` entries.
-    fn read_prefetch_file_or_listing(
+    pub(super) fn read_prefetch_file_or_listing(
         &self,
         r: StateReader<'_>,
         requester: SessionWithRights<'_>,

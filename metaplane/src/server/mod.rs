@@ -6,7 +6,8 @@
 //!    address.
 //! 2. `token_check.rs` checks the token, and its rights to each inode of the request.
 //! 3. A change goes to `mutate.rs`, which submits one Raft command and signs any access grant in
-//!    the reply. A read goes to `query.rs`, and an open for reading to `fetch.rs`.
+//!    the reply. A read goes to `query.rs`, and an open for reading to `fetch.rs`, or with many
+//!    paths to `fetch_paths.rs`.
 //! 4. The request may wait: in `delegations.rs` for a recall, in `mutate.rs` for a lock, in
 //!    `write_through.rs` for S3.
 //! 5. `audit.rs` logs the request with its result.
@@ -28,6 +29,7 @@ mod check;
 mod delegations;
 mod dump;
 mod fetch;
+mod fetch_paths;
 mod flush;
 mod held;
 mod mutate;
@@ -339,6 +341,9 @@ fn permits_required_by_request<'t>(
             if !ahead.candidate_inodes.is_empty() =>
         {
             USER_PERMITS_PER_COSTLY_REQUEST
+        }
+        Request::Query { query: Query::FetchPaths { paths, .. }, .. } => {
+            1 + paths.len().min(ebb_metaplane_protocol::query::FETCH_PATHS_MAX) as u32 / 2
         }
         Request::Session(SessionCall::Watch(_, watch)) if watch.watch_call_number > 0 => {
             return None;

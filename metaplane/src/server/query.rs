@@ -133,6 +133,9 @@ impl MetadataShardService {
                 Ok(QueryReply::Handles(page.map_err(fs_error)??))
             }
             Query::BytesOnNodes(inode) => Box::pin(self.query_cached_bytes(*inode)).await,
+            Query::FetchPaths { dir, paths } => {
+                Box::pin(self.open_paths_with_open_leases(session, *dir, paths, None)).await
+            }
             Query::Fetch(inode, ahead) => {
                 self.open_file_with_open_lease(session, *inode, None, ahead, None).await
             }

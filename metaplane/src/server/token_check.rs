@@ -409,6 +409,10 @@ impl MetadataShardService {
                 crate::base::increment_counter(&self.event_counters.queries_received);
                 self.open_file_with_open_lease(session, inode, None, &ahead, Some(rights)).await
             }
+            Query::FetchPaths { dir, paths } => {
+                crate::base::increment_counter(&self.event_counters.queries_received);
+                Box::pin(self.open_paths_with_open_leases(session, dir, &paths, Some(rights))).await
+            }
             Query::Parent(_) => match self.answer_query_with_metrics(session, query).await? {
                 QueryReply::Attr(parent) => {
                     self.check_caller_has_rights(

@@ -1,0 +1,173 @@
+//! Opens many files for reading with one request, by their paths (docs/change/PROTOCOL-CLIENTS.md,
+//! R222). Each file gets an open lease, as a prefetched file does in `fetch.rs`.
+//!
+//! The leader leaves out each path that isn't a known regular file. The client then opens that path
+//! in the ordinary way, which asks S3, follows symbolic links, or reports the error.
+
+use super::fetch::{PREFETCH_INLINE_BYTES_MAX, PrefetchedFileOrListing, SessionWithRights};
+use crate::base::fs_error;
+use crate::service::MetadataShardService;
+use ebb_dataplane_protocol::{FileAccessGrant, InodeId, SessionId, SignedGrant};
+use ebb_metaplane_protocol::lease::CacheLease;
+use ebb_metaplane_protocol::op::EntryName;
+use ebb_metaplane_protocol::query::{
+    FETCH_PATH_DEPTH_MAX, FETCH_PATHS_MAX, FetchPathsReply, FileWithOpenLease,
+};
+use ebb_metaplane_protocol::rights::TokenRights;
+use ebb_metaplane_protocol::{Attr, Command, FileKind, FsError, FsResult, QueryReply};
+use ebb_namespace::{LookupWithoutS3Result, StateReader};
+use futures::future::join_all;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// A file with its access grant, which isn't signed yet. `None` for a path that is left out.
+type UnsignedFile = Option<(Attr, FileAccessGrant)>;
+
+/// Resolves the paths of one request, in one view of the state. Looks each directory up only once.
+struct PathResolver<'r, 'p> {
+    reader: StateReader<'r>,
+    session: SessionId,
+    start_dir: InodeId,
+    dirs_by_parent_and_name: HashMap<(InodeId, &'p [u8]), Option<InodeId>>,
+}
+
+impl<'r, 'p> PathResolver<'r, 'p> {
+    fn new(reader: StateReader<'r>, session: SessionId, start_dir: InodeId) -> Self {
+        Self { reader, session, start_dir, dirs_by_parent_and_name: HashMap::new() }
+    }
+
+    /// The regular file at `path`. `None` if there is none, or if finding it would need S3 or the
+    /// recall of another session's delegation.
+    fn file_at(&mut self, path: &'p [EntryName]) -> Option<InodeId> {
+        let (reader, session) = (self.reader, self.session);
+        let child = |dir: InodeId, name: &[u8], kind: FileKind| {
+            let found = reader.lookup_with_delegation_holder(session, dir, name).ok()?;
+            let (LookupWithoutS3Result::Found { attr, .. }, None) = found else { return None };
+            (attr.kind == kind).then_some(attr.inode)
+        };
+        let (file_name, dir_names) = path.split_last()?;
+        let mut dir = self.start_dir;
+        for name in dir_names {
+            let known = self.dirs_by_parent_and_name.entry((dir, name.as_slice()));
+            dir = (*known.or_insert_with(|| child(dir, name, FileKind::Directory)))?;
+        }
+        child(dir, file_name, FileKind::File)
+    }
+}
+
+impl MetadataShardService {
+    /// Answers [`ebb_metaplane_protocol::Query::FetchPaths`]. The caller must have checked the
+    /// right to read `dir`. The right to read each file is checked here.
+    pub(super) async fn open_paths_with_open_leases(
+        self: &Arc<Self>,
+        session: SessionId,
+        dir: InodeId,
+        paths: &[Vec<EntryName>],
+        rights: Option<&TokenRights>,
+    ) -> FsResult<QueryReply> {
+        if paths.len() > FETCH_PATHS_MAX || paths.iter().any(|p| p.len() > FETCH_PATH_DEPTH_MAX) {
+            return Err(FsError::Invalid(format!(
+                "more than {FETCH_PATHS_MAX} paths, or more than {FETCH_PATH_DEPTH_MAX} names in one"
+            )));
+        }
+        let requester = SessionWithRights(session, rights);
+        let found = self.voter.read_local_state(|_, r| self.find_files(r, requester, dir, paths));
+        let found = found.map_err(fs_error)??;
+        let chosen = join_all(found.into_iter().map(|file| self.revalidate_or_skip(file))).await;
+        if chosen.iter().all(Option::is_none) || !self.register_for_open_leases(session).await? {
+            return Ok(QueryReply::FetchedPaths(None));
+        }
+        let read = self.voter.read_state_for_client_reply(session, |_, r| {
+            self.grant_leases_for_paths(r, requester, dir, paths, &chosen)
+        });
+        let reply = read.await.map_err(fs_error)?.map(|(cache_lease, files)| {
+            let sign = |(attr, grant): (Attr, FileAccessGrant)| FileWithOpenLease {
+                attr,
+                grant: SignedGrant::sign(&grant, &self.cluster_key),
+            };
+            let files = files.into_iter().map(|file| file.map(sign)).collect();
+            FetchPathsReply { cache_lease, files }
+        });
+        Ok(QueryReply::FetchedPaths(reply))
+    }
+
+    /// Returns the file at each path, if the requester may read it and its attributes are known.
+    fn find_files(
+        &self,
+        r: StateReader<'_>,
+        SessionWithRights(session, rights): SessionWithRights<'_>,
+        dir: InodeId,
+        paths: &[Vec<EntryName>],
+    ) -> FsResult<Vec<Option<InodeId>>> {
+        // If `dir` has moved to another metadata shard, this error sends the client there.
+        r.attr_and_is_incomplete(dir)?;
+        let is_usable = |file: &InodeId| {
+            let may_read = |rights: &TokenRights| {
+                r.volume_of_inode(*file).is_ok_and(|volume| rights.right_in(volume).is_some())
+            };
+            rights.is_none_or(may_read)
+                && matches!(self.getattr_from_state_machine(r, *file), Ok((_, false)))
+        };
+        let mut resolver = PathResolver::new(r, session, dir);
+        Ok(paths.iter().map(|path| resolver.file_at(path).filter(is_usable)).collect())
+    }
+
+    /// Compares a file with the bucket if that is due, as each open does. Returns `None` if the
+    /// file must be opened in the ordinary way.
+    async fn revalidate_or_skip(self: &Arc<Self>, file: Option<InodeId>) -> Option<InodeId> {
+        let file = file?;
+        if self.bucket_manager.has_short_revalidation_interval(file) != Some(false) {
+            return None;
+        }
+        self.revalidate_file_for_open(file).await.ok().map(|()| file)
+    }
+
+    /// Has the log record that the session may have open leases, unless it has done so (R59).
+    /// Returns `false` if the session can get no lease now.
+    async fn register_for_open_leases(self: &Arc<Self>, session: SessionId) -> FsResult<bool> {
+        let is_registered = self.voter.read_local_state(|_, r| r.may_have_open_leases(session));
+        if is_registered.map_err(fs_error)? {
+            return Ok(true);
+        }
+        if self.voter.leases().grant(session, &[]).is_none() {
+            return Ok(false);
+        }
+        self.submit_command(Command::AllowOpenLeases(session)).await?;
+        Ok(true)
+    }
+
+    /// Grants open leases on the files in `chosen` that are still at their paths. Stops after the
+    /// file with which the reply has enough inline data. Call this inside the
+    /// `Voter::read_state_for_client_reply` closure that provides `r`.
+    fn grant_leases_for_paths(
+        &self,
+        r: StateReader<'_>,
+        requester: SessionWithRights<'_>,
+        dir: InodeId,
+        paths: &[Vec<EntryName>],
+        chosen: &[Option<InodeId>],
+    ) -> Option<(CacheLease, Vec<UnsignedFile>)> {
+        let mut resolver = PathResolver::new(r, requester.0, dir);
+        let (mut files, mut inline_bytes) = (Vec::<UnsignedFile>::new(), 0);
+        for (path, &inode) in paths.iter().zip(chosen) {
+            let found = inode
+                .filter(|_| resolver.file_at(path) == inode)
+                .and_then(|inode| self.read_prefetch_file_or_listing(r, requester, inode, &mut 0));
+            let Some(PrefetchedFileOrListing::File(file)) = found else {
+                files.push(None);
+                continue;
+            };
+            inline_bytes += file.1.layout.inline_data_bytes;
+            files.push(Some(*file));
+            if inline_bytes >= PREFETCH_INLINE_BYTES_MAX {
+                break;
+            }
+        }
+        let inodes: Vec<InodeId> = files.iter().flatten().map(|(attr, _)| attr.inode).collect();
+        let (lease, leased_count) =
+            self.voter.leases().grant_leases_for_file_open(requester.0, &inodes, inodes.len())?;
+        // A limit may have allowed open leases on the first files only.
+        files.iter_mut().filter(|file| file.is_some()).skip(leased_count).for_each(|f| *f = None);
+        Some((lease, files))
+    }
+}
