@@ -15,6 +15,7 @@
 
 pub mod baseline;
 pub mod chunk;
+pub mod crowd;
 pub mod engines;
 pub mod files;
 pub mod gateway;

@@ -208,6 +208,11 @@ impl HeartbeatTask {
                         self.map = Arc::new(map);
                     }
                     self.live_sessions = sessions.map(Arc::new).or(self.live_sessions.take());
+                    let expired_at_ms = self.node_lease_expires_at_ms.load(Ordering::Relaxed);
+                    let gap_ms = clock::now_ms().saturating_sub(expired_at_ms);
+                    if expired_at_ms != 0 && gap_ms > 0 {
+                        tracing::warn!(gap_ms, "the node's lease had ended, so it served nothing");
+                    }
                     // Count the lease from when the heartbeat was sent. Counting from the reply
                     // would let a delayed reply extend the lease past the time that the metadata
                     // plane granted.

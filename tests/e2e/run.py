@@ -100,6 +100,8 @@ MODULES = [
     "alerts",
     "foreign_s3",
     "benches",
+    "many_files",
+    "crowd_bench",
     "names",
     "kubernetes",
 ]

@@ -2,6 +2,7 @@
 
 use clap::{Args, Parser, Subcommand};
 use ebb_bench::chunk::Operation;
+use ebb_bench::crowd::Work;
 use ebb_bench::engines::{Engine, Job};
 use ebb_cli::target::{GlobalOptions, parse_bytes, version};
 use std::path::PathBuf;
@@ -30,6 +31,8 @@ pub(crate) enum What {
     Meta(Meta),
     /// Whole files through the client library
     Files(Files),
+    /// Thousands of clients that stay idle, read one model, or read a shuffled data set
+    Crowd(Crowd),
     /// GETs of cached objects from the gateway and other S3 servers
     Gateway(Gateway),
     /// A sort by worker processes, which exchange their data in a job
@@ -189,6 +192,45 @@ pub(crate) struct Files {
     /// Compare with SET and GET on a Redis server
     #[arg(long)]
     pub baseline: bool,
+}
+
+/// `ebb bench crowd`
+#[derive(Args, Debug)]
+pub(crate) struct Crowd {
+    /// Number of clients, each with its own session, leases and connections
+    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub clients: u32,
+    /// What the clients do before they are idle. The files are in /.ebb-bench-crowd-*, and are
+    /// removed afterwards
+    #[arg(long, value_enum, default_value_t = Work::Model)]
+    pub work: Work,
+    /// Number of processes for the clients; default: one for each 1,000 clients, and at least two
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
+    pub processes: Option<u32>,
+    /// Number of clients in each process that connect or read at the same time
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..))]
+    pub at_once: u32,
+    /// Size of the model (default: 8MiB), or of each file of the data set (default: 4000)
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    pub size: Option<u64>,
+    /// Number of files in the data set; each directory has 100
+    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    pub files: u32,
+    /// Number of files that a client reads with one get_many
+    #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..))]
+    pub batch: u32,
+    /// How often the clients together read the whole data set
+    #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=99))]
+    pub epochs: u32,
+    /// Pause after the work, in seconds, in which the clients give up their leases
+    #[arg(long, value_name = "S", default_value_t = 7)]
+    pub settle: u64,
+    /// How long the idle clients are measured after that pause, in seconds; 0 skips both
+    #[arg(long, value_name = "S", default_value_t = 20)]
+    pub seconds: u64,
+    /// Then keep the clients until you press Enter, for example to stop a server meanwhile
+    #[arg(long)]
+    pub hold: bool,
 }
 
 /// `ebb bench gateway`

@@ -1,7 +1,7 @@
 //! Turns the arguments into plans, and prints the results. The library has the measurements.
 
 use crate::args::{Chunk, Cli, Files, Gateway, Meta, Model, Mount, Sort, What};
-use crate::{engines as engines_command, history};
+use crate::{crowd, engines as engines_command, history};
 use ebb_bench::report::ToReport;
 use ebb_bench::{BenchError, chunk, files, gateway, meta, model, mount, sort};
 use ebb_bucket::BucketConfig;
@@ -35,6 +35,7 @@ pub(crate) async fn bench(cli: &Cli) -> Result<(), CliError> {
         What::Model(a) => print(target, "model", run_model(target, a)).await,
         What::Meta(a) => print(target, "meta", run_meta(target, a)).await,
         What::Files(a) => print(target, "files", run_files(target, a)).await,
+        What::Crowd(a) => crowd::run(target, a).await,
         What::Gateway(a) => print(target, "gateway", run_gateway(target, a)).await,
         What::Sort(a) => run_sort(target, a).await,
         What::Engines(a) => {
@@ -48,7 +49,7 @@ pub(crate) async fn bench(cli: &Cli) -> Result<(), CliError> {
 
 /// Runs a benchmark. Prints the machine's state before it, and its outcome, which has the key
 /// `name` in the JSON document.
-async fn print(
+pub(crate) async fn print(
     target: &GlobalOptions,
     name: &str,
     benchmark: impl Future<Output = Result<impl Serialize + ToReport, CliError>>,
@@ -74,7 +75,7 @@ fn print_outcome(
 }
 
 /// Returns a function that prints progress to stderr, so that stdout has only the results.
-fn progress(target: &GlobalOptions) -> impl Fn(&str) + Send + 'static {
+pub(crate) fn progress(target: &GlobalOptions) -> impl Fn(&str) + Send + 'static {
     let quiet = target.json;
     move |what: &str| {
         if !quiet {
@@ -162,7 +163,7 @@ async fn connect(
 }
 
 /// Flushes everything to S3.
-async fn flush(meta: &MetaClient) -> Result<(), String> {
+pub(crate) async fn flush(meta: &MetaClient) -> Result<(), String> {
     let call = Request::Admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true });
     match meta.call(&call, FLUSH_TIMEOUT).await.map_err(|e| e.to_string())? {
         Response::Admin(Ok(AdminReply::Flushed(report))) => {
@@ -224,7 +225,7 @@ async fn run_model(target: &GlobalOptions, args: &Model) -> Result<Vec<model::Re
     Ok(rows.map_err(|e| CliError::new(format!("the measurement panicked: {e}")))??)
 }
 
-fn library_config(target: &GlobalOptions) -> Result<ebbtide::Config, CliError> {
+pub(crate) fn library_config(target: &GlobalOptions) -> Result<ebbtide::Config, CliError> {
     let (addresses, key) = find::meta_addresses_and_credential(target)?;
     let servers = addresses.join(",");
     let config = match &key {

@@ -289,6 +289,8 @@ impl MetadataShardService {
         counters.push(("log_bytes".into(), self.voter.log.bytes_appended_since_open()));
         counters.push(("snapshot_bytes".into(), self.voter.built_snapshot_bytes()));
         counters.push(("snapshots_sent".into(), self.voter.sent_snapshot_count()));
+        counters.push(("term".into(), self.voter.serving_term_or_leader_hint().unwrap_or(0)));
+        counters.push(("cpu_ms".into(), ebb_http::metrics::process_cpu_time().as_millis() as u64));
         counters.push(("notices_pending".into(), counts.notifications_to_primaries_count));
         // Counts the unlinked files that are kept because a client may still have them open. The
         // count stops at `UNLINKED_FILES_PER_PAGE`.

@@ -27,6 +27,6 @@ pub use monitor::{
     fetch_voter_statuses,
 };
 pub use process::{
-    cgroup_memory_limit_bytes, current_and_peak_rss_bytes, usable_memory_bytes,
+    cgroup_memory_limit_bytes, current_and_peak_rss_bytes, process_cpu_time, usable_memory_bytes,
     write_http_reply_metrics,
 };

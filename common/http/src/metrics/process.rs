@@ -16,15 +16,19 @@ pub fn current_and_peak_rss_bytes() -> (u64, u64) {
     (bytes("VmRSS:"), bytes("VmHWM:"))
 }
 
+/// The processor time that all threads of this process have used.
+pub fn process_cpu_time() -> Duration {
+    clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).map(Duration::from).unwrap_or_default()
+}
+
 pub(crate) fn write_process_metrics(metrics: &mut MetricSet, role: &str, started: SystemTime) {
     let labels = [("role", role), ("version", env!("CARGO_PKG_VERSION"))];
     metrics
         .gauge("ebb_build_info", "The role and the version of the process.")
         .add_series(&labels, true);
-    let used = clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).map(Duration::from);
     metrics
         .counter("process_cpu_seconds", "Processor time of the process.")
-        .set_value(used.unwrap_or_default().as_secs_f64());
+        .set_value(process_cpu_time().as_secs_f64());
     metrics
         .gauge("process_resident_memory_bytes", "Memory of the process.")
         .set_value(current_and_peak_rss_bytes().0);
