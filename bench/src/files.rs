@@ -157,7 +157,7 @@ async fn wait_for(plan: &Plan, is_it: impl Fn(&ClusterStatus) -> bool) -> bool {
 
 fn has_memory_node(status: &ClusterStatus) -> bool {
     let mut primaries = status.map.pgs_in_use().filter_map(|(_, group)| group.primary());
-    primaries.any(|core| status.map.is_memory_node(core.node)) && status.count_misplaced_pgs() == 0
+    primaries.any(|core| status.map.is_memory_node(core.node)) && status.misplaced_pgs == 0
 }
 
 /// Measures [`CALLS`] with as many clients. `None`: the cluster has no node of this medium.

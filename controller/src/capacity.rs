@@ -59,7 +59,7 @@ impl MachineCapacity {
     pub fn max_nodes_and_limiting_resource(&self, config: &ClusterConfig) -> (u32, NodeLimitCause) {
         self.max_nodes_for_node_size(
             config.node_capacity_bytes,
-            config.tuning.node_memory_bytes_max(),
+            config.tuning.node_memory_bytes_max(config.node_capacity_bytes),
         )
     }
 

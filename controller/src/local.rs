@@ -310,7 +310,7 @@ impl<L: ServerLauncher> LocalCluster<L> {
         if is_wanted && !is_running {
             memory::check_host_supports_memory_node(
                 bytes,
-                self.config.tuning.node_memory_bytes_max(),
+                self.config.tuning.node_memory_bytes_max(bytes),
             )?;
         }
         Ok(usize::from(is_wanted))

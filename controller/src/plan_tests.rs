@@ -5,7 +5,7 @@ use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, PgEntry, PgId};
 use ebb_metaplane_protocol::JobTotals;
 use ebb_metaplane_protocol::admin::{NodeStatus, PgStateCounts};
-use ebb_metaplane_protocol::placement::assign_unreplicated_pgs;
+use ebb_metaplane_protocol::placement::{has_target_members, place_pgs};
 
 const GROUPS: usize = 64;
 
@@ -26,6 +26,7 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
         wake_wanted: false,
         sizing: None,
         moves: vec![],
+        misplaced_pgs: 0,
         nodes: vec![],
         dirty_inodes: 0,
         dirty_oldest_ms: 0,
@@ -173,12 +174,10 @@ impl Toy {
     fn place(&mut self) -> bool {
         let status = &self.status;
         let is_taker = |n: &&NodeInfo| n.state == NodeState::Active && is_node_alive(status, n.id);
-        let spread = assign_unreplicated_pgs(
-            &status.map,
-            &Vec::from_iter(status.map.nodes.iter().filter(is_taker)),
-        );
+        let spread =
+            place_pgs(&status.map, &Vec::from_iter(status.map.nodes.iter().filter(is_taker)), 1);
         let target = |(pg, entry): (PgId, &PgEntry)| {
-            let to = Vec::from_iter(spread.get(&pg).copied());
+            let to = spread[&pg].clone();
             let may_move =
                 entry.primary().is_none_or(|p| match find_unreachable_node(status, p.node) {
                     Some(lost) => !lost.waiting.contains(&pg) && !to.is_empty(),
@@ -245,7 +244,7 @@ fn a_memory_node_takes_its_pool_and_nothing_else_whenever_the_desired_numbers_ch
     for seed in (0..1 << 20).step_by(9_973) {
         let mut toy = Toy::new(1);
         let map = &mut toy.status.map;
-        map.per_pool = 4;
+        map.default_pool_size = 4;
         map.pgs[60..].fill(PgEntry { min_in_sync: 1, ..PgEntry::default() });
         for rng in [0, 5, 10, 15].map(|shift| seed >> shift) {
             (toy.status.desired_nodes, toy.desired_memory_nodes) = (rng & 3, rng as usize >> 2 & 1);
@@ -259,11 +258,8 @@ fn a_memory_node_takes_its_pool_and_nothing_else_whenever_the_desired_numbers_ch
             let wanted = (nodes > 0).then_some(memory > 0 && pg.0 >= 60);
             assert_eq!(group.primary().map(|p| map.is_memory_node(p.node)), wanted, "seed {seed}");
         }
-        assert_eq!(
-            toy.status.count_misplaced_pgs()
-                + toy.status.with_only_medium(StorageMedium::Device).count_misplaced_pgs(),
-            0
-        );
+        let wanted = place_pgs(map, &Vec::from_iter(&map.nodes), 1);
+        assert!(map.pgs_in_use().all(|(pg, e)| has_target_members(e, &wanted[&pg])), "seed {seed}");
     }
 }
 

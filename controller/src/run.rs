@@ -13,7 +13,7 @@ use crate::process;
 use crate::size::{NodeCountRecommendation, NodeLimitCause};
 use crate::sizer::{Autoscaler, NodeProvisioningLimits};
 use ebb_dataplane_protocol::auth::CallerRole as PeerRole;
-use ebb_dataplane_protocol::{MapVersion, StorageMedium};
+use ebb_dataplane_protocol::{ClusterMap, MapVersion, StorageMedium};
 use ebb_metaplane_protocol::admin::AutoscaleLimits;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
 use ebb_rpc::awake::Instant;
@@ -97,7 +97,7 @@ pub async fn run(
     let mut published: Option<ClusterEndpoints> = None;
     let mut resumed = false;
     let mut pace = LoopPacer::default();
-    let mut sizer = Autoscaler::default();
+    let (mut sizer, mut poller) = (Autoscaler::default(), StatusPoller::default());
     let started = Instant::now();
     tokio::pin!(stop);
     let is_clean = loop {
@@ -135,7 +135,17 @@ pub async fn run(
             break true;
         }
         let now_ms = started.elapsed().as_millis() as u64;
-        match reconcile_once(&mut cluster, &mut exec, meta, !resumed, &mut sizer, now_ms).await {
+        match reconcile_once(
+            &mut cluster,
+            &mut exec,
+            meta,
+            &mut poller,
+            !resumed,
+            &mut sizer,
+            now_ms,
+        )
+        .await
+        {
             Ok(summary) => {
                 resumed = true;
                 pace.adapt_delay_to_progress(summary);
@@ -233,11 +243,12 @@ async fn reconcile_once<L: ServerLauncher>(
     cluster: &mut LocalCluster<L>,
     exec: &mut Option<MachineCommandRunner>,
     meta: &MetaClient,
+    poller: &mut StatusPoller,
     first: bool,
     sizer: &mut Autoscaler,
     now_ms: u64,
 ) -> Result<ReconcileSummary, Error> {
-    let mut status = fetch_cluster_status(meta).await?;
+    let mut status = poller.fetch(meta).await?;
     if first && status.shutting_down {
         send_admin_call(meta, AdminCall::Resume).await?;
         status.shutting_down = false;
@@ -424,6 +435,31 @@ pub async fn fetch_cluster_status_with_timeout(
     match admin_call_with_timeout(meta, AdminCall::Status, timeout).await? {
         AdminReply::Status(status) => Ok(*status),
         other => Err(unexpected_reply_error(&other)),
+    }
+}
+
+/// Fetches the cluster's status again and again. The leader sends the placement groups only when
+/// the cluster map has changed (PROTOCOL R210).
+#[derive(Debug, Default)]
+pub struct StatusPoller {
+    map: ClusterMap,
+}
+
+impl StatusPoller {
+    /// Like [`fetch_cluster_status`].
+    pub async fn fetch(&mut self, meta: &MetaClient) -> Result<ClusterStatus, Error> {
+        let known = (self.map.incarnation, self.map.version);
+        let mut status =
+            match send_admin_call(meta, AdminCall::PollStatus(known.0, known.1)).await? {
+                AdminReply::Status(status) => *status,
+                other => return Err(unexpected_reply_error(&other)),
+            };
+        if (status.map.incarnation, status.map.version) == known {
+            status.map.clone_from(&self.map);
+        } else {
+            self.map.clone_from(&status.map);
+        }
+        Ok(status)
     }
 }
 

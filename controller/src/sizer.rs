@@ -285,7 +285,7 @@ impl Autoscaler {
         let is_settled = past_samples.len() >= SAMPLES_UNTIL_NODE_SET_STABLE
             && past_samples.iter().rev().take(SAMPLES_UNTIL_NODE_SET_STABLE).all(is_same)
             && status.moves.is_empty()
-            && status.count_misplaced_pgs() == 0;
+            && status.misplaced_pgs == 0;
         let pressure_bytes = if is_settled {
             let fullest = cores().map(|(_, core)| core.pressure_permille).max().unwrap_or(0);
             // When a core is nearly full, it delays writes to the temporary files of jobs (`ebb job

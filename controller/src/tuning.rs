@@ -2,6 +2,8 @@
 //! says when to change each one.
 
 use crate::error::ControllerError as Error;
+use ebb_dataplane_protocol::PgCount;
+use ebb_dataplane_protocol::disk::default_index_bytes;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -28,10 +30,13 @@ pub struct ClusterTuning {
     /// Number of cores of each data node. A core is one thread, with its own port and device file.
     /// Fixed when the cluster is created.
     pub cores_per_node: u16,
+    /// Number of placement groups. A core needs a group to have work. It can only change between
+    /// `ebb down` and `ebb up`.
+    pub pg_count: u16,
     /// Bytes of I/O buffers for each core (thread) of a data node. File data passes through these
     /// buffers between the network and the device.
     pub arena_bytes: u64,
-    /// Bytes of RAM for the indexes of each data node.
+    /// Bytes of RAM for the indexes of each data node; 0: as many as its devices need.
     pub index_bytes: u64,
     /// Bytes of RAM of each data node for copies of blocks that are read often; 0: none.
     pub dram_bytes: u64,
@@ -80,8 +85,9 @@ impl Default for ClusterTuning {
             flush_after_max_ms: 600_000,
             min_in_sync: 1,
             cores_per_node: 1,
+            pg_count: PgCount::DEFAULT_POOL_SIZE,
             arena_bytes: 128 << 20,
-            index_bytes: 144 << 20,
+            index_bytes: 0,
             dram_bytes: 32 << 20,
             memory_bytes: 1 << 30,
             clients_max: 0,
@@ -99,6 +105,11 @@ impl Default for ClusterTuning {
             page_hosts: Vec::new(),
         }
     }
+}
+
+/// Returns the size of this machine's RAM in bytes.
+fn machine_memory_bytes() -> u64 {
+    nix::sys::sysinfo::sysinfo().map_or(1 << 40, |machine| machine.ram_total())
 }
 
 /// Parses a setting of the form `IP` or `IP:PORT`. Uses `port` if the setting has none.
@@ -125,10 +136,14 @@ impl ClusterTuning {
             .clamp(1, self.cores_per_node.into()) as u16
     }
 
-    /// Returns the maximum memory that one data node may use, in bytes.
-    pub fn node_memory_bytes_max(&self) -> u64 {
+    /// Returns the maximum memory that one data node with this capacity may use, in bytes.
+    pub fn node_memory_bytes_max(&self, capacity_bytes: u64) -> u64 {
         let buffers = u64::from(self.cores_per_node) * self.arena_bytes;
-        buffers + self.index_bytes + self.dram_bytes + NODE_MEMORY_OVERHEAD_BYTES
+        let index = match self.index_bytes {
+            0 => default_index_bytes(capacity_bytes, machine_memory_bytes()),
+            set => set,
+        };
+        buffers + index + self.dram_bytes + NODE_MEMORY_OVERHEAD_BYTES
     }
 
     /// Returns the S3 gateway's listen address, from `self.gateway`; `None` if the gateway is
@@ -151,13 +166,16 @@ impl ClusterTuning {
             }
             Err(format!("{key} = {value}: must be {least} to {most}"))
         };
-        let memory = nix::sys::sysinfo::sysinfo().map_or(1 << 40, |machine| machine.ram_total());
+        let memory = machine_memory_bytes();
         within("min_in_sync", self.min_in_sync.into(), 1, 8)?;
         within("usage_scan_ms", self.usage_scan_ms, 100, 3_600_000)?;
         within("outside_ms", self.outside_ms, 1_000, 365 * 24 * 3_600_000)?;
         within("cores_per_node", self.cores_per_node.into(), 1, 256)?;
         within("arena_bytes", self.arena_bytes, 48 << 20, memory)?;
-        within("index_bytes", self.index_bytes, 16 << 20, memory)?;
+        within("pg_count", self.pg_count.into(), 1, PgCount::DEFAULT_POOL_SIZE_MAX.into())?;
+        if self.index_bytes > 0 {
+            within("index_bytes", self.index_bytes, 16 << 20, memory)?;
+        }
         within("dram_bytes", self.dram_bytes, 0, memory)?;
         if self.memory_bytes > 0 {
             within(
@@ -210,6 +228,8 @@ mod tests {
             ("flush_after = 1", "flush_after"),
             ("meta_voters = 2", "meta_voters = 2"),
             ("cores_per_node = 0", "1 to 256"),
+            ("pg_count = 0", "1 to 4096"),
+            ("pg_count = 4097", "1 to 4096"),
             ("arena_bytes = \"much\"", "arena_bytes"),
             ("dram_bytes = 99999999999999", "dram_bytes"),
             ("metrics = \"9100\"", "IP:PORT"),

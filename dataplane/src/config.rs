@@ -1,9 +1,12 @@
 //! The configuration of a data node: one TOML file, checked at the start.
 
 pub use crate::core::{SCRUB_BYTES_PER_S, SCRUB_PAUSE_BETWEEN_PASSES_S};
+use crate::device_files::device_file_path;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_dataplane_protocol::disk::default_index_bytes;
 use serde::{Deserialize, Serialize};
+use std::io::{Seek, SeekFrom};
 use std::path::PathBuf;
 
 /// Maximum number of cores of a data node.
@@ -104,7 +107,9 @@ pub struct NodeConfig {
     /// Bytes of RAM for the block indexes of all cores together. A small file needs about 400
     /// bytes, and a large file 1.1 KiB for each MiB. When this RAM is used up, the node evicts
     /// clean data. Dirty data must be flushed to S3 before it can be evicted.
-    #[serde(default = "default_index_memory_bytes")]
+    ///
+    /// 0, the default: [`Self::size_index_by_devices`] chooses the number.
+    #[serde(default)]
     pub index_bytes: u64,
     /// Maximum number of clients' connections to each core. A client that reads or writes has one
     /// to three. 0: as many as an eighth of the memory and the limit of open files allow.
@@ -152,9 +157,6 @@ fn default_scrub_bytes_per_s() -> u64 {
 }
 fn default_scrub_pause_s() -> u64 {
     SCRUB_PAUSE_BETWEEN_PASSES_S
-}
-fn default_index_memory_bytes() -> u64 {
-    ebb_store::INDEX_MEMORY_BYTES_DEFAULT
 }
 fn default_dram_cache_bytes() -> u64 {
     DRAM_CACHE_BYTES_DEFAULT
@@ -229,8 +231,8 @@ impl NodeConfig {
         if self.arena_bytes < IO_BUFFER_ARENA_BYTES_MIN {
             return bad("arena_bytes", self.arena_bytes.to_string(), "at least 48 MiB");
         }
-        if self.index_bytes < STORE_INDEX_MEMORY_BYTES_MIN {
-            return bad("index_bytes", self.index_bytes.to_string(), "at least 16 MiB");
+        if (1..STORE_INDEX_MEMORY_BYTES_MIN).contains(&self.index_bytes) {
+            return bad("index_bytes", self.index_bytes.to_string(), "0, or at least 16 MiB");
         }
         if self.connections_max > CLIENT_CONNECTIONS_PER_CORE_MAX {
             return bad("connections_max", self.connections_max.to_string(), "at most 58000");
@@ -243,6 +245,32 @@ impl NodeConfig {
         }
         self.cluster_id()?;
         Ok(())
+    }
+
+    /// Sets `index_bytes` from the size of the devices, unless it is set. `memory_bytes` is the
+    /// memory that the node's process may use.
+    pub fn size_index_by_devices(&mut self, memory_bytes: u64) {
+        if self.index_bytes > 0 {
+            return;
+        }
+        // A device file that exists keeps its size, whatever `capacity_bytes` says. A device that
+        // can't be read stops the node later, with a better message.
+        let size = |core: u16| {
+            let device = self.devices.get(usize::from(core)).cloned();
+            let path = device.unwrap_or_else(|| device_file_path(&self.dir, core));
+            let found = std::fs::File::open(path).and_then(|mut file| file.seek(SeekFrom::End(0)));
+            found.unwrap_or(self.capacity_bytes / u64::from(self.cores))
+        };
+        let device_bytes = (0..self.cores).map(size).fold(0, u64::saturating_add);
+        self.index_bytes = default_index_bytes(device_bytes, memory_bytes);
+        let needed = default_index_bytes(device_bytes, u64::MAX);
+        if self.index_bytes < needed {
+            tracing::warn!(
+                index_bytes = self.index_bytes,
+                needed,
+                "the index lacks the memory to fill the devices: give the node twice `needed`"
+            );
+        }
     }
 
     /// Lowers the memory budgets (buffers, indexes, `dram` tier) until the node needs at most
@@ -349,7 +377,8 @@ mod tests {
 
     #[test]
     fn budgets_fit_each_memory_limit_or_the_limit_is_refused() {
-        let usual: NodeConfig = toml::from_str(LEAST).expect("valid");
+        let mut usual: NodeConfig = toml::from_str(LEAST).expect("valid");
+        usual.size_index_by_devices(u64::MAX);
         for (cores, mib) in (1..5).flat_map(|cores| (0..2_048).map(move |mib| (cores, mib))) {
             let mut c = NodeConfig { cores, ..usual.clone() };
             if let Err(e) = c.shrink_to_memory_limit(mib << 20) {
@@ -380,6 +409,26 @@ mod tests {
         assert_eq!(fitted(0, 2, 1 << 40, 8_192), 3_072);
         assert_eq!(fitted(50_000, 2, 1 << 30, 8_192), 3_072);
         assert_eq!(fitted(8, 1, 1 << 30, 1 << 20), 8);
+    }
+
+    #[test]
+    fn the_index_follows_the_devices_within_half_of_the_memory() {
+        let usual: NodeConfig = toml::from_str(LEAST).expect("valid");
+        let index_bytes = |mut config: NodeConfig, memory_bytes| {
+            config.size_index_by_devices(memory_bytes);
+            config.index_bytes
+        };
+        assert_eq!(index_bytes(usual.clone(), 1 << 40), 144 << 20, "a small node");
+        let large = NodeConfig { capacity_bytes: 6 << 40, cores: 16, ..usual.clone() };
+        assert_eq!(index_bytes(large.clone(), 1 << 40), 8 << 30);
+        assert_eq!(index_bytes(large.clone(), 4 << 30), 2 << 30);
+        assert_eq!(index_bytes(NodeConfig { index_bytes: 1 << 25, ..large }, 1 << 40), 1 << 25);
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = device_file_path(dir.path(), 0);
+        std::fs::File::create(&path).and_then(|file| file.set_len(768 << 30)).expect("sparse");
+        let with_file = NodeConfig { dir: dir.path().into(), ..usual.clone() };
+        assert_eq!(index_bytes(with_file, 1 << 40), 1 << 30, "a device file that exists");
+        assert_eq!(index_bytes(NodeConfig { devices: vec![path], ..usual }, 1 << 40), 1 << 30);
     }
 
     #[test]

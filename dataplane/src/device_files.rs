@@ -510,8 +510,8 @@ impl PreparedDeviceFile {
                 let reason = if found.pg_count != identity.pg_count {
                     Some(format!(
                         "it was made for {} placement groups, the cluster has {}",
-                        found.pg_count.per_pool(),
-                        identity.pg_count.per_pool()
+                        found.pg_count.default_pool_size(),
+                        identity.pg_count.default_pool_size()
                     ))
                 } else if found.node_id != NodeId(0) && found.node_id != identity.node_id {
                     let (was, is) = (found.node_id, identity.node_id);

@@ -204,7 +204,11 @@ impl HeartbeatTask {
                     if must_stop {
                         return HeartbeatError::Superseded;
                     }
-                    if let Some(map) = map.filter(|m| m.version > self.map.version) {
+                    if let Some(update) = map.filter(|m| m.version > self.map.version) {
+                        // A lease is valid only with the map that came with it (R210).
+                        let Some(map) = self.map.updated(update) else {
+                            return HeartbeatError::Refused("its map is another cluster's".into());
+                        };
                         self.map = Arc::new(map);
                     }
                     self.live_sessions = sessions.map(Arc::new).or(self.live_sessions.take());

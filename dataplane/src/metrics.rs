@@ -42,9 +42,8 @@ impl MetricsSource for NodeMetrics {
             if !self.has_valid_node_lease() {
                 return Err("the node has no lease: its heartbeats reach no leader".into());
             }
-            match ebb_http::metrics::fetch_cluster_status(&self.meta_leader_client)
+            match ebb_http::metrics::fetch_unsynced_pg_count(&self.meta_leader_client, self.node)
                 .await?
-                .count_unsynced_pgs_of_node(self.node)
             {
                 0 => Ok(()),
                 groups => Err(format!("{groups} groups of this node lack a complete copy")),

@@ -191,7 +191,7 @@ async fn run_node(mut config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(
     let pg_count = registered.map.pg_count();
     let bucket_config: BucketConfig =
         serde_json::from_str(&registered.bucket_config_json).map_err(NodeError::Bucket)?;
-    tracing::info!(%node, ?ports, pg_count = pg_count.per_pool(), "registered");
+    tracing::info!(%node, ?ports, pg_count = pg_count.default_pool_size(), "registered");
 
     let (job_senders, job_queue) = mover::create_s3_request_queue(files.len());
     let (resolvers, resolve_queue) = resolve::new_dns_lookup_channel(files.len());

@@ -6,13 +6,14 @@ use crate::config::MetaConfig;
 use crate::disk_space::DiskSpace;
 use crate::peers::ShardLeaderClients;
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId};
+use ebb_dataplane_protocol::{ClusterId, ClusterMap, ClusterMapUpdate, InodeId, MapVersion};
 use ebb_metaplane_protocol::shards::ShardIdentity;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
+use ebb_namespace::StateReader;
 use ebb_voter::Voter;
 use ebb_voter::raft::propose::ProposeError;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -47,6 +48,9 @@ pub(crate) struct ShardEventCounters {
     pub(crate) pg_members_added: AtomicU64,
     pub(crate) pg_members_marked_in_sync: AtomicU64,
     pub(crate) pg_members_dropped: AtomicU64,
+    /// The placement groups in all cluster maps and updates that were sent, except in a status that
+    /// somebody asked for once.
+    pub(crate) map_entries_sent: AtomicU64,
 }
 
 pub(crate) fn increment_counter(counter: &AtomicU64) {
@@ -80,6 +84,7 @@ impl ShardEventCounters {
             get("members_added", &self.pg_members_added),
             get("members_in_sync", &self.pg_members_marked_in_sync),
             get("members_dropped", &self.pg_members_dropped),
+            get("map_entries_sent", &self.map_entries_sent),
         ]
     }
 }
@@ -182,6 +187,8 @@ pub(crate) struct ShardContext {
     pub(crate) disk_space: DiskSpace,
     pub(crate) loop_wakeups: LeaderLoopWakeups,
     pub(crate) event_counters: ShardEventCounters,
+    /// The decoded cluster map, with its [`StateReader::map_edit_count`].
+    pub(crate) decoded_map: Mutex<(u64, Arc<ClusterMap>)>,
 }
 
 impl ShardContext {
@@ -203,8 +210,42 @@ impl ShardContext {
     }
 
     /// Returns the cluster map from this server's state machine, which may lag behind the Raft log.
-    pub(crate) fn cluster_map(&self) -> FsResult<ClusterMap> {
-        self.voter.read_local_state(|_, r| r.cluster_map()).map_err(fs_error)?
+    pub(crate) fn cluster_map(&self) -> FsResult<Arc<ClusterMap>> {
+        self.voter.read_local_state(|_, r| self.cluster_map_in(r)).map_err(fs_error)?
+    }
+
+    /// Returns the cluster map of the state `r`, or a newer one. Decodes only what has changed
+    /// since the last call (R210).
+    pub(crate) fn cluster_map_in(&self, r: StateReader<'_>) -> FsResult<Arc<ClusterMap>> {
+        let edit_count = r.map_edit_count()?;
+        let mut decoded = self.decoded_map.lock().unwrap_or_else(PoisonError::into_inner);
+        if decoded.0 < edit_count || edit_count == 0 {
+            let map = match decoded.1.updated(r.map_update(decoded.1.version)?) {
+                Some(map) => map,
+                None => r.cluster_map()?,
+            };
+            *decoded = (edit_count, Arc::new(map));
+        }
+        Ok(Arc::clone(&decoded.1))
+    }
+
+    /// Returns the update for a peer that has the version `known` of the cluster map. Returns
+    /// `None` if that version is current, without decoding anything (R210).
+    pub(crate) fn map_update_for_peer(
+        &self,
+        r: StateReader<'_>,
+        known: MapVersion,
+    ) -> FsResult<Option<ClusterMapUpdate>> {
+        if r.map_version()? <= known {
+            return Ok(None);
+        }
+        let update = r.map_update(known)?;
+        self.count_map_entries_sent(update.pgs.len());
+        Ok(Some(update))
+    }
+
+    pub(crate) fn count_map_entries_sent(&self, count: usize) {
+        self.event_counters.map_entries_sent.fetch_add(count as u64, Ordering::Relaxed);
     }
 
     pub(crate) fn path_text(&self, inode: InodeId) -> String {

@@ -3,8 +3,8 @@
 use crate::error::MetaError;
 use crate::seats::initial_voters;
 use ebb_bucket::BucketConfig;
-use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_dataplane_protocol::{ClusterId, PgCount};
 use ebb_metaplane_protocol::shards::SHARDS_MAX;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_namespace::limits::SESSIONS_MAX;
@@ -75,9 +75,10 @@ pub struct MetaConfig {
     /// The metadata shard that this copy of the configuration is for.
     #[serde(skip)]
     pub shard: u8,
-    /// The number of placement groups. Fixed when the cluster is formatted.
-    #[serde(default = "pg_count_default")]
-    pub pg_count: u16,
+    /// The number of placement groups. Fixed when the cluster is formatted. Without it, a new
+    /// cluster gets [`PgCount::DEFAULT_POOL_SIZE`], and an existing cluster may have any number.
+    #[serde(default)]
+    pub pg_count: Option<u16>,
     /// The number of members of each placement group. Each member is on a different data node, and
     /// has a copy of the group's dirty data.
     #[serde(default = "replica_count_default")]
@@ -192,9 +193,6 @@ fn replica_count_default() -> u8 {
 fn shard_count_default() -> u8 {
     1
 }
-fn pg_count_default() -> u16 {
-    64
-}
 fn s3_start_timeout_s_default() -> u64 {
     60
 }
@@ -227,7 +225,7 @@ impl MetaConfig {
             shards: shard_count_default(),
             voters: 0,
             shard: 0,
-            pg_count: pg_count_default(),
+            pg_count: None,
             replicas: replica_count_default(),
             min_in_sync: replica_count_default(),
             nodes: 0,
@@ -258,12 +256,17 @@ impl MetaConfig {
         }
     }
 
+    /// Returns the directory that has the directories of all metadata shards after the first.
+    pub(crate) fn other_shards_dir(&self) -> PathBuf {
+        self.dir.join("shards")
+    }
+
     /// Returns the configuration for one metadata shard of this server. Shard 0 uses `dir` itself;
     /// each other shard uses `dir/shards/<number>`.
     pub(crate) fn for_shard(&self, shard: u8) -> Self {
         let dir = match shard {
             0 => self.dir.clone(),
-            _ => self.dir.join("shards").join(shard.to_string()),
+            _ => self.other_shards_dir().join(shard.to_string()),
         };
         let mut own = Self { dir, shard, ..self.clone() };
         if self.voters != 0 && !self.join {
@@ -349,8 +352,9 @@ impl MetaConfig {
     pub fn validate(&self) -> Result<(), MetaError> {
         self.cluster_id()?;
         self.bucket.validate().map_err(MetaError::Config)?;
-        if self.pg_count == 0 || self.pg_count > 4096 {
-            return Err(MetaError::Config("pg_count must be 1 to 4096".into()));
+        let pg_count_max = PgCount::DEFAULT_POOL_SIZE_MAX;
+        if self.pg_count.is_some_and(|count| !(1..=pg_count_max).contains(&count)) {
+            return Err(MetaError::Config(format!("pg_count must be 1 to {pg_count_max}")));
         }
         if self.shards == 0 || self.shards > SHARDS_MAX {
             return Err(MetaError::Config(format!("shards must be 1 to {SHARDS_MAX}")));
@@ -365,8 +369,8 @@ impl MetaConfig {
             )));
         }
         let is_numbered = self.node_id != 1 || !self.members.is_empty() || self.join;
-        if !self.servers.is_empty() && (is_numbered || self.shards > 1) {
-            let why = "servers can't be used together with node_id, members, join or shards";
+        if !self.servers.is_empty() && (is_numbered || self.voters != 0) {
+            let why = "servers can't be used together with node_id, members, join or voters";
             return Err(MetaError::Config(why.into()));
         }
         if !self.join

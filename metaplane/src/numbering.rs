@@ -5,6 +5,8 @@
 //! directory must join as a new voter. Its new id is its previous id plus 10: the second server has
 //! the ids 2, 12, 22, and so on. It then has the leader remove the old voter at its address.
 //!
+//! A server has the same id in all metadata shards, and joins each shard by itself (R212).
+//!
 //! Raft's safety doesn't depend on this choice. Each data directory has a random identifier, and
 //! peers refuse a voter whose identifier has changed (`ebb_voter::raft::identity`). So a wrongly
 //! chosen id costs no more than a restart.
@@ -76,7 +78,12 @@ pub(crate) async fn choose_voter_id(
                     .map(|v| v.id)
                     .filter(|id| id % VOTER_ID_INCREMENT_ON_REPLACE == place);
                 own.id = earlier.max().unwrap_or(place) + VOTER_ID_INCREMENT_ON_REPLACE;
-                own.save(&HostDisk, &config.dir).map_err(failed)?;
+                // An earlier start may have made the other shards' directories under the old id.
+                // That id is about to be removed from those shards, too.
+                match std::fs::remove_dir_all(config.other_shards_dir()) {
+                    Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(failed(e)),
+                    _ => own.save(&HostDisk, &config.dir).map_err(failed)?,
+                }
                 tracing::warn!(id = own.id, "the directory is empty: this server is a new voter");
             }
         }
@@ -88,9 +95,9 @@ pub(crate) async fn choose_voter_id(
     Ok(())
 }
 
-/// Asks the Raft leader to add this server as a voter. A server that has lost its data directory
-/// rejoins under a new id, so its earlier ids are removed from the Raft group first. Returns when
-/// this server is the only voter at its address.
+/// Asks the leader of one metadata shard to add this server as a voter. A server that has lost its
+/// data directory rejoins under a new id, so its earlier ids are removed from the Raft group first.
+/// Returns when this server is the only voter at its address.
 pub(crate) async fn join_raft_group(leader: LeaderClient, id: u64, address: String) {
     loop {
         if let Some(voters) = fetch_voters(&leader).await {

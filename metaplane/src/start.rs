@@ -25,6 +25,7 @@ use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::header::METADATA_SERVER_BODY_BYTES_MAX;
 use ebb_http::metrics::MetricsServer;
+use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::shards::ShardIdentity;
 use ebb_rpc::CallerIdentity;
 use ebb_rpc::awake::Instant;
@@ -176,6 +177,7 @@ impl ProcessResources {
             disk_space: Default::default(),
             loop_wakeups: Default::default(),
             event_counters: Default::default(),
+            decoded_map: Default::default(),
         });
         let fair_queue = Arc::clone(&self.fair_queue);
         let bucket_manager =
@@ -241,9 +243,12 @@ async fn serve_shards(
         Arc::clone(&shared.rpc_counters),
         stop.clone(),
     ));
-    if !service.config.servers.is_empty() {
-        let leader =
-            ebb_rpc::LeaderClient::new(shared.meta_addresses.clone(), shared.rpc_identity.clone());
+    for service in shards.iter().filter(|s| !s.config.servers.is_empty()) {
+        let identity = CallerIdentity {
+            connection_index: u32::from(service.shard.index),
+            ..shared.rpc_identity.clone()
+        };
+        let leader = ebb_rpc::LeaderClient::new(shared.meta_addresses.clone(), identity);
         let joining = numbering::join_raft_group(leader, service.config.node_id, address.clone());
         tokio::spawn(stop.clone().run_until_cancelled_owned(joining));
     }
@@ -319,10 +324,13 @@ async fn start_all_shards(
     shards: &[Arc<MetadataShardService>],
     stop: &CancellationToken,
 ) -> Result<bool, MetaError> {
+    shards[0].check_fixed_settings()?;
     let bootstraps = shards.iter().skip(1).map(|s| s.bootstrap_raft_group());
     let (begun, bootstraps) =
         tokio::join!(start_first_shard(&shards[0], stop.clone()), join_all(bootstraps));
     begun?;
+    // Check again: the state may have been behind the Raft log.
+    shards[0].check_fixed_settings()?;
     let are_new = bootstraps.into_iter().collect::<Result<Vec<bool>, _>>()?.contains(&true);
     for service in &shards[1..] {
         match shards[0].bucket_manager.s3_capabilities.get() {
@@ -412,6 +420,27 @@ impl MetadataShardService {
     /// the group is new.
     async fn bootstrap_raft_group(&self) -> Result<bool, MetaError> {
         Ok(self.voter.bootstrap_raft_group(&self.config.voter_config()).await?)
+    }
+
+    /// Fails if the configuration has another number of placement groups or metadata shards than
+    /// the cluster was made with (R211).
+    fn check_fixed_settings(&self) -> Result<(), MetaError> {
+        let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
+            Ok((r.map_without_pgs()?.default_pool_size, r.shard()?.shard_count))
+        });
+        // A state that isn't formatted yet has no groups.
+        let Ok(Ok((pg_count @ 1.., shard_count))) = read else { return Ok(()) };
+        let (setting, made_with) = if self.config.pg_count.is_some_and(|n| n != pg_count) {
+            ("pg_count", pg_count)
+        } else if self.config.shards != shard_count {
+            ("shards", shard_count.into())
+        } else {
+            return Ok(());
+        };
+        Err(MetaError::Config(format!(
+            "the cluster was made with {setting} = {made_with}: the number can change only after \
+             `ebb down`, with empty directories"
+        )))
     }
 
     async fn probe_s3_until_usable(&self, stop: CancellationToken) {

@@ -14,7 +14,8 @@ from harness import HANG_SECONDS, check, cluster, free_port, is_running, paused_
 class Platform:
     """Three voters and some data nodes, all from the same two files."""
 
-    def __init__(self, c):
+    def __init__(self, c, groups=64, more=""):
+        self.groups = groups
         self.c, self.base, self.running = c, c.dir.parent, {}
         self.servers = [f"127.0.0.1:{free_port()}" for _ in range(3)]
         (c.dir / "log").mkdir(parents=True)
@@ -22,6 +23,7 @@ class Platform:
         common = 'dir = "${NAME}"\nkey_file = "key"\n'
         (self.base / "meta.toml").write_text(
             f'{common}listen = "${{ADDRESS}}"\nservers = {self.servers}\nnodes = 2\n'
+            f"pg_count = {groups}\n{more}\n"
             f'bucket = {{ bucket = "ebb", endpoint = "{c.s3.url}" }}\n'
             "timings = { flush_after_ms = 600000 }\n"
         )
@@ -54,7 +56,7 @@ class Platform:
 
     def serve(self, *names):
         """Waits until the map has just these nodes, each with its share of the groups."""
-        wanted = [(name, 64 // len(names), False) for name in names]
+        wanted = [(name, self.groups // len(names), False) for name in names]
         found = lambda: sorted(
             (n["name"], n["groups"], n["cut_off_ms"] is not None) for n in self.list("node")
         )  # noqa: E731
@@ -65,10 +67,10 @@ class Platform:
 
 
 @contextlib.contextmanager
-def platform():
+def platform(**settings):
     """Yields a `Platform` with files that the bucket lacks, and a function that checks them."""
     with cluster(start=False, s3="any") as c:
-        p = Platform(c)
+        p = Platform(c, **settings)
         m = c.mount("mnt", *p.flags)
         files = {m / f"f{n}": os.urandom(5_000) for n in range(100)}
         for path, data in files.items():

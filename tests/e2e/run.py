@@ -82,6 +82,7 @@ MODULES = [
     "spills",
     "memory",
     "pools",
+    "groups",
     "partitions",
     "bad_input",
     "attacks",

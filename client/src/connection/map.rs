@@ -1,12 +1,12 @@
 //! The client's copy of the cluster map, which says which data nodes serve each placement group.
-//! The map is fetched again when a data node's reply, or a signed access grant for a file, names a
-//! newer version.
+//! The map's changes are fetched when a data node's reply, or a signed access grant for a file,
+//! names a newer version (PROTOCOL R210).
 
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
 use crate::base::error::{ClientError, unexpected_reply_error};
 use async_recursion::async_recursion as boxed;
-use ebb_dataplane_protocol::{ClusterMap, MapVersion};
+use ebb_dataplane_protocol::{ClusterMap, ClusterMapUpdate, MapVersion};
 use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
@@ -47,26 +47,35 @@ impl ClusterMapCache {
         if current.version > have {
             return Ok(current);
         }
-        let query = Query::Map { known_version: current.version, wake };
-        match meta
-            .call(
-                &Request::Query { session: ebb_dataplane_protocol::SessionId(0), query },
-                deadline.time_remaining(),
-            )
-            .await?
-        {
-            Response::Query(reply) => match reply? {
-                QueryReply::Map(None) => Ok(current),
-                QueryReply::Map(Some(new)) => {
-                    let mut map = self.map.write().unwrap_or_else(PoisonError::into_inner);
-                    if new.version >= map.version {
-                        *map = Arc::new(new);
-                    }
-                    Ok(Arc::clone(&map))
-                }
-                _ => Err(ClientError::Metadata("no map in the reply".into())),
-            },
-            other => Err(unexpected_reply_error(&other)),
+        let fetch = |known_version| fetch_map_update(meta, known_version, wake, deadline);
+        let update = fetch(current.version).await?;
+        if (update.incarnation, update.version) == (current.incarnation, current.version) {
+            return Ok(current);
         }
+        let new = match current.updated(update) {
+            Some(new) => Some(new),
+            // The cluster has been started anew, so the cached map is of no use.
+            None => current.updated(fetch(MapVersion(0)).await?),
+        };
+        let new = Arc::new(new.ok_or_else(|| ClientError::Metadata("a malformed map".into()))?);
+        *self.map.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&new);
+        Ok(new)
+    }
+}
+
+async fn fetch_map_update(
+    meta: &MetaClient,
+    known_version: MapVersion,
+    wake: bool,
+    deadline: Instant,
+) -> Result<ClusterMapUpdate> {
+    let query = Query::Map { known_version, wake };
+    let request = Request::Query { session: ebb_dataplane_protocol::SessionId(0), query };
+    match meta.call(&request, deadline.time_remaining()).await? {
+        Response::Query(reply) => match reply? {
+            QueryReply::Map(update) => Ok(update),
+            _ => Err(ClientError::Metadata("no map in the reply".into())),
+        },
+        other => Err(unexpected_reply_error(&other)),
     }
 }

@@ -115,10 +115,9 @@ impl FileSystem {
         {
             return Ok(false);
         }
-        match ask(Query::Map { known_version: MapVersion(0), wake: false }).await? {
-            QueryReply::Map(Some(map)) => {
-                Ok(inode.cluster_incarnation() == u64::from(map.incarnation.0))
-            }
+        // Only the incarnation is needed, so ask for no changes of the map.
+        match ask(Query::Map { known_version: MapVersion(u64::MAX), wake: false }).await? {
+            QueryReply::Map(map) => Ok(inode.cluster_incarnation() == u64::from(map.incarnation.0)),
             _ => Err(ClientError::Metadata("no map in the reply".into())),
         }
     }

@@ -203,6 +203,9 @@ pub fn control(bytes: &[u8]) {
     archive::<ControlReply>(bytes);
     archive::<ClusterMap>(bytes);
     archive::<ReplicationMessage>(bytes);
+    if let Ok(update) = codec::decode::<crate::ClusterMapUpdate>(bytes) {
+        let _ = ClusterMap::default().updated(update);
+    }
     if let Ok(map) = codec::decode::<ClusterMap>(bytes) {
         let found = map.pg_of(InodeId(7), ChunkIndex(9));
         assert!(found.is_none_or(|(pg, _)| usize::from(pg.0) < map.pgs.len()));
@@ -344,7 +347,7 @@ fn controls() -> Vec<Vec<u8>> {
             ports: vec![1, 2],
             capacity_bytes: 9,
         }],
-        per_pool: 0,
+        default_pool_size: 0,
         pgs: vec![PgEntry {
             epoch: PgEpoch(1),
             members: vec![core],

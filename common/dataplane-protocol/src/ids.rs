@@ -355,16 +355,15 @@ const fn splitmix64(mut z: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// The number of placement groups in each of a cluster's pools, and whether there are several
-/// pools.
+/// The number of placement groups in each of a cluster's pools.
 ///
 /// A *pool* is a set of placement groups with one replication setting
 /// ([`ReplicationPolicy::from_pg_pool_index`]). The top four bits of a file's inode id select its
-/// pool. A cluster has just one pool if it dates from before pools existed, or has more than
-/// [`PgCount::PGS_PER_POOL_MAX`] groups.
+/// pool. Pool 0, the *default pool*, has the configured number of groups. Each other pool has as
+/// many, but at most [`PgCount::OTHER_POOL_SIZE_MAX`].
 ///
-/// The superblock and the cluster map store this value in 16 bits. The highest bit is set if there
-/// are several pools, and the others are the number of groups per pool.
+/// The superblock stores this value in 16 bits. The highest bit is set if there are several pools,
+/// as in every new cluster. The other bits are the size of the default pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PgCount(u16);
 
@@ -375,16 +374,21 @@ impl PgCount {
     /// The index of the pool of placement groups for the temporary files of latency-sensitive jobs.
     /// Data nodes that keep their data in RAM hold only groups of this pool (PROTOCOL R92).
     pub const MEMORY_NODE_PG_POOL_INDEX: u16 = Self::PG_POOL_COUNT - 1;
-    /// Maximum number of placement groups per pool, in a cluster with several pools.
-    pub const PGS_PER_POOL_MAX: u16 = 256;
+    /// Number of placement groups in the default pool, unless the configuration sets another.
+    pub const DEFAULT_POOL_SIZE: u16 = 64;
+    /// Maximum number of placement groups in the default pool.
+    pub const DEFAULT_POOL_SIZE_MAX: u16 = 4096;
+    /// Maximum number of placement groups in each other pool. Every store keeps a record for each
+    /// group of each pool. With this limit, those records fit into the smallest checkpoint area,
+    /// and a map with all pools fits into one message.
+    pub const OTHER_POOL_SIZE_MAX: u16 = 256;
     const HAS_MULTIPLE_PG_POOLS_FLAG: u16 = 1 << 15;
 
-    /// Builds the `PgCount` of a new cluster. Placement groups come in pools of `groups` each, and
-    /// all groups of a pool have the same replica count. The cluster gets several pools if `groups`
-    /// is at most [`Self::PGS_PER_POOL_MAX`], and otherwise only one.
+    /// Builds the `PgCount` of a new cluster, whose default pool has `groups` placement groups. A
+    /// number above [`Self::DEFAULT_POOL_SIZE_MAX`] gives a single pool.
     pub const fn new(groups: u16) -> Self {
         match groups {
-            1..=Self::PGS_PER_POOL_MAX => Self(groups | Self::HAS_MULTIPLE_PG_POOLS_FLAG),
+            1..=Self::DEFAULT_POOL_SIZE_MAX => Self(groups | Self::HAS_MULTIPLE_PG_POOLS_FLAG),
             _ => Self(groups & !Self::HAS_MULTIPLE_PG_POOLS_FLAG),
         }
     }
@@ -392,7 +396,7 @@ impl PgCount {
     /// map store it. Returns `None` if the value is invalid.
     pub const fn from_encoded(raw: u16) -> Option<Self> {
         match raw & !Self::HAS_MULTIPLE_PG_POOLS_FLAG {
-            1..=Self::PGS_PER_POOL_MAX => Some(Self(raw)),
+            1..=Self::DEFAULT_POOL_SIZE_MAX => Some(Self(raw)),
             _ if raw & Self::HAS_MULTIPLE_PG_POOLS_FLAG == 0 => Some(Self(raw)),
             _ => None,
         }
@@ -407,15 +411,33 @@ impl PgCount {
     pub const fn has_multiple_pg_pools(self) -> bool {
         self.0 & Self::HAS_MULTIPLE_PG_POOLS_FLAG != 0
     }
-    /// Returns the number of placement groups in each pool. A pool is the set of groups with one
-    /// replication setting.
-    pub const fn per_pool(self) -> u16 {
+    /// Returns the number of placement groups in pool 0, which has the cluster's default number of
+    /// replicas.
+    pub const fn default_pool_size(self) -> u16 {
         self.0 & !Self::HAS_MULTIPLE_PG_POOLS_FLAG
+    }
+    const fn other_pool_size(self) -> u16 {
+        match self.default_pool_size() {
+            _ if !self.has_multiple_pg_pools() => 0,
+            size @ ..Self::OTHER_POOL_SIZE_MAX => size,
+            _ => Self::OTHER_POOL_SIZE_MAX,
+        }
+    }
+    /// Returns the ids of a pool's placement groups. `pool` is below [`Self::PG_POOL_COUNT`].
+    pub const fn pgs_of_pool(self, pool: u16) -> std::ops::Range<u16> {
+        let end = self.default_pool_size() + pool * self.other_pool_size();
+        if pool == 0 { 0..end } else { end - self.other_pool_size()..end }
+    }
+    /// Returns the index of the pool that contains a placement group.
+    pub const fn pool_of_pg(self, pg: PgId) -> u16 {
+        match pg.0.checked_sub(self.default_pool_size()) {
+            Some(past) if self.has_multiple_pg_pools() => 1 + past / self.other_pool_size(),
+            _ => 0,
+        }
     }
     /// Number of placement groups in all pools together. All group ids are below this number.
     pub const fn total(self) -> u16 {
-        let pools = if self.has_multiple_pg_pools() { Self::PG_POOL_COUNT } else { 1 };
-        self.per_pool().saturating_mul(pools)
+        self.pgs_of_pool(Self::PG_POOL_COUNT - 1).end
     }
     /// Returns the index of the pool of placement groups that stores the inode's data. Always 0 in
     /// a cluster with a single pool.
@@ -480,7 +502,7 @@ impl ReplicationPolicy {
 impl PgId {
     /// Returns the placement group that stores one 16 MiB stripe of a file. The inode id selects a
     /// pool of placement groups. A hash of inode id and stripe index selects the group in that
-    /// pool: `pool * per_pool + hash mod per_pool`.
+    /// pool: `the pool's first group + hash mod the pool's size`.
     ///
     /// This function is part of the storage format. If it changed, stored data would no longer be
     /// found.
@@ -488,8 +510,8 @@ impl PgId {
         let pg_count = pg_count.into();
         let h =
             splitmix64(splitmix64(inode.0.wrapping_add(0x9e37_79b9_7f4a_7c15)) ^ stripe.0 as u64);
-        let within = (h % pg_count.per_pool() as u64) as u16;
-        Self(pg_count.pg_pool_index_of(inode) * pg_count.per_pool() + within)
+        let pool = pg_count.pgs_of_pool(pg_count.pg_pool_index_of(inode));
+        Self(pool.start + (h % pool.len() as u64) as u16)
     }
     /// The placement group of a chunk.
     pub fn of_chunk(inode: InodeId, chunk: ChunkIndex, pg_count: impl Into<PgCount>) -> Self {
@@ -578,7 +600,7 @@ mod tests {
     #[test]
     fn files_lie_in_the_groups_of_their_pool() {
         let count = PgCount::new(64);
-        assert_eq!((count.per_pool(), count.total()), (64, 1024));
+        assert_eq!((count.default_pool_size(), count.total()), (64, 1024));
         for counter in 0..500 {
             let ids = [0, 3 << 8 | 0x7f, 15 << 8].map(|s| InodeId::new(s, Incarnation(1), counter));
             let [first, fourth, last] = ids.map(|i| PgId::of_stripe(i, StripeIndex(2), count).0);
@@ -586,11 +608,23 @@ mod tests {
             // Clusters without pools ignore the pool bits.
             assert!(PgId::of_stripe(ids[2], StripeIndex(2), 64).0 < 64);
         }
-        // Too many groups for several pools.
-        assert_eq!((PgCount::new(4096).total(), PgCount::new(256).total()), (4096, 4096));
+        for size in [1, 255, 256, 257, 2048, 4096] {
+            let (count, mut next) = (PgCount::new(size), 0);
+            for pool in 0..PgCount::PG_POOL_COUNT {
+                let pgs = count.pgs_of_pool(pool);
+                let expected_size = if pool == 0 { size } else { size.min(256) };
+                assert_eq!(pgs, next..next + expected_size, "the pools follow each other");
+                assert!(pgs.clone().all(|pg| count.pool_of_pg(PgId(pg)) == pool));
+                let inode = InodeId::new(pool << 8, Incarnation(1), 7);
+                let pg_of = |stripe| PgId::of_stripe(inode, StripeIndex(stripe), count).0;
+                assert!((0..500).all(|stripe| pgs.contains(&pg_of(stripe))));
+                next = pgs.end;
+            }
+            assert_eq!(count.total(), next);
+        }
         assert_eq!(PgCount::from(u16::MAX).total(), i16::MAX as u16);
         for raw in 0..=u16::MAX {
-            let sound = raw < 1 << 15 || (1..=256).contains(&(raw & 0x7fff));
+            let sound = raw < 1 << 15 || (1..=4096).contains(&(raw & 0x7fff));
             assert_eq!(PgCount::from_encoded(raw).map(PgCount::to_encoded), sound.then_some(raw));
         }
     }

@@ -47,5 +47,5 @@ pub use grant::{
 };
 pub use header::{Header, Opcode};
 pub use ids::*;
-pub use map::{ClusterMap, CoreRef, NodeInfo, NodeState, PgEntry, StorageMedium};
+pub use map::{ClusterMap, ClusterMapUpdate, CoreRef, NodeInfo, NodeState, PgEntry, StorageMedium};
 pub use status::ReplyStatus;

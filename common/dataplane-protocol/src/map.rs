@@ -1,6 +1,7 @@
 //! The cluster map: nodes, the ports of their cores, and the members of each placement group. The
 //! metadata leader chooses the members, and the controller decides which nodes join or leave. The
-//! metadata plane commits the map with a version, and all others only read it.
+//! metadata plane commits the map with a version, and all others only read it. They keep their copy
+//! current with a [`ClusterMapUpdate`], which has only what has changed.
 
 use crate::ids::*;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -213,9 +214,9 @@ pub struct ClusterMap {
     pub incarnation: Incarnation,
     /// All data nodes of the cluster, without those that have left for good.
     pub nodes: Vec<NodeInfo>,
-    /// Number of placement groups in each pool, a set of groups with the same replica count. Fixed
-    /// when the cluster is formatted. 0 means that all groups are in one pool.
-    pub per_pool: u16,
+    /// Number of placement groups in the default pool ([`PgCount`]). Fixed when the cluster is
+    /// formatted. 0 means that all groups are in one pool.
+    pub default_pool_size: u16,
     /// The placement groups, indexed by `PgId`. They are ordered by pool, a set of groups with the
     /// same replica count.
     ///
@@ -225,12 +226,72 @@ pub struct ClusterMap {
     pub pgs: Vec<PgEntry>,
 }
 
+/// The parts of the cluster map that have changed after the version `since` (PROTOCOL R210).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct ClusterMapUpdate {
+    /// The oldest version to which the update applies. 0: the update has the whole map.
+    pub since: MapVersion,
+    /// The version of the updated map.
+    pub version: MapVersion,
+    /// The cluster's id.
+    pub cluster: ClusterId,
+    /// The cluster incarnation. Each incarnation counts its map's versions from 1.
+    pub incarnation: Incarnation,
+    /// As in [`ClusterMap`].
+    pub default_pool_size: u16,
+    /// The length of [`ClusterMap::pgs`].
+    pub pgs_len: u16,
+    /// All data nodes, if any of them has changed.
+    pub nodes: Option<Vec<NodeInfo>>,
+    /// The placement groups that have changed.
+    pub pgs: Vec<(PgId, PgEntry)>,
+}
+
+impl From<ClusterMap> for ClusterMapUpdate {
+    fn from(map: ClusterMap) -> Self {
+        let ClusterMap { version, cluster, incarnation, nodes, default_pool_size, pgs } = map;
+        let pgs = Vec::from_iter((0..u16::MAX).map(PgId).zip(pgs));
+        Self {
+            since: MapVersion(0),
+            version,
+            cluster,
+            incarnation,
+            default_pool_size,
+            pgs_len: pgs.len() as u16,
+            nodes: Some(nodes),
+            pgs,
+        }
+    }
+}
+
 impl ClusterMap {
+    /// Returns this map with `update` applied. An update with the whole map replaces any map.
+    ///
+    /// Returns `None` if the update doesn't apply: it is of another cluster incarnation, or leaves
+    /// out changes that this map lacks, or is older than this map, or is malformed.
+    #[must_use]
+    pub fn updated(&self, update: ClusterMapUpdate) -> Option<Self> {
+        let ClusterMapUpdate { since, version, cluster, incarnation, default_pool_size, .. } =
+            update;
+        let is_same_cluster = (self.cluster, self.incarnation) == (cluster, incarnation);
+        let (nodes, mut pgs) = match since {
+            MapVersion(0) => (update.nodes.unwrap_or_default(), Vec::new()),
+            _ if is_same_cluster && (since..=version).contains(&self.version) => {
+                (update.nodes.unwrap_or_else(|| self.nodes.clone()), self.pgs.clone())
+            }
+            _ => return None,
+        };
+        pgs.resize(usize::from(update.pgs_len), PgEntry::default());
+        for (pg, entry) in update.pgs {
+            *pgs.get_mut(usize::from(pg.0))? = entry;
+        }
+        Some(Self { version, cluster, incarnation, nodes, default_pool_size, pgs })
+    }
     /// Returns the cluster's number of placement groups per pool, and whether it has several pools.
     /// [`PgId::of_stripe`] needs this to hash a file's data to a placement group.
     pub fn pg_count(&self) -> PgCount {
-        match self.per_pool {
-            1..=PgCount::PGS_PER_POOL_MAX => PgCount::new(self.per_pool),
+        match self.default_pool_size {
+            1..=PgCount::DEFAULT_POOL_SIZE_MAX => PgCount::new(self.default_pool_size),
             // The cluster has a single pool, so count all placement groups. Saturate the count,
             // because a peer could send a map with more entries than a 16-bit `PgId` can address.
             _ => PgCount::from(u16::try_from(self.pgs.len()).unwrap_or(u16::MAX)),
@@ -260,23 +321,13 @@ impl ClusterMap {
     /// Returns the replication setting of the placement group's pool. `None`: the cluster's default
     /// applies.
     pub fn replication_policy(&self, pg: PgId) -> Option<ReplicationPolicy> {
-        match (pg.0.checked_div(self.per_pool)?, self.pg(pg).map(|e| e.min_in_sync)) {
-            // Compatibility with clusters from before wire version 21. Today the placement groups
-            // at `MEMORY_NODE_PG_POOL_INDEX` are for nodes that keep data in RAM, and have one
-            // replica. In those old clusters they were ordinary groups with five replicas. A
-            // `min_in_sync` of 5 identifies such a cluster, which keeps its five replicas.
-            (PgCount::MEMORY_NODE_PG_POOL_INDEX, Some(5)) => {
-                Some(ReplicationPolicy { replica_count: 5, min_in_sync: 5 })
-            }
-            (pool, _) => ReplicationPolicy::from_pg_pool_index(pool),
-        }
+        ReplicationPolicy::from_pg_pool_index(self.pg_count().pool_of_pg(pg))
     }
     /// Returns whether `pg` is one of the placement groups for latency-sensitive temporary files. A
     /// data node that keeps its data in RAM may hold only these groups. A node with a device may
     /// hold any group, including these.
     pub fn is_pg_for_memory_nodes(&self, pg: PgId) -> bool {
-        pg.0.checked_div(self.per_pool) == Some(PgCount::MEMORY_NODE_PG_POOL_INDEX)
-            && self.replica_count_or_default(pg, 0) == 1
+        self.pg_count().pool_of_pg(pg) == PgCount::MEMORY_NODE_PG_POOL_INDEX
     }
     /// Whether the node keeps its data in memory instead of on a device.
     pub fn is_memory_node(&self, node: NodeId) -> bool {
@@ -293,8 +344,8 @@ impl ClusterMap {
     /// happened.
     fn is_pg_in_use(&self, pg: PgId) -> bool {
         let asked = |e: &PgEntry| e.min_in_sync > 0;
-        self.per_pool == 0
-            || pg.0 < self.per_pool
+        self.default_pool_size == 0
+            || pg.0 < self.default_pool_size
             || self.pgs.get(usize::from(pg.0)).is_some_and(asked)
     }
     /// The node with this id.
@@ -336,13 +387,39 @@ mod tests {
     }
 
     #[test]
+    fn an_update_applies_only_to_the_maps_that_it_was_made_for() {
+        let pgs = vec![PgEntry::default(); 2];
+        let map = ClusterMap { version: MapVersion(5), pgs, ..ClusterMap::default() };
+        let moved = PgEntry { epoch: PgEpoch(9), ..PgEntry::default() };
+        let update = ClusterMapUpdate {
+            since: MapVersion(4),
+            version: MapVersion(7),
+            pgs_len: 3,
+            pgs: vec![(PgId(2), moved.clone())],
+            ..ClusterMapUpdate::default()
+        };
+        let new = map.updated(update.clone()).expect("it applies");
+        assert_eq!((new.version, &new.pgs[2]), (MapVersion(7), &moved));
+        assert_eq!(new.updated(map.clone().into()).as_ref(), Some(&map), "a whole map");
+        for wrong in [
+            ClusterMapUpdate { since: MapVersion(6), ..update.clone() },
+            ClusterMapUpdate { version: MapVersion(4), ..update.clone() },
+            ClusterMapUpdate { incarnation: Incarnation(2), ..update.clone() },
+            ClusterMapUpdate { cluster: ClusterId(2), ..update.clone() },
+            ClusterMapUpdate { pgs_len: 2, ..update },
+        ] {
+            assert_eq!(map.updated(wrong.clone()), None, "{wrong:?}");
+        }
+    }
+
+    #[test]
     fn a_map_with_pools_that_can_not_be_is_no_panic() {
         let chunk = |pool: u16| (InodeId::new(pool << 8, Incarnation(1), 7), ChunkIndex(2));
-        for per_pool in [1, 256, 257, 5_000, 1 << 15, u16::MAX] {
+        for default_pool_size in [1, 256, 4_097, 5_000, 1 << 15, u16::MAX] {
             let pgs = vec![PgEntry::default(); 3];
-            let map = ClusterMap { per_pool, pgs, ..ClusterMap::default() };
+            let map = ClusterMap { default_pool_size, pgs, ..ClusterMap::default() };
             let found = [0, 15].map(|pool| map.pg_of(chunk(pool).0, chunk(pool).1).is_some());
-            assert!(per_pool == 256 || found[0], "{per_pool}");
+            assert!(default_pool_size == 256 || found[0], "{default_pool_size}");
             assert_eq!(map.pgs_in_use().count().min(1), 1);
         }
     }

@@ -6,12 +6,11 @@ use crate::check::{FsckProgress, Repair, StrayDirtyDataReport};
 use crate::dump::{DumpLoadStep, DumpPage, DumpRecord};
 use crate::history::ClusterLoadHistory;
 use crate::job::JobTotals;
-use crate::placement::{assign_unreplicated_pgs, choose_replica_cores};
 use crate::user_table::{User, UserTableChange, VolumeStatus};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::stats::S3Requests;
 use ebb_dataplane_protocol::{
-    ClusterMap, CoreRef, InodeId, NodeId, NodeInfo, NodeState, PgEntry, PgId, StorageMedium,
+    ClusterMap, CoreRef, Incarnation, InodeId, MapVersion, NodeId, NodeState, PgId, StorageMedium,
 };
 use rkyv::{Archive, Deserialize, Serialize};
 use std::time::Duration;
@@ -39,6 +38,12 @@ pub enum AdminCall {
     },
     /// Asks for the status of the cluster. Reply [`AdminReply::Status`].
     Status,
+    /// Like [`Self::Status`], for a caller that asks again and again. If the cluster map still has
+    /// this incarnation and version, the map in the reply has no placement groups (PROTOCOL R210).
+    PollStatus(Incarnation, MapVersion),
+    /// Asks how many placement groups of a data node lack a complete copy. A group is the node's if
+    /// the node is a member, or is to become one of several. Reply [`AdminReply::UnsyncedPgs`].
+    UnsyncedPgs(NodeId),
     /// Sets the number of data nodes, and ends automatic sizing (`ebb scale N`); persisted. Reply
     /// `Done`.
     SetDesiredNodes {
@@ -436,55 +441,6 @@ impl PgStateCounts {
 }
 
 impl ClusterStatus {
-    /// Counts the placement groups whose members differ from those that [`crate::placement`] wants,
-    /// or that are still syncing a member. These groups are moving, or wait for an unreachable
-    /// node. Groups without a primary are not counted.
-    pub fn count_misplaced_pgs(&self) -> usize {
-        let active: Vec<&NodeInfo> =
-            self.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
-        let spread = assign_unreplicated_pgs(&self.map, &active);
-        let wanted = |pg: PgId| match self.map.replica_count_or_default(pg, self.replicas) {
-            0 | 1 => spread.get(&pg).copied().into_iter().collect(),
-            copies => choose_replica_cores(pg, &active, usize::from(copies)),
-        };
-        let away = |(pg, entry): &(PgId, &PgEntry)| {
-            !entry.syncing.is_empty() || entry.members != wanted(*pg)
-        };
-        let is_held = |entry: &PgEntry| entry.primary().and_then(|p| self.map.address(p)).is_some();
-        self.map.pgs_in_use().filter(|g| is_held(g.1)).filter(away).count()
-    }
-
-    /// Counts the placement groups that involve `node` and are not fully replicated. A group
-    /// involves the node if the node is a member. A group with several replicas also involves each
-    /// node that the placement has chosen as a future member.
-    pub fn count_unsynced_pgs_of_node(&self, node: NodeId) -> usize {
-        let active: Vec<&NodeInfo> =
-            self.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
-        // Returns whether a primary is still backfilling a replica. The cluster map doesn't always
-        // show that: a replica that has restarted stays listed as a member while it catches up.
-        // Only the primary's counters show it.
-        let is_copying = |primary: CoreRef| {
-            let report = self.nodes.iter().find(|n| n.node == primary.node);
-            let core = report.and_then(|n| n.cores.get(usize::from(primary.core.0)));
-            core.is_none_or(|core| core.members_syncing > 0)
-        };
-        let is_silent = |member: &CoreRef| self.cut_off.iter().any(|c| c.node == member.node);
-        let is_unsynced = |(pg, entry): &(PgId, &PgEntry)| {
-            let Some(primary) = entry.primary() else { return false };
-            let copies = usize::from(self.map.replica_count_or_default(*pg, self.replicas));
-            let wanted =
-                if copies > 1 { choose_replica_cores(*pg, &active, copies) } else { Vec::new() };
-            let is_own = entry.in_sync_and_syncing_members().any(|m| m.node == node)
-                || wanted.iter().any(|m| m.node == node);
-            is_own
-                && (!entry.syncing.is_empty()
-                    || entry.members.len() < wanted.len()
-                    || entry.members.iter().any(is_silent)
-                    || entry.members.len() > 1 && is_copying(primary))
-        };
-        self.map.pgs_in_use().filter(is_unsynced).count()
-    }
-
     /// The nodes in the cluster map that have registered under a name, the oldest first.
     pub fn nodes_named(&self, name: &str) -> Vec<NodeId> {
         let mut ids = Vec::from_iter(self.nodes.iter().filter(|n| n.name == name).map(|n| n.node));
@@ -537,6 +493,11 @@ pub struct ClusterStatus {
     pub sizing: Option<(AutoscaleLimits, String)>,
     /// The placement groups that are moving to other cores.
     pub moves: Vec<PgId>,
+    /// The number of placement groups whose members differ from those that [`crate::placement`]
+    /// wants on the active nodes. These groups are moving, or wait for an unreachable node. Groups
+    /// without a primary are not counted.
+    #[serde(skip)]
+    pub misplaced_pgs: u32,
     /// The status of each data node.
     pub nodes: Vec<NodeStatus>,
     /// The data nodes whose lease has expired, so that they serve no requests.
@@ -684,6 +645,8 @@ pub enum AdminReply {
     Done,
     /// Status of the cluster.
     Status(Box<ClusterStatus>),
+    /// A number of placement groups. Reply to [`AdminCall::UnsyncedPgs`].
+    UnsyncedPgs(u32),
     /// Outcome of a flush.
     Flushed(FlushReport),
     /// What was lost by giving up a data node, or what would be lost.

@@ -418,9 +418,9 @@ pub enum ShardCommand {
     /// Updates this metadata shard's copy of the cluster map and of the wanted number of nodes. The
     /// first metadata shard has the originals.
     CopyClusterState {
-        /// The current cluster map, copied from metadata shard 0, which owns the map. `None`: this
+        /// The changes of the cluster map in metadata shard 0, which owns the map. `None`: this
         /// shard's copy is up to date.
-        map: Option<ClusterMap>,
+        map: Option<ClusterMapUpdate>,
         /// The wanted number of data nodes, and the last wanted number that was above zero.
         nodes: (u32, u32),
     },

@@ -6,7 +6,7 @@ use ebb_dataplane_protocol::auth::LiveTokenSessions;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_dataplane_protocol::stats::S3Requests;
-use ebb_dataplane_protocol::{ClusterMap, MapVersion, NodeId, PgId};
+use ebb_dataplane_protocol::{ClusterMap, ClusterMapUpdate, MapVersion, NodeId, PgId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// A request of a data node to the leader.
@@ -88,8 +88,8 @@ pub enum NodeReply {
         /// How long the data node's lease lasts, in ms from when the node sent the heartbeat. 0:
         /// the leader refuses to renew the lease.
         lease_ms: u64,
-        /// The cluster map, if newer than the node's.
-        map: Option<ClusterMap>,
+        /// The changes of the cluster map, if it is newer than the node's.
+        map: Option<ClusterMapUpdate>,
         /// Whether the node's process must stop, because a newer process replaced it or the node
         /// was removed.
         must_stop: bool,

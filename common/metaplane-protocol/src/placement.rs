@@ -1,94 +1,298 @@
-//! Decides which data node cores (threads) should hold which placement groups.
+//! Decides which data node cores (threads) should hold which placement groups (PROTOCOL R208).
 //!
-//! - Groups with one replica: [`assign_unreplicated_pgs`] gives each core its exact share, and
-//!   moves as few groups as that takes. The fullest core decides when the cluster must grow, so an
-//!   uneven spread costs nodes.
-//! - Groups with several replicas: [`choose_replica_cores`] uses weighted rendezvous hashing. Its
-//!   result doesn't depend on the present members, which change many times during one migration.
-//! - Nodes that keep their data in RAM get only the groups for latency-sensitive jobs (PROTOCOL
-//!   R92).
+//! Each pool of groups is placed by itself, in two steps: first the primaries, then the backups.
+//! Each step does this:
 //!
-//! The module is in this shared crate because it has two users: the controller plans the primaries,
-//! and the metadata leader plans the members. The state machine doesn't use it, because scores are
-//! floating-point numbers.
+//! 1. It computes each core's exact *share*: how many groups the core should get. The fullest core
+//!    decides when the cluster must grow, so an uneven spread costs nodes.
+//! 2. Groups keep their present members, as far as the shares allow. So few groups move.
+//! 3. The other groups get the cores that are still below their share.
 //!
-//! A core's score for a group is `-w / ln(u)`. `w` is the core's share of its node's capacity. `u`
-//! is uniform in (0,1), from a hash of group, node and core. See Thaler and Ravishankar, "Using
-//! Name-Based Mappings to Increase Hit Rates" (1998), in the weighted form of Schindelhauer and
-//! Schomaker (2005).
+//! The result depends on the present members, which change many times during a migration. So the
+//! metadata leader keeps the result until the nodes change. Placing a map that already has the
+//! result gives the same result, so a new leader moves nothing.
+//!
+//! Nodes that keep their data in RAM get only the groups for latency-sensitive jobs (R92). The
+//! state machine doesn't use this module, because shares are computed with floating-point numbers.
 
-use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, NodeInfo, PgId, StorageMedium};
-use std::collections::BTreeMap;
+use ebb_dataplane_protocol::{
+    ClusterMap, CoreId, CoreRef, NodeId, NodeInfo, PgEntry, PgId, StorageMedium,
+};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
 
-/// Assigns each unreplicated placement group to a data node core. The result is empty if there are
-/// no nodes.
-///
-/// Each pool of placement groups is balanced separately, and each core has a target number of
-/// groups in the pool. A core keeps its lowest-numbered groups, up to that target. The other groups
-/// go to cores that are below their target, but never to another core of the same node. The result
-/// stays the same while these migrations are carried out.
-pub fn assign_unreplicated_pgs(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMap<PgId, CoreRef> {
-    let per_pool = usize::from(map.pg_count().per_pool().max(1));
-    let groups: Vec<_> = map.pgs_in_use().map(|(pg, entry)| (pg, entry.primary())).collect();
+/// The members that each placement group should have, the primary first.
+pub type TargetMembers = BTreeMap<PgId, Vec<CoreRef>>;
+
+/// Chooses the members of all placement groups in use, from the cores of `nodes`. A group's members
+/// are on different nodes, so it gets fewer than its pool asks for if there are too few nodes.
+pub fn place_pgs(map: &ClusterMap, nodes: &[&NodeInfo], default_replicas: u8) -> TargetMembers {
+    let with_cores = nodes.iter().copied().filter(|node| !node.ports.is_empty());
     let (memory, devices): (Vec<&NodeInfo>, Vec<_>) =
-        nodes.iter().partition(|node| node.storage_medium() == StorageMedium::Memory);
-    let mut placed = BTreeMap::new();
-    for pool in groups.chunks(per_pool) {
-        let is_in_memory = !memory.is_empty() && map.is_pg_for_memory_nodes(pool[0].0);
-        let shares =
-            target_pg_counts_per_core(per_pool, if is_in_memory { &memory } else { &devices });
-        let (mut vacancies, mut surplus) = (shares.clone(), Vec::new());
-        for &(pg, current_primary) in pool {
-            match current_primary.and_then(|core| Some((core, vacancies.get_mut(&core)?))) {
-                Some((core, vacancies)) if *vacancies > 0 => {
-                    *vacancies -= 1;
-                    placed.insert(pg, core);
-                }
-                _ => surplus.push((pg, current_primary.filter(|core| shares.contains_key(core)))),
-            }
+        with_cores.partition(|node| node.storage_medium() == StorageMedium::Memory);
+    let (count, pgs) = (map.pg_count(), Vec::from_iter(map.pgs_in_use()));
+    let mut targets = TargetMembers::new();
+    for pool in pgs.chunk_by(|a, b| count.pool_of_pg(a.0) == count.pool_of_pg(b.0)) {
+        let first = pool[0].0;
+        let is_in_memory = !memory.is_empty() && map.is_pg_for_memory_nodes(first);
+        let nodes = if is_in_memory { &memory } else { &devices };
+        let replicas = usize::from(map.replica_count_or_default(first, default_replicas).max(1));
+        let mut placement = PoolPlacement::new(nodes, pool);
+        if !nodes.is_empty() {
+            placement.choose_members(0..1);
+            placement.choose_members(1..replicas.min(nodes.len()));
         }
-        let free = vacancies
-            .into_iter()
-            .flat_map(|(core, vacancies)| std::iter::repeat_n(core, vacancies));
-        for ((pg, current_primary), to) in surplus.into_iter().zip(free) {
-            // Never move a placement group between two cores of the same node. A node can't have
-            // two members of one group, so the dirty data couldn't be copied to the new core. It
-            // would have to be flushed to S3 before the move.
-            placed.insert(
-                pg,
-                current_primary
-                    .filter(|current_primary| current_primary.node == to.node)
-                    .unwrap_or(to),
-            );
+        for ((pg, _), chosen) in pool.iter().zip(&placement.chosen) {
+            targets.insert(*pg, chosen.iter().map(|core| placement.cores[*core]).collect());
         }
     }
-    placed
+    targets
 }
 
-/// Divides `groups` placement groups among the nodes in proportion to their capacity, and returns
-/// the count for each core. With the Sainte-Laguë method (1910), no node's count grows when another
-/// node joins, or shrinks when another node leaves.
-fn target_pg_counts_per_core(groups: usize, nodes: &[&NodeInfo]) -> BTreeMap<CoreRef, usize> {
-    let mut counts: Vec<_> = nodes.iter().map(|node| (*node, 0_usize)).collect();
-    let claim = |(node, pg_count): &(&NodeInfo, usize)| {
-        node.capacity_bytes.max(1) as f64 / (2 * pg_count + 1) as f64
-    };
-    for _ in 0..groups {
-        let all = counts.iter_mut();
-        let next = all.max_by(|a, b| claim(a).total_cmp(&claim(b)).then(b.0.id.cmp(&a.0.id)));
-        if let Some((_, pg_count)) = next {
-            *pg_count += 1;
-        }
-    }
-    let mut shares = BTreeMap::new();
-    for (node, pg_count) in counts {
-        let cores = node.ports.len();
-        for i in 0..cores {
-            let core = CoreRef { node: node.id, core: CoreId(i as u16) };
-            shares.insert(core, pg_count / cores + usize::from(i < pg_count % cores));
+/// Whether a placement group has exactly the members `target`, with the first one as its primary.
+pub fn has_target_members(entry: &PgEntry, target: &[CoreRef]) -> bool {
+    entry.primary() == target.first().copied()
+        && entry.in_sync_and_syncing_members().count() == target.len()
+        && target.iter().all(|core| entry.members.contains(core))
+}
+
+/// A node or a core, while groups are divided among several of them.
+#[derive(Clone, Copy, Default)]
+struct Recipient {
+    weight: f64,
+    /// The groups that it got in the previous step.
+    earlier: usize,
+    /// The groups that it could keep in this step.
+    keepable: usize,
+    /// The groups of which it is a member now.
+    present: usize,
+}
+
+/// Divides `count` groups in proportion to the weights, and returns each recipient's share. No
+/// recipient gets more than `limit` groups, including its earlier ones.
+///
+/// With the Sainte-Laguë method (1910), no share grows when a recipient joins, or shrinks when one
+/// leaves. Among equals, a group goes where the fewest groups have to move: to the recipient that
+/// can keep one more, or else to the emptiest.
+fn divide(count: usize, recipients: &[Recipient], limit: usize) -> Vec<usize> {
+    let mut shares = vec![0; recipients.len()];
+    for _ in 0..count {
+        let priority = |i: &usize| {
+            let (r, share) = (recipients[*i], shares[*i]);
+            let quotient = r.weight / (2 * (r.earlier + share) + 1) as f64;
+            // Positive floating-point numbers have the same order as their bits.
+            (quotient.to_bits(), r.keepable > share, Reverse(r.present), Reverse(*i))
+        };
+        let open = (0..recipients.len()).filter(|i| recipients[*i].earlier + shares[*i] < limit);
+        if let Some(next) = open.max_by_key(priority) {
+            shares[next] += 1;
         }
     }
     shares
+}
+
+/// The placement of one pool. A group is an index into `present` and `chosen`, and a core is an
+/// index into `cores`.
+struct PoolPlacement<'a> {
+    nodes: &'a [&'a NodeInfo],
+    /// All cores, in the order of `nodes`.
+    cores: Vec<CoreRef>,
+    /// Each group's present members among `cores`: the primary, the backups, the syncing members.
+    present: Vec<Vec<usize>>,
+    /// Each group's chosen members, the primary first.
+    chosen: Vec<Vec<usize>>,
+    /// For each core, how many more groups it should get in this step.
+    vacancies: Vec<usize>,
+    /// For each core, the groups that have chosen it in this step.
+    groups_by_core: Vec<Vec<usize>>,
+}
+
+impl<'a> PoolPlacement<'a> {
+    fn new(nodes: &'a [&'a NodeInfo], pool: &[(PgId, &PgEntry)]) -> Self {
+        let cores = Vec::from_iter(nodes.iter().flat_map(|node| {
+            (0..node.ports.len()).map(|i| CoreRef { node: node.id, core: CoreId(i as u16) })
+        }));
+        let indexes: BTreeMap<CoreRef, usize> = cores.iter().copied().zip(0..).collect();
+        let present = pool.iter().map(|(_, entry)| {
+            entry.in_sync_and_syncing_members().filter_map(|m| indexes.get(&m).copied()).collect()
+        });
+        Self {
+            nodes,
+            cores,
+            present: present.collect(),
+            chosen: vec![Vec::new(); pool.len()],
+            vacancies: Vec::new(),
+            groups_by_core: Vec::new(),
+        }
+    }
+
+    /// Chooses each group's members at the given positions. Position 0 is the primary.
+    fn choose_members(&mut self, positions: std::ops::Range<usize>) {
+        if positions.is_empty() {
+            return;
+        }
+        let (is_primary, mut groups) = (positions.start == 0, Vec::from_iter(0..self.chosen.len()));
+        self.vacancies = self.shares(is_primary, positions.len() * groups.len());
+        self.groups_by_core = vec![Vec::new(); self.cores.len()];
+        if is_primary {
+            // Keep the present primaries first. A backup is the second choice.
+            for rank in 0..self.present.iter().map(Vec::len).max().unwrap_or(0) {
+                for &group in &groups {
+                    let core = self.present[group].get(rank).copied();
+                    let is_open =
+                        |c: &usize| self.chosen[group].is_empty() && self.vacancies[*c] > 0;
+                    if let Some(core) = core.filter(is_open) {
+                        self.add(group, core);
+                    }
+                }
+            }
+        } else {
+            // A group with a new primary goes first, so that it doesn't get a new backup, too.
+            groups.sort_by_key(|group| self.present[*group].contains(&self.chosen[*group][0]));
+            for &group in &groups {
+                while self.chosen[group].len() < positions.end && self.keep_backup(group) {}
+            }
+        }
+        // The free places are shuffled. So the backups of one node's groups are on many nodes,
+        // which share its load if it fails.
+        let places = self.vacancies.iter().enumerate().flat_map(|(core, count)| {
+            (0..*count)
+                .map(move |i| (splitmix64((core << 32 | i << 1 | positions.start) as u64), core))
+        });
+        let mut places = Vec::from_iter(places);
+        places.sort_unstable();
+        let mut free = Vec::from_iter(places.into_iter().map(|(_, core)| core));
+        for group in groups {
+            for _ in self.chosen[group].len()..positions.end {
+                self.add_new_member(group, &mut free);
+            }
+        }
+    }
+
+    /// Divides `count` members among the nodes by capacity, and then evenly among each node's
+    /// cores. Returns each core's share.
+    fn shares(&self, is_primary: bool, count: usize) -> Vec<usize> {
+        let mut cores = vec![Recipient { weight: 1.0, ..Recipient::default() }; self.cores.len()];
+        for (present, chosen) in self.present.iter().zip(&self.chosen) {
+            chosen.iter().for_each(|core| cores[*core].earlier += 1);
+            for (rank, core) in present.iter().enumerate() {
+                let is_keepable = if is_primary { rank == 0 } else { !chosen.contains(core) };
+                cores[*core].keepable += usize::from(is_keepable);
+                cores[*core].present += 1;
+            }
+        }
+        let mut rest = &cores[..];
+        let cores_by_node = Vec::from_iter(self.nodes.iter().map(|node| {
+            let (own, others) = rest.split_at(node.ports.len());
+            rest = others;
+            own
+        }));
+        let nodes = self.nodes.iter().zip(&cores_by_node).map(|(node, cores)| Recipient {
+            weight: node.capacity_bytes.max(1) as f64,
+            earlier: cores.iter().map(|core| core.earlier).sum(),
+            keepable: cores.iter().map(|core| core.keepable).sum(),
+            present: cores.iter().map(|core| core.present).sum(),
+        });
+        // A node has at most one member of each group.
+        let limit = self.chosen.len();
+        let shares = divide(count, &Vec::from_iter(nodes), limit).into_iter().zip(&cores_by_node);
+        shares.flat_map(|(share, cores)| divide(share, cores, limit)).collect()
+    }
+
+    fn add(&mut self, group: usize, core: usize) {
+        self.chosen[group].push(core);
+        self.groups_by_core[core].push(group);
+        self.vacancies[core] = self.vacancies[core].saturating_sub(1);
+    }
+
+    fn remove(&mut self, group: usize, core: usize) {
+        self.chosen[group].retain(|c| *c != core);
+        self.groups_by_core[core].retain(|g| *g != group);
+        self.vacancies[core] += 1;
+    }
+
+    /// The present members of a group that aren't chosen.
+    fn unchosen_members(&self, group: usize) -> impl Iterator<Item = usize> {
+        self.present[group].iter().copied().filter(move |core| !self.chosen[group].contains(core))
+    }
+
+    /// Chooses one more present member of a group as its backup, and returns whether there was one.
+    ///
+    /// If that core has its share already, another group may make room by keeping a different one
+    /// of its members, and so on. This is the search for an augmenting path of a bipartite
+    /// matching.
+    fn keep_backup(&mut self, group: usize) -> bool {
+        // For each core that the search has reached: the group that would take it, and the core
+        // that this group would give up.
+        let mut takers: BTreeMap<usize, (usize, Option<usize>)> =
+            self.unchosen_members(group).map(|core| (core, (group, None))).collect();
+        let mut queue = VecDeque::from_iter(self.unchosen_members(group));
+        while let Some(core) = queue.pop_front() {
+            if self.vacancies[core] > 0 {
+                let mut next = Some(core);
+                while let Some(core) = next {
+                    let (taker, given_up) = takers[&core];
+                    self.add(taker, core);
+                    if let Some(given_up) = given_up {
+                        self.remove(taker, given_up);
+                    }
+                    next = given_up;
+                }
+                return true;
+            }
+            for &other in &self.groups_by_core[core] {
+                for alternative in self.unchosen_members(other) {
+                    takers.entry(alternative).or_insert_with(|| {
+                        queue.push_back(alternative);
+                        (other, Some(core))
+                    });
+                }
+            }
+        }
+        false
+    }
+
+    /// Whether a group may get `core`, after it has given up the chosen member `given_up`.
+    ///
+    /// A node has at most one member of a group. So a member can't move to another core of its
+    /// node either: its dirty data couldn't be copied there.
+    fn may_take(&self, group: usize, core: usize, given_up: Option<usize>) -> bool {
+        let node: NodeId = self.cores[core].node;
+        let is_on_node = |other: &usize| self.cores[*other].node == node;
+        !self.chosen[group].iter().any(|c| Some(*c) != given_up && is_on_node(c))
+            && !self.present[group].iter().any(|c| *c != core && is_on_node(c))
+    }
+
+    /// Gives a group one more member. `free` lists each core once for each of its vacancies.
+    fn add_new_member(&mut self, group: usize, free: &mut Vec<usize>) {
+        if let Some(at) = free.iter().rposition(|core| self.may_take(group, *core, None)) {
+            return self.add(group, free.swap_remove(at));
+        }
+        // No free place suits this group. Look for another group that can move to a free place, and
+        // whose core suits this group.
+        let mut free_cores = free.clone();
+        free_cores.sort_unstable();
+        free_cores.dedup();
+        let all = self.unchosen_members(group).chain(0..self.cores.len());
+        let suitable = Vec::from_iter(all.filter(|core| self.may_take(group, *core, None)));
+        let exchange = suitable.iter().find_map(|&core| {
+            self.groups_by_core[core].iter().rev().find_map(|&other| {
+                let to = free_cores.iter().find(|to| self.may_take(other, **to, Some(core)))?;
+                Some((core, other, *to))
+            })
+        });
+        if let Some((core, other, to)) = exchange {
+            if let Some(at) = free.iter().position(|place| *place == to) {
+                free.swap_remove(at);
+            }
+            self.remove(other, core);
+            self.add(other, to);
+            self.add(group, core);
+        } else if let Some(core) = suitable.first() {
+            // The core gets more than its share, which is better than a missing replica.
+            self.add(group, *core);
+        }
+    }
 }
 
 /// SplitMix64's finaliser.
@@ -99,169 +303,6 @@ pub(crate) fn splitmix64(mut z: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-fn rendezvous_score(pg: PgId, member: CoreRef, weight: f64) -> f64 {
-    let h = splitmix64(
-        splitmix64(u64::from(pg.0))
-            ^ splitmix64(u64::from(member.node.0) << 16 | u64::from(member.core.0)),
-    );
-    // Maps the hash's upper 53 bits to a number strictly between 0 and 1.
-    let u = ((h >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
-    -weight / u.ln()
-}
-
-/// Chooses a core for a placement group by rendezvous hashing, with each node weighted by its
-/// capacity. Returns `None` if there are no nodes.
-fn best_core_for_pg(pg: PgId, nodes: &[&NodeInfo]) -> Option<CoreRef> {
-    let mut best: Option<(f64, CoreRef)> = None;
-    for node in nodes {
-        let weight = node.capacity_bytes.max(1) as f64 / node.ports.len().max(1) as f64;
-        for core in 0..node.ports.len() {
-            let member = CoreRef { node: node.id, core: CoreId(core as u16) };
-            let s = rendezvous_score(pg, member, weight);
-            if best.is_none_or(|(b, r)| s > b || (s == b && member < r)) {
-                best = Some((s, member));
-            }
-        }
-    }
-    best.map(|(_, member)| member)
-}
-
-/// Chooses up to `count` cores for a placement group by rendezvous hashing, each on a different
-/// node. Skips RAM-backed nodes. The first core should be the group's primary.
-pub fn choose_replica_cores(pg: PgId, nodes: &[&NodeInfo], count: usize) -> Vec<CoreRef> {
-    let mut best: Vec<(f64, CoreRef)> = Vec::with_capacity(nodes.len());
-    for node in nodes.iter().filter(|node| node.storage_medium() == StorageMedium::Device) {
-        let Some(member) = best_core_for_pg(pg, &[node]) else { continue };
-        let weight = node.capacity_bytes.max(1) as f64 / node.ports.len().max(1) as f64;
-        best.push((rendezvous_score(pg, member, weight), member));
-    }
-    best.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
-    best.into_iter().map(|(_, member)| member).take(count).collect()
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use ebb_dataplane_protocol::hash::HashMap;
-    use ebb_dataplane_protocol::{NodeId, NodeState, PgEntry};
-
-    fn node(id: u32, cores: usize, capacity: u64) -> NodeInfo {
-        NodeInfo {
-            id: NodeId(id),
-            store: u128::from(id),
-            state: NodeState::Active,
-            host: "h".into(),
-            ports: vec![1; cores],
-            capacity_bytes: capacity,
-        }
-    }
-
-    fn place(nodes: &[NodeInfo]) -> HashMap<PgId, CoreRef> {
-        let refs: Vec<_> = nodes.iter().collect();
-        (0..4096).map(|i| (PgId(i), best_core_for_pg(PgId(i), &refs).expect("nodes"))).collect()
-    }
-
-    #[test]
-    fn a_new_node_only_takes_and_takes_its_share() {
-        let mut nodes: Vec<_> = (1..=4).map(|i| node(i, 2, 100)).collect();
-        let before = place(&nodes);
-        nodes.push(node(5, 2, 100));
-        let after = place(&nodes);
-        let moved: Vec<_> = before.iter().filter(|(pg, s)| after[*pg] != **s).collect();
-        assert!(
-            moved.iter().all(|(pg, _)| after[*pg].node == NodeId(5)),
-            "moved between old nodes"
-        );
-        let share = moved.len() as f64 / before.len() as f64;
-        assert!((0.17..0.23).contains(&share), "got {share}, not a fifth");
-    }
-
-    /// Carries out the moves of [`assign_unreplicated_pgs`] in a random order. Returns old and
-    /// new core of each.
-    fn settle(map: &mut ClusterMap, seed: u64) -> Vec<(Option<CoreRef>, CoreRef)> {
-        let wanted =
-            |map: &ClusterMap| assign_unreplicated_pgs(map, &map.nodes.iter().collect::<Vec<_>>());
-        let goal = wanted(map);
-        let mut order: Vec<_> = goal.iter().collect();
-        order.sort_by_key(|(pg, _)| splitmix64(seed ^ u64::from(pg.0)));
-        let mut moves = Vec::new();
-        for (pg, to) in order {
-            let entry = &mut map.pgs[usize::from(pg.0)];
-            if entry.primary() != Some(*to) {
-                moves.push((entry.primary(), *to));
-                entry.members = vec![*to];
-                assert_eq!(wanted(map), goal, "seed {seed}: a move changed the goal");
-            }
-        }
-        moves
-    }
-
-    #[test]
-    fn groups_are_spread_evenly_and_only_move_to_a_new_node_or_from_one_that_leaves() {
-        for seed in 0..40 {
-            let cores = 1 + seed as usize % 3;
-            let pgs = vec![PgEntry::default(); 64];
-            let mut map = ClusterMap { per_pool: 64, pgs, ..ClusterMap::default() };
-            for id in 1..30 {
-                let random = splitmix64(seed << 8 | u64::from(id)) as usize;
-                let changed = if map.nodes.len() > 1 && random.is_multiple_of(3) {
-                    map.nodes.remove(random / 3 % map.nodes.len()).id
-                } else {
-                    map.nodes.push(node(id, cores, 100));
-                    NodeId(id)
-                };
-                for (from, to) in settle(&mut map, seed) {
-                    let is_needed = to.node == changed || from.is_some_and(|c| c.node == changed);
-                    assert!(is_needed, "seed {seed}: from {from:?} to {to:?}");
-                }
-                let most = 64_usize.div_ceil(map.nodes.len()).div_ceil(cores);
-                for entry in &map.pgs {
-                    let has = map.pgs.iter().filter(|e| e.members == entry.members).count();
-                    assert!(has <= most, "seed {seed}: a core has {has} groups, not {most}");
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn a_larger_node_has_a_larger_share() {
-        let shares = target_pg_counts_per_core(64, &[&node(1, 1, 100), &node(2, 2, 300)]);
-        assert_eq!(shares.into_values().collect::<Vec<_>>(), [16, 24, 24]);
-    }
-
-    #[test]
-    fn capacity_weighs() {
-        let placed = place(&[node(1, 1, 100), node(2, 1, 300)]);
-        let big = placed.values().filter(|s| s.node == NodeId(2)).count() as f64 / 4096.0;
-        assert!((0.71..0.79).contains(&big), "got {big}, not three quarters");
-    }
-
-    #[test]
-    fn a_group_has_no_primary_without_nodes() {
-        assert_eq!(best_core_for_pg(PgId(1), &[]), None);
-    }
-
-    #[test]
-    fn members_are_on_different_nodes_spread_evenly_and_the_next_one_is_the_heir() {
-        let nodes: Vec<_> = (1..=4).map(|i| node(i, 2, 100)).collect();
-        let refs: Vec<_> = nodes.iter().collect();
-        let mut held: HashMap<NodeId, u32> = HashMap::default();
-        for pg in (0..4096).map(PgId) {
-            let members = choose_replica_cores(pg, &refs, 2);
-            assert_eq!(members.len(), 2);
-            assert_ne!(members[0].node, members[1].node);
-            assert_eq!(Some(members[0]), best_core_for_pg(pg, &refs));
-            let without: Vec<_> =
-                refs.iter().copied().filter(|n| n.id != members[0].node).collect();
-            assert_eq!(Some(members[1]), best_core_for_pg(pg, &without), "the next primary");
-            members.iter().for_each(|m| *held.entry(m.node).or_default() += 1);
-        }
-        assert!(held.values().all(|n| (1800..2300).contains(n)), "{held:?}");
-        assert_eq!(
-            choose_replica_cores(PgId(1), &refs[..1], 2).len(),
-            1,
-            "there are no more nodes"
-        );
-        assert!(choose_replica_cores(PgId(1), &[], 2).is_empty());
-    }
-}
+#[path = "placement_tests.rs"]
+mod tests;

@@ -7,7 +7,9 @@ use crate::lock::{ConflictingLock, RangeLockRequest};
 use crate::op::EntryName;
 use crate::rights::TokenRights;
 use crate::xattr::Xattrs;
-use ebb_dataplane_protocol::{ClusterMap, HandleId, InodeId, Lineage, MapVersion, SignedGrant};
+use ebb_dataplane_protocol::{
+    ClusterMapUpdate, HandleId, InodeId, Lineage, MapVersion, SignedGrant,
+};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of entries in one page of a directory.
@@ -59,7 +61,7 @@ pub enum Query {
     ReadLink(InodeId),
     /// The parent of a directory (for `..`). Reply [`QueryReply::Attr`].
     Parent(InodeId),
-    /// The cluster map, if it is newer than `known_version`. Reply [`QueryReply::Map`].
+    /// The changes of the cluster map after `known_version`. Reply [`QueryReply::Map`].
     Map {
         /// The version of the cluster map that the caller already has.
         known_version: MapVersion,
@@ -228,8 +230,8 @@ pub enum QueryReply {
     LeasedPage(LeasedDirPage),
     /// The target of a symbolic link.
     Link(Vec<u8>),
-    /// The cluster map; `None`: the caller's version is current.
-    Map(Option<ClusterMap>),
+    /// The changes of the cluster map after the caller's version.
+    Map(ClusterMapUpdate),
     /// The file system's capacity and usage, for statfs.
     StatFs(StatFs),
     /// The existing lock that conflicts with the lock in the query. `None`: there is no conflict.

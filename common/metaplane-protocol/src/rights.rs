@@ -343,6 +343,8 @@ impl AdminCall {
             | Self::Token(_)
             | Self::Revert
             | Self::Status
+            | Self::PollStatus(..)
+            | Self::UnsyncedPgs(_)
             | Self::History
             | Self::Labels(_)
             | Self::SetDesiredNodes { .. }

@@ -21,7 +21,7 @@ use crate::rights::SessionTokenInfo;
 use crate::user_table::{UserTable, VolumeUsageInShard};
 use crate::{FsError, FsResult, Request, Response};
 use ebb_dataplane_protocol::{
-    ClusterMap, HandleId, Incarnation, InodeId, MapVersion, NodeId, PgId, SessionId,
+    ClusterMapUpdate, HandleId, Incarnation, InodeId, MapVersion, NodeId, PgId, SessionId,
 };
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -426,8 +426,8 @@ impl ShardMessageBody {
 /// The state that the other metadata shards copy from the first.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct ClusterWideState {
-    /// The cluster map, if it is newer than the caller's.
-    pub map: Option<ClusterMap>,
+    /// The changes of the cluster map, if it is newer than the caller's.
+    pub map: Option<ClusterMapUpdate>,
     /// The user table, if it is newer than the caller's.
     pub user_table: Option<UserTable>,
     /// The cluster's incarnation number, which rises each time that a cluster takes the bucket. It

@@ -8,9 +8,7 @@ use crate::api::{
 use clap::Args;
 use ebb_controller::ControllerError;
 use ebb_controller::pods::ReconcileStep;
-use ebb_controller::run::{
-    fetch_cluster_status, send_admin_call, submit_node_count_recommendation,
-};
+use ebb_controller::run::{StatusPoller, send_admin_call, submit_node_count_recommendation};
 use ebb_controller::size::NodeLimitCause;
 use ebb_controller::sizer::{Autoscaler, NodeProvisioningLimits};
 use ebb_dataplane_protocol::StorageMedium;
@@ -57,6 +55,7 @@ pub(crate) struct Settings {
 struct Controller {
     api: KubernetesApi,
     meta: MetaClient,
+    status_poller: StatusPoller,
     settings: Settings,
     autoscaler: Autoscaler,
     started_at: Instant,
@@ -82,6 +81,7 @@ pub(crate) async fn run(api: KubernetesApi, meta: MetaClient, settings: Settings
     let mut controller = Controller {
         api,
         meta,
+        status_poller: StatusPoller::default(),
         settings,
         autoscaler: Autoscaler::default(),
         started_at,
@@ -137,7 +137,7 @@ impl Controller {
         if self.stateful_set_snapshot.is_none() {
             return Ok(IDLE_RECONCILE_INTERVAL);
         }
-        let status = match fetch_cluster_status(&self.meta).await {
+        let status = match self.status_poller.fetch(&self.meta).await {
             Ok(status) => status,
             Err(error) => {
                 let why = format!("no metadata server leads; see their pods. {error}");

@@ -67,7 +67,7 @@ pub use geometry::{Geometry, StoreIdentity};
 pub use read::{ScrubPosition, ScrubReadPlan};
 pub use recovery::{format_device, plan_format_writes, read_store_identity};
 pub use replica::{ChunkBackfillPlan, StagedBackfillBlocks};
-pub use store::{INDEX_MEMORY_BYTES_DEFAULT, Store};
+pub use store::Store;
 pub use types::*;
 pub use unwritten::ZeroFillProgress;
 pub use verify::{BadBlock, DeviceCheckReport, verify};

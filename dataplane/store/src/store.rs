@@ -16,13 +16,11 @@ use crate::journal::{InFlightBatch, Journal, JournalRecordPriority};
 use crate::record::JournalRecord;
 use crate::types::*;
 use crate::unwritten::ZeroFillProgress;
+use ebb_dataplane_protocol::disk::INDEX_MEMORY_BYTES_DEFAULT;
 use ebb_dataplane_protocol::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
-
-/// Maximum bytes of RAM for the index, unless [`Store::set_memory_limit`] sets another limit.
-pub const INDEX_MEMORY_BYTES_DEFAULT: u64 = 144 << 20;
 /// While a checkpoint is being saved, encoded index entries wait in memory for their device write.
 /// This limits their total size, in bytes. Each change to the index may encode another entry, so
 /// above the limit no new journal batch is started.

@@ -113,7 +113,7 @@ impl RpcRequestHandler for FakeMeta {
                     s.acks.insert(node, map_version);
                     s.dirty_groups = dirty_groups;
                     let late = map_version < s.map.version && !s.behind.contains(&node);
-                    let map = late.then(|| s.map.clone());
+                    let map = late.then(|| s.map.clone().into());
                     (
                         NodeReply::Lease {
                             lease_ms: s.lease_ms,
@@ -161,7 +161,7 @@ pub fn map(version: u64, cores: u16) -> ClusterMap {
         cluster: CLUSTER,
         incarnation: Incarnation(1),
         nodes: Vec::new(),
-        per_pool: 0,
+        default_pool_size: 0,
         pgs,
     }
 }

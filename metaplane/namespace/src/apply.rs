@@ -293,6 +293,9 @@ impl CommandContext<'_> {
         if self.reader().is_formatted()? {
             return Err(FsError::Invalid("the state machine is formatted already".into()));
         }
+        if !(1..=PgCount::DEFAULT_POOL_SIZE_MAX).contains(&pg_count) {
+            return Err(FsError::Invalid(format!("a cluster can't have {pg_count} groups")));
+        }
         self.kv.set_counter(StateCounter::Formatted, 1);
         if access.is_read_only {
             self.kv.set_counter(StateCounter::ReadOnly, 1);
@@ -333,9 +336,8 @@ impl CommandContext<'_> {
             cluster,
             incarnation,
             nodes: Vec::new(),
-            per_pool: if count.has_multiple_pg_pools() { count.per_pool() } else { 0 },
+            default_pool_size: pg_count,
             pgs: vec![PgEntry::default(); usize::from(pg_count)],
-        });
-        Ok(())
+        })
     }
 }

@@ -62,12 +62,9 @@ impl NamespaceStateMachine {
                 Ok(QueryReply::Attr(r.inode(parent)?.attr()))
             }
             Query::Jobs => Ok(QueryReply::Jobs(r.jobs()?)),
-            Query::Map { known_version, .. } => {
-                let map = r.cluster_map()?;
-                Ok(QueryReply::Map((map.version > *known_version).then_some(map)))
-            }
+            Query::Map { known_version, .. } => Ok(QueryReply::Map(r.map_update(*known_version)?)),
             Query::StatFs => {
-                let map = r.cluster_map()?;
+                let map = r.map_without_pgs()?;
                 // Nodes that are still `Joining` store no data, so their capacity doesn't count.
                 let alive = map.nodes.iter().filter(|n| n.state != NodeState::Joining);
                 let devices = alive.filter(|n| !map.is_memory_node(n.id));

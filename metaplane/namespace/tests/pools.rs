@@ -90,24 +90,62 @@ fn invalid_settings_are_refused() {
         matches!(set(&mut w, d, Some("3/3")), Err(FsError::Invalid(why)) if why.contains("2 nodes"))
     );
     set(&mut w, d, Some("3/2")).expect("set");
-    // A cluster with too many groups has only one pool.
+}
+
+fn world_with_groups(pg_count: u16) -> World {
     let mut w = World::new();
     w.kv.0.clear();
-    let format = Command::Format {
+    w.done(Command::Format {
         cluster: ClusterId(7),
-        pg_count: 300,
+        pg_count,
         incarnation: Incarnation(1),
         lists_root_from_s3: false,
         access: Default::default(),
-    };
-    w.done(format);
+    });
+    w
+}
+
+#[test]
+fn a_directory_has_its_copies_with_any_number_of_groups() {
+    for pg_count in [1, 256, 257, 4096] {
+        let mut w = world_with_groups(pg_count);
+        let s = w.session();
+        let d = w.mkdir(s, ROOT, "d").expect("made");
+        set(&mut w, d, Some("3/2")).expect("set");
+        let f = w.put_file(s, d, "f", b"data");
+        let map = map(&w);
+        let (pg, entry) = map.pg_of(f, ChunkIndex(0)).expect("its pool is in the map");
+        assert_eq!((map.replica_count_or_default(pg, 1), entry.min_in_sync), (3, 2));
+        assert_eq!(map.pgs_in_use().count(), usize::from(pg_count + pg_count.min(256)));
+    }
+}
+
+/// R210: an update brings each earlier map up to date, and has only the groups that changed.
+#[test]
+fn a_change_of_one_group_sends_and_rewrites_little_of_a_large_map() {
+    let mut w = world_with_groups(4096);
+    w.done(Command::SetReplication { replicas: 2, min_in_sync: 2 });
+    let mut maps = vec![ClusterMap::default(), map(&w)];
+    for pg in [0, 63, 64, 4095, 2000].map(PgId) {
+        let (version, records) = (map(&w).version, w.kv.0.clone());
+        // This command changes a group without raising the map's version.
+        w.done(Command::PgMoving(PgId(pg.0 ^ 1)));
+        maps.push(map(&w));
+        w.done(Command::CancelPgMove { pg, from: PgEpoch(0) });
+        let update = w.read().map_update(version).expect("readable");
+        assert_eq!((update.pgs.len(), update.nodes), (2, None));
+        let written = w.kv.0.iter().filter(|(k, v)| records.get(*k) != Some(*v));
+        assert!(written.map(|(_, v)| v.len()).sum::<usize>() < 8 << 10);
+        maps.push(map(&w));
+    }
     let s = w.session();
     let d = w.mkdir(s, ROOT, "d").expect("made");
-    assert!(
-        matches!(set(&mut w, d, Some("2")), Err(FsError::Invalid(why)) if why.contains("pool"))
-    );
-    let f = w.put_file(s, d, "f", b"data");
-    assert_eq!(copies(&w, f), None);
+    set(&mut w, d, Some("3")).expect("set");
+    for old in maps {
+        let update = w.read().map_update(old.version).expect("readable");
+        assert_eq!(old.updated(update), Some(map(&w)), "from version {}", old.version);
+    }
+    assert_eq!(w.read().map_update(map(&w).version).expect("readable").pgs, []);
 }
 
 /// Files that a client makes under a delegation belong to no directory's pool. So a directory with

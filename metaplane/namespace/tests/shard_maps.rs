@@ -54,7 +54,7 @@ fn a_shard_with_an_older_map_takes_no_file_in() {
         let map = w.reader(from).cluster_map().expect("there");
         w.done(
             to,
-            Command::Shard(ShardCommand::CopyClusterState { map: Some(map), nodes: (1, 1) }),
+            Command::Shard(ShardCommand::CopyClusterState { map: Some(map.into()), nodes: (1, 1) }),
         );
     }
 }

@@ -658,7 +658,7 @@ impl BucketManager {
                         !read_only
                     )));
                 }
-                Ok(Some((r.cluster_id()?, r.cluster_map()?.incarnation, r.namespace_status()?.is_cluster_shutting_down)))
+                Ok(Some((r.cluster_id()?, r.map_without_pgs()?.incarnation, r.namespace_status()?.is_cluster_shutting_down)))
             })
             .await
             .map_err(|e| raft(e.to_string()))?
@@ -698,7 +698,10 @@ impl BucketManager {
                 }
                 let format = Command::Format {
                     cluster: self.cluster_id,
-                    pg_count: self.config.pg_count,
+                    pg_count: self
+                        .config
+                        .pg_count
+                        .unwrap_or(ebb_dataplane_protocol::PgCount::DEFAULT_POOL_SIZE),
                     incarnation,
                     lists_root_from_s3: true,
                     access: self.initial_access_settings(),

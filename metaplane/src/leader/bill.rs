@@ -92,7 +92,7 @@ impl MetadataShardService {
 
     async fn scan_usage_on_data_nodes(&self) -> FsResult<()> {
         let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
-            Ok((r.cluster_map()?, r.namespace_status()?.job_totals.jobs))
+            Ok((self.cluster_map_in(r)?, r.namespace_status()?.job_totals.jobs))
         });
         let (map, jobs) = read.map_err(fs_error)??;
         let has_users = self.user_table()?.version > 0;
@@ -175,7 +175,7 @@ impl MetadataShardService {
 
     fn billing_object_key(&self, hour: u64, shard: u8) -> FsResult<String> {
         let incarnation =
-            self.voter.read_local_state(|_, r| r.cluster_map()).map_err(fs_error)??.incarnation;
+            self.voter.read_local_state(|_, r| r.map_without_pgs()).map_err(fs_error)??.incarnation;
         Ok(format!("{}-{incarnation}.{shard}", billing_prefix_of_hour(hour)))
     }
 

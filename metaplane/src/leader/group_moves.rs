@@ -3,14 +3,13 @@
 //! planned (R43). All lasting state is in the cluster map, so a new leader plans again and goes on.
 
 use crate::base::{StopSignal, fs_error, increment_counter, retry_later_error};
-use crate::nodes::members::{
-    PgMembershipChange, PgMembershipPlanInput, TargetMembers, plan_membership_changes,
-};
+use crate::nodes::members::{PgMembershipChange, PgMembershipPlanInput};
 use crate::nodes::move_queue::PgDataCleanupMode;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::control::{ControlRequest, PgDirtyState};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId, PgEntry, PgId};
 use ebb_metaplane_protocol::admin::UnreachableNode;
+use ebb_metaplane_protocol::placement::TargetMembers;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::NamespaceStatus;
 use futures::future::join_all;
@@ -86,7 +85,7 @@ impl MetadataShardService {
     ) -> (TargetMembers, Vec<(PgId, PgMembershipChange)>) {
         let (liveness, lease) =
             (&self.nodes.liveness, Duration::from_millis(self.config.timings.lease_ms));
-        let mut moves = self.nodes.pg_migrations.state();
+        let moves = &mut *self.nodes.pg_migrations.state();
         moves.retry_at_by_pg.retain(|_, until| *until > Instant::now());
         let known = PgMembershipPlanInput {
             map,
@@ -116,9 +115,7 @@ impl MetadataShardService {
             should_run_data_nodes: status.desired_node_count > 0,
             is_cluster_shutting_down: status.is_cluster_shutting_down,
         };
-        let targets = known.target_members_by_pg();
-        let steps = plan_membership_changes(&known, &targets);
-        (targets, steps)
+        moves.planner.plan(&known)
     }
 
     /// Returns the data nodes whose leases have expired. For each node, lists the placement groups
@@ -147,7 +144,11 @@ impl MetadataShardService {
     async fn reconcile_pg_members(self: &Arc<Self>, stop: &StopSignal) -> FsResult<()> {
         let asked = self.nodes.pg_migrations.state().operator_requested_members.clone();
         let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
-            Ok((r.replica_and_min_in_sync_counts()?, r.cluster_map()?, r.namespace_status()?))
+            Ok((
+                r.replica_and_min_in_sync_counts()?,
+                self.cluster_map_in(r)?,
+                r.namespace_status()?,
+            ))
         });
         let (current_replication, map, status) = read.map_err(fs_error)??;
         if map.pgs.is_empty() {
@@ -174,12 +175,16 @@ impl MetadataShardService {
             let is_done = |pg: &PgId, to: &[CoreRef]| {
                 !targets.contains_key(pg) || check_cores_exist(&map, to).is_err()
             };
+            let requests_before = moves.operator_requested_members.len();
             moves
                 .operator_requested_members
                 .retain(|pg, to| asked.get(pg) != Some(to) || !is_done(pg, to));
+            if moves.operator_requested_members.len() < requests_before {
+                // The next placement starts from the members that the operator has chosen.
+                moves.planner.forget_placement();
+            }
             moves.target_members_by_pg = targets;
         }
-        let map = Arc::new(map);
         let taken = join_all(
             steps
                 .iter()
@@ -317,7 +322,7 @@ impl MetadataShardService {
     ) -> FsResult<()> {
         let group = pg_entry(map, pg)?;
         if !matches!(step, PgMembershipChange::Lost(_))
-            && pg_entry(&self.cluster_map()?, pg)?.epoch != group.epoch
+            && pg_entry(&*self.cluster_map()?, pg)?.epoch != group.epoch
         {
             // The placement group's epoch has changed since this step was planned, so the step is
             // outdated and is dropped.

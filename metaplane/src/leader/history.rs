@@ -80,7 +80,7 @@ impl MetadataShardService {
     ) -> FsResult<&'static str> {
         Ok(match (before.desired_node_count, before.last_nonzero_desired_node_count) {
             (0, 0) => "the cluster is new",
-            (0, last) if last == nodes && self.nodes.should_start_nodes(&self.cluster_map()?) => {
+            (0, last) if last == nodes && self.nodes.should_start_nodes(&*self.cluster_map()?) => {
                 "a client needs a node"
             }
             _ => "an operator has set this number",

@@ -21,18 +21,16 @@ use ebb_dataplane_protocol::replica::{PgMembershipRequest, PgMembershipRequestLi
 use ebb_dataplane_protocol::{
     ClusterMap, CoreRef, MapVersion, NodeId, NodeInfo, NodeState, PgEntry, PgId,
 };
-use ebb_metaplane_protocol::placement::{assign_unreplicated_pgs, choose_replica_cores};
+use ebb_metaplane_protocol::placement::{TargetMembers, has_target_members};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of new placement group members that are backfilled at the same time, in the whole
-/// cluster.
-pub(crate) const CLUSTER_WIDE_BACKFILLS_MAX: usize = 16;
-/// Maximum number of placement groups that may be frozen (refuse writes) at once, for a planned
-/// change of their primary.
-pub(crate) const CONCURRENT_FROZEN_PGS_MAX: usize = 16;
-
-/// The members that each placement group should have, the primary first.
-pub(crate) type TargetMembers = BTreeMap<PgId, Vec<CoreRef>>;
+/// Two limits for the whole cluster: of the new members that are backfilled at the same time, and
+/// of the placement groups that are frozen (refuse writes) for a planned change of their primary.
+const CONCURRENT_PG_CHANGES_MAX: usize = 16;
+/// In a cluster with many placement groups, one of this many groups may change at a time, if that
+/// is more than [`CONCURRENT_PG_CHANGES_MAX`]. Each group then has less data, and a resize would
+/// otherwise take too many rounds.
+const PGS_PER_CONCURRENT_CHANGE: usize = 16;
 
 /// The state of the cluster from which changes to the placement groups' members are planned.
 #[derive(Debug)]
@@ -112,6 +110,8 @@ pub(crate) fn plan_membership_changes(
 ) -> Vec<(PgId, PgMembershipChange)> {
     let (mut steps, mut missing) = (Vec::new(), Vec::new());
     let mut running = known.running_change_count;
+    let pg_count = usize::from(known.map.pg_count().default_pool_size());
+    let changes_max = CONCURRENT_PG_CHANGES_MAX.max(pg_count / PGS_PER_CONCURRENT_CHANGE);
     for (pg, entry) in known.map.pgs_in_use() {
         let failure =
             entry.primary().and_then(|primary| known.plan_change_after_failure(pg, entry, primary));
@@ -123,12 +123,12 @@ pub(crate) fn plan_membership_changes(
             continue;
         }
         match targets.get(&pg).and_then(|want| known.plan_change_for_rebalance(pg, entry, want)) {
-            // `CONCURRENT_FROZEN_PGS_MAX` limits how many placement groups refuse writes during a
-            // change of primary. A group without a live member accepts no writes anyway, so the
-            // limit doesn't apply.
+            // `changes_max` limits how many placement groups refuse writes during a change of
+            // primary. A group without a live member accepts no writes anyway, so the limit doesn't
+            // apply.
             Some(step) if known.has_no_live_member(entry) => steps.push((pg, step)),
             Some(step @ (PgMembershipChange::HandOver(_) | PgMembershipChange::Replace(_)))
-                if running < CONCURRENT_FROZEN_PGS_MAX =>
+                if running < changes_max =>
             {
                 running += 1;
                 steps.push((pg, step));
@@ -143,7 +143,7 @@ pub(crate) fn plan_membership_changes(
     }
     missing.sort_unstable();
     let backfill_count: usize = known.map.pgs.iter().map(|e| e.syncing.len()).sum();
-    let free_backfill_slots = CLUSTER_WIDE_BACKFILLS_MAX.saturating_sub(backfill_count);
+    let free_backfill_slots = changes_max.saturating_sub(backfill_count);
     steps.extend(
         missing
             .into_iter()
@@ -168,14 +168,18 @@ impl PgMembershipPlanInput<'_> {
         entry.members.iter().all(|m| self.lease_expired_nodes.contains(&m.node))
     }
 
-    /// Returns the members that each placement group should have. Leaves out the groups that
-    /// already have the right members, and those that must stay as they are for now.
-    pub(crate) fn target_members_by_pg(&self) -> TargetMembers {
+    /// Returns the nodes that can take placement groups.
+    pub(super) fn eligible_nodes(&self) -> Vec<&NodeInfo> {
         let is_eligible = |n: &&NodeInfo| {
             n.state == NodeState::Active && !self.lease_expired_nodes.contains(&n.id)
         };
-        let eligible = Vec::from_iter(self.map.nodes.iter().filter(is_eligible));
-        let spread = assign_unreplicated_pgs(self.map, &eligible);
+        self.map.nodes.iter().filter(is_eligible).collect()
+    }
+
+    /// Returns the members that each placement group should have, from the `placement` on the
+    /// eligible nodes. Leaves out the groups that already have the right members, and those that
+    /// must stay as they are for now.
+    pub(super) fn target_members_by_pg(&self, placement: &TargetMembers) -> TargetMembers {
         let target = |pg: PgId, entry: &PgEntry| {
             if let Some(manual_targets) = self.operator_requested_members.get(&pg) {
                 return Some(manual_targets.clone());
@@ -183,10 +187,7 @@ impl PgMembershipPlanInput<'_> {
             if self.is_cluster_shutting_down || self.pgs_waiting_for_lost_node.contains(&pg) {
                 return None;
             }
-            let want = match self.replica_count(pg) {
-                0 | 1 => Vec::from_iter(spread.get(&pg).copied()),
-                n => choose_replica_cores(pg, &eligible, usize::from(n)),
-            };
+            let want = placement.get(&pg).filter(|want| !has_target_members(entry, want))?.clone();
             // The list of desired members, `want`, is empty if no active data node with a lease can
             // take the placement group. In that case the present members are removed only if the
             // primary's node is being drained. A node that has merely stopped sending heartbeats
@@ -198,10 +199,7 @@ impl PgMembershipPlanInput<'_> {
         };
         let differs = |(pg, entry): (PgId, &PgEntry)| {
             let want = target(pg, entry)?;
-            let has = |m: &CoreRef| entry.members.contains(m);
-            let is_there = entry.primary() == want.first().copied() && want.iter().all(has);
-            (!is_there || entry.in_sync_and_syncing_members().count() > want.len())
-                .then_some((pg, want))
+            (!has_target_members(entry, &want)).then_some((pg, want))
         };
         self.map.pgs_in_use().filter_map(differs).collect()
     }

@@ -1,11 +1,15 @@
 //! Tests the plan with a model cluster that executes it, one step at a time.
 
 use super::*;
+use crate::nodes::planner::PgPlanner;
 use ebb_dataplane_protocol::{CoreId, MapVersion, PgEpoch};
+use ebb_metaplane_protocol::placement::place_pgs;
+use std::cell::RefCell;
 
 const GROUPS: u16 = 64;
 
 struct ModelCluster {
+    planner: RefCell<PgPlanner>,
     map: ClusterMap,
     replicas: u8,
     alive: BTreeSet<NodeId>,
@@ -26,6 +30,7 @@ impl ModelCluster {
     /// A cluster of `nodes` nodes. The first one holds every group alone.
     fn new(nodes: u32, replicas: u8) -> Self {
         let mut cluster = Self {
+            planner: RefCell::default(),
             map: ClusterMap { version: MapVersion(1), ..ClusterMap::default() },
             replicas,
             alive: BTreeSet::new(),
@@ -52,8 +57,14 @@ impl ModelCluster {
             ports: vec![1],
             capacity_bytes: 1 << 30,
         });
+        self.map.version.0 += 1;
         self.alive.insert(NodeId(n));
         self.fully_replicated.insert(on(n), MapVersion(u64::MAX));
+    }
+
+    fn set_state(&mut self, n: usize, state: NodeState) {
+        self.map.nodes[n - 1].state = state;
+        self.map.version.0 += 1;
     }
 
     fn lose(&mut self, n: u32) {
@@ -76,13 +87,14 @@ impl ModelCluster {
             should_run_data_nodes: true,
             is_cluster_shutting_down: false,
         };
-        plan_membership_changes(&known, &known.target_members_by_pg())
+        self.planner.borrow_mut().plan(&known).1
     }
 
     /// Executes the plan. Then primaries ask to make their syncing members in-sync.
     fn run_round(&mut self) -> usize {
         let steps = self.plan();
         for (pg, step) in &steps {
+            self.map.version.0 += 1;
             let e = &mut self.map.pgs[usize::from(pg.0)];
             e.epoch = PgEpoch(e.epoch.0 + 1);
             match *step {
@@ -157,14 +169,8 @@ impl ModelCluster {
     fn fully_replicated(&self) -> bool {
         let nodes: Vec<&NodeInfo> =
             self.map.nodes.iter().filter(|n| self.alive.contains(&n.id)).collect();
-        self.map.pgs.iter().enumerate().all(|(i, e)| {
-            let mut want = choose_replica_cores(PgId(i as u16), &nodes, usize::from(self.replicas));
-            let right = e.primary() == want.first().copied() && e.syncing.is_empty();
-            let mut have = e.members.clone();
-            have.sort_unstable();
-            want.sort_unstable();
-            right && have == want
-        })
+        let wanted = place_pgs(&self.map, &nodes, self.replicas);
+        self.map.pgs_in_use().all(|(pg, e)| has_target_members(e, &wanted[&pg]))
     }
 }
 
@@ -173,7 +179,7 @@ fn groups_get_their_members_a_few_at_a_time_and_their_best_primary() {
     let mut cluster = ModelCluster::new(3, 2);
     cluster.settle();
     assert!(cluster.fully_replicated());
-    assert_eq!((cluster.copies_seen, cluster.least), (CLUSTER_WIDE_BACKFILLS_MAX, 1));
+    assert_eq!((cluster.copies_seen, cluster.least), (CONCURRENT_PG_CHANGES_MAX, 1));
     let of = |n: u32| cluster.map.pgs.iter().filter(|e| e.primary() == Some(on(n))).count();
     assert!((1..=3).all(|n| of(n) >= 10), "primaries are spread: {:?}", [of(1), of(2), of(3)]);
     // A fourth node gets its share. Each group keeps at least two copies meanwhile.
@@ -182,7 +188,7 @@ fn groups_get_their_members_a_few_at_a_time_and_their_best_primary() {
     assert!(cluster.fully_replicated());
     assert_eq!(cluster.least, 2);
     // When it is drained, it gives all groups back.
-    cluster.map.nodes[3].state = NodeState::Draining;
+    cluster.set_state(4, NodeState::Draining);
     cluster.settle();
     assert_eq!(cluster.map.pgs_of_node(NodeId(4)).count(), 0);
     assert_eq!(cluster.least, 2);
@@ -301,16 +307,16 @@ fn groups_with_one_copy_move_by_copies_unless_there_is_no_node() {
         |cluster: &ModelCluster| [1, 2, 3, 4].map(|n| cluster.map.pgs_of_node(NodeId(n)).count());
     cluster.settle();
     assert_eq!((shares(&cluster), cluster.least), ([16; 4], 1));
-    cluster.map.nodes[3].state = NodeState::Leaving;
+    cluster.set_state(4, NodeState::Leaving);
     cluster.settle();
     assert_eq!((shares(&cluster), cluster.least), ([22, 21, 21, 0], 1));
     // A lost node keeps only the groups that wait for it, and holds up no other move.
     cluster.waiting = cluster.map.pgs_of_node(NodeId(1)).map(|(pg, _)| pg).take(3).collect();
     cluster.lose(1);
-    cluster.map.nodes[2].state = NodeState::Draining;
+    cluster.set_state(3, NodeState::Draining);
     cluster.settle();
     assert_eq!(shares(&cluster), [3, 61, 0, 0]);
-    cluster.map.nodes[1].state = NodeState::Draining;
+    cluster.set_state(2, NodeState::Draining);
     cluster.settle();
     assert_eq!(shares(&cluster), [3, 0, 0, 0]);
     cluster.join(5);
@@ -341,8 +347,8 @@ fn promised_copies_stay_and_groups_that_move_are_left_alone() {
     let mut cluster = ModelCluster::new(3, 2);
     cluster.settle();
     cluster.map.pgs.iter_mut().for_each(|e| e.min_in_sync = 2);
-    cluster.map.nodes[2].state = NodeState::Draining;
-    cluster.map.nodes[1].state = NodeState::Draining;
+    cluster.set_state(3, NodeState::Draining);
+    cluster.set_state(2, NodeState::Draining);
     cluster.settle();
     assert!(cluster.map.pgs.iter().all(|e| e.members.len() == 2), "R48");
     let mut cluster = ModelCluster::new(3, 2);
@@ -365,4 +371,55 @@ fn no_primary_hands_over_before_its_members_have_everything() {
     cluster.fully_replicated.insert(on(1), MapVersion(7));
     cluster.settle();
     assert!(others(&cluster) > 0);
+}
+
+/// R208, R209: the nodes' groups arrive while the nodes join one by one.
+#[test]
+fn a_hundred_nodes_get_their_shares_and_then_nothing_is_planned() {
+    for replicas in [1, 2] {
+        let mut cluster = ModelCluster::new(0, replicas);
+        cluster.map.pgs = vec![PgEntry::default(); 2048];
+        for n in 1..=100 {
+            cluster.join(n);
+            cluster.map.nodes[n as usize - 1].ports = vec![1; 16];
+            let cores = (0..16).map(|core| CoreRef { core: CoreId(core), ..on(n) });
+            cluster.fully_replicated.extend(cores.map(|core| (core, MapVersion(u64::MAX))));
+            if n % 25 == 0 {
+                cluster.run_round();
+            }
+        }
+        cluster.settle();
+        let (mut led, mut held) = (BTreeMap::new(), BTreeMap::new());
+        for entry in &cluster.map.pgs {
+            *led.entry(entry.members[0]).or_insert(0) += 1;
+            entry.members.iter().for_each(|m| *held.entry(*m).or_insert(0) += 1);
+        }
+        assert_eq!((led.len(), led.values().max()), (1600, Some(&2)), "{replicas} copies");
+        assert_eq!(held.values().max(), Some(&(replicas + 1)), "{replicas} copies");
+        let counts = cluster.planner.borrow().counts;
+        assert_eq!(counts.placements, 4, "one for each set of nodes");
+        assert!((0..10).all(|_| cluster.run_round() == 0));
+        assert_eq!(cluster.planner.borrow().counts, counts, "quiet rounds");
+        // A new leader has no placement, and moves nothing.
+        cluster.planner = RefCell::default();
+        assert_eq!(cluster.plan(), []);
+    }
+}
+
+/// A change that was planned for the previous set of nodes may be committed after the new
+/// placement.
+#[test]
+fn a_group_that_arrives_on_another_core_of_its_target_node_stays_there() {
+    let mut cluster = ModelCluster::new(2, 2);
+    cluster.map.nodes.iter_mut().for_each(|node| node.ports = vec![1; 2]);
+    cluster.map.pgs = vec![PgEntry::default(); 64];
+    let (pg, PgMembershipChange::Replace(Some(to))) = cluster.plan()[0] else {
+        panic!("no member")
+    };
+    let other = CoreRef { core: CoreId(1 - to.core.0), ..to };
+    cluster.map.pgs[usize::from(pg.0)].members = vec![other];
+    cluster.map.version.0 += 1;
+    cluster.settle();
+    let members = &cluster.map.pgs[usize::from(pg.0)].members;
+    assert!(members.len() == 2 && members.contains(&other), "{members:?}");
 }

@@ -1,14 +1,16 @@
 //! Tracks the membership changes of placement groups that are in progress. This state is only in
 //! the leader's memory, not in the cluster map, so a new leader begins without it.
 
-use super::members::TargetMembers;
+use super::planner::PgPlanner;
 use ebb_dataplane_protocol::{CoreRef, PgId};
+use ebb_metaplane_protocol::placement::TargetMembers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 #[derive(Debug, Default)]
 pub(crate) struct PgMigrationState {
+    pub(crate) planner: PgPlanner,
     /// The members that an operator has asked for, by placement group. An entry stays until the
     /// group has those members, or can't get them.
     pub(crate) operator_requested_members: TargetMembers,

@@ -13,7 +13,6 @@
 
 use super::DataNodeManager;
 use super::cores::{self, DataNodeCallError};
-use crate::base::fs_error;
 use ebb_dataplane_protocol::control::{
     ControlReply, ControlRequest, INODES_PER_REQUEST_MAX, WriteGenerationSealRequest,
 };
@@ -57,7 +56,7 @@ impl DataNodeManager {
         &self,
         items: &[GenerationToSeal],
     ) -> FsResult<HashMap<InodeId, Result<SealedGenerationRanges, String>>> {
-        let map = self.voter.read_local_state(|_, r| r.cluster_map()).map_err(fs_error)??;
+        let map = self.cluster_map()?;
         let mut by_core: BTreeMap<CoreRef, Vec<WriteGenerationSealRequest>> = BTreeMap::new();
         let mut found: HashMap<InodeId, Result<SealedGenerationRanges, String>> = HashMap::new();
         for item in items {

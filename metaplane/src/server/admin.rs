@@ -30,6 +30,17 @@ impl MetadataShardService {
         let done = |_| AdminReply::Done;
         match call {
             AdminCall::Status => Ok(AdminReply::Status(Box::new(self.status().await?))),
+            AdminCall::PollStatus(incarnation, version) => {
+                let mut status = self.status().await?;
+                if (status.map.incarnation, status.map.version) == (incarnation, version) {
+                    status.map.pgs.clear();
+                }
+                self.count_map_entries_sent(status.map.pgs.len());
+                Ok(AdminReply::Status(Box::new(status)))
+            }
+            AdminCall::UnsyncedPgs(node) => {
+                self.count_unsynced_pgs(node).await.map(AdminReply::UnsyncedPgs)
+            }
             AdminCall::History => Ok(AdminReply::History(self.load_history_snapshot())),
             AdminCall::Labels(start) => {
                 let labels = self.voter.read(|_, r| r.cluster_key_session_labels(&start)).await;
@@ -85,7 +96,8 @@ impl MetadataShardService {
                 self.set_node_state(node, state).await.map(|()| AdminReply::Done)
             }
             AdminCall::MovePg { pg, to } => {
-                let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
+                let map =
+                    self.voter.read(|_, r| self.cluster_map_in(r)).await.map_err(fs_error)??;
                 if map.pg(pg).is_none() {
                     return Err(FsError::Invalid(format!("there is no placement group {pg}")));
                 }
@@ -217,7 +229,7 @@ impl MetadataShardService {
     /// Fails if a cluster of `nodes` data nodes couldn't accept writes, because writes need more
     /// in-sync replicas than that. Zero nodes are always allowed.
     async fn check_node_count_allows_writes(&self, nodes: u32) -> FsResult<()> {
-        let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
+        let map = self.voter.read(|_, r| self.cluster_map_in(r)).await.map_err(fs_error)??;
         // A directory can demand more replicas than the cluster's default, with
         // `user.ebb.replicas`. So the highest minimum of all placement groups counts.
         let asked = map.pgs_in_use().map(|(_, g)| g.min_in_sync).max();
@@ -236,7 +248,7 @@ impl MetadataShardService {
 
     async fn set_node_state(&self, node: NodeId, state: NodeState) -> FsResult<()> {
         if state == NodeState::Gone {
-            let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
+            let map = self.voter.read(|_, r| self.cluster_map_in(r)).await.map_err(fs_error)??;
             if map.node(node).is_none() {
                 return Ok(());
             }

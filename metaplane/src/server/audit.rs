@@ -77,6 +77,7 @@ fn is_routine_admin_call(call: &AdminCall) -> bool {
             Resize { .. } | SetWarnings(_) | SetNodeState { .. } | MovePg { .. } | Labels(_)
         )
         || matches!(call, Check(Some(_)) | Dump(Some(_)) | StrayData | StoreLost { .. } | History)
+        || matches!(call, PollStatus(..) | UnsyncedPgs(_))
 }
 
 /// Whether an error counts as a refusal for the audit trail. Refusals are the errors that a caller

@@ -24,7 +24,7 @@ const CACHE_WARM_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl MetadataShardService {
     pub(super) async fn evict_subtree_from_cache(&self, root: InodeId) -> FsResult<()> {
-        let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
+        let map = self.voter.read(|_, r| self.cluster_map_in(r)).await.map_err(fs_error)??;
         let primaries: HashSet<CoreRef> = map.pgs.iter().filter_map(|g| g.primary()).collect();
         let tell = |inodes: Vec<InodeId>| {
             let (map, primaries) = (&map, &primaries);
@@ -100,7 +100,7 @@ impl MetadataShardService {
     /// that was warmed before it would stay on the wrong node.
     async fn start_nodes_and_wait(&self) -> FsResult<()> {
         self.nodes.is_node_start_requested.store(true, Ordering::Release);
-        if !self.nodes.should_start_nodes(&self.cluster_map()?) {
+        if !self.nodes.should_start_nodes(&*self.cluster_map()?) {
             return Ok(());
         }
         let begun = Instant::now();
@@ -108,7 +108,7 @@ impl MetadataShardService {
             let s = Box::pin(self.status()).await?;
             let active = s.map.nodes.iter().filter(|n| n.state == NodeState::Active).count();
             let has_enough_nodes = !s.wake_wanted && active >= s.desired_nodes as usize;
-            if has_enough_nodes && s.moves.is_empty() && s.count_misplaced_pgs() == 0 {
+            if has_enough_nodes && s.moves.is_empty() && s.misplaced_pgs == 0 {
                 break;
             }
             tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;

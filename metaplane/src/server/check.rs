@@ -106,7 +106,7 @@ impl MetadataShardService {
     /// Finds stray dirty data: a data node has dirty data of an inode, but the namespace doesn't
     /// list the inode as dirty in that placement group. Such data violates invariant I2.
     pub(super) async fn find_dirty_data_of_clean_inodes(&self) -> FsResult<StrayDirtyDataReport> {
-        let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
+        let map = self.voter.read(|_, r| self.cluster_map_in(r)).await.map_err(fs_error)??;
         let mut held: Vec<(CoreRef, PgId)> = Vec::new();
         for (pg, entry) in map.pgs_in_use() {
             held.extend(entry.members.iter().map(|m| (*m, pg)));

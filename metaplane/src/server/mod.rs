@@ -12,8 +12,8 @@
 //!    `write_through.rs` for S3.
 //! 5. `audit.rs` logs the request with its result.
 //!
-//! Data nodes call `nodes.rs`. Operators call `admin.rs`, which uses `status.rs`, `user_table.rs`,
-//! `flush.rs`, `cache.rs`, `shutdown.rs`, `check.rs` and `dump.rs`.
+//! Data nodes call `nodes.rs`. Operators call `admin.rs`, which uses `status.rs`, `placement.rs`,
+//! `user_table.rs`, `flush.rs`, `cache.rs`, `shutdown.rs`, `check.rs` and `dump.rs`.
 //!
 //! Reads are linearizable and mutations are done exactly once, both by Raft and the state machine.
 //! Everything that a peer sends is checked before use: an invalid request is refused and counted,
@@ -34,6 +34,7 @@ mod flush;
 mod held;
 mod mutate;
 mod nodes;
+mod placement;
 mod query;
 mod shutdown;
 pub(crate) mod status;

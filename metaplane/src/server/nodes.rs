@@ -1,6 +1,6 @@
 //! Handles the registration and the heartbeats of data nodes. The reply to a heartbeat renews the
-//! node's lease for all its placement groups, and carries the cluster map if the node's map is
-//! outdated.
+//! node's lease for all its placement groups, and carries the cluster map's changes if the node's
+//! map is outdated.
 
 use crate::base::fs_error;
 use crate::nodes::liveness::LastHeartbeat;
@@ -28,6 +28,7 @@ impl MetadataShardService {
                 );
                 self.loop_wakeups.former_pg_member_cleanup_due.notify_one();
                 let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
+                self.count_map_entries_sent(map.pgs.len());
                 tracing::info!(%node, "a data node registered");
                 let bucket_config = self.bucket_manager.bucket_config_json_for_nodes()?;
                 Ok(NodeReply::Registered { node, map, bucket_config })
@@ -55,11 +56,12 @@ impl MetadataShardService {
                 let leased = self.nodes.liveness.try_renew_lease(node);
                 self.nodes.liveness.record_heartbeat_arrival(node, boot);
                 // Confirms that this process still leads: only the leader may give leases.
-                let (map, registered_boot_id, sessions) = self
+                let (map, update, registered_boot_id, sessions) = self
                     .voter
                     .read(|_, r| {
                         Ok::<_, FsError>((
-                            r.cluster_map()?,
+                            self.cluster_map_in(r)?,
+                            self.map_update_for_peer(r, map_version)?,
                             r.node_boot_id(node)?,
                             r.live_sessions_if_changed(sessions)?,
                         ))
@@ -101,9 +103,8 @@ impl MetadataShardService {
                         self.loop_wakeups.flush_due.notify_one();
                     }
                 }
-                let map = (map.version > map_version).then_some(map);
                 let lease_ms = if leased && !stop { self.config.timings.lease_ms } else { 0 };
-                Ok(NodeReply::Lease { lease_ms, map, must_stop: stop, sessions })
+                Ok(NodeReply::Lease { lease_ms, map: update, must_stop: stop, sessions })
             }
         }
     }

@@ -159,6 +159,9 @@ impl MetadataShardService {
             },
             Query::Map { wake, .. } => {
                 let reply = self.query_state_machine(&query).await?;
+                if let QueryReply::Map(update) = &reply {
+                    self.count_map_entries_sent(update.pgs.len());
+                }
                 if *wake {
                     self.nodes.is_node_start_requested.store(true, Ordering::Release);
                 }

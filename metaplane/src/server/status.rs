@@ -10,8 +10,8 @@ use ebb_metaplane_protocol::admin::{
 use ebb_metaplane_protocol::shards::ShardStats;
 use ebb_metaplane_protocol::{ClusterStatus, FsResult};
 use ebb_voter::raft::clock::{now, wall_clock};
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 /// How long a new leader may take to get ownership of the bucket before the status warns.
@@ -151,7 +151,7 @@ impl MetadataShardService {
             .voter
             .read(|_, r| -> FsResult<_> {
                 Ok((
-                    r.cluster_map()?,
+                    self.cluster_map_in(r)?,
                     r.namespace_status()?,
                     r.session_ids_and_labels(LISTED_SESSIONS_MAX)?,
                     r.replica_and_min_in_sync_counts()?,
@@ -186,6 +186,7 @@ impl MetadataShardService {
         moves.extend(map.pgs_in_use().filter(|(_, g)| g.moving).map(|(pg, _)| pg));
         moves.sort_unstable();
         moves.dedup();
+        warnings.extend(super::placement::too_few_pgs_warning(&map));
         warnings.extend(self.bucket_manager.s3_capability_warnings());
         let mut unstored = self.flusher.report_overdue_s3_changes();
         others.iter().for_each(|other| unstored.merge(other.write_back_problems.clone()));
@@ -285,6 +286,9 @@ impl MetadataShardService {
         ] {
             counters.push((name.to_owned(), value.load(Ordering::Relaxed)));
         }
+        let planned = self.nodes.pg_migrations.state().planner.counts;
+        counters.push(("pg_placements".into(), planned.placements));
+        counters.push(("pg_plans".into(), planned.plans));
         counters.push(("log_entries".into(), self.voter.last_log_index()));
         counters.push(("log_bytes".into(), self.voter.log.bytes_appended_since_open()));
         counters.push(("snapshot_bytes".into(), self.voter.built_snapshot_bytes()));
@@ -329,6 +333,7 @@ impl MetadataShardService {
                 (sizing, why.clone())
             }),
             moves,
+            misplaced_pgs: self.count_misplaced_pgs(&map),
             nodes,
             cut_off,
             lost_files: counts.lost_file_count,
@@ -351,7 +356,7 @@ impl MetadataShardService {
             read_only: bucket.read_only,
             is_down: counts.is_cluster_shutdown_final,
             counters,
-            map,
+            map: Arc::unwrap_or_clone(map),
         })
     }
 }

@@ -51,15 +51,16 @@ impl MetadataShardService {
         {
             tokio::time::sleep(MAP_POLL_INTERVAL).await;
         }
-        let read = self
-            .voter
-            .read(|_, r| -> FsResult<_> { Ok((r.cluster_map()?, r.namespace_status()?)) });
-        let (map, counts) = read.await.map_err(fs_error)??;
+        let read = self.voter.read(|_, r| -> FsResult<_> {
+            let update = self.map_update_for_peer(r, known_map_version)?;
+            Ok((update, self.cluster_map_in(r)?.incarnation, r.namespace_status()?))
+        });
+        let (map, cluster_incarnation, counts) = read.await.map_err(fs_error)??;
         let present = self.user_table()?;
         Ok(ClusterWideState {
             user_table: (present.version > table_version).then(|| Arc::unwrap_or_clone(present)),
-            cluster_incarnation: map.incarnation,
-            map: (map.version > known_map_version).then_some(map),
+            cluster_incarnation,
+            map,
             owns_bucket: self.bucket_manager.is_bucket_owner(),
             has_space_pressure: self.nodes.liveness.has_space_pressure(),
             is_memory_node_space_low: self.flusher.is_memory_node_space_low(),
@@ -118,7 +119,7 @@ impl MetadataShardService {
         self.apply_user_table_of_first_shard(table).await?;
         let format = Command::Format {
             cluster: self.cluster_id,
-            pg_count: map.pg_count().per_pool(),
+            pg_count: map.default_pool_size,
             incarnation: cluster_incarnation,
             lists_root_from_s3: true,
             access: self.bucket_manager.initial_access_settings(),
@@ -159,7 +160,7 @@ impl MetadataShardService {
             let counts = r.namespace_status()?;
             Ok((
                 r.map_version()?,
-                r.cluster_map()?.incarnation,
+                self.cluster_map_in(r)?.incarnation,
                 (counts.desired_node_count, counts.last_nonzero_desired_node_count),
             ))
         });

@@ -19,7 +19,11 @@ const FORWARDED_ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 impl MetadataShardService {
     pub(super) async fn collect_shard_stats(&self) -> FsResult<ShardStats> {
         let read = self.voter.read(|_, r| -> FsResult<_> {
-            Ok((r.namespace_status()?, r.incoming_cross_shard_rename_count()?, r.cluster_map()?))
+            Ok((
+                r.namespace_status()?,
+                r.incoming_cross_shard_rename_count()?,
+                self.cluster_map_in(r)?,
+            ))
         });
         let (c, incoming_cross_shard_rename_count, map) = read.await.map_err(fs_error)??;
         Ok(ShardStats {

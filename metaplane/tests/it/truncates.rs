@@ -102,6 +102,7 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
             wall_clock: UnixNanos(0),
         };
         let NodeReply::Lease { map: Some(map), .. } = call(beat).await else { panic!("no lease") };
+        let map = ebb_dataplane_protocol::ClusterMap::default().updated(map).expect("whole");
         if map.pgs.iter().all(|g| g.members == to) {
             return (open, seen, stop);
         }

@@ -177,6 +177,7 @@ fn meta_config_toml(
     meta.ready_file = Some(ready);
     meta.s3_start_timeout_s = S3_START_TIMEOUT_S;
     meta.steal_bucket = config.steal_bucket;
+    meta.pg_count = Some(config.tuning.pg_count);
     meta.shards = config.tuning.meta_shards;
     meta.voters = config.tuning.meta_voters;
     meta.listing_is_enough = config.tuning.listing_is_enough;

@@ -46,7 +46,7 @@ pub(crate) fn check_machine_capacity(
     Err(CliError::usage(match limit {
         NodeLimitCause::Memory => format!(
             "{nodes} data nodes that use up to {} each: {}. docs/run/CONFIG.md has smaller settings",
-            output::format_bytes(config.tuning.node_memory_bytes_max()),
+            output::format_bytes(config.tuning.node_memory_bytes_max(config.node_capacity_bytes)),
             limit.explain_limit(nodes_max),
         ),
         _ => format!(

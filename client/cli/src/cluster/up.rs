@@ -213,6 +213,13 @@ fn load_or_create_config(
     if config.tuning.cores_per_node != before.tuning.cores_per_node {
         return immutable("cores_per_node", before.tuning.cores_per_node.to_string());
     }
+    if config.tuning.pg_count != before.tuning.pg_count && cluster_dir.has_metadata() {
+        return Err(CliError::usage(format!(
+            "this cluster has {} placement groups: run `ebb down` first, then `ebb up` with \
+             another pg_count",
+            before.tuning.pg_count
+        )));
+    }
     let shards = |c: &ClusterConfig| (c.tuning.meta_shards, c.tuning.meta_voters);
     if shards(&config) != shards(&before) && cluster_dir.has_metadata() {
         let (shards, voters) = shards(&before);

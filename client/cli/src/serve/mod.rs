@@ -106,6 +106,7 @@ pub(crate) async fn serve_command(args: &ServeArgs) -> Result<(), CliError> {
             permissions::hide_secret_file_from_others(&config.key_file)?;
             permissions::make_server_dir_private(&config.dir)?;
             let ready = config.ready_file.clone();
+            config.size_index_by_devices(ebb_http::metrics::usable_memory_bytes());
             if let Some(Err(e)) =
                 cgroup_memory_limit_bytes().map(|limit| config.shrink_to_memory_limit(limit))
             {

@@ -24,7 +24,7 @@ pub use futures::future::BoxFuture;
 pub use metric_set::{MetricFamily, MetricSet, MetricValue};
 pub use monitor::{
     ListenError, MetricsServer, MetricsSource, NO_LEADER_ERROR_MESSAGE, fetch_cluster_status,
-    fetch_voter_statuses,
+    fetch_unsynced_pg_count, fetch_voter_statuses,
 };
 pub use process::{
     cgroup_memory_limit_bytes, current_and_peak_rss_bytes, process_cpu_time, usable_memory_bytes,

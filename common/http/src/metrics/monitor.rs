@@ -85,6 +85,18 @@ pub async fn fetch_cluster_status(leader: &LeaderClient) -> Result<ClusterStatus
     }
 }
 
+/// Asks the metadata leader how many placement groups of a data node lack a complete copy. Fails
+/// like [`fetch_cluster_status`].
+pub async fn fetch_unsynced_pg_count(
+    leader: &LeaderClient,
+    node: ebb_dataplane_protocol::NodeId,
+) -> Result<u32, String> {
+    match call_leader(leader, AdminCall::UnsyncedPgs(node)).await {
+        Some(AdminReply::UnsyncedPgs(count)) => Ok(count),
+        _ => Err(NO_LEADER_ERROR_MESSAGE.into()),
+    }
+}
+
 /// Asks the leader of a metadata shard for the status of the shard's Raft voters. On failure,
 /// returns a message that [`MetricsSource::check_ready`] can give as the reason why `/readyz`
 /// fails.

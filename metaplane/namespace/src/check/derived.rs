@@ -254,7 +254,7 @@ impl StateReader<'_> {
             }
             WRITE_DEDUP_WINDOW_TABLE => {
                 let (pg, session) = (PgId(u16_at(k, 1)?), SessionId(u64_at(k, 3)?));
-                if usize::from(pg.0) >= self.cluster_map()?.pgs.len() {
+                if pg.0 >= self.map_update(ebb_dataplane_protocol::MapVersion(u64::MAX))?.pgs_len {
                     let what =
                         format!("writes of session {session} in group {pg}, which doesn't exist");
                     return wrong(Invariant::Map, what);
@@ -263,7 +263,7 @@ impl StateReader<'_> {
             BOOT_ID_BY_NODE_TABLE => {
                 let node = NodeId(u64_at(k, 1)? as u32);
                 self.node_boot_id(node)?;
-                if self.cluster_map()?.node(node).is_none() {
+                if self.map_without_pgs()?.node(node).is_none() {
                     return wrong(
                         Invariant::Map,
                         format!("a process of node {node}, which isn't in the map"),

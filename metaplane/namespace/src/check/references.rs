@@ -185,7 +185,13 @@ impl NamespaceChecker {
         r: StateReader<'_>,
         found: FindingSink<'_>,
     ) -> FsResult<()> {
-        let map = r.cluster_map()?;
+        let map = match r.cluster_map() {
+            Ok(map) => map,
+            Err(e) => {
+                found(new_finding(Invariant::Map, e.to_string(), None));
+                r.map_without_pgs()?
+            }
+        };
         for n in &map.nodes {
             if r.shard()?.is_first_shard() {
                 self.record_used_id(StateCounter::NextNode, u64::from(n.id.0));
@@ -207,13 +213,12 @@ impl NamespaceChecker {
             found(new_finding(Invariant::Map, what, None));
         }
         let (found_in_map, groups) = (map.pgs.len(), r.pg_count()?);
-        let is_whole = found_in_map.is_multiple_of(usize::from(groups.per_pool().max(1)))
-            && (usize::from(groups.per_pool())..=usize::from(groups.total()))
-                .contains(&found_in_map);
+        let is_whole = (0..ebb_dataplane_protocol::PgCount::PG_POOL_COUNT)
+            .any(|pool| usize::from(groups.pgs_of_pool(pool).end) == found_in_map);
         if !is_whole || map.pg_count() != groups {
             let what = format!(
-                "the map has {found_in_map} groups, but the cluster has pools of {}",
-                groups.per_pool()
+                "the map has {found_in_map} groups, but the cluster's default pool has {}",
+                groups.default_pool_size()
             );
             found(new_finding(Invariant::Map, what, None));
         }

@@ -277,7 +277,7 @@ impl CommandContext<'_> {
         for entry in &mut map.pgs {
             entry.remove_node_members(node, version);
         }
-        self.cluster_map_editor().put_map(&map);
+        self.cluster_map_editor().put_map(&map)?;
         self.kv.put(
             &key(ABANDONED_NODE_BY_STORE_ID_TABLE, &[&store_id.to_be_bytes()]),
             &be_bytes(groups.len() as u64),

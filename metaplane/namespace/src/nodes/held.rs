@@ -46,10 +46,11 @@ fn pgs_of_file_up_to_offset(
     count: PgCount,
 ) -> BTreeSet<PgId> {
     let stripes = end_offset.map_or(0, StripeIndex::count_for_bytes);
+    let pool_size = count.pgs_of_pool(count.pg_pool_index_of(inode)).len();
     let mut found = BTreeSet::new();
     for stripe in 0..stripes {
         found.insert(PgId::of_stripe(inode, StripeIndex(stripe), count));
-        if found.len() == usize::from(count.per_pool()) {
+        if found.len() == pool_size {
             break;
         }
     }

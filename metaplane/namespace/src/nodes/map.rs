@@ -7,11 +7,11 @@
 //! group, so that no dirty data leaves with it (I8).
 
 use crate::StateReader;
+use crate::nodes::map_records::MapVersionChange;
 use crate::state::counters::StateCounter;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
-    ClusterId, ClusterMap, CoreRef, Incarnation, MapVersion, NodeId, NodeInfo, NodeState, PgCount,
-    PgEntry, PgEpoch, PgId, codec,
+    ClusterMap, CoreRef, MapVersion, NodeId, NodeInfo, NodeState, PgEpoch, PgId,
 };
 use ebb_metaplane_protocol::{FsError, FsResult, NodeCall};
 
@@ -20,56 +20,7 @@ use ebb_metaplane_protocol::{FsError, FsResult, NodeCall};
 /// final if `ebb down` goes silent (R102).
 pub(crate) const SHUTDOWN_STATE_FINAL: u64 = 2;
 
-/// The cluster map as it is stored; its encoding is part of the on-disk format. It omits the number
-/// of placement groups per pool, which is stored in a counter.
-#[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-struct ClusterMapRecord {
-    version: MapVersion,
-    cluster: ClusterId,
-    cluster_incarnation: Incarnation,
-    nodes: Vec<NodeInfo>,
-    pgs: Vec<PgEntry>,
-}
-
-impl ClusterMapRecord {
-    fn from_cluster_map(map: &ClusterMap) -> Self {
-        let ClusterMap {
-            version,
-            cluster,
-            incarnation: cluster_incarnation,
-            nodes,
-            per_pool: _,
-            pgs,
-        } = map.clone();
-        Self { version, cluster, cluster_incarnation, nodes, pgs }
-    }
-    fn into_cluster_map(self, count: PgCount) -> ClusterMap {
-        let Self { version, cluster, cluster_incarnation, nodes, pgs } = self;
-        let per_pool = if count.has_multiple_pg_pools() { count.per_pool() } else { 0 };
-        ClusterMap { version, cluster, incarnation: cluster_incarnation, nodes, per_pool, pgs }
-    }
-}
-
 impl StateReader<'_> {
-    /// The cluster map.
-    pub fn cluster_map(&self) -> FsResult<ClusterMap> {
-        match self.0.get(&[CLUSTER_MAP_TABLE]) {
-            None => Ok(ClusterMap::default()),
-            Some(b) => {
-                let record = codec::decode(&b).map_err(|_| corrupt_record_error("cluster map"))?;
-                Ok(ClusterMapRecord::into_cluster_map(record, self.pg_count()?))
-            }
-        }
-    }
-
-    /// Returns the version of [`Self::cluster_map`], without reading the whole map.
-    pub fn map_version(&self) -> FsResult<MapVersion> {
-        match self.counter(StateCounter::MapVersion)? {
-            0 => Ok(self.cluster_map()?.version),
-            version => Ok(MapVersion(version)),
-        }
-    }
-
     /// Returns the boot id of the data node's process that registered last. A process of that node
     /// with another boot id must stop.
     pub fn node_boot_id(&self, node: NodeId) -> FsResult<Option<u128>> {
@@ -111,11 +62,6 @@ pub(crate) fn check_core_can_host_pg(map: &ClusterMap, core: CoreRef, pg: PgId) 
 }
 
 impl ClusterMapEditor<'_> {
-    pub(crate) fn put_map(&mut self, map: &ClusterMap) {
-        self.kv.put(&[CLUSTER_MAP_TABLE], &codec::encode(&ClusterMapRecord::from_cluster_map(map)));
-        self.kv.set_counter(StateCounter::MapVersion, map.version.0);
-    }
-
     pub(crate) fn register_node(&mut self, call: &NodeCall) -> FsResult<NodeId> {
         let NodeCall::Register { store, stored_node_id, name, host, ports, capacity_bytes, boot } =
             call
@@ -168,7 +114,7 @@ impl ClusterMapEditor<'_> {
             n.ports.clone_from(ports);
             n.capacity_bytes = *capacity_bytes;
             map.version = MapVersion(map.version.0 + 1);
-            self.put_map(&map);
+            self.put_map(&map)?;
         }
         if self.reader().node_boot_id(id)?.is_some_and(|known| known != *boot) {
             self.handle_node_restart(id)?;
@@ -188,8 +134,11 @@ impl ClusterMapEditor<'_> {
         // A node in the state `Leaving` is about to stop, and can only become `Gone`. Ignore a
         // request for any other state, such as `Active`: the controller may have sent it before
         // learning that the node is leaving (R136).
-        let leaves =
-            self.reader().cluster_map()?.node(node).is_some_and(|n| n.state == NodeState::Leaving);
+        let leaves = self
+            .reader()
+            .map_without_pgs()?
+            .node(node)
+            .is_some_and(|n| n.state == NodeState::Leaving);
         if leaves && state != NodeState::Gone {
             return Ok(());
         }
@@ -216,8 +165,7 @@ impl ClusterMapEditor<'_> {
             map.nodes[at].state = state;
         }
         map.version = MapVersion(map.version.0 + 1);
-        self.put_map(&map);
-        Ok(())
+        self.put_map(&map)
     }
 
     pub(crate) fn set_cluster_shutting_down(&mut self, down: bool) -> FsResult<()> {
@@ -255,15 +203,12 @@ impl ClusterMapEditor<'_> {
     }
 
     pub(crate) fn mark_pg_migrating(&mut self, pg: PgId) -> FsResult<()> {
-        let mut map = self.reader().cluster_map()?;
-        let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {
-            return invalid_request_error("no such group");
-        };
         // Setting `moving` doesn't raise the cluster map's version. So data nodes and clients see
         // the flag only when another change gives them a new version of the map.
-        entry.moving = true;
-        self.put_map(&map);
-        Ok(())
+        self.edit_pg(pg, MapVersionChange::Keep, |entry, _| {
+            entry.moving = true;
+            Ok(())
+        })
     }
 
     pub(crate) fn set_pg_members(
@@ -288,30 +233,19 @@ impl ClusterMapEditor<'_> {
         members: &[CoreRef],
         are_dedup_entries_lost: bool,
     ) -> FsResult<()> {
-        let mut map = self.reader().cluster_map()?;
+        let map = self.reader().map_without_pgs()?;
         for m in members {
             check_core_can_host_pg(&map, *m, pg)?;
         }
-        let version = MapVersion(map.version.0 + 1);
-        let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {
-            return invalid_request_error("no such group");
-        };
-        if entry.epoch != from {
-            return invalid_request_error(format!(
-                "group {pg} is at epoch {}, not {from}",
-                entry.epoch
-            ));
-        }
-        entry.epoch = PgEpoch(entry.epoch.0 + 1);
-        entry.members = members.to_vec();
-        entry.syncing.clear();
-        entry.since_map_version = version;
-        entry.moving = false;
-        if are_dedup_entries_lost {
-            entry.windows_since = entry.epoch;
-        }
-        map.version = version;
-        self.put_map(&map);
+        self.update_pg_in_new_epoch(pg, from, |entry, version| {
+            entry.members = members.to_vec();
+            entry.syncing.clear();
+            entry.since_map_version = version;
+            if are_dedup_entries_lost {
+                entry.windows_since = PgEpoch(from.0 + 1);
+            }
+            Ok(())
+        })?;
         if !members.is_empty() {
             self.delete_pg_dedup_entries(pg);
         }

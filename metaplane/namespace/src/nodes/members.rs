@@ -15,6 +15,7 @@
 
 use crate::StateReader;
 use crate::nodes::map::{check_core_can_host_pg, invalid_request_error};
+use crate::nodes::map_records::MapVersionChange;
 use crate::state::counters::StateCounter;
 use crate::state::tables::ClusterMapEditor;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion, NodeId, PgEntry, PgEpoch, PgId};
@@ -73,42 +74,37 @@ impl ClusterMapEditor<'_> {
         // Set `min_in_sync` only for the default placement groups, which come first in the map. The
         // other groups serve directories with their own replication policy, and keep their own
         // `min_in_sync`.
-        let own = usize::from(map.pg_count().per_pool());
+        let own = usize::from(map.pg_count().default_pool_size());
         if map.pgs.iter().take(own).any(|e| e.min_in_sync.max(1) != min_in_sync) {
             map.pgs.iter_mut().take(own).for_each(|e| e.min_in_sync = min_in_sync);
             map.version = MapVersion(map.version.0 + 1);
-            self.put_map(&map);
+            self.put_map(&map)?;
         }
         Ok(())
     }
 
     /// Applies `change` to one placement group, in a new epoch and a new version of the cluster
     /// map. Fails unless the group is still at epoch `from`.
-    fn update_pg_in_new_epoch(
+    pub(super) fn update_pg_in_new_epoch(
         &mut self,
         pg: PgId,
         from: PgEpoch,
         change: impl FnOnce(&mut PgEntry, MapVersion) -> FsResult<()>,
     ) -> FsResult<()> {
-        let mut map = self.reader().cluster_map()?;
-        let version = MapVersion(map.version.0 + 1);
-        let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {
-            return invalid_request_error("no such group");
-        };
-        // The leader decided on this command when the placement group was at epoch `from`. If the
-        // epoch differs now, the group's members may have changed, so refuse the outdated command
-        // (R43).
-        if entry.epoch != from {
-            return invalid_request_error(format!(
-                "group {pg} is at epoch {}, not {from}",
-                entry.epoch
-            ));
-        }
-        change(entry, version)?;
-        begin_next_epoch(entry);
-        map.version = version;
-        self.put_map(&map);
-        Ok(())
+        self.edit_pg(pg, MapVersionChange::Raise, |entry, version| {
+            // The leader decided on this command when the placement group was at epoch `from`. If
+            // the epoch differs now, the group's members may have changed, so refuse the outdated
+            // command (R43).
+            if entry.epoch != from {
+                return invalid_request_error(format!(
+                    "group {pg} is at epoch {}, not {from}",
+                    entry.epoch
+                ));
+            }
+            change(entry, version)?;
+            begin_next_epoch(entry);
+            Ok(())
+        })
     }
 
     /// Cancels the move of a placement group to another node, by starting a new epoch with the same
@@ -118,7 +114,7 @@ impl ClusterMapEditor<'_> {
     }
 
     pub(crate) fn add_member(&mut self, pg: PgId, from: PgEpoch, member: CoreRef) -> FsResult<()> {
-        check_core_can_host_pg(&self.reader().cluster_map()?, member, pg)?;
+        check_core_can_host_pg(&self.reader().map_without_pgs()?, member, pg)?;
         self.update_pg_in_new_epoch(pg, from, |entry, _| {
             if entry.members.is_empty() {
                 return invalid_request_error(format!("group {pg} has no member"));
@@ -216,7 +212,7 @@ impl ClusterMapEditor<'_> {
         let map = self.reader().cluster_map()?;
         let leads = |e: &PgEntry| e.has_backups() && e.primary().is_some_and(|p| p.node == node);
         if map.pgs.iter().any(leads) {
-            self.begin_primary_term_in_matching_pgs(map, leads);
+            self.begin_primary_term_in_matching_pgs(map, leads)?;
         }
         Ok(())
     }
@@ -242,20 +238,19 @@ impl ClusterMapEditor<'_> {
                 map.version
             ));
         }
-        self.begin_primary_term_in_matching_pgs(map, |e| e.primary() == Some(core));
-        Ok(())
+        self.begin_primary_term_in_matching_pgs(map, |e| e.primary() == Some(core))
     }
 
     fn begin_primary_term_in_matching_pgs(
         &mut self,
         mut map: ClusterMap,
         is_selected: impl Fn(&PgEntry) -> bool,
-    ) {
+    ) -> FsResult<()> {
         map.version = MapVersion(map.version.0 + 1);
         for entry in map.pgs.iter_mut().filter(|e| is_selected(e)) {
             entry.since_map_version = map.version;
             begin_next_epoch(entry);
         }
-        self.put_map(&map);
+        self.put_map(&map)
     }
 }

@@ -1,6 +1,7 @@
 //! The cluster map: data nodes and placement groups.
 //!
 //! - `map` registers nodes and changes their states.
+//! - `map_records` stores the map, and reads its changes.
 //! - `members` has the steps by which a placement group migrates to a node: add a member, mark it
 //!   as in sync, and make it the primary.
 //! - `windows` keeps a group's deduplication windows, the records by which retried writes are
@@ -15,6 +16,7 @@
 pub(crate) mod abandon;
 pub(crate) mod held;
 pub(crate) mod map;
+pub(crate) mod map_records;
 pub(crate) mod members;
 pub(crate) mod notice;
 pub(crate) mod pool;

@@ -29,7 +29,7 @@ impl StateReader<'_> {
     pub(crate) fn replication_policy(&self, dir: &Inode) -> FsResult<Option<ReplicationPolicy>> {
         // The replication policy is an extended attribute, and these are stored in a separate
         // record. Few directories have any, so test the inode's flag before reading that record.
-        if !dir.has_xattrs() || !self.pg_count()?.has_multiple_pg_pools() {
+        if !dir.has_xattrs() {
             return Ok(None);
         }
         Ok(replicas_setting(&self.xattrs(dir)?))
@@ -66,12 +66,6 @@ impl StateReader<'_> {
                     "the root's files have the cluster's copies: `ebb up --replicas` sets them",
                 );
             }
-            if !self.pg_count()?.has_multiple_pg_pools() {
-                return invalid_request_error(
-                    "this cluster has one pool of groups: it was made by an earlier version of ebb, or with more than \
-                     256 groups. `ebb down`, then `ebb up` makes it anew from the bucket",
-                );
-            }
         }
         let nodes =
             self.counter(StateCounter::DesiredNodes)?.max(self.counter(StateCounter::WakeNodes)?);
@@ -95,13 +89,12 @@ impl ClusterMapEditor<'_> {
     /// on memory nodes, which holds the files of latency-sensitive jobs; its placement groups are
     /// created if they don't exist yet.
     ///
-    /// Returns 0, the default pool, if `wants_memory_pool` is false or the cluster supports only
-    /// one pool.
+    /// Returns 0, the default pool, if `wants_memory_pool` is false.
     pub(crate) fn ensure_memory_or_default_pg_pool(
         &mut self,
         wants_memory_pool: bool,
     ) -> FsResult<u16> {
-        if !wants_memory_pool || !self.reader().pg_count()?.has_multiple_pg_pools() {
+        if !wants_memory_pool {
             return Ok(0);
         }
         self.create_pgs_of_pool(PgCount::MEMORY_NODE_PG_POOL_INDEX)?;
@@ -111,21 +104,18 @@ impl ClusterMapEditor<'_> {
     /// Adds the placement groups of a pool (a set of groups with one replica count) to the cluster
     /// map, unless they exist.
     ///
-    /// The n-th new group gets the primary of the default pool's n-th group as its first member. So
-    /// the new group can serve requests at once. The leader adds the other members later.
+    /// Each new group gets the primary of a group of the default pool as its first member. So the
+    /// new group can serve requests at once. The leader adds the other members later.
     pub(crate) fn create_pgs_of_pool(&mut self, pool: u16) -> FsResult<()> {
-        let count = self.reader().pg_count()?;
-        let Some(policy) =
-            ReplicationPolicy::from_pg_pool_index(pool).filter(|_| count.has_multiple_pg_pools())
-        else {
-            return Ok(());
-        };
+        let Some(policy) = ReplicationPolicy::from_pg_pool_index(pool) else { return Ok(()) };
         let open = self.reader().counter(StateCounter::OpenPools)?;
         if open & 1 << pool != 0 {
             return Ok(());
         }
         let mut map = self.reader().cluster_map()?;
-        let (groups, first) = (usize::from(count.per_pool()), usize::from(pool * count.per_pool()));
+        let count = map.pg_count();
+        let pgs = count.pgs_of_pool(pool);
+        let (first, end) = (usize::from(pgs.start), usize::from(pgs.end));
         if map.pgs.get(first).is_some_and(|e| e.min_in_sync > 0) {
             self.kv.set_counter(StateCounter::OpenPools, open | 1 << pool);
             return Ok(());
@@ -138,13 +128,14 @@ impl ClusterMapEditor<'_> {
             )));
         }
         self.kv.set_counter(StateCounter::OpenPools, open | 1 << pool);
-        if map.pgs.len() < first + groups {
-            map.pgs.resize(first + groups, PgEntry::default());
+        if map.pgs.len() < end {
+            map.pgs.resize(end, PgEntry::default());
         }
         map.version = MapVersion(map.version.0 + 1);
-        for i in 0..groups {
-            let members: Vec<_> = map.pgs[i].primary().into_iter().collect();
-            map.pgs[first + i] = PgEntry {
+        for i in first..end {
+            let model = &map.pgs[i % usize::from(count.default_pool_size())];
+            let members = Vec::from_iter(model.primary());
+            map.pgs[i] = PgEntry {
                 epoch: PgEpoch(u64::from(!members.is_empty())),
                 since_map_version: map.version,
                 members,
@@ -152,8 +143,7 @@ impl ClusterMapEditor<'_> {
                 ..PgEntry::default()
             };
         }
-        self.put_map(&map);
-        Ok(())
+        self.put_map(&map)
     }
 }
 

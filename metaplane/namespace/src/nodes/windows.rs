@@ -58,8 +58,7 @@ impl ClusterMapEditor<'_> {
         from: PgEpoch,
         entries: &[DedupEntry],
     ) -> FsResult<()> {
-        let map = self.reader().cluster_map()?;
-        if map.pgs.get(usize::from(pg.0)).is_none_or(|entry| entry.epoch != from) {
+        if self.reader().pg_entry(pg)?.is_none_or(|entry| entry.epoch != from) {
             return Err(FsError::Invalid(format!("group {pg} is not at epoch {from}")));
         }
         let known =

@@ -15,7 +15,7 @@ use crate::nodes::map::invalid_request_error;
 use crate::state::counters::StateCounter;
 use crate::state::reply::command_reply_from_result;
 use crate::state::tables::{CommandContext, RAFT_GROUP_BY_SHARD_TABLE, key};
-use ebb_dataplane_protocol::{ClusterMap, InodeId, SessionId};
+use ebb_dataplane_protocol::{ClusterMapUpdate, InodeId, SessionId};
 use ebb_metaplane_protocol::command::{CommandReply, ShardCommand};
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::rights::SessionTokenInfo;
@@ -275,17 +275,19 @@ impl CommandContext<'_> {
     /// copies the desired number of data nodes, and the last such number that wasn't zero.
     fn copy_map_and_node_counts(
         &mut self,
-        map: Option<&ClusterMap>,
+        update: Option<&ClusterMapUpdate>,
         desired: u32,
         wake: u32,
     ) -> FsResult<()> {
         if self.reader().shard()?.is_first_shard() {
             return invalid_request_error("the first metadata shard doesn't copy a map");
         }
-        if let Some(map) =
-            map.filter(|m| m.version > self.reader().map_version().unwrap_or_default())
-        {
-            self.cluster_map_editor().put_map(map);
+        let version = self.reader().map_version()?;
+        if let Some(update) = update.filter(|update| update.version > version) {
+            let Some(map) = self.reader().cluster_map()?.updated(update.clone()) else {
+                return invalid_request_error("the update is not for this shard's map");
+            };
+            self.cluster_map_editor().put_map(&map)?;
         }
         self.kv.set_counter(StateCounter::DesiredNodes, u64::from(desired));
         self.kv.set_counter(StateCounter::WakeNodes, u64::from(wake));

@@ -39,6 +39,8 @@ pub(crate) enum StateCounter {
     Formatted = 21,
     Notices = 22,
     Moves = 23,
+    /// Number of changes of the cluster map, including those that don't raise its version.
+    MapEdits = 24,
     /// The number of placement groups, encoded as a `PgCount`.
     PgCount = 25,
     /// Number of files whose data was lost with an abandoned data node.
@@ -56,9 +58,8 @@ pub(crate) enum StateCounter {
     Loading = 30,
     /// Length of the prefix that S3 requests add to each key.
     BucketPrefixBytes = 31,
-    /// A copy of the cluster map's version, so that opening a file needn't decode the whole map for
-    /// the signed access grant. 0: an older release wrote the state, and the version must be read
-    /// from the map.
+    /// A copy of the cluster map's version, so that opening a file needn't decode the map for the
+    /// signed access grant. If it is 0, the version must be read from the map.
     MapVersion = 32,
     /// A bit mask with one bit per pool of placement groups. A set bit means that the pool's groups
     /// have been created. If the bit is clear, the groups may still exist; only the cluster map can

@@ -5,7 +5,8 @@
 //! | table | key | value |
 //! |---|---|---|
 //! | `M` | counter | u64 little-endian, see [`crate::state::counters`] |
-//! | `P` | – | the cluster map |
+//! | `P` | – | the cluster map, without its placement groups |
+//! | `P` | page | 64 placement groups of the cluster map |
 //! | `I` | inode | [`crate::state::inode::Inode`] |
 //! | `E` | directory, name | the file's inode id; for a hard link, also the link's own inode id |
 //! | `N` | file, inode of one of its hard links | – : see [`crate::tree::link`] |

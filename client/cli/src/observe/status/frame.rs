@@ -109,8 +109,8 @@ fn describe_placement_groups(status: &ClusterStatus) -> String {
     let placed = status.map.pgs_in_use().filter(|(_, group)| !group.members.is_empty()).count();
     let mut line =
         format!("{placed} of {} placement groups have a node", status.map.pgs_in_use().count());
-    if status.count_misplaced_pgs() > 0 {
-        line += &format!(", {} still to be moved", status.count_misplaced_pgs());
+    if status.misplaced_pgs > 0 {
+        line += &format!(", {} still to be moved", status.misplaced_pgs);
     }
     if !status.moves.is_empty() {
         line += &format!(", {} moving", status.moves.len());

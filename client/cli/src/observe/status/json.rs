@@ -16,7 +16,7 @@ pub(crate) struct StatusJson {
     #[serde(flatten)]
     pub(super) status: ClusterStatus,
     /// Number of placement groups that still have to move to another data node.
-    misplaced: usize,
+    misplaced: u32,
     voters: Vec<VoterStatus>,
     /// A sentence that says which data would be lost if one server's disk failed now.
     pub(super) disk_loss: String,
@@ -37,7 +37,7 @@ impl StatusJson {
         let metadata_shards =
             meta::fetch_shard_leaders_if_sharded(meta, meta::META_LEADER_CALL_TIMEOUT).await?;
         let (misplaced, disk_loss) =
-            (status.count_misplaced_pgs(), describe_disk_loss_risk(&status, &voters));
+            (status.misplaced_pgs, describe_disk_loss_risk(&status, &voters));
         Ok(Self { misplaced, status, voters, disk_loss, metadata_shards, metrics: None })
     }
 }

@@ -118,7 +118,9 @@ impl ClusterWatcher {
         )
         .await??
         {
-            QueryReply::Map(map) => Ok(map),
+            QueryReply::Map(whole) => {
+                Ok(ClusterMap::default().updated(whole).filter(|map| !map.pgs.is_empty()))
+            }
             other => Err(unexpected_reply_error(&other)),
         }
     }

@@ -1,0 +1,155 @@
+//! Tests the placement on maps that take each result at once.
+
+use super::*;
+use ebb_dataplane_protocol::NodeState;
+use std::collections::BTreeSet;
+
+fn node(id: u32, cores: usize, capacity_bytes: u64) -> NodeInfo {
+    NodeInfo {
+        id: NodeId(id),
+        store: u128::from(id),
+        state: NodeState::Active,
+        host: "h".into(),
+        ports: vec![1; cores],
+        capacity_bytes,
+    }
+}
+
+fn empty_map(groups: u16, nodes: impl IntoIterator<Item = NodeInfo>) -> ClusterMap {
+    let (pgs, nodes) = (vec![PgEntry::default(); usize::from(groups)], Vec::from_iter(nodes));
+    ClusterMap { default_pool_size: groups, pgs, nodes, ..ClusterMap::default() }
+}
+
+/// Gives each group its targets, and checks them. Returns the members that are new.
+fn settle(map: &mut ClusterMap, replicas: u8, case: &str) -> Vec<CoreRef> {
+    let place = |map: &ClusterMap| place_pgs(map, &Vec::from_iter(&map.nodes), replicas);
+    let (targets, mut added) = (place(map), Vec::new());
+    for (pg, target) in &targets {
+        let nodes = BTreeSet::from_iter(target.iter().map(|core| core.node));
+        let wanted = map.nodes.len().min(usize::from(replicas));
+        assert_eq!((target.len(), nodes.len()), (wanted, wanted), "{case}: {target:?}");
+        let entry = &mut map.pgs[usize::from(pg.0)];
+        for new in target.iter().filter(|core| !entry.members.contains(core)) {
+            assert!(entry.members.iter().all(|m| m.node != new.node), "{case}: within a node");
+            added.push(*new);
+        }
+        entry.members.clone_from(target);
+    }
+    let again = place(map);
+    let stays = |(pg, entry): (PgId, &PgEntry)| has_target_members(entry, &again[&pg]);
+    assert!(map.pgs_in_use().all(stays), "{case}: a new leader would move groups");
+    added
+}
+
+/// Returns the fewest and the most groups of a core, counting the first `members` of each group.
+fn load_range(map: &ClusterMap, members: usize) -> (usize, usize) {
+    let mut loads = BTreeMap::new();
+    for core in map.pgs.iter().flat_map(|entry| entry.members.iter().take(members)) {
+        *loads.entry(*core).or_insert(0) += 1;
+    }
+    let has_idle_core = loads.len() < map.nodes.iter().map(|n| n.ports.len()).sum();
+    let fewest = loads.values().copied().min().filter(|_| !has_idle_core);
+    (fewest.unwrap_or(0), loads.values().copied().max().unwrap_or(0))
+}
+
+/// Checks that the cores' loads differ by one group at most, as primaries and as members.
+fn assert_exact_shares(map: &ClusterMap, case: &str) {
+    for members in [1, usize::MAX] {
+        let (fewest, most) = load_range(map, members);
+        assert!(most <= fewest + 1, "{case}: cores have {fewest} to {most} groups ({members})");
+    }
+}
+
+#[test]
+fn each_of_1600_cores_has_its_share_and_a_change_of_the_nodes_moves_few_groups() {
+    for (groups, replicas) in [(2048, 1), (2048, 2), (4096, 1), (4096, 2), (4096, 3)] {
+        let case = format!("{groups} groups with {replicas} copies");
+        let mut map = empty_map(groups, (1..=100).map(|id| node(id, 16, 100)));
+        let members = settle(&mut map, replicas, &case).len();
+        assert_exact_shares(&map, &case);
+        assert!(load_range(&map, 1).0 > 0, "{case}: a core leads no group");
+        let led = map.pgs.iter().filter(|entry| entry.members[0].node == NodeId(1));
+        let heirs = BTreeSet::from_iter(led.filter_map(|entry| Some(entry.members.get(1)?.node)));
+        assert!(replicas == 1 || heirs.len() > 12, "{case}: few nodes take over: {heirs:?}");
+        // A node that comes or goes has a hundredth of the members, so that many must be copied.
+        map.nodes.push(node(101, 16, 100));
+        let after_join = settle(&mut map, replicas, &case).len();
+        assert_exact_shares(&map, &case);
+        map.nodes.remove(41);
+        let after_loss = settle(&mut map, replicas, &case).len();
+        assert_exact_shares(&map, &case);
+        println!("{case}: of {members} members, {after_join} and {after_loss} are new");
+        assert!(after_join.max(after_loss) <= members / 100 * 3 / 2, "{case}");
+    }
+}
+
+#[test]
+fn shares_stay_exact_while_nodes_come_and_go() {
+    for seed in 0..120 {
+        let (cores, replicas) = ([1, 2, 3, 8][seed as usize % 4], 1 + (seed / 4 % 3) as u8);
+        let mut map = empty_map(64, []);
+        for id in 1..30 {
+            let case = format!("seed {seed}, step {id}");
+            let random = splitmix64(seed << 8 | u64::from(id)) as usize;
+            let (has_left, changed) = if map.nodes.len() > 1 && random.is_multiple_of(3) {
+                (true, map.nodes.remove(random / 3 % map.nodes.len()).id)
+            } else {
+                map.nodes.push(node(id, cores, 100));
+                (false, NodeId(id))
+            };
+            let members_before = map.pgs_of_node(changed).count();
+            let added = settle(&mut map, replicas, &case).len();
+            assert_exact_shares(&map, &case);
+            let needed = if has_left { members_before } else { map.pgs_of_node(changed).count() };
+            let allowed = if replicas == 1 { needed } else { 2 * needed + 2 };
+            assert!(added <= allowed, "{case}: {added} new members in place of {needed}");
+        }
+    }
+}
+
+#[test]
+fn a_larger_node_has_a_larger_share_but_one_member_of_a_group() {
+    let mut map = empty_map(64, [node(1, 1, 100), node(2, 2, 300)]);
+    let shares = |map: &ClusterMap| [1, 2, 3].map(|id| map.pgs_of_node(NodeId(id)).count());
+    settle(&mut map, 1, "one copy");
+    assert_eq!((shares(&map), load_range(&map, 1)), ([16, 48, 0], (16, 24)));
+    map.nodes.push(node(3, 1, 100));
+    settle(&mut map, 2, "two copies");
+    assert_eq!(shares(&map), [32, 64, 32]);
+}
+
+/// A new leader may find any members: operators move groups, and migrations stop halfway.
+#[test]
+fn any_map_gets_all_its_replicas_on_different_nodes() {
+    for seed in 0..300 {
+        let mut state = seed;
+        let mut random = |below: usize| {
+            state = splitmix64(state);
+            state as usize % below
+        };
+        let count = random(6) as u32;
+        let nodes = (1..=count).map(|id| node(id, 1 + random(4), 1 + random(9) as u64));
+        let nodes = Vec::from_iter(nodes);
+        let mut map = empty_map(1 + random(40) as u16, nodes);
+        for entry in &mut map.pgs {
+            for node in (1..=count + 1).map(NodeId) {
+                let core = CoreRef { node, core: CoreId(0) };
+                match random(4) {
+                    0 => entry.members.insert(0, core),
+                    1 => entry.syncing.push(core),
+                    _ => {}
+                }
+            }
+        }
+        let replicas = 1 + random(4);
+        for (pg, target) in place_pgs(&map, &Vec::from_iter(&map.nodes), replicas as u8) {
+            let nodes = BTreeSet::from_iter(target.iter().map(|core| core.node));
+            let wanted = replicas.min(count as usize);
+            assert_eq!((target.len(), nodes.len()), (wanted, wanted), "seed {seed}: {target:?}");
+            for member in map.pgs[usize::from(pg.0)].in_sync_and_syncing_members() {
+                let is_kept_or_left = target.contains(&member) || !nodes.contains(&member.node);
+                assert!(is_kept_or_left, "seed {seed}: {member:?} moves within its node");
+            }
+        }
+    }
+}
