@@ -24,6 +24,9 @@ clusterDomain: cluster.local
 meta:
   # 1, 3 or 5. The number can be raised later, and not lowered.
   voters: 3
+  # Metadata shards, 1 to 64. Each has a leader of its own, and the claims are spread over them.
+  # Each needs 256Mi of the pod's memory limit. The number can't be changed later.
+  shards: 1
   size: 10Gi
   storageClass: ""
   # Further keys of meta.toml (docs/run/OPERATIONS.md), such as `timings: {flush_after_ms: 1000}`.
@@ -38,6 +41,9 @@ data:
   max: 8
   # How many nodes keep a copy of each write, until the bucket has it.
   copies: 2
+  # Placement groups, 1 to 4096. A core of a data node needs one to have work, so the default fits
+  # 100 nodes of 16 cores. The number can't be changed later.
+  groups: 2048
   # The size and class of each node's volume. A local NVMe disk is best.
   # Neither can be changed later.
   size: 50Gi

@@ -178,6 +178,9 @@ def test_a_wrong_release_says_why():
             ({"bucket": "tide"}, "bucket"),
             ({"data.node": 3}, "node"),
             ({"meta.voters": 2}, "voters"),
+            ({"meta.shards": 65}, "shards"),
+            ({"data.groups": 4097}, "groups"),
+            ({"meta.config.pg_count": 64}, "data.groups"),
             ({"data.nodes": 1}, "data.copies"),
         ):
             said = kube.helm("template", {"bucket": "s3://b"} | values, ok=False)
@@ -223,6 +226,25 @@ def test_a_wrong_release_says_why():
         # A key that is wrong only later stops no server.
         again({"s3.secret": "wrong"}, "meta")
         described("SignatureDoesNotMatch", *SET)
+
+
+def test_claims_spread_over_metadata_shards():
+    with kube.cluster():
+        kube.install({"meta.shards": 3, "data.nodes": 2})
+        names = [f"c{n}" for n in range(16)]
+        start(*map(claim, names), pod("all", {name: name for name in names}))
+        sh("all", "for c in /c[0-9]*; do echo $c > $c/name; done")
+        folders = {path_of(name).split("/")[0] for name in names}
+        check(len(folders) > 1, f"the claims are in {folders}")
+        # Each shard replaces the voter whose volume comes back empty.
+        empty("ebb-meta-1", "meta")
+        seats = lambda: json.loads(ebb("--json", "meta", "list"))  # noqa: E731
+        is_new = lambda v: v["id"] == 12 and v["role"] != "learner"  # noqa: E731
+        wait_for("a new voter in each shard", lambda: sum(map(is_new, seats())) == 3, 180, 1)
+        check(sh("all", "cat /c[0-9]*/name | wc -l").strip() == "16", "each claim has its file")
+        for values in {"meta.shards": 2}, {"data.groups": 64}:
+            said = kube.helm("upgrade", values, "--reuse-values", ok=False)
+            check("can't be changed" in said, said)
 
 
 def the_least_memory_is_enough():

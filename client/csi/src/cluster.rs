@@ -80,6 +80,14 @@ impl ClusterAdminClient {
         Ok(all)
     }
 
+    pub(crate) async fn fetch_shard_count(&self) -> Result<u8> {
+        let AdminReply::Shards { count, .. } = self.send_admin_call(AdminCall::Shards).await?
+        else {
+            return unexpected_reply_error();
+        };
+        Ok(count)
+    }
+
     /// Adds a user, unless it exists. Fails if the user is revoked, or if the user is new and its
     /// Kubernetes namespace already has `USERS_PER_K8S_NAMESPACE_MAX` users.
     pub(crate) async fn add_user_if_missing(&self, name: &str) -> Result<()> {

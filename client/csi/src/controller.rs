@@ -13,6 +13,7 @@ use crate::rights;
 use crate::settings::{self, MountOptions};
 use ebb_client::{ClientError, FileOwner, FileSystem, InodeId, SetXattrCondition};
 use ebb_metaplane_protocol::FsError;
+use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use ebb_metaplane_protocol::user_table::{QuotaLimits, UserTableChange, VolumeStatus};
 use ebb_metaplane_protocol::xattr::{DURABILITY_XATTR, REPLICAS_XATTR};
 use tonic::Status;
@@ -42,6 +43,20 @@ fn quota_bytes_for_capacity(range: &CapacityRange) -> Result<u64> {
 /// unknown in CSI.
 fn capacity_bytes_for_quota(quota: u64) -> i64 {
     i64::try_from(quota).unwrap_or(0)
+}
+
+/// Returns the top-level folder for a volume whose storage class names none (PROTOCOL R213).
+///
+/// A top-level folder belongs to one metadata shard. So the volume's name chooses a shard, and the
+/// volume goes into that shard's first folder among `volumes`, `volumes-1`, `volumes-2` and so on.
+fn default_folder(volume_name: &str, shard_count: u8) -> String {
+    let shard_of = |name: &str| shard_of_root_dir_entry(name.as_bytes(), shard_count);
+    let (shard, mut folder, mut number) = (shard_of(volume_name), "volumes".to_owned(), 0);
+    while shard_of(&folder) != shard {
+        number += 1;
+        folder = format!("volumes-{number}");
+    }
+    folder
 }
 
 impl CsiControllerService {
@@ -86,10 +101,11 @@ impl CsiControllerService {
         let is_plain = name.len() <= VOLUME_NAME_BYTES_MAX
             && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
         let name = if is_plain { name } else { settings::short_sha256_hex(&name) };
-        let path = format!(
-            "{}/{namespace}/{name}",
-            settings::validate_folder_path(folder.unwrap_or("volumes"))?
-        );
+        let folder = match folder {
+            Some(folder) => settings::validate_folder_path(folder)?.to_owned(),
+            None => default_folder(&name, self.cluster.fetch_shard_count().await?),
+        };
+        let path = format!("{folder}/{namespace}/{name}");
         let bytes = quota_bytes_for_capacity(&range.unwrap_or_default())?;
 
         let _guard = self.path_locks.try_lock(&path)?;
@@ -220,5 +236,31 @@ async fn remove_tree(fs: &FileSystem, path: &str) -> Result<()> {
     match removed {
         Err(ClientError::Fs(FsError::NotFound | FsError::Busy)) => Ok(()),
         removed => removed.map_err(to_grpc_status),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn claims_spread_over_all_shards_with_one_folder_in_each() {
+        assert_eq!(default_folder("pvc-1", 1), "volumes");
+        for shard_count in [2, 3, 8, 64] {
+            let mut claims_by_folder = BTreeMap::new();
+            for claim in 0..u32::from(shard_count) * 40 {
+                let folder = default_folder(&format!("pvc-{claim}"), shard_count);
+                *claims_by_folder.entry(folder).or_insert(0) += 1;
+            }
+            let shard_of = |name: &String| shard_of_root_dir_entry(name.as_bytes(), shard_count);
+            let mut shards = Vec::from_iter(claims_by_folder.keys().map(shard_of));
+            shards.sort_unstable();
+            assert_eq!(shards, Vec::from_iter(0..shard_count));
+            assert!(
+                claims_by_folder.values().all(|n| (15..70).contains(n)),
+                "{claims_by_folder:?}"
+            );
+        }
     }
 }

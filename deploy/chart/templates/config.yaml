@@ -8,6 +8,7 @@
   "dir" "/state/meta" "key_file" "/secret/key" "listen" "0.0.0.0:7400" "metrics" "0.0.0.0:7410"
   "advertise" (printf "${POD_NAME}.%s.svc.%s:7400" .Release.Namespace .Values.clusterDomain)
   "servers" (splitList "," (include "ebbtide.voters" .)) "replicas" (int .Values.data.copies)
+  "pg_count" (int .Values.data.groups) "shards" (int .Values.meta.shards)
   "bucket" $bucket) .Values.meta.config) }}
 {{- end }}
 
@@ -32,6 +33,17 @@
 {{- $before := lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-meta") }}
 {{- if gt (int (dig "spec" "replicas" 0 $before)) (int .Values.meta.voters) }}
 {{- fail "meta.voters can't be lowered: uninstall, which flushes, and install again" }}
+{{- end }}
+{{- range $value, $key := dict "data.groups" "pg_count" "meta.shards" "shards" }}
+{{- if hasKey $.Values.meta.config $key }}
+{{- fail (printf "set %s in place of meta.config.%s" $value $key) }}
+{{- end }}
+{{- end }}
+{{- range $value, $number := dict "data.groups" .Values.data.groups "meta.shards" .Values.meta.shards }}
+{{- $was := dig "metadata" "annotations" (print "ebbtide.dev/" $value) "" $before }}
+{{- if and $was (ne $was (toString (int $number))) }}
+{{- fail (printf "%s is %s and can't be changed: uninstall, which flushes, and install again" $value $was) }}
+{{- end }}
 {{- end }}
 {{- range $part := list "meta" "data" }}
 {{- $set := lookup "apps/v1" "StatefulSet" $.Release.Namespace (print $.Release.Name "-" $part) }}

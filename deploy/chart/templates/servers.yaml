@@ -8,7 +8,11 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- include "ebbtide.metadata" (list $ "meta") | nindent 2 }}
-  annotations: {ebbtide.dev/volume: {{ include "ebbtide.volume" .Values.meta | quote }}}
+  # No upgrade may change these values.
+  annotations:
+    ebbtide.dev/volume: {{ include "ebbtide.volume" .Values.meta | quote }}
+    ebbtide.dev/data.groups: {{ int .Values.data.groups | quote }}
+    ebbtide.dev/meta.shards: {{ int .Values.meta.shards | quote }}
 spec:
   replicas: {{ .Values.meta.voters }}
   {{- include "ebbtide.stateful" (list $ "meta") | nindent 2 }}
