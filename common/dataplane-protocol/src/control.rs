@@ -205,7 +205,7 @@ pub struct PutObject {
     pub read_access_grant: SignedGrant,
     /// The S3 key to write.
     pub s3_key: String,
-    /// The size of the file, and so of the new object, in bytes. At most 16 MiB ([`STRIPE_BYTES`]).
+    /// The size of the file, and so of the new object, in bytes. At most 16 MiB (`STRIPE_BYTES`).
     pub size: u64,
     /// The S3 metadata of the new object. It includes the request nonce, a random number by which
     /// the leader recognises this PUT's object if the reply is lost.

@@ -8,7 +8,7 @@
 //!
 //! Other clients may have used the directories since the session ended. A late batch leaves alone
 //! what they have changed or have open. No clock is needed to recognise their work, because
-//! commands in the Raft log are numbered ([`InodeCommandSequences`]). The queued changes all get
+//! commands in the Raft log are numbered (`InodeCommandSequences`). The queued changes all get
 //! the number of the command that ended the session and its delegations. Any use by another client
 //! has a higher number.
 
