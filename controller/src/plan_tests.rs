@@ -41,6 +41,7 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
         s3_error: None,
         s3_failing: false,
         meta_sync_ms: 0,
+        outside_age_ms: 0,
         totals: Default::default(),
         jobs: JobTotals::default(),
         shutting_down: false,

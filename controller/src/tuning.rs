@@ -62,6 +62,8 @@ pub struct ClusterTuning {
     /// How long the cluster trusts its metadata about an S3 object, in ms. If a client uses older
     /// metadata, the leader revalidates it against the bucket, to notice changes by other programs.
     pub outside_ms: u64,
+    /// Maximum number of LISTs a second for these revalidations.
+    pub outside_lists_per_s: u32,
     /// Interval between two usage scans of the data nodes, for the bill.
     pub usage_scan_ms: u64,
     /// Address of the S3 gateway, with or without a port. Empty: no gateway.
@@ -98,6 +100,7 @@ impl Default for ClusterTuning {
             meta_voters: 0,
             listing_is_enough: false,
             outside_ms: 4_000,
+            outside_lists_per_s: 10,
             usage_scan_ms: 60_000,
             gateway: "127.0.0.1".into(),
             metrics: "127.0.0.1".into(),
@@ -170,6 +173,7 @@ impl ClusterTuning {
         within("min_in_sync", self.min_in_sync.into(), 1, 8)?;
         within("usage_scan_ms", self.usage_scan_ms, 100, 3_600_000)?;
         within("outside_ms", self.outside_ms, 1_000, 365 * 24 * 3_600_000)?;
+        within("outside_lists_per_s", self.outside_lists_per_s.into(), 1, 100)?;
         within("cores_per_node", self.cores_per_node.into(), 1, 256)?;
         within("arena_bytes", self.arena_bytes, 48 << 20, memory)?;
         within("pg_count", self.pg_count.into(), 1, PgCount::DEFAULT_POOL_SIZE_MAX.into())?;

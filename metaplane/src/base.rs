@@ -31,6 +31,9 @@ pub(crate) struct ShardEventCounters {
     pub(crate) s3_head_requests: AtomicU64,
     pub(crate) s3_list_requests: AtomicU64,
     pub(crate) outside_changes_found_in_s3: AtomicU64,
+    /// The pages that were listed to compare ranges in use, and the calls that waited for one.
+    pub(crate) outside_pages: AtomicU64,
+    pub(crate) outside_waits: AtomicU64,
     pub(crate) flushed_inodes: AtomicU64,
     pub(crate) flushed_bytes: AtomicU64,
     pub(crate) upload_progress_count: AtomicU64,
@@ -67,6 +70,8 @@ impl ShardEventCounters {
             get("s3_heads", &self.s3_head_requests),
             get("s3_lists", &self.s3_list_requests),
             get("outside_changes", &self.outside_changes_found_in_s3),
+            get("outside_pages", &self.outside_pages),
+            get("outside_waits", &self.outside_waits),
             get("flushed", &self.flushed_inodes),
             get("flushed_bytes", &self.flushed_bytes),
             get(UPLOAD_PROGRESS_COUNTER_NAME, &self.upload_progress_count),

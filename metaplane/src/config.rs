@@ -102,6 +102,10 @@ pub struct MetaConfig {
     /// attributes. A directory can override this (R108).
     #[serde(default)]
     pub listing_is_enough: bool,
+    /// Maximum number of LISTs a second with which each metadata shard looks for other programs'
+    /// changes of the files in use. One LIST compares 1,000 neighbouring keys (R189).
+    #[serde(default = "outside_lists_per_s_default")]
+    pub outside_lists_per_s: u32,
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
     #[serde(default)]
     pub metrics: Option<std::net::SocketAddr>,
@@ -140,8 +144,8 @@ pub struct MetaServerTimings {
     /// latest.
     pub flush_after_max_ms: u64,
     /// Default maximum time in ms until clients see a change that another program has made in the
-    /// S3 bucket. A mount's own cache can add up to one more second. It takes longer in directories
-    /// that are slow to list, and while S3 is slow or unavailable.
+    /// S3 bucket. A mount's own cache can add up to one more second. It takes longer if more is in
+    /// use than `outside_lists_per_s` can compare, and while S3 is slow or unavailable.
     pub outside_ms: u64,
     /// Time between two scans of the data nodes' storage usage, which is the basis for billing.
     pub usage_scan_ms: u64,
@@ -193,6 +197,9 @@ fn replica_count_default() -> u8 {
 fn shard_count_default() -> u8 {
     1
 }
+fn outside_lists_per_s_default() -> u32 {
+    10
+}
 fn s3_start_timeout_s_default() -> u64 {
     60
 }
@@ -232,6 +239,7 @@ impl MetaConfig {
             planner: None,
             steal_bucket: false,
             listing_is_enough: false,
+            outside_lists_per_s: outside_lists_per_s_default(),
             metrics: None,
             ready_file: None,
             s3_start_timeout_s: s3_start_timeout_s_default(),
@@ -355,6 +363,9 @@ impl MetaConfig {
         let pg_count_max = PgCount::DEFAULT_POOL_SIZE_MAX;
         if self.pg_count.is_some_and(|count| !(1..=pg_count_max).contains(&count)) {
             return Err(MetaError::Config(format!("pg_count must be 1 to {pg_count_max}")));
+        }
+        if !(1..=100).contains(&self.outside_lists_per_s) {
+            return Err(MetaError::Config("outside_lists_per_s must be 1 to 100".into()));
         }
         if self.shards == 0 || self.shards > SHARDS_MAX {
             return Err(MetaError::Config(format!("shards must be 1 to {SHARDS_MAX}")));

@@ -4,9 +4,10 @@
 //! the client that filled the disk. So the leader keeps a reserve of free space.
 //!
 //! While less than the reserve is free, operations that add names, extended attributes or inline
-//! data fail with ENOSPC. So does a directory's first listing from S3. Other work continues: writes
-//! to existing files, removals, renames, flushes. Each voter meanwhile frees the space that its
-//! log, snapshot and state don't need (`ebb_voter::raft::compaction`).
+//! data fail with ENOSPC. So do a directory's first listing and a file's first lookup in S3, and
+//! other writers' new objects don't show. Other work continues: writes to existing files, removals,
+//! renames, flushes. Each voter meanwhile frees the space that its log, snapshot and state don't
+//! need (`ebb_voter::raft::compaction`).
 
 use crate::base::ShardContext;
 use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
@@ -106,7 +107,7 @@ impl ShardContext {
     }
 
     /// Fails with `NoSpace` if the metadata disk is nearly full. Called before a client's operation
-    /// that adds metadata, and before each page of a directory's first listing from S3.
+    /// that adds metadata, and before each import of names from S3.
     pub(crate) fn check_disk_has_space(&self) -> FsResult<()> {
         let checked = self.disk_space.log_bytes_at_last_check.load(Ordering::Relaxed);
         if self.voter.log.bytes_appended_since_open().abs_diff(checked)

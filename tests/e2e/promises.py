@@ -541,7 +541,7 @@ def test_the_operators_link_ends_after_seven_days():
 
 @slow
 @also_delegated
-def test_a_directory_that_is_slow_to_list_is_compared_after_20_times_as_long():
+def test_a_directory_that_is_slow_to_list_is_compared_as_often():
     with cluster(s3="any", nodes=1) as c:
         fill(d := directory(c.mount() / "d"))
         c.ebb("flush", "--wait")
@@ -552,7 +552,7 @@ def test_a_directory_that_is_slow_to_list_is_compared_after_20_times_as_long():
             expect_delegated(d)
             c.s3.put(f"d/{name}")
             times.append(seconds_until(name, lambda: name in names_in(d)))
-        return check_times("with listings of 0.5 s", times, 20 * 0.55 + 1)
+        return check_times("with listings of 0.5 s", times, 5)
 
 
 @slow

@@ -46,6 +46,7 @@ MODULES = [
     "signals",
     "models",
     "outside",
+    "comparisons",
     "costs",
     "small_files",
     "guest",

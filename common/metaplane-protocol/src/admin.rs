@@ -534,6 +534,9 @@ pub struct ClusterStatus {
     pub s3_failing: bool,
     /// Recent duration of a sync of the leader's log, in ms, in the slowest metadata shard.
     pub meta_sync_ms: u64,
+    /// The time in ms within which the cluster sees another program's change of a file in use, in
+    /// the volume where that takes longest. A client's cache adds up to a second.
+    pub outside_age_ms: u64,
     /// Request counters of the whole cluster.
     pub totals: RequestTotals,
     /// The number of jobs (directories of temporary files), and the total capacity and bandwidth

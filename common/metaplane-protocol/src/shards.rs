@@ -474,6 +474,8 @@ pub struct ShardStats {
     pub s3_requests: ebb_dataplane_protocol::stats::S3Requests,
     /// Recent duration of a sync of the leader's log, in ms.
     pub recent_sync_latency_ms: u64,
+    /// The time in ms within which the shard's leader sees another program's change in the bucket.
+    pub outside_age_ms: u64,
     /// Totals over the metadata shard's jobs.
     pub jobs: JobTotals,
     /// Whether this metadata shard has a flush to S3 that can't proceed because no data node is

@@ -70,6 +70,16 @@ pub(crate) fn spawn_inheriting_s3_requester<T: Send + 'static>(
     }
 }
 
+/// Called before a task waits for S3. Releases the client request's slot in its user's limit of
+/// concurrent requests, and returns that user.
+pub(super) fn begin_wait_for_s3() -> UserIdOrNoneIfInternal {
+    let user = CURRENT_S3_REQUESTER.try_with(|requester| {
+        requester.release_user_concurrency_permit();
+        requester.user
+    });
+    user.ok()
+}
+
 /// The user to whom an S3 request is accounted. `None` stands for the leader's own loops.
 type UserIdOrNoneIfInternal = Option<UserId>;
 
@@ -162,6 +172,11 @@ impl S3RequestFairQueue {
     /// hands out three quarters of that limit, so the rest stays free for uploads and deletes.
     pub(crate) fn new(concurrency: usize) -> Arc<Self> {
         Arc::new(Self { permits_max: (concurrency / 4 * 3).max(2), state: Mutex::default() })
+    }
+
+    /// The number of requests that may be in flight, for all users together.
+    pub(super) fn permits_max(&self) -> usize {
+        self.permits_max
     }
 
     fn state(&self) -> MutexGuard<'_, QueueState> {

@@ -12,11 +12,12 @@ use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::StateReader;
 use futures::{StreamExt, TryStreamExt};
 
-/// Maximum number of HEAD requests in flight for one client request.
-const S3_HEAD_REQUESTS_IN_FLIGHT_MAX: usize = 32;
 /// Maximum number of further inodes in the same directory whose attributes are prefetched when a
 /// client waits for the attributes of one inode.
 const PREFETCH_INODES_MAX: usize = 127;
+
+/// The inodes whose HEAD S3 has refused, each with the error.
+pub(crate) type Refusals = Vec<(InodeId, FsError)>;
 
 enum HeadOutcome {
     Attrs(InodeId, String, AttrsFromS3Object),
@@ -62,7 +63,11 @@ impl BucketManager {
     pub(crate) async fn fetch_attrs_collecting_refusals(
         &self,
         inodes: Vec<InodeId>,
-    ) -> FsResult<Vec<(InodeId, FsError)>> {
+    ) -> FsResult<Refusals> {
+        self.attr_fetches.run(inodes.clone(), Box::pin(self.fetch_and_commit_attrs(inodes))).await
+    }
+
+    async fn fetch_and_commit_attrs(&self, inodes: Vec<InodeId>) -> FsResult<Refusals> {
         let found: Vec<HeadOutcome> = futures::stream::iter(inodes)
             .map(|inode| async move {
                 match self.fetch_attrs_with_s3_head(inode).await {
@@ -72,7 +77,7 @@ impl BucketManager {
                     found => found,
                 }
             })
-            .buffer_unordered(S3_HEAD_REQUESTS_IN_FLIGHT_MAX)
+            .buffer_unordered(self.s3_request_queue.permits_max())
             .try_collect()
             .await?;
         let mut attrs = Vec::new();

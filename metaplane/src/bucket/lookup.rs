@@ -133,8 +133,19 @@ impl BucketManager {
 
     /// Looks up a name in S3, and imports the file or directory into the state machine if it
     /// exists. Returns `false` if the name doesn't exist. `true` means that the caller must repeat
-    /// its lookup in the state machine.
+    /// its lookup in the state machine. Calls for the same name share one lookup (R192).
     pub(crate) async fn look_up_name_in_s3(
+        &self,
+        dir: InodeId,
+        name: &[u8],
+        file_key: &str,
+        dir_key: &str,
+    ) -> FsResult<bool> {
+        let lookup = Box::pin(self.send_lookup_and_import(dir, name, file_key, dir_key));
+        self.name_lookups.run((dir, name.to_vec()), lookup).await
+    }
+
+    async fn send_lookup_and_import(
         &self,
         dir: InodeId,
         name: &[u8],
@@ -232,6 +243,7 @@ impl BucketManager {
         sequence_before_list: u64,
         entry: DirEntryFromS3,
     ) -> FsResult<()> {
+        self.check_disk_has_space()?;
         let entries = vec![entry];
         match self
             .submit_server_command(Command::Ingest {

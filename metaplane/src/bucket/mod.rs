@@ -4,15 +4,18 @@
 //! A `stat` of a name that the state machine doesn't know yet:
 //!
 //! 1. `lookup.rs` sends a HEAD for the file's key, and a LIST for a directory of that name. Each
-//!    request first waits for a permit in `fair_queue.rs`.
+//!    request first waits for a permit in `fair_queue.rs`. Calls for the same name share their
+//!    requests (`shared.rs`).
 //! 2. `attributes.rs` converts the object's metadata, with `headers.rs` and `link_mark.rs`.
 //! 3. Meanwhile `list.rs` lists the directory, so that later lookups need no request. `hydrate.rs`
 //!    fetches the attributes that a listing lacks.
 //!
-//! Other programs may change the bucket later, so imported names are checked again after some time.
-//! `outside.rs` decides when a check is due. `tracker.rs` records the last checks, with `seen.rs`
-//! for ranges of keys. `scan.rs` scans the bucket for changes, `revalidate.rs` checks a single
-//! file, and `relist.rs` a large directory.
+//! Other programs may change the bucket later, so what clients use is compared with it again:
+//!
+//! 1. `outside.rs` finds the range of keys (`keys.rs`) on which a reply depends.
+//! 2. `ranges/` records the use, and chooses the pages to list, within a budget. `tracker.rs` holds
+//!    that table.
+//! 3. `scan.rs` lists and compares a page. `revalidate.rs` confirms a difference with a HEAD.
 //!
 //! `owner.rs`, `user_table.rs` and `sweep.rs` maintain the cluster's own objects below `.ebb/`.
 
@@ -20,15 +23,16 @@ pub(crate) mod attributes;
 pub(crate) mod fair_queue;
 pub(crate) mod headers;
 mod hydrate;
+pub(crate) mod keys;
 pub(crate) mod link_mark;
 mod list;
 pub(crate) mod lookup;
 pub(crate) mod outside;
 pub(crate) mod owner;
-pub(crate) mod relist;
+mod ranges;
 pub(crate) mod revalidate;
 mod scan;
-pub(crate) mod seen;
+mod shared;
 mod sweep;
 mod tracker;
 mod user_table;
@@ -59,9 +63,10 @@ pub(crate) struct BucketManager {
     /// One lock for each directory that is being listed from S3.
     dir_listing_locks: list::ListingLocks<InodeId>,
     prefetched_listing_pages: list::PrefetchedPagesByPrefixAndCursor,
-    /// One lock for each running LIST that looks for changes by other S3 writers, indexed by the S3
-    /// key at which the LIST starts. The locks keep identical LISTs from running at once.
-    scan_locks_by_start_key: list::ListingLocks<String>,
+    /// The lookups in S3 that are under way, by directory and name.
+    name_lookups: shared::SharedRequests<(InodeId, Vec<u8>), FsResult<bool>>,
+    /// The fetches of missing attributes that are under way, by their inodes.
+    attr_fetches: shared::SharedRequests<Vec<InodeId>, FsResult<hydrate::Refusals>>,
     revalidation_tracker: tracker::S3RevalidationTracker,
     /// The Raft term in which this process took ownership of the bucket, or 0 if it doesn't own the
     /// bucket. The process may change the bucket only while it leads in that term.
@@ -89,6 +94,11 @@ impl BucketManager {
         bucket: Bucket,
         fair_queue: Arc<fair_queue::S3RequestFairQueue>,
     ) -> Self {
+        let config = &shard_context.config;
+        let revalidation_tracker = tracker::S3RevalidationTracker::new(
+            std::time::Duration::from_millis(config.timings.outside_ms),
+            config.outside_lists_per_s,
+        );
         Self {
             shard_context,
             bucket,
@@ -97,8 +107,9 @@ impl BucketManager {
             s3_health: Default::default(),
             dir_listing_locks: Default::default(),
             prefetched_listing_pages: Default::default(),
-            scan_locks_by_start_key: Default::default(),
-            revalidation_tracker: Default::default(),
+            name_lookups: Default::default(),
+            attr_fetches: Default::default(),
+            revalidation_tracker,
             raft_term_of_bucket_ownership: Default::default(),
             raft_term_of_s3_request_recovery: Default::default(),
             ownership: Default::default(),

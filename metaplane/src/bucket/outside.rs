@@ -1,35 +1,37 @@
-//! Detects changes that other S3 writers make in the bucket. Known metadata is *revalidated*, that
-//! is, checked against the bucket. Clients get metadata that was revalidated within the setting
-//! `outside_ms` (4 s by default), and don't wait for S3 while the metadata is that fresh.
+//! Decides whether known metadata may go into a reply, although other S3 writers may have changed
+//! the bucket (PROTOCOL R188, R190). Metadata is *revalidated* when it is compared with the bucket.
 //!
-//! This file decides when a file or a directory is due, and starts the check. Most checks are
-//! *bucket scans* (`scan.rs`): one LIST of a thousand consecutive keys, regardless of directories.
-//!
-//! A client that accesses an idle key range waits for one scan, for a second at most. While S3 is
-//! unavailable, clients get the known metadata.
+//! Each reply about a file, a missing name or a listing depends on some S3 keys. This file finds
+//! these keys, and tells the table in `ranges/` that they are in use. `scan.rs` then compares them
+//! in the background. A call waits only if the table says so, and for a second at most.
 
 use super::BucketManager;
 use super::fair_queue;
-use super::seen::{key_range_of_prefix, lexicographic_successor_key};
-use super::tracker::REVALIDATION_CACHE_INODES_MAX;
-use crate::base::fs_error;
+use super::keys::{Keys, keys_below, only_key};
+use super::list::LIST_PAGE_KEYS_MAX;
+use super::ranges::{Access, Freshness, WAIT_MAX};
+use super::scan::dir_at_prefix;
+use crate::base::{fs_error, increment_counter};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry};
 use ebb_metaplane_protocol::{FileKind, FsResult, UnixNanos};
-use ebb_namespace::S3RevalidationInfo;
+use ebb_namespace::StateReader;
 use ebb_voter::raft::clock::now;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Maximum time that a client's request waits while its metadata is checked against the S3 bucket.
-/// After that, the client gets the known metadata, which may be outdated.
-pub(super) const S3_REVALIDATION_WAIT_MAX: Duration = Duration::from_secs(1);
-/// The extended attribute `user.ebb.outside` sets how often a directory is checked for changes by
-/// other S3 writers, in ms. This value stands for its setting `never`.
+/// The extended attribute `user.ebb.outside` sets the maximum age of metadata, in ms. These values
+/// stand for its settings `never` and `open`.
 const REVALIDATION_INTERVAL_MS_NEVER: u64 = u64::MAX;
-/// The minimum pause before a directory is listed from S3 again, as a multiple of how long its last
-/// listing took. This keeps huge directories from being listed all the time.
-const RELIST_PAUSE_TO_DURATION_RATIO: u32 = 20;
+const REVALIDATION_INTERVAL_MS_OPEN: u64 = 0;
+/// Larger settings count as this age, so that the table's arithmetic can't overflow.
+const AGE_MAX_LIMIT: Duration = Duration::from_secs(365 * 24 * 3_600);
+/// Maximum time for which further uses of a fresh inode are not reported to the table of ranges.
+const USE_REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of pages that a walk of a tree asks for before it needs them.
+const WALK_AHEAD_PAGES: usize = 4;
+/// The number of known keys between the starts of two such pages. It is less than a page, because
+/// the bucket may have some more.
+const WALK_AHEAD_PAGE_KEYS: usize = 950;
 
 /// Converts a wall-clock time from the Raft log to a monotonic instant. Returns `None` for a time
 /// in the future.
@@ -38,46 +40,54 @@ fn instant_of(at: UnixNanos) -> Option<Instant> {
     Instant::now().checked_sub(Duration::from_nanos(age))
 }
 
+/// The prefix of the directory that has the file or directory with this key.
+fn parent_prefix(key: &str) -> &str {
+    let path = key.strip_suffix('/').unwrap_or(key);
+    path.rfind('/').map_or("", |at| &key[..=at])
+}
+
+/// The part of the bucket on which a reply depends.
+enum Scope {
+    Keys(Keys),
+    /// All names of a directory.
+    Dir {
+        prefix: String,
+        has_subdirs: bool,
+    },
+}
+
+/// A reply's use of the bucket.
+struct Use {
+    scope: Scope,
+    access: Access,
+    /// The inode that may count as fresh for a while, if the scope is.
+    inode: Option<InodeId>,
+    /// Whether each open of the file sends a HEAD.
+    is_checked_at_open: bool,
+}
+
 impl BucketManager {
     pub(super) fn default_revalidation_interval(&self) -> Duration {
         Duration::from_millis(self.config.timings.outside_ms)
     }
 
-    /// Returns how long a directory's names and attributes may be served without checking S3 for
-    /// other writers' changes. `configured_interval_ms` is the maximum age that the directory's
-    /// extended attribute `user.ebb.outside` sets; `None` or 0 gives the default. The result is up
-    /// to a second less than `configured_interval_ms`, because a client may cache a reply for one
-    /// more second.
-    fn effective_revalidation_interval(&self, configured_interval_ms: Option<u64>) -> Duration {
-        let of_policy = |ms: u64| Duration::from_millis(ms.saturating_sub(1_000).max(ms / 2));
-        configured_interval_ms
-            .filter(|ms| *ms > 0)
-            .map_or(self.default_revalidation_interval(), of_policy)
+    /// The time within which the leader sees another writer's change of metadata that is in use.
+    pub(crate) fn outside_age_ms(&self) -> u64 {
+        self.revalidation_tracker.ranges().age_max(Instant::now()).as_millis() as u64
     }
 
     /// Forgets which inodes were recently checked against S3. Called when a directory's maximum
     /// metadata age (the extended attribute `user.ebb.outside`) has changed, because a check may
     /// now be due sooner.
     pub(crate) fn clear_inode_revalidation_cache(&self) {
-        self.revalidation_tracker.lock_state().inode_revalidated_at.clear();
+        self.revalidation_tracker.fresh_until.clear();
     }
 
-    /// Whether a file's attributes, or a directory's names, are fresh enough to be sent to a client
-    /// before it asks for them. The client may use them up to a second later. These conditions must
-    /// hold:
-    ///
-    /// - The inode is not due to be checked for changes by other S3 writers.
-    /// - The inode isn't configured to be checked more often than the default.
-    /// - A directory isn't so slow to list that it is checked less often than the default.
+    /// Whether a file's attributes, or a directory's names, may be sent to a client before it asks
+    /// for them. The client may use them up to a second later. So they must be fresh, and the inode
+    /// must not be set to be checked more often than the default. This counts as a use.
     pub(crate) fn is_metadata_fresh_for_prefetch(&self, inode: InodeId, is_dir: bool) -> bool {
-        self.is_default_revalidation_enough(inode)
-            && match is_dir {
-                true => {
-                    !self.is_slow_to_list(inode)
-                        && matches!(self.dir_revalidation_target_if_due(inode), Ok(None))
-                }
-                false => matches!(self.file_revalidation_target_if_due(inode, true), Ok(None)),
-            }
+        self.is_default_revalidation_enough(inode) && self.use_without_waiting(inode, is_dir)
     }
 
     /// Whether the default interval, or a longer one, is enough for checking this inode for changes
@@ -95,367 +105,261 @@ impl BucketManager {
         Some(policy.is_some_and(|ms| ms < self.config.timings.outside_ms))
     }
 
-    /// Whether listing a directory from S3 takes so long that the directory is checked for other
-    /// writers' changes less often than the default.
-    fn is_slow_to_list(&self, dir: InodeId) -> bool {
-        let took = self
-            .revalidation_tracker
-            .lock_state()
-            .last_listing_timing_by_dir
-            .get(&dir)
-            .map(|(_, took)| *took);
-        took.is_some_and(|took| {
-            took * RELIST_PAUSE_TO_DURATION_RATIO > self.default_revalidation_interval()
-        })
-    }
-
-    /// Decides whether a file is due to be checked for changes by other S3 writers. If so, returns
-    /// the expected key and etag of the file's object, and the maximum time allowed between two
-    /// checks.
-    fn file_revalidation_target_if_due(
+    /// Called before a client gets a file's attributes or bytes. Returns `true` if the call has
+    /// waited for a comparison: the caller must then read the attributes again.
+    pub(crate) async fn revalidate_file_if_due(
         &self,
         inode: InodeId,
         is_open: bool,
-    ) -> FsResult<Option<(S3RevalidationInfo, Duration)>> {
-        let limit = self.default_revalidation_interval();
-        if self.revalidation_tracker.is_revalidated_within(inode, limit / 2) {
-            return Ok(None);
-        }
-        let known = self.voter.read_local_state(|_, r| {
-            (r.s3_revalidation_info(inode), r.s3_revalidation_interval_ms(inode))
-        });
-        let (Ok(known), Ok(policy)) = known.map_err(fs_error)? else { return Ok(None) };
-        // The file has unflushed changes or no S3 object, so there is nothing to check against the
-        // bucket.
-        let Some(known) = known else { return Ok(None) };
-        let age_max = match policy {
-            Some(REVALIDATION_INTERVAL_MS_NEVER) => return Ok(None),
-            Some(0) if is_open => Duration::ZERO,
-            policy => self.effective_revalidation_interval(policy),
-        };
-        let seen = self.revalidation_tracker.touch_range_and_get_revalidated_at(
-            &known.s3_key,
-            Some(&lexicographic_successor_key(&known.s3_key)),
-        );
-        let at = seen.max(instant_of(known.revalidated_at));
-        if let Some(at) = at.filter(|at| at.elapsed() < age_max) {
-            if policy.is_none() {
-                self.revalidation_tracker.record_inode_revalidated(inode, at);
-            }
-            if seen.is_none() {
-                // The client may cache the reply under a lease, without asking again. So add the
-                // file's S3 key to the key ranges that are listed periodically. A change by another
-                // S3 writer is then still noticed.
-                self.revalidation_tracker.record_key_revalidated(&known.s3_key, at);
-            }
-            return Ok(None);
-        }
-        Ok(Some((known, age_max)))
-    }
-
-    /// Checks whether another writer has changed a file's S3 object, if the last check is too old.
-    /// Called before a client gets the file's attributes or bytes. Returns `true` if a check ran:
-    /// the caller must then read the attributes again.
-    pub(crate) async fn revalidate_file_if_due(
-        self: &Arc<Self>,
-        inode: InodeId,
-        is_open: bool,
     ) -> FsResult<bool> {
-        let Some((known, age_max)) = self.file_revalidation_target_if_due(inode, is_open)? else {
-            return Ok(false);
-        };
-        let lacks_attrs = self
-            .voter
-            .read_local_state(|_, r| matches!(r.attr_and_is_incomplete(inode), Ok((_, true))));
-        if lacks_attrs.map_err(fs_error)?
-            && !age_max.is_zero()
-            && self.s3_health.is_breaker_closed()
-        {
-            // The file is known only from an S3 listing, so another LIST can detect a change of it,
-            // and no HEAD is needed (R108). The same LIST also checks the following keys.
-            let bucket_manager = Arc::clone(self);
-            let scan = fair_queue::spawn_inheriting_s3_requester(async move {
-                bucket_manager.scan_bucket_and_mark_range_used(&known.s3_key).await
-            });
-            if ebb_rpc::awake::timeout_excluding_stalls(S3_REVALIDATION_WAIT_MAX, scan)
-                .await
-                .is_err()
-            {
-                self.s3_health.record_timeout("a LIST took too long");
+        let Some(used) = self.use_unless_fresh(inode, false)? else { return Ok(false) };
+        if is_open && used.is_checked_at_open {
+            let is_s3_up = self.s3_health.is_breaker_closed();
+            if is_s3_up {
+                Box::pin(self.revalidate_file_now(inode)).await?;
             }
-            return Ok(true);
+            return Ok(is_s3_up);
         }
-        // Scans the neighbouring keys in the background: a client that opens one file mostly opens
-        // the other files of the directory next.
-        let directory = known.s3_key.rfind('/').map_or("", |at| &known.s3_key[..=at]);
-        let begun = self.revalidation_tracker.touch_range_and_get_revalidated_at(
-            directory,
-            Some(&lexicographic_successor_key(directory)),
-        );
-        let is_begun =
-            begun.is_some_and(|at| at.elapsed() < self.default_revalidation_interval() / 2);
-        self.scan_bucket_in_background(if is_begun { &known.s3_key } else { directory });
-        if !self.s3_health.is_breaker_closed() {
-            return Ok(false);
-        }
-        Box::pin(self.revalidate_file_with_head(inode, known)).await?;
-        Ok(true)
+        Ok(self.use_and_wait(&used).await)
     }
 
-    /// Makes sure that the files in a readdir reply are covered by the periodic LISTs that detect
-    /// changes by other S3 writers. A client may cache these files' attributes under a lease, so a
-    /// change must be noticed even if the client sends no request.
-    ///
-    /// The periodic LISTs cover only recorded ranges of S3 keys. The files may be in no such range
-    /// yet, because neither creating a directory nor listing its direct entries records one.
-    pub(crate) fn register_entries_for_periodic_scans(&self, dir: InodeId, page: &[DirEntry]) {
-        let is_dir = |entry: &&DirEntry| entry.attr.kind == FileKind::Directory;
-        let object = |entry: &&DirEntry| {
-            let is_clean =
-                entry.attr_completeness == AttrCompleteness::Attrs && !entry.attr.is_dirty;
-            is_clean
-                .then(|| {
-                    self.voter.read_local_state(|_, r| r.s3_revalidation_info(entry.attr.inode))
-                })?
-                .ok()?
-                .ok()?
-        };
-        // Whether the S3 keys `from..=to` have been checked for changes by other writers. The call
-        // also has a needed side effect: it records a client access to these keys. The background
-        // loop `run_bucket_scans` then keeps listing them from S3.
-        let is_seen = |from: &str, to: &str| {
-            self.revalidation_tracker
-                .touch_range_and_get_revalidated_at(from, Some(&lexicographic_successor_key(to)))
-                .is_some()
-        };
-        let is_never = || {
-            matches!(
-                self.voter.read_local_state(|_, r| r.s3_revalidation_interval_ms(dir)),
-                Ok(Ok(Some(REVALIDATION_INTERVAL_MS_NEVER)))
-            )
-        };
-        let mut by_key = Vec::from_iter(page);
-        by_key.sort_by_cached_key(|e| [&e.name[..], if is_dir(e) { b"/" } else { b"" }].concat());
-        // Files with no subdirectory between them in key order have adjacent S3 keys, so one LIST
-        // can check them together. In each such group, find the first file that no periodic LIST
-        // covers yet. Record its key in the tracker, so that a periodic LIST starts there.
-        for files in by_key.split(is_dir) {
-            let ends = files.iter().find_map(object).zip(files.iter().rev().find_map(object));
-            if ends
-                .is_some_and(|(first, last)| !is_seen(&first.s3_key, &last.s3_key) && !is_never())
-                && let Some(new) =
-                    files.iter().filter_map(object).find(|o| !is_seen(&o.s3_key, &o.s3_key))
-                && let Some(at) = instant_of(new.revalidated_at)
-            {
-                self.revalidation_tracker.record_key_revalidated(&new.s3_key, at);
-                is_seen(&new.s3_key, &new.s3_key);
-            }
-        }
-    }
-
-    /// Decides whether a directory's names are due to be checked for changes by other S3 writers.
-    /// If so, returns the directory's S3 prefix, and the maximum time allowed between two checks.
-    fn dir_revalidation_target_if_due(&self, dir: InodeId) -> FsResult<Option<(String, Duration)>> {
-        let limit = self.default_revalidation_interval();
-        if self.revalidation_tracker.is_revalidated_within(dir, limit / 2) {
-            return Ok(None);
-        }
-        let known = self.voter.read_local_state(|_, r| -> FsResult<_> {
-            Ok((
-                r.s3_listing_completed_at(dir)?,
-                r.s3_prefix_and_listing_state(dir)?.0,
-                r.s3_revalidation_interval_ms(dir)?,
-            ))
-        });
-        let Ok((Some(listed), prefix, policy)) = known.map_err(fs_error)? else {
-            return Ok(None);
-        };
-        if policy == Some(REVALIDATION_INTERVAL_MS_NEVER) {
-            return Ok(None);
-        }
-        let (from, end) = key_range_of_prefix(&prefix);
-        let mut since = self
-            .revalidation_tracker
-            .touch_range_and_get_revalidated_at(from, end.as_deref())
-            .max(instant_of(listed));
-        let mut age_max = self.effective_revalidation_interval(policy);
-        if let Some((at, took)) =
-            self.revalidation_tracker.lock_state().last_listing_timing_by_dir.get(&dir)
-        {
-            (since, age_max) =
-                (since.max(Some(*at)), age_max.max(*took * RELIST_PAUSE_TO_DURATION_RATIO));
-        }
-        if since.is_some_and(|at| at.elapsed() < age_max) {
-            if let Some(at) = since.filter(|_| policy.is_none()) {
-                self.revalidation_tracker.record_inode_revalidated(dir, at);
-            }
-            return Ok(None);
-        }
-        Ok(Some((prefix, age_max)))
-    }
-
-    /// Checks whether other S3 writers have added or removed names in a directory, if the last
-    /// check is too old. Does nothing for a directory that was never fully listed from S3.
-    ///
-    /// Called before a readdir reply, and before a lookup of `name` fails with ENOENT. Returns
-    /// `true` if a check ran: the caller must then read the directory again.
+    /// Called before the first page of a directory's listing, and before a lookup of `name` fails
+    /// with ENOENT. Does nothing unless the directory is completely listed. Returns `true` if the
+    /// call has waited for a comparison: the caller must then read the directory again.
     pub(crate) async fn revalidate_dir_if_due(
-        self: &Arc<Self>,
+        &self,
         dir: InodeId,
         name: Option<&[u8]>,
     ) -> FsResult<bool> {
-        let Some((prefix, age_max)) = self.dir_revalidation_target_if_due(dir)? else {
-            return Ok(false);
-        };
-        let name = name.and_then(|name| std::str::from_utf8(name).ok());
-        let name = name.map(|name| format!("{prefix}{name}"));
-        if let Some(key) = &name {
-            let end = format!("{key}0");
-            let at = self.revalidation_tracker.touch_range_and_get_revalidated_at(key, Some(&end));
-            if at.is_some_and(|at| at.elapsed() < age_max) {
-                return Ok(false);
-            }
-        }
-        if !self.s3_health.is_breaker_closed() {
-            // S3 is unavailable, so the client gets the known names without waiting. One background
-            // scan tries S3 on behalf of all callers.
-            self.scan_bucket_in_background(&prefix);
-            return Ok(false);
-        }
-        let bucket_manager = Arc::clone(self);
-        let refresh = fair_queue::spawn_inheriting_s3_requester(async move {
-            if name.is_some()
-                || !bucket_manager.try_continue_bucket_scan(dir, &prefix, age_max).await
-            {
-                bucket_manager.revalidate_dir_now(dir, &prefix, name).await;
-            }
-        });
-        if ebb_rpc::awake::timeout_excluding_stalls(S3_REVALIDATION_WAIT_MAX, refresh)
-            .await
-            .is_err()
+        let Some(used) = self.use_unless_fresh(dir, true)? else { return Ok(false) };
+        let Scope::Dir { prefix, .. } = &used.scope else { return Ok(false) };
+        let is_large = || self.voter.read_local_state(|_, r| self.is_large_dir(r, dir));
+        if let Some(name) = name
+            && is_large().map_err(fs_error)?
         {
-            self.s3_health.record_timeout("a LIST took too long");
+            // A missing name doesn't keep all pages of a large directory in use. It depends on two
+            // keys: that of a file, and the first of a directory.
+            let (key, mut has_waited) =
+                (format!("{prefix}{}", String::from_utf8_lossy(name)), false);
+            for keys in [only_key(&key), only_key(&format!("{key}/"))] {
+                let used = Use { scope: Scope::Keys(keys), inode: None, ..used };
+                has_waited |= self.use_and_wait(&used).await;
+            }
+            return Ok(has_waited);
         }
+        if self.report_use(&used, true) != Freshness::Awaited {
+            return Ok(false);
+        }
+        if name.is_none() {
+            self.ask_for_next_pages_of_walk(prefix, used.access);
+        }
+        self.wait_for_pages(&used).await;
         Ok(true)
     }
 
-    /// Starts a background check of a directory's names against S3, if the last check is too old.
-    /// Does nothing while [`super::scan::BACKGROUND_BUCKET_SCANS_MAX`] such checks are running.
-    pub(crate) fn revalidate_dir_in_background(self: &Arc<Self>, dir: InodeId) {
-        let Ok(Some((prefix, _))) = self.dir_revalidation_target_if_due(dir) else { return };
-        if self.s3_health.is_breaker_closed() && self.try_register_background_scan(&prefix) {
-            let bucket_manager = Arc::clone(self);
-            fair_queue::spawn_inheriting_s3_requester(async move {
-                bucket_manager.revalidate_dir_now(dir, &prefix, None).await;
-                bucket_manager
-                    .revalidation_tracker
-                    .lock_state()
-                    .running_bucket_scan_start_keys
-                    .remove(&prefix);
-            });
+    /// Keeps a file, or the names of a directory, compared with the bucket for the next minute.
+    /// Returns whether they are fresh now.
+    pub(crate) fn use_without_waiting(&self, inode: InodeId, is_dir: bool) -> bool {
+        match self.use_unless_fresh(inode, is_dir) {
+            Ok(Some(used)) => matches!(self.report_use(&used, false), Freshness::FreshUntil(_)),
+            Ok(None) => true,
+            Err(_) => false,
         }
     }
 
-    /// Whether the directory was checked against S3 so recently that opening one of its files needs
-    /// no new check.
-    ///
-    /// This uses a cache that only has directories with the default check interval. So the result
-    /// is false if the extended attribute `user.ebb.outside` sets another interval.
-    pub(crate) fn is_dir_recently_revalidated(&self, dir: InodeId) -> bool {
-        self.revalidation_tracker.is_revalidated_within(dir, self.default_revalidation_interval())
-    }
-
-    /// Checks a directory for changes by other S3 writers, reusing a recent LIST of the bucket that
-    /// stopped in the middle of the directory. That is typical when a program descends a tree.
-    ///
-    /// Continues that LIST in the background, from where it stopped. Also lists the directory's
-    /// direct entries. Returns `false`, and does nothing, if there is no such LIST.
-    async fn try_continue_bucket_scan(
-        self: &Arc<Self>,
-        dir: InodeId,
-        prefix: &str,
-        age_max: Duration,
-    ) -> bool {
-        let next = Instant::now().checked_sub(age_max / 2).and_then(|recent| {
-            let state = self.revalidation_tracker.lock_state();
-            // Find the first key in the directory that recent LISTs haven't reached, so that a new
-            // LIST can continue there. Skip this if the directory was listed before. Each
-            // continuation adds a key range that is then listed periodically, so a huge directory
-            // would cause ever more LISTs.
-            state
-                .revalidated_key_ranges
-                .first_key_not_revalidated_since(prefix, recent)
-                .filter(|_| !state.last_listing_timing_by_dir.contains_key(&dir))
-        });
-        let Some(next) = next.filter(|next| next != prefix) else { return false };
-        self.scan_bucket_in_background(&next);
-        self.relist_dir_and_record_duration(dir).await;
-        true
-    }
-
-    /// Checks a directory for changes by other S3 writers now. If a client is waiting for a lookup,
-    /// `name` is the S3 key that it looks for.
-    ///
-    /// 1. Lists the first 1,000 keys below the directory's prefix. If the directory has no more,
-    ///    the check is done.
-    /// 2. If step 1 didn't reach `name`, lists 1,000 keys starting at `name`.
-    /// 3. Lists the directory's direct entries. A lookup doesn't wait for this step, which then
-    ///    runs in the background.
-    async fn revalidate_dir_now(
-        self: &Arc<Self>,
-        dir: InodeId,
-        prefix: &str,
-        name: Option<String>,
-    ) {
-        let (from, end) = key_range_of_prefix(prefix);
-        let asked = Instant::now();
-        let scanned = self.scan_bucket_and_mark_range_used(from).await;
-        let is_seen = |from: &str, end: Option<&str>| {
-            self.revalidation_tracker
-                .touch_range_and_get_revalidated_at(from, end)
-                .is_some_and(|at| at >= asked)
+    /// Keeps a page of a directory's entries compared with the bucket, because a client caches it
+    /// under a lease. Returns whether the page is so fresh that its files can be opened without a
+    /// further check.
+    pub(crate) fn use_listed_entries(&self, dir: InodeId, entries: &[DirEntry]) -> bool {
+        let is_dir = |entry: &DirEntry| entry.attr.kind == FileKind::Directory;
+        // A file with several names may have its key in another directory.
+        for link in entries.iter().filter(|entry| !is_dir(entry) && entry.attr.nlink > 1) {
+            self.use_without_waiting(link.attr.inode, false);
+        }
+        let listed_at = self.voter.read_local_state(|_, r| r.s3_listing_completed_at(dir));
+        if matches!(listed_at, Ok(Ok(Some(_)))) {
+            return self.use_without_waiting(dir, true) && self.is_default_revalidation_enough(dir);
+        }
+        // Only a part of the directory is known. Files with no subdirectory between them have
+        // adjacent keys, except in the root, where other metadata shards have names, too.
+        let mut by_key = Vec::from_iter(entries);
+        by_key.sort_by_cached_key(|e| [&e.name[..], if is_dir(e) { b"/" } else { b"" }].concat());
+        let keys_of = |entry: &&DirEntry| {
+            let is_cached =
+                entry.attr_completeness == AttrCompleteness::Attrs && !entry.attr.is_dirty;
+            let read = || self.voter.read_local_state(|_, r| self.use_of_file(r, entry.attr.inode));
+            let used = is_cached.then(read)?.ok()??;
+            match used.scope {
+                Scope::Keys(keys) if entry.attr.nlink == 1 => Some((keys, used.access)),
+                _ => None,
+            }
         };
-        if scanned.is_err() || is_seen(from, end.as_deref()) {
-            return;
-        }
-        if let Some(key) = name {
-            if !is_seen(&key, Some(&format!("{key}0"))) {
-                let _ = self.scan_bucket_and_mark_range_used(&key).await;
+        for files in by_key.chunk_by(|a, b| dir != InodeId::ROOT && !is_dir(a) && !is_dir(b)) {
+            let files = || files.iter().filter(|entry| !is_dir(entry));
+            if let Some((first, access)) = files().find_map(keys_of)
+                && let Some((last, _)) = files().rev().find_map(keys_of)
+                && first.start < last.end
+            {
+                self.revalidation_tracker.ranges().use_keys(&(first.start..last.end), access);
             }
-            let bucket_manager = Arc::clone(self);
-            fair_queue::spawn_inheriting_s3_requester(async move {
-                bucket_manager.relist_dir_and_record_duration(dir).await
-            });
-            return;
         }
-        self.relist_dir_and_record_duration(dir).await;
+        false
     }
 
-    /// Lists a directory's direct entries from S3 again, and records how long that took. Only one
-    /// listing of a directory runs at a time.
-    async fn relist_dir_and_record_duration(&self, dir: InodeId) {
-        let asked = Instant::now();
-        let lock = self.dir_listing_locks.mutex_for_key(dir);
-        let _listing = lock.lock().await;
-        if self
-            .revalidation_tracker
-            .lock_state()
-            .last_listing_timing_by_dir
-            .get(&dir)
-            .is_some_and(|(at, _)| *at >= asked)
-        {
-            return;
+    /// Returns `None` if the inode is known to be fresh, or is not compared with the bucket.
+    fn use_unless_fresh(&self, inode: InodeId, is_dir: bool) -> FsResult<Option<Use>> {
+        if self.revalidation_tracker.is_fresh(inode) {
+            return Ok(None);
         }
-        let begun = Instant::now();
-        match self.relist_directory(dir).await {
-            Ok(()) => {
-                let mut state = self.revalidation_tracker.lock_state();
-                if state.last_listing_timing_by_dir.len() >= REVALIDATION_CACHE_INODES_MAX {
-                    state.last_listing_timing_by_dir.clear();
-                }
-                state.last_listing_timing_by_dir.insert(dir, (begun, begun.elapsed()));
+        let read = self.voter.read_local_state(|_, r| {
+            if is_dir {
+                return self.use_of_dir(r, inode);
             }
-            Err(e) => tracing::debug!(%dir, error = %e, "listing a directory again failed"),
+            let used = self.use_of_file(r, inode)?;
+            self.begin_range_at_small_dir(r, &used);
+            Some(used)
+        });
+        read.map_err(fs_error)
+    }
+
+    /// Returns `None` for a file that is dirty or has no object. A client caches such a file only
+    /// briefly, so it asks again soon after the flush.
+    fn use_of_file(&self, r: StateReader<'_>, inode: InodeId) -> Option<Use> {
+        let known = r.s3_revalidation_info(inode).ok()??;
+        self.use_of(r, inode, Scope::Keys(only_key(&known.s3_key)), known.revalidated_at)
+    }
+
+    fn use_of_dir(&self, r: StateReader<'_>, dir: InodeId) -> Option<Use> {
+        let listed_at = r.s3_listing_completed_at(dir).ok()??;
+        // The root also has `.ebb`, and the directories of other metadata shards.
+        let has_subdirs = dir == InodeId::ROOT || r.attr_and_is_incomplete(dir).ok()?.0.nlink > 2;
+        let prefix = r.s3_prefix_of_dir(dir).ok()?;
+        self.use_of(r, dir, Scope::Dir { prefix, has_subdirs }, listed_at)
+    }
+
+    fn use_of(
+        &self,
+        r: StateReader<'_>,
+        inode: InodeId,
+        scope: Scope,
+        known_at: UnixNanos,
+    ) -> Option<Use> {
+        let policy = r.s3_revalidation_interval_ms(inode).ok()?;
+        let age_max = match policy {
+            Some(REVALIDATION_INTERVAL_MS_NEVER) => return None,
+            None | Some(REVALIDATION_INTERVAL_MS_OPEN) => self.default_revalidation_interval(),
+            // A client may cache a reply for one more second.
+            Some(ms) => Duration::from_millis(ms.saturating_sub(1_000).max(ms / 2)),
+        };
+        let access = Access {
+            at: Instant::now(),
+            volume: r.volume_of_inode(inode).unwrap_or_default(),
+            age_max: age_max.clamp(Duration::from_millis(1), AGE_MAX_LIMIT),
+            known_at: instant_of(known_at),
+            can_wait: false,
+        };
+        let is_checked_at_open = policy == Some(REVALIDATION_INTERVAL_MS_OPEN);
+        let inode = (!is_checked_at_open).then_some(inode);
+        Some(Use { scope, access, inode, is_checked_at_open })
+    }
+
+    /// If a file is in no range yet, and its directory is small, makes the whole directory a range.
+    /// A client that opens one file mostly opens the others next, in any order.
+    fn begin_range_at_small_dir(&self, r: StateReader<'_>, file: &Use) {
+        let Scope::Keys(keys) = &file.scope else { return };
+        let is_in_range = self.revalidation_tracker.ranges().has_key(&keys.start);
+        if !is_in_range
+            && let Some(dir) = dir_at_prefix(r, parent_prefix(&keys.start))
+            && let Some(used) = self.use_of_dir(r, dir)
+            && matches!(used.scope, Scope::Dir { has_subdirs: false, .. })
+            && !self.is_large_dir(r, dir)
+        {
+            // The range is due when the file is, however long ago the directory was listed.
+            let keys = keys_below(parent_prefix(&keys.start));
+            self.revalidation_tracker.ranges().use_keys(&keys, file.access);
         }
+    }
+
+    fn is_large_dir(&self, r: StateReader<'_>, dir: InodeId) -> bool {
+        let (large_dirs, page) =
+            (&self.revalidation_tracker.large_dirs, LIST_PAGE_KEYS_MAX as usize);
+        if large_dirs.get(dir).is_some() {
+            return true;
+        }
+        let is_large = r.raw_dir_entries(dir, b"", page).is_ok_and(|names| names.len() == page);
+        if is_large {
+            large_dirs.insert(dir, ());
+        }
+        is_large
+    }
+
+    fn report_use(&self, used: &Use, can_wait: bool) -> Freshness {
+        let tracker = &self.revalidation_tracker;
+        let access =
+            Access { can_wait: can_wait && self.s3_health.is_breaker_closed(), ..used.access };
+        let freshness = match &used.scope {
+            Scope::Keys(keys) => tracker.ranges().use_keys(keys, access),
+            Scope::Dir { prefix, has_subdirs } => {
+                tracker.ranges().use_dir(prefix, *has_subdirs, access)
+            }
+        };
+        match (freshness, used.inode) {
+            (Freshness::FreshUntil(until), Some(inode)) => {
+                tracker.fresh_until.insert(inode, until.min(access.at + USE_REPORT_INTERVAL));
+            }
+            (Freshness::Awaited, _) => tracker.page_due.notify_one(),
+            _ => {}
+        }
+        freshness
+    }
+
+    /// Returns whether the call had to wait.
+    async fn use_and_wait(&self, used: &Use) -> bool {
+        let must_wait = self.report_use(used, true) == Freshness::Awaited;
+        if must_wait {
+            Box::pin(self.wait_for_pages(used)).await;
+        }
+        must_wait
+    }
+
+    /// Waits for the pages that a call needs, until [`WAIT_MAX`] after the call began.
+    async fn wait_for_pages(&self, used: &Use) {
+        increment_counter(&self.event_counters.outside_waits);
+        fair_queue::begin_wait_for_s3();
+        let pages = async {
+            loop {
+                let finished = self.revalidation_tracker.page_finished.notified();
+                if self.report_use(used, true) != Freshness::Awaited {
+                    return;
+                }
+                finished.await;
+            }
+        };
+        let time_left = WAIT_MAX.saturating_sub(used.access.at.elapsed());
+        let _ = ebb_rpc::awake::timeout_excluding_stalls(time_left, pages).await;
+    }
+
+    /// If a program walks a tree, asks for the pages that follow the directory at `prefix`, as far
+    /// as they are below its parent. The known keys show where these pages begin. A listing counts
+    /// as part of a walk if the parent was used just before.
+    fn ask_for_next_pages_of_walk(&self, prefix: &str, access: Access) {
+        let (tracker, parent) = (&self.revalidation_tracker, parent_prefix(prefix));
+        let starts = self.voter.read_local_state(|_, r| {
+            dir_at_prefix(r, parent)
+                .filter(|dir| *dir != InodeId::ROOT && tracker.is_fresh(*dir))?;
+            let (end, mut starts) = (keys_below(parent).end, Vec::<String>::new());
+            while starts.len() < WALK_AHEAD_PAGES {
+                let from = starts.last().map_or(prefix, String::as_str);
+                let keys = r.inodes_in_s3_key_range(from, Some(&end), WALK_AHEAD_PAGE_KEYS).ok()?;
+                let Some((last, _)) = keys.get(WALK_AHEAD_PAGE_KEYS - 1) else { break };
+                starts.push(last.clone());
+            }
+            Some(starts)
+        });
+        for start in starts.ok().flatten().unwrap_or_default() {
+            let access = Access { known_at: None, can_wait: true, ..access };
+            tracker.ranges().use_keys(&only_key(&start), access);
+        }
+        tracker.page_due.notify_one();
     }
 }

@@ -3,40 +3,44 @@
 
 use super::BucketManager;
 use super::attributes;
-use super::outside::S3_REVALIDATION_WAIT_MAX;
+use super::fair_queue::S3Permit;
+use super::ranges::WAIT_MAX;
 use crate::base::{fs_error, increment_counter};
+use ebb_bucket::Operation;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::OutsideChangeToS3Object;
 use ebb_metaplane_protocol::{Command, FsResult};
-use ebb_namespace::S3RevalidationInfo;
-use std::time::Instant;
 
 impl BucketManager {
+    /// Waits for a permit to send a HEAD, for as long as S3 answers other requests (R193). Returns
+    /// `None` if S3 is silent.
+    async fn head_permit_unless_s3_is_silent(&self, key: &str) -> FsResult<Option<S3Permit>> {
+        let silence = async {
+            tokio::time::sleep(WAIT_MAX).await;
+            while self.s3_health.has_answered_within(WAIT_MAX) {
+                tokio::time::sleep(WAIT_MAX / 4).await;
+            }
+        };
+        tokio::select! {
+            permit = self.s3_request_queue.acquire_permit(Operation::Head, key) => {
+                permit.map(Some).map_err(|e| super::fs_error(&e))
+            }
+            () = silence => Ok(None),
+        }
+    }
+
     /// Checks now, with a HEAD, whether another writer has changed or deleted a clean file's S3
     /// object, and applies that change. Does nothing if the HEAD fails or takes too long. Ignores a
     /// difference while this cluster has an S3 request in flight for the file, because that request
     /// may be the cause (R35).
     pub(crate) async fn revalidate_file_now(&self, inode: InodeId) -> FsResult<()> {
-        let known =
-            self.voter.read_local_state(|_, r| r.s3_revalidation_info(inode)).map_err(fs_error)?;
-        match known {
-            Ok(Some(known)) => self.revalidate_file_with_head(inode, known).await,
-            _ => Ok(()),
-        }
-    }
-
-    pub(super) async fn revalidate_file_with_head(
-        &self,
-        inode: InodeId,
-        known: S3RevalidationInfo,
-    ) -> FsResult<()> {
-        let asked = Instant::now();
-        let info = match ebb_rpc::awake::timeout_excluding_stalls(
-            S3_REVALIDATION_WAIT_MAX,
-            self.head_object_confirming_404(&known.s3_key),
-        )
-        .await
-        {
+        let known = self.voter.read_local_state(|_, r| r.s3_revalidation_info(inode));
+        let Ok(Some(known)) = known.map_err(fs_error)? else { return Ok(()) };
+        let Some(permit) = self.head_permit_unless_s3_is_silent(&known.s3_key).await? else {
+            return Ok(());
+        };
+        let head = self.send_head_confirming_404(permit, &known.s3_key);
+        let info = match ebb_rpc::awake::timeout_excluding_stalls(WAIT_MAX, head).await {
             Ok(Ok(info)) => info,
             Ok(Err(_)) => return Ok(()),
             Err(_) => {
@@ -46,14 +50,13 @@ impl BucketManager {
         };
         let same = info.as_ref().filter(|i| i.etag.as_str() == known.expected_etag);
         if let Some(info) = same {
-            self.revalidation_tracker.record_key_revalidated(&known.s3_key, asked);
             let written = attributes::round_down_to_whole_seconds(info.last_modified.into());
             if written <= known.revalidated_at
                 || self.revalidation_tracker.last_modified_unless_seen(inode, written) < written
             {
                 return Ok(());
             }
-            self.revalidation_tracker.record_seen_last_modified(inode, written);
+            self.revalidation_tracker.seen_last_modified.insert(inode, written);
             if attributes::is_object_of_inode(self.cluster_id, info, inode) {
                 return Ok(());
             }

@@ -1,109 +1,140 @@
-//! Scans the bucket for changes by other S3 writers, and applies them to the state machine.
-//!
-//! A *bucket scan* is one LIST of a thousand consecutive keys, regardless of directories. Its
-//! result is compared with the known files, and [`super::seen::RevalidatedS3KeyRanges`] records
-//! when each key range was scanned. Key ranges that clients have used recently are scanned again in
-//! the background, before they become too old.
+//! Lists pages of the bucket, compares them with the known files, and applies other S3 writers'
+//! changes to the state machine (PROTOCOL R37, R189). `ranges/` decides which page is next.
 
 use super::BucketManager;
-use super::seen::{lexicographic_successor_key, start_after_to_include_key};
-use super::{attributes, fair_queue, list};
+use super::keys::{key_after, keys_below, start_after_to_include_key};
+use super::ranges::{Page, Position};
+use super::{attributes, list};
 use crate::base::{StopSignal, fs_error, increment_counter};
 use ebb_bucket::{ListPage, ListRequest, ListedObject};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
-use ebb_metaplane_protocol::{Command, FsError, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult, UnixNanos};
+use ebb_namespace::StateReader;
 use ebb_voter::raft::clock::now;
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A range of S3 keys counts as in use for this long after a client's access. Ranges in use are
-/// listed periodically, to detect changes by other S3 writers without making clients wait.
-const SCANNED_KEY_RANGE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of LIST requests in one iteration of the loop that detects changes by other S3
-/// writers. Key ranges beyond this limit are listed later, at the latest when a client uses them
-/// again.
-const BUCKET_SCANS_PER_TICK_MAX: usize = 16;
-/// Maximum number of background LISTs that clients' requests may have running at once. These LISTs
-/// detect changes by other S3 writers.
-///
-/// More would only queue up at a busy S3. A listing's age counts from when its request was sent, so
-/// a delayed listing would already be too old when it arrives.
-pub(super) const BACKGROUND_BUCKET_SCANS_MAX: usize = 4;
+/// Maximum time between two searches for a range that is due: while ranges are in use, and else.
+const BUSY_TICK: Duration = Duration::from_millis(100);
+const IDLE_TICK: Duration = Duration::from_millis(250);
 /// Number of S3 keys for which a listing is compared with the known files, in one read of the state
 /// machine. That takes about a millisecond; then other tasks run.
 const KEYS_REVALIDATED_PER_BATCH: usize = 200;
-/// Maximum number of concurrent HEAD requests for the files that one page of an S3 listing shows as
-/// changed.
-const CONCURRENT_REVALIDATIONS_MAX: usize = 16;
+
+/// Returns the known inode at the path of a directory's prefix.
+pub(super) fn dir_at_prefix(r: StateReader<'_>, prefix: &str) -> Option<InodeId> {
+    let mut names = prefix.split_terminator('/');
+    names.try_fold(InodeId::ROOT, |dir, name| r.lookup_raw_dir_entry(dir, name.as_bytes()).ok()?)
+}
+
+/// Returns the next known inodes that a page from `at` up to `end` should show, each with its key.
+/// In a listing with a delimiter, a subdirectory's key comes without its `/`.
+fn known_inodes(r: StateReader<'_>, at: &Position, end: &str) -> FsResult<Vec<(String, InodeId)>> {
+    let Some(prefix) = &at.dir else {
+        return r.inodes_in_s3_key_range(&at.key, Some(end), KEYS_REVALIDATED_PER_BATCH);
+    };
+    let Some(dir) = dir_at_prefix(r, prefix) else { return Ok(Vec::new()) };
+    let after = start_after_to_include_key(at.key.strip_prefix(prefix).unwrap_or_default());
+    let entries = r.raw_dir_entries(dir, after.as_bytes(), KEYS_REVALIDATED_PER_BATCH)?.into_iter();
+    let known =
+        entries.map(|(name, id)| (format!("{prefix}{}", String::from_utf8_lossy(&name)), id));
+    Ok(known.take_while(|(key, _)| key.as_str() < end).collect())
+}
 
 impl BucketManager {
-    /// Registers a background LIST that checks the keys from `start_key` on for other writers'
-    /// changes. Returns `false` if the LIST must not start, because the same LIST or too many
-    /// others are running.
-    pub(super) fn try_register_background_scan(&self, start_key: &str) -> bool {
-        let mut state = self.revalidation_tracker.lock_state();
-        state.running_bucket_scan_start_keys.len() < BACKGROUND_BUCKET_SCANS_MAX
-            && state.running_bucket_scan_start_keys.insert(start_key.to_owned())
-    }
-
-    /// Starts a background LIST of 1,000 keys from `from` on, to detect changes by other S3 writers
-    /// before clients ask for these keys. Does nothing while [`BACKGROUND_BUCKET_SCANS_MAX`] such
-    /// LISTs are running.
-    pub(super) fn scan_bucket_in_background(self: &Arc<Self>, from: &str) {
-        if !self.try_register_background_scan(from) {
-            return;
-        }
-        let (bucket_manager, from) = (Arc::clone(self), from.to_owned());
-        fair_queue::spawn_inheriting_s3_requester(async move {
-            if bucket_manager.s3_health.admit_nonessential_s3_call()
-                && let Err(e) = bucket_manager.scan_bucket_and_mark_range_used(&from).await
-            {
-                tracing::debug!(from, error = %e, "scanning the bucket for changes failed");
+    /// The leader's loop that sends all LISTs with which ranges in use are compared.
+    pub(crate) async fn run_bucket_scans(self: &Arc<Self>, stop: StopSignal) {
+        let tracker = &self.revalidation_tracker;
+        let tick_max = (self.default_revalidation_interval() / 8).max(Duration::from_millis(20));
+        loop {
+            // While the circuit breaker is open, it admits one page now and then.
+            while self.s3_health.admit_nonessential_s3_call() {
+                let Some(page) = tracker.ranges().next_page(Instant::now()) else { break };
+                let is_awaited = page.is_awaited;
+                let scan = Arc::clone(self).scan_page(page);
+                match is_awaited {
+                    true => drop(tokio::spawn(scan)),
+                    false => self.background_runtime.spawn(scan),
+                }
             }
-            bucket_manager
-                .revalidation_tracker
-                .lock_state()
-                .running_bucket_scan_start_keys
-                .remove(&from);
-        });
+            let tick = if tracker.ranges().is_in_use() { BUSY_TICK } else { IDLE_TICK };
+            if stop.is_stopped_after_wakeup(&tracker.page_due, tick.min(tick_max)).await {
+                return;
+            }
+        }
     }
 
-    /// Checks the 1,000 S3 keys from `start_key` on for other writers' changes, on behalf of a
-    /// client. Also marks the key range as in use, so that [`Self::run_bucket_scans`] keeps
-    /// checking it periodically.
-    pub(super) async fn scan_bucket_and_mark_range_used(&self, start_key: &str) -> FsResult<()> {
-        self.scan_bucket_from_key(start_key).await?;
-        self.revalidation_tracker.touch_range_and_get_revalidated_at(
-            start_key,
-            Some(&lexicographic_successor_key(start_key)),
-        );
+    async fn scan_page(self: Arc<Self>, page: Page) {
+        increment_counter(&self.event_counters.outside_pages);
+        let end = self.compare_page(&page.start).await.inspect_err(|error| {
+            tracing::debug!(start = ?page.start, %error, "comparing a page of the bucket failed");
+        });
+        let tracker = &self.revalidation_tracker;
+        tracker.ranges().finish_page(&page, end.ok(), Instant::now());
+        tracker.page_finished.notify_waiters();
+        tracker.page_due.notify_one();
+    }
+
+    /// Compares the directories of the subtree at `root` with the bucket now, without a budget.
+    /// Skips directories that aren't completely listed.
+    pub(crate) async fn relist_subtree(&self, root: InodeId) -> FsResult<()> {
+        let (mut walk, mut inodes) =
+            (ebb_namespace::SubtreeWalkCursor::at_start_of_dir(root), vec![root]);
+        while !inodes.is_empty() || !walk.is_done() {
+            for dir in inodes {
+                let prefix = self.voter.read_local_state(|_, r| {
+                    r.s3_listing_completed_at(dir).ok()??;
+                    r.s3_prefix_of_dir(dir).ok()
+                });
+                let Some(prefix) = prefix.map_err(fs_error)? else { continue };
+                let (mut at, end) =
+                    (Position::new(Some(&prefix), &prefix), keys_below(&prefix).end);
+                while at.key < end {
+                    at.key = self.compare_page(&at).await?;
+                }
+            }
+            let step = self.voter.read_local_state_then_yield(|_, r| {
+                r.next_subtree_inodes_follow_links(&mut walk, KEYS_REVALIDATED_PER_BATCH)
+            });
+            inodes = step.await.map_err(fs_error)??;
+        }
         Ok(())
     }
 
-    /// Lists 1,000 S3 keys, beginning at `from`, and applies the changes that other writers made to
-    /// those keys. If a LIST from the same key is already running, waits for its end first.
-    ///
-    /// This doesn't count as a client's use of the keys. [`Self::run_bucket_scans`] calls this
-    /// function periodically for recently used keys, and would otherwise never stop listing them.
-    async fn scan_bucket_from_key(&self, from: &str) -> FsResult<()> {
-        let asked = Instant::now();
-        let lock = self.scan_locks_by_start_key.mutex_for_key(from.to_owned());
-        let _scan = lock.lock().await;
-        let seen =
-            self.revalidation_tracker.lock_state().revalidated_key_ranges.key_revalidated_at(from);
-        if seen.is_some_and(|at| at >= asked) {
-            return Ok(());
-        }
+    /// Lists one page from `start` on, and applies the changes that other writers made there.
+    /// Returns the first key after those that were compared.
+    async fn compare_page(&self, start: &Position) -> FsResult<String> {
         let sequence_before_list = self
             .voter
             .read_local_state(|_, r| r.last_applied_command_sequence())
             .map_err(fs_error)??;
-        let (begun, sent) = (now(), Instant::now());
-        let (start_after, is_folder) = (start_after_to_include_key(from), from.ends_with('/'));
-        let mut page = self.list_keys_after(&start_after).await?;
+        let begun = now();
+        let page = self.list_page(start).await?;
+        let last = page.objects.last().map(|object| &object.key).max(page.prefixes.last());
+        let end = match (&page.next_continuation_token, last) {
+            (None, _) => keys_below(start.dir.as_deref().unwrap_or_default()).end,
+            (Some(_), Some(last)) if *last >= start.key => key_after(last),
+            (Some(_), _) => {
+                return Err(FsError::Io("S3 sent a page that ends before its start".into()));
+            }
+        };
+        let end = self.revalidate_changed_files(start, end, begun, &page).await?;
+        // Known files are compared on a full disk, too. New names wait until it has space.
+        if self.check_disk_has_space().is_ok() {
+            self.import_new_names(sequence_before_list, &page).await?;
+        }
+        Ok(end)
+    }
+
+    async fn list_page(&self, start: &Position) -> FsResult<ListPage> {
+        let from = start.key.as_str();
+        if start.dir.as_deref() == Some(from) {
+            return self.list_after(start, "").await;
+        }
+        let page = self.list_after(start, &start_after_to_include_key(from)).await?;
         let is_passed = page.next_continuation_token.is_none()
             || page.objects.iter().any(|o| o.key.as_str() > from);
         // Some S3 servers (SeaweedFS) sort folders differently, so a LIST that starts just before a
@@ -111,146 +142,114 @@ impl BucketManager {
         // it must assume such a server.
         let may_skip = self.probed_s3_capabilities().bare_markers || self.config.bucket.read_only;
         if may_skip
-            && is_folder
+            && from.ends_with('/')
             && is_passed
             && !page.objects.iter().any(|o| o.key.starts_with(from))
         {
             // The listing has no key in the folder `from`, but the folder may still have objects.
             // SeaweedFS sorts a folder by its name without the '/', and so may have skipped it.
             // List again, starting at the folder's own key.
-            page = self.list_keys_after(from).await?;
+            return self.list_after(start, from).await;
         }
-        let end = match (&page.next_continuation_token, page.objects.last()) {
-            (Some(_), Some(last)) => Some(lexicographic_successor_key(&last.key)),
-            _ => None,
-        };
-        let from = match start_after.is_empty() {
-            true => start_after,
-            false if is_folder => from.to_owned(),
-            false => lexicographic_successor_key(&start_after),
-        };
-        let end = self.revalidate_changed_files(&from, end, begun, &page.objects).await?;
-        self.import_new_names_from_scan(sequence_before_list, &page.objects).await?;
-        self.revalidation_tracker
-            .lock_state()
-            .revalidated_key_ranges
-            .record_range_revalidated(&from, end, sent);
-        Ok(())
+        Ok(page)
     }
 
-    async fn list_keys_after(&self, key: &str) -> FsResult<ListPage> {
+    async fn list_after(&self, start: &Position, key: &str) -> FsResult<ListPage> {
         increment_counter(&self.event_counters.s3_list_requests);
         let request = ListRequest {
+            prefix: start.dir.clone().unwrap_or_default(),
+            delimiter: start.dir.as_ref().map(|_| "/".into()),
             start_after: (!key.is_empty()).then(|| key.to_owned()),
-            max_keys: Some(super::list::LIST_PAGE_KEYS_MAX),
-            ..ListRequest::default()
+            continuation_token: None,
+            max_keys: Some(list::LIST_PAGE_KEYS_MAX),
         };
         self.list_through_fair_queue(&request).await.map_err(|e| super::fs_error(&e))
     }
 
-    /// Finds the known files in the key range `from..end` that differ from the S3 listing
-    /// `objects`. Confirms each difference with a HEAD, and applies the change to the state
-    /// machine. Returns the exclusive end of the checked key range, which is before `end` if many
-    /// files differ.
+    /// Finds the known files from `start` up to `end` that differ from `page`. Confirms each
+    /// difference with a HEAD, and applies the change to the state machine. Returns the end of the
+    /// compared keys, which is before `end` if many files differ.
     async fn revalidate_changed_files(
         &self,
-        from: &str,
-        mut end: Option<String>,
+        start: &Position,
+        mut end: String,
         begun: UnixNanos,
-        objects: &[ListedObject],
-    ) -> FsResult<Option<String>> {
+        page: &ListPage,
+    ) -> FsResult<String> {
         let listed: HashMap<&str, &ListedObject> =
-            objects.iter().map(|o| (o.key.as_str(), o)).collect();
-        let (mut at, mut changed) = (from.to_owned(), Vec::new());
-        loop {
-            let (last, found) = self
-                .voter
-                .read_local_state_then_yield(|_, r| -> FsResult<_> {
-                    let page =
-                        r.inodes_in_s3_key_range(&at, end.as_deref(), KEYS_REVALIDATED_PER_BATCH)?;
-                    let last = page.last().map(|(key, _)| key.clone());
-                    let mut found = Vec::new();
-                    for (key, inode) in page {
-                        let object = listed.get(key.as_str()).map(|o| {
-                            let etag = o.etag.as_str().to_owned();
-                            let written =
-                                attributes::round_down_to_whole_seconds(o.last_modified.into());
-                            let object = ListedS3Object { key: key.clone(), etag, size: o.size };
-                            (
-                                object,
-                                self.revalidation_tracker.last_modified_unless_seen(inode, written),
-                            )
-                        });
-                        let object = object.as_ref().map(|(object, written)| (object, *written));
-                        // An error means that the inode's record is damaged. Skip the inode and
-                        // leave it to `ebb fsck`, so that the other files are still checked against
-                        // the S3 listing.
-                        if r.inode_differs_from_s3_listing(inode, begun, object).unwrap_or(false) {
-                            found.push(inode);
-                        }
-                    }
-                    Ok((last, found))
-                })
-                .await
-                .map_err(fs_error)??;
-            changed.extend(found);
-            let Some(last) = last else { break };
-            at = lexicographic_successor_key(&last);
+            page.objects.iter().map(|o| (o.key.as_str(), o)).collect();
+        let differs = |r: StateReader<'_>, key: &str, inode: InodeId| {
+            let object = listed.get(key).map(|o| {
+                let written = attributes::round_down_to_whole_seconds(o.last_modified.into());
+                let etag = o.etag.as_str().to_owned();
+                (
+                    ListedS3Object { key: o.key.clone(), etag, size: o.size },
+                    self.revalidation_tracker.last_modified_unless_seen(inode, written),
+                )
+            });
+            let is_listed_subdir = || {
+                page.prefixes.binary_search(&format!("{key}/")).is_ok()
+                    && r.attr_and_is_incomplete(inode)
+                        .is_ok_and(|(a, _)| a.kind == FileKind::Directory)
+            };
+            // An error means that the inode's record is damaged. The inode is left to `ebb fsck`,
+            // so that the other files are still compared.
+            let object = object.as_ref().map(|(object, written)| (object, *written));
+            r.inode_differs_from_s3_listing(inode, begun, object).unwrap_or(false)
+                && !is_listed_subdir()
+        };
+        let (mut at, mut changed) = (start.clone(), Vec::new());
+        while at.key < end {
+            let read = self.voter.read_local_state_then_yield(|_, r| -> FsResult<_> {
+                let mut known = known_inodes(r, &at, &end)?;
+                changed.extend(known.iter().filter(|(key, id)| differs(r, key, *id)).map(|k| k.1));
+                Ok(known.pop())
+            });
+            let Some((last, _)) = read.await.map_err(fs_error)?? else { break };
+            at.key = key_after(&last);
             if changed.len() > KEYS_REVALIDATED_PER_BATCH {
-                // Many files differ from the S3 listing, and each needs a HEAD. So stop comparing
-                // here, and report only the keys up to this point as checked. A later LIST checks
-                // the remaining keys.
-                end = Some(at);
-                break;
+                // Each of these files needs a HEAD. The remaining keys are left to a later page.
+                end.clone_from(&at.key);
             }
         }
-        let mut compared = futures::stream::iter(changed)
+        futures::stream::iter(changed)
             .map(|inode| self.revalidate_file_now(inode))
-            .buffer_unordered(CONCURRENT_REVALIDATIONS_MAX);
-        while let Some(result) = compared.next().await {
-            result?;
-        }
+            .buffer_unordered(self.s3_request_queue.permits_max())
+            .try_collect::<()>()
+            .await?;
         Ok(end)
     }
 
-    /// Imports the files and directories that an S3 listing shows and the namespace lacks. Skips
-    /// directories that aren't fully listed from S3, because lookups there ask S3 anyway.
-    async fn import_new_names_from_scan(
-        &self,
-        sequence_before_list: u64,
-        objects: &[ListedObject],
-    ) -> FsResult<()> {
+    /// Imports the files and directories that a page shows and the namespace lacks. Skips names
+    /// that a directory isn't supposed to have, because lookups of those ask S3 anyway.
+    async fn import_new_names(&self, sequence_before_list: u64, page: &ListPage) -> FsResult<()> {
+        let objects = page.objects.iter().map(|object| (object.key.as_str(), Some(object)));
+        let listed =
+            Vec::from_iter(objects.chain(page.prefixes.iter().map(|p| (p.as_str(), None))));
         let mut new: Vec<(InodeId, Vec<DirEntryFromS3>)> = Vec::new();
         let mut entered = "";
-        for step in objects.chunks(KEYS_REVALIDATED_PER_BATCH) {
+        for step in listed.chunks(KEYS_REVALIDATED_PER_BATCH) {
             let unknown = self.voter.read_local_state_then_yield(|_, r| -> FsResult<_> {
                 let mut unknown = Vec::new();
-                for object in step {
+                for &(key, object) in step {
                     // Most keys belong to known files, and are skipped here.
-                    if r.inode_backed_by_s3_key(&object.key)?.is_none()
-                        && let Ok(Some((dir, end))) = r.first_missing_path_component(&object.key)
+                    if r.inode_backed_by_s3_key(key)?.is_none()
+                        && let Ok(Some((dir, end))) = r.first_missing_path_component(key)
                     {
-                        unknown.push((dir, end, object));
+                        unknown.push((dir, &key[..end], object.filter(|_| key.len() == end)));
                     }
                 }
                 Ok(unknown)
             });
-            for (dir, end, object) in unknown.await.map_err(fs_error)?? {
-                let path = &object.key[..end];
-                if path == entered {
+            for (dir, path, file) in unknown.await.map_err(fs_error)?? {
+                if std::mem::replace(&mut entered, path) == path {
                     continue;
                 }
-                entered = path;
-                let name = path.rsplit('/').next().unwrap_or_default();
-                let entry = match object.key.len() {
-                    whole if whole == end => {
-                        list::file_entry_from_listed_object(&self.config.bucket, name, object)
-                    }
-                    _ => list::subdir_entry_from_prefix(
-                        &self.config.bucket,
-                        name,
-                        format!("{path}/"),
-                    ),
+                let (config, name) =
+                    (&self.config.bucket, path.rsplit('/').next().unwrap_or_default());
+                let entry = match file {
+                    Some(object) => list::file_entry_from_listed_object(config, name, object),
+                    None => list::subdir_entry_from_prefix(config, name, format!("{path}/")),
                 };
                 match new.last_mut().filter(|(last, _)| *last == dir) {
                     Some((_, entries)) => entries.push(entry),
@@ -277,37 +276,5 @@ impl BucketManager {
             }
         }
         Ok(())
-    }
-
-    /// The leader's loop that detects changes by other S3 writers. It periodically lists the key
-    /// ranges that clients have used recently. So their metadata stays fresh, and clients needn't
-    /// wait for S3.
-    pub(crate) async fn run_bucket_scans(self: &Arc<Self>, stop: StopSignal) {
-        let limit = self.default_revalidation_interval();
-        let interval = (limit / 8).max(Duration::from_millis(20));
-        while !stop.is_stopped_after_sleep(interval).await {
-            let due = self
-                .revalidation_tracker
-                .lock_state()
-                .revalidated_key_ranges
-                .ranges_due_for_rescan(Instant::now(), SCANNED_KEY_RANGE_IDLE_TIMEOUT, limit / 2);
-            for from in due.into_iter().take(BUCKET_SCANS_PER_TICK_MAX) {
-                // Skip this key range if its first key was checked recently. The LIST for the
-                // previous range returns up to 1,000 keys, and may have reached into this range.
-                let seen = self
-                    .revalidation_tracker
-                    .lock_state()
-                    .revalidated_key_ranges
-                    .key_revalidated_at(&from);
-                if seen.is_some_and(|at| at.elapsed() < limit / 2)
-                    || !self.s3_health.admit_nonessential_s3_call()
-                {
-                    continue;
-                }
-                if let Err(e) = self.scan_bucket_from_key(&from).await {
-                    tracing::debug!(from, error = %e, "scanning the bucket for changes failed");
-                }
-            }
-        }
     }
 }

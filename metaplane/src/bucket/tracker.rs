@@ -1,69 +1,83 @@
-//! The leader's memory of when keys, files and directories were last compared with the bucket, and
-//! of the scans that are running. `outside.rs` decides from it whether a check is due.
+//! What the leader remembers about its comparisons with the bucket: the table of key ranges, and
+//! small caches by inode that save reads of the state machine.
 
-use super::seen::{RevalidatedS3KeyRanges, lexicographic_successor_key};
+use super::ranges::RangeTable;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::UnixNanos;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use tokio::sync::Notify;
 
-/// Maximum number of entries in each of the per-inode maps in `S3RevalidationState`, which remember
-/// recent checks against S3. A full map is cleared. That only costs some more reads of the state
-/// machine, or requests to S3.
-pub(super) const REVALIDATION_CACHE_INODES_MAX: usize = 100_000;
+/// Maximum number of entries in each [`InodeMemo`]. A full one is cleared. That only costs some
+/// more reads of the state machine, or requests to S3.
+const REVALIDATION_CACHE_INODES_MAX: usize = 100_000;
 
-/// Records when keys, files and directories were last compared with the bucket.
-#[derive(Debug, Default)]
-pub(crate) struct S3RevalidationTracker(Mutex<S3RevalidationState>);
+/// A value for each of some inodes, which may be forgotten at any time.
+#[derive(Debug)]
+pub(super) struct InodeMemo<T>(Mutex<HashMap<InodeId, T>>);
 
-#[derive(Debug, Default)]
-pub(super) struct S3RevalidationState {
-    pub(super) revalidated_key_ranges: RevalidatedS3KeyRanges,
-    /// When each inode was last checked against S3. `revalidated_key_ranges` knows this too, but by
-    /// S3 key. This cache saves looking up the inode's key.
-    pub(super) inode_revalidated_at: HashMap<InodeId, Instant>,
-    /// The start time and duration of each large directory's last listing from S3. A directory is
-    /// large if its subtree has more than 1,000 keys, so that one recursive LIST can't check it. It
-    /// then gets a listing of only its direct entries.
-    pub(super) last_listing_timing_by_dir: HashMap<InodeId, (Instant, Duration)>,
-    /// For each file, the Last-Modified time that a HEAD has already seen on its S3 object. This is
-    /// needed if S3's clock is ahead of the leader's. Without it, an old write would seem newer
-    /// than the last check, and be taken for a new change again and again.
-    seen_last_modified_by_inode: HashMap<InodeId, UnixNanos>,
-    /// The start keys of the background LISTs that are currently looking for changes by other S3
-    /// writers.
-    pub(super) running_bucket_scan_start_keys: HashSet<String>,
-}
+impl<T: Copy> InodeMemo<T> {
+    fn new() -> Self {
+        Self(Mutex::default())
+    }
 
-impl S3RevalidationTracker {
-    pub(super) fn lock_state(&self) -> MutexGuard<'_, S3RevalidationState> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, T>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the inode's metadata was compared with the bucket less than `limit` ago.
-    pub(super) fn is_revalidated_within(&self, inode: InodeId, limit: Duration) -> bool {
-        self.lock_state().inode_revalidated_at.get(&inode).is_some_and(|at| at.elapsed() < limit)
+    pub(super) fn get(&self, inode: InodeId) -> Option<T> {
+        self.lock().get(&inode).copied()
     }
 
-    pub(super) fn record_inode_revalidated(&self, inode: InodeId, at: Instant) {
-        let inodes = &mut self.lock_state().inode_revalidated_at;
-        if inodes.len() >= REVALIDATION_CACHE_INODES_MAX {
-            inodes.clear();
+    pub(super) fn insert(&self, inode: InodeId, value: T) {
+        let mut values = self.lock();
+        if values.len() >= REVALIDATION_CACHE_INODES_MAX {
+            values.clear();
         }
-        inodes.insert(inode, at);
+        values.insert(inode, value);
     }
 
-    pub(super) fn touch_range_and_get_revalidated_at(
-        &self,
-        from: &str,
-        end: Option<&str>,
-    ) -> Option<Instant> {
-        self.lock_state().revalidated_key_ranges.touch_range_and_get_revalidated_at(
-            from,
-            end,
-            Instant::now(),
-        )
+    pub(super) fn clear(&self) {
+        self.lock().clear();
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct S3RevalidationTracker {
+    ranges: Mutex<RangeTable>,
+    /// Wakes the loop that sends the pages.
+    pub(super) page_due: Notify,
+    /// Wakes the calls that wait for a page.
+    pub(super) page_finished: Notify,
+    /// Until when a file, or the names of a directory, may be used without asking `ranges`.
+    pub(super) fresh_until: InodeMemo<Instant>,
+    /// The directories that were found to have more entries than a page.
+    pub(super) large_dirs: InodeMemo<()>,
+    /// For each file, the Last-Modified time that a HEAD has already seen on its S3 object. This is
+    /// needed if S3's clock is ahead of the leader's. Without it, an old write would seem newer
+    /// than the last check, and be taken for a new change again and again.
+    pub(super) seen_last_modified: InodeMemo<UnixNanos>,
+}
+
+impl S3RevalidationTracker {
+    pub(super) fn new(default_age_max: Duration, pages_per_s: u32) -> Self {
+        Self {
+            ranges: Mutex::new(RangeTable::new(default_age_max, pages_per_s, Instant::now())),
+            page_due: Notify::new(),
+            page_finished: Notify::new(),
+            fresh_until: InodeMemo::new(),
+            large_dirs: InodeMemo::new(),
+            seen_last_modified: InodeMemo::new(),
+        }
+    }
+
+    pub(super) fn ranges(&self) -> MutexGuard<'_, RangeTable> {
+        self.ranges.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn is_fresh(&self, inode: InodeId) -> bool {
+        self.fresh_until.get(inode).is_some_and(|until| Instant::now() < until)
     }
 
     /// Hides an S3 object's Last-Modified time `last_modified` if a HEAD has already seen this time
@@ -74,29 +88,7 @@ impl S3RevalidationTracker {
         inode: InodeId,
         last_modified: UnixNanos,
     ) -> UnixNanos {
-        let known =
-            self.lock_state().seen_last_modified_by_inode.get(&inode) == Some(&last_modified);
-        if known { UnixNanos(i64::MIN) } else { last_modified }
-    }
-
-    /// Records that a HEAD has seen the Last-Modified time `last_modified` on the inode's S3
-    /// object. Later listings that show the same time then don't count as a change by another
-    /// writer.
-    pub(super) fn record_seen_last_modified(&self, inode: InodeId, last_modified: UnixNanos) {
-        let written = &mut self.lock_state().seen_last_modified_by_inode;
-        if written.len() >= REVALIDATION_CACHE_INODES_MAX {
-            written.clear();
-        }
-        written.insert(inode, last_modified);
-    }
-
-    /// Records that the known metadata for one S3 key was checked against the bucket, by a request
-    /// that was sent at `at`.
-    pub(super) fn record_key_revalidated(&self, s3_key: &str, at: Instant) {
-        self.lock_state().revalidated_key_ranges.record_range_revalidated(
-            s3_key,
-            Some(lexicographic_successor_key(s3_key)),
-            at,
-        );
+        let is_seen = self.seen_last_modified.get(inode) == Some(last_modified);
+        if is_seen { UnixNanos(i64::MIN) } else { last_modified }
     }
 }

@@ -302,8 +302,7 @@ impl Flusher {
         first: &str,
         which: impl Fn(&str) -> bool,
     ) -> FsResult<()> {
-        let after =
-            format!("{}{}", crate::bucket::seen::start_after_to_include_key(first), char::MAX);
+        let after = crate::bucket::keys::start_after_to_include_key(first);
         let now = ebb_voter::raft::clock::now();
         let work = self
             .voter

@@ -195,10 +195,7 @@ fn spawn_leader_background_loops(
         task!(run_cluster_state_sync_loop);
         task!(run_session_end_propagation_loop);
     }
-    let (bucket_manager, stop_scans) = (Arc::clone(&service.bucket_manager), stop.clone());
-    service
-        .background_runtime
-        .spawn(async move { bucket_manager.run_bucket_scans(stop_scans).await });
+    task!(bucket_manager.run_bucket_scans);
     let s3_writer = Arc::clone(service);
     service.background_runtime.spawn(async move { s3_writer.run_s3_write_loops(stop).await });
 }

@@ -98,7 +98,7 @@ impl MetadataShardService {
                 self.voter.read_local_state(|_, r| r.delegation_epoch_if_held(session, dir)),
                 Ok(Ok(Some(_)))
             ) {
-                self.bucket_manager.revalidate_dir_in_background(dir);
+                self.bucket_manager.use_without_waiting(dir, true);
             }
         }
         let Some(&first) = batch.delegation_request.dirs.first() else { return Ok(()) };

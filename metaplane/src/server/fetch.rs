@@ -130,9 +130,9 @@ impl MetadataShardService {
             });
             match read.await.map_err(fs_error)?? {
                 OpenOutcome::Leased(cache_lease, files, prefetched_dirs) => {
-                    prefetched_dirs.iter().for_each(|(dir, entries)| {
-                        self.bucket_manager.register_entries_for_periodic_scans(*dir, entries)
-                    });
+                    for (dir, entries) in &prefetched_dirs {
+                        self.bucket_manager.use_listed_entries(*dir, entries);
+                    }
                     let mut files = files.into_iter().map(|(attr, grant)| FileWithOpenLease {
                         attr,
                         grant: SignedGrant::sign(&grant, &self.cluster_key),

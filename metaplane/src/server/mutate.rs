@@ -561,9 +561,12 @@ impl MetadataShardService {
             .read_local_state(|_, r| self.getattr_from_state_machine(r, inode))
             .map_err(fs_error)?
         {
-            Ok((_, true)) => Box::pin(self.bucket_manager.fetch_attrs_and_prefetch_siblings(inode))
-                .await?
-                .map_or(Ok(()), Err),
+            Ok((_, true)) => {
+                let fetch = Box::pin(self.bucket_manager.fetch_attrs_and_prefetch_siblings(inode));
+                let refusal = fetch.await?;
+                self.bucket_manager.use_without_waiting(inode, false);
+                refusal.map_or(Ok(()), Err)
+            }
             Ok((_, false)) => {
                 self.bucket_manager.revalidate_file_if_due(inode, true).await.map(drop)
             }

@@ -491,7 +491,6 @@ impl MetadataShardService {
             (after.to_vec(), false, Vec::new());
         let mut has_recalled = false;
         for _ in 0..S3_PAGES_PER_READDIR_MAX {
-            let is_revalidated_against_s3 = self.bucket_manager.is_dir_recently_revalidated(dir);
             // One read of the state both gets the directory's entries and checks that the directory
             // isn't delegated. With two reads, another session could get the delegation in between,
             // and add names that the reply would lack.
@@ -575,7 +574,8 @@ impl MetadataShardService {
             if due.is_empty() {
                 return Ok(match lease {
                     Some(cache_lease) => {
-                        self.bucket_manager.register_entries_for_periodic_scans(dir, &entries);
+                        let is_revalidated_against_s3 =
+                            self.bucket_manager.use_listed_entries(dir, &entries);
                         QueryReply::LeasedPage(LeasedDirPage {
                             entries,
                             is_last_page: end,

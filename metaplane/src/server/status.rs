@@ -239,6 +239,8 @@ impl MetadataShardService {
         warnings.extend(s3_warning);
         let of_others = others.iter().map(|shard| shard.recent_sync_latency_ms);
         let meta_sync_ms = of_others.fold(self.voter.log.recent_sync_latency_ms(), u64::max);
+        let of_others = others.iter().map(|shard| shard.outside_age_ms);
+        let outside_age_ms = of_others.fold(self.bucket_manager.outside_age_ms(), u64::max);
         let whose = "the leading metadata server";
         warnings.extend(format_slow_disk_warning(
             whose,
@@ -350,6 +352,7 @@ impl MetadataShardService {
             s3_error: self.bucket_manager.s3_health.last_error_with_age_ms(),
             s3_failing,
             meta_sync_ms,
+            outside_age_ms,
             totals: cluster_totals,
             jobs: counts.job_totals,
             shutting_down: counts.is_cluster_shutting_down,

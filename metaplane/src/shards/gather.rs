@@ -38,6 +38,7 @@ impl MetadataShardService {
             leader_id_and_pid: self.voter_and_process_id(),
             s3_requests: self.bucket_manager.bucket.request_counts(),
             recent_sync_latency_ms: self.voter.log.recent_sync_latency_ms(),
+            outside_age_ms: self.bucket_manager.outside_age_ms(),
             jobs: c.job_totals,
             write_back_problems: self.flusher.report_overdue_s3_changes(),
             warnings: Vec::from_iter(self.inline_data_warning()?),

@@ -94,15 +94,79 @@ async fn opens_in_many_directories_queue_few_listings_at_a_slow_s3() {
         .faults()
         .try_add(FaultRule::for_every_request(Operation::List, FaultKind::Delay { ms: 60_000 }));
     let before = (count(&c, "s3_heads").await, count(&c, "s3_lists").await);
-    seen("a HEAD of each file", async || {
+    seen("a comparison that is long overdue", async || {
         for file in &files {
             open(&c, *file).await;
         }
-        count(&c, "s3_heads").await >= before.0 + 30
+        c.status().await.outside_age_ms > 2_500
     })
     .await;
     let lists = count(&c, "s3_lists").await - before.1;
     assert!(lists <= 10, "{lists} LISTs");
+    assert_eq!(count(&c, "s3_heads").await, before.0, "an open sends no HEAD");
+    world.s3.faults().clear();
+    meta.stop().await;
+}
+
+/// The subtree of `d` exceeds a page, so `d` is listed with a delimiter. Its parent is not listed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changes_show_in_a_directory_with_a_large_subtree() {
+    let world = World::new().await;
+    let keys = Vec::from_iter((0..1_010).map(|i| format!("d/large/{i}")));
+    for keys in keys.chunks(50) {
+        futures::future::join_all(keys.iter().map(|key| world.put(key, b""))).await;
+    }
+    for key in ["d/x", "d/y", "d/z"] {
+        world.put(key, b"old").await;
+    }
+    let meta = world.start_with(config(&world, 300)).await;
+    let c = meta.session().await;
+    let d = c.lookup(ROOT, "d").await.expect("there").inode;
+    assert_eq!(c.names(d, 10).await, ["large", "x", "y", "z"]);
+    for key in ["d/x", "d/y"] {
+        world.bucket.delete(key, None).await.expect("deleted");
+    }
+    for key in ["d/new", "d/y/below", "d/z"] {
+        world.put(key, b"longer").await;
+    }
+    seen("all changes", async || {
+        let entries = c.entries(d, 10).await;
+        let is_dir = |entry: &query::DirEntry| entry.attr.kind == FileKind::Directory;
+        let found = entries.iter().map(|e| (&e.name[..], (!is_dir(e)).then_some(e.attr.size)));
+        found.eq([(&b"large"[..], None), (b"new", Some(6)), (b"y", None), (b"z", Some(6))])
+    })
+    .await;
+    meta.stop().await;
+}
+
+/// The opens wait longer than a second for the two permits, and S3 answers all the time.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_open_that_must_ask_s3_waits_for_its_permit() {
+    let world = World::new().await;
+    for i in 0..30 {
+        world.put(&format!("f{i}"), b"old").await;
+    }
+    let mut config = config(&world, 3_600_000);
+    config.bucket.concurrency = 4;
+    let meta = world.start_with(config).await;
+    let c = meta.session().await;
+    let (name, value) = (b"user.ebb.outside".to_vec(), Some(b"open".to_vec()));
+    let how = xattr::SetXattrCondition::Any;
+    c.op(Op::SetXattr { inode: ROOT, name, value, how }).await.expect("set");
+    let files = Vec::from_iter(c.entries(ROOT, 100).await.into_iter().map(|e| e.attr.inode));
+    let mut clients = Vec::new();
+    for i in 0..30 {
+        world.put(&format!("f{i}"), b"longer").await;
+        clients.push(meta.session().await);
+    }
+    let delay = FaultRule::for_every_request(Operation::Head, FaultKind::Delay { ms: 120 });
+    world.s3.faults().try_add(delay);
+    let opens = clients.iter().zip(files).map(|(c, inode)| {
+        c.op(Op::Open { inode, open: OpenMode { write: false, truncate: false } })
+    });
+    for reply in futures::future::join_all(opens).await {
+        assert!(matches!(&reply, Ok(OpReply::Opened(o)) if o.attr.size == 6), "{reply:?}");
+    }
     world.s3.faults().clear();
     meta.stop().await;
 }

@@ -183,6 +183,7 @@ fn meta_config_toml(
     meta.listing_is_enough = config.tuning.listing_is_enough;
     meta.timings.usage_scan_ms = config.tuning.usage_scan_ms;
     meta.timings.outside_ms = config.tuning.outside_ms;
+    meta.outside_lists_per_s = config.tuning.outside_lists_per_s;
     meta.clients_max = config.tuning.clients_max;
     meta.replicas = config.replicas;
     meta.min_in_sync = config.tuning.min_in_sync;

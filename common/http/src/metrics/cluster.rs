@@ -133,6 +133,9 @@ impl ClusterStats {
             .gauge("ebb_meta_recent_sync_seconds", "Time of a sync of the leader's log, lately.")
             .set_value(MetricValue::seconds_from_ms(self.status.meta_sync_ms));
         metrics
+            .gauge("ebb_outside_age_seconds", "Time until another tool's change in S3 is seen.")
+            .set_value(MetricValue::seconds_from_ms(self.status.outside_age_ms));
+        metrics
             .gauge("ebb_meta_disk_full", "1 while the leader's disk has no room for new files.")
             .set_value(self.counter("meta_disk_full"));
         let is_up = |v: &VoterStatus| v.heard_ms.is_some_and(|ms| ms < VOTER_DOWN_AFTER_MS);

@@ -285,6 +285,7 @@ impl CommandContext<'_> {
             return Ok(());
         }
         n.kind = attrs.kind;
+        n.revalidated_at = self.now;
         self.set_attrs_and_xattrs_from_s3(&mut n, attrs);
         self.inherit_parent_xattrs_if_no_marker(&mut n, etag.is_empty())?;
         let marker = (n.is_dir() && n.layout.backing_object.is_none() && !etag.is_empty())

@@ -77,6 +77,9 @@ fn render_cluster_summary(text: &mut StyledText, status: &ClusterStatus) {
     let access = if status.read_only { " (read-only)" } else { "" };
     let health = if status.s3_failing { "; S3 fails" } else { "" };
     text.add_labelled_row("bucket", &format!("{}{access}{health}", status.bucket));
+    // A client's cache adds up to a second.
+    let age = format_duration_ms(status.outside_age_ms.next_multiple_of(1_000) + 1_000);
+    text.add_labelled_row("outside", &format!("changes by other tools show within {age}"));
     text.add_labelled_row("dirty", &describe_dirty_data(status));
     text.add_labelled_row("groups", &describe_placement_groups(status));
     if let Some(copies) = describe_replication(status) {

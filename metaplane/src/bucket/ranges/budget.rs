@@ -1,0 +1,200 @@
+//! Chooses the range that is listed next, and shares the budget of LISTs among volumes (R189).
+//!
+//! A volume that needs more than its share gets a *stretch*: the factor by which its metadata may
+//! be older than the settings ask for.
+//!
+//! A *fragment* is a range of the flat listing that isn't one whole page: a file's key, a small
+//! directory, or the rest of a page. One page may cover a thousand fragments. So a volume's
+//! fragments count as one range, and are listed one at a time, in the order of their keys.
+
+use super::{Page, Position, Range, RangeTable, Size};
+use ebb_dataplane_protocol::VolumeId;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Maximum number of LISTs that the budget saves up while fewer are needed.
+pub(super) const SAVED_PAGES_MAX: u32 = 64;
+/// Maximum number of LISTs in flight.
+pub(super) const PAGES_IN_FLIGHT_MAX: usize = 8;
+/// The percentage of the budget that is shared among volumes. The rest makes up for new ranges, and
+/// for the time that a LIST takes.
+const SHARED_PERCENT: f64 = 80.0;
+/// A range is urgent when it has reached this part of its maximum age.
+const URGENT_LATENESS: f64 = 0.75;
+
+#[derive(Debug)]
+pub(super) struct Budget {
+    pages_per_s: f64,
+    /// The pages that could be sent at `counted_at`.
+    saved_pages: f64,
+    counted_at: Instant,
+    loads: BTreeMap<VolumeId, Load>,
+}
+
+/// What one volume's ranges in use need.
+#[derive(Debug, Default)]
+struct Load {
+    /// The LISTs a second with which no whole page would get too old.
+    pages_per_s: f64,
+    /// The same for the fragment with the lowest maximum age.
+    fragment_pages_per_s: f64,
+    fragment_count: u32,
+    stretch: f64,
+}
+
+impl Load {
+    fn total_pages_per_s(&self) -> f64 {
+        self.pages_per_s + self.fragment_pages_per_s
+    }
+}
+
+impl Budget {
+    pub(super) fn new(pages_per_s: u32, now: Instant) -> Self {
+        Self {
+            pages_per_s: pages_per_s.max(1).into(),
+            saved_pages: SAVED_PAGES_MAX.into(),
+            counted_at: now,
+            loads: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn stretch(&self, volume: VolumeId) -> f64 {
+        self.loads.get(&volume).map_or(1.0, |load| load.stretch)
+    }
+
+    fn has_page(&mut self, now: Instant) -> bool {
+        let earned =
+            now.saturating_duration_since(self.counted_at).as_secs_f64() * self.pages_per_s;
+        self.saved_pages = (self.saved_pages + earned).min(SAVED_PAGES_MAX.into());
+        self.counted_at = self.counted_at.max(now);
+        self.saved_pages >= 1.0
+    }
+
+    /// Gives each volume an equal share. What a volume doesn't need goes to the others (max-min
+    /// fairness).
+    fn share_among(&mut self, mut loads: BTreeMap<VolumeId, Load>) {
+        let mut by_need = Vec::from_iter(loads.values_mut());
+        by_need.sort_by(|a, b| a.total_pages_per_s().total_cmp(&b.total_pages_per_s()));
+        let (mut left, count) = (self.pages_per_s * SHARED_PERCENT / 100.0, by_need.len());
+        for (served, load) in by_need.into_iter().enumerate() {
+            let (need, share) = (load.total_pages_per_s(), left / (count - served) as f64);
+            load.stretch = (need / share).max(1.0);
+            left -= need.min(share);
+        }
+        self.loads = loads;
+    }
+}
+
+impl Range {
+    fn is_fragment(&self, start: &Position) -> bool {
+        self.size != Size::Page && self.is_listed_flat(start)
+    }
+}
+
+impl RangeTable {
+    /// Drops the ranges that are neither in use nor fresh, and shares the budget among the rest.
+    pub(super) fn count_ranges(&mut self, now: Instant) {
+        let (mut loads, mut bytes) = (BTreeMap::<VolumeId, Load>::new(), 0);
+        self.ranges.retain(|start, range| {
+            if let Some(usage) = range.current_usage(now) {
+                let (load, need) =
+                    (loads.entry(usage.volume).or_default(), usage.age_max.as_secs_f64().recip());
+                if range.is_fragment(start) {
+                    load.fragment_count += 1;
+                    load.fragment_pages_per_s = load.fragment_pages_per_s.max(need);
+                } else {
+                    load.pages_per_s += need;
+                }
+            } else {
+                let age_max = range.usage.as_ref().map_or(self.default_age_max, |u| u.age_max);
+                if range.listed_at().is_none_or(|at| at + age_max <= now) {
+                    return false;
+                }
+            }
+            bytes += range.bytes(start);
+            true
+        });
+        self.bytes = bytes;
+        self.budget.share_among(loads);
+    }
+
+    /// Returns the next page to list, if one is due and the budget allows it.
+    pub(in crate::bucket) fn next_page(&mut self, now: Instant) -> Option<Page> {
+        if self.pages_in_flight.len() >= PAGES_IN_FLIGHT_MAX || !self.budget.has_page(now) {
+            return None;
+        }
+        self.count_ranges(now);
+        let page = self.most_urgent_page(now)?;
+        self.budget.saved_pages -= 1.0;
+        self.pages_in_flight.push(page.clone());
+        Some(page)
+    }
+
+    fn most_urgent_page(&self, now: Instant) -> Option<Page> {
+        let mut first_fragments = BTreeMap::<VolumeId, &Position>::new();
+        let (mut best_rank, mut best) = (None, None);
+        for (start, range) in &self.ranges {
+            let Some(usage) = range.current_usage(now) else { continue };
+            let Some(load) = self.budget.loads.get(&usage.volume) else { continue };
+            if range.retry_at.is_some_and(|at| now < at)
+                || self.pages_in_flight.iter().any(|page| page.range == *start)
+            {
+                continue;
+            }
+            let fragment_of = range.is_fragment(start).then_some(usage.volume);
+            if let Some(volume) = fragment_of {
+                let first = first_fragments.entry(volume).or_insert(start);
+                if start.key < first.key {
+                    *first = start;
+                }
+            }
+            let is_awaited = usage.awaited_until.is_some_and(|until| now < until);
+            if !is_awaited && range.compared_at.is_some_and(|at| now < at + usage.age_max / 2) {
+                continue;
+            }
+            let age_s = usage.age(range.compared_at, now).as_secs_f64();
+            let lateness = age_s / (usage.age_max.as_secs_f64() * load.stretch);
+            let is_urgent = lateness >= URGENT_LATENESS;
+            // An urgent fragment leaves the order of keys, once there was time to list all others.
+            let all_fragments_s = f64::from(load.fragment_count) / self.budget.pages_per_s;
+            let is_next = is_awaited || is_urgent && age_s >= all_fragments_s * URGENT_LATENESS;
+            let is_in_order = fragment_of.is_some() && !is_next;
+            if is_in_order && self.pages_in_flight.iter().any(|p| p.fragment_of == fragment_of) {
+                continue;
+            }
+            // Awaited ranges all have one rank, so the one with the lowest key wins.
+            let rank = match is_awaited {
+                true => (2, 0.0),
+                false => (u8::from(is_urgent && load.stretch <= 1.0), lateness),
+            };
+            if Some(rank) > best_rank {
+                best_rank = Some(rank);
+                best = Some((start, fragment_of, is_in_order, is_awaited));
+            }
+        }
+        let (start, fragment_of, is_in_order, is_awaited) = best?;
+        let first = fragment_of.filter(|_| is_in_order).and_then(|v| first_fragments.remove(&v));
+        let range = first.unwrap_or(start);
+        let start = match self.ranges.get(range)?.is_listed_flat(range) {
+            true => Position::new(None, &range.key),
+            false => range.clone(),
+        };
+        Some(Page { start, is_awaited, range: range.clone(), chosen_at: now, fragment_of })
+    }
+
+    /// Whether any range was in use at the last count.
+    pub(in crate::bucket) fn is_in_use(&self) -> bool {
+        !self.budget.loads.is_empty()
+    }
+
+    /// The time within which another writer's change is seen, in the volume where it is longest.
+    /// This is what the budget allows, or more if S3 doesn't keep up.
+    pub(in crate::bucket) fn age_max(&self, now: Instant) -> Duration {
+        let ages = self.ranges.values().filter_map(|range| {
+            let usage = range.current_usage(now).filter(|u| u.age_max <= self.default_age_max)?;
+            let planned = self.default_age_max.mul_f64(self.budget.stretch(usage.volume));
+            Some(planned.max(usage.age(range.compared_at, now)))
+        });
+        ages.max().unwrap_or(self.default_age_max)
+    }
+}

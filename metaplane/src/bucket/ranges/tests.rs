@@ -1,0 +1,371 @@
+//! Runs the table against a simulated bucket and clock.
+
+use super::budget::{PAGES_IN_FLIGHT_MAX, SAVED_PAGES_MAX};
+use super::usage::IDLE_TIMEOUT;
+use super::*;
+use crate::bucket::keys::{key_after, only_key};
+use ebb_dataplane_protocol::seeds::seeds_by_form;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+use std::collections::BTreeSet;
+
+/// Smaller than S3's pages, so that a small bucket has many.
+const PAGE_KEYS: usize = 20;
+const AGE_MAX: Duration = Duration::from_secs(4);
+const PAGES_PER_S: u32 = 10;
+const STEP: Duration = Duration::from_millis(50);
+
+struct World {
+    table: RangeTable,
+    rng: StdRng,
+    begun: Instant,
+    now: Instant,
+    bucket: BTreeSet<String>,
+    /// Each page in flight, with the time of its reply and its end.
+    replies: Vec<(Instant, Page, Option<String>)>,
+    sent: Vec<Position>,
+    /// When the newest flat page that has each key was sent.
+    compared_at: BTreeMap<String, Instant>,
+    latency_ms: std::ops::Range<u64>,
+    has_empty_pages: bool,
+}
+
+fn key(dir: &str, n: usize) -> String {
+    format!("{dir}/{n:06}")
+}
+
+fn keys(dir: &str, pages: usize) -> Vec<String> {
+    Vec::from_iter((0..pages * PAGE_KEYS).map(|n| key(dir, 2 * n)))
+}
+
+impl World {
+    #[expect(clippy::disallowed_methods, reason = "any instant will do as the start")]
+    fn new(seed: u64, bucket: &[String]) -> Self {
+        println!("EBB_SEED={seed}");
+        let now = Instant::now();
+        Self {
+            table: RangeTable::new(AGE_MAX, PAGES_PER_S, now),
+            rng: StdRng::seed_from_u64(seed),
+            begun: now,
+            now,
+            bucket: bucket.iter().cloned().collect(),
+            replies: Vec::new(),
+            sent: Vec::new(),
+            compared_at: BTreeMap::new(),
+            latency_ms: 25..150,
+            has_empty_pages: false,
+        }
+    }
+
+    fn access(&self, volume: u64) -> Access {
+        let volume = VolumeId(volume);
+        Access { at: self.now, volume, age_max: AGE_MAX, known_at: None, can_wait: true }
+    }
+
+    /// Uses a key. If the table calls the key fresh, checks that a page has really compared it.
+    fn open(&mut self, volume: u64, key: &str) -> Freshness {
+        let freshness = self.table.use_keys(&only_key(key), self.access(volume));
+        if let Freshness::FreshUntil(_) = freshness {
+            let age_max = AGE_MAX.mul_f64(self.table.budget.stretch(VolumeId(volume)));
+            assert!(self.age(key) <= age_max, "{key} is {:?} old", self.age(key));
+        }
+        freshness
+    }
+
+    fn list(&mut self, prefix: &str, has_subdirs: bool) -> Freshness {
+        self.table.use_dir(prefix, has_subdirs, self.access(0))
+    }
+
+    fn age(&self, key: &str) -> Duration {
+        self.compared_at.get(key).map_or(Duration::MAX, |at| self.now - *at)
+    }
+
+    fn end_of_page(&self, start: &Position) -> String {
+        let prefix = start.dir.as_deref().unwrap_or_default();
+        let keys = self.bucket.range(start.key.clone()..).take_while(|key| key.starts_with(prefix));
+        let mut names = Vec::new();
+        for key in keys {
+            let slash = key[prefix.len()..].find('/').filter(|_| start.dir.is_some());
+            let name = slash.map_or(key.as_str(), |at| &key[..=prefix.len() + at]);
+            if name >= start.key.as_str() && names.last() != Some(&name) {
+                names.push(name);
+            }
+            if names.len() > PAGE_KEYS {
+                return key_after(names[PAGE_KEYS - 1]);
+            }
+        }
+        keys_below(prefix).end
+    }
+
+    /// Lets time pass, and checks the bounds that always hold.
+    fn run(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            self.now += STEP;
+            let now = self.now;
+            for (_, page, end) in Vec::from_iter(self.replies.extract_if(.., |r| r.0 <= now)) {
+                if let Some(end) = end.clone().filter(|_| page.start.dir.is_none()) {
+                    for key in self.bucket.range(page.start.key.clone()..end) {
+                        let at = self.compared_at.entry(key.clone()).or_insert(page.chosen_at);
+                        *at = page.chosen_at.max(*at);
+                    }
+                }
+                self.table.finish_page(&page, end, now);
+            }
+            while let Some(page) = self.table.next_page(now) {
+                let latency = Duration::from_millis(self.rng.random_range(self.latency_ms.clone()));
+                let end = match self.has_empty_pages {
+                    true => page.start.key.clone(),
+                    false => self.end_of_page(&page.start),
+                };
+                self.sent.push(page.start.clone());
+                self.replies.push((now + latency, page, Some(end)));
+            }
+            let earned = (now - self.begun).as_secs_f64() * f64::from(PAGES_PER_S);
+            assert!(self.sent.len() <= SAVED_PAGES_MAX as usize + earned.ceil() as usize);
+            assert!(self.replies.len() <= PAGES_IN_FLIGHT_MAX);
+        }
+        let ranges = &self.table.ranges;
+        for ((start, range), next) in ranges.iter().zip(ranges.keys().skip(1)) {
+            assert!(start.key < range.end && (start.dir != next.dir || range.end <= next.key));
+        }
+    }
+
+    /// Opens `count` random keys in each step. Returns how many of the opens would wait.
+    fn shuffle(&mut self, volume: u64, keys: &[String], count: usize, time: Duration) -> usize {
+        let (end, mut waits) = (self.now + time, 0);
+        while self.now < end {
+            for _ in 0..count {
+                let key = keys.choose(&mut self.rng).expect("a key");
+                waits += usize::from(self.open(volume, key) == Freshness::Awaited);
+            }
+            self.run(STEP);
+        }
+        waits
+    }
+
+    /// Runs without a use, and returns the highest age that any of `keys` reaches.
+    fn highest_age(&mut self, keys: &[String], time: Duration) -> Duration {
+        let (end, mut highest) = (self.now + time, Duration::ZERO);
+        while self.now < end {
+            self.run(STEP * 2);
+            highest = keys.iter().map(|key| self.age(key)).fold(highest, Duration::max);
+        }
+        highest
+    }
+}
+
+const fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+#[test]
+fn up_to_32_pages_in_use_never_get_older_than_the_setting() {
+    for seed in seeds_by_form(10, 300) {
+        let pages = 32 - seed as usize % 4 * 9;
+        let bucket = keys("d", pages);
+        let mut w = World::new(seed, &bucket);
+        // Any division among volumes: the last one has the rest.
+        let volumes = w.rng.random_range(1..=pages.min(16));
+        for _ in 0..2 {
+            for (n, key) in bucket.iter().enumerate() {
+                w.open((n / PAGE_KEYS).min(volumes - 1) as u64, key);
+            }
+            w.run(secs(10));
+        }
+        assert!(w.highest_age(&bucket, secs(30)) <= AGE_MAX);
+        assert_eq!((w.table.ranges.len(), w.table.age_max(w.now)), (pages, AGE_MAX));
+    }
+}
+
+#[test]
+fn scattered_files_that_were_fresh_at_their_first_use_stay_so() {
+    for seed in seeds_by_form(5, 100) {
+        let bucket = keys("d", 100);
+        let used = Vec::from_iter(bucket.iter().step_by(4 * PAGE_KEYS).cloned());
+        let mut w = World::new(seed, &bucket);
+        for key in &used {
+            w.table.use_keys(&only_key(key), Access { known_at: Some(w.now), ..w.access(0) });
+            w.compared_at.insert(key.clone(), w.now);
+        }
+        assert!(w.highest_age(&used, secs(20)) <= AGE_MAX);
+    }
+}
+
+/// Also a new leader that meets a crowd: `World::run` checks the budget.
+#[test]
+fn beyond_the_budget_no_call_waits_and_the_shown_age_holds() {
+    for seed in seeds_by_form(2, 50) {
+        let bucket = keys("d", 200);
+        let used = Vec::from_iter(bucket.iter().step_by(3).cloned());
+        let mut w = World::new(seed, &bucket);
+        w.shuffle(0, &used, 20, secs(2));
+        assert_eq!(w.shuffle(0, &used, 10, secs(90)), 0);
+        let shown = w.table.age_max(w.now);
+        assert!((secs(23)..secs(30)).contains(&shown), "{shown:?}");
+        let highest = w.highest_age(&used, secs(30));
+        assert!(highest <= shown, "{highest:?} of {shown:?}");
+    }
+}
+
+#[test]
+fn one_volumes_data_set_leaves_the_others_their_age() {
+    for seed in seeds_by_form(2, 50) {
+        let (large, small) = (keys("large", 1_000), keys("small", 5));
+        let mut w = World::new(seed, &[large.clone(), small.clone()].concat());
+        w.shuffle(1, &large, 2, secs(15));
+        assert_eq!(w.open(2, &small[0]), Freshness::Awaited);
+        w.shuffle(1, &large, 2, WAIT_MAX / 2);
+        assert!(matches!(w.open(2, &small[0]), Freshness::FreshUntil(_)));
+        for key in &small {
+            w.open(2, key);
+        }
+        w.shuffle(1, &large, 2, secs(5));
+        for _ in 0..100 {
+            w.shuffle(1, &large, 2, STEP * 4);
+            assert!(small.iter().all(|key| w.age(key) <= AGE_MAX));
+        }
+    }
+}
+
+#[test]
+fn keys_stay_compared_while_other_writers_move_the_ends_of_pages() {
+    for seed in seeds_by_form(10, 300) {
+        let bucket = keys("d", 8);
+        let used = Vec::from_iter(bucket.iter().step_by(7).cloned());
+        let mut w = World::new(seed, &bucket);
+        for key in &used {
+            w.open(0, key);
+        }
+        w.run(secs(2));
+        for _ in 0..100 {
+            let other = key("d", w.rng.random_range(0..2 * bucket.len()));
+            if !used.contains(&other) && !w.bucket.remove(&other) {
+                w.bucket.insert(other);
+            }
+            assert!(w.highest_age(&used, STEP * 8) <= AGE_MAX);
+        }
+    }
+}
+
+#[test]
+fn new_objects_behind_the_keys_in_use_are_not_listed() {
+    let mut w = World::new(1, &keys("a", 1)[..3]);
+    w.open(0, &key("a", 0));
+    w.run(secs(1));
+    w.bucket.extend(keys("b", 100));
+    w.run(secs(20));
+    assert!(w.sent.len() <= 11 && w.sent.iter().all(|start| *start == w.sent[0]), "{:?}", w.sent);
+}
+
+#[test]
+fn listings_end_a_minute_after_the_last_use() {
+    let mut w = World::new(1, &keys("d", 3));
+    w.list("d/", false);
+    w.run(IDLE_TIMEOUT + secs(1));
+    let sent = w.sent.len();
+    w.run(secs(10));
+    assert_eq!((w.sent.len(), w.table.ranges.len(), w.table.is_in_use()), (sent, 0, false));
+}
+
+#[test]
+fn a_directory_of_more_pages_than_a_minute_allows_is_compared_to_its_end() {
+    let bucket = keys("d", 700);
+    let mut w = World::new(1, &bucket);
+    w.list("d/", false);
+    w.run(secs(150));
+    assert_eq!(w.compared_at.len(), bucket.len());
+}
+
+#[test]
+fn a_walk_takes_flat_pages_and_a_delimiter_only_for_large_directories() {
+    let dirs = Vec::from_iter((0..30).map(|n| format!("top/{n:02}/")));
+    let files = |dir: &String| Vec::from_iter((0..4).map(|n| format!("{dir}sub/{n}")));
+    let mut w = World::new(1, &Vec::from_iter(dirs.iter().flat_map(files)));
+    let walk = |w: &mut World| {
+        let below =
+            dirs.iter().flat_map(|dir| [(dir.clone(), true), (format!("{dir}sub/"), false)]);
+        for (prefix, has_subdirs) in [("top/".to_owned(), true)].into_iter().chain(below) {
+            while w.list(&prefix, has_subdirs) == Freshness::Awaited {
+                w.run(STEP);
+            }
+        }
+    };
+    walk(&mut w);
+    let with_delimiter = w.sent.iter().filter(|start| start.dir.is_some()).count();
+    assert!(with_delimiter == 2 && w.sent.len() <= 10, "{:?}", w.sent);
+    w.run(secs(30));
+    let now = w.now;
+    walk(&mut w);
+    assert_eq!(w.now, now, "the second walk has waited");
+    assert!(w.table.ranges.len() <= 10, "{:?}", w.table.ranges.keys());
+}
+
+#[test]
+fn the_names_of_a_directory_dont_list_its_large_subtree() {
+    let mut w = World::new(1, &keys("large", 100));
+    w.list("", true);
+    w.run(secs(20));
+    assert_eq!(w.sent.iter().filter(|start| start.dir.is_none()).count(), 1);
+    assert!(matches!(w.list("", true), Freshness::FreshUntil(_)));
+}
+
+#[test]
+fn an_empty_page_covers_nothing() {
+    let bucket = keys("d", 2);
+    let mut w = World::new(1, &bucket);
+    w.has_empty_pages = true;
+    assert_eq!(w.open(0, &bucket[0]), Freshness::Awaited);
+    w.run(secs(9));
+    assert_eq!(w.open(0, &bucket[0]), Freshness::Old);
+    assert!(w.sent.len() <= 5 && w.table.age_max(w.now) > secs(9), "{:?}", w.sent);
+    w.has_empty_pages = false;
+    w.run(secs(3));
+    assert!(matches!(w.open(0, &bucket[0]), Freshness::FreshUntil(_)));
+}
+
+#[test]
+fn no_call_waits_while_a_page_is_overdue() {
+    let bucket = keys("d", 5);
+    let mut w = World::new(1, &bucket);
+    w.latency_ms = 60_000..60_001;
+    assert_eq!(w.open(0, &bucket[0]), Freshness::Awaited);
+    w.run(WAIT_MAX + STEP);
+    assert!(bucket.iter().all(|key| w.open(0, key) == Freshness::Old));
+}
+
+#[test]
+fn a_fresh_directory_doesnt_make_an_old_file_in_it_fresh() {
+    let bucket = keys("d", 1);
+    let mut w = World::new(1, &bucket);
+    let listed = Access { known_at: Some(w.now), ..w.access(0) };
+    assert!(matches!(w.table.use_dir("d/", false, listed), Freshness::FreshUntil(_)));
+    assert_eq!(w.open(0, &bucket[3]), Freshness::Awaited);
+}
+
+#[test]
+fn a_lower_age_holds_until_a_minute_after_its_last_use() {
+    let bucket = keys("d", 1);
+    let mut w = World::new(1, &bucket);
+    w.table.use_keys(&only_key(&bucket[0]), Access { age_max: secs(1), ..w.access(0) });
+    w.run(secs(1));
+    w.open(0, &bucket[1]);
+    assert!(w.highest_age(&bucket, secs(20)) <= secs(1));
+    w.shuffle(0, &bucket, 1, IDLE_TIMEOUT);
+    assert!(w.highest_age(&bucket, secs(10)) >= AGE_MAX / 2);
+}
+
+#[test]
+fn a_full_table_drops_the_longest_unused_ranges_of_the_largest_volume() {
+    let mut w = World::new(1, &[]);
+    let long = |n| key(&"x".repeat(900), n);
+    w.open(1, "other");
+    for n in 0..20_000 {
+        w.now += Duration::from_micros(1);
+        w.open(2, &long(n));
+        assert!(w.table.bytes <= TABLE_BYTES_MAX + 5_000);
+    }
+    assert!(w.table.has_key("other") && w.table.has_key(&long(15_000)));
+    assert!(!w.table.has_key(&long(0)));
+}
