@@ -40,6 +40,8 @@ struct Load {
     fragment_pages_per_s: f64,
     fragment_count: u32,
     stretch: f64,
+    /// Whether a call has waited in vain for a range that is still not listed.
+    has_missed_wait: bool,
 }
 
 impl Load {
@@ -60,6 +62,11 @@ impl Budget {
 
     pub(super) fn stretch(&self, volume: VolumeId) -> f64 {
         self.loads.get(&volume).map_or(1.0, |load| load.stretch)
+    }
+
+    /// Whether a call in this volume can expect its page soon enough to wait for it.
+    pub(super) fn is_worth_waiting(&self, volume: VolumeId) -> bool {
+        self.loads.get(&volume).is_none_or(|load| load.stretch <= 1.0 && !load.has_missed_wait)
     }
 
     fn has_page(&mut self, now: Instant) -> bool {
@@ -99,6 +106,7 @@ impl RangeTable {
             if let Some(usage) = range.current_usage(now) {
                 let (load, need) =
                     (loads.entry(usage.volume).or_default(), usage.age_max.as_secs_f64().recip());
+                load.has_missed_wait |= usage.awaited_until.is_some_and(|until| until <= now);
                 if range.is_fragment(start) {
                     load.fragment_count += 1;
                     load.fragment_pages_per_s = load.fragment_pages_per_s.max(need);

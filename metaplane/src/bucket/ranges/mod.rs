@@ -188,8 +188,7 @@ impl RangeTable {
             self.drop_a_quarter(access.at);
         }
         self.add_usage(dir, &Usage::new(keys.clone(), access), access.known_at);
-        let stretch = self.budget.stretch(access.volume);
-        let age_max = access.age_max.mul_f64(stretch);
+        let age_max = access.age_max.mul_f64(self.budget.stretch(access.volume));
         let (mut fresh_until, mut old) = (access.at + age_max, None);
         for (start, range) in self.ranges_with(dir, keys) {
             match range.listed_at().max(access.known_at).map(|at| at + age_max) {
@@ -206,8 +205,9 @@ impl RangeTable {
         // R190
         let is_s3_slow = self.pages_in_flight.iter().any(|p| p.chosen_at + WAIT_MAX <= access.at);
         let has_failed = range.retry_at.is_some_and(|at| access.at < at);
+        let can_wait = access.can_wait && self.budget.is_worth_waiting(access.volume);
         match &mut range.usage {
-            Some(usage) if access.can_wait && stretch <= 1.0 && !is_s3_slow && !has_failed => {
+            Some(usage) if can_wait && !is_s3_slow && !has_failed => {
                 usage.awaited_until = usage.awaited_until.max(Some(access.at + WAIT_MAX));
                 Freshness::Awaited
             }
@@ -249,6 +249,8 @@ impl RangeTable {
         let Some(end) = end.filter(|end| *end > page.start.key) else {
             if let Some(range) = self.ranges.get_mut(&page.range) {
                 range.retry_at = Some(now + RETRY_DELAY);
+                range.usage =
+                    range.usage.take().map(|usage| Usage { awaited_until: None, ..usage });
             }
             return;
         };

@@ -209,6 +209,22 @@ fn beyond_the_budget_no_call_waits_and_the_shown_age_holds() {
     }
 }
 
+/// With a long maximum age, a thousand pages are within the share. They are still all old at first.
+#[test]
+fn a_crowd_stops_waiting_when_its_pages_come_too_late() {
+    let bucket = keys("d", 1_000);
+    let mut w = World::new(1, &bucket);
+    let mut steps_with_waits = 0;
+    for _ in 0..600 {
+        let access = Access { age_max: secs(3_600), ..w.access(0) };
+        let keys = bucket.choose_multiple(&mut w.rng, 10);
+        let all = Vec::from_iter(keys.map(|key| w.table.use_keys(&only_key(key), access)));
+        steps_with_waits += usize::from(all.contains(&Freshness::Awaited));
+        w.run(STEP);
+    }
+    assert!((1..100).contains(&steps_with_waits), "{steps_with_waits}");
+}
+
 #[test]
 fn one_volumes_data_set_leaves_the_others_their_age() {
     for seed in seeds_by_form(2, 50) {
