@@ -87,7 +87,7 @@ impl MetadataShardService {
                 // still revalidated against S3, because another writer may have replaced its
                 // object.
                 Box::pin(self.bucket_manager.revalidate_file_if_due(*inode, false)).await?;
-                self.query_state_machine(&query).await
+                self.query_state_machine(session, &query).await
             }
             Query::GetAttr(inode) | Query::Version(inode) => {
                 Ok(match self.getattr_with_cache_lease(session, *inode).await? {
@@ -97,7 +97,7 @@ impl MetadataShardService {
             }
             Query::CompareWithS3(inode) => {
                 Box::pin(self.bucket_manager.revalidate_file_now(*inode)).await?;
-                Ok(QueryReply::Attr(self.getattr(*inode).await?))
+                self.getattr_for_reply(session, *inode).await.map(QueryReply::Attr)
             }
             Query::Locked(inode, lock) => {
                 // A client sends `AnnounceClose` when it closes a file on which it has locks. If
@@ -145,20 +145,22 @@ impl MetadataShardService {
             }
             Query::IsWriteThrough(inode) => {
                 self.getattr(*inode).await?;
-                let is_set =
-                    self.query_state_machine(&query).await? == QueryReply::IsWriteThrough(true);
+                let is_set = self.query_state_machine(session, &query).await?
+                    == QueryReply::IsWriteThrough(true);
                 Ok(QueryReply::IsWriteThrough(is_set && self.is_write_through(*inode)))
             }
             Query::ReadLink(inode) | Query::Xattrs(inode) => {
                 self.getattr(*inode).await?;
-                self.query_state_machine(&query).await
+                self.query_state_machine(session, &query).await
             }
-            Query::Parent(_) => match self.query_state_machine(&query).await? {
-                QueryReply::Attr(parent) => Ok(QueryReply::Attr(self.getattr(parent.inode).await?)),
+            Query::Parent(_) => match self.query_state_machine(session, &query).await? {
+                QueryReply::Attr(parent) => {
+                    self.getattr_for_reply(session, parent.inode).await.map(QueryReply::Attr)
+                }
                 other => Ok(other),
             },
             Query::Map { wake, .. } => {
-                let reply = self.query_state_machine(&query).await?;
+                let reply = self.query_state_machine(session, &query).await?;
                 if let QueryReply::Map(update) = &reply {
                     self.count_map_entries_sent(update.pgs.len());
                 }
@@ -167,7 +169,7 @@ impl MetadataShardService {
                 }
                 Ok(reply)
             }
-            Query::StatFs => match self.query_state_machine(&query).await? {
+            Query::StatFs => match self.query_state_machine(session, &query).await? {
                 QueryReply::StatFs(mut s) => {
                     let mut counts = self
                         .voter
@@ -202,6 +204,9 @@ impl MetadataShardService {
         if path.len() > ebb_namespace::limits::PATH_COMPONENTS_MAX {
             return Err(FsError::NameTooLong);
         }
+        if path.is_empty() {
+            return self.getattr_for_reply(session, from).await;
+        }
         let mut attr = self.getattr(from).await?;
         for name in path {
             attr = self.lookup(session, attr.inode, name).await?;
@@ -209,9 +214,13 @@ impl MetadataShardService {
         Ok(attr)
     }
 
-    async fn query_state_machine(&self, query: &Query) -> FsResult<QueryReply> {
+    /// Answers a query of `session` from the state machine alone. Like each read for a client, it
+    /// waits for the grace periods of other clients' kernels (R171).
+    async fn query_state_machine(&self, session: SessionId, query: &Query) -> FsResult<QueryReply> {
         self.voter
-            .read(|kv, _| NamespaceStateMachine::answer_query(kv, query))
+            .read_state_for_client_reply(session, |kv, _| {
+                NamespaceStateMachine::answer_query(kv, query)
+            })
             .await
             .map_err(fs_error)?
     }
@@ -231,6 +240,23 @@ impl MetadataShardService {
     /// fetched with a HEAD request. If S3 refuses the HEAD, returns only what the listing gave.
     pub(super) async fn getattr(self: &Arc<Self>, inode: InodeId) -> FsResult<Attr> {
         Ok(self.getattr_with_cache_lease(NO_SESSION, inode).await?.0)
+    }
+
+    /// Like [`Self::getattr`], for attributes that go to `session` without a lease. Returns only
+    /// when no other client's kernel can show an older state of the inode (R171).
+    async fn getattr_for_reply(
+        self: &Arc<Self>,
+        session: SessionId,
+        inode: InodeId,
+    ) -> FsResult<Attr> {
+        let attr = self.getattr(inode).await?;
+        if self.voter.leases().has_pending_invalidations() {
+            let read = self.voter.read_state_for_client_reply(session, |_, r| {
+                r.attr_and_is_incomplete(inode).is_ok()
+            });
+            read.await.map_err(fs_error)?;
+        }
+        Ok(attr)
     }
 
     fn is_parent_delegated_to_other(&self, session: SessionId, inode: InodeId) -> FsResult<bool> {
