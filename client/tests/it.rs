@@ -17,6 +17,7 @@ mod locks;
 mod lost_node;
 mod lost_replies;
 mod many;
+mod many_leases;
 mod model;
 mod objects;
 mod open_leases;

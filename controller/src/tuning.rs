@@ -64,6 +64,8 @@ pub struct ClusterTuning {
     pub outside_ms: u64,
     /// Maximum number of LISTs a second for these revalidations.
     pub outside_lists_per_s: u32,
+    /// How many inodes all clients together may cache. 0: follows the memory.
+    pub leases_max: u64,
     /// Interval between two usage scans of the data nodes, for the bill.
     pub usage_scan_ms: u64,
     /// Address of the S3 gateway, with or without a port. Empty: no gateway.
@@ -101,6 +103,7 @@ impl Default for ClusterTuning {
             listing_is_enough: false,
             outside_ms: 4_000,
             outside_lists_per_s: 10,
+            leases_max: 0,
             usage_scan_ms: 60_000,
             gateway: "127.0.0.1".into(),
             metrics: "127.0.0.1".into(),

@@ -28,6 +28,7 @@ pub(crate) const UPLOAD_PROGRESS_COUNTER_NAME: &str = "upload_steps";
 pub(crate) struct ShardEventCounters {
     pub(crate) queries_received: AtomicU64,
     pub(crate) mutations_received: AtomicU64,
+    pub(crate) watch_calls_received: AtomicU64,
     pub(crate) s3_head_requests: AtomicU64,
     pub(crate) s3_list_requests: AtomicU64,
     pub(crate) outside_changes_found_in_s3: AtomicU64,
@@ -67,6 +68,7 @@ impl ShardEventCounters {
         vec![
             get("queries", &self.queries_received),
             get("mutations", &self.mutations_received),
+            get("watch_calls", &self.watch_calls_received),
             get("s3_heads", &self.s3_head_requests),
             get("s3_lists", &self.s3_list_requests),
             get("outside_changes", &self.outside_changes_found_in_s3),

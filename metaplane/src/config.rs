@@ -30,6 +30,14 @@ const SPARE_CLIENT_CONNECTIONS: u64 = 256;
 /// The default of `clients_max` is at least this, however low the server's limits are.
 const CLIENTS_MAX_DEFAULT_MIN: u64 = 256;
 
+/// By default, `leases_max` is the server's memory divided by this. A cache lease and an open lease
+/// take about 128 bytes each, and their tables have room for 1.5 times `leases_max`. So the full
+/// tables take an eighth of the memory.
+const MEMORY_BYTES_PER_LEASE: u64 = 3_072;
+/// The lowest limit of leases in one metadata shard. The table then still has room for a page of a
+/// listing, while it waits for clients to return their oldest leases.
+const LEASES_PER_SHARD_MIN: usize = 4_096;
+
 /// The configuration of one metadata server.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -106,6 +114,10 @@ pub struct MetaConfig {
     /// changes of the files in use. One LIST compares 1,000 neighbouring keys (R189).
     #[serde(default = "outside_lists_per_s_default")]
     pub outside_lists_per_s: u32,
+    /// How many inodes all clients together may cache, and how many files they may have open
+    /// without a log entry. Above it the leader recalls the oldest leases. 0: follows the memory.
+    #[serde(default)]
+    pub leases_max: u64,
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
     #[serde(default)]
     pub metrics: Option<std::net::SocketAddr>,
@@ -240,6 +252,7 @@ impl MetaConfig {
             steal_bucket: false,
             listing_is_enough: false,
             outside_lists_per_s: outside_lists_per_s_default(),
+            leases_max: 0,
             metrics: None,
             ready_file: None,
             s3_start_timeout_s: s3_start_timeout_s_default(),
@@ -334,6 +347,16 @@ impl MetaConfig {
     /// server may lead all shards.
     pub(crate) fn client_connections_max(&self) -> usize {
         (self.clients_max * u64::from(self.shards) + SPARE_CLIENT_CONNECTIONS) as usize
+    }
+
+    /// Returns one metadata shard's part of `leases_max`.
+    pub(crate) fn leases_per_shard_max(&self) -> usize {
+        let all = match self.leases_max {
+            0 => ebb_http::metrics::usable_memory_bytes() / MEMORY_BYTES_PER_LEASE,
+            set => set,
+        };
+        let own = all / u64::from(self.shards.max(1));
+        usize::try_from(own).unwrap_or(usize::MAX).max(LEASES_PER_SHARD_MIN)
     }
 
     /// The cluster's id.

@@ -162,6 +162,7 @@ impl ProcessResources {
             VoterEnvironment::production(identity),
         )
         .await?;
+        voter.leases().set_leases_max(config.leases_per_shard_max());
         let base = Arc::new(ShardContext {
             config,
             cluster_id: self.cluster_id,

@@ -66,6 +66,7 @@ MODULES = [
     "leases",
     "promises",
     "open_leases",
+    "full_lease_table",
     "links",
     "locks",
     "xattrs",

@@ -309,6 +309,7 @@ impl FileSystem {
                 if let Some(old) = inodes.insert(attr.inode, Arc::clone(&new)) {
                     old.mark_stale();
                 }
+                self.state.maintenance_needed.notify_one();
                 new
             }
         };

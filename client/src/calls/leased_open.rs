@@ -31,6 +31,19 @@ impl FileSystem {
         &self,
         inode: InodeId,
     ) -> Result<Option<OpenResult>> {
+        let recall_count = || self.state.cluster.metadata_cache.stats().recall_count;
+        let before = recall_count();
+        match self.try_open_read_only_under_lease(inode).await? {
+            // A recall may have overtaken the lease, only because the leader's table is full
+            // (R175). A second request is cheaper than a log entry.
+            None if recall_count() != before => {
+                Box::pin(self.try_open_read_only_under_lease(inode)).await
+            }
+            opened => Ok(opened),
+        }
+    }
+
+    async fn try_open_read_only_under_lease(&self, inode: InodeId) -> Result<Option<OpenResult>> {
         let cluster = &self.state.cluster;
         let (session, epoch) = cluster.session.id_and_epoch();
         // If the file's directory is delegated to this client, drop the file's attributes from the

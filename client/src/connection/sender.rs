@@ -58,6 +58,12 @@ fn changed_dirs(batch: &ChangeBatch) -> impl Iterator<Item = InodeId> {
 }
 
 impl ClusterClientState {
+    /// Whether this client holds a directory, or has changes that the leader hasn't acknowledged.
+    pub(crate) fn has_delegations_or_queued_changes(&self) -> bool {
+        let state = self.lock_change_queue();
+        state.is_sender_task_running || state.delegations.delegated_dir_count() > 0
+    }
+
     /// Starts the task that sends queued metadata changes to the leader, and the task that gives
     /// directory delegations back. Each is started only if it has work and isn't running yet.
     pub(crate) fn start_change_queue_tasks(&self, state: &mut ChangeQueueState) {

@@ -1,9 +1,10 @@
 //! The watch call, a long poll at the metadata leader. The call renews the client's session and
 //! leases, and its reply tells the client which leases are recalled
-//! (docs/change/PROTOCOL-CLIENTS.md, R52).
+//! (docs/change/PROTOCOL-CLIENTS.md, R52). An idle client renews only its session, with calls that
+//! wait much longer (R173).
 
 use crate::connection::cluster::ClusterClientState;
-use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, RecallWatchReply};
+use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, IDLE_WATCH_REPLY_DELAY_MAX};
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
 use ebb_rpc::RpcError;
 use std::sync::atomic::Ordering::Relaxed;
@@ -63,13 +64,20 @@ async fn run_shard_lease_renewal_loop(shared: Weak<ClusterClientState>, shard: u
 
 /// Makes one watch call: a long poll at the leader of the metadata shard `shard`. The call renews
 /// the client's session and cache lease. The reply lists the leases and delegations that the leader
-/// wants back. Updates `last_reply_at` if the leader answers. Returns whether the cache lease was
-/// renewed.
+/// wants back. Updates `last_reply_at` if the leader answers. Returns whether the next call may
+/// follow without a pause.
 async fn renew_leases_and_handle_recalls(
     shared: &Arc<ClusterClientState>,
     shard: u8,
     last_reply_at: &mut Instant,
 ) -> bool {
+    let activity = &shared.metadata_cache.activity;
+    // The leader waits for a client's queued changes only while that client has a lease (R164).
+    if shared.has_delegations_or_queued_changes() {
+        activity.record_use();
+    }
+    // This future must exist before the call is built, so that it misses no notification.
+    let lease_needed = activity.lease_needed.notified();
     let (session, epoch, sent, watch) = loop {
         let (session, epoch) = shared.session.id_and_epoch();
         // Count the renewed cache lease from before the request is sent. The leader counts from a
@@ -86,8 +94,22 @@ async fn renew_leases_and_handle_recalls(
     // be renewed. So once the leader has been silent for TTL / 3 of the session, the timeout rises
     // to TTL / 3.
     let third = shared.session.ttl() / 3;
-    let timeout = if last_reply_at.elapsed() < third { CACHE_LEASE_DURATION } else { third };
-    let answer = shared.meta_client.client_for_shard(shard).call(&request, timeout).await;
+    let timeout = if watch.is_idle {
+        IDLE_WATCH_REPLY_DELAY_MAX + third
+    } else if last_reply_at.elapsed() < third {
+        CACHE_LEASE_DURATION
+    } else {
+        third
+    };
+    let leader = shared.meta_client.client_for_shard(shard);
+    let answer = tokio::select! {
+        biased;
+        () = lease_needed => {
+            shared.metadata_cache.requeue_unacked_lease_returns(&watch);
+            return true;
+        }
+        answer = leader.call(&request, timeout) => answer,
+    };
     match answer {
         Ok(Response::Session(Ok(_))) => *last_reply_at = Instant::now(),
         _ => shared.metadata_cache.requeue_unacked_lease_returns(&watch),
@@ -109,8 +131,9 @@ async fn renew_leases_and_handle_recalls(
                     tokio::time::sleep(LEASE_RENEWAL_RETRY_DELAY).await;
                 }
             }
-            let RecallWatchReply { cache_epoch, cache_lease_ms, .. } = answer;
-            cache_epoch != 0 && cache_lease_ms != 0
+            let has_recalls = !answer.recalled_inodes.is_empty();
+            let has_waited = watch.is_idle && sent.elapsed() >= LEASE_RENEWAL_RETRY_DELAY;
+            answer.cache_epoch != 0 && (answer.cache_lease_ms != 0 || has_recalls || has_waited)
         }
         Ok(Response::Session(Err(FsError::SessionExpired))) => {
             if let Err(e) = shared.reopen_session(epoch, shared.new_call_deadline()).await {

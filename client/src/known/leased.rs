@@ -3,6 +3,7 @@
 //! reading that are only in the leader's memory, not in the Raft log (R59).
 
 use crate::Result;
+use crate::known::activity::CacheActivity;
 use crate::known::contents::{CachedFileContent, SmallFileCache};
 use crate::lease::{
     CacheStateAtRequestStart, FileOpenedUnderLease, LeasedMetadataCache, MetadataCacheStats,
@@ -140,6 +141,7 @@ impl InodesOfChangedDirEntries {
 #[derive(Default)]
 pub(crate) struct MetadataCache {
     cache: Mutex<LeasedMetadataCache>,
+    pub(crate) activity: CacheActivity,
     /// The callbacks that invalidate dependent caches, such as the kernel's inode and dentry
     /// caches.
     invalidation_callbacks: RwLock<Vec<InvalidationCallback>>,
@@ -207,6 +209,12 @@ impl MetadataCache {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Locks the cache for a program's call. That ends an idle time, so the lease is renewed.
+    fn cache_for_use(&self) -> MutexGuard<'_, LeasedMetadataCache> {
+        self.activity.record_use();
+        self.cache()
+    }
+
     /// Returns the time left on this client's cache lease from the metadata shard `shard`.
     pub(crate) fn lease_remaining(&self, shard: u8) -> Option<Duration> {
         self.cache().lease_expires_at(shard)?.checked_duration_since(Instant::now())
@@ -217,6 +225,12 @@ impl MetadataCache {
         self.cache().unexpired_attr(inode, Instant::now()).cloned()
     }
 
+    /// The cached attributes of an inode, even without a lease. See
+    /// [`LeasedMetadataCache::unrecalled_attr`].
+    pub(crate) fn unrecalled_attr(&self, inode: InodeId) -> Option<Attr> {
+        self.cache().unrecalled_attr(inode, Instant::now()).cloned()
+    }
+
     /// The inode that a name had when it was cached.
     pub(crate) fn last_known_inode(&self, place: NameInDir<'_>) -> Option<InodeId> {
         self.cache().last_known_inode(place.dir, place.name)
@@ -224,7 +238,11 @@ impl MetadataCache {
 
     /// Answers a metadata query from the cache. Returns `None` on a cache miss.
     pub(crate) fn cached_reply(&self, query: &Query) -> Option<Result<QueryReply>> {
-        let mut cache = self.cache();
+        // The client checks its open files with this query by itself, also while it is idle (R153).
+        if matches!(query, Query::Version(_)) {
+            return None;
+        }
+        let mut cache = self.cache_for_use();
         let now = Instant::now();
         let attr = match query {
             Query::GetAttr(inode) => Some(cache.attr(*inode, now)?),
@@ -364,7 +382,7 @@ impl MetadataCache {
     /// request is needed if the client has a cached lease on the file, and the leader has
     /// revalidated the file against S3 within `age_max`.
     pub(crate) fn plan_open_for_read(&self, inode: InodeId, age_max: Duration) -> OpenForReadPlan {
-        let mut cache = self.cache();
+        let mut cache = self.cache_for_use();
         if cache.cache_epoch(0) == 0 {
             return OpenForReadPlan::NoLease;
         }
@@ -444,15 +462,17 @@ impl MetadataCache {
     /// Returns all bytes of a small file from the cache. Returns `None` if opening or reading the
     /// file would need a request.
     pub(crate) fn small_file_content(&self, inode: InodeId, age_max: Duration) -> Option<Bytes> {
-        let attr =
-            self.cache().record_read_and_get_cached_attr(inode, Instant::now(), age_max)?.clone();
+        let attr = self
+            .cache_for_use()
+            .record_read_and_get_cached_attr(inode, Instant::now(), age_max)?
+            .clone();
         self.small_file_cache.bytes_of(&attr)
     }
 
     /// Returns whether `content` holds the file's current bytes, judging by the cached attributes.
     /// Returns `false` if the lease on those attributes has expired.
     pub(crate) fn is_content_current(&self, content: &CachedFileContent) -> bool {
-        let cache = self.cache();
+        let cache = self.cache_for_use();
         cache
             .unexpired_attr(content.file_attr.inode, Instant::now())
             .is_some_and(|a| content.matches_version(a))
@@ -586,7 +606,7 @@ impl MetadataCache {
 
     /// The inode at a path, if the cache has all names on the way. Follows no symbolic link.
     pub(crate) fn cached_inode_at_path(&self, from: InodeId, path: &[Vec<u8>]) -> Option<InodeId> {
-        let (cache, now) = (self.cache(), Instant::now());
+        let (cache, now) = (self.cache_for_use(), Instant::now());
         path.iter().try_fold(from, |dir, name| {
             let inode = cache.last_known_inode(dir, name)?;
             cache.name_lease_remaining(dir, name, inode, now).map(|_| inode)
@@ -606,7 +626,7 @@ impl MetadataCache {
         shard: u8,
     ) -> MutationCacheInvalidations {
         let mut invalidated = MutationCacheInvalidations::default();
-        let mut cache = self.cache();
+        let mut cache = self.cache_for_use();
         // `unlinked_inode` is the inode that the mutation unlinks, and that is dropped from the
         // cache completely. A directory with cached children is exempt: removing a non-empty
         // directory will fail, so the kernel may go on using its entries.
@@ -696,6 +716,7 @@ impl MetadataCache {
         *kernel_cache_expiry = self
             .run_invalidation_callbacks(&had, CacheInvalidationCause::All)
             .max(*kernel_cache_expiry);
+        self.activity.lease_needed.notify_waiters();
     }
 
     fn lock_kernel_cache_expiry(&self) -> MutexGuard<'_, Option<Instant>> {
@@ -716,7 +737,8 @@ impl MetadataCache {
         self.small_file_cache.evict_expired();
         let (mut cache, now) = (self.cache(), Instant::now());
         cache.evict_expired_open_leases(now);
-        cache.try_build_watch_call(shard, *kernel_cache_expiry, now)
+        let watch = cache.try_build_watch_call(shard, *kernel_cache_expiry, now)?;
+        Ok(RecallWatchRequest { is_idle: self.activity.is_idle(), ..watch })
     }
 
     /// Handles the reply to a watch call, the client's long poll at the metadata leader. Extends

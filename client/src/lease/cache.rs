@@ -68,6 +68,14 @@ pub(super) struct CachedAttr {
     pub(super) parent_and_name: Option<(InodeId, EntryName)>,
 }
 
+impl CachedAttr {
+    fn too_old_at(&self) -> Instant {
+        let Attr { is_dirty, is_in_job_dir, kind, .. } = self.attr;
+        let awaits_object = is_dirty && !is_in_job_dir && kind != FileKind::Directory;
+        self.requested_at + if awaits_object { UNFLUSHED_FILE_ATTRS_TTL } else { ATTRS_TTL }
+    }
+}
+
 /// The state of the client's lease from one metadata shard. Each shard has its own leader, and so
 /// grants its own lease.
 #[derive(Default)]
@@ -333,10 +341,13 @@ impl LeasedMetadataCache {
                 .flatten(),
             _ => self.lease_expires_at(shard_of_lease_or_cache_epoch(known.lease_number)),
         };
-        let Attr { is_dirty, is_in_job_dir, kind, .. } = known.attr;
-        let awaits_object = is_dirty && !is_in_job_dir && kind != FileKind::Directory;
-        let age_max = if awaits_object { UNFLUSHED_FILE_ATTRS_TTL } else { ATTRS_TTL };
-        Some((&known.attr, until?.min(known.requested_at + age_max)))
+        Some((&known.attr, until?.min(known.too_old_at())))
+    }
+
+    /// The cached attributes of an inode, unless they are too old, even if the lease has ended.
+    /// They must not be shown to a program. But the leader will tell this client if they change.
+    pub fn unrecalled_attr(&self, inode: InodeId, now: Instant) -> Option<&Attr> {
+        self.attrs.get(&inode).filter(|known| now < known.too_old_at()).map(|known| &known.attr)
     }
 
     /// The cached attributes of an inode, if they are still valid. Unlike [`Self::attr`], this

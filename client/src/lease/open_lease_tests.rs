@@ -56,7 +56,7 @@ enum Message {
         files: Vec<InodeId>,
         ask: (u64, CacheStateAtRequestStart),
     },
-    OpenFileLeaseTable {
+    Fetched {
         files: Vec<InodeId>,
         ask: (u64, CacheStateAtRequestStart),
         lease: Option<CacheLease>,
@@ -153,6 +153,10 @@ impl Sim {
             client.cache.open_leases.uses_replies_from_before_a_return =
                 without == Break::UsedAfterReturn;
         }
+        // In every fourth run the table is so small that it evicts leases all the time (R175).
+        if seed % 4 == 3 {
+            sim.open_leases.set_leases_max(6);
+        }
         sim.lead();
         sim
     }
@@ -220,9 +224,7 @@ impl Sim {
         while let Some(i) = self.net.iter().position(|m| {
             let to_client = matches!(
                 m.2,
-                Message::OpenFileLeaseTable { .. }
-                    | Message::WatchReply { .. }
-                    | Message::Opened { .. }
+                Message::Fetched { .. } | Message::WatchReply { .. } | Message::Opened { .. }
             );
             let paused = self.clients[m.1].paused.is_some_and(|until| until > self.now);
             m.0 <= self.now && !(to_client && paused)
@@ -233,7 +235,7 @@ impl Sim {
         self.apply()?;
         if self.without == Break::EndsWithLease {
             for c in 0..CLIENTS {
-                if self.leases.grant(session(c), &[], self.now).is_none() {
+                if !self.leases.has_lease(session(c), self.now) {
                     self.open_leases.remove_session(session(c));
                 }
             }
@@ -374,9 +376,10 @@ impl Sim {
                         self.open_leases.try_grant(session(client), *f, l.lease_number)
                     })
                 });
-                self.send(client, Message::OpenFileLeaseTable { files, ask, lease });
+                self.open_leases.recall_oldest_if_full(|_| ());
+                self.send(client, Message::Fetched { files, ask, lease });
             }
-            Message::OpenFileLeaseTable { files, ask: (local, mut ticket), lease } => {
+            Message::Fetched { files, ask: (local, mut ticket), lease } => {
                 let c = &mut self.clients[client];
                 // Each request has one reply.
                 let Some(&(own, Hold::Asked)) = c.open.get(&local) else { return };

@@ -1,5 +1,5 @@
 //! Simulates the leader's part and the client's part together: clients that read, change and pause,
-//! late messages, new leaders, and inodes that move between shards.
+//! idle clients, full tables, late messages, new leaders, and inodes that move between shards.
 //!
 //! This file has the state, the random steps and the tests. `client` and `leader` have the two
 //! parts, and `order` checks a run.
@@ -95,6 +95,10 @@ enum Break {
     DoubtNotReset,
     /// A reply shows a change that other clients don't know of yet.
     ToldTooSoon,
+    /// An idle client takes the reply to its call for a lease.
+    LeaseWhileIdle,
+    /// A client gets a lease without carrying out the recalls from the time when it had none.
+    MissedRecallsSkipped,
 }
 
 #[derive(Clone)]
@@ -166,6 +170,8 @@ struct Sim {
     place: [usize; INODES],
     /// In every fourth run all inodes stay in one shard: some errors need a request that has both.
     has_one_shard: bool,
+    /// In every third run the clients take turns at being idle, and then ask for no lease (R173).
+    has_idle_clients: bool,
     /// For inodes on their way to the other shard: the changes that the move waits for.
     moving: [Option<Vec<u64>>; INODES],
     versions: [u64; ITEMS],
@@ -225,6 +231,10 @@ impl Sim {
         (0..)
             .zip(&mut leases)
             .for_each(|(shard, leases)| leases.reset_if_new_leader_term(shard, 1));
+        // In every fifth run the tables are so small that they evict leases all the time (R175).
+        if seed % 5 == 2 {
+            leases.iter_mut().for_each(|leases| leases.set_leases_max(8));
+        }
         let has_one_shard = seed % 4 == 3;
         Self {
             rng: StdRng::seed_from_u64(seed),
@@ -235,6 +245,7 @@ impl Sim {
             serves_from: [now; SHARDS],
             place: std::array::from_fn(|inode| if has_one_shard { 0 } else { inode % SHARDS }),
             has_one_shard,
+            has_idle_clients: seed % 3 == 1,
             moving: Default::default(),
             versions: [1; ITEMS],
             clients: (0..CLIENTS).map(|_| LeasedMetadataCache::default()).collect(),
@@ -375,25 +386,26 @@ impl Sim {
     }
 }
 
-/// Returns cache hits, recalls and moves, and the first error.
-fn run(seed: u64, without: Break) -> ([u64; 3], Option<String>) {
+/// Returns cache hits, recalls, moves and evictions, and the first error.
+fn run(seed: u64, without: Break) -> ([u64; 4], Option<String>) {
     let mut sim = Sim::new(seed, without);
     (0..2_500).for_each(|_| sim.step());
     let wrong = sim.check().err().map(|wrong| format!("seed {seed}: {wrong}"));
-    ([sim.hits, sim.recalls, sim.moves], wrong)
+    let evictions = sim.leases.iter().map(CacheLeaseTable::eviction_count).sum();
+    ([sim.hits, sim.recalls, sim.moves, evictions], wrong)
 }
 
 #[test]
 fn cached_metadata_is_never_old() {
-    let mut all = [0; 3];
+    let mut all = [0; 4];
     for seed in 0..800 {
         let (counts, wrong) = run(seed, Break::Nothing);
         assert_eq!(wrong, None);
         all.iter_mut().zip(counts).for_each(|(all, n)| *all += n);
     }
-    let [hits, recalls, moves] = all;
-    println!("{hits} answers from memory, {recalls} recalls, {moves} moves");
-    assert!(hits > 20_000 && recalls > 10_000 && moves > 5_000, "{all:?}");
+    let [hits, recalls, moves, evictions] = all;
+    println!("{hits} answers from memory, {recalls} recalls, {moves} moves, {evictions} evictions");
+    assert!(hits > 20_000 && recalls > 10_000 && moves > 5_000 && evictions > 1_000, "{all:?}");
 }
 
 #[test]
@@ -417,6 +429,8 @@ fn every_part_of_the_rules_is_needed() {
         Break::CachedWhileChanging,
         Break::DoubtNotReset,
         Break::ToldTooSoon,
+        Break::LeaseWhileIdle,
+        Break::MissedRecallsSkipped,
     ] {
         // Few seeds notice some of the parts. The search begins at a seed that did so last time.
         let first_seed = match without {

@@ -3,7 +3,7 @@
 //!
 //! A program that reads from the kernel's page cache, or from a mapping, sends this client no
 //! request. So the client keeps a lease on each open file's attributes, and fetches the attributes
-//! again when the lease ends. Each change of the bytes gives the file a new etag. The client can
+//! again after a recall. Each change of the bytes gives the file a new etag. The client can
 //! predict the etag that its own change produces. Any other new etag means that the cached bytes
 //! are outdated.
 
@@ -124,7 +124,7 @@ impl InodeState {
     }
 
     /// Returns whether the client should ask the leader if this open file has changed. `leased` has
-    /// the file's attributes from the metadata cache, if their lease is still valid.
+    /// the file's attributes from the metadata cache, unless the leader has recalled them.
     fn needs_remote_change_check(&self, leased: Option<&Attr>) -> bool {
         // Whether this client has created the file in a directory delegated to it, and the leader
         // doesn't know of the open yet. No other client can have changed such a file.
@@ -193,10 +193,13 @@ impl OpenInode {
         let cluster = &self.fs_state.cluster;
         if cluster.metadata_cache.attr(self.id).is_none()
             && let QueryReply::Attr(attr) = cluster.query(Query::Version(self.id)).await?
-            && cluster.metadata_cache.attr(self.id).is_none()
-            && self.state().is_same_version_as(&attr)
         {
-            return Ok(None);
+            if cluster.metadata_cache.unrecalled_attr(self.id).is_some() {
+                return Ok(Some(self.fs_state.merge_attr_with_open_inode(attr)));
+            }
+            if self.state().is_same_version_as(&attr) {
+                return Ok(None);
+            }
         }
         self.fs_state.getattr(self.id).await.map(Some)
     }
@@ -209,7 +212,7 @@ impl OpenInode {
             self.poll_attr_avoiding_delegation_recall(),
         )
         .await;
-        let is_leased = self.fs_state.cluster.metadata_cache.attr(self.id).is_some();
+        let is_leased = self.fs_state.cluster.metadata_cache.unrecalled_attr(self.id).is_some();
         let mut state = self.state();
         state.refresh_state.next_refresh_allowed_at =
             (!is_leased).then(|| Instant::now() + UNLEASED_ATTR_POLL_INTERVAL);
@@ -289,7 +292,7 @@ impl OpenInode {
     /// Starts a task that checks the file for changes by other clients and drops outdated bytes,
     /// unless the file is known to be current or such a task is running.
     fn spawn_remote_change_check_if_due(self: Arc<Self>) {
-        let leased = self.fs_state.cluster.metadata_cache.attr(self.id);
+        let leased = self.fs_state.cluster.metadata_cache.unrecalled_attr(self.id);
         let state = self.state();
         let must_ask = state.needs_remote_change_check(leased.as_ref());
         if state.refresh_state.is_running
@@ -313,8 +316,8 @@ impl OpenInode {
 }
 
 impl FileSystemState {
-    /// Checks for changes by other clients in each open file whose cached attributes have no valid
-    /// lease any more. The maintenance task calls this periodically.
+    /// Checks for changes by other clients in each open file whose attributes are no longer
+    /// cached. The maintenance task calls this periodically.
     pub(crate) fn refresh_open_files(&self) {
         // Iterate over the open files, not over `open_inodes`. That table has one entry per inode
         // number, so it can lack an older `OpenInode` whose S3 object was replaced but which is

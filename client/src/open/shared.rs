@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 /// Maximum number of byte ranges that are prefetched into the data nodes' caches at the same time.
 /// Further `WillNeed` advice is ignored.
@@ -30,6 +30,8 @@ const CONCURRENT_PREFETCH_RANGES_MAX: usize = 64;
 /// Interval of the file system's background task, which for example sends writes that have been
 /// buffered for too long.
 pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
+/// The same interval for an idle client that has no file open.
+const IDLE_MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 
 fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
     m.lock().unwrap_or_else(PoisonError::into_inner)
@@ -69,6 +71,8 @@ pub(crate) struct FileSystemState {
     /// When this client last removed or replaced a name. Link counts that were fetched before that
     /// time may be too high.
     last_local_unlink_at: Mutex<Option<Instant>>,
+    /// Notified when a file is opened or closed, to wake the maintenance task of an idle client.
+    pub(crate) maintenance_needed: Arc<Notify>,
 }
 
 pub(crate) fn missing_attr_error() -> ClientError {
@@ -97,6 +101,7 @@ impl FileSystemState {
             refresher: OpenFileRefresher::default(),
             append_mutexes_by_inode: Mutex::default(),
             last_local_unlink_at: Mutex::default(),
+            maintenance_needed: Arc::default(),
             cluster: Arc::clone(cluster),
         });
         tokio::spawn(run_maintenance(Arc::downgrade(&shared)));
@@ -225,6 +230,7 @@ impl FileSystemState {
             pending_releases.push(remote);
             pending_releases.len() >= HANDLES_PER_RELEASE_MAX / 2
         };
+        self.maintenance_needed.notify_one();
         if many {
             self.send_handle_releases();
         }
@@ -266,6 +272,18 @@ async fn run_maintenance(shared: Weak<FileSystemState>) {
         shared.refresh_open_files();
         shared.cluster.journal.as_ref().inspect(|journal| journal.free_idle_pages());
         let open: Vec<_> = shared.open_inodes().values().cloned().collect();
+        let cache = &shared.cluster.metadata_cache;
+        if open.is_empty()
+            && cache.activity.is_idle()
+            && !cache.is_takeover_restoring_files()
+            && shared.open_files_by_handle().is_empty()
+        {
+            // One process may have thousands of idle clients, and they shouldn't keep it busy.
+            let needed = Arc::clone(&shared.maintenance_needed);
+            drop(shared);
+            let _ = tokio::time::timeout(IDLE_MAINTENANCE_INTERVAL, needed.notified()).await;
+            continue;
+        }
         let config = &shared.cluster.config;
         for inode in open {
             let (commit_due, ready) = match Instant::now().checked_sub(config.write_back_delay) {

@@ -170,6 +170,7 @@ fn requests() -> Vec<Vec<u8>> {
                 kernel_cache_grace_ms: 7,
                 returned_open_leases: vec![(InodeId(4), 5)],
                 open_leases_granted_in_epoch: 6,
+                is_idle: true,
             },
         )),
         Request::Admin(AdminCall::Repair(vec![

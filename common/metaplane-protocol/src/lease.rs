@@ -7,7 +7,8 @@
 //!
 //! No reply shows the change until each of these clients has dropped the inode, or the client's
 //! whole cache has expired. A cache expires [`CACHE_LEASE_DURATION`] after the client's last
-//! answered [`RecallWatchRequest`].
+//! answered [`RecallWatchRequest`]. An idle client lets it expire, and can use it again after it
+//! has carried out the recalls of the meantime (R173).
 //!
 //! The design follows Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism for
 //! distributed file cache consistency" (1989), with the callbacks of AFS: leases are per client,
@@ -28,6 +29,10 @@ pub const CLOCK_DRIFT_MAX: Duration = Duration::from_millis(50);
 /// How long a leader delays its reply to a [`RecallWatchRequest`] call while it has nothing to
 /// report.
 pub const WATCH_REPLY_DELAY_MAX: Duration = Duration::from_millis(300);
+/// A client that hasn't used its cache for this long is idle. See [`RecallWatchRequest::is_idle`].
+pub const CLIENT_IDLE_AFTER: Duration = Duration::from_secs(5);
+/// Like [`WATCH_REPLY_DELAY_MAX`], for an idle client. A third of a session's timeout.
+pub const IDLE_WATCH_REPLY_DELAY_MAX: Duration = Duration::from_secs(10);
 /// The longest time for which a client's kernel may still have names and attributes cached after
 /// the client has confirmed their recall (R171). Reads and changes by other clients wait until this
 /// grace period is over.
@@ -109,6 +114,9 @@ pub struct RecallWatchRequest {
     /// knows of no single such epoch. An open lease is an open for reading that isn't in the Raft
     /// log.
     pub open_leases_granted_in_epoch: u64,
+    /// Whether the client is idle, and wants no lease. The call then renews only the session, and
+    /// waits much longer for recalls.
+    pub is_idle: bool,
 }
 
 /// The leader's reply to a client's long poll ([`RecallWatchRequest`]). Renews the lease of the

@@ -161,7 +161,8 @@ pub enum SessionCall {
     /// that data nodes refuse its late writes.
     Close(SessionId),
     /// The client's long poll: reports which inodes the client has removed from its cache, and asks
-    /// which to remove next ([`lease`]). The reply may take up to [`lease::WATCH_REPLY_DELAY_MAX`].
+    /// which to remove next ([`lease`]). The reply may take up to [`lease::WATCH_REPLY_DELAY_MAX`],
+    /// or [`lease::IDLE_WATCH_REPLY_DELAY_MAX`] if the client is idle.
     /// Each call also renews the session, so the client must call again well before the session
     /// expires.
     Watch(SessionId, lease::RecallWatchRequest),

@@ -60,6 +60,8 @@ struct ConnectionState {
     is_encrypted: bool,
     writer: FrameWriter,
     pending_calls: Mutex<HashMap<u64, oneshot::Sender<Frame>>>,
+    /// How many of the calls in flight are watch calls of an idle client.
+    idle_watch_count: AtomicU64,
     next_request_id: AtomicU64,
     /// Number of bytes received from the peer so far.
     received_bytes: Arc<AtomicU64>,
@@ -98,6 +100,20 @@ struct PendingCallGuard<'a>(&'a ConnectionState, u64);
 impl Drop for PendingCallGuard<'_> {
     fn drop(&mut self) {
         self.0.pending_calls().remove(&self.1);
+    }
+}
+
+/// Counts one call in [`ConnectionState::idle_watch_count`] until it is dropped.
+struct IdleWatchGuard<'a>(&'a AtomicU64);
+impl<'a> IdleWatchGuard<'a> {
+    fn new(count: &'a AtomicU64) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self(count)
+    }
+}
+impl Drop for IdleWatchGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -170,6 +186,7 @@ impl Connection {
             is_encrypted,
             writer: FrameWriter::new(write, stop.clone()),
             pending_calls: Mutex::default(),
+            idle_watch_count: AtomicU64::new(0),
             next_request_id: AtomicU64::new(1),
             received_bytes: Arc::clone(&read.received_bytes),
             is_closed: AtomicBool::new(false),
@@ -209,9 +226,11 @@ impl Connection {
         WeakConnection(Arc::downgrade(&self.inner))
     }
 
-    /// Whether there are calls in flight.
+    /// Whether there are calls in flight. An idle client's watch call doesn't count, because no
+    /// program waits for it (R173).
     pub fn has_calls_in_flight(&self) -> bool {
-        !self.inner.pending_calls().is_empty()
+        self.inner.pending_calls().len() as u64
+            > self.inner.idle_watch_count.load(Ordering::Relaxed)
     }
 
     /// Number of bytes received from the peer so far.
@@ -367,6 +386,9 @@ impl Connection {
             .await;
             _permit = permit.map_err(|_| self.timeout_error(timeout))?.ok();
         }
+        let _idle =
+            matches!(request, Request::Session(SessionCall::Watch(_, watch)) if watch.is_idle)
+                .then(|| IdleWatchGuard::new(&self.inner.idle_watch_count));
         let header = Header::request(Opcode::Meta, 0);
         let body = codec::encode(request).into();
         let reply = match self

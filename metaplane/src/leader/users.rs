@@ -212,24 +212,27 @@ mod tests {
     use super::*;
     use ebb_metaplane_protocol::lease::RecallWatchRequest;
     use ebb_voter::leases::SharedCacheLeases;
+    use futures::FutureExt;
 
     #[test]
     fn one_user_gets_three_quarters_of_the_leases_and_open_leases() {
-        const FILES_PER_STEP: usize = 50_000;
+        const FILES_PER_STEP: usize = 1_500;
         let (leases, files) =
             (SharedCacheLeases::default(), Vec::from_iter((2..).map(InodeId).take(FILES_PER_STEP)));
         leases.reset_if_new_leader_term(0, 1);
+        // The tables have room for 60,000 leases, and these clients confirm no eviction.
+        leases.set_leases_max(40_000);
         let user_of = |n| if n == 1 { UserId(1) } else { UserId(2) };
         let sessions = Vec::from_iter((1..=41).map(|n| (SessionId(n), user_of(n))));
         let watch = RecallWatchRequest { watch_call_number: 1, ..RecallWatchRequest::default() };
         let take = |session: SessionId| {
             leases.enforce_user_lease_quotas(&sessions);
-            leases.begin_watch_call(session, &watch);
+            leases.answer_watch_call(session, &watch).now_or_never().expect("a new epoch");
             leases
                 .grant_leases_for_file_open(session, &files, FILES_PER_STEP)
                 .map_or(0, |(_, leased)| leased)
         };
-        assert_eq!((2..=41).map(SessionId).map(take).sum::<usize>(), 1_500_000);
+        assert_eq!((2..=41).map(SessionId).map(take).sum::<usize>(), 45_000);
         assert_eq!(take(SessionId(1)), FILES_PER_STEP);
     }
 }

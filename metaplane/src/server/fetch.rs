@@ -378,14 +378,18 @@ impl MetadataShardService {
         }
         let mut shown: Vec<InodeId> = files.iter().map(|(attr, _)| attr.inode).collect();
         shown.extend(place.map(|(dir, _)| dir));
+        let required_count = shown.len();
         for (dir, entries) in &listings {
             shown.extend(entries.iter().map(|entry| entry.attr.inode).chain([*dir]));
         }
-        let Some((lease, leased_count)) =
-            leases.grant_leases_for_file_open(session, &shown, files.len())
-        else {
-            return Ok(OpenOutcome::NeedsHandle);
-        };
+        let mut granted = leases.grant_leases_for_file_open(session, &shown, files.len());
+        if granted.is_none() && !listings.is_empty() {
+            // A prefetched listing may have a contended inode (R176). The open can do without it.
+            listings.clear();
+            granted =
+                leases.grant_leases_for_file_open(session, &shown[..required_count], files.len());
+        }
+        let Some((lease, leased_count)) = granted else { return Ok(OpenOutcome::NeedsHandle) };
         files.truncate(leased_count);
         Ok(OpenOutcome::Leased(lease, files, listings))
     }

@@ -7,7 +7,7 @@
 //! 2. `token_check.rs` checks the token, and its rights to each inode of the request.
 //! 3. A change goes to `mutate.rs`, which submits one Raft command and signs any access grant in
 //!    the reply. A read goes to `query.rs`, and an open for reading to `fetch.rs`, or with many
-//!    paths to `fetch_paths.rs`.
+//!    paths to `fetch_paths.rs`. The renewal of a lease goes to `watch.rs`.
 //! 4. The request may wait: in `delegations.rs` for a recall, in `mutate.rs` for a lock, in
 //!    `write_through.rs` for S3.
 //! 5. `audit.rs` logs the request with its result.
@@ -40,6 +40,7 @@ mod shutdown;
 pub(crate) mod status;
 mod token_check;
 mod user_table;
+mod watch;
 mod write_through;
 
 use self::token_check::AuthenticatedCaller;
@@ -53,9 +54,7 @@ use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{InlineData, Opcode, ReplyStatus, RequestId, SessionId, codec};
 use ebb_metaplane_protocol::batch::{BATCH_BYTES_WITH_TOKEN_AUTH_MAX, CHANGES_PER_BATCH_MAX};
-use ebb_metaplane_protocol::lease::{
-    CACHE_DROPS_PER_MUTATION_MAX, CACHE_LEASE_DURATION, OPEN_LEASE_RETURNS_PER_WATCH_MAX,
-};
+use ebb_metaplane_protocol::lease::{CACHE_DROPS_PER_MUTATION_MAX, CACHE_LEASE_DURATION};
 use ebb_metaplane_protocol::{
     AdminCall, Command, CommandReply, FsError, FsResult, NodeCall, Op, Query, QueryReply, Request,
     Response, SessionCall, SessionReply,
@@ -516,46 +515,8 @@ impl MetadataShardService {
                 self.end_sessions(vec![session]).await?;
                 Ok(SessionReply::Done)
             }
-            SessionCall::Watch(_, watch)
-                if watch.returned_open_leases.len() > OPEN_LEASE_RETURNS_PER_WATCH_MAX =>
-            {
-                let why = format!(
-                    "more than {OPEN_LEASE_RETURNS_PER_WATCH_MAX} files given back in one call"
-                );
-                Err(FsError::Invalid(why))
-            }
             SessionCall::Watch(session, watch) => {
-                if self.shard.is_first_shard() {
-                    // Renew the session before the linearizable read below. A slow leader may not
-                    // finish that read before the session expires (R101).
-                    //
-                    // The client relies on its delegations for as long as its cache lease lasts. So
-                    // the session must last at least as long as that lease.
-                    self.session_renewals.renew(session);
-                }
-                // This call renews the client's cache lease. The linearizable read proves that a
-                // majority still followed this leader after the client sent the call. So any new
-                // leader is elected after that moment. A new leader waits one lease duration before
-                // it serves, and by then the renewed lease has ended (R55).
-                let lives = self.voter.read(|_, r| r.session_exists(session));
-                let lives = lives.await.map_err(fs_error)??;
-                // The session may exist in the first metadata shard and be unknown in this one.
-                if !lives && !self.copy_session_from_first_shard(session).await? {
-                    return Err(FsError::SessionExpired);
-                }
-                if watch.watch_call_number == 0 {
-                    return Ok(SessionReply::Watch(Default::default()));
-                }
-                let leases = self.voter.leases();
-                let answer = leases.begin_watch_call(session, &watch);
-                if answer.cache_epoch != watch.cache_epoch {
-                    // The cache epoch numbers the client's cache, and a new epoch voids all its
-                    // cache leases. This leader has a different epoch than the client, so the
-                    // client can't use its cache until it learns the new one. Reply at once,
-                    // instead of holding the reply until there is a recall.
-                    return Ok(SessionReply::Watch(answer));
-                }
-                Ok(SessionReply::Watch(leases.wait_for_watch_reply(session, answer).await))
+                self.answer_watch_call(session, &watch).await.map(SessionReply::Watch)
             }
         }
     }

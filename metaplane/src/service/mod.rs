@@ -85,6 +85,7 @@ impl MetadataShardService {
     pub(crate) fn counters(&self) -> Vec<(String, u64)> {
         let mut all = self.event_counters.names_and_values();
         all.push(("kernel_waits".to_owned(), self.voter.leases().kernel_cache_wait_count()));
+        all.push(("leases_evicted".to_owned(), self.voter.leases().eviction_count()));
         all
     }
 }

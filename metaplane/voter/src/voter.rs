@@ -418,6 +418,7 @@ impl Voter {
     pub fn stop_serving_clients(&self) {
         self.serving_term.store(0, Ordering::Release);
         self.step_down_count.send_modify(|n| *n += 1);
+        self.leases().end_watch_calls();
     }
 
     /// Returns the Raft term in which this voter serves clients. If it doesn't serve, the error has

@@ -185,6 +185,7 @@ fn meta_config_toml(
     meta.timings.outside_ms = config.tuning.outside_ms;
     meta.outside_lists_per_s = config.tuning.outside_lists_per_s;
     meta.clients_max = config.tuning.clients_max;
+    meta.leases_max = config.tuning.leases_max;
     meta.replicas = config.replicas;
     meta.min_in_sync = config.tuning.min_in_sync;
     meta.timings.flush_after_ms = config.tuning.flush_after_ms;

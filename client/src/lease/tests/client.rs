@@ -92,7 +92,9 @@ impl Sim {
         if self.calling[client][shard].is_some() {
             return;
         }
-        let watch = self.clients[client].build_watch_call(shard as u8);
+        let is_idle = self.has_idle_clients && (self.clock / 150) as usize % CLIENTS == client;
+        let watch =
+            RecallWatchRequest { is_idle, ..self.clients[client].build_watch_call(shard as u8) };
         self.calling[client][shard] = Some(watch.watch_call_number);
         let sent = self.now;
         if self.rng.random_range(0..5) == 0 {
@@ -131,6 +133,9 @@ impl Sim {
                 let sent = if self.without == Break::FromArrival { self.now } else { sent };
                 if self.without == Break::NotForgotten {
                     answer.recalled_inodes.clear();
+                }
+                if self.without == Break::LeaseWhileIdle && watch.is_idle {
+                    answer.cache_lease_ms = CACHE_LEASE_DURATION.as_millis() as u32;
                 }
                 if self.without == Break::EpochKept {
                     cache.take_epoch(shard as u8, answer.cache_epoch);

@@ -117,6 +117,7 @@ impl Sim {
                 if self.without == Break::LateCall {
                     watch.watch_call_number += self.rng.random_range(0..1_000_000);
                 }
+                let had_lease = self.leases[shard].has_lease(session(client), self.now);
                 let mut answer = self.leases[shard].renew_lease_and_exchange_recalls(
                     session(client),
                     &watch,
@@ -127,6 +128,9 @@ impl Sim {
                     // came meanwhile.
                     (answer.recalled_inodes, answer.last_recall_number) =
                         self.leases[shard].next_recall_batch(session(client), answer.cache_epoch);
+                }
+                if self.without == Break::MissedRecallsSkipped && !had_lease {
+                    answer.recalled_inodes.clear();
                 }
                 self.recalls += answer.recalled_inodes.len() as u64;
                 self.send(client, Message::WatchReply { shard, watch, sent, answer });

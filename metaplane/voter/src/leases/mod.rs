@@ -7,16 +7,23 @@
 //! 3. The command's reply waits until the client has confirmed the recall, or until the client's
 //!    lease has expired.
 //!
-//! `grace` lists the inodes that a client's kernel may still cache after the client has returned
-//! its lease (R171). `open_leases` lists the files that clients have opened for reading without a
-//! Raft log entry (R59).
+//! `index` stores the leases, and finds the oldest when there are too many (R175). `invalidations`
+//! has the changes for which replies wait. `contended` lists the inodes on which readers get no
+//! lease for now (R176). `grace` lists the inodes that a client's kernel may still cache after the
+//! client has returned its lease (R171). `open_leases` lists the files that clients have opened for
+//! reading without a Raft log entry (R59).
 //!
-//! These three modules have no I/O and no clock, so `client/src/lease` can simulate them together
-//! with the client's cache. This file adds the lock, the clock and the waiting.
+//! These modules have no I/O and no clock, so `client/src/lease` can simulate them together with
+//! the client's cache. This file adds the lock, the clock and the waiting.
 
+mod contended;
 mod grace;
+mod index;
+mod invalidations;
 mod open_leases;
 mod table;
+#[cfg(test)]
+mod tests;
 
 pub use open_leases::OpenFileLeaseTable;
 pub use table::{CacheLeaseTable, SenderRecallExemption};
@@ -24,13 +31,13 @@ pub use table::{CacheLeaseTable, SenderRecallExemption};
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::lease::{
-    CacheLease, RecallWatchReply, RecallWatchRequest, WATCH_REPLY_DELAY_MAX,
-    shard_of_lease_or_cache_epoch,
+    CLOCK_DRIFT_MAX, CacheLease, IDLE_WATCH_REPLY_DELAY_MAX, RecallWatchReply, RecallWatchRequest,
+    WATCH_REPLY_DELAY_MAX, shard_of_lease_or_cache_epoch,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
-use tokio::sync::Notify;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::{Notify, oneshot, watch};
 
 /// The ids of the cache invalidations that a reply must wait for. An invalidation is complete when
 /// no client can still use its cached copy of the changed inodes.
@@ -60,18 +67,21 @@ pub struct SharedCacheLeases {
     /// Set while some client may still cache the old version of a changed inode, or a session
     /// has a kernel cache grace period. Replies that contain such an inode have to wait.
     has_pending_invalidations: AtomicBool,
-    /// Wakes the waiting replies when a cache invalidation completes: every client has confirmed
-    /// that it dropped the changed inodes, or has lost its lease.
-    invalidation_completed: Notify,
+    /// Held by the one waiting reply that watches the table's deadlines for all waiting replies.
+    deadline_timer: tokio::sync::Mutex<()>,
+    /// Wakes the holder of `deadline_timer` when the table's next deadline has become earlier.
+    deadline_moved: Notify,
 }
 
 #[derive(Default)]
 struct LeaseTables {
     cache_leases: CacheLeaseTable,
     open_leases: OpenFileLeaseTable,
-    /// For each session with a pending watch call (the client's long poll), the notification that
-    /// wakes the call when there is a recall.
-    recall_poll_wakers_by_session: HashMap<SessionId, Arc<Notify>>,
+    /// The sessions whose watch call (the client's long poll) is waiting. Dropping an entry wakes
+    /// the call.
+    waiting_watch_calls: HashMap<SessionId, oneshot::Sender<()>>,
+    /// The invalidations for which replies are waiting. Dropping an entry wakes these replies.
+    awaited_invalidations: HashMap<u64, watch::Sender<()>>,
     /// Sessions that get no new leases of any kind, because their user has too many (R122).
     sessions_over_lease_quota: HashSet<SessionId>,
     /// For each session, the delegated directories that it must be asked to return. The reply to
@@ -87,9 +97,102 @@ struct LeaseTables {
 }
 
 impl LeaseTables {
-    fn grant(&mut self, session: SessionId, inodes: &[InodeId]) -> Option<CacheLease> {
-        let is_allowed = !self.sessions_over_lease_quota.contains(&session);
-        is_allowed.then(|| self.cache_leases.grant(session, inodes, Instant::now())).flatten()
+    /// Grants a cache lease. The first `file_count` inodes are files that are being opened.
+    fn grant(
+        &mut self,
+        session: SessionId,
+        inodes: &[InodeId],
+        file_count: usize,
+    ) -> Option<CacheLease> {
+        if self.sessions_over_lease_quota.contains(&session) {
+            return None;
+        }
+        self.cache_leases.grant_with_open_files(session, inodes, file_count, Instant::now())
+    }
+
+    /// Handles the arrival of a watch call. Returns the reply so far, and how long the call may
+    /// wait for a recall.
+    fn begin_watch_call(
+        &mut self,
+        session: SessionId,
+        request: &RecallWatchRequest,
+        now: Instant,
+    ) -> (RecallWatchReply, Duration) {
+        // The client's lease is renewed only when the reply arrives. So the reply may be delayed
+        // only if the present lease lasts that long.
+        let can_wait =
+            self.cache_leases.has_lease(session, now + WATCH_REPLY_DELAY_MAX + 2 * CLOCK_DRIFT_MAX);
+        self.open_leases.release_returned_leases(session, &request.returned_open_leases);
+        let reply = self.cache_leases.renew_lease_and_exchange_recalls(session, request, now);
+        // A client gets a new cache epoch when its cache is reset, for example by a new leader.
+        // With `open_leases_granted_in_epoch` it reports that it has given up all open leases from
+        // before that epoch.
+        //
+        // Accept the report only if it names the client's current epoch at this leader. Any other
+        // epoch comes from another leader, or from before the client was removed from the table.
+        let has_only_current_leases = request.open_leases_granted_in_epoch != 0
+            && request.open_leases_granted_in_epoch == reply.cache_epoch;
+        if has_only_current_leases {
+            self.open_leases.release_leases_older_than(session, reply.cache_epoch);
+        }
+        if !self.cache_leases.is_latest_watch_call(session, request.watch_call_number) {
+            return (reply, Duration::ZERO);
+        }
+        // The client no longer waits for its previous call.
+        self.waiting_watch_calls.remove(&session);
+        let has_news = reply.cache_epoch != request.cache_epoch
+            || !reply.recalled_inodes.is_empty()
+            || self.open_leases.has_unsent_recalls(session)
+            || self.delegation_recalls_by_session.contains_key(&session);
+        let needs_lease = !request.is_idle && (!can_wait || reply.cache_lease_ms == 0);
+        // A client returns open leases only with its next call. So while the leader waits for any,
+        // an idle client has to call as often as others do.
+        let owes_leases = !has_only_current_leases || self.open_leases.has_recalls(session);
+        let delay = if has_news || needs_lease {
+            Duration::ZERO
+        } else if request.is_idle && !owes_leases {
+            IDLE_WATCH_REPLY_DELAY_MAX
+        } else {
+            WATCH_REPLY_DELAY_MAX
+        };
+        (reply, delay)
+    }
+
+    /// Adds the recalls of all kinds to the reply of a watch call. Only the latest call of a client
+    /// that knows its epoch gets them.
+    fn finish_watch_call(
+        &mut self,
+        session: SessionId,
+        request: &RecallWatchRequest,
+        reply: &mut RecallWatchReply,
+    ) {
+        if self.waiting_watch_calls.get(&session).is_some_and(oneshot::Sender::is_closed) {
+            self.waiting_watch_calls.remove(&session);
+        }
+        if reply.cache_epoch != request.cache_epoch
+            || !self.cache_leases.is_latest_watch_call(session, request.watch_call_number)
+        {
+            return;
+        }
+        if reply.recalled_inodes.is_empty() {
+            let (recalled, through) =
+                self.cache_leases.next_recall_batch(session, reply.cache_epoch);
+            (reply.recalled_inodes, reply.last_recall_number) =
+                (recalled, through.max(reply.last_recall_number));
+        }
+        reply.recalled_open_leases = self.open_leases.next_recalls_to_send(session);
+        let recalled_dirs = self.delegation_recalls_by_session.remove(&session);
+        reply.recalled_delegations = recalled_dirs.into_iter().flatten().collect();
+    }
+
+    /// Wakes the watch calls that have a new recall, and the replies whose wait is over.
+    fn wake_waiters(&mut self) {
+        for session in self.cache_leases.take_sessions_to_wake() {
+            self.waiting_watch_calls.remove(&session);
+        }
+        for id in self.cache_leases.take_completed_invalidations() {
+            self.awaited_invalidations.remove(&id);
+        }
     }
 }
 
@@ -121,32 +224,36 @@ impl SharedCacheLeases {
         self.lease_tables.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs `f` on the locked lease tables, and then updates the lock-free flags. If `f` has
-    /// completed a cache invalidation, wakes the replies that wait for invalidations.
+    /// Runs `f` on the locked lease tables. Then updates the lock-free flags, and wakes the tasks
+    /// for which `f` has made news.
     fn with_locked_tables<T>(&self, f: impl FnOnce(&mut LeaseTables) -> T) -> T {
         let mut state = self.tables_guard();
-        let (before, timer) = (
-            state.cache_leases.pending_invalidation_count(),
-            state.cache_leases.earliest_kernel_cache_expiry(),
-        );
+        let deadline = state.cache_leases.next_deadline();
         let result = f(&mut state);
-        let after = state.cache_leases.pending_invalidation_count();
-        self.has_no_leases_or_waiters
-            .store(state.cache_leases.has_no_leases_or_waiters(), Ordering::SeqCst);
+        let table = &state.cache_leases;
+        self.has_no_leases_or_waiters.store(table.has_no_leases_or_waiters(), Ordering::SeqCst);
         self.has_pending_invalidations.store(
-            after > 0 || state.cache_leases.has_client_kernel_cache_deadlines(),
+            table.pending_invalidation_count() > 0 || table.has_client_kernel_cache_deadlines(),
             Ordering::SeqCst,
         );
-        // Tasks in `wait_for_invalidations` sleep until the earliest expiry of a client's lease or
-        // kernel cache. Wake them if the update of the tables has completed an invalidation, or has
-        // added an earlier expiry.
-        let is_earlier = |first| timer.is_none_or(|timer| first < timer);
-        if after < before
-            || state.cache_leases.earliest_kernel_cache_expiry().is_some_and(is_earlier)
-        {
-            self.invalidation_completed.notify_waiters();
+        if table.next_deadline().is_some_and(|next| deadline.is_none_or(|before| next < before)) {
+            self.deadline_moved.notify_one();
         }
+        state.wake_waiters();
         result
+    }
+
+    /// Sets the number of cache leases, and of open leases, above which the oldest are recalled
+    /// (R175).
+    pub fn set_leases_max(&self, leases_max: usize) {
+        let mut state = self.tables_guard();
+        state.cache_leases.set_leases_max(leases_max);
+        state.open_leases.set_leases_max(leases_max);
+    }
+
+    /// Returns how many cache leases were recalled in this Raft term because the table was full.
+    pub fn eviction_count(&self) -> u64 {
+        self.tables_guard().cache_leases.eviction_count()
     }
 
     /// Tells the lease tables that this voter leads the metadata shard in `term`. If the term is
@@ -155,7 +262,15 @@ impl SharedCacheLeases {
         self.with_locked_tables(|s| {
             s.cache_leases.reset_if_new_leader_term(shard, term);
             s.open_leases.reset_if_new_leader_term(term);
+            s.awaited_invalidations
+                .retain(|id, _| s.cache_leases.is_any_invalidation_pending(&[*id]));
         });
+    }
+
+    /// Lets all waiting watch calls return. Call this when the voter stops serving, so that idle
+    /// clients look for the next leader at once.
+    pub fn end_watch_calls(&self) {
+        self.tables_guard().waiting_watch_calls.clear();
     }
 
     /// Whether no client caches any inode, and no reply is waiting for a cache invalidation. Then
@@ -271,11 +386,6 @@ impl SharedCacheLeases {
             if let Some(CommandId::Request(session, _)) = command_id {
                 waits.extend(s.cache_leases.delay_reply_until_kernel_expiry(session, read, now));
             }
-            for session in s.cache_leases.sessions_with_unconfirmed_recalls() {
-                if let Some(call) = s.recall_poll_wakers_by_session.get(&session) {
-                    call.notify_one();
-                }
-            }
             waits
         })
     }
@@ -311,11 +421,11 @@ impl SharedCacheLeases {
             || self.tables_guard().cache_leases.has_no_pending_invalidation(inode)
     }
 
-    /// Grants a session a lease to cache these inodes. Returns `None` if the client's cache lease
-    /// isn't valid, or if a limit is reached. No command may be applied between reading the inodes
-    /// for the client and this call.
+    /// Grants a session a lease to cache these inodes. Returns `None` if the client has made no
+    /// watch call, if an inode is contended (R176), or if a limit is reached. No command may be
+    /// applied between reading the inodes for the client and this call.
     pub fn grant(&self, session: SessionId, inodes: &[InodeId]) -> Option<CacheLease> {
-        self.with_locked_tables(|s| s.grant(session, inodes))
+        self.with_locked_tables(|s| s.grant(session, inodes, 0))
     }
 
     /// Grants a lease to cache `inodes`. The first `file_count` of them also get an *open lease*,
@@ -331,11 +441,13 @@ impl SharedCacheLeases {
         file_count: usize,
     ) -> Option<(CacheLease, usize)> {
         self.with_locked_tables(|s| {
-            let lease = s.grant(session, inodes)?;
+            let lease = s.grant(session, inodes, file_count)?;
             let give_open_lease =
                 |file: &&InodeId| s.open_leases.try_grant(session, **file, lease.lease_number);
-            Some((lease, inodes.iter().take(file_count).take_while(give_open_lease).count()))
-                .filter(|(_, n)| *n > 0)
+            let leased_count = inodes.iter().take(file_count).take_while(give_open_lease).count();
+            s.open_leases
+                .recall_oldest_if_full(|holder| drop(s.waiting_watch_calls.remove(&holder)));
+            (leased_count > 0).then_some((lease, leased_count))
         })
     }
 
@@ -370,12 +482,8 @@ impl SharedCacheLeases {
     /// For each remaining file, asks the clients to return their open leases.
     pub fn recall_and_list_deletable_files(&self, files: &[InodeId]) -> Vec<InodeId> {
         let mut state = self.tables_guard();
-        let LeaseTables { open_leases, recall_poll_wakers_by_session, .. } = &mut *state;
-        let mut wake = |session| {
-            if let Some(call) = recall_poll_wakers_by_session.get(&session) {
-                call.notify_one();
-            }
-        };
+        let LeaseTables { open_leases, waiting_watch_calls, .. } = &mut *state;
+        let mut wake = |session| drop(waiting_watch_calls.remove(&session));
         files
             .iter()
             .copied()
@@ -407,7 +515,6 @@ impl SharedCacheLeases {
         self.with_locked_tables(|s| {
             s.cache_leases.remove_session(session);
             s.open_leases.remove_session(session);
-            s.recall_poll_wakers_by_session.remove(&session);
             s.delegation_recalls_by_session.remove(&session);
         });
     }
@@ -418,32 +525,30 @@ impl SharedCacheLeases {
         !self.has_no_leases_or_waiters() && self.tables_guard().cache_leases.has_client(session)
     }
 
-    /// Begins a watch call, the long poll with which a client renews its cache lease and confirms
-    /// recalls. Returns the reply so far, without waiting; [`Self::wait_for_watch_reply`] then
-    /// waits for new recalls. The session must be live, and the caller must have confirmed this
+    /// Answers a watch call, the long poll with which a client renews its cache lease and confirms
+    /// recalls. Waits until there is a recall for the client, or the poll's time is up.
+    ///
+    /// The session must be live. Unless the client is idle, the caller must have confirmed this
     /// voter's leadership after the call arrived.
-    pub fn begin_watch_call(
+    pub async fn answer_watch_call(
         &self,
         session: SessionId,
         request: &RecallWatchRequest,
     ) -> RecallWatchReply {
-        self.with_locked_tables(|s| {
-            s.open_leases.release_returned_leases(session, &request.returned_open_leases);
-            let answer =
-                s.cache_leases.renew_lease_and_exchange_recalls(session, request, Instant::now());
-            // A client gets a new cache epoch when its cache is reset, for example by a new leader.
-            // With `open_leases_granted_in_epoch` it reports that it has given up all open leases
-            // from before that epoch.
-            //
-            // Accept the report only if it names the client's current epoch at this leader. Any
-            // other epoch comes from another leader, or from a cache lease that has expired.
-            if request.open_leases_granted_in_epoch != 0
-                && request.open_leases_granted_in_epoch == answer.cache_epoch
-            {
-                s.open_leases.release_leases_older_than(session, answer.cache_epoch);
-            }
-            answer
-        })
+        let (mut reply, wait) = self.with_locked_tables(|s| {
+            let (reply, delay) = s.begin_watch_call(session, request, Instant::now());
+            let wait = (!delay.is_zero()).then(|| {
+                let (waker, woken) = oneshot::channel();
+                s.waiting_watch_calls.insert(session, waker);
+                (delay, woken)
+            });
+            (reply, wait)
+        });
+        if let Some((delay, woken)) = wait {
+            let _ = tokio::time::timeout(delay, woken).await;
+        }
+        self.tables_guard().finish_watch_call(session, request, &mut reply);
+        reply
     }
 
     /// Blocks further leases for the users who have used up their fair share of the cache leases or
@@ -471,95 +576,47 @@ impl SharedCacheLeases {
         let mut state = self.tables_guard();
         if state.cache_leases.has_client(session) {
             state.delegation_recalls_by_session.entry(session).or_default().insert(dir);
-            if let Some(call) = state.recall_poll_wakers_by_session.get(&session) {
-                call.notify_one();
-            }
+            state.waiting_watch_calls.remove(&session);
         }
         state.cache_leases.has_lease(session, Instant::now())
-    }
-
-    /// Completes a client's watch call (its long poll) that [`Self::begin_watch_call`] has begun.
-    /// Waits until there is a recall for the client or the poll's time is up, and adds the recalls
-    /// to `answer`.
-    pub async fn wait_for_watch_reply(
-        &self,
-        session: SessionId,
-        answer: RecallWatchReply,
-    ) -> RecallWatchReply {
-        let mut answer = self.wait_for_recalls(session, answer).await;
-        let recalled_dirs = self.tables_guard().delegation_recalls_by_session.remove(&session);
-        answer.recalled_delegations = recalled_dirs.into_iter().flatten().collect();
-        answer
-    }
-
-    async fn wait_for_recalls(
-        &self,
-        session: SessionId,
-        mut answer: RecallWatchReply,
-    ) -> RecallWatchReply {
-        if answer.cache_epoch == 0
-            || !answer.recalled_inodes.is_empty()
-            || answer.cache_lease_ms == 0
-        {
-            return answer;
-        }
-        let call: Arc<Notify> = Arc::default();
-        // A session may have an older watch call (long poll) still waiting here. Only the latest
-        // call gets the recalls of cached inodes, so the older one is woken and returns.
-        if let Some(before) =
-            self.tables_guard().recall_poll_wakers_by_session.insert(session, Arc::clone(&call))
-        {
-            before.notify_one();
-        }
-        let (recalled, through) = self
-            .with_locked_tables(|s| s.cache_leases.next_recall_batch(session, answer.cache_epoch));
-        (answer.recalled_inodes, answer.last_recall_number) =
-            (recalled, through.max(answer.last_recall_number));
-        if answer.recalled_inodes.is_empty() && !self.has_file_or_dir_recall_to_send(session) {
-            let _ = tokio::time::timeout(WATCH_REPLY_DELAY_MAX, call.notified()).await;
-            self.with_locked_tables(|s| {
-                if s.recall_poll_wakers_by_session
-                    .get(&session)
-                    .is_some_and(|c| Arc::ptr_eq(c, &call))
-                {
-                    s.recall_poll_wakers_by_session.remove(&session);
-                    let (recalled, through) =
-                        s.cache_leases.next_recall_batch(session, answer.cache_epoch);
-                    (answer.recalled_inodes, answer.last_recall_number) =
-                        (recalled, through.max(answer.last_recall_number));
-                }
-            });
-        }
-        answer.recalled_open_leases = self.tables_guard().open_leases.next_recalls_to_send(session);
-        answer
-    }
-
-    /// Whether a recall of a delegation or of an open lease is waiting to be sent to this session.
-    /// An open lease records that the client has a file open for reading. Recalls of cached inodes
-    /// don't count here.
-    fn has_file_or_dir_recall_to_send(&self, session: SessionId) -> bool {
-        let state = self.tables_guard();
-        state.open_leases.has_unsent_recalls(session)
-            || state.delegation_recalls_by_session.contains_key(&session)
     }
 
     /// Waits until the given cache invalidations are complete, so that no client can still use the
     /// old metadata. Each affected client has then confirmed its recall, or its lease has expired.
     pub async fn wait_for_invalidations(&self, invalidation_ids: &[u64]) {
-        loop {
-            let settled = self.invalidation_completed.notified();
-            tokio::pin!(settled);
-            settled.as_mut().enable();
-            let end = {
-                let state = self.tables_guard();
-                if !state.cache_leases.is_any_invalidation_pending(invalidation_ids) {
-                    return;
+        for &id in invalidation_ids {
+            let mut completed = {
+                let mut state = self.tables_guard();
+                if !state.cache_leases.is_any_invalidation_pending(&[id]) {
+                    continue;
                 }
-                state.cache_leases.next_recall_deadline()
+                state
+                    .awaited_invalidations
+                    .entry(id)
+                    .or_insert_with(|| watch::Sender::new(()))
+                    .subscribe()
             };
-            let Some(end) = end else { return };
-            if tokio::time::timeout_at(end.into(), settled).await.is_err() {
-                self.with_locked_tables(|s| s.cache_leases.expire(Instant::now()));
+            tokio::select! {
+                biased;
+                _ = completed.changed() => {}
+                () = self.expire_at_deadlines() => {}
+            }
+        }
+    }
+
+    /// Calls [`CacheLeaseTable::expire`] at each of the table's deadlines, and never returns. Only
+    /// one caller does so at a time, so a deadline wakes one task, however many replies wait.
+    async fn expire_at_deadlines(&self) {
+        let _timer = self.deadline_timer.lock().await;
+        loop {
+            let next = self.with_locked_tables(|s| {
+                s.cache_leases.expire(Instant::now());
+                s.cache_leases.next_deadline()
+            });
+            let moved = self.deadline_moved.notified();
+            match next {
+                Some(deadline) => _ = tokio::time::timeout_at(deadline.into(), moved).await,
+                None => moved.await,
             }
         }
     }

@@ -4,18 +4,14 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+use super::index::LeaseIndex;
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::{OPEN_LEASES_PER_SESSION_MAX, RECALLS_PER_REPLY_MAX};
 use std::collections::BTreeMap;
 
-/// Maximum number of open leases of all sessions together. An open lease records, only in the
-/// leader's memory, that a client has a file open for reading.
-const OPEN_LEASES_MAX: usize = 2_000_000;
-
 #[derive(Default)]
 struct SessionOpenFileLeases {
-    files: HashSet<InodeId>,
     /// The client has reported that it no longer uses leases with numbers below this one. Lease
     /// numbers rise with each lease that the leader grants.
     lowest_valid_lease_number: u64,
@@ -33,9 +29,9 @@ struct SessionOpenFileLeases {
 #[derive(Default)]
 pub struct OpenFileLeaseTable {
     term: u64,
-    holders_by_inode: HashMap<InodeId, Vec<(SessionId, u64)>>,
+    leases: LeaseIndex,
+    /// Has an entry only for sessions that have an open lease.
     sessions: HashMap<SessionId, SessionOpenFileLeases>,
-    total_open_file_leases: usize,
     /// The sessions that may still have files open for reading under leases from an earlier leader.
     /// This leader doesn't know which files these are. `None` until this leader has read the list
     /// of sessions from the state machine.
@@ -43,11 +39,17 @@ pub struct OpenFileLeaseTable {
 }
 
 impl OpenFileLeaseTable {
+    /// Sets the number of open leases above which the oldest are recalled (R175).
+    pub fn set_leases_max(&mut self, leases_max: usize) {
+        self.leases.set_leases_max(leases_max);
+    }
+
     /// Empties the table if this voter has become the leader in a new Raft `term`. Call this before
     /// using any other method of the table.
     pub fn reset_if_new_leader_term(&mut self, term: u64) {
         if self.term != term {
-            *self = Self { term, ..Self::default() };
+            let leases = LeaseIndex::new(self.leases.leases_max());
+            *self = Self { term, leases, ..Self::default() };
         }
     }
 
@@ -79,30 +81,44 @@ impl OpenFileLeaseTable {
     /// The caller must have checked that the file still has a name, and no command may be applied
     /// between that check and this call.
     pub fn try_grant(&mut self, session: SessionId, inode: InodeId, lease_number: u64) -> bool {
-        let has = self.sessions.get(&session).map_or(0, |b| b.files.len());
-        if has >= OPEN_LEASES_PER_SESSION_MAX || self.total_open_file_leases >= OPEN_LEASES_MAX {
+        if self.leases.count_of(session) >= OPEN_LEASES_PER_SESSION_MAX
+            || !self.leases.has_room_for(1)
+        {
             return false;
         }
-        let leases = self.sessions.entry(session).or_default();
-        let holders = self.holders_by_inode.entry(inode).or_default();
-        if leases.files.insert(inode) {
-            self.total_open_file_leases += 1;
-            holders.push((session, lease_number));
-        } else if let Some(holder) = holders.iter_mut().find(|h| h.0 == session) {
-            holder.1 = lease_number;
-        }
+        self.leases.insert(session, inode, lease_number);
+        // A recall of an earlier lease on the file says nothing about this one.
+        self.sessions.entry(session).or_default().recall_state_by_inode.remove(&inode);
         true
+    }
+
+    /// If the table is full, recalls its oldest leases (R175), and calls `wake` for the session of
+    /// each. Call this after granting leases.
+    pub fn recall_oldest_if_full(&mut self, mut wake: impl FnMut(SessionId)) {
+        for (number, inode, session) in self.leases.evict_oldest() {
+            self.recall(session, inode, number, &mut wake);
+        }
+    }
+
+    /// Queues the recall of one lease, and calls `wake`, unless that lease is already recalled.
+    fn recall(
+        &mut self,
+        session: SessionId,
+        inode: InodeId,
+        number: u64,
+        wake: &mut impl FnMut(SessionId),
+    ) {
+        let Some(leases) = self.sessions.get_mut(&session) else { return };
+        if leases.recall_state_by_inode.get(&inode).is_none_or(|w| w.0 != number) {
+            leases.recall_state_by_inode.insert(inode, (number, false));
+            wake(session);
+        }
     }
 
     /// Whether one user's `sessions` are still within their fair share of this table, and so may
     /// get leases on more open files (R122).
     pub fn can_grant_more_leases_to(&self, sessions: &[SessionId]) -> bool {
-        let own = sessions.iter().filter_map(|s| self.sessions.get(s)).map(|b| b.files.len()).sum();
-        ebb_dataplane_protocol::share::is_user_within_table_fair_share(
-            OPEN_LEASES_MAX,
-            self.total_open_file_leases,
-            own,
-        )
+        self.leases.is_within_fair_share(sessions)
     }
 
     /// Forgets that `session` has these files open for reading, because it returns its leases on
@@ -116,9 +132,9 @@ impl OpenFileLeaseTable {
         session: SessionId,
         files_with_lease_number: &[(InodeId, u64)],
     ) {
+        self.leases.clean_up();
         for &(inode, number) in files_with_lease_number {
-            let holders = self.holders_by_inode.get(&inode).into_iter().flatten();
-            if holders.into_iter().any(|h| h.0 == session && h.1 <= number) {
+            if self.leases.number_of(session, inode).is_some_and(|latest| latest <= number) {
                 self.remove(session, inode);
             }
         }
@@ -142,28 +158,18 @@ impl OpenFileLeaseTable {
         {
             return;
         }
-        let old = |inode: &&InodeId| {
-            let holders = self.holders_by_inode.get(inode).into_iter().flatten();
-            holders.into_iter().any(|h| h.0 == session && h.1 < lowest_valid_lease_number)
-        };
-        for inode in leases.files.iter().filter(old).copied().collect::<Vec<_>>() {
+        let old = self.leases.leases_of(session).filter(|l| l.1 < lowest_valid_lease_number);
+        for (inode, _) in Vec::from_iter(old) {
             self.remove(session, inode);
         }
     }
 
     fn remove(&mut self, session: SessionId, inode: InodeId) {
-        if let Some(leases) = self.sessions.get_mut(&session) {
-            self.total_open_file_leases -= usize::from(leases.files.remove(&inode));
+        self.leases.remove(session, inode);
+        if self.leases.count_of(session) == 0 {
+            self.sessions.remove(&session);
+        } else if let Some(leases) = self.sessions.get_mut(&session) {
             leases.recall_state_by_inode.remove(&inode);
-            if leases.files.is_empty() {
-                self.sessions.remove(&session);
-            }
-        }
-        if let Some(holders) = self.holders_by_inode.get_mut(&inode) {
-            holders.retain(|h| h.0 != session);
-            if holders.is_empty() {
-                self.holders_by_inode.remove(&inode);
-            }
         }
     }
 
@@ -172,30 +178,23 @@ impl OpenFileLeaseTable {
         if let Some(prior_term_holders) = &mut self.prior_term_lease_holders {
             prior_term_holders.remove(&session);
         }
-        let files = self.sessions.get(&session).map(|b| b.files.clone()).unwrap_or_default();
-        for inode in files {
-            self.remove(session, inode);
-        }
+        self.sessions.remove(&session);
+        self.leases.remove_session(session);
     }
 
     /// Returns the sessions that may have one of these files open for reading under a lease. This
     /// includes every session that may still have leases from an earlier leader.
     pub fn holders(&self, files: &[InodeId]) -> HashSet<SessionId> {
-        let holders = files.iter().filter_map(|file| self.holders_by_inode.get(file)).flatten();
-        holders
-            .map(|h| &h.0)
-            .chain(self.prior_term_lease_holders.iter().flatten())
-            .copied()
-            .collect()
+        let holders = files.iter().flat_map(|file| self.leases.holders(*file)).map(|h| h.0);
+        holders.chain(self.prior_term_lease_holders.iter().flatten().copied()).collect()
     }
 
     /// Returns all sessions that may have at least one file open under a lease, from this leader or
     /// an earlier one.
     pub fn sessions(&self) -> HashSet<SessionId> {
-        self.sessions
-            .keys()
-            .chain(self.prior_term_lease_holders.iter().flatten())
-            .copied()
+        self.leases
+            .sessions()
+            .chain(self.prior_term_lease_holders.iter().flatten().copied())
             .collect()
     }
 
@@ -211,17 +210,11 @@ impl OpenFileLeaseTable {
         inode: InodeId,
         mut wake: impl FnMut(SessionId),
     ) -> bool {
-        let Some(holders) = self.holders_by_inode.get(&inode) else {
-            return self.prior_term_lease_holders.as_ref().is_some_and(HashSet::is_empty);
-        };
-        for &(session, number) in holders {
-            let Some(leases) = self.sessions.get_mut(&session) else { continue };
-            if leases.recall_state_by_inode.get(&inode).is_none_or(|w| w.0 != number) {
-                leases.recall_state_by_inode.insert(inode, (number, false));
-                wake(session);
-            }
+        let holders = Vec::from_iter(self.leases.holders(inode));
+        for &(session, number) in &holders {
+            self.recall(session, inode, number, &mut wake);
         }
-        false
+        holders.is_empty() && self.prior_term_lease_holders.as_ref().is_some_and(HashSet::is_empty)
     }
 
     /// Returns up to `RECALLS_PER_REPLY_MAX` open files whose leases a session must return, each
@@ -236,6 +229,11 @@ impl OpenFileLeaseTable {
                 (*inode, *number)
             })
             .collect()
+    }
+
+    /// Whether the leader waits for this session to return a lease.
+    pub fn has_recalls(&self, session: SessionId) -> bool {
+        self.sessions.get(&session).is_some_and(|leases| !leases.recall_state_by_inode.is_empty())
     }
 
     /// Whether the leader wants a lease on an open file back from this session, and hasn't told the

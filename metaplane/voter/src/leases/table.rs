@@ -1,31 +1,49 @@
 //! The leader's lease table: what each client has cached, and which replies have to wait.
+//!
+//! A client's entry outlasts its lease (R173). While the client has no lease, changes don't wait
+//! for it. They still queue their recalls, and the client gets its next lease only after it has
+//! confirmed them. So an idle client needs no lease, and still keeps its cache.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+use super::contended::ContendedInodes;
 use super::grace::ClientKernelCacheDeadlines;
-use ebb_dataplane_protocol::hash::{HashMap, HashSet};
+use super::index::LeaseIndex;
+use super::invalidations::{AccessedInodes, PendingInvalidations};
+use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::{
     CACHE_LEASE_DURATION, CacheLease, KERNEL_CACHE_GRACE_PERIOD_MAX, LEASE_NUMBER_RAFT_TERM_SHIFT,
     LEASE_NUMBER_SHARD_SHIFT, RECALLS_PER_REPLY_MAX, RecallWatchReply, RecallWatchRequest,
     shard_of_lease_or_cache_epoch,
 };
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use ebb_namespace::limits::SESSION_TTL_MS;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-/// Maximum number of clients with a metadata cache. The next two constants limit the inodes that
-/// one client caches, and that all clients cache. Beyond any of these limits a client gets replies
-/// without a lease, and has to ask the leader each time.
-const CACHING_CLIENTS_MAX: usize = 10_000;
+/// Maximum number of inodes that one client caches. Beyond it the client gets replies without a
+/// lease, and has to ask the leader each time.
 const LEASED_INODES_PER_CLIENT_MAX: usize = 200_000;
-const LEASED_INODES_TOTAL_MAX: usize = 2_000_000;
+/// A client without a lease is removed if it leaves a recall unconfirmed for this long.
+pub(super) const UNAWAITED_RECALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Why an inode is recalled, which decides what its confirmation does.
+#[derive(Clone, Copy)]
+enum RecallCause {
+    /// A command has changed the inode, and the invalidation with this id waits for the client.
+    Change(u64),
+    /// A command has changed the inode while the client had no lease. No reply waits.
+    ChangeWithoutLease,
+    /// The table is full. The lease with this number ends when the client confirms.
+    Eviction(u64),
+}
 
 /// A recall: the leader's request that a client drop an inode from its cache. It is kept until the
 /// client confirms it.
 struct UnconfirmedRecall {
     recall_number: u64,
     inode: InodeId,
-    invalidation_id: u64,
+    cause: RecallCause,
     queued_at: Instant,
 }
 
@@ -34,44 +52,42 @@ struct ClientCacheState {
     /// The number of the client's latest watch call, the long poll that renews its cache lease.
     /// Lets the leader recognise delayed older calls.
     last_watch_call_number: u64,
+    last_watch_call_at: Instant,
     lease_expires_at: Instant,
-    /// The inodes in the client's cache, each with the number of its latest lease.
-    lease_numbers_by_inode: HashMap<InodeId, u64>,
     unconfirmed_recalls: VecDeque<UnconfirmedRecall>,
+    /// How many of `unconfirmed_recalls` have the cause [`RecallCause::Change`].
+    awaited_recall_count: usize,
     /// Recalls of cached inodes are numbered consecutively for each client. This is the highest
     /// number that has been sent to the client.
     last_sent_recall_number: u64,
+    /// The number of the last recall with the cause [`RecallCause::ChangeWithoutLease`].
+    last_missed_recall_number: u64,
     next_recall_number: u64,
+    /// The client's key in [`CacheLeaseTable::clients_by_deadline`].
+    deadline: Instant,
 }
 
-/// A command that changed cached inodes. It is tracked until all clients have removed those inodes
-/// from their caches.
-struct PendingCacheInvalidation {
-    /// The inodes whose new state no client may see until this cache invalidation completes. At
-    /// first these are the inodes that the invalidating Raft command changed. A later command that
-    /// has to wait for this invalidation adds its changed inodes, too.
-    changed_inodes: HashSet<InodeId>,
-    /// Some replies are held back until this cache invalidation completes. These are the inodes
-    /// that their requests have read.
-    ///
-    /// A later command that changes one of these inodes is held back, too. Otherwise its reply
-    /// could overtake a reply that shows the inode's older state.
-    inodes_read_by_blocked_requests: HashSet<InodeId>,
-    /// The number of events that this cache invalidation still waits for; at zero it is complete.
-    /// Each recall that a client hasn't confirmed counts as one. A wait for kernel caches to expire
-    /// (`kernel_cache_expires_at`) also counts as one.
-    pending_ack_or_timer_count: usize,
-    /// If set, a client's kernel may cache the old metadata until this time, and the invalidation
-    /// can't complete earlier. The same time is in
-    /// [`CacheLeaseTable::invalidation_ids_by_deadline`].
-    kernel_cache_expires_at: Option<Instant>,
-    /// The session of the client that sent the command, if that client is still waiting for the
-    /// reply.
-    waiting_requester_session: Option<SessionId>,
-    /// The inodes that only the client `waiting_requester_session` has changed since this cache
-    /// invalidation began. That client's kernel requested the changes, so what it caches of these
-    /// inodes is current. There is no need to wait for that kernel cache to expire (R171).
-    inodes_changed_only_by_requester: HashSet<InodeId>,
+impl ClientCacheState {
+    /// Returns when the client is removed from the table, unless it calls before. That is never
+    /// before its lease ends.
+    fn next_deadline(&self) -> Instant {
+        match self.unconfirmed_recalls.front() {
+            None => self.last_watch_call_at + Duration::from_millis(SESSION_TTL_MS),
+            Some(_) if self.awaited_recall_count > 0 => self.lease_expires_at,
+            Some(oldest) => self.lease_expires_at.max(oldest.queued_at + UNAWAITED_RECALL_TIMEOUT),
+        }
+    }
+
+    /// Whether the client's lease may be renewed, after it has confirmed the recalls up to
+    /// `confirmed`. Each of these forbids that:
+    /// - It hasn't confirmed all recalls that were sent to it, or a recall has been queued for
+    ///   longer than a lease. Otherwise one client could delay others' changes without limit.
+    /// - It hasn't confirmed a recall for which no change waited. Its cache is outdated (R173).
+    fn may_renew_lease(&self, confirmed: u64, now: Instant) -> bool {
+        let is_overdue = |recall: &UnconfirmedRecall| recall.queued_at + CACHE_LEASE_DURATION < now;
+        confirmed >= self.last_sent_recall_number.max(self.last_missed_recall_number)
+            && !self.unconfirmed_recalls.front().is_some_and(is_overdue)
+    }
 }
 
 /// Exempts the client that sent a command from the recalls that its own command causes. The client
@@ -118,23 +134,22 @@ impl SenderRecallExemption<'_> {
     }
 }
 
-fn inodes_except(left_out: Option<InodeId>, inodes: &[InodeId]) -> impl Iterator<Item = InodeId> {
-    inodes.iter().copied().filter(move |inode| Some(*inode) != left_out)
-}
-
 /// The leases on cached metadata that one leader has granted, and their pending recalls.
 #[derive(Default)]
 pub struct CacheLeaseTable {
     term: u64,
+    /// No method walks this map, because it may have tens of thousands of entries (R172).
     clients: HashMap<SessionId, ClientCacheState>,
-    holders_by_inode: HashMap<InodeId, Vec<SessionId>>,
-    lease_count: usize,
-    pending_invalidations_by_id: BTreeMap<u64, PendingCacheInvalidation>,
+    /// All clients, by the time at which [`Self::expire`] removes them.
+    clients_by_deadline: BTreeSet<(Instant, SessionId)>,
+    /// The inodes in each client's cache, each with the number of its latest lease.
+    pub(super) leases: LeaseIndex,
+    invalidations: PendingInvalidations,
     client_kernel_cache_deadlines: ClientKernelCacheDeadlines,
-    /// The invalidations that wait for a client's kernel cache to expire, as pairs of expiry time
-    /// and invalidation id. The earliest expiry sorts first.
-    invalidation_ids_by_deadline: BTreeSet<(Instant, u64)>,
-    kernel_cache_wait_count: u64,
+    contended_inodes: ContendedInodes,
+    /// The sessions whose watch calls should return, until [`Self::take_sessions_to_wake`].
+    sessions_to_wake: BTreeSet<SessionId>,
+    eviction_count: u64,
     /// The last id that was handed out. This one counter supplies lease numbers, invalidation ids
     /// and cache epochs. A client gets a new cache epoch each time that it starts over with an
     /// empty cache.
@@ -147,6 +162,11 @@ pub struct CacheLeaseTable {
 }
 
 impl CacheLeaseTable {
+    /// Sets the number of leases above which the oldest are recalled (R175).
+    pub fn set_leases_max(&mut self, leases_max: usize) {
+        self.leases.set_leases_max(leases_max);
+    }
+
     /// Notes that this voter leads the metadata shard `shard` in `term`. Call this before any other
     /// method of the table. A new term starts with an empty table. If an earlier leader may have
     /// granted leases, the new leader must not serve before [`CACHE_LEASE_DURATION`] has passed.
@@ -157,40 +177,51 @@ impl CacheLeaseTable {
             // the numbers differ from those of earlier leaders and of other metadata shards.
             let last_lease_or_invalidation_id = u64::from(shard) << LEASE_NUMBER_SHARD_SHIFT
                 | term << LEASE_NUMBER_RAFT_TERM_SHIFT & !(0xff << LEASE_NUMBER_SHARD_SHIFT);
-            *self = Self { term, last_lease_or_invalidation_id, ..Self::default() };
+            let leases = LeaseIndex::new(self.leases.leases_max());
+            *self = Self { term, last_lease_or_invalidation_id, leases, ..Self::default() };
         }
     }
 
     /// Whether no client caches any inode, and no reply is waiting for a cache invalidation. Then
     /// applied commands needn't be reported to this table, because there is nothing to invalidate.
     pub fn has_no_leases_or_waiters(&self) -> bool {
-        self.lease_count == 0
-            && self.pending_invalidations_by_id.is_empty()
+        self.leases.count() == 0
+            && self.invalidations.count() == 0
             && self.client_kernel_cache_deadlines.is_empty()
     }
 
     /// Whether any client may cache the inode. This includes a client that has just returned its
     /// lease, but whose kernel cache hasn't expired yet.
     pub fn is_cached_by_any_client(&self, inode: InodeId) -> bool {
-        self.holders_by_inode.contains_key(&inode)
+        self.leases.holders(inode).next().is_some()
             || self.client_kernel_cache_deadlines.has_deadline_for_inode(inode)
     }
 
     /// Returns how many cache invalidations had to wait for a client's kernel cache to expire, in
     /// this Raft term.
     pub fn kernel_cache_wait_count(&self) -> u64 {
-        self.kernel_cache_wait_count
+        self.invalidations.kernel_cache_wait_count()
+    }
+
+    /// Returns how many leases were recalled in this Raft term because the table was full.
+    pub fn eviction_count(&self) -> u64 {
+        self.eviction_count
     }
 
     /// Returns the number of cache invalidations that aren't complete yet.
     pub fn pending_invalidation_count(&self) -> usize {
-        self.pending_invalidations_by_id.len()
+        self.invalidations.count()
     }
 
-    /// Whether this table has an entry for the session. A session gets one when its client first
-    /// asks for a cache lease, even if it caches no inode yet.
+    /// Whether this table has an entry for the session. A session gets one with its first watch
+    /// call, even if it caches no inode yet.
     pub fn has_client(&self, session: SessionId) -> bool {
         self.clients.contains_key(&session)
+    }
+
+    /// Whether `call_number` is the number of the latest watch call that the session has sent.
+    pub fn is_latest_watch_call(&self, session: SessionId, call_number: u64) -> bool {
+        self.clients.get(&session).is_some_and(|c| c.last_watch_call_number == call_number)
     }
 
     /// Whether a session's lease on its cache is still valid at `now`.
@@ -200,23 +231,25 @@ impl CacheLeaseTable {
 
     /// Number of cached inodes, each counted once per client.
     pub fn lease_count(&self) -> usize {
-        self.lease_count
+        self.leases.count()
     }
 
     /// Whether a user may get more cache leases. `sessions` lists all of that user's sessions.
     /// Together they may fill only a fair share of this table, so that one user can't crowd out the
     /// others (R122).
     pub fn can_grant_more_leases_to(&self, sessions: &[SessionId]) -> bool {
-        let own = sessions
-            .iter()
-            .filter_map(|s| self.clients.get(s))
-            .map(|c| c.lease_numbers_by_inode.len())
-            .sum();
-        ebb_dataplane_protocol::share::is_user_within_table_fair_share(
-            LEASED_INODES_TOTAL_MAX,
-            self.lease_count,
-            own,
-        )
+        self.leases.is_within_fair_share(sessions)
+    }
+
+    /// Returns the sessions that have got a recall, or were removed, since the last call. The
+    /// caller must let their watch calls return.
+    pub fn take_sessions_to_wake(&mut self) -> BTreeSet<SessionId> {
+        std::mem::take(&mut self.sessions_to_wake)
+    }
+
+    /// Returns the ids of the invalidations that have completed since the last call.
+    pub fn take_completed_invalidations(&mut self) -> Vec<u64> {
+        self.invalidations.take_completed()
     }
 
     fn allocate_id(&mut self) -> u64 {
@@ -224,11 +257,22 @@ impl CacheLeaseTable {
         self.last_lease_or_invalidation_id
     }
 
+    /// Moves a client to its place in `clients_by_deadline`, after its state has changed.
+    fn update_deadline(&mut self, session: SessionId) {
+        let Some(client) = self.clients.get_mut(&session) else { return };
+        let deadline = client.next_deadline();
+        let earlier = std::mem::replace(&mut client.deadline, deadline);
+        self.clients_by_deadline.remove(&(earlier, session));
+        self.clients_by_deadline.insert((deadline, session));
+    }
+
     /// Handles a watch call (a client's long poll) of a live session. Processes the client's
-    /// confirmations of recalls, renews its cache lease, and returns the pending recalls.
+    /// confirmations of recalls, renews its cache lease unless it is idle, and returns the pending
+    /// recalls.
     ///
-    /// The caller must have confirmed this voter's leadership after the call arrived. Otherwise a
-    /// deposed leader could renew a lease that the new leader doesn't wait for.
+    /// Unless the client is idle, the caller must have confirmed this voter's leadership after the
+    /// call arrived. Otherwise a deposed leader could renew a lease that the new leader doesn't
+    /// wait for.
     pub fn renew_lease_and_exchange_recalls(
         &mut self,
         session: SessionId,
@@ -255,17 +299,17 @@ impl CacheLeaseTable {
                 if epoch == request.cache_epoch || call == request.watch_call_number => {}
             _ => {
                 self.remove_session(session);
-                if self.clients.len() >= CACHING_CLIENTS_MAX {
-                    return RecallWatchReply::default();
-                }
                 let client = ClientCacheState {
                     cache_epoch: self.allocate_id(),
                     last_watch_call_number: request.watch_call_number,
+                    last_watch_call_at: now,
                     lease_expires_at: now,
-                    lease_numbers_by_inode: HashMap::default(),
                     unconfirmed_recalls: VecDeque::new(),
+                    awaited_recall_count: 0,
                     last_sent_recall_number: 0,
+                    last_missed_recall_number: 0,
                     next_recall_number: 1,
+                    deadline: now,
                 };
                 self.clients.insert(session, client);
             }
@@ -273,41 +317,28 @@ impl CacheLeaseTable {
         let Some(client) = self.clients.get_mut(&session) else {
             return RecallWatchReply::default();
         };
-        client.last_watch_call_number = request.watch_call_number;
-        let confirmed_recall_number = if client.cache_epoch == request.cache_epoch {
-            request.completed_recall_number
-        } else {
-            0
-        };
+        (client.last_watch_call_number, client.last_watch_call_at) =
+            (request.watch_call_number, now);
+        let cache_epoch = client.cache_epoch;
+        let confirmed =
+            if cache_epoch == request.cache_epoch { request.completed_recall_number } else { 0 };
         let mut done = Vec::new();
         while let Some(recall) =
-            client.unconfirmed_recalls.pop_front_if(|r| r.recall_number <= confirmed_recall_number)
+            client.unconfirmed_recalls.pop_front_if(|r| r.recall_number <= confirmed)
         {
+            client.awaited_recall_count -=
+                usize::from(matches!(recall.cause, RecallCause::Change(_)));
             done.push(recall);
         }
-        // Don't extend the lease of a client that is slow to confirm recalls. Otherwise one client
-        // could keep other clients' changes waiting without limit. A client is slow if either
-        // holds:
-        // - It hasn't confirmed all recalls that were sent to it.
-        // - One of its recalls has been queued for longer than one lease duration.
-        let is_slow = client
-            .unconfirmed_recalls
-            .front()
-            .is_some_and(|r| r.queued_at + CACHE_LEASE_DURATION < now);
-        let lease = if confirmed_recall_number >= client.last_sent_recall_number && !is_slow {
-            CACHE_LEASE_DURATION
-        } else {
-            Duration::ZERO
-        };
+        let is_renewed = !request.is_idle && client.may_renew_lease(confirmed, now);
+        let lease = if is_renewed { CACHE_LEASE_DURATION } else { Duration::ZERO };
         client.lease_expires_at = client.lease_expires_at.max(now + lease);
-        let cache_epoch = client.cache_epoch;
+        self.update_deadline(session);
         let grace = Duration::from_millis(request.kernel_cache_grace_ms.into())
             .min(KERNEL_CACHE_GRACE_PERIOD_MAX);
+        let grace_end = (!grace.is_zero()).then(|| now + grace);
         for recall in done {
-            if !grace.is_zero() {
-                self.handle_ack_before_kernel_expiry(session, &recall, now + grace);
-            }
-            self.count_down_invalidation(recall.invalidation_id);
+            self.finish_recall(session, &recall, grace_end);
         }
         let cache_lease_ms = u32::try_from(lease.as_millis()).unwrap_or(0);
         let (recalled_inodes, last_recall_number) = self.next_recall_batch(session, cache_epoch);
@@ -320,55 +351,42 @@ impl CacheLeaseTable {
         }
     }
 
-    /// Handles a recall that a client has confirmed early: its kernel may still cache the inode
-    /// until `end`.
+    /// Handles a recall that a client has confirmed. If `grace_end` is set, the client's kernel may
+    /// still cache the inode until then (R171):
     ///
     /// - If another client changed the inode, the kernel's copy is stale. The invalidation stays
-    ///   pending until `end`.
-    /// - If this client made the change itself, the kernel's copy is current, and the invalidation
-    ///   needn't wait. Only later reads and changes by other clients must wait until `end`.
-    fn handle_ack_before_kernel_expiry(
+    ///   pending until `grace_end`.
+    /// - If this client made the change itself, or the lease was only evicted, the kernel's copy is
+    ///   current. Only later reads and changes by other clients must wait until `grace_end`.
+    fn finish_recall(
         &mut self,
         session: SessionId,
         recall: &UnconfirmedRecall,
-        end: Instant,
+        grace_end: Option<Instant>,
     ) {
-        let Some(change) = self.pending_invalidations_by_id.get_mut(&recall.invalidation_id) else {
-            return;
-        };
-        if change.waiting_requester_session == Some(session)
-            && change.inodes_changed_only_by_requester.contains(&recall.inode)
-        {
-            self.client_kernel_cache_deadlines.set_or_extend_deadline(session, recall.inode, end);
-        } else {
-            self.delay_invalidation_until(recall.invalidation_id, end);
-        }
-    }
-
-    /// Keeps a cache invalidation pending until `end` at least, because a client's kernel may use
-    /// the old metadata until then.
-    fn delay_invalidation_until(&mut self, invalidation_id: u64, end: Instant) {
-        let Some(change) = self.pending_invalidations_by_id.get_mut(&invalidation_id) else {
-            return;
-        };
-        match change.kernel_cache_expires_at {
-            Some(earlier) if end <= earlier => return,
-            Some(earlier) => {
-                _ = self.invalidation_ids_by_deadline.remove(&(earlier, invalidation_id))
+        let inode = recall.inode;
+        let is_kernel_current = match recall.cause {
+            // The kernel got nothing for longer than the lease, which had ended.
+            RecallCause::ChangeWithoutLease => false,
+            RecallCause::Change(id) => {
+                let is_own = self.invalidations.is_own_change(id, session, inode);
+                if let Some(end) = grace_end.filter(|_| !is_own) {
+                    self.invalidations.delay_until(id, end);
+                }
+                self.invalidations.count_down(id);
+                is_own
             }
-            None => {
-                change.pending_ack_or_timer_count += 1;
-                self.kernel_cache_wait_count += 1;
+            RecallCause::Eviction(lease_number) => {
+                // If the client has got a later lease on the inode, that lease stays (R54).
+                if self.leases.number_of(session, inode) == Some(lease_number) {
+                    self.leases.remove(session, inode);
+                }
+                true
             }
+        };
+        if let Some(end) = grace_end.filter(|_| is_kernel_current) {
+            self.client_kernel_cache_deadlines.set_or_extend_deadline(session, inode, end);
         }
-        change.kernel_cache_expires_at = Some(end);
-        self.invalidation_ids_by_deadline.insert((end, invalidation_id));
-    }
-
-    /// Some cache invalidations are waiting for a client's kernel cache to expire. Returns the
-    /// earliest of these expiry times.
-    pub fn earliest_kernel_cache_expiry(&self) -> Option<Instant> {
-        self.invalidation_ids_by_deadline.first().map(|(end, _)| *end)
     }
 
     /// Notes that the session's kernel may still cache these inodes without a lease. For a short
@@ -397,8 +415,8 @@ impl CacheLeaseTable {
     }
 
     /// Notes that a call of `session` has read these inodes. If another session has a kernel cache
-    /// grace period on one of them, returns the id of a new pending invalidation, which ends with
-    /// the grace period. The call's reply must wait for it (R171).
+    /// grace period on one of them, returns the id of a pending invalidation, which ends with the
+    /// grace period. The call's reply must wait for it (R171).
     ///
     /// The other session's kernel may still show an older state of the inode, because the leader
     /// changes delegated inodes by itself, and tells their holder nothing.
@@ -412,7 +430,13 @@ impl CacheLeaseTable {
             self.client_kernel_cache_deadlines.latest_deadline_of_inode(*inode, Some(session))
         });
         let grace_end = ends.max().filter(|end| now < *end)?;
-        self.begin_invalidation(0, Some(grace_end), None, inodes, &[], self.job_temp_root_dir)
+        let (id, accessed) = (self.allocate_id(), self.accessed(inodes, &[]));
+        Some(self.invalidations.delay_read_until(id, grace_end, accessed))
+    }
+
+    /// Describes a request's inodes for the invalidations, without the directory of all jobs.
+    fn accessed<'a>(&self, read: &'a [InodeId], written: &'a [InodeId]) -> AccessedInodes<'a> {
+        AccessedInodes { read, written, left_out: self.job_temp_root_dir }
     }
 
     /// Returns the inodes that the session's kernel may still cache for a short grace period,
@@ -463,39 +487,52 @@ impl CacheLeaseTable {
     /// Whether a client may get leases on prefetched inodes, which it didn't ask for. That needs
     /// plenty of space, both in the client's cache and in this table.
     pub fn has_room_for_prefetch_leases(&self, session: SessionId) -> bool {
-        let few = |c: &ClientCacheState| {
-            c.lease_numbers_by_inode.len() < LEASED_INODES_PER_CLIENT_MAX / 4
-        };
-        self.clients.get(&session).is_some_and(few)
-            && self.lease_count < LEASED_INODES_TOTAL_MAX / 2
+        self.has_client(session)
+            && self.leases.count_of(session) < LEASED_INODES_PER_CLIENT_MAX / 4
+            && !self.leases.is_overfull()
     }
 
     /// Gives `session` a lease on the present state of these inodes. No command may be applied
-    /// between reading them and this call.
+    /// between reading them and this call. An idle client gets one, too, and can use it after its
+    /// next watch call.
     ///
-    /// Returns `None` if the client's cache lease isn't valid at `now`, or if a limit on the number
-    /// of leased inodes would be exceeded.
+    /// Returns `None` if the table doesn't know the client, if an inode is contended (R176), or if
+    /// there is no room.
     pub fn grant(
         &mut self,
         session: SessionId,
         inodes: &[InodeId],
         now: Instant,
     ) -> Option<CacheLease> {
-        let lease_number = self.last_lease_or_invalidation_id + 1;
-        let client = self.clients.get_mut(&session).filter(|c| now < c.lease_expires_at)?;
-        if client.lease_numbers_by_inode.len() + inodes.len() > LEASED_INODES_PER_CLIENT_MAX
-            || self.lease_count + inodes.len() > LEASED_INODES_TOTAL_MAX
+        self.grant_with_open_files(session, inodes, 0, now)
+    }
+
+    /// Like [`Self::grant`], but the first `file_count` inodes get their lease even if they are
+    /// contended. They are files to be opened, and a refusal would cost a log entry.
+    pub fn grant_with_open_files(
+        &mut self,
+        session: SessionId,
+        inodes: &[InodeId],
+        file_count: usize,
+        now: Instant,
+    ) -> Option<CacheLease> {
+        let cache_epoch = self.clients.get(&session)?.cache_epoch;
+        let is_denied = |inode: &InodeId| self.contended_inodes.denies_lease(session, *inode, now);
+        if self.leases.count_of(session) + inodes.len() > LEASED_INODES_PER_CLIENT_MAX
+            || !self.leases.has_room_for(inodes.len())
+            || inodes.iter().skip(file_count).any(is_denied)
         {
             return None;
         }
-        for &inode in inodes {
-            if client.lease_numbers_by_inode.insert(inode, lease_number).is_none() {
-                self.lease_count += 1;
-                self.holders_by_inode.entry(inode).or_default().push(session);
-            }
+        let lease_number = self.allocate_id();
+        for inode in inodes {
+            self.leases.insert(session, *inode, lease_number);
         }
-        self.last_lease_or_invalidation_id = lease_number;
-        Some(CacheLease { cache_epoch: client.cache_epoch, lease_number })
+        for (number, inode, holder) in self.leases.evict_oldest() {
+            self.eviction_count += 1;
+            self.queue_recall(holder, inode, RecallCause::Eviction(number), now);
+        }
+        Some(CacheLease { cache_epoch, lease_number })
     }
 
     /// Ends the leases on inodes that `session` has evicted from its cache without a recall. Each
@@ -507,28 +544,15 @@ impl CacheLeaseTable {
         inodes_with_lease_number: &[(InodeId, u64)],
     ) {
         for &(inode, number) in inodes_with_lease_number {
-            let Some(client) = self.clients.get_mut(&session) else { return };
             // End the lease only if its number isn't higher than the reported one, and both numbers
             // come from the same metadata shard. The inode may have moved here from another shard,
             // and lease numbers of different shards can't be compared.
-            let is_ours = |latest: &u64| {
-                shard_of_lease_or_cache_epoch(*latest) == shard_of_lease_or_cache_epoch(number)
-                    && *latest <= number
+            let is_ours = |latest: u64| {
+                shard_of_lease_or_cache_epoch(latest) == shard_of_lease_or_cache_epoch(number)
+                    && latest <= number
             };
-            if client.lease_numbers_by_inode.get(&inode).is_some_and(is_ours) {
-                client.lease_numbers_by_inode.remove(&inode);
-                self.remove_holder(inode, session);
-            }
-        }
-    }
-
-    fn remove_holder(&mut self, inode: InodeId, session: SessionId) {
-        if let Some(holders) = self.holders_by_inode.get_mut(&inode) {
-            let before = holders.len();
-            holders.retain(|s| *s != session);
-            self.lease_count -= before - holders.len();
-            if holders.is_empty() {
-                self.holders_by_inode.remove(&inode);
+            if self.leases.number_of(session, inode).is_some_and(is_ours) {
+                self.leases.remove(session, inode);
             }
         }
     }
@@ -542,9 +566,7 @@ impl CacheLeaseTable {
     /// user's slow client can't delay all users.
     pub fn scope_recall_wait_to_shared_dir(&mut self, dir: InodeId) {
         if self.job_temp_root_dir.replace(dir) != Some(dir) {
-            self.pending_invalidations_by_id
-                .values_mut()
-                .for_each(|change| _ = change.inodes_read_by_blocked_requests.remove(&dir));
+            self.invalidations.forget_reads_of(dir);
         }
     }
 
@@ -565,122 +587,88 @@ impl CacheLeaseTable {
         now: Instant,
     ) -> Vec<u64> {
         self.process_passed_kernel_deadlines(now);
-        let (mut waits, jobs_dir, author) =
-            (Vec::new(), self.job_temp_root_dir, self.session_of_waiting_requester(exemption));
-        for (id, change) in &mut self.pending_invalidations_by_id {
-            if change.waiting_requester_session != author
-                && !change.inodes_changed_only_by_requester.is_empty()
-            {
-                written
-                    .iter()
-                    .for_each(|inode| _ = change.inodes_changed_only_by_requester.remove(inode));
-            }
-            let after = read.iter().chain(written).any(|i| change.changed_inodes.contains(i))
-                || written.iter().any(|i| change.inodes_read_by_blocked_requests.contains(i));
-            if after {
-                change.changed_inodes.extend(inodes_except(jobs_dir, written));
-                change.inodes_read_by_blocked_requests.extend(inodes_except(jobs_dir, read));
-                waits.push(*id);
-            }
+        self.contended_inodes.expire(now);
+        let (requester, accessed) =
+            (self.session_of_waiting_requester(exemption), self.accessed(read, written));
+        let mut waits = self.invalidations.join_earlier(requester, accessed);
+        let jobs_dir = self.job_temp_root_dir;
+        let others = written.iter().copied().filter(|inode| Some(*inode) != jobs_dir);
+        waits.extend(self.recall_changed_inodes(others, accessed, exemption, now));
+        if let Some(dir) = jobs_dir.filter(|dir| written.contains(dir)) {
+            let accessed = AccessedInodes { left_out: None, ..accessed };
+            waits.extend(self.recall_changed_inodes([dir], accessed, exemption, now));
         }
-        let (recalls, grace_end) =
-            self.queue_lease_recalls(inodes_except(jobs_dir, written), exemption, now);
-        waits.extend(self.begin_invalidation(recalls, grace_end, author, read, written, jobs_dir));
-        let (recalls, grace_end) = self.queue_lease_recalls(
-            jobs_dir.into_iter().filter(|dir| written.contains(dir)),
-            exemption,
-            now,
-        );
-        waits.extend(self.begin_invalidation(recalls, grace_end, author, read, written, None));
         waits
     }
 
-    /// Queues a recall of these inodes for every client that caches them, unless `exemption` spares
-    /// the client or its cache lease has expired. The recalls belong to the invalidation that the
-    /// caller creates next, with `begin_invalidation`.
+    /// Recalls `inodes` from every client that caches them, unless `exemption` spares the client.
     ///
-    /// Returns the number of recalls, and perhaps a deadline. Until that deadline, some client's
-    /// kernel may still cache one of the inodes without a lease. The kernel of the command's sender
+    /// Returns the id of a new invalidation, if the command has to wait: for a client with a lease,
+    /// or for a kernel that may still cache one of the inodes. The kernel of the command's sender
     /// doesn't count, as long as the sender waits for the reply.
-    fn queue_lease_recalls(
+    fn recall_changed_inodes(
         &mut self,
-        inodes: impl Iterator<Item = InodeId>,
+        inodes: impl IntoIterator<Item = InodeId>,
+        accessed: AccessedInodes<'_>,
         exemption: Option<SenderRecallExemption<'_>>,
         now: Instant,
-    ) -> (usize, Option<Instant>) {
-        let invalidation_id = self.last_lease_or_invalidation_id + 1;
-        let (mut recalls, mut grace_end, author) =
-            (0, None, self.session_of_waiting_requester(exemption));
+    ) -> Option<u64> {
+        // The id is taken only if it is needed. Most commands don't wait.
+        let id = self.last_lease_or_invalidation_id + 1;
+        let requester = self.session_of_waiting_requester(exemption);
+        let (mut recall_count, mut grace_end) = (0, None);
         for inode in inodes {
             grace_end = grace_end
-                .max(self.client_kernel_cache_deadlines.latest_deadline_of_inode(inode, author));
-            let Some(holders) = self.holders_by_inode.remove(&inode) else { continue };
-            self.lease_count -= holders.len();
-            for session in holders {
-                let Some(client) = self.clients.get_mut(&session) else { continue };
-                let Some(lease_number) = client.lease_numbers_by_inode.remove(&inode) else {
+                .max(self.client_kernel_cache_deadlines.latest_deadline_of_inode(inode, requester));
+            let mut awaited_count = 0;
+            for (holder, _) in Vec::from_iter(self.leases.holders(inode)) {
+                let Some(client) = self.clients.get(&holder) else { continue };
+                let (epoch, has_lease) = (client.cache_epoch, now < client.lease_expires_at);
+                if exemption.is_some_and(|e| e.lets_session_keep_lease(holder, inode, epoch)) {
                     continue;
+                }
+                let cause = if has_lease {
+                    RecallCause::Change(id)
+                } else {
+                    RecallCause::ChangeWithoutLease
                 };
-                if exemption.is_some_and(|exemption| {
-                    exemption.lets_session_keep_lease(session, inode, client.cache_epoch)
-                }) {
-                    client.lease_numbers_by_inode.insert(inode, lease_number);
-                    self.holders_by_inode.insert(inode, vec![session]);
-                    self.lease_count += 1;
-                    continue;
-                }
-                if now < client.lease_expires_at {
-                    client.unconfirmed_recalls.push_back(UnconfirmedRecall {
-                        recall_number: client.next_recall_number,
-                        inode,
-                        invalidation_id,
-                        queued_at: now,
-                    });
-                    client.next_recall_number += 1;
-                    recalls += 1;
-                }
+                awaited_count += usize::from(has_lease);
+                self.leases.remove(holder, inode);
+                self.queue_recall(holder, inode, cause, now);
             }
+            self.contended_inodes.record_change(inode, requester, awaited_count, now);
+            recall_count += awaited_count;
         }
-        (recalls, grace_end.filter(|end| now < *end))
+        let grace_end = grace_end.filter(|end| now < *end);
+        if recall_count == 0 && grace_end.is_none() {
+            return None;
+        }
+        self.last_lease_or_invalidation_id = id;
+        self.invalidations.begin(id, recall_count, grace_end, requester, accessed);
+        Some(id)
     }
 
-    /// Creates a pending cache invalidation for a command, and returns its id. Returns `None` if
-    /// the command has nothing to wait for: no recall to be confirmed, and no kernel cache to
-    /// expire.
-    fn begin_invalidation(
+    fn queue_recall(
         &mut self,
-        pending_ack_or_timer_count: usize,
-        grace_end: Option<Instant>,
-        waiting_requester_session: Option<SessionId>,
-        read: &[InodeId],
-        written: &[InodeId],
-        left_out: Option<InodeId>,
-    ) -> Option<u64> {
-        let invalidation_id =
-            (pending_ack_or_timer_count > 0 || grace_end.is_some()).then(|| self.allocate_id())?;
-        let [inodes, read] =
-            [written, read].map(|inodes| inodes_except(left_out, inodes).collect());
-        let inodes_changed_only_by_requester =
-            waiting_requester_session.map_or_else(HashSet::default, |_| HashSet::clone(&inodes));
-        let change = PendingCacheInvalidation {
-            changed_inodes: inodes,
-            inodes_read_by_blocked_requests: read,
-            pending_ack_or_timer_count,
-            kernel_cache_expires_at: None,
-            waiting_requester_session,
-            inodes_changed_only_by_requester,
-        };
-        self.pending_invalidations_by_id.insert(invalidation_id, change);
-        if let Some(end) = grace_end {
-            self.delay_invalidation_until(invalidation_id, end);
+        session: SessionId,
+        inode: InodeId,
+        cause: RecallCause,
+        now: Instant,
+    ) {
+        let Some(client) = self.clients.get_mut(&session) else { return };
+        let recall_number = client.next_recall_number;
+        client.next_recall_number += 1;
+        match cause {
+            RecallCause::Change(_) => client.awaited_recall_count += 1,
+            RecallCause::ChangeWithoutLease => client.last_missed_recall_number = recall_number,
+            RecallCause::Eviction(_) => {}
         }
-        Some(invalidation_id)
-    }
-
-    /// Returns the sessions that must drop inodes from their caches, and haven't confirmed that
-    /// yet.
-    pub fn sessions_with_unconfirmed_recalls(&self) -> impl Iterator<Item = SessionId> {
-        self.clients.iter().filter(|(_, c)| !c.unconfirmed_recalls.is_empty()).map(|(s, _)| *s)
+        let recall = UnconfirmedRecall { recall_number, inode, cause, queued_at: now };
+        client.unconfirmed_recalls.push_back(recall);
+        if client.next_deadline() != client.deadline {
+            self.update_deadline(session);
+        }
+        self.sessions_to_wake.insert(session);
     }
 
     /// Notes that a query has read these inodes, and returns the ids of their pending cache
@@ -688,75 +676,50 @@ impl CacheLeaseTable {
     /// another client still uses the old version. No command may be applied between the read and
     /// this call.
     pub fn invalidation_ids_blocking_read(&mut self, inodes: &[InodeId]) -> Vec<u64> {
-        let mut waits = Vec::new();
-        for (id, change) in &mut self.pending_invalidations_by_id {
-            if inodes.iter().any(|i| change.changed_inodes.contains(i)) {
-                change
-                    .inodes_read_by_blocked_requests
-                    .extend(inodes_except(self.job_temp_root_dir, inodes));
-                waits.push(*id);
-            }
-        }
-        waits
+        let accessed = self.accessed(inodes, &[]);
+        self.invalidations.join_earlier(None, accessed)
     }
 
     /// Whether an inode's current state may be sent to a client at once. That is so unless another
     /// client may still use an older cached version.
     pub fn has_no_pending_invalidation(&self, inode: InodeId) -> bool {
-        !self.pending_invalidations_by_id.values().any(|c| c.changed_inodes.contains(&inode))
+        !self.invalidations.is_hidden(inode)
     }
 
     /// Returns the ids of the pending cache invalidations that concern any of these inodes. Only
     /// the simulation in `client/src/lease` uses this.
     pub fn pending_invalidation_ids_of(&self, inodes: &[InodeId]) -> Vec<u64> {
-        let about =
-            |c: &PendingCacheInvalidation| inodes.iter().any(|i| c.changed_inodes.contains(i));
-        self.pending_invalidations_by_id
-            .iter()
-            .filter(|(_, c)| about(c))
-            .map(|(id, _)| *id)
-            .collect()
+        self.invalidations.ids_hiding(inodes).into_iter().collect()
     }
 
     /// Whether any of these cache invalidations is still incomplete, so that some client may still
     /// use the old metadata.
     pub fn is_any_invalidation_pending(&self, invalidation_ids: &[u64]) -> bool {
-        invalidation_ids.iter().any(|c| self.pending_invalidations_by_id.contains_key(c))
+        invalidation_ids.iter().any(|id| self.invalidations.is_pending(*id))
     }
 
-    /// Returns the next time at which [`Self::expire`] may unblock a cache invalidation. That
-    /// happens when a client's kernel cache expires, or when the lease expires of a client that
-    /// hasn't confirmed its recalls.
-    pub fn next_recall_deadline(&self) -> Option<Instant> {
-        let leases = self
-            .clients
-            .values()
-            .filter(|c| !c.unconfirmed_recalls.is_empty())
-            .map(|c| c.lease_expires_at);
-        leases.chain(self.earliest_kernel_cache_expiry()).min()
+    /// Returns the next time at which [`Self::expire`] may complete a cache invalidation.
+    pub fn next_deadline(&self) -> Option<Instant> {
+        let client = self.clients_by_deadline.first().map(|(deadline, _)| *deadline);
+        client.into_iter().chain(self.invalidations.next_deadline()).min()
     }
 
     fn process_passed_kernel_deadlines(&mut self, now: Instant) {
         self.client_kernel_cache_deadlines.expire(now);
-        while let Some(&(_, change)) =
-            self.invalidation_ids_by_deadline.first().filter(|(end, _)| *end <= now)
-        {
-            self.invalidation_ids_by_deadline.pop_first();
-            self.pending_invalidations_by_id
-                .entry(change)
-                .and_modify(|change| change.kernel_cache_expires_at = None);
-            self.count_down_invalidation(change);
-        }
+        self.invalidations.expire(now);
     }
 
     /// Handles the deadlines that have passed by `now`. Ends the waits for clients' kernel caches
-    /// that have expired by then. Also removes the clients whose cache leases have expired.
+    /// that have expired by then. Also removes the clients that haven't confirmed a recall in time,
+    /// or have been silent for as long as a session lasts.
     pub fn expire(&mut self, now: Instant) {
         self.process_passed_kernel_deadlines(now);
-        let ended = self.clients.iter().filter(|(_, c)| c.lease_expires_at <= now);
-        for session in ended.map(|(s, _)| *s).collect::<Vec<_>>() {
+        while let Some(&(_, session)) =
+            self.clients_by_deadline.first().filter(|(deadline, _)| *deadline <= now)
+        {
             self.remove_session(session);
         }
+        self.leases.clean_up();
     }
 
     /// Removes a client with all its leases, and counts its pending recalls as confirmed. Call this
@@ -764,19 +727,12 @@ impl CacheLeaseTable {
     /// expired, or the client has reset its cache.
     pub fn remove_session(&mut self, session: SessionId) {
         let Some(client) = self.clients.remove(&session) else { return };
-        for inode in client.lease_numbers_by_inode.into_keys() {
-            self.remove_holder(inode, session);
-        }
+        self.clients_by_deadline.remove(&(client.deadline, session));
+        self.leases.remove_session(session);
+        self.sessions_to_wake.insert(session);
         for recall in client.unconfirmed_recalls {
-            self.count_down_invalidation(recall.invalidation_id);
-        }
-    }
-
-    fn count_down_invalidation(&mut self, invalidation_id: u64) {
-        if let Some(c) = self.pending_invalidations_by_id.get_mut(&invalidation_id) {
-            c.pending_ack_or_timer_count -= 1;
-            if c.pending_ack_or_timer_count == 0 {
-                self.pending_invalidations_by_id.remove(&invalidation_id);
+            if let RecallCause::Change(id) = recall.cause {
+                self.invalidations.count_down(id);
             }
         }
     }
