@@ -336,7 +336,9 @@ impl LeaderClient {
     fn pause_before_retry(&self, request: &Request, backoff: Duration) -> Duration {
         match request {
             _ if self.inner.identity.role != CallerRole::Client => backoff,
-            Request::Session(SessionCall::Watch(_, watch)) if watch.watch_call_number == 0 => {
+            Request::Session(SessionCall::Watch(_, watch))
+                if watch.is_idle || watch.watch_call_number == 0 =>
+            {
                 with_jitter(SESSION_RENEWAL_BACKOFF)
             }
             _ => with_jitter(backoff),
