@@ -3,6 +3,7 @@
 //! (docs/change/PROTOCOL-CLIENTS.md, R52). An idle client renews only its session, with calls that
 //! wait much longer (R173).
 
+use crate::base::error::ClientError;
 use crate::connection::cluster::ClusterClientState;
 use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, IDLE_WATCH_REPLY_DELAY_MAX};
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
@@ -15,9 +16,9 @@ use tokio::task::JoinSet;
 /// Pause before the next watch call, the client's long poll at the metadata leader, if the last
 /// call has not renewed the client's cache lease.
 const LEASE_RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Pause after the server has refused the client's key or wire version. A handshake is expensive
-/// for the server, so it is not repeated quickly.
-const REFUSED_HANDSHAKE_PAUSE: Duration = Duration::from_secs(1);
+/// Pause after the server has refused the client's key or wire version, or had no room for the
+/// client. Each attempt is expensive for the server, so it is not repeated quickly.
+const REFUSED_CLIENT_PAUSE: Duration = Duration::from_secs(1);
 
 /// Renews the session and the leases until the client ends. For that, the client always has one
 /// long poll (a watch call) waiting at the leader of each metadata shard. The leader replies when
@@ -138,6 +139,9 @@ async fn renew_leases_and_handle_recalls(
         Ok(Response::Session(Err(FsError::SessionExpired))) => {
             if let Err(e) = shared.reopen_session(epoch, shared.new_call_deadline()).await {
                 tracing::warn!(error = %e, "could not open a new session yet");
+                if matches!(e, ClientError::Fs(FsError::TooManyClients(_))) {
+                    tokio::time::sleep(REFUSED_CLIENT_PAUSE).await;
+                }
             }
             false
         }
@@ -147,8 +151,11 @@ async fn renew_leases_and_handle_recalls(
         }
         Err(e) => {
             tracing::debug!(error = %e, "a watch call failed");
-            if matches!(e, RpcError::WrongKey { .. } | RpcError::WireVersion { .. }) {
-                tokio::time::sleep(REFUSED_HANDSHAKE_PAUSE).await;
+            if matches!(
+                e,
+                RpcError::WrongKey { .. } | RpcError::WireVersion { .. } | RpcError::Full(_)
+            ) {
+                tokio::time::sleep(REFUSED_CLIENT_PAUSE).await;
             }
             false
         }

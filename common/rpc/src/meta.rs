@@ -51,8 +51,9 @@ const IMMEDIATE_REDIRECTS_MAX: u32 = 2;
 /// First pause between attempts. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
-/// The pause between attempts of a call that only renews a session. No program waits for it.
-const SESSION_RENEWAL_BACKOFF: Duration = Duration::from_secs(1);
+/// The mean pause between attempts of an idle client's watch call. No program waits for that call,
+/// and most elections are over before it returns.
+const IDLE_WATCH_BACKOFF: Duration = Duration::from_secs(2);
 
 /// A client that finds and calls the leader of one metadata shard's Raft group. The
 /// `connection_index` of its [`CallerIdentity`] is the number of that shard. Clones are cheap, and
@@ -336,10 +337,8 @@ impl LeaderClient {
     fn pause_before_retry(&self, request: &Request, backoff: Duration) -> Duration {
         match request {
             _ if self.inner.identity.role != CallerRole::Client => backoff,
-            Request::Session(SessionCall::Watch(_, watch))
-                if watch.is_idle || watch.watch_call_number == 0 =>
-            {
-                with_jitter(SESSION_RENEWAL_BACKOFF)
+            Request::Session(SessionCall::Watch(_, watch)) if watch.is_idle => {
+                with_jitter(IDLE_WATCH_BACKOFF)
             }
             _ => with_jitter(backoff),
         }
