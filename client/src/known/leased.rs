@@ -16,7 +16,7 @@ use ebb_metaplane_protocol::lease::{
     CacheLease, CacheUpdate, RecallWatchReply, RecallWatchRequest, shard_of_lease_or_cache_epoch,
 };
 use ebb_metaplane_protocol::query::{
-    DIR_PAGE_ENTRIES_MAX, FetchPathsReply, LeasedDirPage, OpenPrefetchRequest, OpenWithLeaseReply,
+    DIR_PAGE_ENTRIES_MAX, LeasedDirPage, OpenPrefetchRequest, OpenWithLeaseReply,
 };
 use ebb_metaplane_protocol::touches::{NameInDir, OpEffects};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
@@ -210,7 +210,7 @@ impl MetadataCache {
     }
 
     /// Locks the cache for a program's call. That ends an idle time, so the lease is renewed.
-    fn cache_for_use(&self) -> MutexGuard<'_, LeasedMetadataCache> {
+    pub(super) fn cache_for_use(&self) -> MutexGuard<'_, LeasedMetadataCache> {
         self.activity.record_use();
         self.cache()
     }
@@ -442,21 +442,6 @@ impl MetadataCache {
             self.reset();
         }
         self.store_open_reply(request_start, fetched)
-    }
-
-    /// Caches the open leases in the leader's reply to an open of many paths. Removes the files
-    /// whose leases are invalid already from `reply`.
-    pub(crate) fn store_fetch_paths_reply(
-        &self,
-        request_start: CacheStateAtRequestStart,
-        reply: &mut FetchPathsReply,
-    ) {
-        let (mut cache, lease) = (self.cache(), reply.cache_lease);
-        for file in &mut reply.files {
-            file.take_if(|file| !cache.try_store_open_lease(request_start, lease, file));
-        }
-        let now = Instant::now();
-        reply.files.iter().flatten().for_each(|file| cache.mark_opened(file.attr.inode, now));
     }
 
     /// Returns all bytes of a small file from the cache. Returns `None` if opening or reading the

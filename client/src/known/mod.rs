@@ -7,8 +7,9 @@
 //! When another client changes the file, the leader recalls the lease. `leased.rs` then drops the
 //! entry, and tells the kernel's cache. Only then does the next watch call (the long poll that
 //! renews the cache lease) confirm the recall. `activity.rs` knows whether the cache is in use, and
-//! so whether the lease is worth renewing.
+//! so whether the lease is worth renewing. `many.rs` stores the leases of many files at once.
 
 mod activity;
 pub(crate) mod contents;
 pub(crate) mod leased;
+mod many;

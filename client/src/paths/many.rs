@@ -54,7 +54,8 @@ impl FileSystem {
         let shard_count = self.state.cluster.meta_client.shard_count();
         let (mut groups, mut lookups) = (BTreeMap::<_, Vec<_>>::new(), HashMap::new());
         for (index, &path) in paths.iter().enumerate() {
-            // A path that can't be in a batch gets no names, so the leader leaves it out.
+            // A path that can't be in a batch gets no names. Such paths form their own group, for
+            // which no request is sent.
             let (dir, names) =
                 self.split_at_real_dir(path, &mut lookups).await.unwrap_or((InodeId::ROOT, vec![]));
             let shard = names.first().map(|name| shard_of_dir_entry(dir, name, shard_count));
@@ -136,13 +137,14 @@ impl FileSystem {
         files: &[WantedFile<'_>],
     ) -> Result<Vec<Option<LeasedFile>>> {
         let none = || Ok(files.iter().map(|_| None).collect());
-        if files.iter().all(|wanted| wanted.names.is_empty()) {
-            return none();
-        }
         let cluster = &self.state.cluster;
+        let Some(name) = files.first().and_then(|wanted| wanted.names.first()) else {
+            return none();
+        };
+        let shard = shard_of_dir_entry(dir, name, cluster.meta_client.shard_count());
+        let request_start = cluster.metadata_cache.begin_fetch_paths(shard).await;
         let (session, session_epoch) = cluster.session.id_and_epoch();
         let paths = files.iter().map(|wanted| wanted.names.clone()).collect();
-        let request_start = cluster.metadata_cache.mark_request_start();
         let reply =
             cluster.query_leader_uncached(session, Query::FetchPaths { dir, paths }).await?;
         let QueryReply::FetchedPaths(Some(mut reply)) = reply else { return none() };
