@@ -228,7 +228,7 @@ impl Client {
         self.fs()?.read_file(path.as_bytes()).await.map_err(Error::map_client_error(path))
     }
 
-    /// Reads many whole files. Returns the result of [`Self::get`] for each path, in the same order.
+    /// Reads many whole files. Returns the result of [`Self::get`] for each path, in order.
     ///
     /// For small files this is much faster than a `get` of each. Up to 256 files share one request
     /// to the metadata servers, and one round trip to each core of the data nodes.

@@ -187,8 +187,8 @@ impl FileSystem {
         (wanted.index, Box::pin(self.read_file(wanted.path)).await)
     }
 
-    /// Waits for the bytes of a small file. Returns `None` if the file is large, if its prefetch has
-    /// failed, or if the bytes may be outdated (R223).
+    /// Waits for the bytes of a small file. Returns `None` if the file is large, if its prefetch
+    /// has failed, or if the bytes may be outdated (R223).
     async fn prefetched_bytes(&self, leased: &LeasedFile) -> Option<Bytes> {
         let (cluster, attr) = (&self.state.cluster, &leased.file.attr);
         let grant = CachedAccessGrant::new(leased.file.grant.clone(), leased.session_epoch).ok()?;

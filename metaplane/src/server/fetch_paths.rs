@@ -67,7 +67,7 @@ impl MetadataShardService {
     ) -> FsResult<QueryReply> {
         if paths.len() > FETCH_PATHS_MAX || paths.iter().any(|p| p.len() > FETCH_PATH_DEPTH_MAX) {
             return Err(FsError::Invalid(format!(
-                "more than {FETCH_PATHS_MAX} paths, or more than {FETCH_PATH_DEPTH_MAX} names in one"
+                "more than {FETCH_PATHS_MAX} paths, or one with over {FETCH_PATH_DEPTH_MAX} names"
             )));
         }
         let requester = SessionWithRights(session, rights);
