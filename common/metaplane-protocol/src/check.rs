@@ -45,8 +45,8 @@ pub enum Invariant {
     /// Invariant: link counts are right. A directory counts two plus its subdirectories, and a file
     /// counts its names. The hard links of a file refer to each other.
     Links,
-    /// Invariant: each directory correctly counts how many directories in its subtree aren't yet
-    /// fully listed from S3.
+    /// Invariant: each directory correctly counts how many directories in its subtree aren't
+    /// fully listed from S3, and its record of evicted files fits its listing.
     Listed,
     /// Invariant: each directory records the length of the longest S3 key below it.
     Depth,

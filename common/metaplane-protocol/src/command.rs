@@ -74,6 +74,8 @@ pub enum Command {
         lowest_unanswered_sequence: Sequence,
         /// The change to the namespace that the client requests.
         op: Op,
+        /// Which of the operation's names the leader has found absent.
+        absent_names: AbsentNames,
     },
     /// Opens a session for a client. If the client already has a session, returns that session.
     OpenSession {
@@ -408,6 +410,9 @@ pub enum Command {
     /// stops calling (PROTOCOL R102). Only then may servers be stopped. Refused if no shutdown is
     /// in progress.
     ConfirmShutdown,
+    /// Drops the records of these files, which stay in the bucket. Skips each file that is open, or
+    /// that its object alone can't restore (PROTOCOL R199).
+    EvictInodes(Vec<InodeId>),
 }
 
 /// Commands that make several metadata shards one namespace ([`crate::shards`]).
@@ -469,6 +474,8 @@ pub enum ShardCommand {
         place: (InodeId, EntryName),
         /// The rename's flags, as in [`Op::Rename`].
         flags: u32,
+        /// Whether the leader has found the new name absent.
+        absent_names: AbsentNames,
     },
     /// Ends a rename transaction that this metadata shard has prepared: committed (`true`) or
     /// aborted.
@@ -514,6 +521,19 @@ pub struct PrepareCrossShardRename {
     pub source_dir: InodeId,
     /// The entry's name before the rename.
     pub source_name: EntryName,
+}
+
+/// When the leader has found the names of an operation absent, in the state and in S3. Without this
+/// evidence, a name that has no entry may be that of an evicted file (PROTOCOL R201).
+///
+/// Each field is the number of commands that had been applied before the lookup. It is 0 if the
+/// name was not found absent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct AbsentNames {
+    /// For the name that the operation removes.
+    pub removed_name_absent_at: u64,
+    /// For the name that the operation adds.
+    pub added_name_absent_at: u64,
 }
 
 /// The range of a directory's S3 listing that one page of LIST results covers.

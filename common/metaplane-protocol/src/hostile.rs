@@ -232,6 +232,7 @@ fn log_entries() -> Vec<Vec<u8>> {
         sequence: Sequence(2),
         lowest_unanswered_sequence: Sequence(2),
         op,
+        absent_names: Default::default(),
     };
     let commands = vec![
         client(create()),

@@ -76,12 +76,12 @@ impl CommandContext<'_> {
                     *access,
                 ))
             }
-            Command::Client { session, sequence, lowest_unanswered_sequence, op } => {
+            Command::Client { session, sequence, lowest_unanswered_sequence, op, absent_names } => {
                 CommandReply::Op(self.apply_client_op_exactly_once(
                     *session,
                     *sequence,
                     *lowest_unanswered_sequence,
-                    |ctx| ctx.apply_client_op(*session, op),
+                    |ctx| ctx.apply_client_op(*session, op, *absent_names),
                 ))
             }
             Command::OpenSession { client, label, holder, sessions_max } => {
@@ -216,6 +216,7 @@ impl CommandContext<'_> {
             Command::Adopt(changes) => command_reply_from_result(
                 changes.iter().try_for_each(|a| self.try_apply_outside_s3_change(a).map(|_| ())),
             ),
+            Command::EvictInodes(inodes) => command_reply_from_result(self.evict_inodes(inodes)),
             Command::BaseChanged(found) => command_reply_from_result(
                 found.iter().try_for_each(|f| self.apply_backing_object_change(f)),
             ),

@@ -12,6 +12,9 @@
 //!
 //! Data that only the data nodes had is not in a dump. As in [`crate::nodes::abandon`], such a file
 //! reverts to its last S3 object, or is marked as lost if it has none.
+//!
+//! Evicted files are not in a dump either. Their directories are dumped as not listed, so the new
+//! cluster finds and counts them in the bucket.
 
 use crate::StateReader;
 use crate::flush::walks::SubtreeWalkCursor;
@@ -254,7 +257,7 @@ impl DumpLoader<'_, '_> {
         if is_dir {
             self.context.update_inode(parent, |p| p.nlink += 1)?;
             if !listed {
-                self.context.adjust_s3_unlisted_dir_count(parent, 1)?;
+                self.context.adjust_s3_unlisted_dir_counts(parent, 1, 1)?;
             }
         }
         Ok(())
@@ -330,14 +333,22 @@ impl DumpLoader<'_, '_> {
         (n.uid, n.gid) = (d.uid, d.gid);
         self.load_xattrs(&mut n, d)?;
         (n.atime, n.mtime, n.ctime) = (d.atime, d.mtime, d.ctime);
-        let was_listed = n.dir.as_ref().is_some_and(DirInodeState::is_fully_listed_from_s3);
-        if let Some(dir) = n.dir.as_mut().filter(|_| d.listed && !was_listed) {
-            let s3_unlisted_dir_count = dir.s3_unlisted_dir_count.saturating_sub(1);
-            let longest_s3_key_suffix_bytes = dir.longest_s3_key_suffix_bytes;
+        if let Some(dir) = &mut n.dir {
+            let (was_listed, was_counted) = (dir.is_fully_listed_from_s3(), dir.is_counted());
+            // The new cluster may have listed its root already. That listing doesn't count if the
+            // dump lacks some of the root's files, because they were evicted.
+            let loaded = match d.listed {
+                true => DirInodeState::new_fully_listed(UnixNanos(0)),
+                false => DirInodeState::new_needing_s3_listing(),
+            };
+            let replace_own = |count: u64, was_done: bool| {
+                count.saturating_sub(u64::from(!was_done)) + u64::from(!d.listed)
+            };
             *dir = DirInodeState {
-                s3_unlisted_dir_count,
-                longest_s3_key_suffix_bytes,
-                ..DirInodeState::new_fully_listed(UnixNanos(0))
+                s3_unlisted_dir_count: replace_own(dir.s3_unlisted_dir_count, was_listed),
+                s3_uncounted_dir_count: replace_own(dir.s3_uncounted_dir_count, was_counted),
+                longest_s3_key_suffix_bytes: dir.longest_s3_key_suffix_bytes,
+                ..loaded
             };
         }
         self.context.save_inode(n)

@@ -53,6 +53,7 @@ mod state;
 mod tree;
 mod users;
 
+pub use bucket::evict::{EvictableFile, InodesByAge};
 pub use check::NamespaceChecker;
 pub use clients::session::SessionRecordCounts;
 pub use flush::revert::UnflushedInodeChange;
@@ -64,6 +65,7 @@ pub use reader::{
 pub use shards::transfer::OutgoingCrossShardRename;
 pub use state::inode_parts::S3ListingState;
 pub use state::kv::{self, Kv, KvRead, MemKv};
+pub use state::listing::ListingGoal;
 pub use state::reply::retry_later_error;
 pub use state::tables::StateReader;
 pub use tree::directory::LookupWithoutS3Result;
@@ -80,6 +82,9 @@ pub mod why {
     /// Reason for a retry: the inode is known only from an S3 listing, which lacks most attributes.
     /// The leader reads them with a HEAD request, stores them with `SetIngestAttrs`, and retries.
     pub const RETRY_REASON_NEEDS_S3_ATTRS: &str = "attributes";
+    /// Reason for a retry: a name of the operation has no entry, but may be that of an evicted
+    /// file. The leader looks the name up in S3, and retries.
+    pub const RETRY_REASON_NEEDS_S3_LOOKUP: &str = "lookup";
     /// Reason for a retry: a flush of the file is just beginning. No new writes can be authorised
     /// until all primaries have stopped accepting the writes that belong to this flush.
     pub const RETRY_REASON_FLUSH_SEALING: &str = "sealing";

@@ -67,6 +67,7 @@ impl Client {
             sequence: Sequence(self.sequence),
             lowest_unanswered_sequence: Sequence(below),
             op,
+            absent_names: Default::default(),
         }
     }
 

@@ -265,6 +265,7 @@ fn reserved_files_count_among_the_handles_of_their_session() {
             sequence,
             lowest_unanswered_sequence: sequence,
             op,
+            absent_names: Default::default(),
         }];
         NamespaceStateMachine::apply_log_entry(
             &mut w.kv,

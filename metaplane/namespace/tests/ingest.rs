@@ -69,7 +69,7 @@ fn a_bucket_appears_page_by_page() {
     let d = w.lookup(ROOT, "d").expect("there").inode;
     assert_eq!(
         w.read().s3_prefix_and_listing_state(d),
-        Ok(("d/".into(), S3ListingState::Listing { continuation: String::new() }))
+        Ok(("d/".into(), S3ListingState::unlisted()))
     );
     assert_eq!(w.read().unlisted_dirs_in_subtree(ROOT, 10), Ok(vec![d]));
     assert_eq!(

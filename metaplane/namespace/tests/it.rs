@@ -8,6 +8,7 @@ mod clients;
 mod common;
 mod defects;
 mod delegations;
+mod evictions;
 #[path = "flush_interleavings/main.rs"]
 mod flush_interleavings;
 mod ingest;

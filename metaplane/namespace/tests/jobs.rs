@@ -102,7 +102,13 @@ fn a_begin_that_is_sent_again_makes_one_job() {
     let session = w.session();
     let op = Op::BeginJob { label: "once".into(), hints: JobHints::default(), hold_ms: 0 };
     let sequence = Sequence(7);
-    let command = Command::Client { session, sequence, lowest_unanswered_sequence: sequence, op };
+    let command = Command::Client {
+        session,
+        sequence,
+        lowest_unanswered_sequence: sequence,
+        op,
+        absent_names: Default::default(),
+    };
     let first = w.apply(command.clone());
     assert!(matches!(first, CommandReply::Op(Ok(OpOutcome::Job(_)))), "{first:?}");
     assert_eq!(w.apply(command), first);
@@ -354,6 +360,7 @@ fn one_of_several_shards_has_all_jobs() {
         lowest_unanswered_sequence: Sequence(0),
         place: (dir, b"x".to_vec()),
         flags: 0,
+        absent_names: Default::default(),
     };
     let into = w.apply(home, Command::Shard(commit));
     assert_eq!(into, CommandReply::Committed(Err(FsError::CrossDevice), false));

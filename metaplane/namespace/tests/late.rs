@@ -332,3 +332,34 @@ fn the_late_close_of_an_empty_file_keeps_the_inode_that_others_have_open() {
     let found = it.w.lookup(it.dir, "open").expect("there");
     assert_eq!((found.inode, found.mode), (it.open, 0o600));
 }
+
+#[test]
+fn files_that_a_late_batch_may_name_are_not_evicted() {
+    for has_new_holder in [false, true] {
+        let mut it = Paused::new();
+        if has_new_holder {
+            assert!(it.w.delegate(it.other, it.dir));
+            it.w.give_back(it.other, it.dir);
+        }
+        let newer = it.w.put_file(it.other, it.dir, "newer", b"newer");
+        it.w.settle_all();
+        assert_eq!(it.w.evict_all(), [newer]);
+        let changes = [it.set(it.open, 0o600, Some(b"ours")), it.remove(it.closed, "closed")];
+        assert_eq!(it.send(1, &changes), Ok(true));
+        it.w.list_all_below(it.dir);
+        assert_eq!(it.stored(), ["newer", "ours"]);
+    }
+}
+
+#[test]
+fn a_late_create_waits_for_a_listing_and_spares_an_evicted_file_of_its_name() {
+    let mut it = Paused::new();
+    it.w.put_file(it.other, it.dir, "same", b"theirs");
+    it.w.settle_all();
+    assert_eq!(it.w.evict_all().len(), 1);
+    let made = [making(it.number, it.dir, "same", Some(b"ours"))];
+    assert!(is_again(&it.send(1, &made)));
+    it.w.list_all_below(it.dir);
+    assert_eq!(it.send(1, &made), Ok(true));
+    assert_eq!(it.stored(), ["closed", "", "theirs", "ours"]);
+}

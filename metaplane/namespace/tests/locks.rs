@@ -83,6 +83,7 @@ fn a_repeated_lock_is_not_taken_again() {
         sequence: Sequence(1_000 + n),
         lowest_unanswered_sequence: Sequence(1_000),
         op: Op::Lock { inode: f, file: 1, lock, wait: false },
+        absent_names: Default::default(),
     };
     let first = w.apply(command(0, all));
     assert!(matches!(first, CommandReply::Op(Ok(_))));

@@ -182,7 +182,13 @@ impl Run {
         let s = self.sequence.entry(session).or_default();
         *s += 1;
         let (sequence, below) = (Sequence(*s), Sequence(*s));
-        let command = Command::Client { session, sequence, lowest_unanswered_sequence: below, op };
+        let command = Command::Client {
+            session,
+            sequence,
+            lowest_unanswered_sequence: below,
+            op,
+            absent_names: Default::default(),
+        };
         let first = self.apply(command.clone());
         if self.rng.random_bool(0.2) {
             // The reply was lost, so the client repeats the request.

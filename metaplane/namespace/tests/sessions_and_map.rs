@@ -16,6 +16,7 @@ fn client(session: SessionId, sequence: u64, below: u64, op: Op) -> Command {
         sequence: Sequence(sequence),
         lowest_unanswered_sequence: Sequence(below),
         op,
+        absent_names: Default::default(),
     }
 }
 

@@ -46,6 +46,7 @@ fn a_shard_with_an_older_map_takes_no_file_in() {
             lowest_unanswered_sequence: Sequence(0),
             place: (b, name.clone()),
             flags: 0,
+            absent_names: Default::default(),
         };
         let reply = w.apply(to, Command::Shard(commit));
         let CommandReply::Committed(_, committed) = reply else { panic!("{reply:?}") };

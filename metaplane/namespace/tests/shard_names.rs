@@ -59,6 +59,7 @@ fn no_name_enters_or_leaves_a_delegated_directory() {
         lowest_unanswered_sequence: Sequence(0),
         place: (dir, "x".into()),
         flags: 0,
+        absent_names: Default::default(),
     });
     let early = w.apply(1, commit.clone());
     assert!(matches!(early, CommandReply::Committed(reply, false) if is_again(&reply)));
@@ -98,6 +99,7 @@ fn the_leader_gets_the_layout_of_a_moving_file_and_knows_when_a_moved_one_is_gon
         lowest_unanswered_sequence: Sequence(0),
         place: (parent, to.clone()),
         flags: 0,
+        absent_names: Default::default(),
     };
     let done = CommandReply::Committed(Ok(OpOutcome::Done), true);
     assert_eq!(w.apply(2, Command::Shard(commit)), done);

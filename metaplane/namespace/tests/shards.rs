@@ -214,7 +214,13 @@ impl World {
         let mut path = vec![home];
         loop {
             let (session, lowest_unanswered_sequence, op) = (SESSION, Sequence(0), op.clone());
-            let command = Command::Client { session, sequence, lowest_unanswered_sequence, op };
+            let command = Command::Client {
+                session,
+                sequence,
+                lowest_unanswered_sequence,
+                op,
+                absent_names: Default::default(),
+            };
             match self.apply(path[path.len() - 1], command) {
                 CommandReply::Op(Err(FsError::Elsewhere { shard, .. })) => {
                     if path.contains(&shard) {
@@ -261,6 +267,7 @@ impl World {
                         lowest_unanswered_sequence,
                         place,
                         flags,
+                        absent_names: Default::default(),
                     };
                     let reply = self.apply(home, Command::Shard(commit));
                     let CommandReply::Committed(again, committed) = reply else {

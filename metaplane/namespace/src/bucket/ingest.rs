@@ -11,7 +11,7 @@ use crate::limits::SYMLINK_BYTES_MAX;
 use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
-use crate::state::inode_parts::{DirInodeState, S3ListingState};
+use crate::state::inode_parts::DirInodeState;
 use crate::state::tables::*;
 use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{BackingObject, ContentId, InodeId, LayoutVersion, Lineage};
@@ -38,16 +38,20 @@ impl CommandContext<'_> {
         page: Option<&S3ListingPageRange>,
     ) -> FsResult<()> {
         self.reader().check_no_dump_is_loading()?;
-        if listing_command_sequence < self.reader().counter(StateCounter::OldestListing)? {
+        // The result may lack a file that was uploaded and evicted since, or show its older object
+        // (R200). Or it may show a deleted key whose tombstone is gone.
+        let oldest = self.reader().oldest_usable_s3_read(dir)?;
+        if listing_command_sequence
+            < oldest.max(self.reader().counter(StateCounter::OldestListing)?)
+        {
             return Err(FsError::Invalid("the listing is too old: list again".into()));
         }
-        let d = self.reader().dir_inode(dir)?;
         if let Some(page) = page {
-            match d.dir.as_ref().map(|d| &d.s3_listing_state) {
-                Some(S3ListingState::Listing { continuation })
-                    if *continuation == page.start_cursor => {}
-                _ => return Err(FsError::Invalid("the listing is at another page".into())),
+            let mut d = self.reader().dir_inode(dir)?;
+            if !d.dir.as_mut().is_some_and(|state| state.begin_listing_page(&page.start_cursor)) {
+                return Err(FsError::Invalid("the listing is at another page".into()));
             }
+            self.save_inode(d)?;
         }
         let prefix = self.reader().s3_prefix_of_dir(dir)?;
         for e in entries {
@@ -55,19 +59,14 @@ impl CommandContext<'_> {
         }
         let Some(page) = page else { return Ok(()) };
         let mut d = self.reader().dir_inode(dir)?;
-        let now = self.now;
-        if let Some(state) = &mut d.dir {
-            state.s3_listing_completed_at = now;
-            state.s3_listing_state = match &page.next_cursor {
-                Some(next) => S3ListingState::Listing { continuation: next.clone() },
-                None => S3ListingState::Complete,
-            };
-        }
+        let Some(state) = &mut d.dir else { return Ok(()) };
+        let was_counted = state.is_counted();
+        state.s3_listing_completed_at = self.now;
+        state.end_listing_page(page.next_cursor.as_deref());
+        let unlisted = -i64::from(state.is_fully_listed_from_s3());
+        let uncounted = i64::from(was_counted) - i64::from(state.is_counted());
         self.save_inode(d)?;
-        if page.next_cursor.is_none() {
-            self.adjust_s3_unlisted_dir_count(dir, -1)?;
-        }
-        Ok(())
+        self.adjust_s3_unlisted_dir_counts(dir, unlisted, uncounted)
     }
 
     fn import_s3_listing_entry(
@@ -118,6 +117,14 @@ impl CommandContext<'_> {
         if self.is_s3_key_managed_by_cluster(&s3_key, is_dir, listing_command_sequence)? {
             return Ok(());
         }
+        if let Some(o) = object.filter(|_| !is_dir) {
+            // This comes first, so that the bill's peak never counts the file twice (R203).
+            let mut d = self.reader().dir_inode(dir)?;
+            if let Some(state) = d.dir.as_mut().filter(|state| state.counts_as_evicted(&o.key)) {
+                state.record_reimport(&o.key, o.size);
+                self.save_inode(d)?;
+            }
+        }
         let id = self.create_inode_from_s3(dir, &e.name, object, &e.attrs)?;
         match e.attrs.optional_attrs.hard_link_tag().filter(|_| e.attrs.is_from_head_request) {
             Some(tag) => self.restore_imported_hard_link(id, tag),
@@ -153,18 +160,12 @@ impl CommandContext<'_> {
         listing_command_sequence: u64,
     ) -> FsResult<bool> {
         let r = self.reader();
-        let ours = r.inode_backed_by_s3_key(s3_key)?.is_some()
-            || r.stored_s3_key_state(s3_key)?.is_some()
+        let ours = r.is_s3_key_in_use(s3_key)?
             || r.tombstone_command_sequence(s3_key)?.is_some_and(|t| t > listing_command_sequence);
         if ours || !is_dir {
             return Ok(ours);
         }
-        let below = |table| key(table, &[s3_key.as_bytes()]);
-        // Check whether this cluster already uses any S3 key below the directory. The first table
-        // has the keys whose object belongs to an inode. The second has the keys with unfinished
-        // requests, which may still create an object.
-        Ok(r.has_key_with_prefix(&below(INODE_BY_S3_KEY_TABLE))
-            || r.has_key_with_prefix(&below(S3_KEY_STATE_TABLE))
+        Ok(r.is_s3_prefix_in_use(s3_key)
             || self.is_any_key_deleted_since_listing(s3_key, listing_command_sequence)?)
     }
 
@@ -252,7 +253,7 @@ impl CommandContext<'_> {
             let mut p = self.reader().inode(parent)?;
             p.nlink += 1;
             self.save_inode(p)?;
-            self.adjust_s3_unlisted_dir_count(parent, 1)?;
+            self.adjust_s3_unlisted_dir_counts(parent, 1, 1)?;
         }
         Ok(id)
     }

@@ -145,6 +145,22 @@ impl StateReader<'_> {
         }
     }
 
+    /// Whether the object at this S3 key backs an inode, or the cluster tracks an upload or a
+    /// delete for the key. Such an object is never imported.
+    pub(crate) fn is_s3_key_in_use(&self, s3_key: &str) -> FsResult<bool> {
+        Ok(self.inode_backed_by_s3_key(s3_key)?.is_some()
+            || self.stored_s3_key_state(s3_key)?.is_some())
+    }
+
+    /// Whether the cluster uses any S3 key that begins with `prefix`: its object backs an inode, or
+    /// it has an unfinished request, which may still create an object. Such a prefix is never
+    /// imported as a directory.
+    pub fn is_s3_prefix_in_use(&self, prefix: &str) -> bool {
+        [INODE_BY_S3_KEY_TABLE, S3_KEY_STATE_TABLE]
+            .into_iter()
+            .any(|table| self.has_key_with_prefix(&key(table, &[prefix.as_bytes()])))
+    }
+
     /// Returns the state of an S3 key. If the key has no state record, the state is derived from
     /// the inode that owns the key's object.
     pub(crate) fn stored_or_derived_s3_key_state(&self, s3_key: &str) -> FsResult<S3KeyState> {

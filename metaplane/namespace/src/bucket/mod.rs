@@ -3,6 +3,7 @@
 //! Reading from the bucket:
 //!
 //! - `ingest` applies a listing or a HEAD, and creates inodes for new objects.
+//! - `evict` drops the inodes of clean files, which `ingest` can create again.
 //! - `unmappable` records S3 keys that are no valid path, such as `a//b`.
 //! - `conflict` renames a dirty file if another program has put an object at the file's key.
 //! - `lost_base` saves the modified ranges of a file whose unmodified bytes are lost, because
@@ -17,6 +18,7 @@
 
 pub(crate) mod conflict;
 pub(crate) mod dangling;
+pub(crate) mod evict;
 pub(crate) mod ingest;
 pub(crate) mod key_state;
 pub(crate) mod lost_base;

@@ -6,6 +6,7 @@ use crate::limits::S3_KEY_BYTES_MAX;
 use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
+use crate::state::inode_parts::DirInodeState;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{Incarnation, InodeId};
 use ebb_metaplane_protocol::FsResult;
@@ -19,9 +20,21 @@ pub(crate) struct SubtreeSummary {
     pub(crate) subdir_count: u32,
     /// Number of directories below this one that aren't completely listed from S3.
     pub(crate) unlisted_dir_count: u64,
+    /// Number of those directories that were never listed to their end.
+    pub(crate) uncounted_dir_count: u64,
     /// Length in bytes of the longest S3 key in the summarised directory's subtree, not counting
     /// that directory's own prefix.
     pub(crate) longest_key_suffix_bytes: u32,
+}
+
+impl SubtreeSummary {
+    /// Returns the numbers of unlisted and of uncounted directories that `dir` should have.
+    pub(crate) fn listing_counts_with(&self, dir: &DirInodeState) -> (u64, u64) {
+        (
+            self.unlisted_dir_count + u64::from(!dir.is_fully_listed_from_s3()),
+            self.uncounted_dir_count + u64::from(!dir.is_counted()),
+        )
+    }
 }
 
 /// The result of `ebb fsck`'s test whether a path from the root directory leads to an inode. Only
@@ -54,6 +67,7 @@ impl StateReader<'_> {
                 if let Some(d) = &n.dir {
                     sum.subdir_count += 1;
                     sum.unlisted_dir_count += d.s3_unlisted_dir_count;
+                    sum.uncounted_dir_count += d.s3_uncounted_dir_count;
                     length += 1 + d.longest_s3_key_suffix_bytes;
                 }
                 sum.longest_key_suffix_bytes = sum.longest_key_suffix_bytes.max(length);
@@ -237,13 +251,17 @@ impl NamespaceChecker {
                 let what = format!("directory {id} {name} has {} links and not {links}", n.nlink);
                 found(new_finding(Invariant::Links, what, derive.clone()));
             }
-            let unlisted_dir_count =
-                below.unlisted_dir_count + u64::from(!d.is_fully_listed_from_s3());
-            if d.s3_unlisted_dir_count != unlisted_dir_count {
+            let counts = (d.s3_unlisted_dir_count, d.s3_uncounted_dir_count);
+            let right = below.listing_counts_with(d);
+            if counts != right {
                 let what = format!(
-                    "directory {id} {name}: {} unlisted, not {unlisted_dir_count}",
-                    d.s3_unlisted_dir_count
+                    "directory {id} {name}: {counts:?} unlisted and uncounted, not {right:?}"
                 );
+                found(new_finding(Invariant::Listed, what, derive.clone()));
+            }
+            if !d.is_listing_consistent() {
+                let what =
+                    format!("directory {id} {name}: its evicted files don't fit its listing");
                 found(new_finding(Invariant::Listed, what, derive.clone()));
             }
             if d.longest_s3_key_suffix_bytes < below.longest_key_suffix_bytes {

@@ -134,18 +134,16 @@ impl Repairer<'_, '_> {
             let below = self.context.reader().summarize_subtree(at)?;
             let links = 2 + below.subdir_count;
             let Some(d) = &mut n.dir else { return Ok(()) };
-            let unlisted_dir_count =
-                below.unlisted_dir_count + u64::from(!d.is_fully_listed_from_s3());
-            let right = d.s3_unlisted_dir_count == unlisted_dir_count
-                && d.longest_s3_key_suffix_bytes >= below.longest_key_suffix_bytes;
-            let before = (d.s3_unlisted_dir_count, d.longest_s3_key_suffix_bytes);
-            (d.s3_unlisted_dir_count, d.longest_s3_key_suffix_bytes) = (
-                unlisted_dir_count,
-                d.longest_s3_key_suffix_bytes.max(below.longest_key_suffix_bytes),
-            );
-            let changed = before != (d.s3_unlisted_dir_count, d.longest_s3_key_suffix_bytes);
+            let before = d.clone();
+            if !d.is_listing_consistent() {
+                d.reset_listing();
+            }
+            (d.s3_unlisted_dir_count, d.s3_uncounted_dir_count) = below.listing_counts_with(d);
+            d.longest_s3_key_suffix_bytes =
+                d.longest_s3_key_suffix_bytes.max(below.longest_key_suffix_bytes);
+            let changed = before != *d;
             let links_right = n.nlink == links || n.nlink == 0;
-            if right && links_right {
+            if !changed && links_right {
                 return Ok(());
             }
             if !links_right {

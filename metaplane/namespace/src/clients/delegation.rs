@@ -230,7 +230,8 @@ impl StateReader<'_> {
 
     /// Whether a directory is eligible for delegation. Under a delegation, a client creates files
     /// locally and reports them later, in batches. So a directory is eligible only if the client's
-    /// creates give the same result as the leader's would.
+    /// creates give the same result as the leader's would. A directory with evicted files is
+    /// eligible, but must first be listed again.
     pub(crate) fn is_dir_eligible_for_delegation(&self, dir: &Inode) -> FsResult<bool> {
         let shard = self.shard()?;
         Ok(dir.id != InodeId::ROOT
@@ -242,7 +243,7 @@ impl StateReader<'_> {
             && shard_of_inode(dir.id, shard.shard_count) == shard.index
             && self.replication_policy(dir)?.is_none()
             && dir.has_loaded_s3_attrs
-            && dir.dir.as_ref().is_some_and(|d| d.is_fully_listed_from_s3())
+            && dir.dir.as_ref().is_some_and(|d| d.is_counted())
             && (dir.is_in_job_dir() || !self.is_cluster_read_only()?))
     }
 
@@ -256,6 +257,7 @@ impl StateReader<'_> {
     ) -> FsResult<Option<(LoadedInode, Vec<LoadedInode>)>> {
         let Ok(n) = self.dir_inode(dir) else { return Ok(None) };
         let is_delegable = self.is_dir_eligible_for_delegation(&n)?
+            && !n.has_evicted_files()
             && self.delegation_holder_except(&n, session)?.is_none()
             && self.check_job_dir_accepts_changes(&n).is_ok()
             && self.may_stay_delegated(&n)?
@@ -397,6 +399,9 @@ impl CommandContext<'_> {
                     delegation_state.volumes_with_delegations.push(volume)
                 })?;
             }
+            // The new holder replaces the mark of an ended one, whose batches may still come.
+            let kept = self.reader().highest_serial_number_in_late_batches(&n)?;
+            n.dir.iter_mut().for_each(|dir| dir.late_batch_serial_number_max = kept);
             n.set_delegation_holder_and_epoch(Some((session, delegation_state.delegation_epoch)));
             self.save_inode(n)?;
             given.push(*dir);

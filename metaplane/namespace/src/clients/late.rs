@@ -48,6 +48,8 @@ pub(crate) struct EndedSessionChangeBatchState {
     auth_token_info: Option<SessionTokenInfo>,
     /// The sequence number of the command that ended the session.
     session_end_command_sequence: u64,
+    /// The highest inode serial number at the session's end. Its changes name no newer inode.
+    highest_inode_serial_number: u64,
     /// Whether one of the changes that arrived after the session's end could not be applied. All
     /// further changes of that session are then dropped too, because they may depend on the dropped
     /// change.
@@ -154,13 +156,51 @@ impl StateReader<'_> {
         if self.session(batch.session)?.is_some_and(|s| is_own(s.token_info)) {
             return Err(crate::retry_later_error("the session of the batch is about to end"));
         }
-        let record = self.0.get(&key(ENDED_SESSION_TABLE, &[&be_bytes(batch.session.0)]));
+        Ok(self.ended_session(batch.session)?.filter(|ended| {
+            is_own(ended.batch_state.auth_token_info) && !ended.batch_state.has_dropped_a_change
+        }))
+    }
+
+    fn ended_session(&self, id: SessionId) -> FsResult<Option<EndedSession>> {
+        let record = self.0.get(&key(ENDED_SESSION_TABLE, &[&be_bytes(id.0)]));
         let decode = |bytes: Vec<u8>| {
             codec::decode::<EndedSession>(&bytes).map_err(|_| corrupt_record_error("ended session"))
         };
-        Ok(record.map(decode).transpose()?.filter(|ended| {
-            is_own(ended.batch_state.auth_token_info) && !ended.batch_state.has_dropped_a_change
-        }))
+        record.map(decode).transpose()
+    }
+
+    /// Returns the highest serial number of the files in `dir` that a late batch may name, or 0 if
+    /// no session has ended while it held the directory's delegation. These files must not be
+    /// evicted, because a late batch would take them for removed (R205).
+    pub(crate) fn highest_serial_number_in_late_batches(&self, dir: &Inode) -> FsResult<u64> {
+        let Some(state) = &dir.dir else { return Ok(0) };
+        let mut highest = state.late_batch_serial_number_max;
+        if let Some((holder, _)) = state.delegation_holder_and_epoch
+            && let Some(ended) = self.ended_session(holder)?
+            && dir.is_delegated_to(holder, &ended.delegation_state)
+        {
+            highest = highest.max(ended.batch_state.highest_inode_serial_number);
+        }
+        Ok(highest)
+    }
+
+    /// Returns the directories that must be completely listed again before the late `batch` is
+    /// applied. The batch makes names there, which evicted files may have by now (R205).
+    pub fn dirs_to_list_for_ended_session(
+        &self,
+        sender: SessionId,
+        batch: &ChangeBatch,
+    ) -> FsResult<Vec<InodeId>> {
+        let mut dirs = Vec::new();
+        let Some(ended) = self.load_ended_session_for_batch(sender, batch)? else {
+            return Ok(dirs);
+        };
+        for changes in changes_grouped_by_dir(batch).filter(|changes| count_creates(changes) > 0) {
+            let dir =
+                self.load_dir_if_ended_session_may_write(batch.session, &ended, changes[0].dir)?;
+            dirs.extend(dir.filter(|dir| dir.has_evicted_files()).map(|dir| dir.id));
+        }
+        Ok(dirs)
     }
 
     /// Returns the inode of directory `id`, if changes that were queued in an ended session may be
@@ -280,6 +320,7 @@ impl CommandContext<'_> {
         let batch_state = EndedSessionChangeBatchState {
             auth_token_info: s.token_info,
             session_end_command_sequence: self.command_sequence,
+            highest_inode_serial_number: self.reader().highest_inode_serial_number()?,
             has_dropped_a_change: false,
             first_dir_with_dropped_changes: None,
             original_and_replacement_inodes: Vec::new(),
@@ -317,6 +358,9 @@ impl CommandContext<'_> {
             Some(_) => {
                 return Err(crate::retry_later_error(crate::why::RETRY_REASON_DIR_DELEGATED));
             }
+        }
+        if !self.reader().dirs_to_list_for_ended_session(sender, batch)?.is_empty() {
+            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_LISTING));
         }
         self.change_order_sequence = ended.batch_state.session_end_command_sequence;
         for changes in changes_grouped_by_dir(batch) {

@@ -190,10 +190,12 @@ impl CommandContext<'_> {
                 lowest_unanswered_sequence,
                 place: (dir, name),
                 flags,
+                absent_names,
             } => {
                 let mut committed = false;
                 let commit = |ctx: &mut Self| {
                     let to = NameInDir { dir: *dir, name };
+                    ctx.reader().check_names_are_not_evicted(None, Some(to), *absent_names)?;
                     let outcome =
                         ctx.commit_cross_shard_rename(*session, *tx, *begun, payload, to, *flags);
                     committed = outcome.is_ok();

@@ -185,6 +185,10 @@ impl Inode {
     pub(crate) fn is_dir(&self) -> bool {
         self.kind == FileKind::Directory
     }
+    /// Whether this is a directory that has lost files by eviction since it was last complete.
+    pub(crate) fn has_evicted_files(&self) -> bool {
+        self.dir.as_ref().is_some_and(|dir| dir.evicted_files.is_some())
+    }
     pub(crate) fn is_file(&self) -> bool {
         self.kind == FileKind::File
     }
@@ -340,6 +344,7 @@ pub(crate) struct LoadedInode {
     /// The inode's parent directory when it was loaded; `None` if it was new or unlinked.
     parent_at_load: Option<InodeId>,
     ctime_at_load: UnixNanos,
+    content_id_at_load: ContentId,
     is_new: bool,
 }
 
@@ -348,6 +353,7 @@ impl LoadedInode {
         let (quota_charge_at_load, parent_at_load) = (InodeQuotaCharge::ZERO, None);
         Self {
             ctime_at_load: inode.ctime,
+            content_id_at_load: inode.layout.content_id,
             inode,
             dirty_time_and_phase_at_load: None,
             used_bytes_at_load: 0,
@@ -403,6 +409,7 @@ impl StateReader<'_> {
             inline_data_footprint_at_load: inode.inline_data_footprint(),
             parent_at_load: (inode.nlink > 0).then_some(inode.parent),
             ctime_at_load: inode.ctime,
+            content_id_at_load: inode.layout.content_id,
             is_new: false,
             inode,
         }))
@@ -484,6 +491,9 @@ impl CommandContext<'_> {
         // reliably detects such a change.
         if n.is_new || n.ctime != n.ctime_at_load {
             n.command_sequences.advance_modification_sequence(self.change_order_sequence);
+        }
+        if n.is_new || n.layout.content_id != n.content_id_at_load {
+            n.command_sequences.last_object_sequence = self.command_sequence;
         }
         if n.parent_at_load != Some(n.parent) {
             n.volume = self.reader().derive_volume_from_parent(&n)?;

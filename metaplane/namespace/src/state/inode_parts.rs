@@ -2,6 +2,7 @@
 //! that changes these values is in the other modules of this crate, such as `bucket` and `users`.
 
 use crate::state::counters::StateCounter;
+use crate::state::listing::EvictedFiles;
 use ebb_dataplane_protocol::{STRIPE_BYTES, SessionId, VolumeId};
 use ebb_metaplane_protocol::UnixNanos;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -12,11 +13,14 @@ pub enum S3ListingState {
     /// All of the directory's names in S3 are imported, so a name without a directory entry doesn't
     /// exist.
     Complete,
-    /// The directory isn't fully listed from S3 yet, so the bucket may have names that the
-    /// directory lacks.
+    /// The bucket may have names that the directory lacks, because the listing is unfinished, or
+    /// files were evicted. No name is missing in a *window* of S3 keys, between the two fields.
     Listing {
-        /// The start-after token for the next page of the listing. Empty: no page was listed yet.
-        continuation: String,
+        /// The window's lower end, exclusive. Empty: the window begins at the first key.
+        start_after: String,
+        /// The window's upper end, inclusive, after which the next page of the listing begins.
+        /// Empty: no page was listed yet. `None`: the window reaches the directory's end.
+        continuation: Option<String>,
     },
 }
 
@@ -29,6 +33,15 @@ pub(crate) struct DirInodeState {
     /// Number of directories in this subtree, including this one, that aren't completely listed
     /// from S3. The directory can be renamed only at zero.
     pub(crate) s3_unlisted_dir_count: u64,
+    /// Number of those directories that no listing has ever read to the end. A volume's usage is
+    /// complete only at zero.
+    pub(crate) s3_uncounted_dir_count: u64,
+    /// Set from the first eviction of a file until the directory is completely listed again. Boxed,
+    /// because each inode's record has room for this struct.
+    pub(crate) evicted_files: Option<Box<EvictedFiles>>,
+    /// The highest inode serial number that the unsent changes of former delegation holders may
+    /// name. These files aren't evicted ([`crate::clients::late`]).
+    pub(crate) late_batch_serial_number_max: u64,
     /// Length in bytes of the longest S3 key that has been below this directory, not counting the
     /// directory's prefix. A rename of the directory uses this to check that no key becomes too
     /// long.
@@ -49,6 +62,9 @@ impl DirInodeState {
             s3_listing_state: S3ListingState::Complete,
             s3_listing_completed_at: now,
             s3_unlisted_dir_count: 0,
+            s3_uncounted_dir_count: 0,
+            evicted_files: None,
+            late_batch_serial_number_max: 0,
             longest_s3_key_suffix_bytes: 0,
             delegation_holder_and_epoch: None,
             is_s3_dir_marker_suppressed: false,
@@ -58,14 +74,11 @@ impl DirInodeState {
         matches!(self.s3_listing_state, S3ListingState::Complete)
     }
     pub(crate) fn new_needing_s3_listing() -> Self {
-        let s3_listing_state = S3ListingState::Listing { continuation: String::new() };
         Self {
-            s3_listing_state,
-            s3_listing_completed_at: UnixNanos(0),
+            s3_listing_state: S3ListingState::unlisted(),
             s3_unlisted_dir_count: 1,
-            longest_s3_key_suffix_bytes: 0,
-            delegation_holder_and_epoch: None,
-            is_s3_dir_marker_suppressed: false,
+            s3_uncounted_dir_count: 1,
+            ..Self::new_fully_listed(UnixNanos(0))
         }
     }
 }
@@ -79,9 +92,16 @@ pub(crate) struct InodeCommandSequences {
     /// Sequence number of the last command that changed the inode, opened it for writing, or locked
     /// it.
     pub(crate) last_write_or_lock_sequence: u64,
+    /// Sequence number of the last command that created the inode, or gave it another S3 object.
+    pub(crate) last_object_sequence: u64,
 }
 
 impl InodeCommandSequences {
+    /// Returns the sequence number of the last command that changed the inode or its S3 object.
+    pub(crate) fn last_change_sequence(&self) -> u64 {
+        self.last_modification_sequence.max(self.last_object_sequence)
+    }
+
     pub(crate) fn advance_modification_sequence(&mut self, sequence: u64) {
         self.last_modification_sequence = self.last_modification_sequence.max(sequence);
         self.advance_write_or_lock_sequence(sequence);

@@ -7,6 +7,7 @@
 //! - `entry_cache`: keeps decoded records while one Raft log entry is applied.
 //! - `inode`: loads and saves inodes. Saving also updates the dirty queue and the `counters`.
 //! - `dirtiness`: an inode's flush phase.
+//! - `listing`: which part of a directory's S3 listing the state has, and its evicted files.
 //! - `inode_parts` and `client_records`: records that several modules need.
 //! - `reply`: common replies.
 
@@ -17,5 +18,6 @@ pub(crate) mod entry_cache;
 pub(crate) mod inode;
 pub(crate) mod inode_parts;
 pub mod kv;
+pub(crate) mod listing;
 pub(crate) mod reply;
 pub(crate) mod tables;

@@ -10,6 +10,7 @@ use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::{DirInodeState, S3ListingState};
+use crate::state::listing::ListingGoal;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX, SessionId};
 use ebb_metaplane_protocol::job::{JOB_FILE_SPILL_S3_KEY_PREFIX, RESERVED_DIR_NAME};
@@ -224,8 +225,8 @@ impl StateReader<'_> {
     /// that the file may replace.
     ///
     /// Returns `None` if the whole path exists, or on reaching a name that is invalid or belongs to
-    /// another metadata shard. Also returns `None` on reaching a directory that isn't fully listed
-    /// from S3, because lookups there check the bucket themselves.
+    /// another metadata shard. Also returns `None` if the missing name is outside of what its
+    /// directory's listing covers: the file may be evicted, and a lookup asks S3 by itself (R204).
     pub fn first_missing_path_component(&self, s3_key: &str) -> FsResult<Option<(InodeId, usize)>> {
         let mut dir = InodeId::ROOT;
         let mut begin = 0;
@@ -233,18 +234,22 @@ impl StateReader<'_> {
             let end = s3_key[begin..].find('/').map_or(s3_key.len(), |at| begin + at);
             let name = &s3_key.as_bytes()[begin..end];
             let Some(n) = self.find_inode(dir)? else { return Ok(None) };
-            if !n.dir.as_ref().is_some_and(DirInodeState::is_fully_listed_from_s3)
-                || check_name(dir, name).is_err()
-                || self.check_name_in_this_shard(dir, name).is_err()
-            {
+            let Some(listing) = n.dir.as_ref().map(|d| &d.s3_listing_state) else {
+                return Ok(None);
+            };
+            if check_name(dir, name).is_err() || self.check_name_in_this_shard(dir, name).is_err() {
                 return Ok(None);
             }
+            // A subdirectory's key is covered only together with that of a file of its name, which
+            // takes precedence.
+            let is_covered = listing.covers(&s3_key[..end])
+                && listing.covers(&s3_key[..s3_key.len().min(end + 1)]);
             match self.lookup_raw_dir_entry(dir, name)? {
                 Some(file) if end == s3_key.len() => {
                     return Ok(self.is_replaceable_empty_dir(file)?.then_some((dir, end)));
                 }
                 Some(next) => dir = next,
-                None => return Ok(Some((dir, end))),
+                None => return Ok(is_covered.then_some((dir, end))),
             }
             begin = end + 1;
         }
@@ -288,6 +293,25 @@ impl StateReader<'_> {
         let listing_state =
             n.dir.as_ref().map_or(S3ListingState::Complete, |d| d.s3_listing_state.clone());
         Ok((self.s3_prefix_of_dir(dir)?, listing_state))
+    }
+
+    /// Returns a directory's S3 key prefix, and the key after which the next page of its listing
+    /// must begin to serve `goal`. `None`: the goal needs no further page.
+    pub fn next_s3_listing_page(
+        &self,
+        dir: InodeId,
+        goal: ListingGoal<'_>,
+    ) -> FsResult<Option<(String, String)>> {
+        let (n, prefix) = (self.dir_inode(dir)?, self.s3_prefix_of_dir(dir)?);
+        let start = n.dir.as_ref().and_then(|d| d.next_page_start(&prefix, goal));
+        Ok(start.map(|start| (prefix, start)))
+    }
+
+    /// Returns how many files of a directory are evicted. `None`: the directory was never listed to
+    /// its end, so the number of its missing names is unknown.
+    pub fn evicted_file_count(&self, dir: InodeId) -> FsResult<Option<u64>> {
+        let n = self.dir_inode(dir)?;
+        Ok(n.dir.as_ref().filter(|d| d.is_counted()).map(|d| d.evicted_totals().count))
     }
 
     /// Returns the time at which a directory was last fully listed from S3. `None`: the listing is
@@ -366,28 +390,48 @@ impl StateReader<'_> {
         if file_key.len() > self.s3_key_bytes_max()? {
             return Ok(LookupWithoutS3Result::Absent);
         }
+        if self.is_s3_key_in_use(&file_key)? {
+            // The name was removed or renamed here, and S3 hasn't followed yet.
+            return Ok(LookupWithoutS3Result::Absent);
+        }
         Ok(LookupWithoutS3Result::AskS3 { file_key, dir_key })
     }
 
     /// Returns up to `limit` directories, at or below `root`, whose entries aren't all imported
-    /// from S3 yet.
+    /// from S3.
     pub fn unlisted_dirs_in_subtree(&self, root: InodeId, limit: usize) -> FsResult<Vec<InodeId>> {
+        self.find_dirs(root, limit, |d| (d.s3_unlisted_dir_count, !d.is_fully_listed_from_s3()))
+    }
+
+    /// Returns up to `limit` directories, at or below `root`, that were never listed to their end.
+    pub fn uncounted_dirs_in_subtree(&self, root: InodeId, limit: usize) -> FsResult<Vec<InodeId>> {
+        self.find_dirs(root, limit, |d| (d.s3_uncounted_dir_count, !d.is_counted()))
+    }
+
+    /// Returns up to `limit` wanted directories at or below `root`. For a directory, `wanted`
+    /// returns how many its subtree has, and whether it is one of them.
+    fn find_dirs(
+        &self,
+        root: InodeId,
+        limit: usize,
+        wanted: impl Fn(&DirInodeState) -> (u64, bool),
+    ) -> FsResult<Vec<InodeId>> {
         let mut found = Vec::new();
         let mut stack = vec![root];
         while let Some(at) = stack.pop() {
             let Some(n) = self.find_inode(at)? else { continue };
-            let Some(d) = &n.dir else { continue };
-            if d.s3_unlisted_dir_count == 0 {
-                continue;
-            }
-            if d.s3_listing_state != S3ListingState::Complete {
+            let Some((in_subtree, is_wanted)) = n.dir.as_ref().map(&wanted) else { continue };
+            if is_wanted {
                 found.push(at);
                 if found.len() >= limit {
                     break;
                 }
             }
-            // Push all entries onto `stack`. The outer loop skips files, and subtrees that are
-            // fully listed from S3.
+            if in_subtree <= u64::from(is_wanted) {
+                continue;
+            }
+            // Push all entries onto `stack`. The outer loop skips files, and subtrees without a
+            // wanted directory.
             let mut from = Vec::new();
             loop {
                 let page = self.entries(at, &from, 1000)?;
@@ -434,13 +478,31 @@ impl CommandContext<'_> {
         })
     }
 
-    /// Adds `by` to `s3_unlisted_dir_count`, the number of directories not fully listed from S3, in
-    /// `dir` and all its ancestors.
-    pub(crate) fn adjust_s3_unlisted_dir_count(&mut self, dir: InodeId, by: i64) -> FsResult<()> {
-        self.apply_to_dir_and_ancestors(dir, |d| {
-            d.s3_unlisted_dir_count = d.s3_unlisted_dir_count.saturating_add_signed(by);
-            by != 0
-        })
+    /// Adds `unlisted` to the number of directories that aren't fully listed from S3, and
+    /// `uncounted` to the number of those that never were, in `dir` and all its ancestors.
+    pub(crate) fn adjust_s3_unlisted_dir_counts(
+        &mut self,
+        dir: InodeId,
+        unlisted: i64,
+        uncounted: i64,
+    ) -> FsResult<()> {
+        if (unlisted, uncounted) == (0, 0) {
+            return Ok(());
+        }
+        let mut at = dir;
+        loop {
+            let mut n = self.reader().inode(at)?;
+            let parent = n.parent;
+            let Some(d) = &mut n.dir else { break };
+            d.s3_unlisted_dir_count = d.s3_unlisted_dir_count.saturating_add_signed(unlisted);
+            d.s3_uncounted_dir_count = d.s3_uncounted_dir_count.saturating_add_signed(uncounted);
+            self.save_inode(n)?;
+            if at == InodeId::ROOT {
+                break;
+            }
+            at = parent;
+        }
+        Ok(())
     }
 
     /// Updates the length of the longest S3 key below `dir`, and below each of its ancestors, after
@@ -466,27 +528,6 @@ impl CommandContext<'_> {
                 return Ok(());
             }
             suffix_len += name + 1;
-            at = parent;
-        }
-    }
-
-    /// Applies `change` to a directory and then to each of its ancestors, until `change` returns
-    /// false.
-    fn apply_to_dir_and_ancestors(
-        &mut self,
-        from: InodeId,
-        mut change: impl FnMut(&mut DirInodeState) -> bool,
-    ) -> FsResult<()> {
-        let mut at = from;
-        loop {
-            let mut n = self.reader().inode(at)?;
-            let parent = n.parent;
-            let Some(d) = &mut n.dir else { return Ok(()) };
-            let go_on = change(d);
-            self.save_inode(n)?;
-            if !go_on || at == InodeId::ROOT {
-                return Ok(());
-            }
             at = parent;
         }
     }

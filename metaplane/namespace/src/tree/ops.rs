@@ -12,7 +12,7 @@ use crate::tree::directory::check_name;
 use crate::users::job::JobCommandHandler;
 use ebb_dataplane_protocol::{AccessGrantMode, HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::{Permissions, SetAttr, TimeChange};
-use ebb_metaplane_protocol::command::OpOutcome;
+use ebb_metaplane_protocol::command::{AbsentNames, OpOutcome};
 use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 use ebb_metaplane_protocol::op::{HANDLES_PER_RELEASE_MAX, Op, OpenMode, WriteCommitRequest};
 use ebb_metaplane_protocol::shards::ShardMessageBody;
@@ -114,10 +114,21 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    pub(crate) fn apply_client_op(&mut self, session: SessionId, op: &Op) -> FsResult<OpOutcome> {
+    pub(crate) fn apply_client_op(
+        &mut self,
+        session: SessionId,
+        op: &Op,
+        absent: AbsentNames,
+    ) -> FsResult<OpOutcome> {
         self.reader().check_op_belongs_to_shard(op)?;
         self.reader().check_writable(session, op)?;
-        self.reader().check_names_changed_by_op(session, &op.effects())?;
+        let touches = op.effects();
+        self.reader().check_names_changed_by_op(session, &touches)?;
+        self.reader().check_names_are_not_evicted(
+            touches.removed_name,
+            touches.added_name,
+            absent,
+        )?;
         match op {
             Op::Create { parent, name, mode, uid, gid, exclusive, open } => {
                 let dir = self.reader().dir_inode(*parent)?;

@@ -48,7 +48,7 @@ impl StateReader<'_> {
     }
 
     /// Whether `dir` is `subtree_root`, or is below it.
-    fn is_dir_in_subtree(&self, dir: InodeId, subtree_root: InodeId) -> FsResult<bool> {
+    pub(crate) fn is_dir_in_subtree(&self, dir: InodeId, subtree_root: InodeId) -> FsResult<bool> {
         let mut at = dir;
         while at != subtree_root {
             if at == InodeId::ROOT {

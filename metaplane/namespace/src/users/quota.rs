@@ -122,11 +122,13 @@ impl Inode {
         let (file_bytes, is_named) =
             (self.used_bytes() * self.quota_size_multiplier(), self.nlink > 0);
         let unlinked_bytes = if is_named { 0 } else { file_bytes };
+        // R203: a directory also counts for its evicted files.
+        let evicted = self.dir.as_ref().map(|d| d.evicted_totals()).unwrap_or_default();
         InodeQuotaCharge {
             volume: self.volume,
             usage: QuotaUsage {
-                dir_entry_count: is_named.into(),
-                file_bytes,
+                dir_entry_count: u64::from(is_named) + evicted.count,
+                file_bytes: file_bytes + evicted.bytes,
                 unlinked_bytes,
                 unlinked_file_count: (!is_named).into(),
                 inline_data_bytes: charged_inline_data_bytes(

@@ -231,7 +231,7 @@ impl StateReader<'_> {
             let Some(dir) = self.find_dir_by_path_in_shard(&volume.path)? else { continue };
             let used = self.quota_account(volume.id)?.unwrap_or_default().used;
             let is_usage_count_complete = !is_volume_pass_running
-                && dir.dir.as_ref().is_some_and(|d| d.s3_unlisted_dir_count == 0);
+                && dir.dir.as_ref().is_some_and(|d| d.s3_uncounted_dir_count == 0);
             uses.push(VolumeUsageInShard {
                 id: volume.id,
                 used_bytes: used.file_bytes,

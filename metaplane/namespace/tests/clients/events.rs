@@ -31,7 +31,31 @@ impl Sim {
         w.begin_deletes(9);
         let dirty = w.read().inodes_due_for_flush(20, UnixNanos(i64::MAX), None).expect("readable");
         w.begin_flush(dirty.iter().map(|d| d.inode).collect(), false);
+        if self.has_evictions {
+            self.evict_and_list_again();
+        }
         self.check_log(false);
+    }
+
+    /// Asks for the eviction of all inodes, also in delegated directories. The files that go return
+    /// with new numbers. No queued change and no open file may notice that.
+    fn evict_and_list_again(&mut self) {
+        let evicted = self.w.evict_all();
+        self.w.list_all_below(InodeId::ROOT);
+        let places = Vec::from_iter(self.model.names().filter(|(_, old)| evicted.contains(old)));
+        for ((dir, name), old) in places {
+            self.note("evicted files", (dir, &name));
+            let is_used = |client: &Client| {
+                client.files.contains_key(&old)
+                    || client.queued.iter().any(|change| change.shown.0.inode == old)
+            };
+            assert!(!self.clients.iter().any(is_used), "{name} was evicted under a client");
+            let new = self.w.lookup(dir, &name).expect("it is back");
+            let node = self.model.0.remove(&old).expect("it had a name");
+            self.model.0.insert(new.inode, node);
+            self.model.edit(new.inode, |n| (n.lineage, n.stamps) = (new.object_lineage, None));
+            self.model.edit(dir, |d| _ = d.names.insert(name, new.inode));
+        }
     }
 
     pub(super) fn event(&mut self, c: usize) {

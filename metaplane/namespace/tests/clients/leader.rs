@@ -130,6 +130,7 @@ impl Sim {
             sequence,
             lowest_unanswered_sequence: Sequence(0),
             op,
+            absent_names: Default::default(),
         }];
         let mut replies = NamespaceStateMachine::apply_log_entry(
             &mut self.w.kv,

@@ -89,6 +89,7 @@ struct Sim {
     limits: [u64; 2],
     has_long_names: bool,
     has_other_tool: bool,
+    has_evictions: bool,
     is_shutting_down: bool,
     /// No more calls and faults begin.
     is_ending: bool,
@@ -135,6 +136,7 @@ impl Sim {
             limits: [u64::MAX; 2],
             has_long_names,
             has_other_tool: seed.is_multiple_of(3),
+            has_evictions: seed % 2 == 1 && broken.is_none(),
             is_shutting_down: false,
             is_ending: false,
             counts: BTreeMap::new(),

@@ -3,13 +3,14 @@
 //!
 //! This file has the [`World`], its commands and queries, and the comparison with the bucket. The
 //! actors are `client` (with `new_files` and `xattrs`), `leader`, `node` and `bucket`. `flights`
-//! and `late` carry out S3 requests. `cold` starts a new cluster over a bucket, and `states` checks
-//! and dumps states.
+//! and `late` carry out S3 requests. `cold` starts a new cluster over a bucket, `evict` evicts
+//! files and brings them back, and `states` checks and dumps states.
 #![allow(dead_code, unreachable_pub, unused_imports, reason = "each test binary uses its part")]
 
 mod bucket;
 mod client;
 mod cold;
+mod evict;
 mod flights;
 mod late;
 mod leader;
@@ -20,6 +21,7 @@ mod xattrs;
 pub use bucket::{Bucket, Object, attrs_of};
 pub use client::OpenFile;
 pub use ebb_dataplane_protocol::seeds::{is_long_form, seeds, seeds_by_form};
+pub use evict::S3Read;
 pub use flights::{Fate, Flight};
 use late::left_over;
 pub use new_files::{batch, making};
@@ -30,7 +32,7 @@ use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::check::FsckFinding;
-use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry, OpOutcome};
+use ebb_metaplane_protocol::command::{AbsentNames, Command, CommandReply, LogEntry, OpOutcome};
 use ebb_metaplane_protocol::dump::{DumpLoadStep, DumpRecord};
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::op::{Op, OpenMode, WriteCommitRequest};
@@ -72,6 +74,10 @@ pub struct World {
     pub expected: BTreeMap<InodeId, Vec<u8>>,
     pub blocked: Vec<InodeId>,
     pub via_temporary: Vec<InodeId>,
+    /// The evicted files by directory and name, with their objects.
+    pub evicted: BTreeMap<(InodeId, String), Object>,
+    /// Whether `op` lists the directories that an operation needs.
+    pub lists_for_ops: bool,
 }
 
 impl World {
@@ -97,6 +103,8 @@ impl World {
             expected: BTreeMap::new(),
             blocked: Vec::new(),
             via_temporary: Vec::new(),
+            evicted: BTreeMap::new(),
+            lists_for_ops: false,
         };
         let format = Command::Format {
             cluster: ClusterId(7),
@@ -149,7 +157,23 @@ impl World {
             other => panic!("{other:?}"),
         }
     }
+    /// Applies an operation. Like the leader, brings back the evicted files that it needs.
     pub fn op(&mut self, session: SessionId, op: Op) -> FsResult<OpOutcome> {
+        let mut absent = AbsentNames::default();
+        for _ in 0..8 {
+            match self.op_once(session, op.clone(), absent) {
+                Err(FsError::Again { why, .. }) if self.load_for_op(&op, &why, &mut absent) => {}
+                result => return result,
+            }
+        }
+        panic!("{op:?} never has what it needs from the bucket");
+    }
+    pub fn op_once(
+        &mut self,
+        session: SessionId,
+        op: Op,
+        absent_names: AbsentNames,
+    ) -> FsResult<OpOutcome> {
         let sequence = self.sequences.entry(session).or_default();
         *sequence += 1;
         let s = *sequence;
@@ -158,6 +182,7 @@ impl World {
             sequence: Sequence(s),
             lowest_unanswered_sequence: Sequence(s),
             op,
+            absent_names,
         };
         match self.apply(command) {
             CommandReply::Op(r) => r,

@@ -2,6 +2,7 @@
 //! everything is settled, the bucket has exactly one object per name, with every acknowledged byte
 //! (I1–I3, I6).
 
+mod evictions;
 mod objects;
 mod run;
 mod spills;

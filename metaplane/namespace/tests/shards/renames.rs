@@ -114,6 +114,7 @@ impl World {
             lowest_unanswered_sequence: Sequence(0),
             place: (dest.1, dest.2),
             flags,
+            absent_names: Default::default(),
         };
         if self.rng.random_bool(0.1) {
             return self.late.push(Late { to: dest.0, command: commit });

@@ -159,6 +159,7 @@ impl Client {
                 sequence: Sequence(sequence),
                 lowest_unanswered_sequence: Sequence(sequence),
                 op: op.clone(),
+                absent_names: Default::default(),
             })
             .await;
         match reply {

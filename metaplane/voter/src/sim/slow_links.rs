@@ -107,7 +107,13 @@ fn put(session: SessionId, sequence: u64) -> Command {
         ])),
     });
     let sequence = Sequence(sequence);
-    Command::Client { session, sequence, lowest_unanswered_sequence: sequence, op }
+    Command::Client {
+        session,
+        sequence,
+        lowest_unanswered_sequence: sequence,
+        op,
+        absent_names: Default::default(),
+    }
 }
 
 /// Each client replaces its file so many times. Returns the bytes of all files.
