@@ -67,7 +67,8 @@ impl FileSystem {
         }
         if source.kind == FileKind::File {
             let file = self.create_tmpfile_to_publish(&parent, &name).await?;
-            let total_bytes = self.copy_file(&source, file, Some((parent.inode, &name))).await?;
+            let total_bytes =
+                self.copy_file(&source, from, file, Some((parent.inode, &name))).await?;
             return Ok(CopyStats { file_count: 1, directory_count: 0, total_bytes });
         }
         let mut random = [0; 8];
@@ -75,7 +76,7 @@ impl FileSystem {
             .map_err(|e| ClientError::Metadata(format!("no random bytes: {e}")))?;
         let copy = format!(".ebb-copy-{:016x}", u64::from_le_bytes(random)).into_bytes();
         let mut unfinished = PartialCopyGuard(Some((self.clone(), parent.inode, copy.clone())));
-        let copied = match self.copy_tree(source, parent.inode, &copy).await {
+        let copied = match self.copy_tree(source, from, parent.inode, &copy).await {
             Ok(copied) => {
                 let named = self.rename(parent.inode, &copy, parent.inode, &name, 0).await;
                 named.map(|()| copied)
@@ -89,11 +90,17 @@ impl FileSystem {
         copied
     }
 
-    async fn copy_tree(&self, source: Attr, target: InodeId, name: &[u8]) -> Result<CopyStats> {
+    async fn copy_tree(
+        &self,
+        source: Attr,
+        from: &[u8],
+        target: InodeId,
+        name: &[u8],
+    ) -> Result<CopyStats> {
         let mut copied = CopyStats::default();
-        let mut left = vec![(source, target, name.to_vec())];
+        let mut left = vec![(source, from.to_vec(), target, name.to_vec())];
         let mut times = Vec::new();
-        while let Some((source, dir, name)) = left.pop() {
+        while let Some((source, path, dir, name)) = left.pop() {
             let owner = FileOwner { uid: source.uid, gid: source.gid };
             if source.inode == target {
                 return Err(
@@ -105,14 +112,17 @@ impl FileSystem {
                 FileKind::File | FileKind::HardLink => {
                     let flags = OpenFlags { write: true, truncate: false, exclusive: true };
                     let file = self.create(dir, &name, source.mode, owner, flags).await?;
-                    copied.total_bytes += self.copy_file(&source, file, None).await?;
+                    copied.total_bytes += self.copy_file(&source, &path, file, None).await?;
                 }
                 FileKind::Directory => {
                     copied.directory_count += 1;
                     let made = self.mkdir(dir, &name, source.mode, owner).await?.inode;
                     times.push((made, mtime_update_from(&source)));
                     let entries = self.list(source.inode).await?;
-                    left.extend(entries.into_iter().map(|e| (e.attr, made, e.name)));
+                    let path_of = |name: &[u8]| [&path[..], b"/", name].concat();
+                    left.extend(
+                        entries.into_iter().map(|e| (e.attr, path_of(&e.name), made, e.name)),
+                    );
                 }
                 FileKind::Symlink => {
                     let target = self.readlink(source.inode).await?;
@@ -154,11 +164,12 @@ impl FileSystem {
     async fn copy_file(
         &self,
         source: &Attr,
+        source_path: &[u8],
         to: OpenResult,
         place: Option<(InodeId, &[u8])>,
     ) -> Result<u64> {
         let copied: Result<u64> = async {
-            let from = self.open(source.inode, OpenFlags::default()).await?.handle;
+            let from = self.open_listed_file(source.inode, source_path).await?.handle;
             let bytes = self.copy_content(from, to.handle).await;
             let _ = self.release(from).await;
             let bytes = bytes?;

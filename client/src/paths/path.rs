@@ -233,6 +233,15 @@ impl FileSystem {
         }
     }
 
+    /// Opens for reading the file `inode`, which a listing has shown at `path`. If the metadata has
+    /// evicted that inode since, looks the path up again (R199).
+    pub async fn open_listed_file(&self, inode: InodeId, path: &[u8]) -> Result<OpenResult> {
+        match self.open(inode, OpenFlags::default()).await {
+            Err(e) if e.errno() == nix::libc::ESTALE => Box::pin(self.open_path(path)).await,
+            opened => opened,
+        }
+    }
+
     async fn open_inode(&self, attr: &Attr) -> Result<OpenResult> {
         match open_error_for_file_kind(attr.kind) {
             Some(e) => Err(e.into()),

@@ -305,7 +305,7 @@ impl Copier {
             let sink = std::fs::OpenOptions::new().write(true).open(target);
             let sink = sink.map_err(|e| CliError::new(format!("{}: {e}", target.display())))?;
             self.copied_totals.total_bytes +=
-                copy_file_out_of_cluster(&self.fs, &self.progress_bar, &root, target, sink)
+                copy_file_out_of_cluster(&self.fs, &self.progress_bar, &root, source, target, sink)
                     .await?
                     .0;
             self.copied_totals.file_count += 1;
@@ -357,12 +357,14 @@ impl Copier {
                 FileKind::File | FileKind::HardLink => {
                     let (fs, bar, tree) =
                         (self.fs.clone(), self.progress_bar.clone(), Arc::clone(&tree));
+                    let from = [source, b"/", &entry.path[..]].concat();
                     self.spawn_file_copy(async move {
                         let with_path = |e| CliError::new(format!("{}: {e}", path.display()));
                         let (temporary, file) =
                             tree.create_temporary(&entry.path).map_err(with_path)?;
                         let (bytes, file) =
-                            copy_file_out_of_cluster(&fs, &bar, &entry.attr, &path, file).await?;
+                            copy_file_out_of_cluster(&fs, &bar, &entry.attr, &from, &path, file)
+                                .await?;
                         tree.set_owner_mode_and_times(&file, &entry.attr).map_err(with_path)?;
                         temporary.rename_into_place().map_err(with_path)?;
                         Ok(bytes)
@@ -543,6 +545,7 @@ async fn copy_file_out_of_cluster(
     fs: &FileSystem,
     bar: &ProgressBar,
     attr: &Attr,
+    source: &[u8],
     path: &Path,
     local: std::fs::File,
 ) -> Result<(u64, std::fs::File), CliError> {
@@ -552,7 +555,7 @@ async fn copy_file_out_of_cluster(
         return Err(with_path(&"the source is the same file"));
     }
     let source_error = |e| CliError::from(e).context(format!("the source of {}", path.display()));
-    let file = fs.open(attr.inode, OpenFlags::default()).await.map_err(source_error)?;
+    let file = fs.open_listed_file(attr.inode, source).await.map_err(source_error)?;
     let result: Result<_, CliError> = async {
         fs.advise(file.handle, 0..attr.size, Advice::Sequential).map_err(|e| with_path(&e))?;
         let mut local = tokio::fs::File::from_std(local);
