@@ -59,6 +59,9 @@ pub struct ClusterTuning {
     pub meta_voters: u8,
     /// If true, `stat` and reads use the size and time from S3's listing, and send no HEAD request.
     pub listing_is_enough: bool,
+    /// Above this many inodes, a metadata shard evicts those of clean, unused files. 0: as many as
+    /// the disk allows.
+    pub inodes_max: u64,
     /// How long the cluster trusts its metadata about an S3 object, in ms. If a client uses older
     /// metadata, the leader revalidates it against the bucket, to notice changes by other programs.
     pub outside_ms: u64,
@@ -101,6 +104,7 @@ impl Default for ClusterTuning {
             meta_shards: 1,
             meta_voters: 0,
             listing_is_enough: false,
+            inodes_max: 0,
             outside_ms: 4_000,
             outside_lists_per_s: 10,
             leases_max: 0,

@@ -118,6 +118,10 @@ pub struct MetaConfig {
     /// without a log entry. Above it the leader recalls the oldest leases. 0: follows the memory.
     #[serde(default)]
     pub leases_max: u64,
+    /// Above this many inodes, a metadata shard evicts those of clean, unused files. 0: one inode
+    /// for each 8 KiB of the disk of `dir`, divided among the shards.
+    #[serde(default)]
+    pub inodes_max: u64,
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
     #[serde(default)]
     pub metrics: Option<std::net::SocketAddr>,
@@ -253,6 +257,7 @@ impl MetaConfig {
             listing_is_enough: false,
             outside_lists_per_s: outside_lists_per_s_default(),
             leases_max: 0,
+            inodes_max: 0,
             metrics: None,
             ready_file: None,
             s3_start_timeout_s: s3_start_timeout_s_default(),

@@ -30,6 +30,7 @@ const LOG_BYTES_BETWEEN_SPACE_CHECKS: u64 = 4 << 20;
 pub(crate) struct DiskSpace {
     is_nearly_full: AtomicBool,
     free_bytes: AtomicU64,
+    total_bytes: AtomicU64,
     /// The total number of bytes that had been appended to the Raft log at the last check of the
     /// free space.
     log_bytes_at_last_check: AtomicU64,
@@ -44,6 +45,7 @@ impl DiskSpace {
         total_bytes: u64,
     ) -> Option<bool> {
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
+        self.total_bytes.store(total_bytes, Ordering::Relaxed);
         let reserve = disk_bytes_to_keep_free(total_bytes);
         let was = self.is_nearly_full.load(Ordering::Relaxed);
         // Hysteresis: a shortage ends only when an eighth more than the reserve is free, so that
@@ -55,6 +57,11 @@ impl DiskSpace {
 
     pub(crate) fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the size of the disk, or 0 if it isn't known.
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.total_bytes.load(Ordering::Relaxed)
     }
 
     pub(crate) fn is_nearly_full(&self) -> bool {

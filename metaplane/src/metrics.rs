@@ -68,6 +68,9 @@ impl MetricsSource for ServerMetrics {
                     MetricValue::seconds_from_ms(s.voter.log.recent_sync_latency_ms())
                 }),
             );
+        sheet
+            .gauge("ebb_inodes_max", "The number of inodes above which clean files are evicted.")
+            .set_by_label("shard", self.map_each_shard(|s| s.bucket_manager.inodes_max()));
         let first = &self.shards[0];
         sheet
             .gauge("ebb_raft_disk_free_bytes", "Free bytes on the disk of the log.")

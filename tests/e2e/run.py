@@ -48,6 +48,7 @@ MODULES = [
     "outside",
     "comparisons",
     "costs",
+    "evictions",
     "small_files",
     "guest",
     "other_servers",

@@ -6,6 +6,9 @@
 //!
 //! A page may be outdated when it is committed. So the leader notes how many commands had been
 //! applied before the LIST, and the state machine skips names that later commands have changed.
+//!
+//! Which page comes next depends on the [`ListingGoal`]. If files were evicted, a reader may begin
+//! in the middle, and a rename begins at the first key again (R202).
 
 use super::{BucketManager, attributes, fair_queue};
 use crate::base::increment_counter;
@@ -14,9 +17,10 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::S3ListingPageRange;
 use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
-use ebb_namespace::S3ListingState;
+use ebb_namespace::{ListingGoal, S3ListingState, StateReader};
 use std::collections::HashMap;
 use std::hash::Hash;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
@@ -25,6 +29,11 @@ use tokio::task::JoinHandle;
 pub(super) const LIST_PAGE_KEYS_MAX: u32 = 1000;
 /// Maximum number of pages that one background listing of a directory fetches.
 const BACKGROUND_LISTING_PAGES_MAX: usize = 100;
+/// Number of directories of a subtree that are listed at once.
+const DIRS_LISTED_AT_ONCE: usize = 32;
+/// Before a directory is renamed, its whole subtree must be imported from S3's listing, because
+/// every object's key changes. If that imports more names than this, the rename fails with EXDEV.
+const DIR_RENAME_S3_IMPORTS_MAX: u64 = 100_000;
 
 /// Maximum number of S3 listing pages that may be prefetched and not yet used.
 const PREFETCHED_PAGES_MAX: usize = 32;
@@ -84,26 +93,54 @@ impl<K: Eq + Hash> ListingLocks<K> {
 }
 
 impl BucketManager {
-    /// Lists one more page of a directory. Returns `true` if the listing is complete.
-    pub(crate) async fn advance_dir_listing(&self, dir: InodeId) -> FsResult<bool> {
+    /// Lists one more page of a directory, on the way to a complete listing.
+    pub(crate) async fn advance_dir_listing(&self, dir: InodeId) -> FsResult<()> {
+        self.list_next_page(dir, ListingGoal::Complete).await.map(drop)
+    }
+
+    /// Lists the next page that `goal` needs, unless another task lists it meanwhile. Returns
+    /// `false` if the goal needed no page.
+    pub(crate) async fn list_next_page(
+        &self,
+        dir: InodeId,
+        goal: ListingGoal<'_>,
+    ) -> FsResult<bool> {
+        let lock = self.dir_listing_locks.mutex_for_key(dir);
+        let Some(wanted) = self.read_state(|r| r.next_s3_listing_page(dir, goal))? else {
+            return Ok(false);
+        };
+        self.unless_s3_is_down(async {
+            let _listing = lock.lock().await;
+            match self.read_state(|r| r.next_s3_listing_page(dir, goal))? {
+                Some(page) if page == wanted => self.fetch_and_commit_page(dir, page, None).await,
+                _ => Ok(()),
+            }
+        })
+        .await?;
+        Ok(true)
+    }
+
+    async fn unless_s3_is_down(&self, listing: impl Future<Output = FsResult<()>>) -> FsResult<()> {
         tokio::select! {
-            is_complete = self.fetch_and_commit_listing_page(dir) => is_complete,
+            listed = listing => listed,
             error = self.wait_until_s3_ping_fails() => Err(super::fs_error(&error)),
         }
     }
 
-    async fn fetch_and_commit_listing_page(&self, dir: InodeId) -> FsResult<bool> {
-        let lock = self.dir_listing_locks.mutex_for_key(dir);
-        let before = self.read_dir_listing_progress(dir)?;
-        let S3ListingState::Listing { continuation: seen } = &before.1 else { return Ok(true) };
-        let _listing = lock.lock().await;
-        // Reads the progress again: another task may have listed this page while we waited for the
-        // lock.
-        let (prefix, listing_state, sequence) = self.read_dir_listing_progress(dir)?;
-        let S3ListingState::Listing { continuation } = listing_state else { return Ok(true) };
-        if continuation != *seen {
-            return Ok(false);
-        }
+    fn read_state<T>(&self, read: impl FnOnce(StateReader<'_>) -> FsResult<T>) -> FsResult<T> {
+        self.voter.read_local_state(|_, r| read(r)).map_err(crate::base::fs_error)?
+    }
+
+    /// Lists the page of `dir` that begins after the key `continuation`, and imports it. Adds the
+    /// number of the page's unknown names to `imports`. The caller holds the directory's lock.
+    async fn fetch_and_commit_page(
+        &self,
+        dir: InodeId,
+        (prefix, continuation): (String, String),
+        imports: Option<&AtomicU64>,
+    ) -> FsResult<()> {
+        self.wait_for_room_in_state().await;
+        let sequence = self.read_state(|r| r.last_applied_command_sequence())?;
         self.check_disk_has_space()?;
         let early = self
             .prefetched_listing_pages
@@ -120,7 +157,14 @@ impl BucketManager {
             .map_err(|e| super::fs_error(&e))?;
         let (entries, last) = dir_entries_from_listing_page(&self.config.bucket, &page, &prefix);
         let next = page.next_continuation_token.is_some().then_some(last);
-        let complete = next.is_none();
+        if let Some(imports) = imports {
+            let unknown = self.read_state(|r| {
+                let is_unknown =
+                    |e: &&DirEntryFromS3| r.lookup_raw_dir_entry(dir, &e.name) == Ok(None);
+                Ok(entries.iter().filter(is_unknown).count())
+            })?;
+            imports.fetch_add(unknown as u64, Ordering::Relaxed);
+        }
         if continuation.is_empty() {
             match page.objects.iter().any(|object| object.key == prefix) {
                 true => self.load_directory_attrs(dir).await?,
@@ -142,10 +186,9 @@ impl BucketManager {
         };
         match self.submit_server_command(command).await {
             // The state machine refused the page, because the directory changed during the listing.
-            // Report the listing as incomplete, so that the caller retries if it needs the names.
-            Err(FsError::Invalid(_)) => Ok(false),
+            // The caller finds that in the state, and lists again if it still needs the names.
+            Ok(_) | Err(FsError::Invalid(_)) => Ok(()),
             Err(e) => Err(e),
-            Ok(_) => Ok(complete),
         }
     }
 
@@ -195,57 +238,108 @@ impl BucketManager {
         }
     }
 
-    /// Returns a directory's S3 prefix, the progress of its listing, and the number of commands
-    /// that the state machine has applied so far.
-    fn read_dir_listing_progress(&self, dir: InodeId) -> FsResult<(String, S3ListingState, u64)> {
-        let read = self.voter.read_local_state(|_, r| {
-            let (prefix, listing_state) = r.s3_prefix_and_listing_state(dir)?;
-            Ok((prefix, listing_state, r.last_applied_command_sequence()?))
-        });
-        read.map_err(crate::base::fs_error)?
-    }
-
-    /// Whether at least the first page of a directory's S3 listing has been committed.
+    /// Whether at least one page of a directory's S3 listing has been committed.
     pub(super) fn has_imported_first_listing_page(&self, dir: InodeId) -> FsResult<bool> {
-        Ok(self.read_dir_listing_progress(dir)?.1
-            != S3ListingState::Listing { continuation: String::new() })
+        Ok(self.read_state(|r| r.s3_prefix_and_listing_state(dir))?.1 != S3ListingState::unlisted())
     }
 
-    /// Lists all remaining pages of a directory from S3.
-    pub(crate) async fn list_whole_directory(&self, dir: InodeId) -> FsResult<()> {
-        while !self.advance_dir_listing(dir).await? {}
-        Ok(())
+    /// Completes the listing of a directory, which the caller has pinned. Fails with EXDEV as soon
+    /// as `imports`, the number of imported names, is too high for a rename.
+    pub(crate) async fn list_whole_directory(
+        &self,
+        dir: InodeId,
+        imports: Option<&AtomicU64>,
+    ) -> FsResult<()> {
+        let lock = self.dir_listing_locks.mutex_for_key(dir);
+        self.unless_s3_is_down(async {
+            // The lock is kept for all pages, or a reader could move the window away again.
+            let _listing = lock.lock().await;
+            while let Some(page) =
+                self.read_state(|r| r.next_s3_listing_page(dir, ListingGoal::Complete))?
+            {
+                if imports.is_some_and(|n| n.load(Ordering::Relaxed) > DIR_RENAME_S3_IMPORTS_MAX) {
+                    return Err(FsError::CrossDevice);
+                }
+                self.fetch_and_commit_page(dir, page, imports).await?;
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Completes the S3 listing of every directory in the subtree at `root`, as a rename of `root`
-    /// requires.
-    pub(crate) async fn list_subtree(&self, root: InodeId) -> FsResult<()> {
+    /// requires. The caller has pinned the subtree. Fails with EXDEV if too many names are missing.
+    pub(crate) async fn list_subtree_for_rename(&self, root: InodeId) -> FsResult<()> {
+        let imports = AtomicU64::new(0);
         loop {
-            let dirs = self
-                .voter
-                .read_local_state(|_, r| r.unlisted_dirs_in_subtree(root, 32))
-                .map_err(crate::base::fs_error)??;
+            let dirs =
+                self.read_state(|r| r.unlisted_dirs_in_subtree(root, DIRS_LISTED_AT_ONCE))?;
             if dirs.is_empty() {
                 return Ok(());
             }
-            futures::future::try_join_all(dirs.into_iter().map(|d| self.list_whole_directory(d)))
-                .await?;
+            let listings = dirs.into_iter().map(|d| self.list_whole_directory(d, Some(&imports)));
+            futures::future::try_join_all(listings).await?;
+        }
+    }
+
+    /// Lists each object below `root` that was never listed, so that quotas count it (R203). Files
+    /// may be evicted meanwhile. With `only_while_room`, stops when the state is nearly full.
+    pub(crate) async fn list_uncounted_objects(
+        &self,
+        root: InodeId,
+        only_while_room: bool,
+    ) -> FsResult<()> {
+        let must_stop = || only_while_room && self.is_near_inode_limit();
+        loop {
+            let dirs =
+                self.read_state(|r| r.uncounted_dirs_in_subtree(root, DIRS_LISTED_AT_ONCE))?;
+            if dirs.is_empty() || must_stop() {
+                return Ok(());
+            }
+            let must_stop = &must_stop;
+            let listings = dirs.into_iter().map(|dir| async move {
+                while !must_stop() && self.list_next_page(dir, ListingGoal::Counted).await? {}
+                Ok::<(), FsError>(())
+            });
+            futures::future::try_join_all(listings).await?;
         }
     }
 
     /// Begins to list a directory in which a client looked up a name. Later lookups of missing
-    /// names then need no request to S3.
+    /// names then need no request to S3. Does nothing near the limit of inodes (R207).
     pub(crate) fn list_in_background(self: &Arc<Self>, dir: InodeId) {
+        self.list_in_background_while(dir, |bucket_manager, _| {
+            !bucket_manager.is_near_inode_limit()
+        });
+    }
+
+    /// Begins to list a directory in which a name was missing, if that imports about one page at
+    /// most. This happens near the limit of inodes, too: otherwise each create in a directory with
+    /// an evicted file would wait for S3.
+    pub(crate) fn list_in_background_if_small(self: &Arc<Self>, dir: InodeId) {
+        self.list_in_background_while(dir, |bucket_manager, dir| {
+            match bucket_manager.read_state(|r| r.evicted_file_count(dir)) {
+                Ok(Some(evicted)) => evicted <= u64::from(LIST_PAGE_KEYS_MAX),
+                _ => bucket_manager.has_imported_first_listing_page(dir) == Ok(false),
+            }
+        });
+    }
+
+    fn list_in_background_while(
+        self: &Arc<Self>,
+        dir: InodeId,
+        goes_on: fn(&Self, InodeId) -> bool,
+    ) {
         let lock = self.dir_listing_locks.mutex_for_key(dir);
-        if lock.try_lock().is_err() {
+        if lock.try_lock().is_err() || !goes_on(self, dir) {
             return;
         }
         let bucket_manager = Arc::clone(self);
         fair_queue::spawn_inheriting_s3_requester(async move {
             for _ in 0..BACKGROUND_LISTING_PAGES_MAX {
-                match bucket_manager.advance_dir_listing(dir).await {
-                    Ok(false) => {}
-                    Ok(true) => return,
+                match bucket_manager.list_next_page(dir, ListingGoal::Complete).await {
+                    Ok(true) if goes_on(&bucket_manager, dir) => {}
+                    Ok(_) => return,
                     Err(e) => {
                         tracing::debug!(%dir, error = %e, "a background listing stopped");
                         return;

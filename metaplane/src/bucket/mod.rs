@@ -17,9 +17,12 @@
 //!    that table.
 //! 3. `scan.rs` lists and compares a page. `revalidate.rs` confirms a difference with a HEAD.
 //!
+//! `evict.rs` drops the inodes of unused files again, except those in `opened.rs`.
+//!
 //! `owner.rs`, `user_table.rs` and `sweep.rs` maintain the cluster's own objects below `.ebb/`.
 
 pub(crate) mod attributes;
+pub(crate) mod evict;
 pub(crate) mod fair_queue;
 pub(crate) mod headers;
 mod hydrate;
@@ -27,6 +30,7 @@ pub(crate) mod keys;
 pub(crate) mod link_mark;
 mod list;
 pub(crate) mod lookup;
+mod opened;
 pub(crate) mod outside;
 pub(crate) mod owner;
 mod ranges;
@@ -76,6 +80,7 @@ pub(crate) struct BucketManager {
     /// Uploads may start only when this is the current term.
     pub(crate) raft_term_of_s3_request_recovery: AtomicU64,
     pub(crate) ownership: owner::BucketOwnership,
+    inode_evictor: evict::InodeEvictor,
     /// The version of the user table that this process has last seen in the bucket.
     user_table_version_in_s3: tokio::sync::Mutex<u64>,
 }
@@ -113,6 +118,7 @@ impl BucketManager {
             raft_term_of_bucket_ownership: Default::default(),
             raft_term_of_s3_request_recovery: Default::default(),
             ownership: Default::default(),
+            inode_evictor: Default::default(),
             user_table_version_in_s3: Default::default(),
         }
     }

@@ -171,6 +171,7 @@ fn spawn_leader_background_loops(
     task!(run_background_tree_walks);
     task!(run_background_loop_waker);
     task!(run_volume_import_loop);
+    task!(bucket_manager.run_inode_eviction);
     task!(run_user_limit_enforcement);
     task!(run_usage_scans);
     task!(run_cross_shard_work_loop);

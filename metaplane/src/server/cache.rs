@@ -64,7 +64,7 @@ impl MetadataShardService {
     }
 
     pub(super) async fn warm_cache_for_subtree(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
-        self.bucket_manager.list_subtree(root).await?;
+        self.bucket_manager.list_uncounted_objects(root, true).await?;
         self.start_nodes_and_wait().await?;
         let (mut walk, _) = self
             .voter

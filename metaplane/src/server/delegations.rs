@@ -4,6 +4,7 @@
 
 use super::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::base::{fs_error, retry_later_error};
+use crate::bucket::evict::SubtreePin;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::batch::{
@@ -117,6 +118,28 @@ impl MetadataShardService {
         };
         batch.delegation_request.dirs =
             chosen.into_iter().flatten().flatten().take_while(is_fresh).collect();
+        Ok(())
+    }
+
+    /// Completes the listing of the directories with evicted files in which an ended session's
+    /// batch makes names (R205). The caller must keep `pins` until the batch is applied.
+    ///
+    /// A batch is never refused (R164). So if S3 fails, the client is told to retry.
+    pub(super) async fn list_dirs_for_ended_session<'a>(
+        &'a self,
+        session: SessionId,
+        batch: &ChangeBatch,
+        pins: &mut Vec<SubtreePin<'a>>,
+    ) -> FsResult<()> {
+        let dirs = self
+            .voter
+            .read_local_state(|_, r| r.dirs_to_list_for_ended_session(session, batch))
+            .map_err(fs_error)??;
+        pins.extend(dirs.iter().map(|dir| self.bucket_manager.pin_subtree(*dir)));
+        for dir in dirs {
+            let listed = self.bucket_manager.list_whole_directory(dir, None).await;
+            listed.map_err(|e| crate::base::retry_later_error(&e.to_string()))?;
+        }
         Ok(())
     }
 

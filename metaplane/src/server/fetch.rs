@@ -391,6 +391,7 @@ impl MetadataShardService {
         }
         let Some((lease, leased_count)) = granted else { return Ok(OpenOutcome::NeedsHandle) };
         files.truncate(leased_count);
+        files.iter().for_each(|(attr, _)| self.bucket_manager.record_file_opened(attr.inode));
         Ok(OpenOutcome::Leased(lease, files, listings))
     }
 }

@@ -6,12 +6,14 @@
 //! The futures of rare calls are boxed. Otherwise each request's future would be as large as the
 //! largest of them.
 
+use super::query::LoadedName;
 use crate::base::fs_error;
 use crate::bucket::DELETE_DENIED_MESSAGE;
+use crate::bucket::evict::SubtreePin;
 use crate::bucket::owner::BUCKET_LOST_MESSAGE;
 use crate::service::{MetadataShardService, MutationRequestId};
 use ebb_dataplane_protocol::{AccessGrantMode, InodeId, SessionId, SignedGrant};
-use ebb_metaplane_protocol::command::{OpOutcome, ShardCommand};
+use ebb_metaplane_protocol::command::{AbsentNames, OpOutcome, ShardCommand};
 use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
 use ebb_metaplane_protocol::lease::CacheUpdate;
 use ebb_metaplane_protocol::lock::{LockMode, RangeLockRequest};
@@ -37,9 +39,6 @@ const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum pause between two attempts to commit a change that has to wait.
 const MUTATION_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
-/// Before a directory is renamed, its whole subtree must be imported from S3's listing, because
-/// every object's key changes. If that imports more inodes than this, the rename fails with EXDEV.
-const DIR_RENAME_S3_IMPORTS_MAX: u64 = 100_000;
 
 /// Classifies an error that occurred before the state machine decided a mutation.
 ///
@@ -71,8 +70,9 @@ impl MetadataShardService {
         mut op: Op,
     ) -> FsResult<(OpReply, Option<CacheUpdate>)> {
         let session = call.session;
+        let (mut absent_names, mut pins) = (AbsentNames::default(), Vec::new());
         let mut refusal = self
-            .run_mutation_prechecks(call.session, &op)
+            .run_mutation_prechecks(call.session, &op, &mut absent_names)
             .await
             .err()
             .map(classify_as_final_or_retryable)
@@ -99,7 +99,7 @@ impl MetadataShardService {
         loop {
             let decided = match refusal.take() {
                 Some(error) => Box::pin(self.commit_mutation_refusal(call, error)).await?,
-                None => match self.attempt_mutation(call, &op).await {
+                None => match self.attempt_mutation(call, &op, absent_names).await {
                     Ok(decided) => decided,
                     Err(e) => {
                         refusal = Some(classify_as_final_or_retryable(e)?);
@@ -117,6 +117,9 @@ impl MetadataShardService {
                         || matches!(op, Op::ReleaseLocks { .. })
                     {
                         self.loop_wakeups.file_lock_released.notify_waiters();
+                    }
+                    if let OpOutcome::Opened { attr, .. } = &outcome {
+                        self.bucket_manager.record_file_opened(attr.inode);
                     }
                     self.wait_for_truncate_acks(session, &op, &outcome).await?;
                     self.flush_op_if_write_through(session, &op, is_write_through_removal).await?;
@@ -155,9 +158,20 @@ impl MetadataShardService {
                 refusal = checked.err().map(classify_as_final_or_retryable).transpose()?;
                 continue;
             }
+            if why == why::RETRY_REASON_NEEDS_S3_LOOKUP {
+                let checked =
+                    Box::pin(self.run_mutation_prechecks(session, &op, &mut absent_names)).await;
+                refusal = checked.err().map(classify_as_final_or_retryable).transpose()?;
+                continue;
+            }
+            if let (Op::Batch(batch), why::RETRY_REASON_NEEDS_S3_LISTING) = (&op, why.as_str()) {
+                Box::pin(self.list_dirs_for_ended_session(session, batch, &mut pins)).await?;
+                continue;
+            }
             if why == why::RETRY_REASON_NEEDS_S3_LISTING || why == why::RETRY_REASON_NEEDS_S3_ATTRS
             {
-                let completed = Box::pin(self.load_attrs_or_listing_from_s3(&op, &why)).await;
+                let completed =
+                    Box::pin(self.load_attrs_or_listing_from_s3(&op, &why, &mut pins)).await;
                 refusal = completed.err().map(classify_as_final_or_retryable).transpose()?;
                 continue;
             }
@@ -192,6 +206,7 @@ impl MetadataShardService {
         self: &Arc<Self>,
         call: MutationRequestId,
         op: &Op,
+        absent_names: AbsentNames,
     ) -> FsResult<FsResult<OpOutcome>> {
         let mut permits = None;
         if let Op::Lock { inode, lock, wait, .. } = op {
@@ -225,7 +240,7 @@ impl MetadataShardService {
             if self.bucket_manager.probed_s3_capabilities().delete_denied {
                 return Err(FsError::NotPermitted(DELETE_DENIED_MESSAGE.into()));
             }
-            return Box::pin(self.rename_from_other_shard(source, call, op)).await;
+            return Box::pin(self.rename_from_other_shard(source, call, op, absent_names)).await;
         }
         let MutationRequestId { session, request_sequence, lowest_unanswered_sequence } = call;
         let command = Command::Client {
@@ -233,6 +248,7 @@ impl MetadataShardService {
             sequence: request_sequence,
             lowest_unanswered_sequence,
             op: op.clone(),
+            absent_names,
         };
         // Large commands take no permit from `command_permits`, because the voter limits them
         // separately, by bytes. Otherwise large commands that wait for that byte limit could hold
@@ -503,13 +519,23 @@ impl MetadataShardService {
 
     /// Prepares an operation before its command is proposed: loads the names and attributes that it
     /// needs from S3, and makes the checks that the state machine can't, such as for disk space and
-    /// S3 permissions.
-    async fn run_mutation_prechecks(self: &Arc<Self>, session: SessionId, op: &Op) -> FsResult<()> {
+    /// S3 permissions. Notes in `absent_names` which of the operation's names don't exist.
+    async fn run_mutation_prechecks(
+        self: &Arc<Self>,
+        session: SessionId,
+        op: &Op,
+        absent_names: &mut AbsentNames,
+    ) -> FsResult<()> {
         let touches = op.effects();
-        let (_, existing_inode) = tokio::try_join!(
+        let (removed, added) = tokio::try_join!(
             self.look_up_inode_or_import(touches.removed_name),
             self.look_up_inode_or_import(touches.added_name)
         )?;
+        *absent_names = AbsentNames {
+            removed_name_absent_at: removed.absent_at,
+            added_name_absent_at: added.absent_at,
+        };
+        let existing_inode = added.inode;
         if self.bucket_manager.probed_s3_capabilities().delete_denied
             && self
                 .voter
@@ -545,10 +571,10 @@ impl MetadataShardService {
     async fn look_up_inode_or_import(
         self: &Arc<Self>,
         place: Option<NameInDir<'_>>,
-    ) -> FsResult<Option<InodeId>> {
+    ) -> FsResult<LoadedName> {
         match place {
             Some(place) => self.load_name_from_s3_if_unknown(place.dir, place.name).await,
-            None => Ok(None),
+            None => Ok(LoadedName::default()),
         }
     }
 
@@ -578,11 +604,12 @@ impl MetadataShardService {
 
     /// Loads from S3 the attributes or the directory listing that an operation needs. Called after
     /// the state machine has deferred the operation with `Again`. `reason` says which of the two is
-    /// missing.
-    async fn load_attrs_or_listing_from_s3(
-        self: &Arc<Self>,
+    /// missing. The caller must keep `pins` until the operation is decided.
+    async fn load_attrs_or_listing_from_s3<'a>(
+        self: &'a Arc<Self>,
         op: &Op,
         reason: &str,
+        pins: &mut Vec<SubtreePin<'a>>,
     ) -> FsResult<()> {
         let touches = op.effects();
         let named = tokio::try_join!(
@@ -590,33 +617,24 @@ impl MetadataShardService {
             self.look_up_inode_or_import(touches.added_name)
         )?;
         let inodes: Vec<InodeId> =
-            touches.target_inode.into_iter().chain(named.0).chain(named.1).collect();
+            touches.target_inode.into_iter().chain(named.0.inode).chain(named.1.inode).collect();
         if reason == why::RETRY_REASON_NEEDS_S3_ATTRS {
             return self.bucket_manager.fetch_missing_attrs(inodes).await;
         }
-        let before = self.namespace_inode_count()?;
-        for dir in inodes {
-            if !touches.is_rename() {
-                self.bucket_manager.advance_dir_listing(dir).await?;
-                continue;
-            }
-            let listing = self.bucket_manager.list_subtree(dir);
-            tokio::pin!(listing);
-            loop {
-                tokio::select! {
-                    listed = &mut listing => break listed?,
-                    () = tokio::time::sleep(Duration::from_millis(200)) => {
-                        if self.namespace_inode_count()?.saturating_sub(before) > DIR_RENAME_S3_IMPORTS_MAX {
-                            return Err(FsError::CrossDevice);
-                        }
-                    }
-                }
-            }
+        // Of a directory that is removed or replaced, the operation needs to know only whether it
+        // is empty. So one page of the listing is enough.
+        let (moved, emptied) = match (touches.is_rename(), touches.exchanges_names) {
+            (false, _) => (&[][..], &inodes[..]),
+            (true, true) => (&inodes[..], &[][..]),
+            (true, false) => inodes.split_at(usize::from(named.0.inode.is_some())),
+        };
+        *pins = moved.iter().map(|dir| self.bucket_manager.pin_subtree(*dir)).collect();
+        for dir in emptied {
+            self.bucket_manager.advance_dir_listing(*dir).await?;
+        }
+        for dir in moved {
+            self.bucket_manager.list_subtree_for_rename(*dir).await?;
         }
         Ok(())
-    }
-
-    fn namespace_inode_count(&self) -> FsResult<u64> {
-        Ok(self.voter.read_local_state(|_, r| r.namespace_status()).map_err(fs_error)??.inode_count)
     }
 }

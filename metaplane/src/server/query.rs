@@ -10,7 +10,7 @@ use ebb_metaplane_protocol::lease::CacheLease;
 use ebb_metaplane_protocol::query::{AttrCompleteness, DIR_PAGE_ENTRIES_MAX, LeasedDirPage};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Query, QueryReply};
 use ebb_namespace::{
-    DirPage, LookupWithoutS3Result, NamespaceStateMachine, S3ListingState, StateReader,
+    DirPage, ListingGoal, LookupWithoutS3Result, NamespaceStateMachine, S3ListingState, StateReader,
 };
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,6 +24,15 @@ const S3_PAGES_PER_READDIR_MAX: usize = 1_000;
 
 /// The session id for a read on behalf of no session. Such a read gets no leases.
 const NO_SESSION: SessionId = SessionId(0);
+
+/// What the leader has found at a name, before it proposes a command that depends on the name.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LoadedName {
+    pub(crate) inode: Option<InodeId>,
+    /// If the name doesn't exist: the number of commands that had been applied before the lookup.
+    /// Otherwise 0.
+    pub(crate) absent_at: u64,
+}
 
 fn s3_fetch_retries_exhausted_error() -> FsError {
     FsError::Again { retry_after_ms: 50, why: "the bucket keeps changing".into() }
@@ -444,12 +453,7 @@ impl MetadataShardService {
                     asked = true;
                 }
                 LookupWithoutS3Result::AskS3 { file_key, dir_key } => {
-                    self.bucket_manager.list_in_background(parent);
-                    if !Box::pin(
-                        self.bucket_manager.look_up_name_in_s3(parent, name, &file_key, &dir_key),
-                    )
-                    .await?
-                    {
+                    if !Box::pin(self.look_up_in_s3(parent, name, &file_key, &dir_key)).await? {
                         return Ok((None, None));
                     }
                 }
@@ -458,35 +462,52 @@ impl MetadataShardService {
         Err(s3_fetch_retries_exhausted_error())
     }
 
+    /// Looks up a name in S3, and lists its directory in the background if that is worth it.
+    /// Returns `false` if the name doesn't exist. Otherwise the caller must read the state again.
+    async fn look_up_in_s3(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        file_key: &str,
+        dir_key: &str,
+    ) -> FsResult<bool> {
+        self.bucket_manager.list_in_background(parent);
+        let may_exist =
+            self.bucket_manager.look_up_name_in_s3(parent, name, file_key, dir_key).await?;
+        if !may_exist {
+            self.bucket_manager.list_in_background_if_small(parent);
+        }
+        Ok(may_exist)
+    }
+
     /// Looks a name up in S3 if the state machine doesn't know whether it exists. Called before a
     /// command that depends on the name.
     pub(crate) async fn load_name_from_s3_if_unknown(
         self: &Arc<Self>,
         parent: InodeId,
         name: &[u8],
-    ) -> FsResult<Option<InodeId>> {
+    ) -> FsResult<LoadedName> {
         for _ in 0..S3_FETCH_ATTEMPTS_PER_QUERY_MAX {
             // A possibly stale read is enough, because the state machine checks the name again when
-            // it applies the operation. The read only has to notice if S3 must be asked. A stale
-            // read can't miss that case, because a directory that was fully listed from S3 stays
-            // so.
-            let state = self
+            // it applies the operation (R201).
+            let (state, sequence) = self
                 .voter
-                .read_local_state(|_, r| r.lookup_without_s3(parent, name))
+                .read_local_state(|_, r| {
+                    (r.lookup_without_s3(parent, name), r.last_applied_command_sequence())
+                })
                 .map_err(fs_error)?;
+            let absent = LoadedName { inode: None, absent_at: sequence? };
             match state {
-                Ok(LookupWithoutS3Result::Found { attr, .. }) => return Ok(Some(attr.inode)),
+                Ok(LookupWithoutS3Result::Found { attr, .. }) => {
+                    return Ok(LoadedName { inode: Some(attr.inode), absent_at: 0 });
+                }
+                Ok(LookupWithoutS3Result::Absent) => return Ok(absent),
                 // An error is ignored here, because the operation's Raft command will meet and
                 // report the same error.
-                Ok(LookupWithoutS3Result::Absent) | Err(_) => return Ok(None),
+                Err(_) => return Ok(LoadedName::default()),
                 Ok(LookupWithoutS3Result::AskS3 { file_key, dir_key }) => {
-                    self.bucket_manager.list_in_background(parent);
-                    if !Box::pin(
-                        self.bucket_manager.look_up_name_in_s3(parent, name, &file_key, &dir_key),
-                    )
-                    .await?
-                    {
-                        return Ok(None);
+                    if !Box::pin(self.look_up_in_s3(parent, name, &file_key, &dir_key)).await? {
+                        return Ok(absent);
                     }
                 }
             }
@@ -571,7 +592,15 @@ impl MetadataShardService {
             }
             refused.extend(changing);
             let DirPage { mut entries, is_last_page: mut end } = page;
-            if let (prefix, S3ListingState::Listing { continuation }) = &prefix_and_listing_state {
+            let ((prefix, listing), goal) =
+                (&prefix_and_listing_state, ListingGoal::NamesAfter(after));
+            if !listing.begins_before_names_after(prefix, after) {
+                // Files after the reader's position were evicted (R202).
+                Box::pin(self.bucket_manager.list_next_page(dir, goal)).await?;
+                has_listed = true;
+                continue;
+            }
+            if let S3ListingState::Listing { continuation: Some(continuation), .. } = listing {
                 let (known, may_be_directory) =
                     first_possibly_unlisted_name(prefix, continuation, &complete_through_name);
                 let sure = entries.iter().take_while(|e| e.name.as_slice() < known).count();
@@ -585,7 +614,7 @@ impl MetadataShardService {
                     continue;
                 }
                 if sure == 0 {
-                    Box::pin(self.bucket_manager.advance_dir_listing(dir)).await?;
+                    Box::pin(self.bucket_manager.list_next_page(dir, goal)).await?;
                     has_listed = true;
                     continue;
                 }

@@ -205,6 +205,7 @@ impl MetadataShardService {
         }
         warnings.extend(self.low_disk_space_warning());
         warnings.extend(self.inline_data_warning()?);
+        warnings.extend(self.bucket_manager.inode_warnings()?);
         warnings.extend(others.iter().flat_map(|other| other.warnings.clone()));
         for c in &cut_off {
             warnings.push(format_node_lease_expiry_warning(c, map.pgs_of_node(c.node).count()));

@@ -193,7 +193,7 @@ impl MetadataShardService {
     }
 
     /// Runs the leader's loop that imports all objects of each volume from S3 into the namespace.
-    /// Quotas need this: a volume's usage counts only the files that the namespace knows.
+    /// Quotas need this: a volume's usage counts only the files that were listed at least once.
     pub(crate) async fn run_volume_import_loop(self: &Arc<Self>, stop: StopSignal) {
         loop {
             if let Some(Err(e)) = stop.0.run_until_cancelled(self.import_volumes_from_s3()).await {
@@ -223,7 +223,7 @@ impl MetadataShardService {
                 && uses.get(id) != Some(&true)
             {
                 result = result.and(match self.attr_at_path(path).await {
-                    Ok(dir) => self.bucket_manager.list_subtree(dir.inode).await,
+                    Ok(dir) => self.bucket_manager.list_uncounted_objects(dir.inode, false).await,
                     Err(e) => Err(e),
                 });
             }

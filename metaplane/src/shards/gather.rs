@@ -41,7 +41,11 @@ impl MetadataShardService {
             outside_age_ms: self.bucket_manager.outside_age_ms(),
             jobs: c.job_totals,
             write_back_problems: self.flusher.report_overdue_s3_changes(),
-            warnings: Vec::from_iter(self.inline_data_warning()?),
+            warnings: Vec::from_iter(
+                self.inline_data_warning()?
+                    .into_iter()
+                    .chain(self.bucket_manager.inode_warnings()?),
+            ),
             needs_data_nodes: self.nodes.should_start_nodes(&map),
         })
     }

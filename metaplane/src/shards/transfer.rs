@@ -8,7 +8,9 @@
 use crate::base::{StopSignal, fs_error, retry_later_error};
 use crate::service::{MetadataShardService, MutationRequestId};
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::command::{OpOutcome, PrepareCrossShardRename, ShardCommand};
+use ebb_metaplane_protocol::command::{
+    AbsentNames, OpOutcome, PrepareCrossShardRename, ShardCommand,
+};
 use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
 use ebb_metaplane_protocol::shards::{
     CrossShardRenameRequester, ShardCall, ShardMessage, ShardReply, unexpected_shard_reply_error,
@@ -72,6 +74,7 @@ impl MetadataShardService {
         mut source: u8,
         call: MutationRequestId,
         op: &Op,
+        absent_names: AbsentNames,
     ) -> FsResult<FsResult<OpOutcome>> {
         let Op::Rename { parent, name, new_parent, new_name, flags } = op else {
             return Err(FsError::Invalid("not a rename".into()));
@@ -135,6 +138,7 @@ impl MetadataShardService {
             lowest_unanswered_sequence,
             place,
             flags: *flags,
+            absent_names,
         };
         // If submitting the `Commit` command fails, the command may still be applied. So this
         // function returns without telling the source shard an outcome. The source shard will ask
@@ -155,7 +159,7 @@ impl MetadataShardService {
             finish.await;
         }
         if matches!(&decided, Err(FsError::Again { why, .. }) if why == why::RETRY_REASON_NEEDS_S3_LISTING)
-            && let Some(dir) = self.load_name_from_s3_if_unknown(*new_parent, new_name).await?
+            && let Some(dir) = self.load_name_from_s3_if_unknown(*new_parent, new_name).await?.inode
         {
             // The rename needs to know only whether the directory that it replaces is empty, so one
             // page of the listing is enough.
@@ -237,7 +241,8 @@ impl MetadataShardService {
         p: PrepareCrossShardRename,
     ) -> FsResult<Vec<u8>> {
         let (begun, mut pause) = (Instant::now(), Duration::from_millis(1));
-        let inode = self.load_name_from_s3_if_unknown(p.source_dir, &p.source_name).await?;
+        let inode = self.load_name_from_s3_if_unknown(p.source_dir, &p.source_name).await?.inode;
+        let _pin = inode.map(|inode| self.bucket_manager.pin_subtree(inode));
         let directories = || {
             self.voter
                 .read_local_state(|_, r| r.directories_in_subtree(p.source_dir, &p.source_name))
@@ -252,6 +257,12 @@ impl MetadataShardService {
             let why = match outcome {
                 Ok(_) => break,
                 Err(FsError::Again { why, .. }) if begun.elapsed() < RENAME_PREPARE_WAIT_MAX => why,
+                // The file may have been evicted since the lookup. The retry looks it up again.
+                Err(FsError::NotFound) if inode.is_some() => {
+                    return Err(ebb_namespace::retry_later_error(
+                        why::RETRY_REASON_NEEDS_S3_LOOKUP,
+                    ));
+                }
                 Err(e) => return Err(e),
             };
             if why == why::RETRY_REASON_DIR_DELEGATED {
@@ -262,7 +273,7 @@ impl MetadataShardService {
             }
             match inode {
                 Some(inode) if why == why::RETRY_REASON_NEEDS_S3_LISTING => {
-                    self.bucket_manager.list_subtree(inode).await?
+                    self.bucket_manager.list_subtree_for_rename(inode).await?
                 }
                 Some(inode) if why == why::RETRY_REASON_NEEDS_S3_ATTRS => {
                     self.load_subtree_attrs_from_s3(inode).await?

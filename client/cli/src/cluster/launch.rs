@@ -181,6 +181,7 @@ fn meta_config_toml(
     meta.shards = config.tuning.meta_shards;
     meta.voters = config.tuning.meta_voters;
     meta.listing_is_enough = config.tuning.listing_is_enough;
+    meta.inodes_max = config.tuning.inodes_max;
     meta.timings.usage_scan_ms = config.tuning.usage_scan_ms;
     meta.timings.outside_ms = config.tuning.outside_ms;
     meta.outside_lists_per_s = config.tuning.outside_lists_per_s;

@@ -491,6 +491,24 @@ impl SharedCacheLeases {
             .collect()
     }
 
+    /// Returns those of `files` that no client has open under a lease, and gives no open lease on
+    /// them until [`Self::end_evictions`]. Recalls the open leases of the other files.
+    pub fn begin_eviction(&self, files: &[InodeId]) -> Vec<InodeId> {
+        let mut state = self.tables_guard();
+        let LeaseTables { open_leases, recall_poll_wakers_by_session, .. } = &mut *state;
+        let mut wake = |session| {
+            if let Some(call) = recall_poll_wakers_by_session.get(&session) {
+                call.notify_one();
+            }
+        };
+        files.iter().copied().filter(|f| open_leases.try_begin_eviction(*f, &mut wake)).collect()
+    }
+
+    /// Allows open leases on the files of [`Self::begin_eviction`] again.
+    pub fn end_evictions(&self) {
+        self.tables_guard().open_leases.end_evictions();
+    }
+
     /// Whether a client has so few leases that it may also get leases on prefetched inodes, which
     /// it didn't ask for.
     pub fn has_room_for_prefetch_leases(&self, session: SessionId) -> bool {

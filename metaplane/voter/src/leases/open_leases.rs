@@ -36,6 +36,8 @@ pub struct OpenFileLeaseTable {
     /// This leader doesn't know which files these are. `None` until this leader has read the list
     /// of sessions from the state machine.
     prior_term_lease_holders: Option<HashSet<SessionId>>,
+    /// The files that a command is about to evict. They get no open lease (R198).
+    files_being_evicted: HashSet<InodeId>,
 }
 
 impl OpenFileLeaseTable {
@@ -83,6 +85,7 @@ impl OpenFileLeaseTable {
     pub fn try_grant(&mut self, session: SessionId, inode: InodeId, lease_number: u64) -> bool {
         if self.leases.count_of(session) >= OPEN_LEASES_PER_SESSION_MAX
             || !self.leases.has_room_for(1)
+            || self.files_being_evicted.contains(&inode)
         {
             return false;
         }
@@ -215,6 +218,20 @@ impl OpenFileLeaseTable {
             self.recall(session, inode, number, &mut wake);
         }
         holders.is_empty() && self.prior_term_lease_holders.as_ref().is_some_and(HashSet::is_empty)
+    }
+
+    /// Like [`Self::recall_and_check_file_is_unopened`], for a file that still has its name. If it
+    /// returns `true`, the file gets no open lease until [`Self::end_evictions`]. An open then goes
+    /// through the Raft log, which orders it before or after the eviction.
+    pub fn try_begin_eviction(&mut self, inode: InodeId, wake: impl FnMut(SessionId)) -> bool {
+        let is_unopened = self.recall_and_check_file_is_unopened(inode, wake);
+        self.files_being_evicted.extend(is_unopened.then_some(inode));
+        is_unopened
+    }
+
+    /// Allows open leases on all files again. Call this when an eviction command was applied.
+    pub fn end_evictions(&mut self) {
+        self.files_being_evicted.clear();
     }
 
     /// Returns up to `RECALLS_PER_REPLY_MAX` open files whose leases a session must return, each

@@ -1,0 +1,272 @@
+//! Inode eviction: keeps the number of inodes near the setting `inodes_max`, by dropping the
+//! records of clean files that nobody uses (PROTOCOL R198 to R207). S3 still has these files, and
+//! the next lookup or listing imports them again.
+//!
+//! Above the limit, a *pass* goes through the inodes, the oldest first. It skips the files that
+//! were opened lately (`opened.rs`), and those that the state machine would keep. It sends the
+//! others in `EvictInodes` commands, until the count is a sixteenth below the limit. A listing that
+//! is faster than the passes waits for them.
+//!
+//! This module drops no data from the data nodes' caches: `ebb evict` does that.
+
+use super::BucketManager;
+use super::opened::OpenedFiles;
+use crate::base::{StopSignal, fs_error};
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::{Command, FsResult, UnixNanos};
+use ebb_namespace::{EvictableFile, InodesByAge, StateReader};
+use ebb_voter::raft::clock::now;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+/// Without the setting `inodes_max`, each inode gets this many bytes of the metadata disk. A
+/// quarter of that is for the state. The rest is for snapshots, the log, and the reserve.
+const DISK_BYTES_PER_INODE: u64 = 8 << 10;
+/// Maximum number of files in one `EvictInodes` command.
+const INODES_PER_EVICTION_MAX: usize = 2_000;
+/// Number of inodes that a pass examines in one read of the state.
+const INODES_EXAMINED_PER_READ: usize = 250;
+/// A file stays for this long after its import or upload, so that the call which looked it up can
+/// still use its inode number.
+const EVICTED_FILE_AGE_MIN: Duration = Duration::from_secs(1);
+/// Maximum time for which one page of a listing waits for evictions.
+const EVICTION_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How often such a page checks the number of inodes, and the shortest pause after a pass that
+/// found too few files.
+const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The pause after a pass that found too few files, as a multiple of the time for which it searched
+/// in vain. So a state that is full of files which must stay costs a tenth of a processor at most.
+const PAUSE_TO_SEARCH_TIME_RATIO: u32 = 10;
+
+/// What the leader knows about evictions beside the state. It is only in memory.
+#[derive(Debug, Default)]
+pub(crate) struct InodeEvictor {
+    opened_files: Mutex<OpenedFiles>,
+    /// The directories of all [`SubtreePin`]s. A request has only a few.
+    pinned_dirs: Mutex<Vec<InodeId>>,
+    /// Set if the last pass found no file to evict, and none that is only too young.
+    is_stuck: AtomicBool,
+    pass_due: Notify,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// While this guard exists, no file at or below a directory is chosen for eviction. Otherwise a
+/// request that needs a complete listing could list for ever (R206).
+pub(crate) struct SubtreePin<'a>(&'a InodeEvictor, InodeId);
+
+impl Drop for SubtreePin<'_> {
+    fn drop(&mut self) {
+        let mut pinned = lock(&self.0.pinned_dirs);
+        if let Some(at) = pinned.iter().position(|dir| *dir == self.1) {
+            pinned.swap_remove(at);
+        }
+    }
+}
+
+/// The progress of one pass.
+struct EvictionPass {
+    cursor: InodesByAge,
+    /// Whether a file was skipped that a later pass can probably evict.
+    has_deferred_files: bool,
+    /// The time that the search for the last command's files took.
+    search_time: Duration,
+}
+
+impl BucketManager {
+    /// Returns the number of inodes above which this metadata shard evicts files.
+    pub(crate) fn inodes_max(&self) -> u64 {
+        match (self.config.inodes_max, self.disk_space.total_bytes()) {
+            (0, 0) => u64::MAX / 2,
+            (0, disk) => disk / DISK_BYTES_PER_INODE / u64::from(self.shard.shard_count.max(1)),
+            (set, _) => set.min(u64::MAX / 2),
+        }
+    }
+
+    fn inode_count(&self) -> FsResult<u64> {
+        self.voter.read_local_state(|_, r| r.inode_count()).map_err(fs_error)?
+    }
+
+    /// Whether the state is so full that names which nobody has asked for shouldn't be imported.
+    pub(crate) fn is_near_inode_limit(&self) -> bool {
+        let limit = self.inodes_max();
+        self.inode_count().is_ok_and(|count| count >= limit - limit / 8)
+    }
+
+    fn is_far_above_inode_limit(&self) -> bool {
+        let limit = self.inodes_max();
+        self.inode_count().is_ok_and(|count| count > limit + limit / 8)
+    }
+
+    /// Records that a file was opened or warmed. Such files are evicted only while they take more
+    /// than three quarters of the limit.
+    pub(crate) fn record_file_opened(&self, inode: InodeId) {
+        let files_max = self.inodes_max() / 4 * 3;
+        lock(&self.inode_evictor.opened_files).insert(inode, files_max);
+    }
+
+    /// Keeps the files at and below `dir` from being evicted, until the guard is dropped.
+    pub(crate) fn pin_subtree(&self, dir: InodeId) -> SubtreePin<'_> {
+        lock(&self.inode_evictor.pinned_dirs).push(dir);
+        SubtreePin(&self.inode_evictor, dir)
+    }
+
+    /// Waits while the state is far above its limit, unless evictions can't help (R207).
+    pub(super) async fn wait_for_room_in_state(&self) {
+        let end = Instant::now() + EVICTION_WAIT_MAX;
+        while self.is_far_above_inode_limit() && Instant::now() < end {
+            self.inode_evictor.pass_due.notify_one();
+            if self.inode_evictor.is_stuck.load(Relaxed) {
+                return;
+            }
+            tokio::time::sleep(EVICTION_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the warnings for `ebb status` about this metadata shard's inodes.
+    pub(crate) fn inode_warnings(&self) -> FsResult<Vec<String>> {
+        let mut warnings = Vec::new();
+        if self.inode_evictor.is_stuck.load(Relaxed) && self.is_far_above_inode_limit() {
+            warnings.push(format!(
+                "the metadata has {} inodes, but `inodes_max` is {}. Directories, links, and files \
+                 that are open or not in S3 can't be evicted: raise `inodes_max`, or give the \
+                 metadata servers a larger disk",
+                self.inode_count()?,
+                self.inodes_max()
+            ));
+        }
+        let numbers = self.voter.read_local_state(|_, r| r.used_and_total_inode_numbers());
+        let (used, total) = numbers.map_err(fs_error)??;
+        if used > total / 2 {
+            warnings.push(format!(
+                "{} % of the inode numbers are used up. Without them, new and evicted files fail \
+                 with ENOSPC: `ebb down` and `ebb up` start the numbers anew, and a larger \
+                 `inodes_max` makes them last longer",
+                used / (total / 100).max(1)
+            ));
+        }
+        Ok(warnings)
+    }
+
+    /// The leader's loop that evicts files while there are more inodes than the limit.
+    pub(crate) async fn run_inode_eviction(&self, stop: StopSignal) {
+        let tick = self.config.timings.idle_loop_interval();
+        while !stop.is_stopped_after_wakeup(&self.inode_evictor.pass_due, tick).await {
+            while !stop.is_set() && self.inode_count().is_ok_and(|n| n > self.inodes_max()) {
+                let pause = self.run_eviction_pass(&stop).await.unwrap_or_else(|e| {
+                    tracing::debug!(error = %e, "evicting inodes failed; retrying");
+                    tick
+                });
+                if !pause.is_zero() && stop.is_stopped_after_sleep(pause).await {
+                    return;
+                }
+            }
+            self.inode_evictor.is_stuck.store(false, Relaxed);
+        }
+    }
+
+    /// Evicts the oldest files that may go, an eighth of the limit at most. Returns how long to
+    /// pause before the next pass.
+    async fn run_eviction_pass(&self, stop: &StopSignal) -> FsResult<Duration> {
+        let tick = self.config.timings.idle_loop_interval();
+        if !self.s3_health.is_breaker_closed() {
+            // An evicted file can't be found while S3 is away.
+            return Ok(tick);
+        }
+        let limit = self.inodes_max();
+        let cursor = self.voter.read_local_state(|_, r| r.inodes_by_age()).map_err(fs_error)??;
+        let mut pass =
+            EvictionPass { cursor, has_deferred_files: false, search_time: Duration::ZERO };
+        let mut evicted = 0;
+        while !pass.cursor.is_done() {
+            let excess = self.inode_count()?.saturating_sub(limit - limit / 16);
+            if excess == 0 || evicted > limit / 8 || stop.is_set() {
+                return Ok(Duration::ZERO);
+            }
+            let wanted = excess.min(INODES_PER_EVICTION_MAX as u64) as usize;
+            let chosen = self.choose_files_to_evict(&mut pass, wanted).await?;
+            evicted += self.evict_unless_open(&mut pass, &chosen).await?;
+        }
+        let is_stuck = evicted == 0 && !pass.has_deferred_files;
+        self.inode_evictor.is_stuck.store(is_stuck, Relaxed);
+        let pause_min = if is_stuck { tick } else { EVICTION_POLL_INTERVAL };
+        Ok(pause_min.max(pass.search_time * PAUSE_TO_SEARCH_TIME_RATIO))
+    }
+
+    /// Advances `pass` until it has found `wanted` files to evict, or has seen all inodes.
+    async fn choose_files_to_evict(
+        &self,
+        pass: &mut EvictionPass,
+        wanted: usize,
+    ) -> FsResult<Vec<InodeId>> {
+        let mut chosen = Vec::new();
+        pass.search_time = Duration::ZERO;
+        while chosen.len() < wanted && !pass.cursor.is_done() {
+            let step = self.voter.read_local_state_then_yield(|_, r| -> FsResult<()> {
+                let begun = Instant::now();
+                let mut inodes =
+                    r.next_inodes_by_age(&mut pass.cursor, INODES_EXAMINED_PER_READ)?;
+                let opened = lock(&self.inode_evictor.opened_files);
+                inodes.retain(|inode| !opened.contains(*inode));
+                drop(opened);
+                let pinned = lock(&self.inode_evictor.pinned_dirs).clone();
+                let young_since = UnixNanos(now().0 - EVICTED_FILE_AGE_MIN.as_nanos() as i64);
+                for file in r.evictable_files(&inodes) {
+                    if r.is_in_any_subtree(file.parent, &pinned)
+                        || self.would_listing_hide_attrs(r, &file)
+                    {
+                        continue;
+                    }
+                    match file.loaded_at > young_since {
+                        true => pass.has_deferred_files = true,
+                        false => chosen.push(file.attr.inode),
+                    }
+                }
+                pass.search_time += begun.elapsed();
+                Ok(())
+            });
+            step.await.map_err(fs_error)??;
+        }
+        chosen.truncate(wanted);
+        Ok(chosen)
+    }
+
+    /// Whether the file would return with another mode or owner, or without its extended
+    /// attributes, because `stat` in its directory uses only S3's listing (R108).
+    fn would_listing_hide_attrs(&self, r: StateReader<'_>, file: &EvictableFile) -> bool {
+        let (attr, bucket) = (&file.attr, &self.config.bucket);
+        let is_default =
+            (attr.mode, attr.uid, attr.gid) == (bucket.file_mode, bucket.uid, bucket.gid);
+        file.has_loaded_s3_attrs
+            && (attr.has_xattrs || !is_default)
+            && self.can_stat_from_s3_listing(r, file.parent)
+    }
+
+    /// Evicts those of `files` on which no client has an open lease, and returns their number. The
+    /// state machine doesn't know open leases, so only the leader can check this (R198).
+    async fn evict_unless_open(&self, pass: &mut EvictionPass, files: &[InodeId]) -> FsResult<u64> {
+        let leases = self.voter.leases();
+        let unopened = leases.begin_eviction(files);
+        // The leases of the others were just recalled.
+        pass.has_deferred_files |= unopened.len() < files.len();
+        if unopened.is_empty() {
+            return Ok(0);
+        }
+        // After an error the command may still be applied, so these files get no open leases until
+        // a later command has succeeded.
+        let command = Command::EvictInodes(unopened.clone());
+        self.voter.submit_without_recall_wait(command).await.map_err(fs_error)?;
+        leases.end_evictions();
+        let gone = self.voter.read_local_state(|_, r| r.count_missing_inodes(&unopened));
+        let gone = gone.map_err(fs_error)?;
+        self.event_counters.inodes_evicted.fetch_add(gone, Relaxed);
+        if gone > 0 {
+            self.inode_evictor.is_stuck.store(false, Relaxed);
+        }
+        Ok(gone)
+    }
+}

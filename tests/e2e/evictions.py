@@ -1,0 +1,334 @@
+"""Inode eviction: above `inodes_max` the metadata drops clean, unused files, and the bucket brings
+them back (docs/change/PROTOCOL-EVICTION.md).
+
+EBB_E2E_OBJECTS sets the number of objects of the long walks. Their limit is a tenth of it.
+"""
+
+import errno
+import json
+import os
+import shutil
+import subprocess
+import threading
+import time
+import zlib
+
+from front import refuse
+from harness import check, cluster, paused_process, server_of, slow, wait_for
+from voters import leader
+
+OBJECTS = int(os.environ.get("EBB_E2E_OBJECTS", 3_000_000))
+# A limit at which each file is evicted as soon as it may be.
+NO_FILES = 1
+
+
+def evicted(c):
+    return dict(c.status()["counters"])["inodes_evicted"]
+
+
+def wait_for_inodes(c, most):
+    wait_for(f"the metadata to have {most} inodes", lambda: c.status()["inodes"] <= most)
+
+
+def volume(c):
+    """The names and bytes of the only volume, and whether they are all counted."""
+    (only,) = json.loads(c.ebb("--json", "volume", "list").stdout)
+    return only["names"], only["bytes"], only["counted"]
+
+
+def error_of(call, *args):
+    try:
+        call(*args)
+    except OSError as e:
+        return e.errno
+    return 0
+
+
+def walk(folder, relative=""):
+    """Yields each file's path, size and mtime, in the order of the listings."""
+    with os.scandir(folder) as entries:
+        for entry in entries:
+            if entry.is_dir():
+                yield from walk(entry.path, f"{relative}{entry.name}/")
+            else:
+                found = entry.stat()
+                yield f"{relative}{entry.name}", found.st_size, found.st_mtime_ns
+
+
+def check_walks(objects, limit, per_folder):
+    """Walks twice over more objects than the metadata may keep."""
+    folders = objects // per_folder
+    sizes = {f"set/{n // per_folder:05}/{n:08}": 1 + n % 977 for n in range(objects)}
+    with cluster(s3="any", nodes=1, listing_is_enough=True, inodes_max=limit) as c:
+        c.s3.front.ms = 1
+        c.s3.front.set_synthetic_objects(sizes)
+        mnt, first = c.mount(), next(iter(sizes))
+        state_bytes, most_inodes, is_over = [], [0], threading.Event()
+
+        def watch():
+            while not is_over.wait(0.5):
+                most_inodes[0] = max(most_inodes[0], c.status()["inodes"])
+
+        def digest_of_walk():
+            """Also notes the size of the state's file at the end."""
+            begun, keys, digest = time.monotonic(), iter(sizes), 0
+            for path, size, mtime in walk(mnt / "set", "set/"):
+                check(path == next(keys) and size == sizes[path], f"{path} of {size} bytes")
+                digest = zlib.crc32(b"%d" % mtime, digest)
+            check(next(keys, None) is None, "the walk lacks names")
+            state_bytes.append(next(c.dir.glob("meta*/state.redb")).stat().st_size)
+            print(f"{objects} objects in {time.monotonic() - begun:.1f} s", flush=True)
+            return digest
+
+        watcher = threading.Thread(target=watch, daemon=True)
+        watcher.start()
+        try:
+            with open(mnt / first, "rb", buffering=0) as held:
+                number = os.fstat(held.fileno()).st_ino
+                c.ebb("volume", "create", "/set")
+                wait_for("the volume to be counted", lambda: volume(c)[2], 60 + objects / 2000, 0.3)
+                right = (1 + folders + objects, sum(sizes.values()), True)
+                check(volume(c) == right, f"the volume has {volume(c)}, not {right}")
+                check(digest_of_walk() == digest_of_walk(), "the second walk shows other times")
+                check(volume(c) == right, f"after the walks: {volume(c)}, not {right}")
+                check(held.read() == b"w" * sizes[first], "the open file has other bytes")
+                check((mnt / first).stat().st_ino == number, "the open file has another number")
+        finally:
+            is_over.set()
+            watcher.join()
+        heads = len(c.s3.front.seen("HEAD", under="set/"))
+        print(f"at most {most_inodes[0]} inodes; state {state_bytes}; {heads} HEADs", flush=True)
+        # The count lists up to 32 folders at once.
+        most = limit * 9 // 8 + min(32, folders) * min(per_folder, 1000) + 1000 + folders
+        check(most_inodes[0] <= most, f"{most_inodes[0]} inodes, with a limit of {limit}")
+        check(evicted(c) >= 3 * (objects - most), f"only {evicted(c)} files were evicted")
+        # The file grows by doubling, and may just have been at such a step.
+        check(state_bytes[1] <= 2 * state_bytes[0], f"the state grows: {state_bytes}")
+        check(state_bytes[1] <= (64 << 20) + 4096 * most, f"the state has {state_bytes} bytes")
+        check(heads <= objects // 20, f"{heads} HEADs")
+
+
+def test_a_walk_over_more_objects_than_the_limit_keeps_it_in_many_folders():
+    check_walks(6_000, 3_000, 20)
+
+
+def test_a_walk_over_more_objects_than_the_limit_keeps_it_in_one_folder():
+    check_walks(8_000, 3_000, 8_000)
+
+
+@slow
+def test_a_walk_over_millions_of_objects_keeps_the_limit_in_many_folders():
+    check_walks(OBJECTS, OBJECTS // 10, 500)
+
+
+@slow
+def test_a_walk_over_millions_of_objects_keeps_the_limit_in_one_folder():
+    check_walks(OBJECTS, OBJECTS // 10, OBJECTS)
+
+
+def write_tree(c, mnt, paths):
+    """Writes files whose content is their path, and waits until the bucket has them."""
+    for path in paths:
+        (mnt / path).parent.mkdir(parents=True, exist_ok=True)
+        (mnt / path).write_text(path)
+    c.settle()
+    c.ebb("flush", "--wait")
+
+
+def test_an_evicted_file_returns_for_each_call_by_path_and_not_for_an_old_descriptor():
+    with cluster(s3="minio", nodes=1, inodes_max=NO_FILES) as c:
+        mnt = c.mount()
+        calls = {
+            "read": lambda path: check(path.read_text() == "d/read", "other bytes"),
+            "append": lambda path: open(path, "a").close(),
+            "truncate": lambda path: os.truncate(path, 1),
+            "chmod": lambda path: path.chmod(0o600),
+            "xattr": lambda path: check(os.getxattr(path, "user.a") == b"b", "another value"),
+            "link": lambda path: os.link(path, mnt / "d/linked"),
+            "rename": lambda path: path.rename(mnt / "d/replaced"),
+            "unlink": lambda path: path.unlink(),
+            "excl": lambda path: check(error_of(open, path, "x") == errno.EEXIST, "made twice"),
+        }
+        (mnt / "d").mkdir()
+        (mnt / "d/xattr").touch(0o640)
+        os.setxattr(mnt / "d/xattr", "user.a", b"b")
+        for name in [*calls, "replaced"]:
+            (mnt / "d" / name).write_text(f"d/{name}")
+        # These keep the kernel's nodes, with the old numbers, but open no file.
+        old = {name: os.open(mnt / "d" / name, os.O_PATH) for name in calls}
+        before = (mnt / "d/xattr").stat()
+        write_tree(c, mnt, [])
+        wait_for_inodes(c, 2)
+        check(error_of(os.fstat, old["read"]) == errno.ESTALE, "an old descriptor still works")
+        after = (mnt / "d/xattr").stat()
+        same = ("st_mode", "st_uid", "st_gid", "st_size", "st_mtime_ns")
+        check(all(getattr(before, a) == getattr(after, a) for a in same), f"{before} {after}")
+        check(after.st_ino != before.st_ino, "the number is the old one")
+        for name, call in calls.items():
+            call(mnt / "d" / name)
+            os.close(old[name])
+        check(not (mnt / "d/unlink").exists(), "a removed file is found in the bucket")
+        write_tree(c, mnt, [])
+        names = sorted({*calls, "linked", "replaced"} - {"rename", "unlink"})
+        check(sorted(os.listdir(mnt / "d")) == names, os.listdir(mnt / "d"))
+        check(c.s3.keys("d/") == ["d/", *(f"d/{name}" for name in names)], c.s3.keys("d/"))
+        check(c.s3.get("d/replaced") == b"d/rename", "the rename replaced nothing")
+
+
+def test_a_working_directory_with_evicted_files_shows_what_another_tool_has_changed():
+    with cluster(s3="minio", nodes=1, inodes_max=NO_FILES) as c:
+        mnt = c.mount()
+        c.ebb("volume", "create", "/v", "--bytes", "1GiB")
+        write_tree(c, mnt, ["v/kept", "v/replaced", "v/removed"])
+        shell = ["sh", "-c", "read go; ls; cat replaced; echo; echo made > made"]
+        pipe = subprocess.PIPE
+        with subprocess.Popen(shell, cwd=mnt / "v", stdin=pipe, stdout=pipe, text=True) as inside:
+            wait_for_inodes(c, 2)
+            check(volume(c) == (4, 25, True), f"the quota lacks evicted files: {volume(c)}")
+            c.s3.put("v/replaced", b"theirs")
+            c.s3.put("v/added", b"new")
+            c.s3.boto.delete_object(Bucket="ebb", Key="v/removed")
+            said = inside.communicate("go\n")[0].split()
+        check(said == ["added", "kept", "replaced", "theirs"], said)
+        write_tree(c, mnt, [])
+        check(volume(c) == (5, 20, True), f"the listing corrects no usage: {volume(c)}")
+
+
+def check_rename_of_a_half_evicted_tree(shards, target):
+    with cluster(s3="minio", nodes=1, inodes_max=NO_FILES, meta_shards=shards) as c:
+        mnt = c.mount()
+        files = [f"{folder}/{n}" for folder in ("a", "a/sub", "a/sub/deep") for n in range(3)]
+        write_tree(c, mnt, [*files, "full/only"])
+        with open(mnt / "a/sub/1") as held:
+            wait_for("the other files to be evicted", lambda: evicted(c) >= len(files))
+            check(error_of(os.rmdir, mnt / "full") == errno.ENOTEMPTY, "evicted files are removed")
+            (mnt / "a").rename(mnt / target)
+            check(held.read() == "a/sub/1", "the open file has other bytes")
+        write_tree(c, mnt, [])
+        check(c.s3.keys("a/") == [], f"left behind: {c.s3.keys('a/')}")
+        for path in files:
+            check(c.s3.get(target + path[1:]) == path.encode(), f"{path} has not moved")
+        shutil.rmtree(mnt / target)
+        write_tree(c, mnt, [])
+        check(c.s3.keys(f"{target}/") == [], f"not removed: {c.s3.keys(target)}")
+
+
+def test_a_half_evicted_tree_is_renamed_and_removed_whole():
+    check_rename_of_a_half_evicted_tree(1, "b")
+
+
+@slow
+def test_a_half_evicted_tree_moves_whole_to_another_metadata_shard():
+    # With two shards, at least one of these names is in another shard than `a`.
+    for target in "bcd":
+        check_rename_of_a_half_evicted_tree(2, target)
+
+
+def test_a_directory_with_evicted_files_is_listed_before_it_is_delegated():
+    with cluster(s3="minio", nodes=1, inodes_max=NO_FILES) as c:
+        mnt = c.mount()
+        old = [f"d/{n:02}" for n in range(0, 40, 4)]
+        write_tree(c, mnt, old)
+        wait_for_inodes(c, 2)
+        for path in (f"d/{n:02}" for n in range(40)):
+            made = error_of(lambda path=path: open(mnt / path, "x").close())
+            check(made == (errno.EEXIST if path in old else 0), f"{path}: errno {made}")
+        write_tree(c, mnt, [])
+        check(len(c.s3.keys("d/")) == 41, c.s3.keys("d/"))
+        check(all(c.s3.get(path) == path.encode() for path in old), "an old file is overwritten")
+
+
+def test_while_s3_is_away_an_evicted_name_is_an_error_and_never_missing():
+    with cluster(s3="minio", nodes=1, inodes_max=NO_FILES) as c:
+        mnt = c.mount()
+        write_tree(c, mnt, ["d/gone", "d/open"])
+        with open(mnt / "d/open") as held:
+            wait_for_inodes(c, 3)
+            c.s3.front.rule = lambda r: refuse(503, "ServiceUnavailable")
+            gone, results = mnt / "d/gone", {}
+            calls = {
+                "stat": lambda: os.stat(gone),
+                "list": lambda: os.listdir(mnt / "d"),
+                "create": lambda: open(gone, "x").close(),
+            }
+            threads = [
+                threading.Thread(target=lambda n=name, f=call: results.update({n: error_of(f)}))
+                for name, call in calls.items()
+            ]
+            for thread in threads:
+                thread.start()
+            wait_for("S3 to be asked", lambda: len(c.s3.front.seen("HEAD", "LIST")) > 0)
+            wait_for("the warning", lambda: any("S3 fails" in w for w in c.warnings()))
+            check(os.fstat(held.fileno()).st_size == 6, "the open file needs S3")
+            early = dict(results)
+            c.s3.front.rule = None
+            for thread in threads:
+                thread.join()
+        # A call fails with EIO, or waits until S3 is back.
+        check(set(early.values()) <= {errno.EIO}, f"while S3 was away: {early}")
+        for name, right in {"stat": 0, "list": 0, "create": errno.EEXIST}.items():
+            check(results[name] in (right, errno.EIO), f"{name}: errno {results[name]}")
+        check(gone.read_text() == "d/gone", "the file doesn't return")
+
+
+def test_a_walk_evicts_no_file_that_was_read_or_warmed():
+    sizes = {f"{folder}/{n:05}": 9 for folder in ("read", "warm") for n in range(20)}
+    sizes |= {f"walk/{n:05}": 9 for n in range(3_000)}
+    with cluster(s3="any", nodes=1, listing_is_enough=True, inodes_max=1_000) as c:
+        c.s3.front.ms = 1
+        c.s3.front.set_synthetic_objects(sizes)
+        mnt = c.mount()
+        used = [mnt / key for key in sizes if not key.startswith("walk")]
+        c.ebb("warm", "/warm", "--wait")
+        for path in used[:20]:
+            path.read_bytes()
+        numbers = [path.stat().st_ino for path in used]
+        # The mount's open leases end with it, so only the leader's memory protects the files.
+        c.umount(mnt)
+        mnt = c.mount()
+        check(len(os.listdir(mnt / "walk")) == 3_000, "names are missing")
+        wait_for_inodes(c, 1_000)
+        c.s3.front.forget()
+        check([path.stat().st_ino for path in used] == numbers, "a used file was evicted")
+        check(all(path.read_bytes() == b"w" * 9 for path in used), "other bytes")
+        check(c.s3.front.seen("GET") == [], "a used file is cold")
+
+
+def test_copies_and_warming_work_on_more_files_than_the_limit():
+    sizes = {f"set/{n // 60}/{n:03}": 3 for n in range(180)}
+    with cluster(s3="any", nodes=1, listing_is_enough=True, inodes_max=50) as c:
+        c.s3.front.ms = 1
+        c.s3.front.set_synthetic_objects(sizes)
+        c.ebb("cp", "-r", "ebb:/set", c.dir.parent / "copy")
+        copied = [p for p in (c.dir.parent / "copy").rglob("*") if p.is_file()]
+        check(len(copied) == len(sizes) and evicted(c) > 0, f"{len(copied)} files, {evicted(c)}")
+        wait_for_inodes(c, 50)
+        c.ebb("evict", "/")
+        c.s3.front.forget()
+        c.ebb("warm", "/set", "--wait")
+        check({r.key for r in c.s3.front.seen("GET")} == set(sizes), "a file was not warmed")
+
+
+@slow
+def test_a_new_leader_evicts_no_file_that_a_paused_client_has_open():
+    with cluster(s3="minio", nodes=1, meta=3, inodes_max=NO_FILES) as c:
+        mnt = c.mount()
+        c.s3.put("d/open", b"bytes")
+        c.s3.put("d/other", b"bytes")
+        with open(mnt / "d/open", "rb", buffering=0) as held:
+            (mnt / "d/other").stat()
+            old_leader = leader(c)
+            with paused_process(server_of(mnt)):
+                c.kill9(old_leader)
+                wait_for("a new leader", lambda: c.ebb("status", ok=False).returncode == 0)
+                # The passing of time is the fault: the new leader runs several passes.
+                time.sleep(4)
+            wait_for_inodes(c, 3)
+            check(held.read() == b"bytes", "the open file is lost")
+            check(os.fstat(held.fileno()).st_ino == (mnt / "d/open").stat().st_ino, "evicted")
+
+
+def test_the_status_says_when_nothing_can_be_evicted():
+    with cluster(nodes=1, inodes_max=10) as c:
+        c.ebb("mkdir", "-p", "/" + "/".join("d" * 20))
+        wait_for("the warning", lambda: any("`inodes_max` is 10" in w for w in c.warnings()))
