@@ -127,7 +127,10 @@ impl BucketManager {
         }
     }
 
-    fn read_state<T>(&self, read: impl FnOnce(StateReader<'_>) -> FsResult<T>) -> FsResult<T> {
+    pub(super) fn read_state<T>(
+        &self,
+        read: impl FnOnce(StateReader<'_>) -> FsResult<T>,
+    ) -> FsResult<T> {
         self.voter.read_local_state(|_, r| read(r)).map_err(crate::base::fs_error)?
     }
 

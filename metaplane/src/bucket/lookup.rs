@@ -141,8 +141,10 @@ impl BucketManager {
         file_key: &str,
         dir_key: &str,
     ) -> FsResult<bool> {
+        // A lookup that began before an evicted file was made can't say that the file is missing.
+        let oldest_usable = self.read_state(|r| r.oldest_usable_s3_read(dir))?;
         let lookup = Box::pin(self.send_lookup_and_import(dir, name, file_key, dir_key));
-        self.name_lookups.run((dir, name.to_vec()), lookup).await
+        self.name_lookups.run((dir, name.to_vec(), oldest_usable), lookup).await
     }
 
     async fn send_lookup_and_import(
@@ -185,6 +187,10 @@ impl BucketManager {
             Ok(file)
         };
         let below = async {
+            // These keys belong to a directory that was removed or renamed here.
+            if self.read_state(|r| Ok(r.is_s3_prefix_in_use(dir_key))) == Ok(true) {
+                return Ok(false);
+            }
             let permit = self.s3_request_queue.acquire_permit(Operation::List, dir_key).await?;
             Ok(is_unknown()
                 && !is_file.load(Relaxed)

@@ -68,7 +68,7 @@ pub(crate) struct BucketManager {
     dir_listing_locks: list::ListingLocks<InodeId>,
     prefetched_listing_pages: list::PrefetchedPagesByPrefixAndCursor,
     /// The lookups in S3 that are under way, by directory and name.
-    name_lookups: shared::SharedRequests<(InodeId, Vec<u8>), FsResult<bool>>,
+    name_lookups: shared::SharedRequests<(InodeId, Vec<u8>, u64), FsResult<bool>>,
     /// The fetches of missing attributes that are under way, by their inodes.
     attr_fetches: shared::SharedRequests<Vec<InodeId>, FsResult<hydrate::Refusals>>,
     revalidation_tracker: tracker::S3RevalidationTracker,

@@ -79,14 +79,16 @@ impl BucketManager {
     }
 
     /// Compares the directories of the subtree at `root` with the bucket now, without a budget.
-    /// Skips directories that aren't completely listed.
+    /// Skips directories that were never completely listed.
     pub(crate) async fn relist_subtree(&self, root: InodeId) -> FsResult<()> {
         let (mut walk, mut inodes) =
             (ebb_namespace::SubtreeWalkCursor::at_start_of_dir(root), vec![root]);
         while !inodes.is_empty() || !walk.is_done() {
             for dir in inodes {
                 let prefix = self.voter.read_local_state(|_, r| {
-                    r.s3_listing_completed_at(dir).ok()??;
+                    if r.evicted_file_count(dir).ok()?.is_none() {
+                        r.s3_listing_completed_at(dir).ok()??;
+                    }
                     r.s3_prefix_of_dir(dir).ok()
                 });
                 let Some(prefix) = prefix.map_err(fs_error)? else { continue };

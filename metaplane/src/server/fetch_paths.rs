@@ -164,6 +164,7 @@ impl MetadataShardService {
             }
         }
         let inodes: Vec<InodeId> = files.iter().flatten().map(|(attr, _)| attr.inode).collect();
+        inodes.iter().for_each(|inode| self.bucket_manager.record_file_opened(*inode));
         let (lease, leased_count) =
             self.voter.leases().grant_leases_for_file_open(requester.0, &inodes, inodes.len())?;
         // A limit may have allowed open leases on the first files only.

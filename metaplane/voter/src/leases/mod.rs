@@ -495,12 +495,8 @@ impl SharedCacheLeases {
     /// them until [`Self::end_evictions`]. Recalls the open leases of the other files.
     pub fn begin_eviction(&self, files: &[InodeId]) -> Vec<InodeId> {
         let mut state = self.tables_guard();
-        let LeaseTables { open_leases, recall_poll_wakers_by_session, .. } = &mut *state;
-        let mut wake = |session| {
-            if let Some(call) = recall_poll_wakers_by_session.get(&session) {
-                call.notify_one();
-            }
-        };
+        let LeaseTables { open_leases, waiting_watch_calls, .. } = &mut *state;
+        let mut wake = |session| drop(waiting_watch_calls.remove(&session));
         files.iter().copied().filter(|f| open_leases.try_begin_eviction(*f, &mut wake)).collect()
     }
 
