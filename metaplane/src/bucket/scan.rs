@@ -86,7 +86,7 @@ impl BucketManager {
         while !inodes.is_empty() || !walk.is_done() {
             for dir in inodes {
                 let prefix = self.voter.read_local_state(|_, r| {
-                    if r.evicted_file_count(dir).ok()?.is_none() {
+                    if r.evicted_file_count(dir).ok()?.unwrap_or(0) == 0 {
                         r.s3_listing_completed_at(dir).ok()??;
                     }
                     r.s3_prefix_of_dir(dir).ok()
