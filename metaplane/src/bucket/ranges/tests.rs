@@ -217,7 +217,7 @@ fn a_crowd_stops_waiting_when_its_pages_come_too_late() {
     let mut steps_with_waits = 0;
     for _ in 0..600 {
         let access = Access { age_max: secs(3_600), ..w.access(0) };
-        let keys = bucket.choose_multiple(&mut w.rng, 10);
+        let keys = (0..10).filter_map(|_| bucket.choose(&mut w.rng));
         let all = Vec::from_iter(keys.map(|key| w.table.use_keys(&only_key(key), access)));
         steps_with_waits += usize::from(all.contains(&Freshness::Awaited));
         w.run(STEP);
