@@ -23,7 +23,7 @@ use super::{
         validate_user_metadata,
     },
     service::{PAGE_ENTRIES_MAX, S3RequestHandler, listing_page_size},
-    stage::{BODY_BYTES_MAX, CopyBodySource, ExpectedBodyLengthAndChecksums},
+    stage::{BODY_BYTES_MAX, CopyBodySource, ExpectedBodyLengthAndChecksums, announced_trailers},
 };
 use ebb_bucket::PART_NUMBER_MAX;
 
@@ -77,6 +77,7 @@ impl S3RequestHandler {
     ) -> S3Result<S3Response<UploadPartOutput>> {
         let length = body_length(&req, req.input.content_length);
         let trailers = req.trailing_headers.take();
+        let trailer_names = announced_trailers(&req.headers);
         let input = req.input;
         let number = validate_part_number(input.part_number)?;
         let bucket = self.store.bucket(&input.bucket)?;
@@ -93,6 +94,7 @@ impl S3RequestHandler {
                 ..Checksum::default()
             },
             trailers,
+            trailer_names,
         };
         let staged = bucket
             .staging

@@ -24,7 +24,7 @@ use super::{
     format::ObjectFileHeader,
     now_ns,
     service::S3RequestHandler,
-    stage::{BODY_BYTES_MAX, CopyBodySource, ExpectedBodyLengthAndChecksums},
+    stage::{BODY_BYTES_MAX, CopyBodySource, ExpectedBodyLengthAndChecksums, announced_trailers},
 };
 
 /// Maximum size of an object's user metadata, names and values together. AWS allows only 2 KiB.
@@ -166,6 +166,7 @@ impl S3RequestHandler {
     ) -> S3Result<S3Response<PutObjectOutput>> {
         let length = body_length(&req, req.input.content_length);
         let trailers = req.trailing_headers.take();
+        let trailer_names = announced_trailers(&req.headers);
         let headers = request_headers_to_store(&req.headers);
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
@@ -191,6 +192,7 @@ impl S3RequestHandler {
                 ..Checksum::default()
             },
             trailers,
+            trailer_names,
         };
         let staged = bucket.staging.stage_request_body(head, input.body, declared).await?;
         let entry = bucket.commit_staged_object(staged, if_match, if_none_match).await?;

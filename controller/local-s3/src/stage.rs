@@ -87,6 +87,15 @@ pub(super) struct ExpectedBodyLengthAndChecksums {
     pub(super) md5: Option<String>,
     pub(super) checksum: Checksum,
     pub(super) trailers: Option<TrailingHeaders>,
+    /// The names of the trailers that the request announces, in lower case
+    /// ([`announced_trailers`]).
+    pub(super) trailer_names: String,
+}
+
+/// Returns the value of the header `x-amz-trailer`, in lower case.
+pub(super) fn announced_trailers(headers: &hyper::HeaderMap) -> String {
+    let values = headers.get_all("x-amz-trailer").iter().filter_map(|value| value.to_str().ok());
+    values.collect::<Vec<_>>().join(",").to_ascii_lowercase()
 }
 
 /// A source of bytes for an object that is built from existing files, by a copy or by completing a
@@ -237,7 +246,7 @@ impl StagingDir {
     }
 
     /// Writes a request body to a synced temporary file, and verifies its declared length and
-    /// checksums. A SHA-1 or SHA-256 checksum that comes only in a trailer isn't verified.
+    /// checksums.
     pub(super) async fn stage_request_body(
         &self,
         head: ObjectFileHeader,
@@ -440,29 +449,21 @@ const CHECKSUM_HEADERS: [&str; 5] = [
     "x-amz-checksum-sha256",
 ];
 
-/// Returns a hasher for the checksums that the request's headers declare. The names of trailers are
-/// unknown before the end of the body, so if there are any, the hasher also computes all CRCs,
-/// which are cheap.
+/// Returns a hasher for the checksums that the request has in headers, or announces as trailers.
 fn hasher_for(declared: &ExpectedBodyLengthAndChecksums) -> ChecksumHasher {
     let claimed = &declared.checksum;
-    let trailers = declared.trailers.is_some();
-    let mut hasher = ChecksumHasher::default();
-    if claimed.checksum_crc32.is_some() || trailers {
-        hasher.crc32 = Some(s3s::crypto::Crc32::new());
+    let is_wanted = |in_header: &Option<String>, name: &str| {
+        in_header.is_some() || declared.trailer_names.split(',').any(|given| given.trim() == name)
+    };
+    let [crc32, crc32c, crc64nvme, sha1, sha256] = CHECKSUM_HEADERS;
+    ChecksumHasher {
+        crc32: is_wanted(&claimed.checksum_crc32, crc32).then(s3s::crypto::Crc32::new),
+        crc32c: is_wanted(&claimed.checksum_crc32c, crc32c).then(s3s::crypto::Crc32c::new),
+        crc64nvme: is_wanted(&claimed.checksum_crc64nvme, crc64nvme)
+            .then(s3s::crypto::Crc64Nvme::new),
+        sha1: is_wanted(&claimed.checksum_sha1, sha1).then(s3s::crypto::Sha1::new),
+        sha256: is_wanted(&claimed.checksum_sha256, sha256).then(s3s::crypto::Sha256::new),
     }
-    if claimed.checksum_crc32c.is_some() || trailers {
-        hasher.crc32c = Some(s3s::crypto::Crc32c::new());
-    }
-    if claimed.checksum_crc64nvme.is_some() || trailers {
-        hasher.crc64nvme = Some(s3s::crypto::Crc64Nvme::new());
-    }
-    if claimed.checksum_sha1.is_some() {
-        hasher.sha1 = Some(s3s::crypto::Sha1::new());
-    }
-    if claimed.checksum_sha256.is_some() {
-        hasher.sha256 = Some(s3s::crypto::Sha256::new());
-    }
-    hasher
 }
 
 fn verify_checksums(
@@ -488,7 +489,8 @@ fn verify_checksums(
         let in_trailer =
             trailers.as_ref().and_then(|t| t.get(*name)).and_then(|value| value.to_str().ok());
         for claim in [in_head.as_deref(), in_trailer].into_iter().flatten() {
-            if sum.as_deref().is_some_and(|sum| sum != claim) {
+            // A trailer that wasn't announced has no computed checksum, and is refused, too.
+            if sum.as_deref() != Some(claim) {
                 return Err(s3_error!(BadDigest, "the body does not match its {name}"));
             }
         }
