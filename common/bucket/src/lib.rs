@@ -34,7 +34,10 @@ pub mod types;
 
 pub use attributes::{FileKind, ObjectWriterTag, PosixAttributes, TimestampNanos};
 pub use checksums::Checksums;
-pub use client::{Bucket, CHECKSUMMED_PART_BYTES, GetBody, SHORT_LIVED_SIGNATURE_TTL, UploadBody};
+pub use client::{
+    Bucket, CHECKSUMMED_PART_BYTES, GetBody, ObjectVersion, OpenGet, SHORT_LIVED_SIGNATURE_TTL,
+    UploadBody, fits_in_batch_delete,
+};
 pub use config::{BucketConfig, EtagForm, StaticCredentials, Timeouts};
 pub use content_type::content_type;
 pub use error::{ErrorKind, RetryAdvice, S3Error};

@@ -39,6 +39,9 @@ pub struct S3Capabilities {
     pub put_if_match: bool,
     pub get_if_match: bool,
     pub delete_if_match: bool,
+    /// Whether DeleteObjects checks each object's etag, as well as DELETE does. If not, objects are
+    /// deleted one by one.
+    pub delete_many_if_match: bool,
     pub complete_if_absent: bool,
     pub complete_if_match: bool,
     pub copy_source_if_match: bool,
@@ -74,6 +77,7 @@ impl S3Capabilities {
         put_if_match: true,
         get_if_match: true,
         delete_if_match: true,
+        delete_many_if_match: true,
         complete_if_absent: true,
         complete_if_match: true,
         copy_source_if_match: true,
@@ -336,7 +340,7 @@ impl S3CapabilityProbe<'_> {
     /// shared source of copies.
     async fn detect_capabilities(&self) -> Result<S3Capabilities, S3Error> {
         let source = &self.put_test_object("copy-source").await?;
-        let tests: [BoxFuture<'_, Result<bool, S3Error>>; 14] = [
+        let tests: [BoxFuture<'_, Result<bool, S3Error>>; 15] = [
             Box::pin(self.supports_conditional_put(
                 "put-absent",
                 WritePrecondition::IfAbsent,
@@ -377,6 +381,9 @@ impl S3CapabilityProbe<'_> {
             Box::pin(self.supports_short_lived_signatures()),
             Box::pin(async { self.bucket.are_tags_denied(&self.key("copy-source")).await }),
             Box::pin(self.server_drops_dir_marker_metadata()),
+            Box::pin(async {
+                Ok(!self.is_delete_denied && self.supports_delete_many_if_match().await?)
+            }),
         ];
         // Each test runs to its end even if another fails, so that no test leaves a multipart
         // upload behind.
@@ -392,6 +399,7 @@ impl S3CapabilityProbe<'_> {
             short_lived_requests,
             tags_denied,
             bare_markers: next()?,
+            delete_many_if_match: next()? && delete_if_match,
             put_if_absent,
             put_if_match,
             get_if_match,
@@ -431,6 +439,21 @@ impl S3CapabilityProbe<'_> {
             return Ok(false);
         }
         was_request_accepted(self.bucket.delete(&key, Some(&etag)).await)
+    }
+
+    /// Any failure of DeleteObjects counts as "not supported", because single DELETEs can always
+    /// take its place.
+    async fn supports_delete_many_if_match(&self) -> Result<bool, S3Error> {
+        let name = "delete-many";
+        let (etag, key) = (self.put_test_object(name).await?, self.key(name));
+        let wrong = self.bucket.delete_many(&[(key.as_str(), mismatching_etag())]).await;
+        let is_refused =
+            matches!(wrong.as_deref(), Ok([Err(e)]) if e.kind == ErrorKind::PreconditionFailed);
+        if !is_refused || !self.still_has_etag(name, &etag).await? {
+            return Ok(false);
+        }
+        let right = self.bucket.delete_many(&[(key.as_str(), etag.clone())]).await;
+        Ok(matches!(right.as_deref(), Ok([Ok(())])) && !self.still_has_etag(name, &etag).await?)
     }
 
     /// Starts a multipart upload, and copies one part for it with UploadPartCopy, in up to
@@ -532,6 +555,7 @@ impl S3CapabilityProbe<'_> {
             "put-match",
             "get",
             "delete",
+            "delete-many",
             "complete-absent",
             "complete-match",
             "copy-source",

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use common::{ALWAYS, World, client_with, none, world};
 use ebb_bucket::{
-    Bucket, ErrorKind, Metadata, ObjectWriterTag, Operation, S3Error, WritePrecondition,
+    Bucket, ErrorKind, Metadata, ObjectVersion, ObjectWriterTag, Operation, S3Error,
+    WritePrecondition,
 };
 use ebb_local_s3::fault::{FaultKind, FaultRule};
 
@@ -224,6 +225,9 @@ async fn a_flipped_bit_is_read_again_and_never_handed_out() {
     assert!(w.server.faults().try_add(flip(Some(1), 9)));
     let got = w.bucket.get_bytes("theirs", None, 0..1_500_000).await.expect("second try");
     assert!(got[..] == data[..]);
+    assert!(w.server.faults().try_add(flip(Some(1), 9)));
+    let body = w.bucket.get("theirs", None, None).await.expect("the headers are right");
+    is(body.collect().await.map(|b| b.len()), ErrorKind::Corrupt);
     assert!(w.server.faults().try_add(flip(None, 70_000)));
     is(w.bucket.get_bytes("ours", None, 0..262_144).await.map(|b| b.len()), ErrorKind::Corrupt);
     w.server.faults().clear();
@@ -234,6 +238,46 @@ async fn a_flipped_bit_is_read_again_and_never_handed_out() {
     other_client.put("ours", other.clone(), &kept, &ALWAYS).await.expect("put");
     let got = w.bucket.get_bytes("ours", None, 262_144..524_288).await.expect("new bytes");
     assert!(got[..] == other[262_144..524_288]);
+}
+
+#[tokio::test]
+async fn each_piece_of_a_long_get_is_verified_and_only_a_bad_piece_costs_further_gets() {
+    const MIB: u64 = 1 << 20;
+    let w = world().await;
+    let (size, end) = (4 * MIB + 70_000, 4 * MIB + 5);
+    let data = common::Random::new(7).bytes(size as usize);
+    let etag = w.bucket.put("k", data.clone(), &none(), &ALWAYS).await.expect("put");
+    let object = ObjectVersion { key: "k", etag: &etag, size };
+    for (fault, gets) in [
+        (FaultKind::Delay { ms: 0 }, 1),
+        (FaultKind::Flip { byte: MIB + 7 }, 3),
+        (FaultKind::Truncate { bytes: 2 * MIB + 600_000 }, 3),
+        (FaultKind::Flip { byte: size - 1 }, 2),
+    ] {
+        strike(&w, Operation::Get, fault.clone());
+        let (before, mut open_get) = (w.bucket.request_counts().get, None);
+        for start in (0..end).step_by(MIB as usize) {
+            let piece = start..end.min(start + MIB);
+            let mut got = vec![0; (piece.end - start) as usize];
+            let take = |at: usize, bytes: &[u8]| got[at..][..bytes.len()].copy_from_slice(bytes);
+            let read = w.bucket.read_verified_piece(object, piece.clone(), end, open_get, take);
+            open_get = read.await.expect("a piece").1;
+            assert!(got[..] == data[start as usize..piece.end as usize], "{fault:?}: {piece:?}");
+        }
+        assert!(open_get.is_none(), "{fault:?}: the GET is still open");
+        assert_eq!(w.bucket.request_counts().get - before, gets, "{fault:?}");
+    }
+}
+
+/// The client breaks off by itself, so the error is not the server's refusal (R219).
+#[tokio::test]
+async fn no_byte_of_a_large_put_is_sent_after_its_signature_has_expired() {
+    let w = world().await;
+    w.bucket.check_access().await.expect("S3 tells its time");
+    let long_ago = w.bucket.server_time_s().map(|now| now - 100);
+    let (bucket, body) = (w.bucket.with_signature_expiry(long_ago), vec![1; 3 << 20]);
+    is(bucket.put("k", body, &none(), &ALWAYS).await, ErrorKind::Ambiguous);
+    is(w.bucket.head("k").await, ErrorKind::NotFound);
 }
 
 #[tokio::test]

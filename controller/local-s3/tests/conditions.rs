@@ -198,3 +198,22 @@ async fn the_probe_finds_all_conditions_here_and_leaves_nothing_behind() {
     assert!(page.objects.is_empty(), "{page:?}");
     assert!(w.bucket.list_multipart_uploads("").await.expect("list").is_empty());
 }
+
+#[tokio::test]
+async fn a_batch_deletes_only_the_objects_that_have_their_etags() {
+    let w = world().await;
+    let mut objects = Vec::new();
+    for key in ["a&<b>\"'", "replaced", "ünï code"] {
+        objects.push((key, w.bucket.put(key, b"ours", &none(), &ALWAYS).await.expect("put")));
+    }
+    objects.push(("missing", wrong()));
+    w.bucket.put("replaced", b"theirs", &none(), &ALWAYS).await.expect("put");
+    let results = w.bucket.delete_many(&objects).await.expect("a reply");
+    let kinds: Vec<_> = results.into_iter().map(|r| r.err().map(|e| e.kind)).collect();
+    assert_eq!(kinds, [None, Some(ErrorKind::PreconditionFailed), None, None]);
+    let left = w.bucket.list(&ListRequest::default()).await.expect("list").objects;
+    assert_eq!(Vec::from_iter(left.into_iter().map(|o| o.key)), ["replaced"]);
+    for key in ["replaced ", " replaced", "a\rb", "dir/"] {
+        is(w.bucket.delete_many(&[(key, wrong())]).await, ErrorKind::Invalid);
+    }
+}

@@ -7,11 +7,11 @@
 
 use std::{
     collections::VecDeque,
-    convert::Infallible,
+    io,
     ops::Range,
     pin::Pin,
     task::{Context, Poll},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use aws_sdk_s3::primitives::{ByteStream, SdkBody};
@@ -19,9 +19,9 @@ use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{link::UploadProgressCounter, sums::MultipartCrcTableSection};
+use super::link::UploadProgressCounter;
 use crate::{
-    checksums::{CHECKSUM_UNIT_BYTES, ChecksumVerdict, ChecksumVerifier, Checksums},
+    checksums::{ChecksumVerdict, ChecksumVerifier, Checksums},
     error::{ErrorKind, S3Error},
     operation::Operation,
     types::ObjectInfo,
@@ -51,8 +51,12 @@ impl UploadBody {
 
     /// Converts the upload's bytes into a stream for the SDK. Each piece that the connection takes
     /// increments `upload_progress`, unless the whole body is one buffer of at most
-    /// [`BODY_FRAME_BYTES_MAX`].
-    pub(super) fn into_byte_stream(self, upload_progress: UploadProgressCounter) -> ByteStream {
+    /// [`BODY_FRAME_BYTES_MAX`]. After `deadline` the stream fails, and gives no further piece.
+    pub(super) fn into_byte_stream(
+        self,
+        upload_progress: UploadProgressCounter,
+        deadline: Option<Instant>,
+    ) -> ByteStream {
         let remaining_bytes = self.len();
         let mut pieces = VecDeque::from(self.buffers);
         pieces.retain(|p| !p.is_empty());
@@ -63,6 +67,7 @@ impl UploadBody {
             buffers: pieces,
             remaining_bytes,
             upload_progress,
+            deadline,
         }))
     }
 }
@@ -98,17 +103,21 @@ struct BufferListBody {
     buffers: VecDeque<Bytes>,
     remaining_bytes: u64,
     upload_progress: UploadProgressCounter,
+    deadline: Option<Instant>,
 }
 
 impl Body for BufferListBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = io::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let Some(mut frame) = self.buffers.pop_front() else { return Poll::Ready(None) };
+        if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            return Poll::Ready(Some(Err(io::Error::other("the signature has expired"))));
+        }
         if frame.len() > BODY_FRAME_BYTES_MAX {
             self.buffers.push_front(frame.split_off(BODY_FRAME_BYTES_MAX));
         }
@@ -163,17 +172,6 @@ impl GetBody {
 
     fn expected_bytes(&self) -> u64 {
         self.range.end - self.range.start
-    }
-
-    /// Makes this GET verify its body against `known`, the CRC-32Cs from the object's separate
-    /// checksum object. Does nothing if `known` is empty, or if reading has already begun.
-    pub(super) fn set_expected_checksums(&mut self, known: &MultipartCrcTableSection) {
-        if !known.is_empty() && self.received_bytes == 0 {
-            let first = self.range.start.div_ceil(CHECKSUM_UNIT_BYTES);
-            let from_first = (first..).map(|unit| known.crc_at_index(unit));
-            self.verifier =
-                ChecksumVerifier::from_crc_list(from_first, true, &self.range, self.info.size);
-        }
     }
 
     /// Returns a hash of the received bytes if their verification was inconclusive: they don't
@@ -238,19 +236,19 @@ impl GetBody {
     }
 
     /// Reads the whole body into memory. The caller must limit the range.
+    ///
+    /// Any mismatch with a checksum is `Corrupt`, even if the checksum may be outdated: only a
+    /// second GET could tell, which [`super::Bucket::get_bytes`] sends.
     pub async fn collect(mut self) -> Result<Bytes, S3Error> {
-        let Some(first) = self.next().await? else { return Ok(Bytes::new()) };
-        if first.len() as u64 == self.expected_bytes() {
-            // One more poll sees the end of the body, which frees the connection.
-            self.next().await?;
-            return Ok(first);
-        }
         // The length is only the server's claim, so at most 16 MiB are allocated in advance. The
         // buffer then grows with the received bytes.
         let mut all = BytesMut::with_capacity(self.expected_bytes().min(16 << 20) as usize);
-        all.extend_from_slice(&first);
         while let Some(piece) = self.next().await? {
             all.extend_from_slice(&piece);
+        }
+        if self.mismatched_body_hash.is_some() {
+            let text = format!("{:?} does not match its checksums", self.range);
+            return Err(S3Error::new(ErrorKind::Corrupt, Operation::Get, &self.key, text));
         }
         Ok(all.freeze())
     }

@@ -86,6 +86,18 @@ where
     S3Error::new(kind, op, key, message)
 }
 
+/// Converts the error for one key in the reply to a DeleteObjects. Such an error has no HTTP status
+/// of its own, but some servers begin the code with one.
+pub(super) fn classify_batch_delete_error(key: &str, error: &aws_sdk_s3::types::Error) -> S3Error {
+    let (op, code) = (Operation::DeleteMany, error.code().unwrap_or_default());
+    let status = match code {
+        "AccessDenied" => 403,
+        _ => code.split(' ').next().and_then(|word| word.parse().ok()).unwrap_or(200),
+    };
+    let message = truncate_message(format!("{code} {}", error.message().unwrap_or_default()));
+    S3Error::new(kind_of_reply(op, status, code), op, key, message)
+}
+
 /// The error for a request that got no reply in time.
 pub(super) fn no_reply_error(op: Operation, key: &str) -> S3Error {
     S3Error::new(kind_for_unknown_outcome(op, ErrorKind::Timeout), op, key, "no reply in time")

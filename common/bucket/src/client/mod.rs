@@ -10,7 +10,8 @@
 //!    counts the attempt.
 //! 4. `classify.rs` turns a failure into an error kind, which decides about a retry.
 //!
-//! `read.rs`, `list.rs` and `multipart.rs` build the other requests. These rules hold for all:
+//! `read.rs`, `pieces.rs`, `list.rs`, `multipart.rs` and `delete_many.rs` build the other requests.
+//! These rules hold for all:
 //!
 //! - Retries: the SDK's own are off. Reads (GET up to its first byte, HEAD, LIST) are tried up to
 //!   `read_attempts` times, with a growing, random pause. A mutation that may have been done is
@@ -28,11 +29,13 @@ mod classify;
 mod connect;
 mod counts;
 mod credentials;
+mod delete_many;
 mod foreign_xml;
 mod headers;
 mod link;
 mod list;
 mod multipart;
+mod pieces;
 mod read;
 mod self_signed;
 mod short_lived;
@@ -55,6 +58,8 @@ use ebb_dataplane_protocol::stats::S3Requests;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 pub use body::{GetBody, UploadBody};
+pub use delete_many::fits_in_batch_delete;
+pub use pieces::{ObjectVersion, OpenGet};
 pub use read::url_decode_listed_key;
 pub use short_lived::SHORT_LIVED_SIGNATURE_TTL;
 pub use sums::CHECKSUMMED_PART_BYTES;
@@ -136,6 +141,21 @@ impl Bucket {
     pub async fn connect(config: BucketConfig) -> Self {
         let shared = Arc::new(SharedS3EndpointState::default());
         let client = shared.server_clock.attach_to(&connect::build_sdk_client(&config).await);
+        Self::with_new_limits(client, config, shared)
+    }
+
+    /// Returns a client for the same server with its own limit of `concurrency` requests. So
+    /// neither client's requests wait for the other's.
+    pub fn with_separate_limit(&self) -> Self {
+        let BucketState { client, config, endpoint_state, .. } = &*self.inner;
+        Self::with_new_limits(client.clone(), config.clone(), Arc::clone(endpoint_state))
+    }
+
+    fn with_new_limits(
+        client: Client,
+        config: BucketConfig,
+        shared: Arc<SharedS3EndpointState>,
+    ) -> Self {
         let over = |most: usize, crc_table_fetch_client| {
             let inner = BucketState {
                 client: client.clone(),
@@ -327,7 +347,12 @@ impl Bucket {
             true => (None, limiter.admit_small_put(body.len()).await),
             false => (self.acquire_large_request_permit().await, limiter.admit(body.len()).await),
         };
-        let with_body = || call(body.clone().into_byte_stream(limiter.progress_counter()));
+        let deadline = match body.len() > SMALL_PUT_BYTES_MAX {
+            true => self.signature_expires_at().await,
+            false => None,
+        };
+        let with_body =
+            || call(body.clone().into_byte_stream(limiter.progress_counter(), deadline));
         let result = self.send(op, key, reservation.transfer_time_allowance(), with_body).await;
         if !result.as_ref().is_err_and(|e| e.kind == ErrorKind::Late) {
             reservation.record_upload_result(result.as_ref().err());

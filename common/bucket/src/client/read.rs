@@ -13,9 +13,7 @@ use aws_sdk_s3::{
 };
 use bytes::Bytes;
 
-use super::{
-    Bucket, GetBody, classify, headers, sums::CHECKSUMMED_PART_BYTES, write::is_kms_encrypted,
-};
+use super::{Bucket, GetBody, ObjectVersion, classify, headers, write::is_kms_encrypted};
 use crate::{
     checksums::{CHECKSUM_UNIT_BYTES, ChecksumVerifier, Checksums},
     error::{ErrorKind, S3Error},
@@ -228,22 +226,16 @@ impl Bucket {
         length: u64,
         take: &mut impl FnMut(usize, &[u8]),
     ) -> Result<(u64, Option<u32>), S3Error> {
-        // The checksums of a multipart object are in a separate object.
-        let of_parts =
-            etag.filter(|e| e.is_multipart()).zip(size.filter(|n| *n > CHECKSUMMED_PART_BYTES));
         let start = range.as_ref().map_or(0, |r| r.start);
-        let sums = async {
-            match of_parts {
-                Some((etag, size)) => {
-                    Some(self.load_crc_table_section(key, etag, size, start).await)
-                }
-                None => None,
-            }
+        let crc_table = async {
+            self.crc_table_if_multipart(ObjectVersion { key, etag: etag?, size: size? }, start)
+                .await
         };
-        let (body, sums) = tokio::join!(self.get(key, etag, range), sums);
+        let (body, crc_table) = tokio::join!(self.get(key, etag, range), crc_table);
         let mut body = body?;
-        if let Some(sums) = sums {
-            body.set_expected_checksums(&sums);
+        if let Some(verifier) = crc_table.and_then(|t| t.verifier_for(&body.range, body.info.size))
+        {
+            body.verifier = verifier;
         }
         let mut taken = 0;
         while let Some(piece) = body.next().await? {

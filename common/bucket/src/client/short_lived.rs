@@ -30,6 +30,7 @@ use aws_smithy_runtime_api::client::interceptors::context::{
 use aws_smithy_types::{DateTime, date_time::Format};
 
 use super::Bucket;
+use crate::types::PROBE_PREFIX;
 
 /// How long S3 accepts a signature.
 const SIGV4_SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
@@ -170,6 +171,22 @@ impl Bucket {
             now + SIGNATURE_TTL_TO_START_UPLOAD > expires
                 && now < expires + EXPIRY_AGE_TO_DISTRUST_S3_CLOCK
         })
+    }
+
+    /// Returns the moment at which the backdated signature expires, or `None` if the signature has
+    /// its usual lifetime. From then on, no further byte of a large body may be sent (R219).
+    ///
+    /// Asks S3 for its time if that is unknown, or if the expiry seems past: S3's clock may have
+    /// been set back.
+    pub(super) async fn signature_expires_at(&self) -> Option<Instant> {
+        let expires = self.backdated_signing_time? + SIGV4_SIGNATURE_VALIDITY;
+        let clock = &self.inner.endpoint_state.server_clock;
+        let time_left = || expires.duration_since(clock.now()?).ok();
+        if time_left().is_none() {
+            // Any reply has a `Date`, also an error.
+            let _ = self.head(&format!("{PROBE_PREFIX}clock")).await;
+        }
+        Some(Instant::now() + time_left().unwrap_or_default())
     }
 
     /// Makes `request` use `backdated_signing_time` for its signature, so that the signature

@@ -17,6 +17,7 @@
 
 use std::{
     collections::VecDeque,
+    ops::Range,
     sync::{Arc, Mutex, PoisonError},
 };
 
@@ -24,9 +25,9 @@ use aws_smithy_types::base64;
 use futures::future::BoxFuture;
 use tokio::sync::OnceCell;
 
-use super::Bucket;
+use super::{Bucket, ObjectVersion};
 use crate::{
-    checksums::CHECKSUM_UNIT_BYTES,
+    checksums::{CHECKSUM_UNIT_BYTES, ChecksumVerifier},
     error::S3Error,
     types::{Etag, Metadata, WritePrecondition},
 };
@@ -57,12 +58,15 @@ pub(crate) struct MultipartCrcTableSection {
 }
 
 impl MultipartCrcTableSection {
-    pub(super) fn is_empty(&self) -> bool {
-        self.crcs.is_empty()
+    /// Returns a verifier for a range of an object of `size` bytes, unless this section is empty.
+    pub(super) fn verifier_for(&self, range: &Range<u64>, size: u64) -> Option<ChecksumVerifier> {
+        let units = range.start.div_ceil(CHECKSUM_UNIT_BYTES)..;
+        let crcs = units.map(|unit| self.crc_at_index(unit));
+        (!self.crcs.is_empty()).then(|| ChecksumVerifier::from_crc_list(crcs, true, range, size))
     }
 
     /// Returns the checksum of the 256 KiB unit with this index in the object, if known.
-    pub(super) fn crc_at_index(&self, crc_index: u64) -> Option<u32> {
+    fn crc_at_index(&self, crc_index: u64) -> Option<u32> {
         *self.crcs.get(crc_index.checked_sub(self.first_crc_index)? as usize)?
     }
 }
@@ -178,10 +182,24 @@ impl Bucket {
         self.delete(&format!("{CHECKSUM_KEY_PREFIX}{key}"), None).await
     }
 
+    /// Returns the stored CRCs around the offset `at`, if `object` is a multipart object. Other
+    /// objects have their CRCs in their metadata.
+    pub(super) async fn crc_table_if_multipart(
+        &self,
+        object: ObjectVersion<'_>,
+        at: u64,
+    ) -> Option<Arc<MultipartCrcTableSection>> {
+        let ObjectVersion { key, etag, size } = object;
+        if !etag.is_multipart() || size <= CHECKSUMMED_PART_BYTES {
+            return None;
+        }
+        Some(self.load_crc_table_section(key, etag, size, at).await)
+    }
+
     /// Returns the stored CRCs that cover the offset `at` of a multipart object, from the cache or
     /// from S3. CRCs are loaded in sections, each for up to 10,000 parts of 16 MiB, and the whole
     /// section is returned. The result is empty if no CRCs are available.
-    pub(super) fn load_crc_table_section<'a>(
+    fn load_crc_table_section<'a>(
         &'a self,
         key: &'a str,
         etag: &'a Etag,
