@@ -306,17 +306,18 @@ async fn a_read_says_whether_more_is_fetched_than_it_asks_for() {
     for offset in [0, 4096, 1 << 20, 2 << 20] {
         assert!(client.read(&random, 0, offset, 4096).await == body[offset as usize..][..4096]);
     }
-    // One client reads in two places in turn, starting in the middle of the file.
+    // A sequential read fetches the aligned 8 MiB around it, and so does a hint.
     client.flags = FLAG_SEQUENTIAL_READ;
     let streams = file(2);
     assert_eq!(client.present(&streams).await, ReplyStatus::Ok);
     client.read(&streams, 1, 1 << 20, 4096).await;
-    let least = (3 << 18) + (3 << 20);
-    assert_eq!(cached(least).await, least, "3 MiB from 5 MiB on, and 256 KiB three times");
+    let least = (3 << 18) + (8 << 20);
+    assert_eq!(cached(least).await, least, "the first 8 MiB, and 256 KiB three times");
     client.read(&streams, 6, 0, 4096).await;
-    assert_eq!(cached(least + (3 << 20)).await, least + (3 << 20));
-    client.read(&streams, 2, 0, 4096).await;
-    assert_eq!(cached(least + (6 << 20)).await, least + (6 << 20), "up to 11 MiB");
+    assert_eq!(cached(least + (8 << 20)).await, least + (8 << 20));
+    client.flags = FLAG_SEQUENTIAL_READ | FLAG_PREFETCH;
+    assert_eq!(client.read_status(&streams, 2, 0, 1).await, ReplyStatus::Ok);
+    assert_eq!(cached(least + (16 << 20)).await, least + (16 << 20));
     // The reply has no data, and is sent when the data is cached.
     client.flags = FLAG_PREFETCH;
     let ahead = file(3);
@@ -326,7 +327,7 @@ async fn a_read_says_whether_more_is_fetched_than_it_asks_for() {
         (reply.header.status, reply.body.len(), reply.payload.len()),
         (ReplyStatus::Ok, 0, 0)
     );
-    let least = least + (6 << 20) + (9 << 18);
+    let least = least + (16 << 20) + (9 << 18);
     assert_eq!(cached(least).await, least);
     world.bucket.delete("k", None).await.expect("deleted");
     client.flags = FLAG_RANDOM_READ;

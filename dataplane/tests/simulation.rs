@@ -15,7 +15,7 @@ use sim::Sim;
 
 #[test]
 fn acked_data_is_always_readable_and_flushed_exactly() {
-    let (mut peer_reads, mut dram_hits) = (0, 0);
+    let (mut peer_reads, mut dram_hits, mut continued_gets) = (0, 0, 0);
     for seed in seeds_by_form(15, 60) {
         println!("seed {seed}");
         let mut sim = Sim::new(seed, 48 << 20);
@@ -25,7 +25,9 @@ fn acked_data_is_always_readable_and_flushed_exactly() {
         assert!(sim.tally.acked > 0, "no write was acked");
         peer_reads += sim.tally.peer_reads;
         dram_hits += sim.tally.dram_hits;
+        continued_gets += sim.tally.continued_gets;
     }
+    assert!(!is_long_form() || continued_gets > 0, "no GET had several pieces");
     assert!(!is_long_form() || peer_reads > 0, "the former primary was never asked");
     assert!(!is_long_form() || dram_hits > 100, "copies in memory answered {dram_hits} reads");
 }

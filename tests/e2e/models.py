@@ -130,7 +130,7 @@ def test_a_model_that_waits_for_s3_holds_up_no_cached_file():
         with open(a / "model", "rb", 0) as file:
             try:
                 file.read(8)
-                wait_for("the stream to stand", lambda: len(held) >= 20)
+                wait_for("the stream to stand", lambda: len(held) >= 5)
                 subprocess.run(
                     ["cmp", "-n", "8M", b / "warm", "/dev/zero"], check=True, timeout=time_limit(9)
                 )

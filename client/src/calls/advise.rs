@@ -9,6 +9,7 @@ use crate::open::file::FileHandle;
 use crate::open::inode::OpenInode;
 use crate::open::readahead::{ReadPattern, ReadPatternDetector};
 use crate::open::transfer;
+use ebb_dataplane_protocol::header::SEQUENTIAL_GET_BYTES;
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
@@ -67,7 +68,9 @@ impl FileSystem {
             Advice::Random => reads(ReadPattern::Random),
             Advice::Exactly => {
                 let is_whole = range.start == 0 && range.end >= file.inode.state().size();
-                reads(ReadPattern::CallerReadsAhead { to_end: is_whole });
+                let is_long = range.end.saturating_sub(range.start) >= SEQUENTIAL_GET_BYTES;
+                let sequential_until = (is_whole || is_long).then_some(range.end);
+                reads(ReadPattern::CallerReadsAhead { sequential_until });
             }
             Advice::WillNeed => spawn_prefetch(&file.inode, range),
             Advice::DontNeed => {
@@ -87,8 +90,8 @@ impl FileSystem {
     }
 }
 
-/// Reads an open file without readahead, for a caller that schedules its own reads in advance. The
-/// reader works until the file's last close.
+/// Reads an open file without readahead, for a caller that will read all of the file, and
+/// schedules its own reads in advance. The reader works until the file's last close.
 #[derive(Clone)]
 pub struct NoReadaheadReader(Arc<OpenInode>);
 
@@ -102,7 +105,7 @@ impl NoReadaheadReader {
     /// Reads a range of bytes. Returns fewer bytes only at the end of the file.
     pub async fn read(&self, range: Range<u64>) -> Result<bytes::Bytes> {
         let detector = ReadPatternDetector::with_advised_pattern(ReadPattern::CallerReadsAhead {
-            to_end: false,
+            sequential_until: Some(range.end),
         })
         .into();
         self.0.read(&detector, range.start, range.end.saturating_sub(range.start)).await

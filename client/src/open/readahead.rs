@@ -5,12 +5,17 @@
 //! bytes to fetch beyond the current read. The window doubles with each read that advances, up to
 //! the configured limit. A seek closes it. Advice from the program overrides the detection.
 //!
+//! The detector also tells the data nodes what to fetch from S3 next, further ahead than the window
+//! (PROTOCOL R215). That takes no memory in the client.
+//!
 //! [`crate::open::reader`] fetches the window in aligned blocks, and puts them into the inode's
 //! [`ReadaheadBlockCache`]. A block leaves when it was read completely, when a write overlaps it,
 //! when it is too old, or when its memory is needed for another read.
 
 use bytes::Bytes;
-use ebb_dataplane_protocol::header::{FLAG_RANDOM_READ, FLAG_SEQUENTIAL_READ};
+use ebb_dataplane_protocol::header::{
+    FLAG_RANDOM_READ, FLAG_SEQUENTIAL_READ, SEQUENTIAL_GET_BYTES,
+};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Instant;
@@ -21,6 +26,12 @@ use std::time::Instant;
 const READ_REORDER_TOLERANCE_BYTES: u64 = 4 << 20;
 /// Number of bytes that must be read sequentially before readahead starts.
 const READAHEAD_SEQUENTIAL_BYTES_MIN: u64 = 256 << 10;
+/// Maximum distance ahead of a sequential reader up to which the data nodes are told to fetch from
+/// S3. Each 8 MiB take one connection to S3.
+const HINT_DISTANCE_BYTES_MAX: u64 = 64 << 20;
+/// Below that limit, the distance is this many times the bytes that were read in a row. So a reader
+/// that stops early wastes little.
+const HINT_DISTANCE_TO_READ_BYTES_RATIO: u64 = 8;
 
 /// The access pattern that a reader has announced with [`crate::Advice`], if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,8 +43,8 @@ pub(crate) enum ReadPattern {
     Random,
     /// The caller does its own readahead, so the client does none.
     CallerReadsAhead {
-        /// The caller will read up to the end of the file.
-        to_end: bool,
+        /// The offset up to which the caller reads sequentially, if it reads much.
+        sequential_until: Option<u64>,
     },
 }
 
@@ -49,6 +60,10 @@ pub(crate) struct ReadPatternDetector {
     sequential_bytes: u64,
     /// Number of bytes to fetch beyond the current read. 0 while the reads are not sequential.
     readahead_bytes: u64,
+    /// The range of the file that was read without a jump, for the readahead hints.
+    read_in_a_row: Range<u64>,
+    /// The offset up to which readahead hints were sent.
+    hinted_until: u64,
 }
 
 impl ReadPatternDetector {
@@ -63,12 +78,36 @@ impl ReadPatternDetector {
     pub(crate) fn read_hint_flags(&self) -> u16 {
         match self.pattern {
             ReadPattern::Random => FLAG_RANDOM_READ,
-            ReadPattern::Sequential | ReadPattern::CallerReadsAhead { to_end: true } => {
-                FLAG_SEQUENTIAL_READ
-            }
+            ReadPattern::Sequential
+            | ReadPattern::CallerReadsAhead { sequential_until: Some(_) } => FLAG_SEQUENTIAL_READ,
             ReadPattern::Unknown if self.readahead_bytes > 0 => FLAG_SEQUENTIAL_READ,
-            ReadPattern::Unknown | ReadPattern::CallerReadsAhead { to_end: false } => 0,
+            ReadPattern::Unknown | ReadPattern::CallerReadsAhead { sequential_until: None } => 0,
         }
+    }
+
+    /// Records a read of a file of `size` bytes. Returns the offsets for which the data nodes
+    /// should now get a readahead hint.
+    pub(crate) fn next_hint_offsets(
+        &mut self,
+        read: Range<u64>,
+        size: u64,
+    ) -> impl Iterator<Item = u64> + use<> {
+        let limit = match self.pattern {
+            ReadPattern::CallerReadsAhead { sequential_until: Some(end) } => end.min(size),
+            _ if self.read_hint_flags() == FLAG_SEQUENTIAL_READ => size,
+            _ => 0,
+        };
+        if read.start.abs_diff(self.read_in_a_row.end) > READ_REORDER_TOLERANCE_BYTES || limit == 0
+        {
+            (self.read_in_a_row, self.hinted_until) = (read.clone(), 0);
+        }
+        self.read_in_a_row.end = self.read_in_a_row.end.max(read.end);
+        let Range { start, end } = self.read_in_a_row;
+        let distance = (end - start).saturating_mul(HINT_DISTANCE_TO_READ_BYTES_RATIO);
+        let from = self.hinted_until.max(end).next_multiple_of(SEQUENTIAL_GET_BYTES);
+        let to = (end + distance.min(HINT_DISTANCE_BYTES_MAX)).min(limit);
+        self.hinted_until = self.hinted_until.max(to);
+        (from..to).step_by(SEQUENTIAL_GET_BYTES as usize)
     }
 
     /// Records a read. Returns how many bytes after its end should be read ahead.
@@ -284,6 +323,21 @@ mod tests {
         assert_eq!(d.read_hint_flags(), FLAG_SEQUENTIAL_READ, "its reads are sequential");
         d.update_readahead_window(700 * MIB, 4096, MIB, 8 * MIB);
         assert_eq!(d.read_hint_flags(), 0);
+    }
+
+    #[test]
+    fn each_range_ahead_is_hinted_once_and_a_short_reader_gets_few_hints() {
+        let hints = |pattern, reads: Range<u64>| -> Vec<u64> {
+            let mut d = ReadPatternDetector::with_advised_pattern(pattern);
+            let read = |mib: u64| d.next_hint_offsets(mib * MIB..(mib + 1) * MIB, 200 * MIB);
+            reads.flat_map(read).map(|offset| offset / MIB).collect()
+        };
+        assert_eq!(hints(ReadPattern::Sequential, 0..200), Vec::from_iter((8..200).step_by(8)));
+        assert_eq!(hints(ReadPattern::Sequential, 0..20).last(), Some(&80));
+        assert_eq!(hints(ReadPattern::Sequential, 100..101), [104]);
+        let until = |mib| ReadPattern::CallerReadsAhead { sequential_until: Some(mib * MIB) };
+        assert_eq!(hints(until(24), 0..24), [8, 16]);
+        assert!(hints(ReadPattern::Random, 0..200).is_empty());
     }
 
     #[test]

@@ -88,7 +88,9 @@ impl OpenInode {
             let mut detector = detector.lock().unwrap_or_else(PoisonError::into_inner);
             let ahead = detector.update_readahead_window(offset, end - offset, block, window);
             let hint_flags = detector.read_hint_flags();
+            let hint_offsets = detector.next_hint_offsets(offset..end, state.size());
             drop(detector);
+            hint_offsets.for_each(|at| self.spawn_readahead_hint(at));
             let parts = match ahead {
                 0 => split_read_at_chunk_boundaries(offset, end, hint_flags),
                 ahead => self.plan_read_with_readahead(&mut state, offset, end, ahead, hint_flags),
@@ -109,6 +111,23 @@ impl OpenInode {
             }
         };
         Ok(apply_buffered_writes(base, start, &overlay))
+    }
+
+    /// Tells a data node, in the background, that the bytes from `offset` on will be read soon. The
+    /// hint is left out if too many are under way.
+    fn spawn_readahead_hint(self: &Arc<Self>, offset: u64) {
+        let Ok(permit) = Arc::clone(&self.fs_state.prefetch_permits).try_acquire_owned() else {
+            return;
+        };
+        let weak = Arc::downgrade(self);
+        self.fs_state.runtime.spawn(async move {
+            if let Some(inode) = weak.upgrade()
+                && let Err(e) = transfer::send_readahead_hint(&inode, offset).await
+            {
+                tracing::debug!(error = %e, "a readahead hint failed");
+            }
+            drop(permit);
+        });
     }
 
     /// The cached bytes of a small file, if they are current, and this client has neither changed

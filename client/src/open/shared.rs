@@ -25,7 +25,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore};
 
 /// Maximum number of byte ranges that are prefetched into the data nodes' caches at the same time.
-/// Further `WillNeed` advice is ignored.
+/// Further `WillNeed` advice is ignored, and further readahead hints are not sent.
 const CONCURRENT_PREFETCH_RANGES_MAX: usize = 64;
 /// Interval of the file system's background task, which for example sends writes that have been
 /// buffered for too long.
@@ -44,7 +44,7 @@ pub(crate) struct FileSystemState {
     pub(crate) write_budget: MemoryBudget,
     pub(crate) read_budget: MemoryBudget,
     /// Limits the number of byte ranges that are prefetched at the same time because of
-    /// [`crate::Advice::WillNeed`].
+    /// [`crate::Advice::WillNeed`], or for a sequential reader.
     pub(crate) prefetch_permits: Arc<Semaphore>,
     /// Limits the number of write requests in flight to data nodes.
     pub(crate) write_request_permits: Semaphore,

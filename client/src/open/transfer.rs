@@ -21,7 +21,9 @@ use ebb_dataplane_protocol::checksum::per_block_checksums;
 use ebb_dataplane_protocol::data::{
     DataRequestContext, WriteReply, decode_checksums, encode_checksums,
 };
-use ebb_dataplane_protocol::header::{FLAG_JOB_TEMP_FILE_WRITE, FLAG_PREFETCH};
+use ebb_dataplane_protocol::header::{
+    FLAG_JOB_TEMP_FILE_WRITE, FLAG_PREFETCH, FLAG_SEQUENTIAL_READ,
+};
 use ebb_dataplane_protocol::{
     BLOCK_BYTES, CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef, Generation, Header, Opcode, PgEntry,
     PgEpoch, PgId, ReplyStatus, RequestId, Sequence, crc32c,
@@ -90,6 +92,13 @@ pub(crate) async fn read_chunk_range(
 pub(crate) async fn prefetch_chunk_range(inode: &OpenInode, start: u64, end: u64) -> Result<()> {
     let mut t = ChunkTransfer::new(inode, start, end, None);
     t.header_flags = FLAG_PREFETCH;
+    t.send_with_retries().await.map(drop)
+}
+
+/// Tells the node that a sequential reader will soon reach `offset`. Doesn't wait for the fetch.
+pub(crate) async fn send_readahead_hint(inode: &OpenInode, offset: u64) -> Result<()> {
+    let mut t = ChunkTransfer::new(inode, offset, offset + 1, None);
+    t.header_flags = FLAG_PREFETCH | FLAG_SEQUENTIAL_READ;
     t.send_with_retries().await.map(drop)
 }
 

@@ -40,7 +40,13 @@ pub const FLAG_SEQUENTIAL_READ: u16 = 2;
 pub const FLAG_RANDOM_READ: u16 = 4;
 /// Flag of a read: the data node should only fetch the range into its cache. The node replies,
 /// without data, when it has finished with the whole range.
+///
+/// Together with `FLAG_SEQUENTIAL_READ`, the read is a *readahead hint* for the aligned
+/// [`SEQUENTIAL_GET_BYTES`] around its offset. The node replies at once.
 pub const FLAG_PREFETCH: u16 = 8;
+/// Size and alignment of the range that a data node fetches from S3 with one GET for a sequential
+/// reader. It divides a stripe.
+pub const SEQUENTIAL_GET_BYTES: u64 = crate::ids::STRIPE_BYTES / 2;
 /// Flag of a write: the file is one of a job's temporary files. Such a write must not use the part
 /// of the data node's space that is reserved for ordinary files (R90).
 pub const FLAG_JOB_TEMP_FILE_WRITE: u16 = 16;

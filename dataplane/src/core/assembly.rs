@@ -19,6 +19,7 @@ use super::fill::CacheFillWaiter;
 use super::grants::to_backing_object_layout;
 use super::pending::{BlockRangeReadId, DeviceReadSegment, DurabilityWaiter, PendingIo, UploadId};
 use super::placement::RequestRefusal;
+use super::readahead::ReadPattern;
 use super::{
     BUSY_RETRY_AFTER_MS, Buffer, BufferAllocator, BufferPurpose, BufferWaiter, Core, IoCommand,
     PayloadSegment,
@@ -54,8 +55,8 @@ pub(crate) struct BlockRangeRequest {
     /// migrated to other nodes.
     pub(crate) is_from_migrated_pg_cache: bool,
     pub(crate) buffer_purpose: BufferPurpose,
-    /// Whether the caller reads sequentially. If so, a cache miss also starts read-ahead from S3.
-    pub(crate) is_sequential: bool,
+    /// Decides how much a cache miss reads ahead from S3.
+    pub(crate) read_pattern: ReadPattern,
 }
 
 /// The task that gets the blocks of a range once all are read: a client's read, an upload, or
@@ -307,14 +308,13 @@ impl<B: Buffer> Core<B> {
         for blocks in misses {
             let to =
                 CacheFillWaiter::Assembly(id, matches!(requester, BlockRangeRequester::Read(_)));
-            let seq = range_request.is_sequential;
             self.with_cache_filler(|filler| {
                 filler.request_missing_blocks(
                     range_request.inode,
                     range_request.chunk,
                     &range_request.file_layout,
                     blocks,
-                    seq,
+                    range_request.read_pattern,
                     to,
                 )
             });

@@ -225,7 +225,7 @@ pub struct S3Request<B> {
 /// upload of a part.
 #[derive(Debug)]
 pub enum S3Operation<B> {
-    /// GET a range of an object, under If-Match, into `buf[at..]`.
+    /// GET a range of an object, under If-Match, into the start of `buf`.
     Fetch {
         /// The object's key, relative to the file system's prefix in the bucket.
         key: String,
@@ -237,8 +237,11 @@ pub enum S3Operation<B> {
         range: Range<u64>,
         /// The buffer that receives the fetched bytes.
         buf: B,
-        /// The offset in `buf` for the first fetched byte.
-        at: usize,
+        /// The offset at which the GET ends. If that is past `range`, the core will fetch the rest
+        /// with further operations, which continue the same GET (R214).
+        get_end: u64,
+        /// The GET that has delivered the bytes just before `range`, if it is still open.
+        open_get: Option<OpenGetHandle>,
     },
     /// PUT a whole object.
     Put {
@@ -265,6 +268,11 @@ pub enum S3Operation<B> {
         body: Vec<PayloadSegment<B>>,
     },
 }
+
+/// A GET whose body has further bytes. The core only passes the handle on to its next fetch.
+/// Dropping the handle closes the GET.
+#[derive(Debug)]
+pub struct OpenGetHandle(pub Box<dyn std::any::Any + Send>);
 
 /// Why a fetch failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -294,6 +302,8 @@ pub enum S3Completion<B> {
         buf: B,
         /// `Ok` if all requested bytes are in `buf`. Otherwise, the reason why the GET failed.
         result: Result<(), S3FetchError>,
+        /// The GET, if it has further bytes.
+        open_get: Option<OpenGetHandle>,
     },
     /// The result of a PUT or of a part upload. The buffers of the uploaded body are free again.
     Stored {

@@ -9,6 +9,10 @@
 //! clean. The bytes stay in memory until that journal record is durable, because the index doesn't
 //! show them before. Only a shortage of buffers releases them earlier.
 //!
+//! Adjacent cache fills may share one long GET (R214; `readahead.rs` decides that). They run one
+//! after the other, and each hands the open GET to the next. So a GET needs only one buffer at a
+//! time, and its first bytes are served before its last have arrived.
+//!
 //! The GET carries If-Match with the etag from the signed file layout. It never reads past the
 //! object's valid bytes; the rest of the last block is zeros. If the bytes cannot be cached, they
 //! are only served.
@@ -16,13 +20,16 @@
 use super::parts::CacheFiller;
 use super::pending::{BlockRangeReadId, CacheFillTaskId, DurabilityWaiter, PendingIo, WriteTaskId};
 use super::placement::RequestRefusal;
+use super::readahead::{ReadPattern, ReadaheadState};
 use super::warm::CacheWarmTaskId;
-use super::{Buffer, BufferPurpose, BufferWaiter, IoCommand, S3FetchError, S3Operation, S3Request};
+use super::{
+    Buffer, BufferPurpose, BufferWaiter, IoCommand, OpenGetHandle, S3FetchError, S3Operation,
+    S3Request,
+};
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
-    CHUNK_BYTES, CHUNKS_PER_STRIPE, ChunkIndex, ContentId, FileLayout, InlineData, InodeId,
-    ReplyStatus, SessionId,
+    CHUNK_BYTES, ChunkIndex, ContentId, FileLayout, InlineData, InodeId, ReplyStatus,
 };
 use ebb_store::{BLOCK_SIZE, CacheFillId, CacheFillOp, WriteError};
 use std::collections::VecDeque;
@@ -34,18 +41,12 @@ const BLOCKS_PER_S3_FETCH_UNIT: u32 = 64;
 /// Number of S3 fetch units (256 KiB each) in a 4 MiB chunk.
 pub(crate) const S3_FETCH_UNITS_PER_CHUNK: usize =
     CHUNK_BYTES as usize / BLOCK_SIZE / BLOCKS_PER_S3_FETCH_UNIT as usize;
-/// Maximum number of fetch units (256 KiB each) that one GET from S3 covers: 1 MiB in all.
-const S3_FETCH_UNITS_PER_GET_MAX: u32 = 4;
+const S3_FETCH_UNIT_BYTES: u64 = BLOCKS_PER_S3_FETCH_UNIT as u64 * BLOCK_SIZE as u64;
+/// Maximum number of blocks that one cache fill covers: 1 MiB.
+const BLOCKS_PER_CACHE_FILL_MAX: u32 = 4 * BLOCKS_PER_S3_FETCH_UNIT;
 /// Maximum number of cache fills (fetches of missing blocks) in progress on a core. A request that
 /// needs one more is answered `Busy`.
 const CACHE_FILLS_IN_FLIGHT_MAX: usize = 4096;
-/// Maximum number of read-ahead fetches in progress that no request waits for yet.
-const READAHEADS_IN_FLIGHT_MAX: usize = 4;
-/// Number of bytes that are fetched from S3 ahead of a sequential reader.
-const READAHEAD_BYTES: u64 = 2 << 20;
-/// Maximum number of readers, each an (inode, session) pair, whose position is tracked to detect
-/// sequential reads.
-const READAHEAD_TRACKED_READERS_MAX: usize = 256;
 /// How long a client should wait before it retries after `S3Unavailable`, in ms.
 const S3_RETRY_AFTER_MS: u32 = 500;
 
@@ -69,7 +70,7 @@ pub(crate) enum CacheFillWaiter {
 
 #[derive(Debug)]
 enum CacheFillState<B> {
-    /// The fetch waits for a free buffer, or for the bytes to arrive.
+    /// The fetch waits for an earlier fetch of the same GET, for a free buffer, or for the bytes.
     Fetching,
     /// The fetched bytes are in memory, and are being written to the device and journaled.
     InMemory { buf: Arc<B>, crcs: Vec<u32> },
@@ -94,7 +95,14 @@ pub(crate) struct CacheFillTask<B> {
     state: CacheFillState<B>,
     id_in_store: Option<CacheFillId>,
     device_writes_in_flight: usize,
-    is_readahead: bool,
+    /// Whether no request has waited for these blocks so far.
+    is_unrequested: bool,
+    /// The file offset at which this fetch's GET ends.
+    get_end: u64,
+    /// The fetch that reads the next bytes of the same GET.
+    next_in_get: Option<CacheFillTaskId>,
+    /// The GET that the previous fetch has left open, until this fetch has a buffer.
+    open_get: Option<OpenGetHandle>,
     /// Whether the blocks were already requested from the placement group's former primary, which
     /// is tried once before S3.
     pub(crate) has_tried_former_primary: bool,
@@ -117,6 +125,13 @@ pub(super) enum CacheFillWaiterUpdate<B> {
 }
 
 impl<B> CacheFillTask<B> {
+    /// Returns the range of the file that is fetched.
+    fn byte_range(&self) -> Range<u64> {
+        let start =
+            self.key.1.start_offset() + u64::from(self.blocks_in_chunk.start) * BLOCK_SIZE as u64;
+        start..start + u64::from(self.bytes_to_fetch)
+    }
+
     /// Returns the result of this fetch for a task that needs `blocks`, a part of the fetched
     /// range:
     /// - `None` if the bytes have not arrived yet.
@@ -150,47 +165,24 @@ pub(super) struct CacheFillTable<B> {
     pub(super) tasks: HashMap<CacheFillTaskId, CacheFillTask<B>>,
     task_ids_by_s3_fetch_unit:
         HashMap<CacheFillKey, [Option<CacheFillTaskId>; S3_FETCH_UNITS_PER_CHUNK]>,
+    /// The ids of the cache fills whose fetched blocks are on the device, but whose journal record
+    /// is not durable yet. The oldest is first.
+    awaiting_journal: VecDeque<CacheFillTaskId>,
     pub(super) readahead: ReadaheadState,
 }
 
 impl<B> CacheFillTable<B> {
     pub(super) fn new() -> Self {
-        let (tasks, task_ids_by_s3_fetch_unit, readahead) = Default::default();
-        Self { tasks, task_ids_by_s3_fetch_unit, readahead }
+        let (tasks, task_ids_by_s3_fetch_unit, awaiting_journal, readahead) = Default::default();
+        Self { tasks, task_ids_by_s3_fetch_unit, awaiting_journal, readahead }
     }
-}
 
-/// Detects sequential readers, and counts the read-ahead fetches that are started for them.
-#[derive(Default)]
-pub(crate) struct ReadaheadState {
-    next_offset_by_reader: HashMap<(InodeId, SessionId), u64>,
-    unawaited_readahead_count: usize,
-    /// The ids of the cache fills whose fetched blocks are on the device, but whose journal record
-    /// is not durable yet. The oldest is first.
-    cache_fills_awaiting_journal: VecDeque<CacheFillTaskId>,
-}
+    fn task_of_fetch_unit(&self, key: &CacheFillKey, fetch_unit: u32) -> Option<CacheFillTaskId> {
+        self.task_ids_by_s3_fetch_unit.get(key)?[fetch_unit as usize]
+    }
 
-impl ReadaheadState {
-    /// Records a read of bytes `[at, to)` of a file. Returns whether the read starts at 0, or at or
-    /// near the end of the same session's last read of the file.
-    pub(crate) fn detect_sequential_read(
-        &mut self,
-        inode: InodeId,
-        session: SessionId,
-        at: u64,
-        to: u64,
-    ) -> bool {
-        if self.next_offset_by_reader.len() >= READAHEAD_TRACKED_READERS_MAX
-            && !self.next_offset_by_reader.contains_key(&(inode, session))
-        {
-            // `next_offset_by_reader` has reached its size limit, so forget the positions of all
-            // readers. That costs each sequential reader only one fetch without readahead.
-            self.next_offset_by_reader.clear();
-        }
-        let expected = self.next_offset_by_reader.insert((inode, session), to);
-        // A sequential reader has several reads in flight, which arrive slightly out of order. So
-        // allow a distance of up to one chunk from the expected offset.
-        expected.is_some_and(|e| at.abs_diff(e) <= u64::from(CHUNK_BYTES)) || at == 0
+    fn has_open_get(&self, fill_id: CacheFillTaskId) -> bool {
+        self.tasks.get(&fill_id).is_some_and(|fill| fill.open_get.is_some())
     }
 }
 
@@ -213,18 +205,21 @@ impl<B: Buffer> CacheFiller<'_, B> {
         chunk: ChunkIndex,
         layout: &Arc<FileLayout>,
         blocks: Range<u32>,
-        sequential: bool,
+        pattern: ReadPattern,
         waiter: CacheFillWaiter,
     ) {
+        let offset_of = |block: u32| chunk.start_offset() + u64::from(block) * BLOCK_SIZE as u64;
+        self.read_ahead_of_miss(
+            inode,
+            layout,
+            offset_of(blocks.start)..offset_of(blocks.end),
+            pattern,
+        );
         let key = (inode, chunk, layout.content_id);
         let mut at = blocks.start;
         while at < blocks.end {
             let fetch_unit = at / BLOCKS_PER_S3_FETCH_UNIT;
-            let mut covering = self
-                .cache_fills
-                .task_ids_by_s3_fetch_unit
-                .get(&key)
-                .and_then(|g| g[fetch_unit as usize]);
+            let mut covering = self.cache_fills.task_of_fetch_unit(&key, fetch_unit);
             let is_written = |fill_id: &mut CacheFillTaskId| {
                 self.cache_fills
                     .tasks
@@ -239,16 +234,16 @@ impl<B: Buffer> CacheFiller<'_, B> {
             let fill_id = match covering {
                 Some(fill_id) => fill_id,
                 None => {
-                    let wide = sequential || blocks.end - at >= BLOCKS_PER_S3_FETCH_UNIT;
-                    let to_block = if wide {
-                        (fetch_unit / S3_FETCH_UNITS_PER_GET_MAX + 1)
-                            * S3_FETCH_UNITS_PER_GET_MAX
-                            * BLOCKS_PER_S3_FETCH_UNIT
-                    } else {
-                        (fetch_unit + 1) * BLOCKS_PER_S3_FETCH_UNIT
-                    };
-                    match self.create_cache_fill(key, layout, fetch_unit, to_block, false) {
-                        Ok(fill_id) => fill_id,
+                    let is_wide = pattern != ReadPattern::Random
+                        || blocks.end - at >= BLOCKS_PER_S3_FETCH_UNIT;
+                    let step =
+                        if is_wide { BLOCKS_PER_CACHE_FILL_MAX } else { BLOCKS_PER_S3_FETCH_UNIT };
+                    let to_block = (at + 1).next_multiple_of(step);
+                    match self.create_cache_fill(key, layout, fetch_unit, to_block) {
+                        Ok(fill_id) => {
+                            self.start_cache_fill(fill_id);
+                            fill_id
+                        }
                         Err(refusal) => {
                             // No fetch can be started. Report the failure to `waiter`, and don't
                             // request the rest of `blocks`.
@@ -276,68 +271,83 @@ impl<B: Buffer> CacheFiller<'_, B> {
             self.add_cache_fill_waiter(fill_id, waiter, at..end);
             at = end;
         }
-        if sequential {
-            let end = chunk.start_offset() + u64::from(blocks.end) * BLOCK_SIZE as u64;
-            self.start_readahead(inode, layout, end);
-        }
     }
 
-    /// Starts fetching the blocks after file offset `from` for a sequential reader. Stops at the
-    /// end of the file's current 16 MiB stripe, because another node or thread may serve the next
-    /// stripe.
-    fn start_readahead(&mut self, inode: InodeId, layout: &Arc<FileLayout>, from: u64) {
-        let stripe_end = (ChunkIndex::of_offset(from.saturating_sub(1)).0 / CHUNKS_PER_STRIPE + 1)
-            * CHUNKS_PER_STRIPE;
-        let mut at = from;
-        while at < from + READAHEAD_BYTES
-            && self.cache_fills.readahead.unawaited_readahead_count < READAHEADS_IN_FLIGHT_MAX
-        {
+    /// Returns the parts of a byte range that are neither on the device nor being fetched, in whole
+    /// fetch units.
+    pub(super) fn unfetched_ranges(
+        &self,
+        inode: InodeId,
+        layout: &FileLayout,
+        range: Range<u64>,
+    ) -> Vec<Range<u64>> {
+        let base = super::grants::to_backing_object_layout(layout);
+        let end = range.end.min(layout.object_or_inline_valid_bytes());
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        let mut at = range.start - range.start % S3_FETCH_UNIT_BYTES;
+        while at < end {
             let chunk = ChunkIndex::of_offset(at);
-            let block = ((at - chunk.start_offset()) / BLOCK_SIZE as u64) as u32;
-            let fetch_unit = block / BLOCKS_PER_S3_FETCH_UNIT;
-            if chunk.0 >= stripe_end
-                || s3_object_bytes_in_chunk(layout, chunk)
-                    <= fetch_unit * BLOCKS_PER_S3_FETCH_UNIT * BLOCK_SIZE as u32
-            {
-                return;
-            }
-            let to_block = (fetch_unit / S3_FETCH_UNITS_PER_GET_MAX + 1)
-                * S3_FETCH_UNITS_PER_GET_MAX
-                * BLOCKS_PER_S3_FETCH_UNIT;
-            at = chunk.start_offset() + u64::from(to_block) * BLOCK_SIZE as u64;
+            let missing = self.store.missing_blocks(inode, chunk, base);
             let key = (inode, chunk, layout.content_id);
-            if self
-                .cache_fills
-                .task_ids_by_s3_fetch_unit
-                .get(&key)
-                .is_some_and(|g| g[fetch_unit as usize].is_some())
-            {
-                continue;
+            while at < end && ChunkIndex::of_offset(at) == chunk {
+                let unit = ((at - chunk.start_offset()) / S3_FETCH_UNIT_BYTES) as u32;
+                let first = unit * BLOCKS_PER_S3_FETCH_UNIT;
+                let overlaps = |blocks: &Range<u32>| {
+                    blocks.start < first + BLOCKS_PER_S3_FETCH_UNIT && blocks.end > first
+                };
+                if missing.iter().any(overlaps)
+                    && self.cache_fills.task_of_fetch_unit(&key, unit).is_none()
+                {
+                    match ranges.last_mut() {
+                        Some(last) if last.end == at => last.end += S3_FETCH_UNIT_BYTES,
+                        _ => ranges.push(at..at + S3_FETCH_UNIT_BYTES),
+                    }
+                }
+                at += S3_FETCH_UNIT_BYTES;
             }
-            let base = super::grants::to_backing_object_layout(layout);
-            let first = fetch_unit * BLOCKS_PER_S3_FETCH_UNIT;
-            let plan = self.store.plan_read(inode, chunk, first..first + 1, base);
-            let missing =
-                plan.segments.iter().any(|p| p.data_source == ebb_store::BlockDataSource::Miss);
-            if let Some(guard) = plan.block_read_guard {
-                self.store.release_read_guard(guard);
+        }
+        ranges
+    }
+
+    /// Fetches one of the [`Self::unfetched_ranges`] with a single GET. Leaves out the end of the
+    /// range if the core has too many cache fills.
+    pub(super) fn fetch_with_one_get(
+        &mut self,
+        inode: InodeId,
+        layout: &Arc<FileLayout>,
+        range: Range<u64>,
+    ) {
+        let (mut fill_ids, mut at) = (Vec::new(), range.start);
+        while at < range.end {
+            let chunk = ChunkIndex::of_offset(at);
+            let block_of =
+                |offset: u64| ((offset - chunk.start_offset()) / BLOCK_SIZE as u64) as u32;
+            let (key, first) = ((inode, chunk, layout.content_id), block_of(at));
+            let end =
+                (first + 1).next_multiple_of(BLOCKS_PER_CACHE_FILL_MAX).min(block_of(range.end));
+            let unit = first / BLOCKS_PER_S3_FETCH_UNIT;
+            let Ok(fill_id) = self.create_cache_fill(key, layout, unit, end) else { break };
+            fill_ids.push(fill_id);
+            at += u64::from(end - first) * BLOCK_SIZE as u64;
+        }
+        let (get_end, mut next) = (at.min(layout.object_or_inline_valid_bytes()), None);
+        for fill_id in fill_ids.into_iter().rev() {
+            if let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) {
+                (fill.get_end, fill.next_in_get) = (get_end, next.replace(fill_id));
             }
-            if !missing {
-                continue;
-            }
-            if self.create_cache_fill(key, layout, fetch_unit, to_block, true).is_err() {
-                return;
-            }
+        }
+        if let Some(first) = next {
+            self.start_cache_fill(first);
         }
     }
 
+    /// Registers a cache fill, but doesn't start it.
     fn create_cache_fill(
         &mut self,
         key: CacheFillKey,
         layout: &Arc<FileLayout>,
         fetch_unit: u32,
         to_block: u32,
-        ahead: bool,
     ) -> Result<CacheFillTaskId, RequestRefusal> {
         if self.cache_fills.tasks.len() >= CACHE_FILLS_IN_FLIGHT_MAX {
             return Err(RequestRefusal::with_retry_after(
@@ -369,26 +379,64 @@ impl<B: Buffer> CacheFiller<'_, B> {
             debug_assert!(false, "a miss past the valid bytes");
             return Err(RequestRefusal::from_status(ReplyStatus::Internal));
         }
+        let end_byte = (end * BLOCK_SIZE as u32).min(valid);
         let fill = CacheFillTask {
             key,
             file_layout: Arc::clone(layout),
             blocks_in_chunk: first..end,
-            bytes_to_fetch: (end * BLOCK_SIZE as u32).min(valid) - start_byte,
+            bytes_to_fetch: end_byte - start_byte,
             waiters_with_block_ranges: Vec::new(),
             state: CacheFillState::Fetching,
             id_in_store: None,
             device_writes_in_flight: 0,
-            is_readahead: ahead,
+            is_unrequested: true,
+            get_end: key.1.start_offset() + u64::from(end_byte),
+            next_in_get: None,
+            open_get: None,
             has_tried_former_primary: false,
         };
-        if ahead {
-            self.cache_fills.readahead.unawaited_readahead_count += 1;
-        }
         self.cache_fills.tasks.insert(fill_id, fill);
-        if !self.try_start_cache_fill(fill_id) {
-            self.buffer_waiters_with_start_ms.push_back((BufferWaiter::Fill(fill_id), self.now_ms));
-        }
         Ok(fill_id)
+    }
+
+    /// Starts a cache fill, or makes it wait for a buffer.
+    ///
+    /// A fill with an open GET gets the next free buffer. Otherwise all buffers could go to fills
+    /// that wait for a connection to S3, while open GETs hold all connections (R214).
+    fn start_cache_fill(&mut self, fill_id: CacheFillTaskId) {
+        let (fills, waiters) = (&*self.cache_fills, &*self.buffer_waiters_with_start_ms);
+        let has_open_get = fills.has_open_get(fill_id);
+        let must_yield = !has_open_get
+            && matches!(waiters.front(), Some((BufferWaiter::Fill(id), _)) if fills.has_open_get(*id));
+        if must_yield || !self.try_start_cache_fill(fill_id) {
+            let waiter = (BufferWaiter::Fill(fill_id), self.now_ms);
+            match has_open_get {
+                true => self.buffer_waiters_with_start_ms.push_front(waiter),
+                false => self.buffer_waiters_with_start_ms.push_back(waiter),
+            }
+        }
+    }
+
+    /// Continues a cache fill that waits for a buffer, or for space on the device. Returns `false`
+    /// if it must go on waiting.
+    pub(super) fn try_resume_cache_fill(&mut self, fill_id: CacheFillTaskId) -> bool {
+        match self.cache_fills.tasks.get(&fill_id).map(|fill| &fill.state) {
+            Some(CacheFillState::Fetching) => self.try_start_cache_fill(fill_id),
+            _ => self.try_write_cache_fill(fill_id),
+        }
+    }
+
+    /// Handles a cache fill that has waited too long, and returns whether its wait is over. A fill
+    /// that waits for space is not cached. A fill that waits for a buffer closes its GET, but goes
+    /// on waiting, because several requests may share it.
+    pub(super) fn try_time_out_cache_fill(&mut self, fill_id: CacheFillTaskId) -> bool {
+        let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) else { return true };
+        if matches!(fill.state, CacheFillState::Fetching) {
+            fill.open_get = None;
+            return false;
+        }
+        self.end_uncached_fill(fill_id);
+        true
     }
 
     /// Allocates a buffer for the missing blocks of `fill_id`, and starts fetching them. Returns
@@ -397,7 +445,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
     ///   data)
     /// - the node that served the placement group before a recent migration
     /// - S3
-    pub(crate) fn try_start_cache_fill(&mut self, fill_id: CacheFillTaskId) -> bool {
+    fn try_start_cache_fill(&mut self, fill_id: CacheFillTaskId) -> bool {
         let Some(fill) = self.cache_fills.tasks.get(&fill_id) else { return true };
         let layout = Arc::clone(&fill.file_layout);
         if layout.backing_object.is_none() && layout.inline_data.0.is_empty() {
@@ -411,9 +459,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
                 // No buffer is free. Some earlier fetches may have written their data to the device
                 // already, and hold a buffer only until their journal record is durable. Make the
                 // oldest of these release its buffer, and try again.
-                let Some(oldest) =
-                    self.cache_fills.readahead.cache_fills_awaiting_journal.pop_front()
-                else {
+                let Some(oldest) = self.cache_fills.awaiting_journal.pop_front() else {
                     return false;
                 };
                 if let Some(oldest) = self.cache_fills.tasks.get_mut(&oldest) {
@@ -430,8 +476,10 @@ impl<B: Buffer> CacheFiller<'_, B> {
             // `layout.inline_data`, so copy the bytes from there. Inline data is at most 128 KiB,
             // so it fits into this one buffer.
             buf.bytes_mut()[..layout.inline_data.0.len()].copy_from_slice(&layout.inline_data.0);
-            self.on_block_fetch_done(fill_id, buf, Ok(()));
+            self.on_block_fetch_done(fill_id, buf, Ok(()), None);
             self.finished_inline_data_fills.push(fill_id);
+        } else if self.cache_fills.has_open_get(fill_id) {
+            self.fetch_from_s3(fill_id, buf);
         } else if let Some(buf) = self.try_fill_from_former_primary(fill_id, buf) {
             self.fetch_from_s3(fill_id, buf);
         }
@@ -440,17 +488,17 @@ impl<B: Buffer> CacheFiller<'_, B> {
 
     /// Starts the S3 GET that reads the missing blocks of `fill_id` into `buf`.
     pub(crate) fn fetch_from_s3(&mut self, fill_id: CacheFillTaskId, buf: B) {
-        let Some(fill) = self.cache_fills.tasks.get(&fill_id) else { return };
+        let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) else { return };
+        let (range, open_get) = (fill.byte_range(), fill.open_get.take());
         let Some(backing) = fill.file_layout.backing_object.as_ref() else { return };
-        let start =
-            fill.key.1.start_offset() + u64::from(fill.blocks_in_chunk.start) * BLOCK_SIZE as u64;
         let operation = S3Operation::Fetch {
             key: backing.key.clone(),
             etag: backing.etag.clone(),
             size: backing.length,
-            range: start..start + u64::from(fill.bytes_to_fetch),
+            range,
             buf,
-            at: 0,
+            get_end: fill.get_end,
+            open_get,
         };
         let completion_token = self.io.register_pending_io(PendingIo::Fetch(fill_id));
         self.io.queued_commands.push(IoCommand::Job(S3Request { completion_token, operation }));
@@ -466,9 +514,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
     ) {
         self.waiter_updates.push((waiter, CacheFillWaiterUpdate::Waits));
         let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) else { return };
-        if std::mem::take(&mut fill.is_readahead) {
-            self.cache_fills.readahead.unawaited_readahead_count -= 1;
-        }
+        fill.is_unrequested = false;
         match fill.result_for_blocks(blocks.clone()) {
             Some(served) => self.waiter_updates.push((waiter, served)),
             None => fill.waiters_with_block_ranges.push((waiter, blocks)),
@@ -487,7 +533,12 @@ impl<B: Buffer> CacheFiller<'_, B> {
         fill_id: CacheFillTaskId,
         mut buf: B,
         result: Result<(), S3FetchError>,
+        open_get: Option<OpenGetHandle>,
     ) {
+        // Damage concerns only this fill's bytes. Any other error also fails the rest of the GET.
+        if matches!(result, Ok(()) | Err(S3FetchError::Damaged)) {
+            self.start_next_fill_of_get(fill_id, open_get);
+        }
         if let Err(e) = result {
             let refusal = match e {
                 S3FetchError::Changed => RequestRefusal::from_status(ReplyStatus::BackingChanged),
@@ -510,11 +561,28 @@ impl<B: Buffer> CacheFiller<'_, B> {
         }
     }
 
+    fn start_next_fill_of_get(&mut self, fill_id: CacheFillTaskId, get: Option<OpenGetHandle>) {
+        let tasks = &mut self.cache_fills.tasks;
+        if let Some(next_id) = tasks.get_mut(&fill_id).and_then(|fill| fill.next_in_get.take())
+            && let Some(next) = tasks.get_mut(&next_id)
+        {
+            next.open_get = get;
+            self.start_cache_fill(next_id);
+        }
+    }
+
     /// Writes the blocks that `fill_id` has fetched to the device, to cache them there. Does
     /// nothing if the fetched bytes are not in memory.
     pub(super) fn write_cache_fill_to_device(&mut self, fill_id: CacheFillTaskId) {
-        let Some(fill) = self.cache_fills.tasks.get(&fill_id) else { return };
-        let CacheFillState::InMemory { buf, .. } = &fill.state else { return };
+        if !self.try_write_cache_fill(fill_id) {
+            self.buffer_waiters_with_start_ms.push_back((BufferWaiter::Fill(fill_id), self.now_ms));
+        }
+    }
+
+    /// Returns `false` if the blocks must wait for an eviction, or for space in the journal.
+    fn try_write_cache_fill(&mut self, fill_id: CacheFillTaskId) -> bool {
+        let Some(fill) = self.cache_fills.tasks.get(&fill_id) else { return true };
+        let CacheFillState::InMemory { buf, .. } = &fill.state else { return true };
         let buf = Arc::clone(buf);
         let (inode, chunk, content_id) = fill.key;
         // Don't cache the fetched bytes if the file's clean content has a newer version (content
@@ -523,9 +591,10 @@ impl<B: Buffer> CacheFiller<'_, B> {
             self.grant_cache.file_layout(inode).is_none_or(|v| v.content_id == content_id)
                 && self.store.newest_content_id_of_inode(inode) <= content_id;
         if !current || self.recently_dropped_inodes.peek(&inode).is_some() {
-            return self.end_cache_fill(fill_id);
+            self.end_cache_fill(fill_id);
+            return true;
         }
-        let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) else { return };
+        let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) else { return true };
         let op = CacheFillOp {
             inode,
             chunk,
@@ -559,16 +628,23 @@ impl<B: Buffer> CacheFiller<'_, B> {
                 }
             }
             Err(WriteError::NoSpace { needed, evictable }) => {
-                if evictable > 0 {
-                    self.space_reclaim.start_eviction(needed, self.store, self.io);
+                if evictable > 0 && self.space_reclaim.start_eviction(needed, self.store, self.io) {
+                    return false;
                 }
-                self.end_cache_fill(fill_id);
+                self.end_uncached_fill(fill_id);
             }
+            Err(WriteError::Wait(_)) => return false,
             Err(e) => {
                 tracing::debug!(%inode, %chunk, error = %e, "fill not cached");
-                self.end_cache_fill(fill_id);
+                self.end_uncached_fill(fill_id);
             }
         }
+        true
+    }
+
+    fn end_uncached_fill(&mut self, fill_id: CacheFillTaskId) {
+        self.cache_fills.readahead.pause(self.now_ms);
+        self.end_cache_fill(fill_id);
     }
 
     pub(crate) fn on_cache_fill_written(&mut self, fill_id: CacheFillTaskId) {
@@ -588,7 +664,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         };
         match self.store.commit_cache_fill(id_in_store, crcs) {
             Ok(ticket) => {
-                self.cache_fills.readahead.cache_fills_awaiting_journal.push_back(fill_id);
+                self.cache_fills.awaiting_journal.push_back(fill_id);
                 self.io.wait_until_durable(ticket, DurabilityWaiter::Fill(fill_id));
             }
             Err(e) => {
@@ -602,30 +678,36 @@ impl<B: Buffer> CacheFiller<'_, B> {
         // The journal record for the fetched blocks is durable, so the store's index now lists
         // them. Remove this fetch from the queue of fetches that wait for the journal. It is near
         // the front, because journal records become durable in order.
-        self.cache_fills.readahead.cache_fills_awaiting_journal.retain(|other| *other != fill_id);
+        self.cache_fills.awaiting_journal.retain(|other| *other != fill_id);
+        if let Some(fill) = self.cache_fills.tasks.get(&fill_id)
+            && fill.is_unrequested
+            && fill.blocks_in_chunk.start == 0
+        {
+            self.store.mark_chunk_unread(fill.key.0, fill.key.1);
+        }
         self.end_cache_fill(fill_id);
     }
 
+    /// Fails a cache fill, and the later ones of the same GET.
     fn fail_cache_fill(&mut self, fill_id: CacheFillTaskId, refusal: RequestRefusal) {
-        let waiters = self
-            .cache_fills
-            .tasks
-            .get_mut(&fill_id)
-            .map(|f| std::mem::take(&mut f.waiters_with_block_ranges));
-        // Remove the failed fetch before its waiters are told, so that a retry starts a new fetch
-        // instead of joining this one.
-        self.end_cache_fill(fill_id);
-        for (to, _) in waiters.unwrap_or_default() {
-            self.waiter_updates.push((to, CacheFillWaiterUpdate::Failed(refusal)));
+        let mut next = Some(fill_id);
+        while let Some(fill_id) = next
+            && let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id)
+        {
+            let waiters = std::mem::take(&mut fill.waiters_with_block_ranges);
+            next = fill.next_in_get.take();
+            // Remove the failed fetch before its waiters are told, so that a retry starts a new
+            // fetch instead of joining this one.
+            self.end_cache_fill(fill_id);
+            for (to, _) in waiters {
+                self.waiter_updates.push((to, CacheFillWaiterUpdate::Failed(refusal)));
+            }
         }
     }
 
     fn end_cache_fill(&mut self, fill_id: CacheFillTaskId) {
         let Some(fill) = self.cache_fills.tasks.remove(&fill_id) else { return };
-        debug_assert!(fill.waiters_with_block_ranges.is_empty());
-        if fill.is_readahead {
-            self.cache_fills.readahead.unawaited_readahead_count -= 1;
-        }
+        debug_assert!(fill.waiters_with_block_ranges.is_empty() && fill.next_in_get.is_none());
         if let Some(id_in_store) = fill.id_in_store {
             self.store.abort_cache_fill(id_in_store);
         }
@@ -639,24 +721,6 @@ impl<B: Buffer> CacheFiller<'_, B> {
         }
         if table.iter().all(Option::is_none) {
             self.cache_fills.task_ids_by_s3_fetch_unit.remove(&key);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn streams_are_recognised_and_bounded() {
-        let mut r = ReadaheadState::default();
-        let (i, s) = (InodeId(1), SessionId(1));
-        assert!(r.detect_sequential_read(i, s, 0, 4096), "a file is mostly read from its start");
-        assert!(r.detect_sequential_read(i, s, 4096, 8192));
-        assert!(!r.detect_sequential_read(i, s, 1 << 30, (1 << 30) + 1));
-        for n in 0..10_000 {
-            r.detect_sequential_read(InodeId(n), s, 5, 6);
-            assert!(r.next_offset_by_reader.len() <= READAHEAD_TRACKED_READERS_MAX);
         }
     }
 }

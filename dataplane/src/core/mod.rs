@@ -29,9 +29,9 @@
 //!    `write.rs` replies.
 //!
 //! A read goes from `read.rs` to `assembly.rs`, which takes blocks from `dram.rs`, the device or
-//! `fill.rs`. Requests from the metadata leader go to `control.rs`, and from there to
-//! `control_steps.rs` or, for uploads, to `upload.rs`. All of these modules queue their commands in
-//! `io.rs`, with the types of `pending.rs`.
+//! `fill.rs`; `readahead.rs` fetches more for sequential readers. Requests from the metadata leader
+//! go to `control.rs`, and from there to `control_steps.rs` or, for uploads, to `upload.rs`. All of
+//! these modules queue their commands in `io.rs`, with the types of `pending.rs`.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -56,6 +56,7 @@ mod pending;
 mod placement;
 mod present;
 mod read;
+mod readahead;
 mod replica;
 mod scrub;
 mod space;
@@ -161,7 +162,7 @@ pub struct CoreHeartbeatReport {
     pub pg_membership_requests: PgMembershipRequestLists,
 }
 
-/// A task that waits for a buffer.
+/// A task that waits for a buffer. A `Fill` may also wait for space on the device.
 #[derive(Clone, Copy, Debug)]
 enum BufferWaiter {
     Assembly(BlockRangeReadId),
@@ -581,11 +582,11 @@ impl<B: Buffer> Core<B> {
 
     fn on_s3_request_done(&mut self, done: S3Completion<B>) {
         match done {
-            S3Completion::Fetched { token, buf, result } => {
+            S3Completion::Fetched { token, buf, result, open_get } => {
                 match self.io.pending_io_by_token.remove(&token) {
                     Some(PendingIo::Fetch(fill_id)) => self
                         .handle_cache_fill_result(fill_id, |filler| {
-                            filler.on_block_fetch_done(fill_id, buf, result)
+                            filler.on_block_fetch_done(fill_id, buf, result, open_get)
                         }),
                     other => debug_assert!(false, "a fetch completion for {other:?}"),
                 }
@@ -658,7 +659,7 @@ impl<B: Buffer> Core<B> {
                 BufferWaiter::Assembly(id) => self.try_dispatch_block_range_read(id),
                 BufferWaiter::Edge(key, edge) => self.try_start_partial_block_read(key, edge),
                 BufferWaiter::Fill(fill_id) => {
-                    self.with_cache_filler(|filler| filler.try_start_cache_fill(fill_id))
+                    self.with_cache_filler(|filler| filler.try_resume_cache_fill(fill_id))
                 }
             };
             if !settled {
@@ -695,7 +696,9 @@ impl<B: Buffer> Core<B> {
                 self.fail_write(key, busy);
                 true
             }
-            BufferWaiter::Fill(_) => false,
+            BufferWaiter::Fill(fill_id) => {
+                self.with_cache_filler(|filler| filler.try_time_out_cache_fill(fill_id))
+            }
         }
     }
 }

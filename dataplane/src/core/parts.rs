@@ -140,7 +140,12 @@ impl<B: Buffer> Core<B> {
             (CacheFillWaiter::Warm(id), CacheFillWaiterUpdate::Waits) => {
                 self.increment_warm_task_cache_fills(id)
             }
-            (CacheFillWaiter::Warm(id), _) => self.on_warm_task_cache_fill_done(id),
+            (CacheFillWaiter::Warm(id), CacheFillWaiterUpdate::Served { .. }) => {
+                self.on_warm_task_cache_fill_done(id, None)
+            }
+            (CacheFillWaiter::Warm(id), CacheFillWaiterUpdate::Failed(why)) => {
+                self.on_warm_task_cache_fill_done(id, Some(why.status))
+            }
         }
     }
 

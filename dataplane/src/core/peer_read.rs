@@ -19,6 +19,7 @@ use super::assembly::{BlockRangeData, BlockRangeRequest, BlockRangeRequester};
 use super::parts::CacheFiller;
 use super::pending::{CacheFillTaskId, PendingIo, ReplyTo};
 use super::placement::RequestRefusal;
+use super::readahead::ReadPattern;
 use super::{
     Buffer, BufferPurpose, Core, IoCommand, PeerConnKind, PeerRpcCall, PeerRpcError, PeerRpcResult,
     Reply, ReplyPayloadBuffer,
@@ -167,7 +168,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         }
         if good {
             self.stats.peer_reads += 1;
-            self.on_block_fetch_done(fill_id, buf, Ok(()));
+            self.on_block_fetch_done(fill_id, buf, Ok(()), None);
         } else {
             self.fetch_from_s3(fill_id, buf);
         }
@@ -259,7 +260,7 @@ impl<B: Buffer> Core<B> {
             as_of_sealed_generation: None,
             is_from_migrated_pg_cache: true,
             buffer_purpose: BufferPurpose::Fill,
-            is_sequential: false,
+            read_pattern: ReadPattern::Random,
         };
         self.start_block_range_read(wanted, BlockRangeRequester::Peer(id));
     }

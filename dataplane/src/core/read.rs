@@ -5,6 +5,7 @@
 use super::assembly::{BlockRangeData, BlockRangeRequest, BlockRangeRequester};
 use super::pending::{DurabilityWaiter, ReplyTo};
 use super::placement::{RequestRefusal, RequestRouting};
+use super::readahead::ReadPattern;
 use super::{Buffer, BufferPurpose, Core, PeerInfo, Reply};
 use ebb_dataplane_protocol::data::{DataRequestContext, encode_checksums};
 use ebb_dataplane_protocol::header::{
@@ -43,6 +44,12 @@ impl<B: Buffer> Core<B> {
         let end = (header.offset_in_chunk + header.length_in_chunk).div_ceil(BLOCK_SIZE as u32);
         let at = header.chunk.start_offset() + u64::from(header.offset_in_chunk);
         let to = at + u64::from(header.length_in_chunk);
+        if header.has_flag(FLAG_PREFETCH) && header.has_flag(FLAG_SEQUENTIAL_READ) {
+            self.with_cache_filler(|filler| {
+                filler.follow_readahead_hint(header.inode, &admitted.file_layout, at)
+            });
+            return self.io.reply(reply_to, ReplyStatus::Ok, Vec::new());
+        }
         if header.has_flag(FLAG_PREFETCH) {
             let range = ByteRange { start: at, end: to };
             return self.handle_client_prefetch(
@@ -52,15 +59,21 @@ impl<B: Buffer> Core<B> {
                 range,
             );
         }
-        let sequential = if header.has_flag(FLAG_SEQUENTIAL_READ | FLAG_RANDOM_READ) {
-            header.has_flag(FLAG_SEQUENTIAL_READ)
-        } else {
-            self.cache_fills.readahead.detect_sequential_read(
+        let readahead = &mut self.cache_fills.readahead;
+        let read_pattern = if header.has_flag(FLAG_SEQUENTIAL_READ) {
+            readahead.record_sequential_read(header.inode, at);
+            ReadPattern::Sequential
+        } else if !header.has_flag(FLAG_RANDOM_READ)
+            && readahead.detect_sequential_read(
                 header.inode,
                 admitted.request_context.session,
                 at,
                 to,
             )
+        {
+            ReadPattern::SeemsSequential
+        } else {
+            ReadPattern::Random
         };
         let id = self.io.next_task_or_io_id();
         let task = ReadTask {
@@ -78,7 +91,7 @@ impl<B: Buffer> Core<B> {
             as_of_sealed_generation: None,
             is_from_migrated_pg_cache: false,
             buffer_purpose: BufferPurpose::Reply,
-            is_sequential: sequential,
+            read_pattern,
         };
         self.start_block_range_read(wanted, BlockRangeRequester::Read(id));
     }

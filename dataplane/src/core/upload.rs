@@ -16,6 +16,7 @@
 use super::assembly::{BlockRangeData, BlockRangeRequest, BlockRangeRequester};
 use super::pending::{PendingIo, ReplyTo, UploadId};
 use super::placement::RequestRefusal;
+use super::readahead::ReadPattern;
 use super::{
     Buffer, BufferPurpose, Core, CoreLimits, IoCommand, PayloadSegment, S3Operation, S3Request,
 };
@@ -306,7 +307,7 @@ impl<B: Buffer> Core<B> {
                 as_of_sealed_generation: Some(generation),
                 is_from_migrated_pg_cache: false,
                 buffer_purpose: BufferPurpose::Flush,
-                is_sequential: true,
+                read_pattern: ReadPattern::Sequential,
             };
             self.start_block_range_read(wanted, BlockRangeRequester::Upload(id, part));
         }

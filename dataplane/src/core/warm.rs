@@ -1,27 +1,28 @@
-//! Cache warming: fetches the missing blocks of a file's byte range into the cache, with a few
-//! fetches at a time.
+//! Cache warming: fetches the missing blocks of a file's byte range into the cache, with one GET
+//! for each 8 MiB.
 //!
 //! The metadata plane asks for this (`ebb warm`), and so do clients that know what they will read.
 //! Each thread of a data node fetches only the chunks for which that thread is the primary. The
-//! request is answered when all fetches for the range have ended. A failed fetch is skipped,
-//! because a later read will report the error.
+//! request is answered when all fetches for the range have ended. The metadata plane is told
+//! if one has failed. A client is not, because its read will report the error.
 
 use super::fill::CacheFillWaiter;
 use super::grants::to_backing_object_layout;
 use super::pending::ReplyTo;
 use super::placement::RequestRefusal;
+use super::readahead::{ReadPattern, sequential_get_range};
 use super::{BUSY_RETRY_AFTER_MS, Buffer, Core};
 use ebb_dataplane_protocol::control::ControlReply;
 use ebb_dataplane_protocol::{
     ByteRange, CHUNK_BYTES, ChunkIndex, FileAccessGrant, FileLayout, InodeId, Opcode, ReplyStatus,
 };
 use ebb_store::{BLOCK_SIZE, BlockDataSource};
+use std::ops::Range;
 use std::sync::Arc;
 
-/// Number of bytes of the file that a cache-warming task looks up and requests in one step.
-const CACHE_WARM_BYTES_PER_STEP: u64 = 1 << 20;
-/// A cache-warming task requests no more blocks while it has this many fetches in flight.
-const CACHE_FILLS_PER_TASK_MAX: usize = 4;
+/// A cache-warming task begins no further GET while it waits for this many cache fills of up to
+/// 1 MiB.
+const CACHE_FILLS_PER_TASK_MAX: usize = 16;
 /// Clients' prefetch requests are answered `Busy` while this many cache-warming tasks are in
 /// progress. The metadata plane's requests count, but are not refused.
 const CONCURRENT_PREFETCHES_MAX: usize = 8;
@@ -37,6 +38,8 @@ pub(crate) struct CacheWarmTask {
     next_offset: u64,
     end_offset: u64,
     cache_fills_in_flight: usize,
+    /// Why a fetch has failed, if one has.
+    failure: Option<ReplyStatus>,
     /// True while `advance_cache_warm_task` runs for this task, so that a fetch that completes at
     /// once does not re-enter that function.
     is_requesting_blocks: bool,
@@ -87,6 +90,7 @@ impl<B: Buffer> Core<B> {
             next_offset: at,
             end_offset: end,
             cache_fills_in_flight: 0,
+            failure: None,
             is_requesting_blocks: false,
         };
         self.cache_warm_tasks.insert(id, task);
@@ -101,9 +105,14 @@ impl<B: Buffer> Core<B> {
 
     /// Records that one fetch of a cache-warming task ended, successfully or not, and continues the
     /// task.
-    pub(crate) fn on_warm_task_cache_fill_done(&mut self, id: CacheWarmTaskId) {
+    pub(crate) fn on_warm_task_cache_fill_done(
+        &mut self,
+        id: CacheWarmTaskId,
+        failure: Option<ReplyStatus>,
+    ) {
         if let Some(task) = self.cache_warm_tasks.get_mut(&id) {
             task.cache_fills_in_flight -= 1;
+            task.failure = task.failure.or(failure);
         }
         self.advance_cache_warm_task(id);
     }
@@ -122,7 +131,7 @@ impl<B: Buffer> Core<B> {
             }
             let (inode, at, end) = (task.inode, task.next_offset, task.end_offset);
             let layout = Arc::clone(&task.file_layout);
-            let to = end.min((at / CACHE_WARM_BYTES_PER_STEP + 1) * CACHE_WARM_BYTES_PER_STEP);
+            let to = end.min(sequential_get_range(at).end);
             task.next_offset = to;
             self.warm_cache_range(id, inode, &layout, at, to);
         }
@@ -130,10 +139,13 @@ impl<B: Buffer> Core<B> {
         task.is_requesting_blocks = false;
         if task.next_offset >= task.end_offset && task.cache_fills_in_flight == 0 {
             let reply_to = task.reply_to;
+            let reply = task.failure.map_or(ControlReply::Done, |status| {
+                ControlReply::Refused(describe_fetch_failure(status).into())
+            });
             self.cache_warm_tasks.remove(&id);
             match reply_to.header.opcode {
                 Opcode::Read => self.io.reply(reply_to, ReplyStatus::Ok, Vec::new()),
-                _ => self.send_control_reply(reply_to, &ControlReply::Done),
+                _ => self.send_control_reply(reply_to, &reply),
             }
         }
     }
@@ -146,14 +158,36 @@ impl<B: Buffer> Core<B> {
         at: u64,
         end: u64,
     ) {
-        let chunk = ChunkIndex::of_offset(at);
-        let group = self.map_view.pg_of(inode, chunk);
+        let group = self.map_view.pg_of(inode, ChunkIndex::of_offset(at));
         if group.and_then(|pg| self.map_view.epoch_if_primary(pg)).is_none() {
+            if let Some(task) = self.cache_warm_tasks.get_mut(&id) {
+                task.failure = Some(ReplyStatus::StaleEpoch);
+            }
             return;
         }
-        debug_assert!(u64::from(CHUNK_BYTES).is_multiple_of(CACHE_WARM_BYTES_PER_STEP));
-        let first = ((at - chunk.start_offset()) / BLOCK_SIZE as u64) as u32;
-        let last = (end - chunk.start_offset()).div_ceil(BLOCK_SIZE as u64) as u32;
+        self.with_cache_filler(|filler| {
+            for range in filler.unfetched_ranges(inode, layout, at..end) {
+                filler.fetch_with_one_get(inode, layout, range);
+            }
+        });
+        for chunk in ChunkIndex::of_offset(at).0..=ChunkIndex::of_offset(end - 1).0 {
+            self.wait_for_missing_blocks(id, inode, layout, ChunkIndex(chunk), at..end);
+        }
+    }
+
+    /// Makes a cache-warming task wait for the blocks of `chunk` that are in the byte range
+    /// `range`, and not on the device.
+    fn wait_for_missing_blocks(
+        &mut self,
+        id: CacheWarmTaskId,
+        inode: InodeId,
+        layout: &Arc<FileLayout>,
+        chunk: ChunkIndex,
+        range: Range<u64>,
+    ) {
+        let in_chunk = |at: u64| at.saturating_sub(chunk.start_offset()).min(CHUNK_BYTES.into());
+        let first = (in_chunk(range.start) / BLOCK_SIZE as u64) as u32;
+        let last = in_chunk(range.end).div_ceil(BLOCK_SIZE as u64) as u32;
         let plan =
             self.store.plan_read(inode, chunk, first..last, to_backing_object_layout(layout));
         if let Some(guard) = plan.block_read_guard {
@@ -167,11 +201,23 @@ impl<B: Buffer> Core<B> {
                         chunk,
                         layout,
                         piece.blocks_in_chunk,
-                        false,
+                        ReadPattern::Random,
                         CacheFillWaiter::Warm(id),
                     )
                 });
             }
         }
+    }
+}
+
+fn describe_fetch_failure(status: ReplyStatus) -> &'static str {
+    match status {
+        ReplyStatus::BackingChanged => "its object was replaced or deleted",
+        ReplyStatus::S3Unavailable => "S3 does not answer",
+        ReplyStatus::S3Refused => "S3 refuses to read its object",
+        ReplyStatus::Archived => "its object is archived",
+        ReplyStatus::Io => "its object does not match its checksums",
+        ReplyStatus::StaleEpoch => "its data has moved to another node meanwhile",
+        _ => "the data node is busy, or the file has changed",
     }
 }

@@ -22,6 +22,7 @@ use super::pending::{
     BLOCKED_REQUEST_TIMEOUT_MS, DurabilityWaiter, PendingIo, ReplyTo, WriteTaskId,
 };
 use super::placement::{PG_FROZEN_RETRY_AFTER_MS, RequestRefusal, RequestRouting};
+use super::readahead::ReadPattern;
 use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferPurpose, BufferWaiter, Core, IoCommand, PeerInfo};
 use ebb_dataplane_protocol::checksum::{crc32c, split_at_block_boundaries};
 use ebb_dataplane_protocol::data::{DataRequestContext, WriteReply, decode_checksums};
@@ -367,7 +368,7 @@ impl<B: Buffer> Core<B> {
                         op.chunk,
                         &layout,
                         block..block + 1,
-                        false,
+                        ReadPattern::Random,
                         to,
                     )
                 });

@@ -4,8 +4,8 @@
 //! A fetch takes this path:
 //!
 //! 1. The core emits an [`S3Request`], and its [`S3RequestSender`] puts the request into the queue.
-//! 2. [`run_s3_requests`] takes the request, waits until the limit on concurrent GETs allows it,
-//!    and starts a task.
+//! 2. [`run_s3_requests`] takes the request, and starts a task. GETs have limits of their own, so
+//!    no upload waits for them (R146).
 //! 3. `work.rs` calls S3, and translates the result for the core.
 //! 4. [`deliver_result`] puts the result into the core's mailbox, which wakes the core's thread.
 //!
@@ -19,9 +19,9 @@
 mod work;
 
 use crate::clock;
-use crate::core::{S3Completion, S3FetchError, S3Operation, S3Request};
+use crate::core::{OpenGetHandle, S3Completion, S3FetchError, S3Operation, S3Request};
 use crate::mail::{CoreMailboxes, CoreMessage};
-use ebb_bucket::{Bucket, EtagForm};
+use ebb_bucket::{Bucket, Etag, EtagForm, ObjectVersion};
 use ebb_dataplane_protocol::NodeId;
 use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_ring::{Buf, MailboxSendError};
@@ -32,9 +32,8 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 /// Maximum number of S3 requests that wait in the queue, from all cores together.
 const QUEUED_S3_REQUESTS_MAX: usize = 1024;
-/// Maximum number of GETs from S3 in progress on a node. Uploads don't count against this limit,
-/// because each core limits its uploads itself. If they counted, slow uploads could block the
-/// node's one queue of S3 requests, and small PUTs would wait for large ones (R146).
+/// Maximum number of fetches on a node that are opening a GET. Further fetches wait for their turn,
+/// and that wait doesn't count toward their timeout.
 const S3_GETS_IN_FLIGHT_MAX: usize = 256;
 /// How long to wait before trying again to deliver a result to a core whose mailbox is full.
 const MAILBOX_FULL_RETRY_DELAY: Duration = Duration::from_millis(2);
@@ -114,14 +113,22 @@ pub(crate) async fn run_s3_requests(
     s3_error: Arc<LastS3Error>,
 ) {
     let slots = Arc::new(Semaphore::new(S3_GETS_IN_FLIGHT_MAX));
+    let mut bucket_for_gets = None;
     while let Some((core, job)) = jobs.recv().await {
-        let slot = match job.operation {
-            S3Operation::Fetch { .. } => Arc::clone(&slots).acquire_owned().await.ok(),
-            S3Operation::Put { .. } | S3Operation::UploadPart { .. } => None,
-        };
-        let bucket = bucket.borrow().clone();
+        let mut bucket = bucket.borrow().clone();
+        if let S3Operation::Fetch { .. } = job.operation {
+            bucket_for_gets =
+                bucket_for_gets.or_else(|| bucket.as_ref().map(Bucket::with_separate_limit));
+            bucket.clone_from(&bucket_for_gets);
+        }
+        let opens_get = matches!(job.operation, S3Operation::Fetch { open_get: None, .. });
+        let slot = opens_get.then(|| Arc::clone(&slots).acquire_owned());
         let (mailboxes, s3_error) = (Arc::clone(&mailboxes), Arc::clone(&s3_error));
         tokio::spawn(async move {
+            let slot = match slot {
+                Some(slot) => slot.await.ok(),
+                None => None,
+            };
             let done = execute_s3_request(bucket, job, &s3_error).await;
             drop(slot);
             deliver_result(&mailboxes, core, done).await;
@@ -136,14 +143,25 @@ async fn execute_s3_request(
 ) -> S3Completion<Buf> {
     let S3Request { completion_token: token, operation } = job;
     match (bucket, operation) {
-        (Some(bucket), S3Operation::Fetch { key, etag, size, range, mut buf, at }) => {
-            let object = work::ExpectedObject { key: &key, etag: &etag, size };
-            let result =
-                work::get_object_range(&bucket, object, range, &mut buf, at, s3_error).await;
-            S3Completion::Fetched { token, buf, result }
+        (
+            Some(bucket),
+            S3Operation::Fetch { key, etag, size, range, mut buf, get_end, open_get },
+        ) => {
+            let etag = Etag::new(etag);
+            let object = ObjectVersion { key: &key, etag: &etag, size };
+            let open_get = open_get.and_then(|get| get.0.downcast().ok()).map(|get| *get);
+            let fetched = work::get_object_range(
+                &bucket, object, range, get_end, open_get, &mut buf, s3_error,
+            );
+            let (result, open_get) = match fetched.await {
+                Ok(get) => (Ok(()), get.map(|get| OpenGetHandle(Box::new(get)))),
+                Err(e) => (Err(e), None),
+            };
+            S3Completion::Fetched { token, buf, result, open_get }
         }
         (None, S3Operation::Fetch { buf, .. }) => {
-            S3Completion::Fetched { token, buf, result: Err(S3FetchError::Unavailable) }
+            let result = Err(S3FetchError::Unavailable);
+            S3Completion::Fetched { token, buf, result, open_get: None }
         }
         (Some(bucket), work) => {
             let outcome = work::upload_object_or_part(&bucket, work, s3_error).await;

@@ -4,7 +4,7 @@
 use super::LastS3Error;
 use crate::core::{PayloadSegment, S3FetchError, S3Operation};
 use bytes::Bytes;
-use ebb_bucket::{Bucket, ErrorKind, Etag, UploadBody, UploadId};
+use ebb_bucket::{Bucket, ErrorKind, ObjectVersion, OpenGet, UploadBody, UploadId};
 use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_ring::Buf;
 use std::borrow::Borrow;
@@ -49,31 +49,23 @@ fn upload_body_of(pieces: Vec<PayloadSegment<Buf>>) -> UploadBody {
     body.into()
 }
 
-/// The object that a fetch expects to find in S3.
-pub(super) struct ExpectedObject<'a> {
-    pub(super) key: &'a str,
-    pub(super) etag: &'a str,
-    pub(super) size: u64,
-}
-
-/// Fetches a range of an object into `buf[at..]`.
-pub(crate) async fn get_object_range(
+/// Fetches a range of an object into the start of `buf`, as a piece of a GET that ends at the
+/// offset `get_end`. Returns that GET if it has further pieces.
+pub(super) async fn get_object_range(
     bucket: &Bucket,
-    object: ExpectedObject<'_>,
+    object: ObjectVersion<'_>,
     range: Range<u64>,
+    get_end: u64,
+    open_get: Option<OpenGet>,
     buf: &mut Buf,
-    at: usize,
     s3_error: &LastS3Error,
-) -> Result<(), S3FetchError> {
-    let ExpectedObject { key, etag, size } = object;
-    let etag = Etag::new(etag);
+) -> Result<Option<OpenGet>, S3FetchError> {
+    let ObjectVersion { key, etag, .. } = object;
     let wanted = range.end - range.start;
-    let fetching =
-        bucket.read_verified_range(key, Some(&etag), range.clone(), Some(size), |from, piece| {
-            buf[at + from..][..piece.len()].copy_from_slice(piece);
-        });
+    let take = |at: usize, bytes: &[u8]| buf[at..][..bytes.len()].copy_from_slice(bytes);
+    let fetching = bucket.read_verified_piece(object, range.clone(), get_end, open_get, take);
     let mut error = match tokio::time::timeout(FETCH_TIMEOUT, fetching).await {
-        Ok(Ok(bytes)) if bytes == wanted => return Ok(()),
+        Ok(Ok((bytes, open_get))) if bytes == wanted => return Ok(open_get),
         // S3 returned fewer bytes than requested. So the object is shorter than the file's metadata
         // says, and must have been replaced.
         Ok(Ok(_)) => return Err(S3FetchError::Changed),
@@ -92,7 +84,7 @@ pub(crate) async fn get_object_range(
     // requested range, or the server may have ignored If-Match. Find out with a HEAD request.
     if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Integrity) {
         match bucket.head(key).await {
-            Ok(info) if info.etag != etag || info.size < range.end => {
+            Ok(info) if info.etag != *etag || info.size < range.end => {
                 return Err(S3FetchError::Changed);
             }
             Err(e) if e.is_not_found() => return Err(S3FetchError::Changed),

@@ -98,6 +98,13 @@ pub(crate) struct ChunkEvictionState {
     last_used_at: LogicalAccessTime,
 }
 
+impl ChunkEvictionState {
+    /// Makes the next read of the chunk count as its first access.
+    pub(crate) fn mark_unread(&mut self) {
+        self.previous_read_end_block = 0;
+    }
+}
+
 /// Lets the eviction policy look up chunks in the index.
 pub(crate) trait ChunkEvictionStateLookup {
     /// Returns the eviction policy's state for a chunk, and the chunk's number of clean blocks.

@@ -73,6 +73,31 @@ impl Store {
         self.make_guarded_read_plan(pieces)
     }
 
+    /// Returns the blocks of a chunk that must come from the file's S3 object. Unlike
+    /// [`Self::plan_read`], this doesn't count as a use of the chunk.
+    pub fn missing_blocks(
+        &self,
+        inode: InodeId,
+        chunk: ChunkIndex,
+        backing_object: BackingObjectLayout,
+    ) -> Vec<Range<u32>> {
+        let none = ExtentList::default();
+        let extents = self.index.chunks.get(&(inode, chunk)).map_or(&none, |c| &c.extents);
+        split_blocks_by_source(extents, None, chunk, 0..CHUNK_BLOCKS, backing_object)
+            .into_iter()
+            .filter(|segment| segment.data_source == BlockDataSource::Miss)
+            .map(|segment| segment.blocks_in_chunk)
+            .collect()
+    }
+
+    /// Records that a chunk was cached by readahead, so that its next read is its first use.
+    /// Otherwise that read would count as a repeated one, and a scan would displace hot data.
+    pub fn mark_chunk_unread(&mut self, inode: InodeId, chunk: ChunkIndex) {
+        if let Some(c) = self.index.chunks.get_mut(&(inode, chunk)) {
+            c.eviction_state.mark_unread();
+        }
+    }
+
     /// Plans a read for a flush to S3: a read of the chunk as it was when the file's flush number
     /// `generation` began. Dirty blocks come from the snapshot that was taken then, and other
     /// blocks from clean data. Returns `None` if `seal_write_generation` has not begun that flush

@@ -21,7 +21,7 @@ impl Sim {
                 let _ = w;
             }
             What::Read { file, at, expected } => self.send_read(file, at, expected, o.session),
-            What::Present | What::Evict | What::Collected | What::OldRead { .. } => {}
+            What::Present | What::Evict | What::Hint | What::Collected | What::OldRead { .. } => {}
             What::Seal(file) => {
                 let f = &self.files.all[file];
                 let items = vec![seal_item(f.inode, f.sealed)];
@@ -76,6 +76,7 @@ impl Sim {
                     "{status:?}"
                 );
             }
+            What::Hint => {}
             What::Write(w) => self.write_answered(w, status, &reply),
             What::Duplicate(w) => {
                 self.files.all[w.file].unlock(write_range(&w));

@@ -4,7 +4,7 @@ use super::files::{CHUNK, FILE_MAX, File, SESSIONS, Write, write_range};
 use super::*;
 use ebb_dataplane_protocol::checksum::per_block_checksums;
 use ebb_dataplane_protocol::data::{DataRequestContext, encode_checksums};
-use ebb_dataplane_protocol::header::{FLAG_RANDOM_READ, FLAG_SEQUENTIAL_READ};
+use ebb_dataplane_protocol::header::{FLAG_PREFETCH, FLAG_RANDOM_READ, FLAG_SEQUENTIAL_READ};
 
 impl Sim {
     pub fn header(&self, opcode: Opcode, file: usize, at: u64, len: usize) -> Header {
@@ -162,6 +162,11 @@ impl Sim {
         let mut header = self.header(Opcode::Read, file, at, expected.len());
         header.flags = [0, FLAG_SEQUENTIAL_READ, FLAG_RANDOM_READ][(at % 3) as usize];
         let body = self.context(file, session, Sequence(0)).encode().to_vec();
+        if self.rng.random_bool(0.05) {
+            let hint = Header { flags: FLAG_PREFETCH | FLAG_SEQUENTIAL_READ, ..header };
+            let o = Outstanding { session, what: What::Hint };
+            self.send(CallerRole::Client, hint, body.clone(), None, o);
+        }
         self.files.all[file].busy.push(at..at + expected.len() as u64);
         let o = Outstanding { session, what: What::Read { file, at, expected } };
         self.send(CallerRole::Client, header, body, None, o);

@@ -54,6 +54,8 @@ pub enum What {
     /// A truncate, and the version of the layout that has it.
     Truncate(usize, LayoutVersion),
     Evict,
+    /// A readahead hint. Any reply is right.
+    Hint,
     /// The test itself looks at the reply.
     Collected,
 }

@@ -112,6 +112,15 @@ pub struct Object {
     pub body: Vec<u8>,
 }
 
+/// A GET that has further bytes.
+struct OpenGet {
+    key: String,
+    etag: String,
+    rest: std::ops::Range<u64>,
+    /// A GET that the core never closes shows as a buffer that was not returned.
+    _leak_check: Slot,
+}
+
 #[derive(Debug, Default)]
 pub struct Tally {
     pub acked: u64,
@@ -126,6 +135,7 @@ pub struct Tally {
     pub crashes: u64,
     pub peer_reads: u64,
     pub dram_hits: u64,
+    pub continued_gets: u64,
 }
 
 pub struct Sim {
@@ -351,18 +361,32 @@ impl Sim {
 
     fn s3_call(&mut self, token: IoCommandToken, work: S3Operation<Slot>) -> S3Completion<Slot> {
         match work {
-            S3Operation::Fetch { key, etag, range, mut buf, at, .. } => {
+            S3Operation::Fetch { key, etag, range, mut buf, get_end, open_get, .. } => {
+                assert!(range.end <= get_end && get_end - range.start <= 8 << 20, "{range:?}");
+                if let Some(get) = open_get {
+                    let get = get.0.downcast::<OpenGet>().expect("made below");
+                    assert_eq!((&get.key, &get.etag), (&key, &etag));
+                    assert_eq!(get.rest, range.start..get_end, "the pieces of a GET have a gap");
+                    self.tally.continued_gets += 1;
+                }
                 let object = self.s3.get(&key).filter(|o| o.etag == etag);
                 let result = match object {
                     Some(_) if self.are_objects_damaged => Err(S3FetchError::Damaged),
                     Some(o) => {
                         let part = &o.body[range.start as usize..range.end as usize];
-                        buf.bytes_mut()[at..at + part.len()].copy_from_slice(part);
+                        buf.bytes_mut()[..part.len()].copy_from_slice(part);
                         Ok(())
                     }
                     None => Err(S3FetchError::Changed),
                 };
-                S3Completion::Fetched { token, buf, result }
+                // Some GETs break off.
+                let stays_open = result.is_ok() && range.end < get_end && self.rng.random_bool(0.8);
+                let open_get = stays_open.then(|| {
+                    let _leak_check = Memory::of(&self.memory.flush, 1);
+                    let rest = range.end..get_end;
+                    OpenGetHandle(Box::new(OpenGet { key, etag, rest, _leak_check }))
+                });
+                S3Completion::Fetched { token, buf, result, open_get }
             }
             S3Operation::Put { key, body, .. } => {
                 let mut bytes = Vec::new();

@@ -22,8 +22,7 @@ use std::time::Duration;
 /// upgrade is refused.
 const UPGRADE_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of bytes that a mount reads ahead in one file. For a file that is not cached,
-/// each MiB is fetched over its own connection to S3.
+/// Maximum number of bytes that a mount reads ahead in one file.
 const READAHEAD_BYTES_PER_FILE: u64 = 16 << 20;
 
 /// The settings that a FUSE server stores with the mount's supervisor, for the server that replaces

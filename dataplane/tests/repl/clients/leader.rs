@@ -196,12 +196,12 @@ impl World {
     pub fn s3_call(&mut self, job: S3Request<AlignedBuf>) -> S3Completion<AlignedBuf> {
         let token = job.completion_token;
         match job.operation {
-            S3Operation::Fetch { key, etag, range, mut buf, at, .. } => {
+            S3Operation::Fetch { key, etag, range, mut buf, .. } => {
                 let object = self.s3.objects.get(&key).filter(|o| o.0 == etag);
                 let result = match object {
                     Some((_, body)) => {
                         let len = (range.end - range.start) as usize;
-                        let target = &mut buf[at..at + len];
+                        let target = &mut buf[..len];
                         target.fill(0);
                         for (start, bytes) in body {
                             let (from, to) = (*start.max(&range.start), start + bytes.len() as u64);
@@ -216,7 +216,7 @@ impl World {
                     }
                     None => Err(S3FetchError::Changed),
                 };
-                S3Completion::Fetched { token, buf, result }
+                S3Completion::Fetched { token, buf, result, open_get: None }
             }
             S3Operation::UploadPart { key, part_number, body, .. } => {
                 let mut start = LENGTHS[..part_number as usize - 1].iter().sum::<u64>();

@@ -1,0 +1,205 @@
+//! Decides what a core fetches from S3 before anybody asks for it (PROTOCOL R214, R215).
+//!
+//! - A random read fetches only its own fetch units of 256 KiB.
+//! - A read that seems sequential to the core also fetches the next 2 MiB, with the same GET.
+//! - A read that its client calls sequential fetches the aligned 8 MiB around it, with one GET.
+//! - Such a client also sends a *readahead hint* for each 8 MiB that it will read soon. Only the
+//!   client can do that, because the next stripes are on other cores.
+//!
+//! Readahead is wasted if its bytes are not cached, or are evicted before they are read. So it
+//! pauses while the core can't cache, and a full core limits the hinted bytes that nobody has read.
+
+use super::Buffer;
+use super::parts::CacheFiller;
+use ebb_dataplane_protocol::hash::HashMap;
+use ebb_dataplane_protocol::header::SEQUENTIAL_GET_BYTES;
+use ebb_dataplane_protocol::{CHUNK_BYTES, FileLayout, InodeId, SessionId};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Number of bytes that are fetched beyond the MiB of a read that seems sequential.
+const DETECTED_READAHEAD_BYTES: u64 = 2 << 20;
+/// Maximum number of readers, each an (inode, session) pair, whose position is tracked to detect
+/// sequential reads.
+const READAHEAD_TRACKED_READERS_MAX: usize = 256;
+/// Readahead hints are ignored while the core has this many cache fills: twelve long GETs.
+const CACHE_FILLS_TO_IGNORE_HINTS: usize = 96;
+/// A miss reads nothing ahead while the core has this many cache fills. So readahead can't use up
+/// the limit on cache fills.
+const CACHE_FILLS_TO_STOP_READAHEAD: usize = 512;
+/// Maximum number of ranges of 8 MiB that were fetched for hints, and are not read yet.
+const UNREAD_HINTS_MAX: usize = 4096;
+/// On a full device, those ranges may take 1/32 of the capacity. That is less than the shortest of
+/// the store's eviction queues holds.
+const CAPACITY_TO_UNREAD_HINTS_RATIO: u64 = 32;
+/// A device counts as full if less than 1/8 of it is free.
+const CAPACITY_TO_FREE_RATIO_WHEN_FULL: u64 = 8;
+/// After this many ms, a hinted range no longer counts as unread: its reader has probably stopped.
+const UNREAD_HINT_TTL_MS: u64 = 60_000;
+/// For this many ms after fetched blocks could not be cached, nothing is read ahead.
+const READAHEAD_PAUSE_MS: u64 = 1000;
+
+/// What is known about a reader's next reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadPattern {
+    Random,
+    /// The read begins at the start of the file, or near the end of the reader's last read.
+    SeemsSequential,
+    /// The reader has said that it reads sequentially.
+    Sequential,
+}
+
+/// Detects sequential readers, and tracks what was read ahead for them.
+#[derive(Default)]
+pub(crate) struct ReadaheadState {
+    next_offset_by_reader: HashMap<(InodeId, SessionId), u64>,
+    /// When each unread hinted range was requested, in ms. The key is the file, and the range's
+    /// offset divided by 8 MiB.
+    unread_hints: HashMap<(InodeId, u64), u64>,
+    paused_until_ms: u64,
+}
+
+impl ReadaheadState {
+    /// Records a read of bytes `[at, to)` of a file. Returns whether the read starts at 0, or at or
+    /// near the end of the same session's last read of the file.
+    pub(crate) fn detect_sequential_read(
+        &mut self,
+        inode: InodeId,
+        session: SessionId,
+        at: u64,
+        to: u64,
+    ) -> bool {
+        if self.next_offset_by_reader.len() >= READAHEAD_TRACKED_READERS_MAX
+            && !self.next_offset_by_reader.contains_key(&(inode, session))
+        {
+            // `next_offset_by_reader` has reached its size limit, so forget the positions of all
+            // readers. That costs each sequential reader only one fetch without readahead.
+            self.next_offset_by_reader.clear();
+        }
+        let expected = self.next_offset_by_reader.insert((inode, session), to);
+        // A sequential reader has several reads in flight, which arrive slightly out of order. So
+        // allow a distance of up to one chunk from the expected offset.
+        expected.is_some_and(|e| at.abs_diff(e) <= u64::from(CHUNK_BYTES)) || at == 0
+    }
+
+    /// Records that a sequential reader has reached the offset `at` of a file.
+    pub(crate) fn record_sequential_read(&mut self, inode: InodeId, at: u64) {
+        self.unread_hints.remove(&(inode, at / SEQUENTIAL_GET_BYTES));
+    }
+
+    /// Stops all readahead for a while, because fetched blocks could not be cached.
+    pub(super) fn pause(&mut self, now_ms: u64) {
+        self.paused_until_ms = now_ms + READAHEAD_PAUSE_MS;
+    }
+
+    /// Counts the 8 MiB around the offset `at` as unread. Returns `false` if `limit` ranges are
+    /// unread already.
+    fn try_add_unread_hint(&mut self, inode: InodeId, at: u64, limit: usize, now_ms: u64) -> bool {
+        if self.unread_hints.len() >= limit {
+            self.unread_hints.retain(|_, since_ms| now_ms < *since_ms + UNREAD_HINT_TTL_MS);
+        }
+        let fits = self.unread_hints.len() < limit;
+        if fits {
+            self.unread_hints.insert((inode, at / SEQUENTIAL_GET_BYTES), now_ms);
+        }
+        fits
+    }
+}
+
+/// Returns the aligned 8 MiB that contain `offset`. They lie in one stripe, and so on one core.
+pub(super) fn sequential_get_range(offset: u64) -> Range<u64> {
+    let start = offset - offset % SEQUENTIAL_GET_BYTES;
+    start..start + SEQUENTIAL_GET_BYTES
+}
+
+impl<B: Buffer> CacheFiller<'_, B> {
+    /// Starts the GET for a cache miss of a sequential reader. `missed` is a byte range of the
+    /// file.
+    pub(super) fn read_ahead_of_miss(
+        &mut self,
+        inode: InodeId,
+        layout: &Arc<FileLayout>,
+        missed: Range<u64>,
+        pattern: ReadPattern,
+    ) {
+        if self.now_ms < self.cache_fills.readahead.paused_until_ms
+            || self.cache_fills.tasks.len() >= CACHE_FILLS_TO_STOP_READAHEAD
+        {
+            return;
+        }
+        let around = sequential_get_range(missed.start);
+        let wanted = match pattern {
+            ReadPattern::Random => return,
+            ReadPattern::SeemsSequential => {
+                let end = missed.end.next_multiple_of(1 << 20) + DETECTED_READAHEAD_BYTES;
+                missed.start..end.min(around.end)
+            }
+            // The GET also begins with the missing bytes just before the read, because the requests
+            // of a reader may overtake each other.
+            ReadPattern::Sequential => around,
+        };
+        for range in self.unfetched_ranges(inode, layout, wanted) {
+            if range.end > missed.start {
+                self.fetch_with_one_get(inode, layout, range);
+            }
+        }
+    }
+
+    /// Starts to fetch the aligned 8 MiB around the offset `at`, which a client will read soon.
+    /// Does nothing if the core is busy with fetches, or couldn't keep the bytes until then.
+    pub(super) fn follow_readahead_hint(
+        &mut self,
+        inode: InodeId,
+        layout: &Arc<FileLayout>,
+        at: u64,
+    ) {
+        if self.now_ms < self.cache_fills.readahead.paused_until_ms
+            || self.cache_fills.tasks.len() >= CACHE_FILLS_TO_IGNORE_HINTS
+        {
+            return;
+        }
+        let ranges = self.unfetched_ranges(inode, layout, sequential_get_range(at));
+        if ranges.is_empty() {
+            return;
+        }
+        let space = self.store.stats();
+        let mut limit = UNREAD_HINTS_MAX;
+        if space.free_bytes < space.capacity_bytes / CAPACITY_TO_FREE_RATIO_WHEN_FULL {
+            let bytes = space.capacity_bytes / CAPACITY_TO_UNREAD_HINTS_RATIO;
+            limit = limit.min((bytes / SEQUENTIAL_GET_BYTES) as usize);
+        }
+        if self.cache_fills.readahead.try_add_unread_hint(inode, at, limit, self.now_ms) {
+            ranges.into_iter().for_each(|range| self.fetch_with_one_get(inode, layout, range));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn streams_are_recognised_and_bounded() {
+        let mut r = ReadaheadState::default();
+        let (i, s) = (InodeId(1), SessionId(1));
+        assert!(r.detect_sequential_read(i, s, 0, 4096), "a file is mostly read from its start");
+        assert!(r.detect_sequential_read(i, s, 4096, 8192));
+        assert!(!r.detect_sequential_read(i, s, 1 << 30, (1 << 30) + 1));
+        for n in 0..10_000 {
+            r.detect_sequential_read(InodeId(n), s, 5, 6);
+            assert!(r.next_offset_by_reader.len() <= READAHEAD_TRACKED_READERS_MAX);
+        }
+    }
+
+    #[test]
+    fn unread_hints_are_limited_until_they_are_read_or_old() {
+        let (mut state, file) = (ReadaheadState::default(), InodeId(1));
+        let hint = |state: &mut ReadaheadState, number: u64, now_ms| {
+            state.try_add_unread_hint(file, number * SEQUENTIAL_GET_BYTES, 2, now_ms)
+        };
+        assert!(hint(&mut state, 0, 0) && hint(&mut state, 1, 0) && !hint(&mut state, 2, 0));
+        state.record_sequential_read(file, 4096);
+        assert!(hint(&mut state, 2, 0) && !hint(&mut state, 3, UNREAD_HINT_TTL_MS - 1));
+        assert!(hint(&mut state, 3, UNREAD_HINT_TTL_MS));
+    }
+}
