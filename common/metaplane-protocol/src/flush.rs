@@ -32,15 +32,9 @@ pub struct StartedFlush {
     pub write_offset_limit: u64,
 }
 
-/// Validity of the signature of a small object's PUT, in seconds. S3 refuses the PUT afterwards,
-/// which bounds how late a lost request can take effect (R32).
+/// Validity of a PUT's short-lived signature, in seconds. Afterwards S3 refuses the PUT, and its
+/// sender stops sending the body. That bounds how late a lost request can take effect (R32, R219).
 pub const SHORT_LIVED_PUT_SIGNATURE_TTL_S: u64 = 40;
-/// Maximum size in bytes of a PUT that is assumed to finish soon after its signature expires, if at
-/// all.
-///
-/// S3 checks the signature only before it reads the request's body. So a larger PUT may complete
-/// long after its signature has expired, unless the sender is known to have stopped.
-pub const SHORT_LIVED_SIGNATURE_PUT_BYTES_MAX: u64 = 1 << 20;
 /// The time in ms within which a PUT with a short-lived signature takes effect, if it ever does.
 /// That is the signature's validity ([`SHORT_LIVED_PUT_SIGNATURE_TTL_S`]), plus 10 s for S3's work
 /// on a request that it has accepted.

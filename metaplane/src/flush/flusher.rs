@@ -15,18 +15,16 @@
 
 use super::Flusher;
 use super::failures::{FailureCause, FailureTable};
-use super::group::{
-    PlannedUpload, SIGNATURE_EXPIRED_ERROR_SUFFIX, UPLOADS_IN_FLIGHT_MAX, UploadBatch,
-};
+use super::group::{PlannedUpload, SIGNATURE_EXPIRED_ERROR_SUFFIX, UploadBatch};
 use super::lanes::{FlushBatchPermit, UploadSizeClass};
 use super::pace::UploadThrottle;
 use super::round::{DirtyQueueScan, FlushUrgency, InodesDueForFlush, VolumeOrTopLevelDir};
-use super::store::object_length_of;
 use super::uploads::RunningMultipartUploads;
 use crate::base::StopSignal;
 use crate::nodes::seal::{GenerationToSeal, SealedGenerationRanges};
+use ebb_bucket::SMALL_PUT_BYTES_MAX;
+use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
-use ebb_dataplane_protocol::{InodeId, STRIPE_BYTES};
 use ebb_metaplane_protocol::admin::S3KeyConflict;
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, UnixNanos};
@@ -45,7 +43,7 @@ use tokio::sync::Semaphore;
 pub(crate) const FLUSH_BATCH_INODES_MAX: usize = 200;
 /// Maximum number of flush batches that the background flush loop runs at once. A batch stops
 /// counting when its small uploads have ended, even if large uploads still run.
-const CONCURRENT_FLUSH_BATCHES_MAX: usize = 4;
+pub(super) const CONCURRENT_FLUSH_BATCHES_MAX: usize = 4;
 /// While a data node is running out of space, dirty data is flushed once it is this many ms old, if
 /// the normal delay is longer. The delay isn't zero, because very new data is likely to be
 /// overwritten and uploaded again.
@@ -102,10 +100,11 @@ pub(crate) struct FlushTracker {
     /// when it was found.
     pub(super) recent_s3_write_conflicts: Mutex<VecDeque<(S3KeyConflict, InodeId, Instant)>>,
     batch_permits: Arc<Semaphore>,
-    /// Whether the link to S3 was at least as fast as `FAST_S3_LINK_BYTES_PER_S` when last
-    /// measured. The speed is measured when a data node has successfully uploaded a large file with
-    /// a single PUT.
-    pub(super) is_s3_link_fast: AtomicBool,
+    /// Whether the nodes' last large uploads were so slow that a short-lived signature might expire
+    /// during a large PUT (`group.rs`).
+    pub(super) is_s3_link_slow: AtomicBool,
+    /// Limits the temporary objects from which parts of very large files are copied.
+    pub(super) temporary_object_permits: Semaphore,
     /// While this is set, every dirty inode is flushed, whatever its age.
     pub(crate) is_flushing_everything: AtomicBool,
 }
@@ -126,7 +125,8 @@ impl FlushTracker {
             ),
             recent_s3_write_conflicts: Mutex::default(),
             batch_permits: Arc::new(Semaphore::new(CONCURRENT_FLUSH_BATCHES_MAX)),
-            is_s3_link_fast: AtomicBool::new(false),
+            is_s3_link_slow: AtomicBool::new(false),
+            temporary_object_permits: Semaphore::new(super::parts::TEMPORARY_OBJECTS_MAX),
             is_flushing_everything: AtomicBool::new(false),
         }
     }
@@ -157,13 +157,14 @@ impl FlushTracker {
     /// Marks inodes as being flushed, and returns a guard that removes the marks. Skips inodes that
     /// are already being flushed.
     ///
-    /// With `is_limited`, also applies the limit on concurrent uploads of each size class. An inode
-    /// is skipped if its class has no free slot. The last quarter of the slots is reserved for
-    /// volumes and top-level directories that use less than a quarter (R122).
+    /// With `limit_for_nodes`, also applies each size class's limit on concurrent uploads, for that
+    /// number of data nodes. An inode is skipped if its class has no free slot. The last quarter of
+    /// the slots is reserved for volumes and top-level directories that use less than a quarter
+    /// (R122).
     fn mark_inodes_flushing(
         &self,
         inodes: Vec<(InodeId, ActiveInodeFlush)>,
-        is_limited: bool,
+        limit_for_nodes: Option<usize>,
     ) -> FlushingInodesGuard<'_> {
         let mut active = self.lock_active_flushes();
         let mut in_lane: HashMap<UploadSizeClass, usize> = HashMap::new();
@@ -176,13 +177,13 @@ impl FlushTracker {
         let mut claimed = Vec::new();
         for (inode, flush) in inodes {
             let (uploads_max, all) = (
-                flush.size_class.concurrent_uploads_max(),
+                flush.size_class.concurrent_uploads_max(limit_for_nodes.unwrap_or(0)),
                 in_lane.entry(flush.size_class).or_default(),
             );
             let own = of_tree.entry((flush.size_class, flush.volume_or_top_level_dir)).or_default();
             let fits =
                 *all < uploads_max && is_user_within_table_fair_share(uploads_max, *all, *own);
-            if !active.contains_key(&inode) && (fits || !is_limited) {
+            if !active.contains_key(&inode) && (fits || limit_for_nodes.is_none()) {
                 (*all, *own) = (*all + 1, *own + 1);
                 active.insert(inode, flush);
                 claimed.push(inode);
@@ -268,15 +269,13 @@ impl PlannedFlushBatch<'_> {
             .iter()
             .position(|g| g.size_class == size_class && size_class == UploadSizeClass::LargePut);
         let at = shared.unwrap_or_else(|| {
-            let (flushing_inodes, is_small_flush_running_alone) =
-                (FlushingInodesGuard(flushes, Vec::new()), small.is_small_flush_running_alone);
+            let flushing_inodes = FlushingInodesGuard(flushes, Vec::new());
             let (stores, results) = Default::default();
             self.large_upload_batches.push(UploadBatch {
                 flushing_inodes,
                 size_class,
                 uploads: stores,
                 results,
-                is_small_flush_running_alone,
             });
             self.large_upload_batches.len() - 1
         });
@@ -418,8 +417,9 @@ impl Flusher {
                 e => Some((inode, FlushResult::Failed(e.to_string()))),
             }
         };
-        let results =
-            futures::stream::iter(inodes).map(alone).buffer_unordered(UPLOADS_IN_FLIGHT_MAX);
+        let results = futures::stream::iter(inodes)
+            .map(alone)
+            .buffer_unordered(self.leader_requests_per_batch());
         let failed: Vec<_> = results.filter_map(std::future::ready).collect().await;
         self.record_flush_results(&failed);
         failed
@@ -608,11 +608,10 @@ impl Flusher {
         let mut small = UploadBatch {
             flushing_inodes: self
                 .flush_tracker
-                .mark_inodes_flushing(expected, batch_permit.is_some()),
+                .mark_inodes_flushing(expected, batch_permit.map(|_| self.active_node_count())),
             size_class: UploadSizeClass::Small,
             uploads: Vec::new(),
             results: inodes.into_iter().map(|inode| (inode, FlushResult::Skipped)).collect(),
-            is_small_flush_running_alone: false,
         };
         let mut uploads = Vec::new();
         if !self.bucket_manager.can_upload() {
@@ -630,10 +629,6 @@ impl Flusher {
                 Err(e) => small.fail_unfinished(&e.to_string()),
             }
         }
-        small.is_small_flush_running_alone = self.flush_tracker.lock_active_flushes().len()
-            <= small.flushing_inodes.1.len()
-            && uploads.iter().map(|upload| object_length_of(&upload.plan)).sum::<u64>()
-                <= STRIPE_BYTES;
         let mut planned =
             PlannedFlushBatch { small_uploads: small, large_upload_batches: Vec::new() };
         uploads.into_iter().for_each(|upload| planned.add(upload));
@@ -647,6 +642,17 @@ impl Flusher {
         let large = self.run_large_upload_batches(planned.large_upload_batches, &|_| {});
         let (small, large) = futures::join!(self.run_upload_batch(planned.small_uploads), large);
         [small, large].concat()
+    }
+
+    /// Whether a file's PUT would probably outlast a short-lived signature. `written_end_offset` is
+    /// the end of the writes that the data nodes have for this flush.
+    fn is_large_on_slow_link(&self, inode: InodeId, written_end_offset: u64) -> bool {
+        let size = || {
+            let found = self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(inode));
+            found.ok().and_then(Result::ok).map_or(0, |(attr, _)| attr.size)
+        };
+        self.flush_tracker.is_s3_link_slow.load(Ordering::Relaxed)
+            && size().max(written_end_offset) > SMALL_PUT_BYTES_MAX
     }
 
     /// Tells the primaries to accept no more writes for this flush of the inodes. Then asks the
@@ -708,7 +714,8 @@ impl Flusher {
                 written_end_offset: found.written_end_offset,
                 request_nonce: random_u128(),
                 put_signature_expires_at_unix_s: expires_s
-                    .filter(|_| self.flush_tracker.can_use_short_lived_signature(t.inode)),
+                    .filter(|_| self.flush_tracker.can_use_short_lived_signature(t.inode))
+                    .filter(|_| !self.is_large_on_slow_link(t.inode, found.written_end_offset)),
             });
             seal_results.insert(t.inode, found);
         }

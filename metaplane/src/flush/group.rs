@@ -5,13 +5,14 @@
 //! entries. `store.rs` performs each single upload.
 
 use super::Flusher;
-use super::flusher::{FlushResult, FlushingInodesGuard};
-use super::lanes::{CONCURRENT_MULTIPARTS_MAX, UploadSizeClass};
+use super::flusher::{CONCURRENT_FLUSH_BATCHES_MAX, FlushResult, FlushingInodesGuard};
+use super::lanes::UploadSizeClass;
 use super::store::object_length_of;
 use crate::base::increment_counter;
 use crate::nodes::seal::SealedGenerationRanges;
+use ebb_bucket::SMALL_PUT_BYTES_MAX;
 use ebb_dataplane_protocol::control::{PutObject, S3UploadOutcome};
-use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId, NodeState};
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::{Command, FsResult};
 use futures::StreamExt;
@@ -28,9 +29,8 @@ const BYTES_PER_UPLOAD_RPC_MAX: u64 = 32 << 20;
 /// `PutObjects` message itself. That message has 256 KiB at most. Other file data is already on the
 /// data node.
 const INLINE_DATA_RPC_SIZE_MULTIPLIER: u64 = 512;
-/// Maximum number of concurrent uploads within one [`UploadBatch`]. A `PutObjects` call to a data
-/// node counts as one upload, however many files it has.
-pub(super) const UPLOADS_IN_FLIGHT_MAX: usize = 16;
+/// Maximum number of concurrent `PutObjects` calls of one [`UploadBatch`] to one core.
+const UPLOAD_RPCS_PER_CORE_MAX: usize = 16;
 /// How long a finished upload waits for other uploads of its batch, so that one Raft log entry can
 /// commit all their outcomes.
 const UPLOAD_RESULT_BATCHING_DELAY: Duration = Duration::from_millis(500);
@@ -39,11 +39,10 @@ const UPLOAD_RESULT_BATCHING_DELAY: Duration = Duration::from_millis(500);
 /// much later. If the next attempt finds this suffix, it uses a signature with the full lifetime.
 pub(super) const SIGNATURE_EXPIRED_ERROR_SUFFIX: &str = "; the next attempt gets more time";
 /// The upload speed, in bytes per second, from which the link to S3 counts as fast.
-///
-/// PUTs normally get a signature that expires within seconds. But a proxy may hold a PUT until it
-/// has the whole body, and on a slow link the signature would expire meanwhile. So a large PUT gets
-/// such a signature only on a fast link, or if all running uploads together have at most 16 MiB.
 const FAST_S3_LINK_BYTES_PER_S: f64 = 8e6;
+/// Below that speed, the link counts as slow once an upload has taken this long. Large PUTs then
+/// get no short-lived signature, because it could expire during the upload.
+const SLOW_UPLOAD_DURATION: Duration = Duration::from_secs(SHORT_LIVED_PUT_SIGNATURE_TTL_S / 4);
 
 /// One pending upload of a file: how to write its S3 object, and which byte ranges the primaries
 /// reported as dirty for this flush.
@@ -65,10 +64,6 @@ pub(super) struct UploadBatch<'a> {
     /// The flush result of each inode in this batch. A result is `Skipped` until the inode's flush
     /// has ended.
     pub(super) results: HashMap<InodeId, FlushResult>,
-    /// True if no other flush runs, and this flush uploads at most 16 MiB. The PUTs then finish
-    /// quickly even on a slow link, so their signatures may expire within seconds. Such signatures
-    /// keep S3 from executing a lost request much later (see [`FAST_S3_LINK_BYTES_PER_S`]).
-    pub(super) is_small_flush_running_alone: bool,
 }
 
 impl UploadBatch<'_> {
@@ -83,6 +78,18 @@ impl UploadBatch<'_> {
 }
 
 impl Flusher {
+    pub(super) fn active_node_count(&self) -> usize {
+        let count =
+            |map: &ClusterMap| map.nodes.iter().filter(|n| n.state == NodeState::Active).count();
+        self.cluster_map().map_or(0, |map| count(&map))
+    }
+
+    /// Returns how many S3 requests the leader itself sends at once for one flush batch. All
+    /// batches together may use the setting `concurrency`.
+    pub(super) fn leader_requests_per_batch(&self) -> usize {
+        self.config.bucket.concurrency.div_ceil(CONCURRENT_FLUSH_BATCHES_MAX).max(1)
+    }
+
     /// Runs several batches of large uploads concurrently, with a separate concurrency limit for
     /// each size class. Calls `ended` with each batch's results as soon as that batch finishes.
     /// Returns all results.
@@ -96,8 +103,9 @@ impl Flusher {
             lanes.entry(batch.size_class).or_default().push(Box::pin(self.run_upload_batch(batch)));
         }
         let mut running = futures::stream::SelectAll::new();
-        for lane in lanes.into_values() {
-            running.push(futures::stream::iter(lane).buffer_unordered(CONCURRENT_MULTIPARTS_MAX));
+        for (size_class, lane) in lanes {
+            let limit = size_class.concurrent_uploads_max(self.active_node_count());
+            running.push(futures::stream::iter(lane).buffer_unordered(limit));
         }
         let mut all = Vec::new();
         while let Some(results) = running.next().await {
@@ -117,14 +125,7 @@ impl Flusher {
         mut batch: UploadBatch<'_>,
     ) -> Vec<(InodeId, FlushResult)> {
         let uploads = std::mem::take(&mut batch.uploads);
-        if let Err(e) = self
-            .upload_objects_and_commit(
-                uploads,
-                batch.is_small_flush_running_alone,
-                &mut batch.results,
-            )
-            .await
-        {
+        if let Err(e) = self.upload_objects_and_commit(uploads, &mut batch.results).await {
             batch.fail_unfinished(&e.to_string());
         }
         for result in batch.results.values() {
@@ -171,7 +172,6 @@ impl Flusher {
     async fn upload_objects_and_commit(
         &self,
         uploads: Vec<PlannedUpload>,
-        is_small_and_alone: bool,
         results: &mut HashMap<InodeId, FlushResult>,
     ) -> FsResult<()> {
         let mut plans = Vec::with_capacity(uploads.len());
@@ -193,13 +193,7 @@ impl Flusher {
         self.warm_nodes_with_inline_data(&plans, map).await;
         let mut work: Vec<BoxFuture<'_, Vec<(ObjectUploadPlan, S3UploadOutcome)>>> = Vec::new();
         let mut puts = Vec::new();
-        let may_be_short_lived =
-            is_small_and_alone || self.flush_tracker.is_s3_link_fast.load(Ordering::Relaxed);
-        for (mut plan, sealed) in plans {
-            if !may_be_short_lived && object_length_of(&plan) > SHORT_LIVED_SIGNATURE_PUT_BYTES_MAX
-            {
-                plan.put_signature_expires_at_unix_s = None;
-            }
+        for (plan, sealed) in plans {
             match plan.upload_method() {
                 _ if self.is_dir_marker_without_metadata(&plan) => {
                     work.push(Box::pin(async move {
@@ -226,7 +220,7 @@ impl Flusher {
         let mut settled = Vec::new();
         let mut items = futures::stream::iter(puts)
             .map(|plan| async move { (self.build_put_request(&plan, map).await, plan) })
-            .buffered(UPLOADS_IN_FLIGHT_MAX);
+            .buffered(self.leader_requests_per_batch());
         while let Some((item, plan)) = items.next().await {
             match item {
                 Ok((core, item)) => by_core.entry(core).or_default().push((plan, item)),
@@ -237,13 +231,18 @@ impl Flusher {
         if !settled.is_empty() {
             work.push(Box::pin(async move { settled }));
         }
+        // The leader and each core have a queue of their own, so all of them work at once (R216).
+        let mut running = futures::stream::SelectAll::new();
+        running
+            .push(futures::stream::iter(work).buffer_unordered(self.leader_requests_per_batch()));
         for (core, items) in by_core {
+            let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
             for batch in split_into_upload_rpcs(items) {
-                work.push(Box::pin(self.put_on_node_and_measure_bandwidth(map, core, batch)));
+                calls.push(Box::pin(self.put_on_node_and_measure_bandwidth(map, core, batch)));
             }
+            running.push(futures::stream::iter(calls).buffer_unordered(UPLOAD_RPCS_PER_CORE_MAX));
         }
-        let mut running =
-            futures::stream::iter(work).buffer_unordered(UPLOADS_IN_FLIGHT_MAX).fuse();
+        let mut running = running.fuse();
         let mut commit_result = Ok(());
         while let Some(mut ended) = running.next().await {
             let more =
@@ -259,10 +258,6 @@ impl Flusher {
     }
 
     /// Asks a data node to upload a batch of files to S3, and returns their outcomes.
-    ///
-    /// If the batch has a large file and all uploads succeed, also measures the speed, and updates
-    /// `is_s3_link_fast`. On a slow link, later large PUTs normally don't get signatures that
-    /// expire within seconds, because the signature could expire during the upload.
     async fn put_on_node_and_measure_bandwidth(
         &self,
         map: &ClusterMap,
@@ -272,27 +267,24 @@ impl Flusher {
         let (plans, items): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         let begun = Instant::now();
         let Some(outcomes) = self.send_put_objects_rpc(map, core, items).await else {
-            // The data node didn't reply, and may still be sending the PUTs to S3. A PUT that began
-            // before its signature expired can complete later. So clear the expiry, which no longer
-            // bounds when S3 applies these PUTs.
-            let lost = |plan| {
-                (
-                    ObjectUploadPlan { put_signature_expires_at_unix_s: None, ..plan },
-                    S3UploadOutcome::Ambiguous,
-                )
-            };
-            return plans.into_iter().map(lost).collect();
+            return plans.into_iter().map(|plan| (plan, S3UploadOutcome::Ambiguous)).collect();
         };
-        if plans.iter().any(|plan| object_length_of(plan) > SHORT_LIVED_SIGNATURE_PUT_BYTES_MAX)
-            && outcomes.iter().all(|outcome| matches!(outcome, S3UploadOutcome::Stored { .. }))
-        {
-            let speed = plans.iter().map(object_length_of).sum::<u64>() as f64
-                / begun.elapsed().as_secs_f64();
-            self.flush_tracker
-                .is_s3_link_fast
-                .store(speed >= FAST_S3_LINK_BYTES_PER_S, Ordering::Relaxed);
+        if plans.iter().any(|plan| object_length_of(plan) > SMALL_PUT_BYTES_MAX) {
+            let stored = plans.iter().zip(&outcomes).map(|(plan, outcome)| match outcome {
+                S3UploadOutcome::Stored { .. } => object_length_of(plan),
+                _ => 0,
+            });
+            self.record_upload_speed(stored.sum(), begun.elapsed());
         }
         plans.into_iter().zip(outcomes).collect()
+    }
+
+    /// Updates `is_s3_link_slow` after a call in which a data node has stored `bytes` in S3.
+    pub(super) fn record_upload_speed(&self, bytes: u64, took: Duration) {
+        let is_fast = bytes as f64 >= FAST_S3_LINK_BYTES_PER_S * took.as_secs_f64();
+        if is_fast || took >= SLOW_UPLOAD_DURATION {
+            self.flush_tracker.is_s3_link_slow.store(!is_fast, Ordering::Relaxed);
+        }
     }
 
     /// Whether a failed PUT may have been refused because its signature had expired. Only a
@@ -316,7 +308,7 @@ impl Flusher {
                 let (result, may_land) = self.resolve_upload_outcome(&plan, &mut outcome).await;
                 (plan, outcome, result, may_land)
             })
-            .buffer_unordered(UPLOADS_IN_FLIGHT_MAX);
+            .buffer_unordered(self.leader_requests_per_batch());
         let (mut outcomes, mut lost_replies) = (Vec::new(), Vec::new());
         let (mut without_base, mut contested) = (Vec::new(), Vec::new());
         while let Some((plan, outcome, result, may_land)) = resolved.next().await {

@@ -1,7 +1,7 @@
 //! Deletes S3 objects that are no longer needed, and finds out the outcome of S3 requests that got
 //! no reply (PROTOCOL §8).
 //!
-//! A DELETE is conditional on the object's etag, if the server supports that.
+//! This module has the loop over the keys. `deletes.rs` sends the deletes.
 //!
 //! An unanswered upload is checked with a HEAD, because its object would carry the request's random
 //! nonce. If the object isn't there, the leader gives the request up. S3 may still execute the
@@ -17,9 +17,8 @@ use super::Flusher;
 use super::failures::FailureCause;
 use super::pace::DeleteThrottle;
 use super::store::{UploadWithUnknownOutcome, is_precondition_enforced_by_s3};
-use crate::base::{StopSignal, fs_error, increment_counter};
-use crate::bucket::attributes;
-use ebb_bucket::{ErrorKind, Etag, S3Error, SHORT_LIVED_SIGNATURE_TTL};
+use crate::base::{StopSignal, fs_error};
+use ebb_bucket::{Etag, SHORT_LIVED_SIGNATURE_TTL};
 use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_metaplane_protocol::flush::{
     PendingS3KeyOp, PendingS3KeyOpKind, S3MutationResult, UnansweredS3RequestTtl, UploadMethod,
@@ -32,11 +31,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Maximum number of S3 keys that are read from the state machine at once, and handled in one Raft
-/// command.
+/// Maximum number of S3 keys that are read from the state machine at once, except by the loop
+/// (`pending_keys_per_pass`).
 const PENDING_S3_KEYS_PER_BATCH: usize = 200;
-/// Maximum number of S3 requests in flight.
-const S3_REQUESTS_IN_FLIGHT_MAX: usize = 32;
 /// Outcomes of S3 requests that arrive within this time are committed in one Raft command.
 const S3_RESULT_BATCHING_DELAY: Duration = Duration::from_millis(250);
 /// After its signature has expired, a request that S3 has accepted may still run for this long. The
@@ -77,39 +74,13 @@ impl UnansweredS3RequestTimer {
 }
 
 /// The outcome of one S3 request, waiting to be committed to the Raft log.
-struct S3RequestOutcome {
-    request_nonce: u128,
-    result: S3MutationResult,
+pub(super) struct S3RequestOutcome {
+    pub(super) request_nonce: u128,
+    pub(super) result: S3MutationResult,
     /// Says for how much longer S3 may still apply this request. Set if S3's reply was lost, or
     /// with a time of 0 if the request has now expired. It is committed to the Raft log before
     /// `result`.
-    lost_reply_record: Option<UnansweredS3RequestTtl>,
-}
-
-/// The outcome of an attempt to delete an S3 object.
-struct DeleteOutcome {
-    s3_result: S3MutationResult,
-    /// S3's reply to the DELETE was lost, so the request may still take effect.
-    is_reply_lost: bool,
-    cause_if_failed: FailureCause,
-}
-
-impl DeleteOutcome {
-    fn from_received_reply(s3_result: S3MutationResult) -> Self {
-        Self { s3_result, is_reply_lost: false, cause_if_failed: FailureCause::Transient }
-    }
-
-    fn from_error(error: &S3Error) -> Self {
-        let cause_if_failed = if error.is_permanent() {
-            FailureCause::RefusedChange
-        } else {
-            FailureCause::Transient
-        };
-        Self {
-            cause_if_failed,
-            ..Self::from_received_reply(S3MutationResult::Failed(error.to_string()))
-        }
-    }
+    pub(super) lost_reply_record: Option<UnansweredS3RequestTtl>,
 }
 
 impl Flusher {
@@ -261,7 +232,7 @@ impl Flusher {
                 .read_local_state_then_yield(|_, r| {
                     r.pending_s3_key_ops(
                         from.as_deref(),
-                        PENDING_S3_KEYS_PER_BATCH,
+                        self.pending_keys_per_pass(),
                         false,
                         ebb_voter::raft::clock::now(),
                     )
@@ -343,7 +314,13 @@ impl Flusher {
         Ok(delayed.into_iter().map(|(key, _)| key).collect())
     }
 
-    fn record_key_failure(&self, key: &str, cause: FailureCause, why: String) {
+    /// Returns how many S3 requests for deletes and lookups are in flight at most: half of the
+    /// setting `concurrency`.
+    pub(super) fn key_requests_in_flight_max(&self) -> usize {
+        (self.config.bucket.concurrency / 2).max(1)
+    }
+
+    pub(super) fn record_key_failure(&self, key: &str, cause: FailureCause, why: String) {
         self.flush_tracker.failures_by_s3_key.record_failure(
             key.to_owned(),
             cause,
@@ -352,28 +329,8 @@ impl Flusher {
         );
     }
 
-    async fn send_due_s3_deletes(&self, work: &[PendingS3KeyOp]) -> FsResult<()> {
-        let due: Vec<(String, u128)> = work
-            .iter()
-            .filter(|w| w.kind == PendingS3KeyOpKind::Delete)
-            .map(|w| (w.key.clone(), random_u128()))
-            .collect();
-        if due.is_empty() {
-            return Ok(());
-        }
-        let nonces: HashMap<String, u128> = due.iter().cloned().collect();
-        let reply = self.submit_server_command(Command::KeyBegin(due)).await?;
-        let CommandReply::Keys(begun) = reply else { return Ok(()) };
-        let begun: HashSet<String> = begun.into_iter().collect();
-        let begun = work.iter().filter(|w| begun.contains(&w.key));
-        let begun = begun.filter_map(|w| Some((w.clone(), *nonces.get(&w.key)?)));
-        let deletes = futures::stream::iter(begun.collect::<Vec<_>>())
-            .map(|(w, nonce)| self.send_s3_delete_and_track_result(w, nonce));
-        self.commit_s3_request_outcomes(deletes.buffer_unordered(S3_REQUESTS_IN_FLIGHT_MAX)).await
-    }
-
     /// Commits the outcomes of S3 requests to the Raft log as they arrive, several in one command.
-    async fn commit_s3_request_outcomes(
+    pub(super) async fn commit_s3_request_outcomes(
         &self,
         outcomes: impl Stream<Item = S3RequestOutcome>,
     ) -> FsResult<()> {
@@ -405,37 +362,6 @@ impl Flusher {
             Ok(())
         };
         tokio::try_join!(requests.map(Ok), commit).map(drop)
-    }
-
-    /// Sends an S3 DELETE, and returns its outcome. The caller has already recorded the request in
-    /// the Raft log, so that the next leader knows of it if this one dies.
-    async fn send_s3_delete_and_track_result(
-        &self,
-        w: PendingS3KeyOp,
-        request_nonce: u128,
-    ) -> S3RequestOutcome {
-        let DeleteOutcome { s3_result, is_reply_lost: lost, cause_if_failed } =
-            self.delete_s3_object_if_unchanged(&w, request_nonce).await;
-        match &s3_result {
-            S3MutationResult::Deleted => {
-                increment_counter(&self.event_counters.keys_deleted);
-                self.flush_tracker.failures_by_s3_key.forget(&w.key);
-                self.delete_checksums_of_old_object(&w.key, &w.precondition).await;
-            }
-            S3MutationResult::Failed(why) => {
-                self.record_key_failure(
-                    &w.key,
-                    cause_if_failed,
-                    format!("its object is not deleted: {why}"),
-                );
-            }
-            _ => {}
-        }
-        S3RequestOutcome {
-            request_nonce,
-            result: s3_result,
-            lost_reply_record: lost.then(|| self.make_lost_s3_reply_record(request_nonce, None)),
-        }
     }
 
     /// Checks whether S3 has executed requests that got no reply and were given up (R32). S3 can't
@@ -476,93 +402,8 @@ impl Flusher {
                 S3RequestOutcome { request_nonce, result, lost_reply_record: None }
             },
         );
-        self.commit_s3_request_outcomes(checks.buffer_unordered(S3_REQUESTS_IN_FLIGHT_MAX)).await
-    }
-
-    async fn delete_s3_object_if_unchanged(
-        &self,
-        w: &PendingS3KeyOp,
-        nonce: u128,
-    ) -> DeleteOutcome {
-        let PutPrecondition::IfMatch(etag) = &w.precondition else {
-            // No etag is known, so an object at this key may be another program's, and must not be
-            // deleted (I13). Send no request, and report `Deleted` only to end the pending delete.
-            return DeleteOutcome::from_received_reply(S3MutationResult::Deleted);
-        };
-        let expected = Etag::new(etag);
-        let has_enforced_precondition = is_precondition_enforced_by_s3(
-            &self.bucket_manager.probed_s3_capabilities(),
-            None,
-            &w.precondition,
-        );
-        let deleted = if has_enforced_precondition {
-            self.bucket_manager.bucket.delete(&w.key, Some(&expected)).await
-        } else {
-            // The server has no conditional DELETE, so check the etag first. Another program may
-            // still write in between.
-            match self.look_up_s3_delete_outcome(&w.key, Some(&expected)).await {
-                Ok(S3MutationResult::Failed(_)) => {}
-                Ok(settled) => return DeleteOutcome::from_received_reply(settled),
-                Err(FsError::S3Refused(why)) => {
-                    let failed = DeleteOutcome::from_received_reply(S3MutationResult::Failed(why));
-                    return DeleteOutcome {
-                        cause_if_failed: FailureCause::RefusedChange,
-                        ..failed
-                    };
-                }
-                Err(e) => {
-                    return DeleteOutcome::from_received_reply(S3MutationResult::Failed(
-                        e.to_string(),
-                    ));
-                }
-            }
-            match self.s3_client_with_short_signature_ttl(&w.key, nonce).await {
-                Ok(bucket) => bucket.delete(&w.key, None).await,
-                Err(why) => {
-                    return DeleteOutcome::from_received_reply(S3MutationResult::Failed(why));
-                }
-            }
-        };
-        let Err(e) = self.bucket_manager.s3_health.record_result(deleted) else {
-            return DeleteOutcome::from_received_reply(S3MutationResult::Deleted);
-        };
-        let result = match e.kind {
-            ErrorKind::Ambiguous if !has_enforced_precondition => S3MutationResult::Ambiguous,
-            ErrorKind::PreconditionFailed | ErrorKind::Conflict | ErrorKind::Ambiguous => {
-                let found = self.look_up_s3_delete_outcome(&w.key, Some(&expected)).await;
-                found.unwrap_or(S3MutationResult::Ambiguous)
-            }
-            _ => return DeleteOutcome::from_error(&e),
-        };
-        DeleteOutcome {
-            is_reply_lost: e.is_ambiguous(),
-            ..DeleteOutcome::from_received_reply(result)
-        }
-    }
-
-    /// Finds out with a HEAD whether a delete took effect. Returns `Failed` if the object is still
-    /// there, unchanged.
-    async fn look_up_s3_delete_outcome(
-        &self,
-        key: &str,
-        expected: Option<&Etag>,
-    ) -> FsResult<S3MutationResult> {
-        let found = self
-            .bucket_manager
-            .head_object_confirming_404(key)
+        self.commit_s3_request_outcomes(checks.buffer_unordered(self.key_requests_in_flight_max()))
             .await
-            .map_err(|e| crate::bucket::fs_error(&e))?;
-        let Some(info) = found else { return Ok(S3MutationResult::Deleted) };
-        if expected.is_none_or(|e| *e == info.etag) {
-            return Ok(S3MutationResult::Failed("the object is still there".into()));
-        }
-        if let Some(found) = self.identify_object_of_dangling_request(key, &info)? {
-            return Ok(S3MutationResult::LateObject(found));
-        }
-        Ok(S3MutationResult::Foreign(
-            attributes::foreign_object_from_head_reply(&self.bucket_manager.bucket, key, &info)
-                .await?,
-        ))
     }
 
     /// Tracks how much longer S3 may apply each unanswered request. Starts a timer for each request
@@ -661,7 +502,8 @@ impl Flusher {
                 lands_for,
             ));
         }
-        let lookups = futures::stream::iter(due).buffer_unordered(S3_REQUESTS_IN_FLIGHT_MAX);
+        let lookups =
+            futures::stream::iter(due).buffer_unordered(self.key_requests_in_flight_max());
         self.commit_s3_request_outcomes(lookups.filter_map(std::future::ready)).await
     }
 

@@ -5,8 +5,8 @@
 //! [`UploadSizeClass`], and each class finishes on its own. The flush loop can start its next batch
 //! as soon as the small uploads have ended ([`FlushBatchPermit`]).
 //!
-//! Each large class has its own limit on concurrent uploads. While a class is at its limit, further
-//! files of that class stay dirty.
+//! Each large class has its own limit on concurrent uploads, which grows with the number of data
+//! nodes (R216). While a class is at its limit, further files of that class stay dirty.
 
 use super::store::object_length_of;
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
@@ -17,11 +17,16 @@ use ebb_namespace::StateReader;
 use std::sync::{Mutex, PoisonError};
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Maximum number of files that the flush loop uploads at once in [`UploadSizeClass::LargePut`].
-const CONCURRENT_LARGE_PUTS_MAX: usize = 400;
-/// Maximum number of multipart uploads that run at once in [`UploadSizeClass::PartUpload`]. The
-/// same limit applies separately to [`UploadSizeClass::PartCopy`].
-pub(super) const CONCURRENT_MULTIPARTS_MAX: usize = 64;
+/// For each data node, the number of files that the flush loop uploads at once in
+/// [`UploadSizeClass::LargePut`].
+const CONCURRENT_LARGE_PUTS_PER_NODE: usize = 100;
+/// For each data node, the number of uploads that run at once in [`UploadSizeClass::PartUpload`].
+const CONCURRENT_MULTIPARTS_PER_NODE: usize = 16;
+/// A smaller cluster has the limits of this many nodes. [`UploadSizeClass::PartCopy`] always has
+/// them, because it uses no node.
+const NODES_FOR_UPLOAD_LIMITS_MIN: usize = 4;
+/// A larger cluster has the limits of this many nodes, which bounds the leader's memory.
+const NODES_FOR_UPLOAD_LIMITS_MAX: usize = 128;
 
 /// A size class of uploads. An upload waits only for others of its own class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -67,14 +72,16 @@ impl UploadSizeClass {
     }
 
     /// Returns the maximum number of concurrent uploads that the background flush loop starts in
-    /// this size class.
-    pub(super) fn concurrent_uploads_max(self) -> usize {
+    /// this size class, in a cluster of `nodes` data nodes.
+    pub(super) fn concurrent_uploads_max(self, nodes: usize) -> usize {
+        let nodes = nodes.clamp(NODES_FOR_UPLOAD_LIMITS_MIN, NODES_FOR_UPLOAD_LIMITS_MAX);
         match self {
             // Small uploads need no limit here: the number of concurrent batches
             // ([`FlushBatchPermit`]) bounds them.
             Self::Small => usize::MAX,
-            Self::LargePut => CONCURRENT_LARGE_PUTS_MAX,
-            Self::PartUpload | Self::PartCopy => CONCURRENT_MULTIPARTS_MAX,
+            Self::LargePut => CONCURRENT_LARGE_PUTS_PER_NODE * nodes,
+            Self::PartUpload => CONCURRENT_MULTIPARTS_PER_NODE * nodes,
+            Self::PartCopy => CONCURRENT_MULTIPARTS_PER_NODE * NODES_FOR_UPLOAD_LIMITS_MIN,
         }
     }
 }
@@ -92,5 +99,18 @@ impl FlushBatchPermit {
     /// Releases the permit, so that the flush loop can begin its next batch.
     pub(super) fn release(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_of_uploads_from_nodes_grow_with_the_nodes() {
+        let limits = |class: UploadSizeClass| [0, 4, 100].map(|n| class.concurrent_uploads_max(n));
+        assert_eq!(limits(UploadSizeClass::LargePut), [400, 400, 10_000]);
+        assert_eq!(limits(UploadSizeClass::PartUpload), [64, 64, 1_600]);
+        assert_eq!(limits(UploadSizeClass::PartCopy), [64, 64, 64]);
     }
 }

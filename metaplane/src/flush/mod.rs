@@ -9,8 +9,9 @@
 //!    flush, and gets an upload plan from the state machine.
 //! 3. `lanes.rs` classifies the upload by size, and `group.rs` runs the uploads of one class.
 //! 4. `store.rs` writes the object. A large object goes through `uploads.rs` and `parts.rs`.
-//! 5. `group.rs` commits the outcome. `keys.rs` deletes old objects, and looks up the outcome of
-//!    requests that got no reply.
+//! 5. `group.rs` commits the outcome. `keys.rs` has old objects deleted (`deletes.rs`), and looks
+//! up
+//!    the outcome of requests that got no reply.
 //! 6. After a failure, `failures.rs` decides when to retry, and `overdue.rs` tells the user.
 //!
 //! `rescue.rs` saves the dirty ranges of a file whose object is lost. `spill.rs` uploads files that
@@ -18,6 +19,7 @@
 //! other metadata shards.
 
 mod anywhere;
+mod deletes;
 pub(crate) mod failures;
 pub(crate) mod flusher;
 mod group;

@@ -2,6 +2,7 @@
 //!
 //! Normally a part is one 16 MiB stripe of the file. S3 copies an unchanged stripe from the file's
 //! old object. A changed stripe is uploaded by the data node that holds it.
+//! Each primary has a queue of its own, so all primaries of a file upload at once (R216).
 //!
 //! S3 allows 10,000 parts, so above 156 GiB a part has several stripes, which are on different data
 //! nodes. If such a part has changed, the nodes first upload its stripes into a temporary object.
@@ -17,14 +18,22 @@ use crate::nodes::cores;
 use crate::nodes::seal::SealedGenerationRanges;
 use ebb_bucket::{ErrorKind, Etag, Metadata, Part, WritePrecondition};
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, S3UploadOutcome, UploadPart};
-use ebb_dataplane_protocol::{BackingObject, ClusterMap, STRIPE_BYTES, StripeIndex};
+use ebb_dataplane_protocol::{BackingObject, ClusterMap, CoreRef, STRIPE_BYTES, StripeIndex};
 use ebb_metaplane_protocol::flush::ObjectUploadPlan;
 use futures::{StreamExt, TryStreamExt};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::time::Instant;
 
-/// Maximum number of parts of one multipart upload in flight.
-pub(super) const PARTS_IN_FLIGHT_MAX: usize = 8;
+/// Maximum number of parts of one multipart upload that are requested from one core at once. That
+/// is one more than a core has memory for, so that its next part is always waiting.
+const PARTS_PER_CORE_MAX: usize = 4;
+/// The cores of a file share this many requests for parts, but each core gets at least one.
+const PARTS_PER_FILE_MAX: usize = 256;
+/// Maximum number of parts of one multipart upload that S3 copies at once.
+pub(super) const PART_COPIES_IN_FLIGHT_MAX: usize = 8;
+/// Maximum number of temporary objects for parts of several stripes, of all files together.
+pub(super) const TEMPORARY_OBJECTS_MAX: usize = 1024;
 /// Maximum number of attempts to send one part. A retry is safe, because S3 replaces an earlier
 /// part with the same number.
 const PART_ATTEMPTS_MAX: usize = 3;
@@ -40,6 +49,10 @@ const _: () = assert!(STRIPE_BYTES == ebb_bucket::CHECKSUMMED_PART_BYTES);
 /// The CRC-32C checksums of an S3 object's data, as one list for each 16 MiB stripe of the object.
 /// A list is empty if its checksums are unknown.
 pub(super) type StripeChecksums = Vec<Vec<u32>>;
+
+/// The number of a part, and the indexes of its stripes.
+type NumberedPart = (u32, Range<u32>);
+type PartResult = Result<(Part, StripeChecksums), S3UploadOutcome>;
 
 /// Describes where a multipart upload gets each 16 MiB stripe of the file. Unchanged stripes are
 /// copied from the file's old S3 object, and changed stripes come from the data nodes.
@@ -80,6 +93,25 @@ impl<'a> MultipartUploadSource<'a> {
         backing_object.filter(|backing_object| {
             is_clean && self.byte_range_of(stripes).end <= backing_object.valid_bytes()
         })
+    }
+
+    /// Sorts parts, each a range of stripes with its number, into one queue for each primary, and
+    /// one for the copies. Returns each queue with the number of its parts that may run at once.
+    fn part_queues(
+        &self,
+        parts: impl Iterator<Item = Range<u32>>,
+    ) -> Vec<(Vec<NumberedPart>, usize)> {
+        let mut queues: BTreeMap<Option<CoreRef>, Vec<NumberedPart>> = BTreeMap::new();
+        for (stripes, number) in parts.zip(1..) {
+            let primary =
+                cores::primary_of_stripe(self.map, self.plan.inode, StripeIndex(stripes.start));
+            let uploader = primary.filter(|_| self.copyable_object_for(&stripes).is_none());
+            queues.entry(uploader).or_default().push((number, stripes));
+        }
+        let per_core = (PARTS_PER_FILE_MAX / queues.len().max(1)).clamp(1, PARTS_PER_CORE_MAX);
+        let limit_of =
+            |uploader: Option<CoreRef>| uploader.map_or(PART_COPIES_IN_FLIGHT_MAX, |_| per_core);
+        queues.into_iter().map(|(uploader, parts)| (parts, limit_of(uploader))).collect()
     }
 }
 
@@ -135,13 +167,17 @@ impl Flusher {
     ) -> Result<(Vec<Part>, StripeChecksums), S3UploadOutcome> {
         let parts =
             stripe_range_of_each_part(object_length_of(source.plan), self.config.bucket.parts_max);
-        let mut parts: Vec<(Part, StripeChecksums)> =
-            futures::stream::iter(Vec::from_iter(parts.zip(1..)))
-                .map(|(stripes, number)| self.upload_or_copy_part(source, upload, number, stripes))
-                .buffer_unordered(PARTS_IN_FLIGHT_MAX)
-                .inspect_ok(|_| self.record_upload_progress(source.plan))
-                .try_collect()
-                .await?;
+        let mut running = futures::stream::SelectAll::new();
+        for (queue, limit) in source.part_queues(parts) {
+            let queue = futures::stream::iter(queue)
+                .map(|(number, stripes)| self.upload_or_copy_part(source, upload, number, stripes));
+            running.push(queue.buffer_unordered(limit).boxed());
+        }
+        let mut parts = Vec::new();
+        while let Some(part) = running.next().await {
+            parts.push(part?);
+            self.record_upload_progress(source.plan);
+        }
         parts.sort_by_key(|(part, _)| part.number);
         let (parts, sums): (Vec<Part>, Vec<StripeChecksums>) = parts.into_iter().unzip();
         Ok((parts, sums.into_iter().flatten().collect()))
@@ -153,7 +189,7 @@ impl Flusher {
         upload: &OpenMultipartUpload<'_>,
         number: u32,
         stripes: Range<u32>,
-    ) -> Result<(Part, StripeChecksums), S3UploadOutcome> {
+    ) -> PartResult {
         if stripes.len() == 1 {
             return self
                 .make_part_from_single_stripe(source, upload, number, StripeIndex(stripes.start))
@@ -165,6 +201,7 @@ impl Flusher {
             return Ok(copied);
         }
         let bytes = source.byte_range_of(&stripes);
+        let _permit = self.flush_tracker.temporary_object_permits.acquire().await;
         let (staged, sums) =
             self.upload_temporary_object(source, stripes.map(StripeIndex).collect(), 1).await?;
         let length = bytes.end - bytes.start;
@@ -362,7 +399,7 @@ impl Flusher {
         upload: &OpenMultipartUpload<'_>,
         number: u32,
         stripe_index: StripeIndex,
-    ) -> Result<(Part, StripeChecksums), S3UploadOutcome> {
+    ) -> PartResult {
         if let Some(copied) = self
             .try_copy_part_from_backing_object(
                 source,
@@ -429,12 +466,12 @@ impl Flusher {
                     stripe: stripe_index,
                     part_bytes,
                 });
-                return match self
-                    .node_manager
-                    .core_connections
-                    .send_upload_rpc_with_keepalive(map, core, &request)
-                    .await
-                {
+                let (connections, begun) = (&self.node_manager.core_connections, Instant::now());
+                let reply = connections.send_transfer_rpc_with_keepalive(map, core, &request).await;
+                if let Ok(ControlReply::Part(S3UploadOutcome::Stored { .. })) = reply {
+                    self.record_upload_speed(part_bytes.into(), begun.elapsed());
+                }
+                return match reply {
                     Ok(ControlReply::Part(outcome)) => outcome,
                     Ok(other) => {
                         S3UploadOutcome::Failed(cores::unexpected_reply(core, &other).to_string())

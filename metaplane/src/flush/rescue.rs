@@ -10,7 +10,7 @@
 //! take effect later.
 
 use super::Flusher;
-use super::parts::{CopySource, MultipartUploadSource, PARTS_IN_FLIGHT_MAX};
+use super::parts::{CopySource, MultipartUploadSource, PART_COPIES_IN_FLIGHT_MAX};
 use crate::bucket::attributes;
 use crate::nodes::seal::SealedGenerationRanges;
 use ebb_bucket::{ObjectWriterTag, WritePrecondition};
@@ -93,7 +93,7 @@ impl Flusher {
         dirty_only.layout_before_flush.backing_object = None;
         let source = MultipartUploadSource::new(&dirty_only, sealed, map);
         let staged =
-            self.upload_temporary_object(&source, stripes.clone(), PARTS_IN_FLIGHT_MAX).await;
+            self.upload_temporary_object(&source, stripes.clone(), PART_COPIES_IN_FLIGHT_MAX).await;
         let (staged, _) = staged.map_err(rescue_error_text)?;
         let mut copies: Vec<BoxFuture<'_, Result<RescuedDirtyRangeObject, S3UploadOutcome>>> =
             Vec::new();
@@ -106,7 +106,7 @@ impl Flusher {
             )));
         }
         let stored = futures::stream::iter(copies)
-            .buffer_unordered(PARTS_IN_FLIGHT_MAX)
+            .buffer_unordered(PART_COPIES_IN_FLIGHT_MAX)
             .try_collect::<Vec<_>>()
             .await;
         self.clean_up_multipart_upload(staged, true).await;

@@ -402,7 +402,7 @@ impl Flusher {
         match self
             .node_manager
             .core_connections
-            .send_upload_rpc_with_keepalive(map, core, &request)
+            .send_transfer_rpc_with_keepalive(map, core, &request)
             .await
         {
             Ok(ControlReply::Stored(outcomes)) if outcomes.len() == n => Some(outcomes),

@@ -134,7 +134,9 @@ impl Flusher {
             .voter
             .read_local_state(|_, r| r.unfinished_multipart_uploads(MULTIPART_CLEANUP_BATCH_MAX))
             .map_err(fs_error)??;
-        Ok(uploads.iter().any(|upload| upload.key == key))
+        // A full batch may hide the upload.
+        Ok(uploads.len() == MULTIPART_CLEANUP_BATCH_MAX
+            || uploads.iter().any(|upload| upload.key == key))
     }
 
     /// The leader's loop that aborts multipart uploads which no flush is using any more.

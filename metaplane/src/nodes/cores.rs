@@ -25,6 +25,11 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 /// short calls that start flushes and upload small files (R146).
 const LARGE_UPLOAD_CALLS_PER_CORE_MAX: usize = 32;
 
+/// Maximum number of bytes that one core fetches at once for `ebb warm`: eight long GETs.
+const WARM_BYTES_PER_CORE_MAX: u64 = 64 << 20;
+/// Maximum number of concurrent calls of `ebb warm` to one core. This limits small files.
+pub(crate) const WARM_CALLS_PER_CORE_MAX: usize = 16;
+
 /// The error of a call from the leader to a data node's core.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DataNodeCallError {
@@ -55,6 +60,7 @@ struct CoreConnection {
     address_and_connection: tokio::sync::Mutex<Option<(String, Connection)>>,
     part_upload_permits: Semaphore,
     large_put_permits: Semaphore,
+    warm_byte_permits: Semaphore,
 }
 
 impl Default for CoreConnection {
@@ -64,6 +70,7 @@ impl Default for CoreConnection {
             address_and_connection: Default::default(),
             part_upload_permits: parts,
             large_put_permits: large_puts,
+            warm_byte_permits: Semaphore::new(WARM_BYTES_PER_CORE_MAX as usize),
         }
     }
 }
@@ -81,10 +88,12 @@ impl CoreConnections {
 
     fn connection_entry(&self, map: &ClusterMap, core: CoreRef) -> Arc<CoreConnection> {
         let mut slots = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
-        // Drop the connections to data nodes that aren't in `map`, unless a call is using the
-        // connection. `map` may be outdated and lack newly joined nodes, because a long upload
-        // keeps the map that it began with.
-        slots.retain(|s, slot| map.node(s.node).is_some() || Arc::strong_count(slot) > 1);
+        if !slots.contains_key(&core) {
+            // Drop the connections to data nodes that aren't in `map`, unless a call is using the
+            // connection. `map` may be outdated and lack newly joined nodes, because a long upload
+            // keeps the map that it began with.
+            slots.retain(|s, slot| map.node(s.node).is_some() || Arc::strong_count(slot) > 1);
+        }
         Arc::clone(slots.entry(core).or_default())
     }
 
@@ -130,9 +139,9 @@ impl CoreConnections {
         }
     }
 
-    /// Sends a request that makes a core upload to S3. Only the node knows how slow its link to S3
-    /// is, so the call waits as long as the core answers pings.
-    pub(crate) async fn send_upload_rpc_with_keepalive(
+    /// Sends a request that makes a core upload to S3, or fetch from it. Only the node knows how
+    /// slow its link to S3 is, so the call waits as long as the core answers pings.
+    pub(crate) async fn send_transfer_rpc_with_keepalive(
         &self,
         map: &ClusterMap,
         core: CoreRef,
@@ -145,6 +154,11 @@ impl CoreConnections {
                 if items.iter().any(|i| i.size > SMALL_PUT_BYTES_MAX) =>
             {
                 slot.large_put_permits.acquire().await.ok()
+            }
+            ControlRequest::Warm(_, range) => {
+                let least = WARM_BYTES_PER_CORE_MAX / WARM_CALLS_PER_CORE_MAX as u64;
+                let bytes = (range.end - range.start).clamp(least, WARM_BYTES_PER_CORE_MAX);
+                slot.warm_byte_permits.acquire_many(bytes as u32).await.ok()
             }
             _ => None,
         };

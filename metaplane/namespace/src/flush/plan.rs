@@ -356,8 +356,7 @@ impl CommandContext<'_> {
         plan.put_signature_expires_at_unix_s = s.put_signature_expires_at_unix_s.filter(|_| {
             matches!(plan.upload_method(), UploadMethod::LeaderPut | UploadMethod::Put)
         });
-        let has_short_lived_signature = plan.put_signature_expires_at_unix_s.is_some()
-            && content.object_bytes <= SHORT_LIVED_SIGNATURE_PUT_BYTES_MAX;
+        let has_short_lived_signature = plan.put_signature_expires_at_unix_s.is_some();
         state.needs_delete = false;
         let attempt = InFlightS3Request::begin(
             s.request_nonce,

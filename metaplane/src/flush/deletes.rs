@@ -1,0 +1,253 @@
+//! Deletes S3 objects that are no longer needed, and never another writer's (PROTOCOL R29, R217).
+//!
+//! How depends on what the S3 server supports:
+//!
+//! - If DeleteObjects checks each object's etag, many keys share one request.
+//! - Otherwise each key gets a DELETE with If-Match.
+//! - If the server ignores that too, a HEAD checks the etag just before each DELETE.
+//!
+//! In all cases each key has its own nonce in the Raft log, and its own outcome.
+
+use super::Flusher;
+use super::failures::FailureCause;
+use super::keys::S3RequestOutcome;
+use super::store::is_precondition_enforced_by_s3;
+use crate::base::increment_counter;
+use crate::bucket::attributes;
+use ebb_bucket::{ErrorKind, Etag, S3Error, fits_in_batch_delete};
+use ebb_dataplane_protocol::control::PutPrecondition;
+use ebb_metaplane_protocol::flush::{PendingS3KeyOp, PendingS3KeyOpKind, S3MutationResult};
+use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
+use ebb_voter::random_u128;
+use futures::StreamExt;
+use std::collections::{HashMap, HashSet};
+
+/// Maximum number of deletes in one Raft command, and in one DeleteObjects request.
+const DELETES_PER_BATCH_MAX: usize = 200;
+/// Maximum number of DeleteObjects requests in flight.
+const DELETE_BATCHES_IN_FLIGHT_MAX: usize = 5;
+/// Fewer keys than this are deleted one by one, which takes no longer. A lost reply then leaves
+/// only one key in doubt.
+const DELETES_PER_BATCH_MIN: usize = 16;
+
+/// What S3 has answered about the delete of one key.
+type DeleteReply = Result<(), S3Error>;
+
+/// The outcome of an attempt to delete an S3 object.
+struct DeleteOutcome {
+    s3_result: S3MutationResult,
+    /// S3's reply to the DELETE was lost, so the request may still take effect.
+    is_reply_lost: bool,
+    cause_if_failed: FailureCause,
+}
+
+impl DeleteOutcome {
+    fn from_received_reply(s3_result: S3MutationResult) -> Self {
+        Self { s3_result, is_reply_lost: false, cause_if_failed: FailureCause::Transient }
+    }
+
+    fn from_error(error: &S3Error) -> Self {
+        let cause_if_failed = if error.is_permanent() {
+            FailureCause::RefusedChange
+        } else {
+            FailureCause::Transient
+        };
+        Self {
+            cause_if_failed,
+            ..Self::from_received_reply(S3MutationResult::Failed(error.to_string()))
+        }
+    }
+}
+
+impl Flusher {
+    /// Returns how many pending keys to read at once. All of their deletes begin at once, while the
+    /// etags that were read are still current.
+    pub(super) fn pending_keys_per_pass(&self) -> usize {
+        match self.bucket_manager.probed_s3_capabilities().delete_many_if_match {
+            true => DELETE_BATCHES_IN_FLIGHT_MAX * DELETES_PER_BATCH_MAX,
+            false => DELETES_PER_BATCH_MAX,
+        }
+    }
+
+    /// Sends the deletes among `work`, and commits their outcomes.
+    pub(super) async fn send_due_s3_deletes(&self, work: &[PendingS3KeyOp]) -> FsResult<()> {
+        let mut due = work.to_vec();
+        due.retain(|w| w.kind == PendingS3KeyOpKind::Delete);
+        let mut batches = Vec::new();
+        for batch in due.chunks(DELETES_PER_BATCH_MAX) {
+            batches.push(self.delete_batch(batch));
+        }
+        // Each batch runs to its end even if another fails, so that no logged delete is left
+        // without an outcome.
+        futures::future::join_all(batches).await.into_iter().collect()
+    }
+
+    async fn delete_batch(&self, batch: &[PendingS3KeyOp]) -> FsResult<()> {
+        let due: Vec<(String, u128)> =
+            batch.iter().map(|w| (w.key.clone(), random_u128())).collect();
+        let reply = self.submit_server_command(Command::KeyBegin(due.clone())).await?;
+        let CommandReply::Keys(begun_keys) = reply else { return Ok(()) };
+        let begun_keys: HashSet<String> = begun_keys.into_iter().collect();
+        let mut begun: Vec<(PendingS3KeyOp, u128)> =
+            batch.iter().cloned().zip(due.into_iter().map(|(_, nonce)| nonce)).collect();
+        begun.retain(|(w, _)| begun_keys.contains(&w.key));
+        let mut replies = self.delete_with_one_request(&begun).await;
+        let deletes = futures::stream::iter(begun).map(|(w, nonce)| {
+            let reply = replies.remove(&w.key);
+            self.send_s3_delete_and_track_result(w, nonce, reply)
+        });
+        let deletes = deletes.buffer_unordered(self.key_requests_in_flight_max());
+        self.commit_s3_request_outcomes(deletes).await
+    }
+
+    /// Deletes objects with one DeleteObjects request, if the server checks their etags there.
+    /// Returns S3's reply for each key. A key without a reply still needs a DELETE of its own.
+    async fn delete_with_one_request(
+        &self,
+        deletes: &[(PendingS3KeyOp, u128)],
+    ) -> HashMap<String, DeleteReply> {
+        let mut objects = Vec::new();
+        for (w, _) in deletes {
+            if let PutPrecondition::IfMatch(etag) = &w.precondition
+                && fits_in_batch_delete(&w.key)
+            {
+                objects.push((w.key.as_str(), Etag::new(etag)));
+            }
+        }
+        if objects.len() < DELETES_PER_BATCH_MIN
+            || !self.bucket_manager.probed_s3_capabilities().delete_many_if_match
+        {
+            return HashMap::new();
+        }
+        let replies = match self.bucket_manager.bucket.delete_many(&objects).await {
+            Ok(replies) => replies,
+            Err(e) if e.is_ambiguous() || e.is_transient() => vec![Err(e); objects.len()],
+            // S3 has refused the whole request. Single DELETEs show which keys it refuses.
+            Err(_) => Vec::new(),
+        };
+        objects.into_iter().map(|(key, _)| key.to_owned()).zip(replies).collect()
+    }
+
+    /// Sends an S3 DELETE, and returns its outcome. The caller has already recorded the request in
+    /// the Raft log, so that the next leader knows of it if this one dies.
+    ///
+    /// With `batch_reply`, the key was in a DeleteObjects request, and no DELETE is sent.
+    async fn send_s3_delete_and_track_result(
+        &self,
+        w: PendingS3KeyOp,
+        request_nonce: u128,
+        batch_reply: Option<DeleteReply>,
+    ) -> S3RequestOutcome {
+        let DeleteOutcome { s3_result, is_reply_lost: lost, cause_if_failed } =
+            self.delete_s3_object_if_unchanged(&w, request_nonce, batch_reply).await;
+        match &s3_result {
+            S3MutationResult::Deleted => {
+                increment_counter(&self.event_counters.keys_deleted);
+                self.flush_tracker.failures_by_s3_key.forget(&w.key);
+                self.delete_checksums_of_old_object(&w.key, &w.precondition).await;
+            }
+            S3MutationResult::Failed(why) => {
+                self.record_key_failure(
+                    &w.key,
+                    cause_if_failed,
+                    format!("its object is not deleted: {why}"),
+                );
+            }
+            _ => {}
+        }
+        S3RequestOutcome {
+            request_nonce,
+            result: s3_result,
+            lost_reply_record: lost.then(|| self.make_lost_s3_reply_record(request_nonce, None)),
+        }
+    }
+
+    async fn delete_s3_object_if_unchanged(
+        &self,
+        w: &PendingS3KeyOp,
+        nonce: u128,
+        batch_reply: Option<DeleteReply>,
+    ) -> DeleteOutcome {
+        let PutPrecondition::IfMatch(etag) = &w.precondition else {
+            // No etag is known, so an object at this key may be another program's, and must not be
+            // deleted (I13). Send no request, and report `Deleted` only to end the pending delete.
+            return DeleteOutcome::from_received_reply(S3MutationResult::Deleted);
+        };
+        let expected = Etag::new(etag);
+        let has_enforced_precondition = is_precondition_enforced_by_s3(
+            &self.bucket_manager.probed_s3_capabilities(),
+            None,
+            &w.precondition,
+        );
+        let deleted = if let Some(reply) = batch_reply {
+            reply
+        } else if has_enforced_precondition {
+            self.bucket_manager.bucket.delete(&w.key, Some(&expected)).await
+        } else {
+            // The server has no conditional DELETE, so check the etag first. Another program may
+            // still write in between.
+            match self.look_up_s3_delete_outcome(&w.key, Some(&expected)).await {
+                Ok(S3MutationResult::Failed(_)) => {}
+                Ok(settled) => return DeleteOutcome::from_received_reply(settled),
+                Err(FsError::S3Refused(why)) => {
+                    let failed = DeleteOutcome::from_received_reply(S3MutationResult::Failed(why));
+                    return DeleteOutcome {
+                        cause_if_failed: FailureCause::RefusedChange,
+                        ..failed
+                    };
+                }
+                Err(e) => {
+                    return DeleteOutcome::from_received_reply(S3MutationResult::Failed(
+                        e.to_string(),
+                    ));
+                }
+            }
+            match self.s3_client_with_short_signature_ttl(&w.key, nonce).await {
+                Ok(bucket) => bucket.delete(&w.key, None).await,
+                Err(why) => {
+                    return DeleteOutcome::from_received_reply(S3MutationResult::Failed(why));
+                }
+            }
+        };
+        let Err(e) = self.bucket_manager.s3_health.record_result(deleted) else {
+            return DeleteOutcome::from_received_reply(S3MutationResult::Deleted);
+        };
+        let result = match e.kind {
+            ErrorKind::Ambiguous if !has_enforced_precondition => S3MutationResult::Ambiguous,
+            ErrorKind::PreconditionFailed | ErrorKind::Conflict | ErrorKind::Ambiguous => {
+                let found = self.look_up_s3_delete_outcome(&w.key, Some(&expected)).await;
+                found.unwrap_or(S3MutationResult::Ambiguous)
+            }
+            _ => return DeleteOutcome::from_error(&e),
+        };
+        DeleteOutcome {
+            is_reply_lost: e.is_ambiguous(),
+            ..DeleteOutcome::from_received_reply(result)
+        }
+    }
+
+    /// Finds out with a HEAD whether a delete took effect. Returns `Failed` if the object is still
+    /// there, unchanged.
+    pub(super) async fn look_up_s3_delete_outcome(
+        &self,
+        key: &str,
+        expected: Option<&Etag>,
+    ) -> FsResult<S3MutationResult> {
+        let found = self
+            .bucket_manager
+            .head_object_confirming_404(key)
+            .await
+            .map_err(|e| crate::bucket::fs_error(&e))?;
+        let Some(info) = found else { return Ok(S3MutationResult::Deleted) };
+        if expected.is_none_or(|e| *e == info.etag) {
+            return Ok(S3MutationResult::Failed("the object is still there".into()));
+        }
+        if let Some(found) = self.identify_object_of_dangling_request(key, &info)? {
+            return Ok(S3MutationResult::LateObject(found));
+        }
+        Ok(S3MutationResult::Foreign(
+            attributes::foreign_object_from_head_reply(&self.bucket_manager.bucket, key, &info)
+                .await?,
+        ))
+    }
+}
