@@ -312,3 +312,26 @@ async fn beyond_the_limit_of_inline_data_no_put_fails() {
     assert_eq!(fs.stats().node_reads.count, 1, "the last large file is on a node");
     cluster.stop().await;
 }
+
+/// 96 MiB arrive at once. That is less than the metadata plane has space for (R220).
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn files_go_to_the_nodes_while_the_log_is_congested() {
+    let (cluster, files) = (TestCluster::start(1).await, 96);
+    let mut writers = Vec::new();
+    for n in 0..8 {
+        let fs = cluster.fs(&format!("writer {n}")).await;
+        let dir = mkdir(&fs, &format!("d{n}")).await;
+        writers.push((fs, dir));
+    }
+    let puts = writers.iter().flat_map(|(fs, dir)| {
+        (0..files).map(move |n| Box::pin(put(fs, dir, n, InlineData::BYTES_MAX)))
+    });
+    futures::future::join_all(puts).await;
+    let to_nodes: u64 = writers.iter().map(|(fs, _)| fs.stats().node_writes.count).sum();
+    println!("{to_nodes} of {} files went to the nodes", 8 * files);
+    assert!(to_nodes > 0, "all files went through the log");
+    for (n, (fs, _)) in writers.iter().enumerate() {
+        check(fs, &format!("d{n}"), files, InlineData::BYTES_MAX).await;
+    }
+    cluster.stop().await;
+}

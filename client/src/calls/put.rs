@@ -19,8 +19,8 @@ use ebb_metaplane_protocol::op::{
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op};
 use std::time::{Duration, Instant};
 
-/// After the metadata plane has refused inline data for lack of space, files go to the data nodes
-/// for this time.
+/// After the metadata plane has refused inline data for lack of space, or because its log is
+/// congested, files go to the data nodes for this time.
 const INLINE_DATA_NO_SPACE_BACKOFF: Duration = Duration::from_secs(1);
 
 impl FileSystem {
@@ -54,7 +54,10 @@ impl FileSystem {
         // The client can queue a put locally, instead of asking the metadata leader, only if the
         // name is new. A put with the condition `Version` replaces an existing file, so it always
         // goes to the leader.
-        if !wait && !matches!(replace_condition, FileReplaceCondition::Version(..)) {
+        if !wait
+            && !matches!(replace_condition, FileReplaceCondition::Version(..))
+            && !self.state.cluster.should_bypass_congested_log(data.len() as u64)
+        {
             let new =
                 NewInodeSpec { kind: FileKind::File, mode, uid, gid, inline_data: Some(&data) };
             let queued = self.queue_change_in_dir(dir.inode, |delegations, now| {

@@ -144,6 +144,8 @@ pub(crate) struct ChangeQueueState {
     /// plane had no space to store them as inline data. Index 1 is for temporary files in job
     /// directories, and index 0 for all other files.
     pub(crate) inline_data_disabled_until: [Option<Instant>; 2],
+    /// Until this time, the metadata log counts as congested (R220).
+    pub(crate) log_congested_until: Option<Instant>,
     /// Whether the leader has recalled a delegation that is not returned yet. Another client may be
     /// waiting, so the return is sent without delay.
     pub(crate) has_pending_delegation_recall: bool,
@@ -275,6 +277,7 @@ impl MetadataChangeQueue {
             highest_awaited_batch_number,
             in_flight_batch_sent_at,
             inline_data_disabled_until,
+            log_congested_until: None,
             has_pending_delegation_recall,
             lost_changes,
             dirs_with_write_back_error,

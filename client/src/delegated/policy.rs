@@ -284,6 +284,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 leader_time,
                 is_s3_delete_denied,
                 is_memory_node_space_low,
+                ..
             }) => {
                 self.is_memory_node_space_low = is_memory_node_space_low;
                 (self.leader_clock_sample, self.is_s3_delete_denied) =

@@ -83,6 +83,10 @@ impl OpenInode {
                 return Ok(state.buffer.is_empty());
             }
         }
+        let size = self.state().size();
+        if self.fs_state.cluster.should_bypass_congested_log(size) {
+            return Ok(false);
+        }
         let queued = self.fs_state.cluster.try_queue_change(self.id, |core, now| {
             let mut state = self.state();
             if !state.can_inline() {

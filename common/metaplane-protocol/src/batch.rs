@@ -369,6 +369,9 @@ pub struct BatchReply {
     /// Whether a memory node (a data node that keeps its data in RAM) is half full. The client then
     /// places new files on nodes with storage devices ([`device_pg_pool_and_shard_bits`]).
     pub is_memory_node_space_low: bool,
+    /// Whether many large commands wait for the log. The client then writes files above
+    /// [`InlineData::BYTES_MAX_WHILE_CONGESTED`] to the data nodes for a while (R220).
+    pub is_log_congested: bool,
 }
 
 /// Returns the upper 12 bits of the inode id for a new file in `dir`, such that the file's data

@@ -236,6 +236,7 @@ impl MetadataShardService {
             leader_time: ebb_voter::raft::clock::now(),
             is_s3_delete_denied: self.bucket_manager.probed_s3_capabilities().delete_denied,
             is_memory_node_space_low: self.flusher.is_memory_node_space_low(),
+            is_log_congested: self.voter.is_log_congested(),
         }
     }
 

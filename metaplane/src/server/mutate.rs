@@ -12,7 +12,7 @@ use crate::bucket::DELETE_DENIED_MESSAGE;
 use crate::bucket::evict::SubtreePin;
 use crate::bucket::owner::BUCKET_LOST_MESSAGE;
 use crate::service::{MetadataShardService, MutationRequestId};
-use ebb_dataplane_protocol::{AccessGrantMode, InodeId, SessionId, SignedGrant};
+use ebb_dataplane_protocol::{AccessGrantMode, InlineData, InodeId, SessionId, SignedGrant};
 use ebb_metaplane_protocol::command::{AbsentNames, OpOutcome, ShardCommand};
 use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
 use ebb_metaplane_protocol::lease::CacheUpdate;
@@ -558,6 +558,12 @@ impl MetadataShardService {
         }
         if touches.needs_metadata_space && existing_inode.is_none() || op.inline_data().is_some() {
             self.check_disk_has_space()?;
+        }
+        // The client then writes the file to the data nodes (R220).
+        if op.inline_data().is_some_and(|data| data.0.len() > InlineData::BYTES_MAX_WHILE_CONGESTED)
+            && self.voter.is_log_congested()
+        {
+            return Err(FsError::TooLarge);
         }
         if let Some(inode) =
             touches.target_inode.or(existing_inode).filter(|_| touches.needs_file_revalidation)

@@ -298,6 +298,11 @@ impl Voter {
             .map(drop)
     }
 
+    /// Whether many large commands wait for the log.
+    pub fn is_log_congested(&self) -> bool {
+        self.proposer.is_congested()
+    }
+
     async fn propose_unless_stepped_down(
         &self,
         command: Command,
