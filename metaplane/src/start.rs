@@ -208,6 +208,7 @@ impl ProcessResources {
             load_history: Default::default(),
             controller_warnings: Default::default(),
             delegation_backoff: Default::default(),
+            warm_runs: Default::default(),
             current_fsck: Default::default(),
             running_cross_shard_renames: Default::default(),
             current_dump: Default::default(),

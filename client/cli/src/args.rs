@@ -121,7 +121,7 @@ pub(crate) enum Command {
     /// Drop a subtree's clean data from the cache
     Evict(files::flush::SinglePathArg),
     /// Fetch a subtree's data into the cache
-    Warm(files::flush::SinglePathArg),
+    Warm(files::warm::WarmArgs),
     /// Check a running cluster's namespace, or a stopped node's devices
     #[command(
         long_about = "Checks the namespace of a running cluster: every inode, name, key, handle and count against the \
@@ -165,7 +165,8 @@ impl Command {
             Self::Mv(args) => vec![&mut args.source, &mut args.target],
             Self::Ls(args) => vec![&mut args.path],
             Self::Flush(args) => vec![&mut args.path],
-            Self::Evict(args) | Self::Warm(args) => vec![&mut args.path],
+            Self::Evict(args) => vec![&mut args.path],
+            Self::Warm(args) => vec![&mut args.path],
             _ => Vec::new(),
         }
     }

@@ -142,7 +142,7 @@ async fn dispatch(cli: &Cli) -> Result<(), CliError> {
         Command::Flush(a) => files::flush::flush_command(cli, a).await,
         Command::Revert => files::flush::revert_refused_changes_command(cli).await,
         Command::Evict(a) => files::flush::evict_cache_command(cli, a).await,
-        Command::Warm(a) => files::flush::warm_cache_command(cli, a).await,
+        Command::Warm(a) => files::warm::warm_cache_command(cli, a).await,
         Command::Fsck(a) => observe::fsck::fsck_command(cli, a).await,
         Command::Env(a) => users::env::env_command(cli, a),
         Command::Login(a) => users::env::login_command(cli, a).await,

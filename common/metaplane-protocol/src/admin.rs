@@ -106,6 +106,11 @@ pub enum AdminCall {
         /// The inode at the top of the subtree.
         inode: InodeId,
     },
+    /// Asks how far the latest [`Self::Warm`] of a subtree has come. Reply [`AdminReply::Warming`].
+    WarmProgress {
+        /// The inode at the top of the subtree.
+        inode: InodeId,
+    },
     /// Begins a shutdown (`ebb down`). The leader stops issuing access grants for file data, and
     /// refuses new files and joining nodes. Then it flushes everything to S3. Reply
     /// [`AdminReply::Flushed`].
@@ -229,6 +234,7 @@ impl AdminCall {
             | Self::Store { inode }
             | Self::Evict { inode }
             | Self::Warm { inode }
+            | Self::WarmProgress { inode }
             | Self::Clear { inode } => Some(*inode),
             _ => None,
         }
@@ -659,6 +665,8 @@ pub enum AdminReply {
     /// The progress and findings of a consistency check of the namespace. Reply to
     /// [`AdminCall::Check`].
     Check(FsckProgress),
+    /// The reply to [`AdminCall::WarmProgress`]. `None`: this leader knows no such run.
+    Warming(Option<crate::warm::WarmProgress>),
     /// A page of a dump.
     Dump(DumpPage),
     /// The result of searching the data nodes for dirty data that the namespace doesn't know of.

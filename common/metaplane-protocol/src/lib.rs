@@ -22,8 +22,8 @@
 //!
 //! - [`query`]: the calls that read metadata.
 //! - [`node`]: the calls of data nodes.
-//! - [`admin`]: the calls of operators, with their data in [`bill`], [`check`], [`dump`] and
-//!   [`history`].
+//! - [`admin`]: the calls of operators, with their data in [`bill`], [`check`], [`dump`],
+//!   [`history`] and [`warm`].
 //! - [`job`], [`lock`], [`object`], [`xattr`]: the types of one feature each.
 //! - [`placement`]: assigns placement groups to data nodes.
 
@@ -53,6 +53,7 @@ pub mod rights;
 pub mod shards;
 pub mod touches;
 pub mod user_table;
+pub mod warm;
 pub mod xattr;
 
 pub use admin::{AdminCall, AdminReply, ClusterStatus};

@@ -330,7 +330,7 @@ impl AdminCall {
     /// Returns the permission that a token needs for this call, if any.
     pub fn required_rights(&self) -> Option<RequiredRight> {
         match self {
-            Self::Store { inode } | Self::Warm { inode } => {
+            Self::Store { inode } | Self::Warm { inode } | Self::WarmProgress { inode } => {
                 Some(RequiredRight::Inode(*inode, AccessRight::Read))
             }
             Self::Flush { inode, .. } | Self::Evict { inode } | Self::Clear { inode } => {

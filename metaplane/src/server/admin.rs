@@ -1,6 +1,6 @@
 //! Dispatches the requests of operators and the controller, and handles those that resize the
-//! cluster or migrate placement groups. The requests that take long are in `flush.rs`, `cache.rs`
-//! and `shutdown.rs`.
+//! cluster or migrate placement groups. The requests that take long are in `flush.rs`, `cache.rs`,
+//! `warm.rs` and `shutdown.rs`.
 
 use crate::base::fs_error;
 use crate::leader::group_moves::check_cores_exist;
@@ -133,14 +133,12 @@ impl MetadataShardService {
                     .read(|_, r| r.attr_and_is_incomplete(inode))
                     .await
                     .map_err(fs_error)??;
-                let service = Arc::clone(self);
-                tokio::spawn(async move {
-                    if let Err(e) = service.warm_cache_for_subtree(inode).await {
-                        tracing::warn!(%inode, error = %e, "warming stopped");
-                    }
-                });
+                self.start_warming(inode, ());
                 Ok(AdminReply::Done)
             }
+            AdminCall::WarmProgress { inode } => Ok(AdminReply::Warming(
+                self.warm_runs.progress_of(inode, self.voter.leading_term()),
+            )),
             AdminCall::Shutdown { abandon } => {
                 let _step = self.last_shutdown_request_time.lock_for_shutdown_request().await;
                 Ok(AdminReply::Flushed(self.advance_cluster_shutdown(abandon).await?))

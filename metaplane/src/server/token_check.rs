@@ -485,10 +485,10 @@ impl MetadataShardService {
             }
             _ => self.check_caller_has_rights(caller, NO_SESSION, call.required_rights())?,
         }
-        if let AdminCall::Store { .. } = call {
+        if let AdminCall::Store { .. } | AdminCall::WarmProgress { .. } = call {
             // `AdminCall::Store` flushes one file of a write-through directory to S3. Clients send
             // it for every close of such a file, so it is exempt from the user's limit of
-            // concurrent admin calls.
+            // concurrent admin calls. So is `WarmProgress`, whose run already counts.
             return self.handle_admin_call(peer.hello.caller_role, call).await;
         }
         let permit =
@@ -508,9 +508,7 @@ impl MetadataShardService {
                 Ok(AdminReply::Flushed(FlushReport::default()))
             }
             AdminCall::Warm { inode } => {
-                tokio::spawn(
-                    async move { (service.warm_cache_for_subtree(inode).await, permit).0 },
-                );
+                self.start_warming(inode, permit);
                 Ok(AdminReply::Done)
             }
             AdminCall::Usage { since, user } if rights.cluster_wide_right.is_none() => {

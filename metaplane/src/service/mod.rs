@@ -19,8 +19,8 @@
 //! - `transactions.rs` tracks the running renames between shards.
 //! - `delegations.rs` remembers the directories whose delegations were just recalled.
 //! - `sessions.rs` records when each session was renewed.
-//! - `check.rs`, `dump.rs` and `shutdown.rs` have the state of operators' commands that take
-//!   several calls.
+//! - `check.rs`, `dump.rs`, `shutdown.rs` and `warm.rs` have the state of operators' commands that
+//!   take several calls.
 
 mod access;
 pub(crate) mod check;
@@ -31,6 +31,7 @@ mod sessions;
 pub(crate) mod shutdown;
 mod transactions;
 pub(crate) mod users;
+pub(crate) mod warm;
 
 use crate::base::ShardContext;
 use crate::bucket::BucketManager;
@@ -75,6 +76,7 @@ pub(crate) struct MetadataShardService {
     pub(crate) user_table_change_lock: tokio::sync::Mutex<()>,
     pub(crate) rpc_counters: Arc<ebb_rpc::server::RpcServerCounters>,
     pub(crate) delegation_backoff: delegations::DelegationBackoff,
+    pub(crate) warm_runs: warm::WarmRuns,
     pub(crate) current_fsck: check::CurrentFsck,
     pub(crate) running_cross_shard_renames: transactions::RunningCrossShardRenames,
     pub(crate) current_dump: dump::RunningMetadataDump,

@@ -165,6 +165,14 @@ impl MetadataShardService {
             return if shard == self.shard.index { Ok(None) } else { ask(shard).await.map(Some) };
         }
         let others = join_all(self.shard.other_shard_indexes().map(ask)).await;
+        if let AdminCall::WarmProgress { .. } = call {
+            let mut sum = self.warm_runs.progress_of(inode, self.voter.leading_term());
+            for reply in others {
+                let AdminReply::Warming(theirs) = reply? else { continue };
+                sum = sum.zip(theirs).map(|(sum, theirs)| sum.merged_with(theirs));
+            }
+            return Ok(Some(AdminReply::Warming(sum)));
+        }
         let mut sum = match call {
             AdminCall::Flush { wait: true, .. } => self.sync_subtree(inode).await?,
             AdminCall::Revert => self.flusher.revert_changes_refused_by_s3().await?,

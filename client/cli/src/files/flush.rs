@@ -1,4 +1,4 @@
-//! `ebb flush`, `ebb evict` and `ebb warm` move a subtree's data between the data nodes and S3.
+//! `ebb flush` uploads a subtree's changes to S3, and `ebb evict` drops its cached data.
 //! `ebb revert` undoes the changes that S3 refuses.
 
 use super::session::resolve_subtree_roots;
@@ -38,7 +38,7 @@ pub(crate) struct FlushArgs {
     pub timeout: u64,
 }
 
-/// The argument of `ebb evict` and `ebb warm`.
+/// The argument of `ebb evict`.
 #[derive(Args, Debug)]
 pub(crate) struct SinglePathArg {
     /// Path in the file system
@@ -250,28 +250,9 @@ pub(crate) async fn evict_cache_command(
     cli: &GlobalOptions,
     args: &SinglePathArg,
 ) -> Result<(), CliError> {
-    send_admin_call_for_path(cli, &args.path, |inode| AdminCall::Evict { inode }).await
-}
-
-/// Runs the command `ebb warm`.
-pub(crate) async fn warm_cache_command(
-    cli: &GlobalOptions,
-    args: &SinglePathArg,
-) -> Result<(), CliError> {
-    send_admin_call_for_path(cli, &args.path, |inode| AdminCall::Warm { inode }).await?;
-    if !cli.json {
-        eprintln!("ebb: the nodes fetch it now; `ebb status` shows how far, and what S3 refuses");
-    }
-    Ok(())
-}
-
-async fn send_admin_call_for_path(
-    cli: &GlobalOptions,
-    path: &str,
-    call: fn(InodeId) -> AdminCall,
-) -> Result<(), CliError> {
-    let subtrees = resolve_subtree_roots(cli, path).await?;
-    send_admin_call_per_subtree(&find::admin_meta_client(cli)?, &subtrees, call).await
+    let (subtrees, meta) =
+        (resolve_subtree_roots(cli, &args.path).await?, find::admin_meta_client(cli)?);
+    send_admin_call_per_subtree(&meta, &subtrees, |inode| AdminCall::Evict { inode }).await
 }
 
 /// Sends the administrative call `call` once for each inode in `subtrees`.

@@ -1,0 +1,38 @@
+//! The progress of `ebb warm`, which preloads a subtree from S3 into the data nodes' caches.
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// How far one run of `ebb warm` has come.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct WarmProgress {
+    /// Number of files that were found so far.
+    pub file_count: u64,
+    /// The total size of these files.
+    pub total_bytes: u64,
+    /// Bytes that the data nodes have fetched, or had already.
+    pub fetched_bytes: u64,
+    /// Bytes of the stripes that could not be fetched completely.
+    pub failed_bytes: u64,
+    /// Whether all files are found, so that the totals are final.
+    pub is_listed: bool,
+    /// Whether the run has ended, with or without errors.
+    pub is_done: bool,
+    /// The first error, with the path of its file if it has one.
+    pub first_error: Option<String>,
+}
+
+impl WarmProgress {
+    /// Returns the progress of two runs together.
+    #[must_use]
+    pub fn merged_with(self, other: Self) -> Self {
+        Self {
+            file_count: self.file_count + other.file_count,
+            total_bytes: self.total_bytes + other.total_bytes,
+            fetched_bytes: self.fetched_bytes + other.fetched_bytes,
+            failed_bytes: self.failed_bytes + other.failed_bytes,
+            is_listed: self.is_listed && other.is_listed,
+            is_done: self.is_done && other.is_done,
+            first_error: self.first_error.or(other.first_error),
+        }
+    }
+}

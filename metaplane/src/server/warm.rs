@@ -1,0 +1,173 @@
+//! Preloads a subtree from S3 into the data nodes' caches (`ebb warm`, PROTOCOL R218).
+//!
+//! A walk over the subtree puts its files into a queue. Each stripe of these files becomes a call
+//! to its primary, and all primaries fetch at once. `service/warm.rs` keeps the progress.
+
+use super::flush::{FLUSH_RETRY_DELAY_MIN, INODES_PER_TREE_WALK_STEP};
+use crate::base::fs_error;
+use crate::nodes::cores::{self, DataNodeCallError, WARM_CALLS_PER_CORE_MAX};
+use crate::service::MetadataShardService;
+use crate::service::warm::WarmRun;
+use ebb_dataplane_protocol::control::ControlRequest;
+use ebb_dataplane_protocol::{
+    ByteRange, ClusterMap, CoreRef, InodeId, NodeState, STRIPE_BYTES, SignedGrant, StripeIndex,
+};
+use ebb_metaplane_protocol::{FileKind, FsResult};
+use ebb_rpc::awake::Instant;
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+/// Maximum number of files that the walk has found, and whose fetch has not begun.
+const QUEUED_FILES_MAX: usize = 2_000;
+/// Maximum number of calls of one run that are in flight, or wait for their core.
+const WARM_CALLS_MAX: usize = 4_096;
+/// How long a run waits for data nodes to start.
+const NODE_START_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A file, and its size when the walk found it.
+type QueuedFile = (InodeId, u64);
+
+impl MetadataShardService {
+    /// Begins to warm the subtree of `root` in the background. `guard` is dropped at the end.
+    pub(super) fn start_warming(self: &Arc<Self>, root: InodeId, guard: impl Send + 'static) {
+        let (service, run) =
+            (Arc::clone(self), self.warm_runs.begin(root, self.voter.leading_term()));
+        tokio::spawn(async move {
+            let (queue, files) = mpsc::channel(QUEUED_FILES_MAX);
+            let (queued, fetched) = tokio::join!(
+                service.queue_files_to_warm(root, &run, queue),
+                service.fetch_queued_files(files, &run)
+            );
+            if let Err(e) = fetched.and(queued) {
+                tracing::warn!(%root, error = %e, "warming stopped");
+                run.progress().first_error.get_or_insert(e.to_string());
+            }
+            run.progress().is_done = true;
+            drop(guard);
+        });
+    }
+
+    /// Sends each file below `root` into `queue`, and adds it to the run's totals.
+    async fn queue_files_to_warm(
+        self: &Arc<Self>,
+        root: InodeId,
+        run: &WarmRun,
+        queue: mpsc::Sender<QueuedFile>,
+    ) -> FsResult<()> {
+        self.bucket_manager.list_uncounted_objects(root, true).await?;
+        let (mut walk, _) = self
+            .voter
+            .read_local_state(|_, r| r.begin_dirty_subtree_walk(root))
+            .map_err(fs_error)??;
+        let mut inodes = vec![root];
+        loop {
+            for inode in inodes {
+                let found = self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(inode));
+                // An error means that the file was deleted meanwhile.
+                let Ok((attr, _)) = found.map_err(fs_error)? else { continue };
+                if attr.kind == FileKind::File {
+                    run.add_file(attr.size);
+                    if queue.send((inode, attr.size)).await.is_err() {
+                        return Ok(());
+                    }
+                }
+            }
+            if walk.is_done() {
+                run.progress().is_listed = true;
+                return Ok(());
+            }
+            inodes = self
+                .voter
+                .read_local_state_then_yield(|_, r| {
+                    r.next_subtree_inodes_follow_links(&mut walk, INODES_PER_TREE_WALK_STEP)
+                })
+                .await
+                .map_err(fs_error)??;
+        }
+    }
+
+    /// Has the primaries fetch each file of the queue. Returns when all calls have ended.
+    async fn fetch_queued_files(
+        self: &Arc<Self>,
+        mut files: mpsc::Receiver<QueuedFile>,
+        run: &WarmRun,
+    ) -> FsResult<()> {
+        let term = self.voter.leading_term();
+        self.start_nodes_and_wait().await?;
+        let mut map = self.cluster_map()?;
+        let primaries: HashSet<CoreRef> = map.pgs.iter().filter_map(|pg| pg.primary()).collect();
+        let calls_max = (primaries.len().max(1) * WARM_CALLS_PER_CORE_MAX).min(WARM_CALLS_MAX);
+        let (mut calls, mut call_count) = (JoinSet::new(), 0);
+        while let Some((inode, size)) = files.recv().await {
+            for stripe in (0..StripeIndex::count_for_bytes(size)).map(StripeIndex) {
+                if calls.len() >= calls_max {
+                    calls.join_next().await;
+                }
+                // Placement groups may migrate during a long run.
+                call_count += 1;
+                if call_count % calls_max == 0 {
+                    self.check_still_leader(term)?;
+                    map = self.cluster_map()?;
+                }
+                let (service, map, run) = (Arc::clone(self), Arc::clone(&map), run.clone());
+                let start = stripe.start_offset();
+                let range = ByteRange { start, end: size.min(start + STRIPE_BYTES) };
+                calls.spawn(async move {
+                    let result = service.warm_stripe(&map, inode, stripe, range).await;
+                    let describe = |why| format!("{}: {why}", service.path_text(inode));
+                    run.record_fetch(range.end - range.start, result.map_err(describe));
+                });
+            }
+        }
+        while calls.join_next().await.is_some() {}
+        Ok(())
+    }
+
+    async fn warm_stripe(
+        &self,
+        map: &ClusterMap,
+        inode: InodeId,
+        stripe: StripeIndex,
+        range: ByteRange,
+    ) -> Result<(), String> {
+        let grant = self.voter.read_local_state(|_, r| r.make_read_grant_for_leader(inode));
+        // An error means that the file was deleted meanwhile.
+        let Ok(grant) = grant.map_err(|e| e.to_string())? else { return Ok(()) };
+        let core = cores::primary_of_stripe(map, inode, stripe).ok_or("no data node runs")?;
+        let request = ControlRequest::Warm(SignedGrant::sign(&grant, &self.cluster_key), range);
+        let connections = &self.nodes.core_connections;
+        match connections.send_transfer_rpc_with_keepalive(map, core, &request).await {
+            Ok(_) => Ok(()),
+            Err(DataNodeCallError::Refused { why, .. }) => Err(why),
+            Err(e) => Err(e.to_string()),
+        }
+    }
+
+    /// If a placement group has no data node, asks for nodes to be started. Then waits until the
+    /// nodes are active and no group has to migrate any more, but for `NODE_START_TIMEOUT` at most.
+    /// Returns at once if every group already has a node.
+    ///
+    /// Call this before warming the cache from S3. A migration doesn't copy cached data, so data
+    /// that was warmed before it would stay on the wrong node.
+    async fn start_nodes_and_wait(&self) -> FsResult<()> {
+        self.nodes.is_node_start_requested.store(true, Ordering::Release);
+        if !self.nodes.should_start_nodes(&*self.cluster_map()?) {
+            return Ok(());
+        }
+        let begun = Instant::now();
+        while begun.elapsed() < NODE_START_TIMEOUT {
+            let s = Box::pin(self.status()).await?;
+            let active = s.map.nodes.iter().filter(|n| n.state == NodeState::Active).count();
+            let has_enough_nodes = !s.wake_wanted && active >= s.desired_nodes as usize;
+            if has_enough_nodes && s.moves.is_empty() && s.misplaced_pgs == 0 {
+                break;
+            }
+            tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,60 @@
+//! The progress of the latest run of `ebb warm` for each subtree. `server/warm.rs` does the work.
+//! The table is only in memory: after a change of leader, `ebb warm --wait` begins a new run.
+
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::warm::WarmProgress;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// Maximum number of runs whose progress is kept. At the limit, the ended runs are forgotten.
+const REMEMBERED_WARM_RUNS_MAX: usize = 4_096;
+
+/// The progress of one run. Clones share it.
+#[derive(Clone, Default)]
+pub(crate) struct WarmRun(Arc<Mutex<WarmProgress>>);
+
+impl WarmRun {
+    pub(crate) fn progress(&self) -> MutexGuard<'_, WarmProgress> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn add_file(&self, size: u64) {
+        let mut progress = self.progress();
+        progress.file_count += 1;
+        progress.total_bytes += size;
+    }
+
+    pub(crate) fn record_fetch(&self, bytes: u64, result: Result<(), String>) {
+        let mut progress = self.progress();
+        match result {
+            Ok(()) => progress.fetched_bytes += bytes,
+            Err(why) => {
+                progress.failed_bytes += bytes;
+                progress.first_error.get_or_insert(why);
+            }
+        }
+    }
+}
+
+/// The latest run for each subtree, by the inode at its top and the Raft term in which it began.
+#[derive(Default)]
+pub(crate) struct WarmRuns(Mutex<HashMap<(InodeId, Option<u64>), WarmRun>>);
+
+impl WarmRuns {
+    /// Records a new run for `root`, in place of the last. Whoever waited for that one now waits
+    /// for the new run, which covers the same files.
+    pub(crate) fn begin(&self, root: InodeId, term: Option<u64>) -> WarmRun {
+        let mut runs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if runs.len() >= REMEMBERED_WARM_RUNS_MAX {
+            runs.retain(|_, run| !run.progress().is_done);
+        }
+        let run = WarmRun::default();
+        runs.insert((root, term), run.clone());
+        run
+    }
+
+    pub(crate) fn progress_of(&self, root: InodeId, term: Option<u64>) -> Option<WarmProgress> {
+        let runs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        runs.get(&(root, term)).map(|run| run.progress().clone())
+    }
+}
