@@ -11,6 +11,8 @@ A rule may wait before it returns. It returns None to pass the request on, or wh
 import bisect
 import contextlib
 import dataclasses
+import html
+import re
 import socket
 import threading
 import time
@@ -25,9 +27,10 @@ PIECE_BYTES = 64 << 10
 
 @dataclasses.dataclass
 class Request:
-    # GET, HEAD, PUT, COPY, DELETE, LIST, BEGIN, PART, PARTCOPY, PARTS, COMPLETE, ABORT, UPLOADS,
-    # TAGS, BUCKET or POST.
+    # GET, HEAD, PUT, COPY, DELETE, DELETES, LIST, BEGIN, PART, PARTCOPY, PARTS, COMPLETE, ABORT,
+    # UPLOADS, TAGS, BUCKET or POST.
     op: str
+    # For DELETES, the first of `keys`.
     key: str
     query: dict
     headers: dict
@@ -41,6 +44,8 @@ class Request:
     # When the request has arrived, and when its reply was ready to be sent.
     at: float = dataclasses.field(default_factory=time.monotonic)
     ended: float = 0.0
+    # The keys of a DELETES, which is S3's DeleteObjects.
+    keys: list = dataclasses.field(default_factory=list, repr=False)
 
     @property
     def source(self):
@@ -83,6 +88,8 @@ def operation(method, key, query, headers):
         return "BEGIN" if method == "POST" else "UPLOADS"
     if method == "GET" and ("tagging" in query or "acl" in query):
         return "TAGS"
+    if method == "POST" and "delete" in query:
+        return "DELETES"
     if not key:
         return {"GET": "LIST", "HEAD": "BUCKET"}.get(method, method)
     return "COPY" if copy else method
@@ -126,6 +133,8 @@ class Front:
         self.ms = ms
         # Of all requests' bodies together. 0: no limit.
         self.bytes_per_s = 0
+        # While this is a number, each reply stops after that many bytes of its body.
+        self.stall_replies_after = None
         self.rule = None
         # Each request that has ended.
         self.requests = []
@@ -193,6 +202,10 @@ class Front:
             if "expect" in headers:
                 client.sendall(b"HTTP/1.1 100 Continue\r\n\r\n")
             request.body = read_body(stream, headers, took)
+            if request.op == "DELETES":
+                keys = re.findall("<Key>(.*?)</Key>", request.body.decode(), re.S)
+                request.keys = [html.unescape(key) for key in keys]
+                request.key = request.keys[0] if keys else ""
             time.sleep(self.ms / 1000)  # The distance of S3.
             rule = self.rule
             answer = rule(request) if rule else None
@@ -210,6 +223,11 @@ class Front:
             request.body = request.head = b""
             request.ended = time.monotonic()
             self.requests.append(request)
+        if (first := self.stall_replies_after) is not None and len(body) > first:
+            client.sendall(top + body[:first])
+            top, body = b"", body[first:]
+            while self.stall_replies_after is not None:
+                time.sleep(0.01)  # The stall is the fault.
         client.sendall(top + body)
         return b"connection: close" not in top.lower()
 

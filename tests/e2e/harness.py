@@ -370,9 +370,8 @@ class Cluster:
         return said
 
     def down_after_kills(self):
-        """A killed leader may leave a large PUT that S3 could still apply for 15 minutes, and
-        `ebb down` waits for it (R32). If all files are stored, the test goes on without that
-        wait."""
+        """A killed leader may leave a request that S3 could still apply, and `ebb down` waits until
+        it has expired (R32). If all files are stored, the test goes on without that wait."""
         said = self.down(ok=False)
         if said.returncode != 0:
             reasons = [line for line in said.stderr.splitlines() if line.startswith("  ")]

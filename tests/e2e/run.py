@@ -53,6 +53,7 @@ MODULES = [
     "guest",
     "other_servers",
     "slow_uploads",
+    "transfers",
     "through",
     "gateway",
     "gateway_input",

@@ -1,0 +1,309 @@
+"""Transfers between the cluster and S3: long GETs, `ebb warm`, uploads by all nodes at once, and
+deletes in batches (R214 to R219)."""
+
+import base64
+import concurrent.futures
+import hashlib
+import http.client
+import json
+import os
+import pty
+import random
+import re
+import subprocess
+import sys
+import threading
+import time
+
+import harness
+import python
+from buckets import BUCKET, KEY
+from front import LOSE_REPLY, LOSE_REQUEST, refuse, reply
+from harness import HANG_SECONDS, check, cluster, slow, wait_for
+from slow_uploads import holding
+
+MIB = 1 << 20
+
+
+def gets(c, key):
+    """The GETs of an object, and of its checksums."""
+    return c.s3.front.seen("GET", under=key) + c.s3.front.seen("GET", under=f".ebb/sums/{key}")
+
+
+def check_cold_sequential_reads(mib, gets_max, **up):
+    with cluster(start=False, s3="any", **up) as c:
+        c.s3.front.set_synthetic_objects({"d/mount": mib * MIB, "d/library": mib * MIB})
+        c.up()
+        with open(c.mount() / "d/mount", "rb", 0) as file:
+            size = sum(piece.count(b"w") for piece in iter(lambda: file.read(128 << 10), b""))
+        check(size == mib * MIB, f"the mount has read {size} right bytes")
+        cat = subprocess.Popen(
+            [harness.EBB, "cat", "/d/library"], env=c.env(), stdout=subprocess.PIPE
+        )
+        size = sum(piece.count(b"w") for piece in iter(lambda: cat.stdout.read(MIB), b""))
+        check((cat.wait(), size) == (0, mib * MIB), f"the library has read {size} right bytes")
+        counts = {key: len(gets(c, key)) for key in ("d/mount", "d/library")}
+        for key, count in counts.items():
+            ranges = [r.headers.get("range") for r in gets(c, key)]
+            check(count <= gets_max, f"{count} GETs for {key}: {ranges}")
+            sent = sum(r.received for r in c.s3.front.seen("GET", under=key))
+            check(sent == mib * MIB, f"S3 has sent {sent} bytes of {key}: {ranges}")
+        return f"GETs: {counts}"
+
+
+def test_a_cold_sequential_read_takes_one_get_for_8_mib():
+    return check_cold_sequential_reads(96, 12 + 8)
+
+
+@slow
+def test_a_cold_sequential_read_of_1_gib_takes_at_most_140_gets():
+    """The nodes are too small for both files, so they evict meanwhile."""
+    return check_cold_sequential_reads(1024, 140)
+
+
+def test_a_cold_random_read_fetches_256_kib():
+    with cluster(start=False, s3="any", nodes=1) as c:
+        c.s3.front.set_synthetic_objects({"d/table": 1024 * MIB})
+        c.up()
+        with open(c.mount() / "d/table", "rb", 0) as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
+            for mib in 900, 100, 500, 300, 700:
+                check(os.pread(file.fileno(), 4096, mib * MIB + 8192) == b"w" * 4096, "the bytes")
+        sizes = [r.received for r in c.s3.front.seen("GET")]
+        check(sizes == [256 << 10] * 5, f"five reads of 4 KiB have fetched {sizes}")
+
+
+def test_the_first_bytes_of_a_long_get_do_not_wait_for_its_last():
+    with cluster(start=False, s3="any", nodes=1) as c:
+        c.s3.front.set_synthetic_objects({"d/file": 8 * MIB})
+        c.up()
+        c.s3.front.stall_replies_after = 2 * MIB
+        cat = subprocess.Popen([harness.EBB, "cat", "/d/file"], env=c.env(), stdout=subprocess.PIPE)
+        check(cat.stdout.read(MIB) == b"w" * MIB, "the first MiB")
+        check(len(c.s3.front.seen("GET")) == 1, "the first MiB came only after a GET's timeout")
+        c.s3.front.stall_replies_after = None
+        check((len(cat.stdout.read()), cat.wait()) == (7 * MIB, 0), "the rest")
+
+
+def test_a_node_with_the_least_memory_serves_many_cold_readers():
+    """They need more long GETs than the node has buffers."""
+    least = {"arena_bytes": 48 * MIB, "dram_bytes": 0}
+    with cluster(start=False, s3="any", nodes=1, size="256MiB", **least) as c:
+        keys = [f"d/{n}" for n in range(12)]
+        c.s3.front.set_synthetic_objects(dict.fromkeys(keys, 24 * MIB + 5))
+        c.up()
+        m = c.mount()
+        with concurrent.futures.ThreadPoolExecutor(len(keys)) as pool:
+            right = pool.map(lambda key: (m / key).read_bytes().count(b"w"), keys)
+            check(set(right) == {24 * MIB + 5}, "the bytes differ")
+        sent = sum(r.received for r in c.s3.front.seen("GET")) // MIB
+        check(sent < 2 * 12 * 24, f"S3 has sent {sent} MiB for {12 * 24}")
+        return f"{sent} MiB in {len(c.s3.front.seen('GET'))} GETs"
+
+
+def test_gets_that_s3_holds_hold_back_no_upload():
+    with cluster(start=False, s3="any", nodes=1) as c:
+        c.s3.front.set_synthetic_objects({f"d/{n}": 3000 for n in range(300)})
+        c.up()
+        python.install(c)
+        m, data = c.mount(), random.randbytes(300_000)
+        read = (
+            "import ebbtide, sys; clients = [ebbtide.Client() for _ in range(6)]\n"
+            "from concurrent.futures import ThreadPoolExecutor as Pool\n"
+            "paths = lambda n: [f'/d/{i}' for i in range(n, 300, 6)]\n"
+            "list(Pool(6).map(lambda n: clients[n].get_many(paths(n)), range(6)))"
+        )
+        with holding(c, lambda r: r.op == "GET" and r.key.startswith("d/")) as held:
+            reader = subprocess.Popen([sys.executable, "-c", read], env=c.env())
+            wait_for("all GETs that a node sends at once", lambda: len(held) >= 64)
+            (m / "upload").write_bytes(data)
+            c.ebb("flush", "--wait")
+            check(len(held) == 64, f"the upload waited until GETs timed out: {len(held)} were sent")
+            check(c.s3.get("upload") == data, "the object differs")
+            c.s3.front.rule = None
+        check(reader.wait() == 0, "the reads failed")
+
+
+def test_warm_fetches_on_all_nodes_at_once_and_shows_its_progress():
+    with cluster(start=False, s3="any", nodes=3) as c:
+        front, sizes = (
+            c.s3.front,
+            {"set/large": 192 * MIB} | {f"set/s/{n}": 5000 for n in range(20)},
+        )
+        front.set_synthetic_objects(sizes | {"other/secret": 10, "other/plain": 10})
+        c.up()
+        held, go = [], threading.Event()
+
+        def hold(r):
+            if r.op == "GET" and r.key == "set/large":
+                held.append(r)
+                go.wait(HANG_SECONDS)
+            return r.op == "GET" and r.key == "other/secret" and refuse(403, "AccessDenied")
+
+        front.rule = hold
+        command = [harness.EBB, "--json", "warm", "--wait", "/set"]
+        warm = subprocess.Popen(command, env=c.env(), stdout=subprocess.PIPE, text=True)
+        # One node has eight GETs at most.
+        wait_for("the GETs of several nodes", lambda: len(held) > 8)
+        lines = (json.loads(line) for line in warm.stdout)
+        check(not next(line for line in lines if line["listed"])["done"], "it is done too early")
+        go.set()
+        last, total = list(lines)[-1], sum(sizes.values())
+        wanted = {"files": 21, "bytes": total, "fetched_bytes": total, "failed_bytes": 0}
+        check(last == wanted | {"listed": True, "done": True, "error": None}, last)
+        check((warm.wait(), len(held)) == (0, 192 // 8), f"{len(held)} GETs for 192 MiB")
+        front.forget()
+        c.ebb("cp", "-r", "ebb:/set", c.dir.parent / "copy")
+        check(not front.seen("GET"), f"a read after `ebb warm` sent {front.seen('GET')}")
+
+        terminal, its_end = pty.openpty()
+        env = c.env() | {"TERM": "xterm"}
+        subprocess.run([harness.EBB, "warm", "--wait", "/set"], env=env, stderr=its_end, check=True)
+        os.set_blocking(terminal, False)
+        check(b"21 files" in os.read(terminal, 1 << 16), "a terminal shows no bar")
+        said = c.ebb("warm", "--wait", "/other", ok=False)
+        check(said.returncode != 0 and "/other/secret: S3 refuses" in said.stderr, said)
+
+
+def test_warm_waits_through_a_change_of_leader():
+    with cluster(start=False, s3="any", nodes=1) as c:
+        c.s3.front.set_synthetic_objects({"set/file": 8 * MIB})
+        c.up()
+        with holding(c, lambda r: r.op == "GET" and r.key == "set/file") as held:
+            command = [harness.EBB, "warm", "--wait", "/set"]
+            warm = subprocess.Popen(command, env=c.env(), stdout=subprocess.PIPE, text=True)
+            wait_for("the GET", lambda: held)
+            c.kill9("meta")
+            c.s3.front.rule = None
+        said = warm.communicate()[0]
+        check((warm.returncode, said) == (0, "1 file, 8.0 MiB fetched\n"), said)
+
+
+def test_a_large_file_is_uploaded_by_all_of_its_primaries_at_once():
+    """The node with the file's first part gets no answer. The others upload all of their parts."""
+    with cluster(s3="any", nodes=2) as c:
+        front, stripes = c.s3.front, 40
+        with open(c.mount() / "large", "wb", buffering=0) as file:
+            for stripe in range(stripes):
+                os.pwrite(file.fileno(), b"x" * 4096, stripe * 16 * MIB)
+        dirty = [sum(core["dirty_bytes"] for core in n["cores"]) for n in c.settle()["nodes"]]
+        go = threading.Event()
+
+        def hold_first_part(r):
+            if r.op == "PART" and r.key == "large":
+                # A node's first part goes alone, because it measures the link.
+                if r.query["partNumber"] == "1":
+                    go.wait(HANG_SECONDS)
+                # No server has to store the parts.
+                return reply(200, headers={"ETag": f'"{r.query["partNumber"]:0>32}"'})
+            return r.op == "COMPLETE" and r.key == "large" and refuse(403, "AccessDenied")
+
+        front.rule = hold_first_part
+        c.ebb("flush")
+        least = min(dirty) // 4096
+        wait_for(f"the {least} parts of one node", lambda: len(front.seen("PART")) >= least)
+        check("1" not in [r.query["partNumber"] for r in front.seen("PART")], "they had to wait")
+        (c.mounts[0] / "large").unlink()
+        go.set()
+
+
+def remove_tree(c, rule=None):
+    """Removes 450 files, of which another program has replaced one. Returns the keys that stay."""
+    keys = [f"d/{n:03}" for n in range(448)] + ["d/ends with a space ", "d/a&<b>"]
+    with concurrent.futures.ThreadPoolExecutor(8) as pool:
+        list(pool.map(c.s3.put, keys))
+    c.up()
+    m = c.mount()
+    subprocess.run(["ls", "-l", m / "d"], check=True, stdout=subprocess.DEVNULL)
+    replaced = threading.Lock()
+
+    def replace_one_first(r):
+        if r.op in ("HEAD", "DELETE", "DELETES") and "d/007" in (r.key, *r.keys):
+            if replaced.acquire(blocking=False):
+                c.s3.put("d/007", b"another program's")
+        return rule and rule(r)
+
+    c.s3.front.forget()
+    c.s3.front.rule = replace_one_first
+    subprocess.run(["find", m / "d", "-type", "f", "-delete"], check=True)
+    c.ebb("flush", "--wait")
+    wait_for("the deletes", lambda: len(c.s3.keys("d/")) <= 2)
+    check(c.s3.get("d/007") == b"another program's", "another program's object is deleted")
+    check(set(c.s3.keys("d/")) <= {"d/", "d/007"}, c.s3.keys("d/"))
+    return len(c.s3.front.seen("DELETES")), len(c.s3.front.seen("DELETE"))
+
+
+def test_deletes_go_in_batches_and_spare_another_programs_object():
+    """The reply to the first batch is lost."""
+    with cluster(start=False, s3="ebb", nodes=1, outside_ms=600_000) as c:
+        first = threading.Lock()
+        batches, singles = remove_tree(
+            c, lambda r: r.op == "DELETES" and first.acquire(blocking=False) and LOSE_REPLY
+        )
+        check(batches >= 1 and singles < 100, f"{batches} batches and {singles} single DELETEs")
+        return f"{batches} batches and {singles} single DELETEs"
+
+
+def test_a_server_that_ignores_etags_in_a_batch_gets_no_batch():
+    with cluster(start=False, s3="minio", nodes=1, outside_ms=600_000) as c:
+        check(remove_tree(c) == (0, 449), "MinIO has got a batch, or other DELETEs")
+
+
+@slow
+def test_deletes_go_one_by_one_if_s3_refuses_a_batch():
+    with cluster(start=False, s3="ebb", nodes=1, outside_ms=600_000) as c:
+        remove_tree(c, lambda r: r.op == "DELETES" and refuse(403, "AccessDenied"))
+
+
+@slow
+def test_down_waits_a_minute_for_a_large_put_that_a_killed_leader_has_lost():
+    with cluster(s3="minio", nodes=1) as c:
+        data, sent, is_dead = random.randbytes(8 * MIB), threading.Event(), threading.Event()
+        (c.mount() / "large").write_bytes(data)
+
+        def lose_the_first(r):
+            if r.op == "PUT" and r.key == "large" and not sent.is_set():
+                sent.set()
+                is_dead.wait(HANG_SECONDS)
+                return LOSE_REQUEST
+
+        c.s3.front.rule = lose_the_first
+        c.ebb("flush")
+        check(sent.wait(HANG_SECONDS), "no PUT came")
+        c.kill9("meta")
+        is_dead.set()
+        wait_for("the second PUT", lambda: c.s3.get("large") == data)
+        begun = time.monotonic()
+        wait_for("`ebb down`", lambda: c.down(ok=False).returncode == 0, 120)
+        return f"{time.monotonic() - begun:.0f} s"
+
+
+def test_the_embedded_server_verifies_checksums_in_trailers():
+    import botocore.auth
+    import botocore.awsrequest
+    import botocore.credentials
+
+    with cluster(start=False, s3="ebb") as c:
+
+        def put(algorithm, claimed):
+            digest = base64.b64encode(hashlib.new(algorithm, claimed).digest()).decode()
+            name, path = f"x-amz-checksum-{algorithm}", f"/{BUCKET}/{algorithm}"
+            body = f"4\r\ntext\r\n0\r\n{name}:{digest}\r\n\r\n".encode()
+            headers = {
+                "Content-Encoding": "aws-chunked",
+                "X-Amz-Decoded-Content-Length": "4",
+                "X-Amz-Trailer": name,
+            }
+            request = botocore.awsrequest.AWSRequest("PUT", c.s3.url + path, headers, body)
+            request.context["checksum"] = {"request_algorithm": {"in": "trailer"}}
+            key = botocore.credentials.Credentials(KEY, KEY)
+            botocore.auth.S3SigV4Auth(key, "s3", "us-east-1").add_auth(request)
+            server = http.client.HTTPConnection(c.s3.url.removeprefix("http://"))
+            server.request("PUT", path, body, dict(request.headers))
+            answer = server.getresponse()
+            return answer.status, re.findall(b"<Code>(.*)</Code>", answer.read())
+
+        for algorithm in "sha1", "sha256":
+            check((said := put(algorithm, b"other")) == (400, [b"BadDigest"]), said)
+            check(c.s3.get(algorithm) is None, "a damaged body was stored")
+            check((said := put(algorithm, b"text")) == (200, []), said)
