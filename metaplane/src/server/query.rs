@@ -23,7 +23,7 @@ const S3_FETCH_ATTEMPTS_PER_QUERY_MAX: usize = 16;
 const S3_PAGES_PER_READDIR_MAX: usize = 1_000;
 
 /// The session id for a read on behalf of no session. Such a read gets no leases.
-const NO_SESSION: SessionId = SessionId(0);
+pub(super) const NO_SESSION: SessionId = SessionId(0);
 
 /// What the leader has found at a name, before it proposes a command that depends on the name.
 #[derive(Clone, Copy, Debug, Default)]

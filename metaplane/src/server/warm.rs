@@ -3,7 +3,8 @@
 //! A walk over the subtree puts its files into a queue. Each stripe of these files becomes a call
 //! to its primary, and all primaries fetch at once. `service/warm.rs` keeps the progress.
 
-use super::flush::{FLUSH_RETRY_DELAY_MIN, INODES_PER_TREE_WALK_STEP};
+use super::flush::FLUSH_RETRY_DELAY_MIN;
+use super::query::NO_SESSION;
 use crate::base::fs_error;
 use crate::nodes::cores::{self, DataNodeCallError, WARM_CALLS_PER_CORE_MAX};
 use crate::service::MetadataShardService;
@@ -12,7 +13,9 @@ use ebb_dataplane_protocol::control::ControlRequest;
 use ebb_dataplane_protocol::{
     ByteRange, ClusterMap, CoreRef, InodeId, NodeState, STRIPE_BYTES, SignedGrant, StripeIndex,
 };
-use ebb_metaplane_protocol::{FileKind, FsResult};
+use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, QueryReply};
+use ebb_namespace::{DirPage, S3ListingState};
 use ebb_rpc::awake::Instant;
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -59,34 +62,55 @@ impl MetadataShardService {
         queue: mpsc::Sender<QueuedFile>,
     ) -> FsResult<()> {
         self.bucket_manager.list_uncounted_objects(root, true).await?;
-        let (mut walk, _) = self
-            .voter
-            .read_local_state(|_, r| r.begin_dirty_subtree_walk(root))
-            .map_err(fs_error)??;
-        let mut inodes = vec![root];
+        let found = self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(root));
+        let mut attrs = vec![found.map_err(fs_error)??.0];
+        // The directories that are still to be read, each with the name after which it goes on.
+        let mut dirs = Vec::new();
         loop {
-            for inode in inodes {
-                let found = self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(inode));
-                // An error means that the file was deleted meanwhile.
-                let Ok((attr, _)) = found.map_err(fs_error)? else { continue };
-                if attr.kind == FileKind::File {
-                    run.add_file(attr.size);
-                    if queue.send((inode, attr.size)).await.is_err() {
-                        return Ok(());
-                    }
+            let of_kind = |kind| attrs.iter().filter(move |attr| attr.kind == kind);
+            dirs.extend(of_kind(FileKind::Directory).rev().map(|dir| (dir.inode, Vec::new())));
+            let files: Vec<QueuedFile> =
+                of_kind(FileKind::File).map(|file| (file.inode, file.size)).collect();
+            // This keeps the whole page from being evicted while it waits for the queue (R198).
+            files.iter().for_each(|file| self.bucket_manager.record_file_opened(file.0));
+            for (inode, size) in files {
+                run.add_file(size);
+                if queue.send((inode, size)).await.is_err() {
+                    return Ok(());
                 }
             }
-            if walk.is_done() {
+            let Some((dir, after)) = dirs.pop() else {
                 run.progress().is_listed = true;
                 return Ok(());
-            }
-            inodes = self
-                .voter
-                .read_local_state_then_yield(|_, r| {
-                    r.next_subtree_inodes_follow_links(&mut walk, INODES_PER_TREE_WALK_STEP)
-                })
-                .await
-                .map_err(fs_error)??;
+            };
+            let page = match self.read_page_to_warm(dir, &after).await {
+                // The directory was deleted meanwhile.
+                Err(FsError::Stale | FsError::NotFound) => {
+                    DirPage { entries: Vec::new(), is_last_page: true }
+                }
+                page => page?,
+            };
+            let last = page.entries.last().filter(|_| !page.is_last_page);
+            dirs.extend(last.map(|entry| (dir, entry.name.clone())));
+            attrs = page.entries.into_iter().map(|entry| entry.attr).collect();
+        }
+    }
+
+    /// Returns the entries of `dir` after the name `after`. Lists them from S3 if the directory
+    /// lacks any, so that a subtree may have more files than the state (R207).
+    async fn read_page_to_warm(self: &Arc<Self>, dir: InodeId, after: &[u8]) -> FsResult<DirPage> {
+        let known = self.voter.read_local_state_then_yield(|_, r| {
+            let is_complete = r.s3_prefix_and_listing_state(dir)?.1 == S3ListingState::Complete;
+            is_complete.then(|| r.read_dir_page(dir, after, DIR_PAGE_ENTRIES_MAX)).transpose()
+        });
+        if let Some(page) = known.await.map_err(fs_error)?? {
+            return Ok(page);
+        }
+        let listed =
+            self.readdir_in_this_shard(NO_SESSION, dir, after, DIR_PAGE_ENTRIES_MAX, false);
+        match Box::pin(listed).await? {
+            QueryReply::Page { entries, end } => Ok(DirPage { entries, is_last_page: end }),
+            _ => Err(FsError::Io("a listing without a session has returned a lease".into())),
         }
     }
 
