@@ -78,13 +78,13 @@ async fn flushes_and_write_through_changes_wait_for_a_slow_holder() {
     let (name, new_name) = (b"from".to_vec(), b"moved".to_vec());
     let rename = Op::Rename { parent, name, new_parent: through, new_name, flags: 0 };
     let flush = AdminCall::Flush { inode: InodeId::ROOT, wait: true };
+    let operator = team.operator.cluster();
     let mut calls = [
         ("set", caller.op(set_write_through(top)).map(|reply| reply.is_ok()).boxed_local()),
         ("rename", caller.op(rename).map(|reply| reply.is_ok()).boxed_local()),
         (
             "flush",
-            team.operator
-                .cluster()
+            operator
                 .send_admin_call(flush, TIMEOUT)
                 .map(
                     |reply| matches!(reply, Ok(AdminReply::Flushed(r)) if r.dirty_inode_count == 0),
