@@ -45,7 +45,7 @@ mod watch;
 mod write_through;
 
 use self::token_check::AuthenticatedCaller;
-use crate::base::{fs_error, increment_counter, unexpected_reply_error};
+use crate::base::{increment_counter, unexpected_reply_error};
 use crate::bucket::fair_queue::S3Requester;
 use crate::service::users::UserConcurrencyLimits;
 use crate::service::{MetadataShardService, MutationRequestId};
