@@ -44,7 +44,10 @@ impl StoreIndex {
                     .into_iter()
                     .for_each(|k| self.drop_clean_extents(k));
             }
-            JournalRecord::EvictAll => self.drop_clean_extents_where(|_| true),
+            JournalRecord::EvictAll => {
+                let keys = Vec::from_iter(self.chunks.keys().copied());
+                keys.into_iter().for_each(|k| self.drop_clean_extents(k));
+            }
             JournalRecord::Freeze { pg, epoch } => self.set_pg_frozen_epoch(*pg, Some(*epoch)),
             JournalRecord::Thaw { pg, epoch } => {
                 if self.pg_frozen_epoch(*pg) == Some(*epoch) {
@@ -53,8 +56,7 @@ impl StoreIndex {
             }
             JournalRecord::Release { pg, epoch } => {
                 let pg = *pg;
-                let count = self.pg_count;
-                self.drop_clean_extents_where(|k| PgId::of_chunk(k.0, k.1, count) == pg);
+                self.chunk_keys_of_pg(pg).into_iter().for_each(|k| self.drop_clean_extents(k));
                 self.drop_pg_dedup_entries(pg, *epoch);
                 self.set_pg_frozen_epoch(pg, None);
             }
@@ -455,16 +457,10 @@ impl StoreIndex {
             self.remove_inode_entry_if_unused(self.file_scope_of_chunk(key));
         }
     }
-    fn drop_clean_extents_where(&mut self, which: impl Fn(&(InodeId, ChunkIndex)) -> bool) {
-        let keys: Vec<_> = self.chunks.keys().filter(|k| which(k)).copied().collect();
-        keys.into_iter().for_each(|k| self.drop_clean_extents(k));
-    }
 
     /// Drops all data of a placement group from the index: clean, dirty, and pinned for a flush.
     fn drop_pg(&mut self, pg: PgId) {
-        let keys: Vec<_> =
-            self.chunks.keys().filter(|k| self.pg_of_chunk(**k) == pg).copied().collect();
-        for key in keys {
+        for key in self.chunk_keys_of_pg(pg) {
             self.edit_chunk_entry(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |_| false);
                 release_chunk_flush_pins_up_to(chunk, Generation(u64::MAX), dropped);
@@ -474,8 +470,7 @@ impl StoreIndex {
         // `end_offset_by_sealed_generation` has the inode's running flushes to S3; leftovers would
         // count against `SEALED_GENERATIONS_PER_INODE_MAX`. `written_end_offset_by_generation` has
         // the highest written offsets; a leftover would make the file grow again.
-        let known = self.entries_by_inode_and_pg.iter().filter(|(scope, _)| scope.pg == pg);
-        for scope in known.map(|(scope, _)| *scope).collect::<Vec<_>>() {
+        for scope in Vec::from_iter(self.file_scopes_of_pg(pg, None)) {
             self.edit_unflushed_write_generations(scope, |extra| {
                 extra.end_offset_by_sealed_generation.clear();
                 extra.written_end_offset_by_generation.clear();

@@ -114,18 +114,16 @@ impl Store {
             _ => return Vec::new(),
         };
         let journal_blocks = &self.index.journal_device_blocks;
-        self.index
-            .chunks
-            .iter()
-            .filter(|(key, _)| self.index.pg_of_chunk(**key) == *pg)
-            .filter_map(|(key, c)| {
-                let clean = |e: &&ChunkExtent| {
-                    !e.dirty_state.is_dirty() && !journal_blocks.contains(&e.first_device_block)
-                };
-                let list: Vec<ChunkExtent> = c.extents.0.iter().filter(clean).cloned().collect();
-                (!list.is_empty()).then_some((*key, ExtentList(list)))
-            })
-            .collect()
+        let keys = self.index.chunk_keys_of_pg(*pg).into_iter();
+        keys.filter_map(|key| {
+            let c = self.index.chunks.get(&key)?;
+            let clean = |e: &&ChunkExtent| {
+                !e.dirty_state.is_dirty() && !journal_blocks.contains(&e.first_device_block)
+            };
+            let list: Vec<ChunkExtent> = c.extents.0.iter().filter(clean).cloned().collect();
+            (!list.is_empty()).then_some((key, ExtentList(list)))
+        })
+        .collect()
     }
 
     /// Updates `migrated_pg_cache`, which keeps clean data of placement groups that have moved to

@@ -20,7 +20,7 @@ use ebb_dataplane_protocol::{
     SessionId,
 };
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 pub(crate) type ChunkKey = (InodeId, ChunkIndex);
@@ -138,6 +138,9 @@ pub(crate) struct PgIndexEntry {
     /// to drop the group may still arrive. If that request names this epoch or an older one, the
     /// entries must stay.
     pub(crate) dedup_entries_received_in_epoch: PgEpoch,
+    /// The inodes that have an entry for this placement group. With this list, a group's migration
+    /// needn't scan the entries of all other groups.
+    pub(crate) inodes: BTreeSet<InodeId>,
     pub(crate) dirty_block_count: u64,
     /// For each inode, the number of its chunks in this placement group that have dirty data.
     pub(crate) dirty_chunk_count_by_inode: BTreeMap<InodeId, u32>,
@@ -245,6 +248,23 @@ impl StoreIndex {
         };
         self.chunks.range(all).map(|(k, _)| *k).filter(|k| inside(k)).collect()
     }
+    /// Iterates over the inode entries of a placement group, from the first inode after `after`.
+    pub(crate) fn file_scopes_of_pg(
+        &self,
+        pg: PgId,
+        after: Option<InodeId>,
+    ) -> impl Iterator<Item = FileScopeInPg> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        let range = (after.map_or(Unbounded, Excluded), Unbounded);
+        let entry = self.pgs.get(usize::from(pg.0));
+        let inodes = entry.into_iter().flat_map(move |entry| entry.inodes.range(range));
+        inodes.map(move |inode| FileScopeInPg { inode: *inode, pg })
+    }
+    /// Returns the keys of all chunks of a placement group, in order.
+    pub(crate) fn chunk_keys_of_pg(&self, pg: PgId) -> Vec<ChunkKey> {
+        let scopes = self.file_scopes_of_pg(pg, None);
+        scopes.flat_map(|scope| self.chunk_keys_of_inode_in_pg(scope)).collect()
+    }
     /// Iterates over the placement groups in which this inode has an index entry, as (inode,
     /// placement group) pairs.
     pub(crate) fn file_scopes_of_inode(
@@ -313,6 +333,9 @@ impl StoreIndex {
         } else {
             self.usage.checkpoint_encoded_bytes += crate::capture::ENCODED_INODE_BYTES as u64;
             self.usage.inodes_without_data_count += 1;
+            if let Some(pg) = self.pgs.get_mut(usize::from(scope.pg.0)) {
+                pg.inodes.insert(scope.inode);
+            }
         }
         self.entries_by_inode_and_pg.entry(scope).or_insert_with(|| InodeIndexEntry {
             encoded_in_checkpoint_number: number,
@@ -360,6 +383,9 @@ impl StoreIndex {
             });
             let inode = self.entries_by_inode_and_pg.remove(&scope);
             assert!(inode.is_some_and(|i| i.chunk_count == 0), "chunks go before their inode");
+            if let Some(pg) = self.pgs.get_mut(usize::from(scope.pg.0)) {
+                pg.inodes.remove(&scope.inode);
+            }
             self.newest_content_id_by_inode.valid_slot_version += 1;
             self.usage.checkpoint_encoded_bytes -= crate::capture::ENCODED_INODE_BYTES as u64;
             self.usage.inodes_without_data_count -= 1;

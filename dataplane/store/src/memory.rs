@@ -40,7 +40,8 @@ const fn btree_heap_bytes_per_entry(entry: usize) -> u64 {
 const CHUNK_ENTRY_HEAP_BYTES: u64 =
     btree_heap_bytes_per_entry(size_of::<(ChunkKey, ChunkIndexEntry)>());
 pub(crate) const INODE_ENTRY_HEAP_BYTES: u64 =
-    btree_heap_bytes_per_entry(size_of::<(FileScopeInPg, InodeIndexEntry)>());
+    btree_heap_bytes_per_entry(size_of::<(FileScopeInPg, InodeIndexEntry)>())
+        + btree_heap_bytes_per_entry(size_of::<InodeId>());
 const DEDUP_WINDOW_HEAP_BYTES: u64 =
     btree_heap_bytes_per_entry(size_of::<(SessionId, DedupWindow)>());
 const PG_INODE_ENTRY_HEAP_BYTES: u64 =

@@ -52,31 +52,18 @@ impl Store {
     // --- Reading the state that a backfill sends to another data node ---
 
     /// Lists the inodes that the index knows in placement group `pg`, starting after `after`. One
-    /// call scans at most `budget` inode entries of the index, including those of other groups. The
-    /// second result is the `after` for the next call, or `None` at the end.
+    /// call returns at most `limit` inodes. The second result is the `after` for the next call, or
+    /// `None` at the end.
     pub fn inodes_of_pg(
         &self,
         pg: PgId,
         after: Option<FileScopeInPg>,
-        budget: usize,
+        limit: usize,
     ) -> (Vec<FileScopeInPg>, Option<FileScopeInPg>) {
-        use std::ops::Bound::{Excluded, Unbounded};
-        let range = self
-            .index
-            .entries_by_inode_and_pg
-            .range((after.map_or(Unbounded, Excluded), Unbounded));
-        let (mut found, mut last, mut seen) = (Vec::new(), None, 0);
-        for (scope, _) in range {
-            if seen == budget {
-                return (found, last);
-            }
-            seen += 1;
-            last = Some(*scope);
-            if scope.pg == pg {
-                found.push(*scope);
-            }
-        }
-        (found, None)
+        let mut scopes = self.index.file_scopes_of_pg(pg, after.map(|scope| scope.inode));
+        let found = Vec::from_iter(scopes.by_ref().take(limit));
+        let next = scopes.next().and(found.last().copied());
+        (found, next)
     }
 
     /// Whether nothing is about to change the inode in this placement group: no write is in flight,
