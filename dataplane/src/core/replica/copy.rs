@@ -37,9 +37,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Maximum number of entries of the store's inode table that a backfill scans in one step, when it
-/// looks for the inodes of its placement group. If a step finds none, the scan goes on in the next
-/// turn of the event loop.
+/// Maximum number of inodes of its placement group that a backfill takes from the store in one
+/// step.
 const INODES_SCANNED_PER_STEP_MAX: usize = 4096;
 /// Maximum number of queued or unanswered requests to a backup that is being backfilled. Above this
 /// number, the backfill pauses.
@@ -230,6 +229,10 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
     /// Opens a replication stream to each backup that lacks one. Then starts a backfill on each new
     /// stream, as far as the concurrency limits allow, and advances all running backfills.
     pub(crate) fn advance_all_backfills(&mut self) {
+        let terms = &self.replication.primary_terms_by_pg;
+        self.replication.busy_primary_pgs.retain(|pg| {
+            terms.get(pg).is_some_and(|term| term.backups.values().any(|m| m.needs_work()))
+        });
         self.open_replication_streams();
         self.start_due_backfills();
         for _ in 0..self.replication.outgoing_backfills.len() {
@@ -276,7 +279,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
             return;
         }
         let mut due: Vec<(bool, PgId, CoreRef, u64, Option<JournalTicket>)> = Vec::new();
-        for (pg, term) in &self.replication.primary_terms_by_pg {
+        for (pg, term) in self.replication.busy_primary_terms() {
             for (member, m) in &term.backups {
                 let runs = |s: &super::stream::OutgoingReplicationStream<B>| {
                     self.replication.outgoing_backfills.iter().any(|c| c.stream_id == s.id)
@@ -392,9 +395,6 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
                         files_to_backfill: scopes.into(),
                         has_more: next.is_some(),
                     };
-                    if c.inode_scan.files_to_backfill.is_empty() && c.inode_scan.has_more {
-                        return false;
-                    }
                 }
                 BackfillPhase::Scope(..) => {
                     if !self.advance_file_backfill(c) {

@@ -196,6 +196,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
         }
         stream.pg_epoch = pg_epoch;
         stream.next_position_in_stream += 1;
+        self.replication.busy_backup_pgs.insert(pg);
         stream.queue.push_back(QueuedMutation {
             position_in_stream: message.position_in_stream,
             reply_to,
@@ -317,10 +318,10 @@ impl<B: Buffer> PgBackupRole<'_, B> {
 
     /// Advances each incoming replication stream that has queued mutations.
     pub(crate) fn advance_all_incoming_streams(&mut self) {
-        let follows = self.replication.incoming_streams.iter();
-        let waiting = follows.filter(|(_, f)| !f.queue.is_empty());
-        let mut groups: Vec<PgId> = waiting.map(|(pg, _)| *pg).collect();
-        groups.sort_unstable();
+        let (streams, busy) =
+            (&self.replication.incoming_streams, &mut self.replication.busy_backup_pgs);
+        busy.retain(|pg| streams.get(pg).is_some_and(|stream| !stream.queue.is_empty()));
+        let groups = Vec::from_iter(busy.iter().copied());
         groups.into_iter().for_each(|pg| self.advance_incoming_stream(pg));
     }
 

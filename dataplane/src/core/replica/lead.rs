@@ -95,6 +95,13 @@ impl<B> BackupReplicaProgress<B> {
         }
     }
 
+    /// Whether the primary has to open a stream to this backup, backfill it, or send it queued
+    /// requests.
+    pub(super) fn needs_work(&self) -> bool {
+        let stream = self.replication_stream.as_ref();
+        stream.is_none_or(|s| !s.is_backfill_sent || !s.queued_requests.is_empty())
+    }
+
     /// Whether this backup has the mutation numbered `sequence`. Either the backup has acked the
     /// mutation itself, or it has acked a later backfill of `target`, the data that the mutation
     /// changed.
@@ -275,10 +282,11 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
             for (member, is_listed_in_sync) in
                 in_sync.iter().map(|s| (*s, true)).chain(syncing.iter().map(|s| (*s, false)))
             {
-                let m = term
-                    .backups
-                    .entry(member)
-                    .or_insert_with(|| BackupReplicaProgress::new(is_listed_in_sync, now_ms));
+                let m = term.backups.entry(member).or_insert_with(|| {
+                    self.replication.busy_primary_pgs.insert(pg);
+                    BackupReplicaProgress::new(is_listed_in_sync, now_ms)
+                });
+                debug_assert!(!m.needs_work() || self.replication.busy_primary_pgs.contains(&pg));
                 m.is_in_sync = is_listed_in_sync;
                 // This primary may have asked the metadata leader to mark this backup as in sync.
                 // As long as the leader may still do so, writes must keep waiting for the backup's

@@ -35,12 +35,18 @@ use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{CoreRef, PgId};
 use ebb_store::Store;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 /// A core's replication state, both as a primary and as a backup.
 pub(crate) struct ReplicationState<B> {
     pub(crate) primary_terms_by_pg: HashMap<PgId, lead::PgPrimaryTermState<B>>,
     pub(crate) incoming_streams: HashMap<PgId, follow::IncomingReplicationStream<B>>,
+    /// The groups of `primary_terms_by_pg` in which a backup may need work
+    /// ([`lead::BackupReplicaProgress::needs_work`]). Each turn of the event loop looks only at
+    /// these, because a core of a small cluster may lead thousands of groups.
+    busy_primary_pgs: BTreeSet<PgId>,
+    /// The same for `incoming_streams`: the groups that may have queued mutations.
+    busy_backup_pgs: BTreeSet<PgId>,
     /// Replication requests that wait for a newer cluster map, and all requests that arrived after
     /// them.
     pub(crate) cluster_map_waiters: VecDeque<follow::MutationAwaitingClusterMap<B>>,
@@ -112,6 +118,8 @@ impl<B> Default for ReplicationState<B> {
         Self {
             primary_terms_by_pg: HashMap::default(),
             incoming_streams: HashMap::default(),
+            busy_primary_pgs: BTreeSet::new(),
+            busy_backup_pgs: BTreeSet::new(),
             cluster_map_waiters: VecDeque::new(),
             in_flight_writes_of_ended_streams: Vec::new(),
             outgoing_backfills: Vec::new(),
@@ -130,12 +138,16 @@ impl<B> ReplicationState<B> {
         let broken = |l: &lead::PgPrimaryTermState<B>| {
             l.backups.values().any(|m| m.replication_stream.is_none())
         };
+        let mut streams =
+            self.busy_backup_pgs.iter().filter_map(|pg| self.incoming_streams.get(pg));
         !self.outgoing_backfills.is_empty()
             || !self.cluster_map_waiters.is_empty()
-            || self
-                .incoming_streams
-                .values()
-                .any(follow::IncomingReplicationStream::has_waiting_mutation)
-            || self.primary_terms_by_pg.values().any(broken)
+            || streams.any(follow::IncomingReplicationStream::has_waiting_mutation)
+            || self.busy_primary_terms().any(|(_, term)| broken(term))
+    }
+
+    /// Iterates over the terms of `busy_primary_pgs`.
+    fn busy_primary_terms(&self) -> impl Iterator<Item = (&PgId, &lead::PgPrimaryTermState<B>)> {
+        self.busy_primary_pgs.iter().filter_map(|pg| self.primary_terms_by_pg.get_key_value(pg))
     }
 }

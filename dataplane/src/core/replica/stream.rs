@@ -69,7 +69,7 @@ pub(crate) struct OutgoingReplicationStream<B> {
     /// Whether the backup has acked the whole backfill of the placement group in this replication
     /// stream.
     pub(crate) is_backfill_acked: bool,
-    queued_requests: VecDeque<(ReplicationRequestKind, ReplicationOp, Payload<B>)>,
+    pub(super) queued_requests: VecDeque<(ReplicationRequestKind, ReplicationOp, Payload<B>)>,
     pub(crate) requests_in_flight: usize,
 }
 
@@ -280,6 +280,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
             return;
         };
         stream.queued_requests.push_back((what, op, payload));
+        self.replication.busy_primary_pgs.insert(pg);
         self.send_queued_requests(pg, member);
     }
 
@@ -291,7 +292,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
             m.replication_stream.as_ref().is_some_and(|s| !s.queued_requests.is_empty())
         };
         let mut waiting: Vec<(PgId, CoreRef)> = Vec::new();
-        for (pg, term) in &self.replication.primary_terms_by_pg {
+        for (pg, term) in self.replication.busy_primary_terms() {
             waiting.extend(term.backups.iter().filter(|(_, m)| waits(m)).map(|(s, _)| (*pg, *s)));
         }
         waiting.sort_unstable();
@@ -490,6 +491,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
             m.is_ack_required = m.is_in_sync || m.has_sent_backfill_end;
         }
         m.reopen_stream_at_ms = now_ms + retry_delay_ms;
+        self.replication.busy_primary_pgs.insert(pg);
         self.abandon_backfill(pg, Some(member));
         self.complete_replicated_mutations(pg, &MutationsToRecheck::All);
     }
@@ -499,7 +501,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
     pub(crate) fn open_replication_streams(&mut self) {
         self.send_all_queued_requests();
         let mut due = Vec::new();
-        for (pg, term) in &self.replication.primary_terms_by_pg {
+        for (pg, term) in self.replication.busy_primary_terms() {
             for (member, m) in &term.backups {
                 if m.replication_stream.is_none() && self.now_ms >= m.reopen_stream_at_ms {
                     due.push((*pg, *member));
