@@ -10,8 +10,7 @@
 //! 3. `lanes.rs` classifies the upload by size, and `group.rs` runs the uploads of one class.
 //! 4. `store.rs` writes the object. A large object goes through `uploads.rs` and `parts.rs`.
 //! 5. `group.rs` commits the outcome. `keys.rs` has old objects deleted (`deletes.rs`), and looks
-//! up
-//!    the outcome of requests that got no reply.
+//!    up the outcome of requests that got no reply.
 //! 6. After a failure, `failures.rs` decides when to retry, and `overdue.rs` tells the user.
 //!
 //! `rescue.rs` saves the dirty ranges of a file whose object is lost. `spill.rs` uploads files that
