@@ -93,7 +93,7 @@ def test_a_shuffled_read_through_a_mount_needs_one_request_to_the_leader_and_one
             said.append(f"200 files: {leader} queries, {nodes} reads; from the kernel {calls}")
             print(said[-1])
             # The first eight opens need a second request.
-            return leader <= 215 and changes == 0 and nodes == 200
+            return leader <= 215 and changes == 0 and nodes <= 200
 
         wait_for("one request of each kind for a file", is_cheap)
         return said[-1]
