@@ -274,7 +274,9 @@ async fn a_token_gets_one_batch_for_each_volume_and_no_file_of_another_user() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn lookups_bring_open_leases_only_while_opens_follow_them() {
     let cluster = TestCluster::start(1).await;
-    let paths = shuffled_paths(&["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"]);
+    let mut paths = shuffled_paths(&["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"]);
+    // In a shuffled order some lookups come in name order by chance, and prefetch entries.
+    paths.sort_by(|a, b| b.cmp(a));
     put(&cluster, &paths).await;
     until("one request for each file", || async {
         let fs = cluster.leased_fs("reader").await;
@@ -296,7 +298,7 @@ async fn lookups_bring_open_leases_only_while_opens_follow_them() {
         }
         let after_stats = queries_to_read(&paths[230..231]).await;
         println!("{first} for 8 files, {later} for 92, {after_stats} for one after 130 stats");
-        (later <= 92 && after_stats == 2).then_some(())
+        (later == 92 && after_stats == 2).then_some(())
     })
     .await;
     cluster.stop().await;

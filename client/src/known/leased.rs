@@ -265,9 +265,9 @@ impl MetadataCache {
     /// the following entries of the directory, or an open lease on the file (R169, R224).
     pub(crate) fn plan_lookup(&self, parent: InodeId, name: &[u8]) -> Query {
         let (cache, now, name) = (self.cache(), Instant::now(), name.to_vec());
-        match cache.dir_entry_prefetch_count(now) {
-            0 if cache.should_open_with_lookup(now) => Query::FetchName { parent, name },
-            prefetch => Query::Lookup { parent, name, prefetch },
+        match cache.should_open_with_lookup(parent, now) {
+            true => Query::FetchName { parent, name },
+            false => Query::Lookup { parent, name, prefetch: cache.dir_entry_prefetch_count(now) },
         }
     }
 

@@ -85,10 +85,13 @@ impl LeasedMetadataCache {
         }
     }
 
-    /// Whether the next lookup request should also get an open lease on the file that it finds.
-    pub fn should_open_with_lookup(&self, now: Instant) -> bool {
-        self.open_after_lookup.streak.current_sequential_access_count(now)
-            >= OPENS_AFTER_LOOKUPS_MIN
+    /// Whether the next lookup request in `dir` should also get an open lease on the file that it
+    /// finds. Lookups in name order prefetch entries instead. The first lookup in a directory shows
+    /// no order: it always counts as the last name so far.
+    pub fn should_open_with_lookup(&self, dir: InodeId, now: Instant) -> bool {
+        let opens = self.open_after_lookup.streak.current_sequential_access_count(now);
+        opens >= OPENS_AFTER_LOOKUPS_MIN
+            && (self.dir_entry_prefetch_count(now) == 0 || !self.has_cached_children(dir))
     }
 
     /// Counts a lookup that missed the cache, to detect lookups in name order. Must be called
