@@ -67,7 +67,7 @@ def check_refusals(errors, count, setting):
     check(not wrong, f"these don't say what to raise: {wrong[:2]}")
 
 
-def test_clients_beyond_the_limit_of_sessions_are_told_what_to_raise():
+def test_clients_beyond_the_limit_of_sessions_are_told_the_setting():
     with cluster(nodes=1, clients_max=20, gateway="") as c, worker(c) as ask:
         put(c, "f", 1 << 20)
         m = c.mount()
@@ -86,7 +86,7 @@ def test_clients_beyond_the_limit_of_sessions_are_told_what_to_raise():
         ask("[c.close() for c in clients]")
 
 
-def test_readers_beyond_the_limit_of_a_core_are_told_what_to_raise():
+def test_readers_beyond_the_limit_of_a_core_are_told_the_setting():
     with cluster(nodes=1, connections_max=10) as c, worker(c) as ask:
         put(c, "f", 1 << 20)
         m = c.mount()
