@@ -6,6 +6,7 @@ use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::batch::ALL_DELEGATED_DIRS_WILDCARD;
 use ebb_metaplane_protocol::command::{AbsentNames, Command};
+use ebb_metaplane_protocol::flush::OutsideChangeToS3Object;
 use ebb_metaplane_protocol::{FsError, FsResult, Op};
 use ebb_namespace::{ListingGoal, LookupWithoutS3Result, S3ListingState, StateReader, why};
 use rand::rngs::StdRng;
@@ -131,6 +132,23 @@ fn a_page_that_lacks_a_file_which_was_stored_and_evicted_since_is_refused() {
     assert!(!w.import(late));
     w.list_all_below(dir);
     assert_eq!(w.names(dir), ["a", "new"]);
+}
+
+#[test]
+fn a_late_page_brings_back_no_file_that_another_tool_has_deleted() {
+    let (mut w, _, dir, files) = stored(&["a", "b"]);
+    w.evict(&files[..1]);
+    let late = w.send_list(dir, ListingGoal::Complete, 10).expect("incomplete");
+    let known = w.read().s3_revalidation_info(files[1]).expect("readable").expect("clean");
+    w.bucket.objects.remove("d/b");
+    w.done(Command::Adopt(vec![OutsideChangeToS3Object {
+        inode: files[1],
+        object_lineage: known.object_lineage,
+        old_etag: Some(known.expected_etag),
+        new_object: None,
+    }]));
+    assert!(w.import(late));
+    assert_eq!(w.names(dir), ["a"]);
 }
 
 #[test]

@@ -418,6 +418,8 @@ impl CommandContext<'_> {
                 let s3_key_of_name = self.reader().s3_key_of_inode(&n)?;
                 self.save_inode(n)?;
                 self.clear_s3_key_owner(&backing.key, a.inode)?;
+                // A page that was listed before the delete may still be on its way.
+                self.add_tombstone(&backing.key)?;
                 self.delete_entry(parent, &name);
                 self.touch_dir_without_dirtying(parent, 0)?;
                 self.unlink_inode(a.inode, s3_key_of_name.as_deref())?;
@@ -447,7 +449,10 @@ impl CommandContext<'_> {
         self.delete_entry(parent, &name);
         self.touch_dir_without_dirtying(parent, 0)?;
         self.unlink_inode(id, s3_key_of_name.as_deref())?;
-        object.map_or(Ok(()), |o| self.import_foreign_object(&backing.key, o))
+        match object {
+            Some(o) => self.import_foreign_object(&backing.key, o),
+            None => self.add_tombstone(&backing.key),
+        }
     }
 
     /// Lets an imported directory inherit its parent's replication policy, as mkdir would. This

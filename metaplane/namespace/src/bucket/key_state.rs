@@ -605,7 +605,7 @@ impl CommandContext<'_> {
 
     /// Remembers that an S3 key was deleted, so that a listing that began before the delete doesn't
     /// bring the name back.
-    fn add_tombstone(&mut self, s3_key: &str) -> FsResult<()> {
+    pub(crate) fn add_tombstone(&mut self, s3_key: &str) -> FsResult<()> {
         let k = key(S3_KEY_TOMBSTONE_TABLE, &[s3_key.as_bytes()]);
         let mut count = self.reader().counter(StateCounter::Tombstones)?;
         if let Some(old) = self.reader().tombstone_command_sequence(s3_key)? {
