@@ -33,6 +33,8 @@ const INODES_EXAMINED_PER_READ: usize = 250;
 const EVICTED_FILE_AGE_MIN: Duration = Duration::from_secs(1);
 /// Maximum time for which one page of a listing waits for evictions.
 const EVICTION_WAIT_MAX: Duration = Duration::from_secs(2);
+/// The same for a listing that counts a volume. It sends many pages at once, and nobody waits.
+const BACKGROUND_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How often such a page checks the number of inodes, and the shortest pause after a pass that
 /// found too few files.
 const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -115,9 +117,11 @@ impl BucketManager {
         SubtreePin(&self.inode_evictor, dir)
     }
 
-    /// Waits while the state is far above its limit, unless evictions can't help (R207).
-    pub(super) async fn wait_for_room_in_state(&self) {
-        let end = Instant::now() + EVICTION_WAIT_MAX;
+    /// Waits while the state is far above its limit, unless evictions can't help (R207). The wait
+    /// is short if a client waits for the listing.
+    pub(super) async fn wait_for_room_in_state(&self, is_client_waiting: bool) {
+        let wait_max = if is_client_waiting { EVICTION_WAIT_MAX } else { BACKGROUND_WAIT_MAX };
+        let end = Instant::now() + wait_max;
         while self.is_far_above_inode_limit() && Instant::now() < end {
             self.inode_evictor.pass_due.notify_one();
             if self.inode_evictor.is_stuck.load(Relaxed) {

@@ -142,7 +142,7 @@ impl BucketManager {
         (prefix, continuation): (String, String),
         imports: Option<&AtomicU64>,
     ) -> FsResult<()> {
-        self.wait_for_room_in_state().await;
+        self.wait_for_room_in_state(true).await;
         let sequence = self.read_state(|r| r.last_applied_command_sequence())?;
         self.check_disk_has_space()?;
         let early = self
@@ -301,7 +301,12 @@ impl BucketManager {
             }
             let must_stop = &must_stop;
             let listings = dirs.into_iter().map(|dir| async move {
-                while !must_stop() && self.list_next_page(dir, ListingGoal::Counted).await? {}
+                while !must_stop() {
+                    self.wait_for_room_in_state(false).await;
+                    if !self.list_next_page(dir, ListingGoal::Counted).await? {
+                        break;
+                    }
+                }
                 Ok::<(), FsError>(())
             });
             futures::future::try_join_all(listings).await?;
