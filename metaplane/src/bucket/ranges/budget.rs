@@ -5,7 +5,9 @@
 //!
 //! A *fragment* is a range of the flat listing that isn't one whole page: a file's key, a small
 //! directory, or the rest of a page. One page may cover a thousand fragments. So a volume's
-//! fragments count as one range, and are listed one at a time, in the order of their keys.
+//! fragments are listed one at a time, in the order of their keys, and those that were never listed
+//! count as one page. Listing the rest of a page cuts the next page, and so on, until the rests
+//! have merged. Each rest needs a LIST until then, so it counts as a page.
 
 use super::{Page, Position, Range, RangeTable, Size};
 use ebb_dataplane_protocol::VolumeId;
@@ -21,6 +23,9 @@ pub(super) const PAGES_IN_FLIGHT_MAX: usize = 8;
 const SHARED_PERCENT: f64 = 80.0;
 /// A range is urgent when it has reached this part of its maximum age.
 const URGENT_LATENESS: f64 = 0.75;
+/// The rest of a page is listed out of order at this part of its maximum age. That is more than
+/// [`SHARED_PERCENT`], so that the spare budget merges the rests.
+const PAGE_REST_LATENESS_MAX: f64 = 0.9;
 
 #[derive(Debug)]
 pub(super) struct Budget {
@@ -34,11 +39,11 @@ pub(super) struct Budget {
 /// What one volume's ranges in use need.
 #[derive(Debug, Default)]
 struct Load {
-    /// The LISTs a second with which no whole page would get too old.
+    /// The LISTs a second with which no listed range would get too old.
     pages_per_s: f64,
-    /// The same for the fragment with the lowest maximum age.
+    /// The same for the fragment with the lowest maximum age, of those that were never listed.
     fragment_pages_per_s: f64,
-    fragment_count: u32,
+    new_fragment_count: u32,
     stretch: f64,
     /// Whether a call has waited in vain for a range that is still not listed.
     has_missed_wait: bool,
@@ -107,8 +112,8 @@ impl RangeTable {
                 let (load, need) =
                     (loads.entry(usage.volume).or_default(), usage.age_max.as_secs_f64().recip());
                 load.has_missed_wait |= usage.awaited_until.is_some_and(|until| until <= now);
-                if range.is_fragment(start) {
-                    load.fragment_count += 1;
+                if range.size == Size::Unknown && range.is_fragment(start) {
+                    load.new_fragment_count += 1;
                     load.fragment_pages_per_s = load.fragment_pages_per_s.max(need);
                 } else {
                     load.pages_per_s += need;
@@ -139,7 +144,8 @@ impl RangeTable {
     }
 
     fn most_urgent_page(&self, now: Instant) -> Option<Page> {
-        let mut first_fragments = BTreeMap::<VolumeId, &Position>::new();
+        // New fragments have an order of their own, so that they don't wait for the rests of pages.
+        let mut first_fragments = BTreeMap::<(VolumeId, Size), &Position>::new();
         let (mut best_rank, mut best) = (None, None);
         for (start, range) in &self.ranges {
             let Some(usage) = range.current_usage(now) else { continue };
@@ -151,7 +157,7 @@ impl RangeTable {
             }
             let fragment_of = range.is_fragment(start).then_some(usage.volume);
             if let Some(volume) = fragment_of {
-                let first = first_fragments.entry(volume).or_insert(start);
+                let first = first_fragments.entry((volume, range.size)).or_insert(start);
                 if start.key < first.key {
                     *first = start;
                 }
@@ -163,10 +169,17 @@ impl RangeTable {
             let age_s = usage.age(range.compared_at, now).as_secs_f64();
             let lateness = age_s / (usage.age_max.as_secs_f64() * load.stretch);
             let is_urgent = lateness >= URGENT_LATENESS;
-            // An urgent fragment leaves the order of keys, once there was time to list all others.
-            let all_fragments_s = f64::from(load.fragment_count) / self.budget.pages_per_s;
-            let is_next = is_awaited || is_urgent && age_s >= all_fragments_s * URGENT_LATENESS;
-            let is_in_order = fragment_of.is_some() && !is_next;
+            if !is_awaited && !is_urgent && load.stretch > 1.0 && range.size != Size::Unknown {
+                // The budget is short, so it goes to the ranges that were never listed.
+                continue;
+            }
+            // A new fragment leaves the order of keys once there was time to list all others.
+            let all_new_s = f64::from(load.new_fragment_count) / self.budget.pages_per_s;
+            let is_overdue = match range.size {
+                Size::Unknown => is_urgent && age_s >= all_new_s * URGENT_LATENESS,
+                Size::PartOfPage | Size::Page => lateness >= PAGE_REST_LATENESS_MAX,
+            };
+            let is_in_order = fragment_of.is_some() && !is_awaited && !is_overdue;
             if is_in_order && self.pages_in_flight.iter().any(|p| p.fragment_of == fragment_of) {
                 continue;
             }
@@ -177,11 +190,12 @@ impl RangeTable {
             };
             if Some(rank) > best_rank {
                 best_rank = Some(rank);
-                best = Some((start, fragment_of, is_in_order, is_awaited));
+                best = Some((start, range.size, fragment_of, is_in_order, is_awaited));
             }
         }
-        let (start, fragment_of, is_in_order, is_awaited) = best?;
-        let first = fragment_of.filter(|_| is_in_order).and_then(|v| first_fragments.remove(&v));
+        let (start, size, fragment_of, is_in_order, is_awaited) = best?;
+        let first =
+            fragment_of.filter(|_| is_in_order).and_then(|v| first_fragments.remove(&(v, size)));
         let range = first.unwrap_or(start);
         let start = match self.ranges.get(range)?.is_listed_flat(range) {
             true => Position::new(None, &range.key),

@@ -63,7 +63,7 @@ impl Position {
 }
 
 /// How many keys of the bucket a range has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Size {
     /// The range was never listed.
     Unknown,

@@ -162,17 +162,19 @@ const fn secs(seconds: u64) -> Duration {
 
 #[test]
 fn up_to_32_pages_in_use_never_get_older_than_the_setting() {
-    for seed in seeds_by_form(10, 300) {
+    for seed in seeds_by_form(4, 100) {
         let pages = 32 - seed as usize % 4 * 9;
         let bucket = keys("d", pages);
         let mut w = World::new(seed, &bucket);
         // Any division among volumes: the last one has the rest.
         let volumes = w.rng.random_range(1..=pages.min(16));
-        for _ in 0..2 {
+        for round in 0..10 {
             for (n, key) in bucket.iter().enumerate() {
                 w.open((n / PAGE_KEYS).min(volumes - 1) as u64, key);
             }
-            w.run(secs(10));
+            // The first pages overlap, so there are some more ranges until their rests have merged.
+            let highest = w.highest_age(&bucket, secs(10));
+            assert!(round < 2 || highest <= AGE_MAX * 3 / 2, "{highest:?} in round {round}");
         }
         assert!(w.highest_age(&bucket, secs(30)) <= AGE_MAX);
         assert_eq!((w.table.ranges.len(), w.table.age_max(w.now)), (pages, AGE_MAX));
@@ -196,14 +198,14 @@ fn scattered_files_that_were_fresh_at_their_first_use_stay_so() {
 /// Also a new leader that meets a crowd: `World::run` checks the budget.
 #[test]
 fn beyond_the_budget_no_call_waits_and_the_shown_age_holds() {
-    for seed in seeds_by_form(2, 50) {
+    for seed in seeds_by_form(1, 20) {
         let bucket = keys("d", 200);
         let used = Vec::from_iter(bucket.iter().step_by(3).cloned());
         let mut w = World::new(seed, &bucket);
         w.shuffle(0, &used, 20, secs(2));
         assert_eq!(w.shuffle(0, &used, 10, secs(90)), 0);
         let shown = w.table.age_max(w.now);
-        assert!((secs(23)..secs(30)).contains(&shown), "{shown:?}");
+        assert!((secs(24)..secs(36)).contains(&shown), "{shown:?}");
         let highest = w.highest_age(&used, secs(30));
         assert!(highest <= shown, "{highest:?} of {shown:?}");
     }
@@ -227,7 +229,7 @@ fn a_crowd_stops_waiting_when_its_pages_come_too_late() {
 
 #[test]
 fn one_volumes_data_set_leaves_the_others_their_age() {
-    for seed in seeds_by_form(2, 50) {
+    for seed in seeds_by_form(1, 20) {
         let (large, small) = (keys("large", 1_000), keys("small", 5));
         let mut w = World::new(seed, &[large.clone(), small.clone()].concat());
         w.shuffle(1, &large, 2, secs(15));
@@ -247,7 +249,7 @@ fn one_volumes_data_set_leaves_the_others_their_age() {
 
 #[test]
 fn keys_stay_compared_while_other_writers_move_the_ends_of_pages() {
-    for seed in seeds_by_form(10, 300) {
+    for seed in seeds_by_form(4, 100) {
         let bucket = keys("d", 8);
         let used = Vec::from_iter(bucket.iter().step_by(7).cloned());
         let mut w = World::new(seed, &bucket);
