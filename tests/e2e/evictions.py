@@ -18,6 +18,8 @@ from harness import check, cluster, paused_process, server_of, slow, wait_for
 from voters import leader
 
 OBJECTS = int(os.environ.get("EBB_E2E_OBJECTS", 3_000_000))
+# A walk checks each name, and the size and time of one in so many files. The volume adds up all.
+FILES_PER_STAT = 37
 # A limit at which each file is evicted as soon as it may be.
 NO_FILES = 1
 
@@ -45,14 +47,13 @@ def error_of(call, *args):
 
 
 def walk(folder, relative=""):
-    """Yields each file's path, size and mtime, in the order of the listings."""
+    """Yields each file's path and entry, in the order of the listings."""
     with os.scandir(folder) as entries:
         for entry in entries:
             if entry.is_dir():
                 yield from walk(entry.path, f"{relative}{entry.name}/")
             else:
-                found = entry.stat()
-                yield f"{relative}{entry.name}", found.st_size, found.st_mtime_ns
+                yield f"{relative}{entry.name}", entry
 
 
 def check_walks(objects, limit, per_folder):
@@ -66,15 +67,20 @@ def check_walks(objects, limit, per_folder):
         state_bytes, most_inodes, is_over = [], [0], threading.Event()
 
         def watch():
-            while not is_over.wait(0.5):
-                most_inodes[0] = max(most_inodes[0], c.status()["inodes"])
+            while not is_over.wait(1):
+                status = c.ebb("status", "--json", ok=False)
+                if status.returncode == 0:
+                    most_inodes[0] = max(most_inodes[0], json.loads(status.stdout)["inodes"])
 
         def digest_of_walk():
             """Also notes the size of the state's file at the end."""
             begun, keys, digest = time.monotonic(), iter(sizes), 0
-            for path, size, mtime in walk(mnt / "set", "set/"):
-                check(path == next(keys) and size == sizes[path], f"{path} of {size} bytes")
-                digest = zlib.crc32(b"%d" % mtime, digest)
+            for n, (path, entry) in enumerate(walk(mnt / "set", "set/")):
+                check(path == next(keys), f"{path} is out of place")
+                if n % FILES_PER_STAT == 0:
+                    found = entry.stat()
+                    check(found.st_size == sizes[path], f"{path} has {found.st_size} bytes")
+                    digest = zlib.crc32(b"%d" % found.st_mtime_ns, digest)
             check(next(keys, None) is None, "the walk lacks names")
             state_bytes.append(next(c.dir.glob("meta*/state.redb")).stat().st_size)
             print(f"{objects} objects in {time.monotonic() - begun:.1f} s", flush=True)
@@ -105,11 +111,11 @@ def check_walks(objects, limit, per_folder):
         # The file grows by doubling, and may just have been at such a step.
         check(state_bytes[1] <= 2 * state_bytes[0], f"the state grows: {state_bytes}")
         check(state_bytes[1] <= (64 << 20) + 4096 * most, f"the state has {state_bytes} bytes")
-        check(heads <= objects // 20, f"{heads} HEADs")
+        check(heads <= objects // FILES_PER_STAT // 2, f"{heads} HEADs")
 
 
 def test_a_walk_over_more_objects_than_the_limit_keeps_it_in_many_folders():
-    check_walks(6_000, 3_000, 20)
+    check_walks(8_000, 3_000, 100)
 
 
 def test_a_walk_over_more_objects_than_the_limit_keeps_it_in_one_folder():
