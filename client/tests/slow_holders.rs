@@ -106,17 +106,20 @@ async fn flushes_and_write_through_changes_wait_for_a_slow_holder() {
 async fn a_write_through_change_never_waits_for_a_batch_that_it_blocks() {
     let team = Team::start(1).await;
     let ((top, held), (_, theirs)) = (make_dirs(&team, "top").await, make_dirs(&team, "b").await);
-    let caller = holder_of(&team, held).await;
-    let set = timeout(TIMEOUT / 2, caller.op(set_write_through(top))).await;
-    set.expect("the caller's own delegation doesn't hold it up").expect("set");
-
-    // Both clients have full reply caches, so neither could return its delegation.
-    let other = holder_of(&team, theirs).await;
-    // Each has sent a batch. The caller has sent one change, and the next one takes the last place.
-    fill_reply_cache(&caller, CACHED_REPLIES_MAX - 3).await;
-    fill_reply_cache(&other, CACHED_REPLIES_MAX - 1).await;
-    let set = timeout(TIMEOUT / 2, caller.op(set_write_through(top))).await;
-    assert!(matches!(set, Ok(Err(FsError::Io(_)))), "{set:?}");
+    let (caller, other) = (holder_of(&team, held).await, holder_of(&team, theirs).await);
+    // This comes before the first recall, after which a holder has only 30 s. Each has sent a
+    // batch, and the caller's change takes the last place in its cache.
+    tokio::join!(
+        fill_reply_cache(&caller, CACHED_REPLIES_MAX - 2),
+        fill_reply_cache(&other, CACHED_REPLIES_MAX - 1)
+    );
+    let sequence = 2 * CACHED_REPLIES_MAX;
+    let set =
+        || timeout(TIMEOUT / 2, caller.op_as(caller.session, sequence, set_write_through(top)));
+    let reply = set().await;
+    assert!(matches!(reply, Ok(Err(FsError::Io(_)))), "neither can return anything: {reply:?}");
+    team.cluster.end_session(other.session).await;
+    set().await.expect("the caller's own delegation doesn't hold it up").expect("set");
     team.cluster.stop().await;
 }
 
