@@ -33,24 +33,6 @@ pub(super) struct SessionWithRights<'a>(pub(super) SessionId, pub(super) Option<
 /// A directory, and a name in it.
 type ParentAndName<'a> = (InodeId, &'a [u8]);
 
-/// Returns the inode of the regular file `name` in `dir`. Returns `None` if there is no such file,
-/// or if the lookup would first need an S3 request or the recall of another session's delegation.
-fn file_inode_without_s3_or_recall(
-    r: StateReader<'_>,
-    session: SessionId,
-    dir: InodeId,
-    name: &[u8],
-) -> Option<InodeId> {
-    match r.lookup_with_delegation_holder(session, dir, name).ok()? {
-        (LookupWithoutS3Result::Found { attr, needs_attrs: false }, None)
-            if attr.kind == FileKind::File =>
-        {
-            Some(attr.inode)
-        }
-        _ => None,
-    }
-}
-
 /// Returns the directory entry `name` and up to `ahead` following entries. Leaves out entries whose
 /// attributes would first need a HEAD request to S3 or the recall of another session's delegation.
 fn dir_entries_starting_at_name(
@@ -168,7 +150,7 @@ impl MetadataShardService {
     ) -> FsResult<Option<QueryReply>> {
         let found = self
             .voter
-            .read_local_state(|_, r| file_inode_without_s3_or_recall(r, session, dir, name))
+            .read_local_state(|_, r| self.file_inode_without_s3_or_recall(r, session, dir, name))
             .map_err(fs_error)?;
         let Some(inode) = found else { return Ok(None) };
         match Box::pin(self.open_file_with_open_lease(
@@ -186,6 +168,22 @@ impl MetadataShardService {
             // or the following open reports the error.
             _ => Ok(None),
         }
+    }
+
+    /// Returns the inode of the regular file `name` in `dir`. Returns `None` if there is no such
+    /// file, or if the lookup would first need an S3 request or the recall of another session's
+    /// delegation.
+    pub(super) fn file_inode_without_s3_or_recall(
+        &self,
+        r: StateReader<'_>,
+        session: SessionId,
+        dir: InodeId,
+        name: &[u8],
+    ) -> Option<InodeId> {
+        let found = r.lookup_with_delegation_holder(session, dir, name).ok()?;
+        let (LookupWithoutS3Result::Found { attr, needs_attrs }, None) = found else { return None };
+        let is_known = || !needs_attrs || self.bucket_manager.can_stat_from_s3_listing(r, dir);
+        (attr.kind == FileKind::File && is_known()).then_some(attr.inode)
     }
 
     /// Answers a lookup with the entry for `name`, and prefetches up to `ahead` following entries
@@ -360,7 +358,7 @@ impl MetadataShardService {
             });
         }
         if place.is_some_and(|(dir, name)| {
-            file_inode_without_s3_or_recall(r, session, dir, name) != Some(inode)
+            self.file_inode_without_s3_or_recall(r, session, dir, name) != Some(inode)
         }) {
             return Ok(OpenOutcome::NeedsHandle);
         }

@@ -38,20 +38,24 @@ impl<'r, 'p> PathResolver<'r, 'p> {
 
     /// The regular file at `path`. `None` if there is none, or if finding it would need S3 or the
     /// recall of another session's delegation.
-    fn file_at(&mut self, path: &'p [EntryName]) -> Option<InodeId> {
+    fn file_at(
+        &mut self,
+        service: &MetadataShardService,
+        path: &'p [EntryName],
+    ) -> Option<InodeId> {
         let (reader, session) = (self.reader, self.session);
-        let child = |dir: InodeId, name: &[u8], kind: FileKind| {
+        let subdir = |dir: InodeId, name: &[u8]| {
             let found = reader.lookup_with_delegation_holder(session, dir, name).ok()?;
             let (LookupWithoutS3Result::Found { attr, .. }, None) = found else { return None };
-            (attr.kind == kind).then_some(attr.inode)
+            (attr.kind == FileKind::Directory).then_some(attr.inode)
         };
         let (file_name, dir_names) = path.split_last()?;
         let mut dir = self.start_dir;
         for name in dir_names {
             let known = self.dirs_by_parent_and_name.entry((dir, name.as_slice()));
-            dir = (*known.or_insert_with(|| child(dir, name, FileKind::Directory)))?;
+            dir = (*known.or_insert_with(|| subdir(dir, name)))?;
         }
-        child(dir, file_name, FileKind::File)
+        service.file_inode_without_s3_or_recall(reader, session, dir, file_name)
     }
 }
 
@@ -101,25 +105,23 @@ impl MetadataShardService {
     ) -> FsResult<Vec<Option<InodeId>>> {
         // If `dir` has moved to another metadata shard, this error sends the client there.
         r.attr_and_is_incomplete(dir)?;
-        let is_usable = |file: &InodeId| {
-            let may_read = |rights: &TokenRights| {
+        let may_read = |file: &InodeId| {
+            rights.is_none_or(|rights| {
                 r.volume_of_inode(*file).is_ok_and(|volume| rights.right_in(volume).is_some())
-            };
-            rights.is_none_or(may_read)
-                && matches!(self.getattr_from_state_machine(r, *file), Ok((_, false)))
+            })
         };
         let mut resolver = PathResolver::new(r, session, dir);
-        Ok(paths.iter().map(|path| resolver.file_at(path).filter(is_usable)).collect())
+        Ok(paths.iter().map(|path| resolver.file_at(self, path).filter(may_read)).collect())
     }
 
     /// Compares a file with the bucket if that is due, as each open does. Returns `None` if the
     /// file must be opened in the ordinary way.
-    async fn revalidate_or_skip(self: &Arc<Self>, file: Option<InodeId>) -> Option<InodeId> {
+    async fn revalidate_or_skip(&self, file: Option<InodeId>) -> Option<InodeId> {
         let file = file?;
         if self.bucket_manager.has_short_revalidation_interval(file) != Some(false) {
             return None;
         }
-        self.revalidate_file_for_open(file).await.ok().map(|()| file)
+        self.bucket_manager.revalidate_file_if_due(file, true).await.ok().map(|_| file)
     }
 
     /// Has the log record that the session may have open leases, unless it has done so (R59).
@@ -151,7 +153,7 @@ impl MetadataShardService {
         let (mut files, mut inline_bytes) = (Vec::<UnsignedFile>::new(), 0);
         for (path, &inode) in paths.iter().zip(chosen) {
             let found = inode
-                .filter(|_| resolver.file_at(path) == inode)
+                .filter(|_| resolver.file_at(self, path) == inode)
                 .and_then(|inode| self.read_prefetch_file_or_listing(r, requester, inode, &mut 0));
             let Some(PrefetchedFileOrListing::File(file)) = found else {
                 files.push(None);
