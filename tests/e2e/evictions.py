@@ -181,7 +181,7 @@ def test_an_evicted_file_returns_for_each_call_by_path_and_not_for_an_old_descri
         check(c.s3.get("d/replaced") == b"d/rename", "the rename replaced nothing")
 
 
-def test_a_working_directory_with_evicted_files_shows_what_another_tool_has_changed():
+def test_a_working_directory_with_evicted_files_shows_the_changes_of_another_tool():
     with cluster(s3="minio", nodes=1, inodes_max=NO_FILES) as c:
         mnt = c.mount()
         c.ebb("volume", "create", "/v", "--bytes", "1GiB")
