@@ -114,6 +114,9 @@ struct Sim {
     now: Instant,
     leases: CacheLeaseTable,
     open_leases: OpenFileLeaseTable,
+    /// In every third run files live long, and are open only briefly. So a client often returns a
+    /// file while a late reply about it is on its way.
+    has_brief_opens: bool,
     term: u64,
     serves_from: Instant,
     files: BTreeMap<InodeId, File>,
@@ -140,6 +143,7 @@ impl Sim {
             now,
             leases: CacheLeaseTable::default(),
             open_leases: OpenFileLeaseTable::default(),
+            has_brief_opens: seed % 3 == 1,
             term: 0,
             serves_from: now,
             files: BTreeMap::new(),
@@ -188,7 +192,9 @@ impl Sim {
         let client = self.rng.random_range(0..CLIENTS);
         match self.rng.random_range(0..100) {
             0..20 => self.open(client),
+            20..35 if self.has_brief_opens => self.close_all_answered(client),
             20..35 => self.close(client),
+            35..42 if self.has_brief_opens => {}
             35..45 => {
                 let named: Vec<InodeId> =
                     self.files.iter().filter(|f| f.1.named).map(|f| *f.0).collect();
@@ -309,8 +315,20 @@ impl Sim {
     fn close(&mut self, client: usize) {
         let locals: Vec<u64> = self.clients[client].open.keys().copied().collect();
         let Some(local) = locals.choose(&mut self.rng) else { return };
+        self.close_one(client, *local);
+    }
+
+    fn close_all_answered(&mut self, client: usize) {
+        let open = self.clients[client].open.iter();
+        let answered = open.filter(|(_, (_, hold))| !matches!(hold, Hold::Asked));
+        for local in Vec::from_iter(answered.map(|(local, _)| *local)) {
+            self.close_one(client, local);
+        }
+    }
+
+    fn close_one(&mut self, client: usize, local: u64) {
         let c = &mut self.clients[client];
-        match c.open.remove(local) {
+        match c.open.remove(&local) {
             Some((file, Hold::Leased(_) | Hold::Taking(_))) => c.cache.release_open_lease(file),
             Some((file, Hold::Handle)) => self.release(client, file),
             // A client that gives up an open doesn't wait for the reply.
