@@ -322,7 +322,11 @@ def test_a_new_leader_evicts_no_file_that_a_paused_client_has_open():
         mnt = c.mount()
         c.s3.put("d/open", b"bytes")
         c.s3.put("d/other", b"bytes")
-        with open(mnt / "d/open", "rb", buffering=0) as held:
+        # Another process holds the file: each child of this one would wait for the paused mount.
+        shell, pipe = ["sh", "-c", "exec 3< d/open; echo; read go; cat <&3"], subprocess.PIPE
+        with subprocess.Popen(shell, cwd=mnt, stdin=pipe, stdout=pipe, text=True) as holder:
+            holder.stdout.readline()
+            number = (mnt / "d/open").stat().st_ino
             (mnt / "d/other").stat()
             old_leader = leader(c)
             with paused_process(server_of(mnt)):
@@ -331,8 +335,8 @@ def test_a_new_leader_evicts_no_file_that_a_paused_client_has_open():
                 # The passing of time is the fault: the new leader runs several passes.
                 time.sleep(4)
             wait_for_inodes(c, 3)
-            check(held.read() == b"bytes", "the open file is lost")
-            check(os.fstat(held.fileno()).st_ino == (mnt / "d/open").stat().st_ino, "evicted")
+            check((mnt / "d/open").stat().st_ino == number, "the open file was evicted")
+            check(holder.communicate("go\n")[0] == "bytes", "the open file is lost")
 
 
 def test_the_status_says_when_nothing_can_be_evicted():
