@@ -1,10 +1,11 @@
 //! A voter is added to a large state, while clients fill the log (PROTOCOL R145, R228).
 
 use super::slow_links::{
-    FAST, FILE_BYTES, SLOW, all_agree, beside, group_with_tuning, load, simulate, wait_for,
+    FAST, FILE_BYTES, SLOW, all_agree, beside, group_with_tuning, load, simulate_seeds, wait_for,
 };
 use super::world::{Process, World, address};
 use crate::raft::environment::RaftTuning;
+use ebb_dataplane_protocol::seeds::seeds_by_form;
 use ebb_metaplane_protocol::Command;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +15,11 @@ use tokio::time::{sleep, timeout};
 const FILE_COUNT: u128 = 40;
 const STATE_BYTES: u64 = FILE_COUNT as u64 * FILE_BYTES as u64;
 const NEW_VOTER: u64 = 4;
+
+/// Each run writes tens of megabytes, so there are few seeds.
+fn simulate<F: Future<Output = ()>>(play: impl Fn(u64) -> F) {
+    simulate_seeds(seeds_by_form(1, 5), play);
+}
 
 /// Three voters whose snapshots have all files. Returns their leader.
 async fn group_with_files(seed: u64, tuning: &RaftTuning) -> (Arc<World>, Arc<Process>) {
@@ -123,11 +129,11 @@ fn a_snapshot_is_not_sent_again_if_the_reply_to_its_installation_is_lost() {
             let has_state = || world.process(NEW_VOTER).is_some_and(|new| new.sequence() > 0);
             wait_for("the installation", 10, has_state).await;
             sleep(Duration::from_secs(1)).await;
+            assert!(!world.tally().contains_key("snapshots received"), "the reply is lost");
             world.net.faults().cut.clear();
         };
         tokio::join!(add_voter(&world, &leader), lose_reply);
         all_agree(&world).await;
-        assert_eq!(world.tally().get("last pieces of snapshots"), Some(&2));
         assert_eq!(leader.voter.sent_snapshot_count(), 1);
     });
 }

@@ -28,8 +28,15 @@ pub(super) const FILE_BYTES: usize = 100_000;
 /// The least bytes of log between two snapshots.
 const INTERVAL: u64 = 2 << 20;
 
-pub(super) fn simulate<F: Future<Output = ()>>(play: impl Fn(u64) -> F) {
-    for seed in seeds_by_form(2, 20) {
+fn simulate<F: Future<Output = ()>>(play: impl Fn(u64) -> F) {
+    simulate_seeds(seeds_by_form(2, 20), play);
+}
+
+pub(super) fn simulate_seeds<F: Future<Output = ()>>(
+    seeds: std::ops::Range<u64>,
+    play: impl Fn(u64) -> F,
+) {
+    for seed in seeds {
         println!("seed {seed}");
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
