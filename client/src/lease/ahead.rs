@@ -86,11 +86,13 @@ impl LeasedMetadataCache {
     }
 
     /// Whether the next lookup request in `dir` should also get an open lease on the file that it
-    /// finds. Lookups in name order prefetch entries instead. The first lookup in a directory shows
-    /// no order: it always counts as the last name so far.
+    /// finds. It should not during a scan, whose requests prefetch more than that. The first lookup
+    /// in a directory shows no scan: it always counts as the last name so far.
     pub fn should_open_with_lookup(&self, dir: InodeId, now: Instant) -> bool {
         let opens = self.open_after_lookup.streak.current_sequential_access_count(now);
+        let opens_in_order = self.sequential_open_detector.current_sequential_access_count(now);
         opens >= OPENS_AFTER_LOOKUPS_MIN
+            && opens_in_order < OPENS_BEFORE_PREFETCH_MIN
             && (self.dir_entry_prefetch_count(now) == 0 || !self.has_cached_children(dir))
     }
 
