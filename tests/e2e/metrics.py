@@ -53,7 +53,8 @@ def families(text):
     """Each metric's name, with its labels and its help."""
     found = {}
     for name, says, kind in re.findall(r"# HELP (\S+) (.*)\n# TYPE \S+ (\w+)", text):
-        labels = re.search(rf"^{name}\w*(\{{.*\}})? ", text, re.M)[1] or ""
+        sample = rf"^{name}(?:_total|_info|_bucket|_count|_sum)?(\{{.*\}})? "
+        labels = re.search(sample, text, re.M)[1] or ""
         name += "_total" if kind == "counter" else ""
         found[name] = (", ".join(re.findall(r'(\w+)="', labels)), says)
     return found
