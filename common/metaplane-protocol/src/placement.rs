@@ -19,7 +19,7 @@ use ebb_dataplane_protocol::{
     ClusterMap, CoreId, CoreRef, NodeId, NodeInfo, PgEntry, PgId, StorageMedium,
 };
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The members that each placement group should have, the primary first.
 pub type TargetMembers = BTreeMap<PgId, Vec<CoreRef>>;
@@ -91,6 +91,13 @@ fn divide(count: usize, recipients: &[Recipient], limit: usize) -> Vec<usize> {
     shares
 }
 
+/// The cores among which a group may choose.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Candidates {
+    PresentMembers,
+    AllCores,
+}
+
 /// The placement of one pool. A group is an index into `present` and `chosen`, and a core is an
 /// index into `cores`.
 struct PoolPlacement<'a> {
@@ -150,7 +157,9 @@ impl<'a> PoolPlacement<'a> {
             // A group with a new primary goes first, so that it doesn't get a new backup, too.
             groups.sort_by_key(|group| self.present[*group].contains(&self.chosen[*group][0]));
             for &group in &groups {
-                while self.chosen[group].len() < positions.end && self.keep_backup(group) {}
+                for _ in positions.clone() {
+                    self.add_by_exchanges(group, Candidates::PresentMembers);
+                }
             }
         }
         // The free places are shuffled. So the backups of one node's groups are on many nodes,
@@ -216,40 +225,42 @@ impl<'a> PoolPlacement<'a> {
         self.present[group].iter().copied().filter(move |core| !self.chosen[group].contains(core))
     }
 
-    /// Chooses one more present member of a group as its backup, and returns whether there was one.
+    /// Gives a group one more member, without exceeding any share. Returns the core whose vacancy
+    /// this has used, or `None` if there is no way.
     ///
-    /// If that core has its share already, another group may make room by keeping a different one
-    /// of its members, and so on. This is the search for an augmenting path of a bipartite
+    /// If the group's candidates have their shares already, another group may make room by taking a
+    /// different core, and so on. This is the search for an augmenting path of a bipartite
     /// matching.
-    fn keep_backup(&mut self, group: usize) -> bool {
+    fn add_by_exchanges(&mut self, group: usize, candidates: Candidates) -> Option<usize> {
+        let new_cores = if candidates == Candidates::AllCores { self.cores.len() } else { 0 };
         // For each core that the search has reached: the group that would take it, and the core
         // that this group would give up.
-        let mut takers: BTreeMap<usize, (usize, Option<usize>)> =
-            self.unchosen_members(group).map(|core| (core, (group, None))).collect();
-        let mut queue = VecDeque::from_iter(self.unchosen_members(group));
-        while let Some(core) = queue.pop_front() {
-            if self.vacancies[core] > 0 {
-                let mut next = Some(core);
-                while let Some(core) = next {
-                    let (taker, given_up) = takers[&core];
-                    self.add(taker, core);
-                    if let Some(given_up) = given_up {
-                        self.remove(taker, given_up);
-                    }
-                    next = given_up;
+        let mut takers = BTreeMap::new();
+        let (mut queue, mut seen) = (VecDeque::from([(group, None)]), BTreeSet::from([group]));
+        let vacant = 'search: loop {
+            let (taker, given_up) = queue.pop_front()?;
+            for core in self.unchosen_members(taker).chain(0..new_cores) {
+                if takers.contains_key(&core) || !self.may_take(taker, core, given_up) {
+                    continue;
                 }
-                return true;
-            }
-            for &other in &self.groups_by_core[core] {
-                for alternative in self.unchosen_members(other) {
-                    takers.entry(alternative).or_insert_with(|| {
-                        queue.push_back(alternative);
-                        (other, Some(core))
-                    });
+                takers.insert(core, (taker, given_up));
+                if self.vacancies[core] > 0 {
+                    break 'search core;
                 }
+                let others = self.groups_by_core[core].iter().rev().copied();
+                queue.extend(others.filter(|g| seen.insert(*g)).map(|g| (g, Some(core))));
             }
+        };
+        let mut next = Some(vacant);
+        while let Some(core) = next {
+            let (taker, given_up) = takers[&core];
+            self.add(taker, core);
+            if let Some(given_up) = given_up {
+                self.remove(taker, given_up);
+            }
+            next = given_up;
         }
-        false
+        Some(vacant)
     }
 
     /// Whether a group may get `core`, after it has given up the chosen member `given_up`.
@@ -268,29 +279,17 @@ impl<'a> PoolPlacement<'a> {
         if let Some(at) = free.iter().rposition(|core| self.may_take(group, *core, None)) {
             return self.add(group, free.swap_remove(at));
         }
-        // No free place suits this group. Look for another group that can move to a free place, and
-        // whose core suits this group.
-        let mut free_cores = free.clone();
-        free_cores.sort_unstable();
-        free_cores.dedup();
-        let all = self.unchosen_members(group).chain(0..self.cores.len());
-        let suitable = Vec::from_iter(all.filter(|core| self.may_take(group, *core, None)));
-        let exchange = suitable.iter().find_map(|&core| {
-            self.groups_by_core[core].iter().rev().find_map(|&other| {
-                let to = free_cores.iter().find(|to| self.may_take(other, **to, Some(core)))?;
-                Some((core, other, *to))
-            })
-        });
-        if let Some((core, other, to)) = exchange {
-            if let Some(at) = free.iter().position(|place| *place == to) {
+        if let Some(used) = self.add_by_exchanges(group, Candidates::AllCores) {
+            if let Some(at) = free.iter().position(|core| *core == used) {
                 free.swap_remove(at);
             }
-            self.remove(other, core);
-            self.add(other, to);
+            return;
+        }
+        // A core gets more than its share, which is better than a missing replica.
+        let all = self.unchosen_members(group).chain(0..self.cores.len());
+        let suitable = all.filter(|core| self.may_take(group, *core, None));
+        if let Some(core) = suitable.min_by_key(|core| self.groups_by_core[*core].len()) {
             self.add(group, core);
-        } else if let Some(core) = suitable.first() {
-            // The core gets more than its share, which is better than a missing replica.
-            self.add(group, *core);
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use super::*;
 use ebb_dataplane_protocol::NodeState;
-use std::collections::BTreeSet;
 
 fn node(id: u32, cores: usize, capacity_bytes: u64) -> NodeInfo {
     NodeInfo {
@@ -85,25 +84,28 @@ fn each_of_1600_cores_has_its_share_and_a_change_of_the_nodes_moves_few_groups()
 
 #[test]
 fn shares_stay_exact_while_nodes_come_and_go() {
-    for seed in 0..120 {
-        let (cores, replicas) = ([1, 2, 3, 8][seed as usize % 4], 1 + (seed / 4 % 3) as u8);
-        let mut map = empty_map(64, []);
-        for id in 1..30 {
-            let case = format!("seed {seed}, step {id}");
-            let random = splitmix64(seed << 8 | u64::from(id)) as usize;
-            let (has_left, changed) = if map.nodes.len() > 1 && random.is_multiple_of(3) {
-                (true, map.nodes.remove(random / 3 % map.nodes.len()).id)
-            } else {
-                map.nodes.push(node(id, cores, 100));
-                (false, NodeId(id))
-            };
-            let members_before = map.pgs_of_node(changed).count();
-            let added = settle(&mut map, replicas, &case).len();
-            assert_exact_shares(&map, &case);
-            let needed = if has_left { members_before } else { map.pgs_of_node(changed).count() };
-            let allowed = if replicas == 1 { needed } else { 2 * needed + 2 };
-            assert!(added <= allowed, "{case}: {added} new members in place of {needed}");
-        }
+    let failed = (0..120).filter(|seed| std::panic::catch_unwind(|| change_nodes(*seed)).is_err());
+    assert_eq!(Vec::from_iter(failed), [0; 0], "the seeds that failed");
+}
+
+fn change_nodes(seed: u64) {
+    let (cores, replicas) = ([1, 2, 3, 8][seed as usize % 4], 1 + (seed / 4 % 3) as u8);
+    let mut map = empty_map(64, []);
+    for id in 1..30 {
+        let case = format!("seed {seed}, step {id}");
+        let random = splitmix64(seed << 8 | u64::from(id)) as usize;
+        let (has_left, changed) = if map.nodes.len() > 1 && random.is_multiple_of(3) {
+            (true, map.nodes.remove(random / 3 % map.nodes.len()).id)
+        } else {
+            map.nodes.push(node(id, cores, 100));
+            (false, NodeId(id))
+        };
+        let members_before = map.pgs_of_node(changed).count();
+        let added = settle(&mut map, replicas, &case).len();
+        assert_exact_shares(&map, &case);
+        let needed = if has_left { members_before } else { map.pgs_of_node(changed).count() };
+        let allowed = if replicas == 1 { needed } else { 2 * needed + 2 };
+        assert!(added <= allowed, "{case}: {added} new members in place of {needed}");
     }
 }
 
