@@ -5,7 +5,7 @@
 //! is open, no client request waits for these checks. So an S3 outage doesn't slow down access to
 //! cached data. Only the opening and closing of the breaker are logged, not single calls.
 
-use ebb_bucket::S3Error;
+use ebb_bucket::{ErrorKind, S3Error};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -119,6 +119,8 @@ impl S3Health {
     /// Records the outcome of an S3 call in the circuit breaker, and returns the outcome unchanged.
     pub(crate) fn record_result<T>(&self, result: Result<T, S3Error>) -> Result<T, S3Error> {
         match &result {
+            // The request was never sent, so it says nothing about S3 (R193).
+            Err(e) if e.kind == ErrorKind::Late => {}
             Err(e) if e.is_transient() || e.is_ambiguous() => self.record_failure(&e.to_string()),
             // A refusal shows that S3 is up, and may concern only one object.
             Err(e) if e.is_permanent() => {
@@ -134,5 +136,23 @@ impl S3Health {
     pub(crate) fn last_error_with_age_ms(&self) -> Option<(String, u64)> {
         let s = self.state();
         s.last_error.as_ref().map(|(why, at)| (why.clone(), at.elapsed().as_millis() as u64))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ebb_bucket::Operation;
+
+    #[test]
+    fn only_requests_that_were_sent_open_the_breaker() {
+        for (kind, is_closed) in [(ErrorKind::Late, true), (ErrorKind::Timeout, false)] {
+            let health = S3Health::default();
+            for _ in 0..FAILURES_TO_OPEN_BREAKER {
+                let error = S3Error::new(kind, Operation::Put, "key", "a test");
+                let _ = health.record_result::<()>(Err(error));
+            }
+            assert_eq!(health.is_breaker_closed(), is_closed, "{kind:?}");
+        }
     }
 }
