@@ -35,7 +35,7 @@ NOT_RUN = {
     "4294967297-42": "no call has failed",
 }
 # The commands of these pages are run by the tests of their topics.
-ELSEWHERE = {"docs/run/INSTALL.md", "docs/run/KUBERNETES.md"}
+ELSEWHERE = {"docs/run/INSTALL.md", "docs/run/KUBERNETES.md", "docs/run/SCALE.md"}
 
 STARTED = "mkdir -p ~/tide; ebb up --mount ~/tide --detach"
 # Each `ebb up` of a page with this is an example of its own.
