@@ -140,6 +140,13 @@ def test_the_number_of_groups_changes_only_after_down_and_too_few_are_a_warning(
         check_files(c.mount(), files)
 
 
+def test_servers_that_number_themselves_serve_several_shards():
+    with platform(groups=128, more="shards = 2") as (p, check_platform_files):
+        wait_for("three voters in each shard", lambda: len(p.voters()) == 6, pause=0.2)
+        check_platform_files()
+
+
+@slow
 def test_servers_that_number_themselves_replace_their_voters_in_all_shards():
     """The servers have the kind of configuration that the Helm chart makes."""
     with platform(groups=128, more="shards = 3") as (p, check_platform_files):
