@@ -272,9 +272,9 @@ def test_down_waits_a_minute_for_a_large_put_that_a_killed_leader_has_lost():
         check(sent.wait(HANG_SECONDS), "no PUT came")
         c.kill9("meta")
         is_dead.set()
-        wait_for("the second PUT", lambda: c.s3.get("large") == data)
         begun = time.monotonic()
         wait_for("`ebb down`", lambda: c.down(ok=False).returncode == 0, 120)
+        check(c.s3.get("large") == data, "the object differs")
         return f"{time.monotonic() - begun:.0f} s"
 
 
