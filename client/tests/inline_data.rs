@@ -324,7 +324,14 @@ async fn files_go_to_the_nodes_while_the_log_is_congested() {
         writers.push((fs, dir));
     }
     let puts = writers.iter().flat_map(|(fs, dir)| {
-        (0..files).map(move |n| Box::pin(put(fs, dir, n, InlineData::BYTES_MAX)))
+        (0..files).map(move |n| {
+            Box::pin(async move {
+                let (name, data) = (n.to_string(), bytes(n, InlineData::BYTES_MAX));
+                let new = new_file(OWNER, FileReplaceCondition::Any);
+                // Each put waits for the leader. Eight queues alone can't congest the log.
+                fs.put_small_file(dir, name.as_bytes(), data, new, true).await.expect("put");
+            })
+        })
     });
     futures::future::join_all(puts).await;
     let to_nodes: u64 = writers.iter().map(|(fs, _)| fs.stats().node_writes.count).sum();
