@@ -434,7 +434,7 @@ fn every_part_of_the_rules_is_needed() {
     ] {
         // Few seeds notice some of the parts. The search begins at a seed that did so last time.
         let first_seed = match without {
-            Break::ReadsDoNotWait => 743,
+            Break::ReadsDoNotWait => 1_951,
             Break::ReadsNotNoted => 959,
             Break::LateCommand => 132,
             Break::LateCall => 4_402,
