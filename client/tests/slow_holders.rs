@@ -124,7 +124,7 @@ async fn a_write_through_change_never_waits_for_a_batch_that_it_blocks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flush_outlasts_a_user_who_keeps_a_recalled_delegation() {
+async fn a_flush_outlasts_a_session_that_keeps_a_recalled_delegation() {
     let team = Team::start(1).await;
     let holder = holder_of(&team, make_dirs(&team, "top").await.1).await;
     let flush = AdminCall::Flush { inode: InodeId::ROOT, wait: true };
