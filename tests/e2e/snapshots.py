@@ -36,7 +36,8 @@ def peak_memory(pid):
 
 
 def add_voter_under_load(files):
-    with cluster(nodes=1) as c:
+    # The loaded files have no objects, so a comparison with the bucket would remove them.
+    with cluster(nodes=1, outside_ms=86_400_000) as c:
         counters = lambda: dict(c.status()["counters"])
         small = ["--clients", 1, "--files", 1, "--entries", 1, "--runs", 1]
         c.ebb("bench", "meta", "--known", files, *small, timeout=3000)
