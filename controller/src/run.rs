@@ -438,6 +438,22 @@ pub async fn fetch_cluster_status_with_timeout(
     }
 }
 
+/// Returns the labels of the mounts' sessions, up to 1,000: of the mounts on `dir`, on any machine,
+/// or of all mounts. The status can't tell, because it lists only the first sessions.
+pub async fn fetch_mount_labels(
+    meta: &MetaClient,
+    dir: Option<&str>,
+    timeout: Duration,
+) -> Result<Vec<String>, Error> {
+    let rest = dir.map(|dir| format!("{dir}, pid")).unwrap_or_default();
+    let call =
+        AdminCall::Labels { prefix: format!("mount on {rest}"), is_cluster_key_required: false };
+    match admin_call_with_timeout(meta, call, timeout).await? {
+        AdminReply::Labels(labels) => Ok(labels),
+        other => Err(unexpected_reply_error(&other)),
+    }
+}
+
 /// Fetches the cluster's status again and again. The leader sends the placement groups only when
 /// the cluster map has changed (PROTOCOL R210).
 #[derive(Debug, Default)]

@@ -40,8 +40,9 @@ pub(crate) fn gateway_session_label(for_clients: SocketAddr, for_peers: SocketAd
 /// Returns the addresses of all other gateways that have a session with the cluster. Only those can
 /// have multipart uploads, because an upload's files are removed when its gateway's session ends.
 pub(crate) async fn other_gateway_addresses(gateway: &Gateway) -> S3Result<BTreeSet<SocketAddr>> {
-    let (cluster, call) =
-        (gateway.fs().await?.cluster(), AdminCall::Labels(SESSION_LABEL_PREFIX.into()));
+    let cluster = gateway.fs().await?.cluster();
+    let call =
+        AdminCall::Labels { prefix: SESSION_LABEL_PREFIX.into(), is_cluster_key_required: true };
     let reply = Box::pin(cluster.send_admin_call(call, gateway.cluster_call_timeout))
         .await
         .map_err(from_client_error)?;

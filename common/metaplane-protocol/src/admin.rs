@@ -220,10 +220,14 @@ pub enum AdminCall {
     /// Asks for the cluster's load and sizing decisions of the last hour, as far as this leader has
     /// seen them. Reply [`AdminReply::History`].
     History,
-    /// Lists the labels (descriptions that clients give their sessions) that begin with this
-    /// prefix. Only sessions that were opened with the cluster key are included. S3 gateways use
-    /// this call to find each other. Reply [`AdminReply::Labels`].
-    Labels(String),
+    /// Searches the labels of all sessions (descriptions that clients give them), and lists up to
+    /// 1,000 matches. Gateways and mounts are found in this way. Reply [`AdminReply::Labels`].
+    Labels {
+        /// The text with which a label must begin.
+        prefix: String,
+        /// Whether to skip sessions that were opened with a token. A user can choose any label.
+        is_cluster_key_required: bool,
+    },
 }
 
 impl AdminCall {

@@ -346,7 +346,7 @@ impl AdminCall {
             | Self::PollStatus(..)
             | Self::UnsyncedPgs(_)
             | Self::History
-            | Self::Labels(_)
+            | Self::Labels { .. }
             | Self::SetDesiredNodes { .. }
             | Self::EnableAutoSizing(_)
             | Self::Resize { .. }

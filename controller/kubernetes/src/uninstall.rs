@@ -4,7 +4,7 @@
 use crate::Result;
 use crate::api::{KubernetesApi, UNINSTALLING_ANNOTATION};
 use clap::Args;
-use ebb_controller::run::fetch_cluster_status_with_timeout;
+use ebb_controller::run::{fetch_cluster_status_with_timeout, fetch_mount_labels};
 use ebb_metaplane_protocol::job::POD_LABEL_PREFIX;
 use ebb_rpc::MetaClient;
 use std::time::{Duration, Instant};
@@ -52,15 +52,12 @@ fn ebb_command() -> Result<tokio::process::Command> {
 }
 
 async fn shut_down_cluster(meta: &MetaClient, timeout_s: u64) -> Result<()> {
-    let started_at = Instant::now();
+    let (started_at, timeout) = (Instant::now(), Duration::from_secs(timeout_s));
     loop {
-        let status = fetch_cluster_status_with_timeout(meta, Duration::from_secs(timeout_s)).await;
+        let status = fetch_cluster_status_with_timeout(meta, timeout).await;
         let status =
             status.map_err(|e| format!("{e}. If the release has never worked, use --no-hooks"))?;
-        let unlisted = status.session_count - status.sessions.len() as u64;
-        let mut mounts =
-            Vec::from_iter(status.sessions.into_iter().filter(|s| s.contains("mount on ")));
-        mounts.extend((unlisted > 0).then(|| format!("{unlisted} clients that may be mounts")));
+        let mounts = fetch_mount_labels(meta, None, timeout).await.map_err(|e| e.to_string())?;
         if mounts.is_empty() && status.is_down {
             return Ok(());
         } else if mounts.is_empty() {

@@ -235,3 +235,28 @@ fn a_quota_of_names_limits_the_files_without_a_name() {
     );
     w.op(bob, reserve(w.top("bob"))).expect("another volume has room");
 }
+
+#[test]
+fn a_search_for_labels_finds_a_users_mount_behind_a_thousand_sessions() {
+    let mut w = team(100);
+    for _ in 0..1_000 {
+        w.session();
+    }
+    let holder = Some(SessionTokenInfo {
+        user: ADA,
+        token_identity_hash: ADA.0.into(),
+        expires_at_unix_s: u64::MAX,
+        user_table_version: w.read().user_table_version().expect("read"),
+    });
+    for (client, label, holder) in [(1, "mount on /ada", holder), (2, "mount on /key", None)] {
+        let open =
+            Command::OpenSession { client, label: label.into(), holder, sessions_max: 2_000 };
+        let reply = w.apply(open);
+        assert!(matches!(reply, CommandReply::Session(Ok(_))), "{reply:?}");
+    }
+    let found = |is_cluster_key_required| {
+        w.read().session_labels("mount on ", is_cluster_key_required).expect("read")
+    };
+    assert_eq!(found(false), ["mount on /key", "mount on /ada"]);
+    assert_eq!(found(true), ["mount on /key"]);
+}

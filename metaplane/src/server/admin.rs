@@ -42,9 +42,14 @@ impl MetadataShardService {
                 self.count_unsynced_pgs(node).await.map(AdminReply::UnsyncedPgs)
             }
             AdminCall::History => Ok(AdminReply::History(self.load_history_snapshot())),
-            AdminCall::Labels(start) => {
-                let labels = self.voter.read(|_, r| r.cluster_key_session_labels(&start)).await;
-                Ok(AdminReply::Labels(labels.map_err(fs_error)??))
+            AdminCall::Labels { prefix, is_cluster_key_required } => {
+                let labels = self
+                    .voter
+                    .read(|_, r| r.session_labels(&prefix, is_cluster_key_required))
+                    .await;
+                let mut labels = labels.map_err(fs_error)??;
+                labels.truncate(super::status::LISTED_SESSIONS_MAX);
+                Ok(AdminReply::Labels(labels))
             }
             AdminCall::SetDesiredNodes { nodes } => {
                 self.check_node_count_allows_writes(nodes).await?;

@@ -74,7 +74,7 @@ fn is_routine_admin_call(call: &AdminCall) -> bool {
     matches!(call, Status | Voters | Shards | Users | Volumes | Usage { .. } | Store { .. })
         || matches!(
             call,
-            Resize { .. } | SetWarnings(_) | SetNodeState { .. } | MovePg { .. } | Labels(_)
+            Resize { .. } | SetWarnings(_) | SetNodeState { .. } | MovePg { .. } | Labels { .. }
         )
         || matches!(call, Check(Some(_)) | Dump(Some(_)) | StrayData | StoreLost { .. } | History)
         || matches!(call, PollStatus(..) | UnsyncedPgs(_))

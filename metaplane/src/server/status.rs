@@ -29,8 +29,8 @@ const CLOCK_SKEW_WARNING_MS: i64 = 5_000;
 /// doesn't come and go.
 const S3_FAILURE_WARNING_TTL_MS: u64 = 35_000;
 
-/// Maximum number of sessions that the status lists. It counts all.
-const LISTED_SESSIONS_MAX: usize = 1_000;
+/// Maximum number of sessions that the status lists, or a search for labels. The status counts all.
+pub(super) const LISTED_SESSIONS_MAX: usize = 1_000;
 
 /// The status warns when this many percent of the sessions, or of a core's connections, are in use.
 /// One user is refused at 75 % (R122).

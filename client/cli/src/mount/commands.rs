@@ -6,8 +6,8 @@ use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
+use ebb_controller::run::fetch_mount_labels;
 use ebb_fuse::{MountError, MountStats};
-use ebb_metaplane_protocol::{AdminCall, AdminReply, Request, Response};
 use ebb_rpc::awake::Instant;
 use nix::mount::{MntFlags, umount2};
 use std::os::unix::process::CommandExt;
@@ -183,29 +183,23 @@ async fn spawn_mount_process(
     Ok(())
 }
 
-/// Returns the mount points on this machine that belong to this cluster, or none if the cluster's
-/// status is not available. A mount is recognised by its session: the cluster's status lists each
-/// session with a description that contains the mount point.
+/// Returns the mount points on this machine that belong to this cluster, as far as the cluster
+/// replies. A mount is recognised by its session, whose label contains the mount point.
 pub(crate) async fn local_mount_points(cli: &GlobalOptions) -> Vec<String> {
-    let mut mounts: Vec<String> =
-        ebb_fuse::mounts().iter().map(|m| m.display().to_string()).collect();
+    let mounts: Vec<String> = ebb_fuse::mounts().iter().map(|m| m.display().to_string()).collect();
     let Some(meta) = find::admin_meta_client(cli).ok().filter(|_| !mounts.is_empty()) else {
         return Vec::new();
     };
-    let status =
-        ebb_controller::run::fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await;
-    let Ok(status) = status else { return Vec::new() };
-    let mut sessions = status.sessions;
-    if status.session_count > sessions.len() as u64 {
-        // The status lists only the oldest sessions.
-        let labels = Request::Admin(AdminCall::Labels("mount on ".into()));
-        let reply = meta.call(&labels, STATUS_TIMEOUT).await;
-        if let Ok(Response::Admin(Ok(AdminReply::Labels(labels)))) = reply {
-            sessions.extend(labels);
+    let mut of_cluster = Vec::new();
+    for mount in mounts {
+        let Ok(labels) = fetch_mount_labels(&meta, Some(&mount), STATUS_TIMEOUT).await else {
+            break;
+        };
+        if !labels.is_empty() {
+            of_cluster.push(mount);
         }
     }
-    mounts.retain(|mount| sessions.iter().any(|s| s.contains(&format!("mount on {mount}, pid"))));
-    mounts
+    of_cluster
 }
 
 /// Runs the command `ebb umount`.

@@ -130,13 +130,16 @@ impl StateReader<'_> {
         self.0.get(&key(SESSION_BY_CLIENT_TABLE, &[&client.to_be_bytes()])).is_some()
     }
 
-    /// Returns the session labels that begin with `label_prefix`. Only sessions that authenticated
-    /// with the cluster key count.
-    pub fn cluster_key_session_labels(&self, label_prefix: &str) -> FsResult<Vec<String>> {
+    /// Returns the session labels that begin with `prefix`. With `is_cluster_key_required`,
+    /// sessions that authenticated with a token don't count.
+    pub fn session_labels(
+        &self,
+        prefix: &str,
+        is_cluster_key_required: bool,
+    ) -> FsResult<Vec<String>> {
         let all = self.all_sessions()?.into_iter().map(|(_, session)| session);
-        let wanted =
-            all.filter(|s| s.token_info.is_none() && s.session_label.starts_with(label_prefix));
-        Ok(wanted.map(|session| session.session_label).collect())
+        let eligible = all.filter(|s| s.token_info.is_none() || !is_cluster_key_required);
+        Ok(eligible.map(|s| s.session_label).filter(|label| label.starts_with(prefix)).collect())
     }
 
     /// Number of a session's handles.
