@@ -335,11 +335,10 @@ impl MetaConfig {
     /// (R180). The server has `memory_bytes`, and may have `open_files` connections.
     pub(crate) fn fit_clients_max(&mut self, memory_bytes: u64, open_files: u64) {
         let clients = |connections: u64| {
-            let each =
-                connections.saturating_sub(SPARE_CLIENT_CONNECTIONS) / u64::from(self.shards);
-            each.clamp(CLIENTS_MAX_DEFAULT_MIN, SESSIONS_MAX)
+            (connections / u64::from(self.shards)).clamp(CLIENTS_MAX_DEFAULT_MIN, SESSIONS_MAX)
         };
-        let by_files = clients(open_files.saturating_sub(RESERVED_CONNECTIONS as u64));
+        let further_connections = RESERVED_CONNECTIONS as u64 + SPARE_CLIENT_CONNECTIONS;
+        let by_files = clients(open_files.saturating_sub(further_connections));
         let by_memory = clients(memory_bytes / 4 / MEMORY_BYTES_PER_CONNECTION);
         if self.clients_max > by_files {
             tracing::warn!(clients_max = by_files, "the limit of open files lowers `clients_max`");
@@ -425,5 +424,29 @@ impl MetaConfig {
             return Err(MetaError::Config(format!("members: '{id}' is not a number")));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_of_clients_follows_memory_shards_and_open_files() {
+        let fitted = |clients_max, shards, memory_bytes, open_files| {
+            let usual = MetaConfig::new("dir", "", ClusterId(1), "key", BucketConfig::new("b"));
+            let mut config = MetaConfig { clients_max, shards, ..usual };
+            config.fit_clients_max(memory_bytes, open_files);
+            config.clients_max
+        };
+        // 1 GiB is the default of the Helm chart.
+        assert_eq!(fitted(0, 1, 1 << 30, 1 << 20), 4_096);
+        assert_eq!(fitted(0, 1, 256 << 20, 1 << 20), 1_024);
+        assert_eq!(fitted(0, 4, 2 << 30, 1 << 20), 2_048);
+        assert_eq!(fitted(0, 1, 1 << 40, 1 << 20), SESSIONS_MAX);
+        assert_eq!(fitted(8_000, 1, 1 << 30, 1 << 20), 8_000);
+        assert_eq!(fitted(8, 1, 1 << 30, 1 << 20), 8);
+        assert_eq!(fitted(50_000, 2, 1 << 40, 9_280), 4_000);
+        assert_eq!(fitted(0, 1, 1 << 40, 896), CLIENTS_MAX_DEFAULT_MIN);
     }
 }
