@@ -214,6 +214,23 @@ pub(crate) async fn send_request_with_access_grant(
     Ok((status, frame, retry))
 }
 
+/// Chooses which of the client's several connections to the primary carries a request. `read_bytes`
+/// is `None` for a write. Small reads have their own connection, so that they don't wait behind a
+/// large reply, and so that many of them share a system call on both sides.
+///
+/// All writes to a chunk use the same connection, however the cluster grows (R19).
+fn choose_connection_index(
+    chunk: ChunkIndex,
+    read_bytes: Option<u64>,
+    core_count: impl Fn() -> usize,
+) -> u32 {
+    match read_bytes {
+        Some(..=SMALL_READ_BYTES_MAX) => SMALL_READ_CONNECTION_INDEX,
+        Some(_) if core_count() > SMALL_CLUSTER_CORES_MAX => 0,
+        _ => chunk.0 % BULK_CONNECTIONS_PER_CORE,
+    }
+}
+
 /// The data of a write request, with its checksums and its sequence number.
 struct WritePayload {
     data: Bytes,
@@ -371,23 +388,6 @@ impl<'a> ChunkTransfer<'a> {
             .await
     }
 
-    /// Chooses which of the client's several connections to the primary carries this request. Small
-    /// reads have their own connection, so that they don't wait behind a large reply, and so that
-    /// many of them share a system call on both sides.
-    ///
-    /// All writes to a chunk use the same connection, however the cluster grows (R19).
-    fn connection_index(&self, chunk: ChunkIndex, map: &ClusterMap) -> u32 {
-        if self.write_payload.is_none() {
-            if self.end_offset - self.start_offset <= SMALL_READ_BYTES_MAX {
-                return SMALL_READ_CONNECTION_INDEX;
-            }
-            if map.nodes.iter().map(|n| n.ports.len()).sum::<usize>() > SMALL_CLUSTER_CORES_MAX {
-                return 0;
-            }
-        }
-        chunk.0 % BULK_CONNECTIONS_PER_CORE
-    }
-
     /// Sends the request, and retries until the reply is `Ok` or a final error.
     ///
     /// Every read and write allocates this function's future on the heap, so its size matters. The
@@ -446,8 +446,11 @@ impl<'a> ChunkTransfer<'a> {
                 self.wait_with_backoff(format!("node {} is not in the map", primary.node)).await?;
                 continue;
             };
-            let (address, connection_index) =
-                (DataNodeCoreAddress { host, port }, self.connection_index(chunk, &map));
+            let address = DataNodeCoreAddress { host, port };
+            let read_bytes =
+                self.write_payload.is_none().then_some(self.end_offset - self.start_offset);
+            let core_count = || map.nodes.iter().map(|node| node.ports.len()).sum::<usize>();
+            let connection_index = choose_connection_index(chunk, read_bytes, core_count);
             let (session, epoch) = self.cluster.session.id_and_epoch();
             if epoch != grant.session_epoch {
                 continue;
@@ -773,5 +776,15 @@ mod tests {
         let mut short = frame.clone();
         short.body = Bytes::new();
         assert!(verify_read_reply(&short, 4096, 8192).is_err());
+    }
+
+    #[test]
+    fn large_reads_share_a_connection_in_a_large_cluster_and_writes_keep_theirs() {
+        let indexes = |read_bytes, cores: usize| {
+            [0, 1].map(|chunk| choose_connection_index(ChunkIndex(chunk), read_bytes, || cores))
+        };
+        assert_eq!([indexes(Some(1 << 20), 16), indexes(Some(1 << 20), 17)], [[0, 1], [0, 0]]);
+        assert_eq!([indexes(None, 16), indexes(None, 17)], [[0, 1]; 2]);
+        assert_eq!(indexes(Some(4096), 17), [SMALL_READ_CONNECTION_INDEX; 2]);
     }
 }
