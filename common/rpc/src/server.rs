@@ -188,12 +188,12 @@ struct AdmittedCaller<'c> {
     _client_permit: Option<SemaphorePermit<'c>>,
 }
 
-/// Returns when `received_bytes` hasn't grown for [`SILENT_CLIENT_TIMEOUT`].
-async fn wait_for_silence(received_bytes: &AtomicU64) {
+/// Returns when `received_bytes` hasn't grown during one whole `interval`.
+async fn wait_for_silence(received_bytes: &AtomicU64, interval: Duration) {
     loop {
         let before = received_bytes.load(Ordering::Relaxed);
         let never = std::future::pending::<()>();
-        let _ = crate::awake::timeout_excluding_stalls(SILENT_CLIENT_TIMEOUT, never).await;
+        let _ = crate::awake::timeout_excluding_stalls(interval, never).await;
         if received_bytes.load(Ordering::Relaxed) == before {
             return;
         }
@@ -296,7 +296,7 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
             biased;
             () = self.serve_requests(read, write, &peer, user) => {}
             () = until_dead => {}
-            () = wait_for_silence(&received_bytes), if is_client => {}
+            () = wait_for_silence(&received_bytes, SILENT_CLIENT_TIMEOUT), if is_client => {}
         }
         unauthenticated().remove(&connection);
     }
@@ -387,5 +387,23 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
         // only its sending side.
         let all = REQUESTS_PER_CONNECTION_MAX as u32;
         drop(ended.run_until_cancelled(permits.acquire_many(all)).await);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_client_is_silent_only_after_an_interval_without_a_byte() {
+        let (received_bytes, interval) = (AtomicU64::new(0), Duration::from_millis(50));
+        let mut silence = std::pin::pin!(wait_for_silence(&received_bytes, interval));
+        for _ in 0..3 {
+            assert!(silence.as_mut().now_or_never().is_none(), "a byte has arrived");
+            received_bytes.fetch_add(1, Ordering::Relaxed);
+            // The passing of time is the workload.
+            tokio::time::sleep(2 * interval).await;
+        }
+        tokio::time::timeout(Duration::from_secs(60), silence).await.expect("no byte arrives");
     }
 }
