@@ -60,3 +60,11 @@ fn a_write_into_a_block_of_a_damaged_object_fails_and_does_not_hang() {
     let statuses = Vec::from_iter(statuses);
     assert!(statuses.contains(&ebb_dataplane_protocol::ReplyStatus::Io), "{statuses:?}");
 }
+
+#[test]
+fn a_core_that_is_too_busy_for_clients_answers_servers() {
+    use ebb_dataplane_protocol::ReplyStatus;
+    let statuses =
+        (0..20).find_map(|seed| Sim::new(seed, 48 << 20).ping_behind_waiting_reads(9_000));
+    assert_eq!(statuses, Some([ReplyStatus::Busy, ReplyStatus::Ok]));
+}

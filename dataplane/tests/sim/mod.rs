@@ -1,12 +1,13 @@
 //! The simulated world: one core, a device, an S3 server, clients, and a metadata side.
 //!
 //! `clients.rs` and `leader.rs` send requests, and `answers.rs` checks the answers against the
-//! expected content in `files.rs`. `device.rs` is the device. `jobs.rs` and `damaged_object.rs`
-//! each add one scenario.
+//! expected content in `files.rs`. `device.rs` is the device. `jobs.rs`, `crowd.rs` and
+//! `damaged_object.rs` each add one scenario.
 #![allow(unreachable_pub)]
 
 mod answers;
 mod clients;
+mod crowd;
 mod damaged_object;
 mod device;
 mod files;
