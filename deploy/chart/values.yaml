@@ -27,11 +27,13 @@ meta:
   # Metadata shards, 1 to 64. Each has a leader of its own, and the claims are spread over them.
   # Each needs 256Mi of the pod's memory limit. The number can't be changed later.
   shards: 1
+  # Each server's volume. The metadata keeps 130,000 files for each Gi. It can't be changed later.
   size: 10Gi
   storageClass: ""
   # Further keys of meta.toml (docs/run/OPERATIONS.md), such as `timings: {flush_after_ms: 1000}`.
   config: {}
   pod:
+    # Each Gi of the memory limit allows 4,096 clients, divided by `shards` (docs/run/SCALE.md).
     resources: {requests: {cpu: 100m, memory: 512Mi}, limits: {memory: 1Gi}}
 
 data:
@@ -60,6 +62,7 @@ data:
   config: {}
   # Each `pod` may have resources, nodeSelector, tolerations, affinity and priorityClassName.
   pod:
+    # Each Gi of the memory limit allows 2,700 connections. A client has up to three to each core.
     resources: {requests: {cpu: 250m, memory: 512Mi}, limits: {memory: 1Gi}}
 
 controller:
