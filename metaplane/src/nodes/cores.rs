@@ -3,6 +3,7 @@
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
 use ebb_dataplane_protocol::{CHUNKS_PER_STRIPE, ChunkIndex, ClusterMap, CoreRef, StripeIndex};
+use ebb_rpc::awake::timeout_excluding_stalls;
 use ebb_rpc::{CallerIdentity, Connection, RpcError};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,6 +12,10 @@ use tokio::sync::Semaphore;
 
 /// The timeout for connecting to one of a data node's per-core TCP ports, including authentication.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
+/// How long a call waits while other calls try to connect to the same core. A core may have
+/// thousands of placement groups, each with a call. Without this limit, the last call to a silent
+/// core would wait for [`CONNECT_TIMEOUT`] thousands of times.
+const CONNECT_QUEUE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How often the leader pings a data node core while waiting for that core's upload to S3. The
 /// upload call fails if a ping gets no reply within `PING_TIMEOUT`.
 const UPLOAD_PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -105,7 +110,12 @@ impl CoreConnections {
         let (host, port) = map.address(core).ok_or(DataNodeCallError::Unknown(core))?;
         let address = format!("{host}:{port}");
         let slot = self.connection_entry(map, core);
-        let mut slot = slot.address_and_connection.lock().await;
+        let locking = slot.address_and_connection.lock();
+        let Ok(mut slot) = timeout_excluding_stalls(CONNECT_QUEUE_TIMEOUT, locking).await else {
+            let why = format!("cannot connect to {address}: earlier attempts get no reply");
+            let source = RpcError::Unreachable { address, why };
+            return Err(DataNodeCallError::Call { core, source });
+        };
         if let Some((at, connection)) = slot.as_ref()
             && *at == address
             && !connection.is_closed()
@@ -231,4 +241,39 @@ pub(crate) fn primary_of_stripe(
     stripe: StripeIndex,
 ) -> Option<CoreRef> {
     map.pg_of(inode, ChunkIndex(stripe.0 * CHUNKS_PER_STRIPE))?.1.primary()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
+    use ebb_dataplane_protocol::{CoreId, NodeId, NodeInfo, NodeState};
+
+    #[tokio::test]
+    async fn calls_to_a_silent_core_do_not_try_to_connect_one_after_the_other() {
+        // The kernel accepts the connections, and nothing answers the handshake.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let node = NodeInfo {
+            id: NodeId(1),
+            store: 1,
+            state: NodeState::Active,
+            host: "127.0.0.1".into(),
+            ports: vec![listener.local_addr().expect("an address").port()],
+            capacity_bytes: 1,
+        };
+        let map = ClusterMap { nodes: vec![node], ..ClusterMap::default() };
+        let core = CoreRef { node: NodeId(1), core: CoreId(0) };
+        let connections =
+            CoreConnections::new(CallerIdentity::new(ClusterKey::new([1; 32]), CallerRole::Meta));
+        let request = ControlRequest::Stats;
+        let calls = (0..20).map(|_| connections.call(&map, core, &request, CONNECT_TIMEOUT));
+        let results = futures::future::join_all(calls).await;
+        let without_attempt = results.iter().filter(|result| {
+            matches!(
+                result,
+                Err(DataNodeCallError::Call { source: RpcError::Unreachable { .. }, .. })
+            )
+        });
+        assert!(without_attempt.count() >= 15, "{results:?}");
+    }
 }
