@@ -112,6 +112,9 @@ struct PoolPlacement<'a> {
     vacancies: Vec<usize>,
     /// For each core, the groups that have chosen it in this step.
     groups_by_core: Vec<Vec<usize>>,
+    /// The cores that a failed search among [`Candidates::PresentMembers`] has reached. They have
+    /// their shares, and their groups can move only to each other. So later searches skip them.
+    exhausted_cores: BTreeSet<usize>,
 }
 
 impl<'a> PoolPlacement<'a> {
@@ -130,6 +133,7 @@ impl<'a> PoolPlacement<'a> {
             chosen: vec![Vec::new(); pool.len()],
             vacancies: Vec::new(),
             groups_by_core: Vec::new(),
+            exhausted_cores: BTreeSet::new(),
         }
     }
 
@@ -232,15 +236,24 @@ impl<'a> PoolPlacement<'a> {
     /// different core, and so on. This is the search for an augmenting path of a bipartite
     /// matching.
     fn add_by_exchanges(&mut self, group: usize, candidates: Candidates) -> Option<usize> {
-        let new_cores = if candidates == Candidates::AllCores { self.cores.len() } else { 0 };
+        let only_present = candidates == Candidates::PresentMembers;
+        let new_cores = if only_present { 0 } else { self.cores.len() };
         // For each core that the search has reached: the group that would take it, and the core
         // that this group would give up.
-        let mut takers = BTreeMap::new();
+        let mut takers: BTreeMap<usize, (usize, Option<usize>)> = BTreeMap::new();
         let (mut queue, mut seen) = (VecDeque::from([(group, None)]), BTreeSet::from([group]));
         let vacant = 'search: loop {
-            let (taker, given_up) = queue.pop_front()?;
+            let Some((taker, given_up)) = queue.pop_front() else {
+                if only_present {
+                    self.exhausted_cores.extend(takers.into_keys());
+                }
+                return None;
+            };
             for core in self.unchosen_members(taker).chain(0..new_cores) {
-                if takers.contains_key(&core) || !self.may_take(taker, core, given_up) {
+                if takers.contains_key(&core)
+                    || (only_present && self.exhausted_cores.contains(&core))
+                    || !self.may_take(taker, core, given_up)
+                {
                     continue;
                 }
                 takers.insert(core, (taker, given_up));
