@@ -83,6 +83,21 @@ fn each_of_1600_cores_has_its_share_and_a_change_of_the_nodes_moves_few_groups()
 }
 
 #[test]
+fn a_directory_with_its_own_copies_has_primaries_on_each_of_100_nodes() {
+    let mut map = empty_map(2048, (1..=100).map(|id| node(id, 16, 100)));
+    // Pool 2 has two copies, of which one must be in sync.
+    let pool = map.pg_count().pgs_of_pool(2);
+    map.pgs.resize(usize::from(pool.start), PgEntry::default());
+    map.pgs.resize(usize::from(pool.end), PgEntry { min_in_sync: 1, ..PgEntry::default() });
+    let targets = place_pgs(&map, &Vec::from_iter(&map.nodes), 1);
+    let targets = Vec::from_iter(pool.map(|pg| &targets[&PgId(pg)]));
+    assert!(targets.iter().all(|target| target.len() == 2), "{targets:?}");
+    let primaries = BTreeSet::from_iter(targets.iter().map(|target| target[0]));
+    let nodes = BTreeSet::from_iter(primaries.iter().map(|core| core.node));
+    assert_eq!((primaries.len(), nodes.len()), (256, 100));
+}
+
+#[test]
 fn shares_stay_exact_while_nodes_come_and_go() {
     let failed = (0..120).filter(|seed| std::panic::catch_unwind(|| change_nodes(*seed)).is_err());
     assert_eq!(Vec::from_iter(failed), [0; 0], "the seeds that failed");
