@@ -3,7 +3,7 @@
 
 use crate::common::{TestCluster, new_file};
 use crate::library::connect;
-use crate::queued::at_once;
+use crate::queued::{at_once, close, delegate, make};
 use crate::tokens::Team;
 use ebb_client::{
     Attr, ClientConfig, ClientError, FileOwner, FileReplaceCondition, FileSystem, InlineData,
@@ -12,6 +12,7 @@ use ebb_client::{
 use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError};
 use ebbtide::{JobHints, WriteOptions};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
@@ -313,6 +314,69 @@ async fn beyond_the_limit_of_inline_data_no_put_fails() {
     cluster.stop().await;
 }
 
+/// Writes the file `n` as a mount does. Returns whether its create was queued.
+async fn create_and_close(fs: &FileSystem, dir: &Attr, n: usize, data: &[u8]) -> bool {
+    let was_delegated = fs.is_delegated(dir.inode);
+    let (file, is_queued) = at_once(make(fs, dir.inode, &n.to_string())).await;
+    fs.write(file.handle, 0, data).await.expect("written");
+    close(fs, &file).await;
+    was_delegated && is_queued
+}
+
+/// Each of 16 clients has at most 700 KiB on their way. So the leader refuses no put, and only the
+/// reply to a batch can send a queued file to the nodes (R220).
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn queued_files_go_to_the_nodes_after_a_batch_reports_congestion() {
+    const FILES_PER_BATCH: usize = 7;
+    let content = |n: usize| vec![n as u8 + 1; 100 << 10];
+    let cluster = TestCluster::start(1).await;
+    let connect_writer = async |writer: usize| {
+        let fs = cluster.queueing_fs(&format!("writer {writer}")).await;
+        let dir = mkdir(&fs, &format!("d{writer}")).await;
+        (fs, dir)
+    };
+    let writers = futures::future::join_all((0..16).map(|n| Box::pin(connect_writer(n)))).await;
+    // Whether a put, and whether a file with a queued create, has gone to the nodes.
+    let has_bypassed = [AtomicBool::new(false), AtomicBool::new(false)];
+    let is_proved = || has_bypassed.iter().all(|flag| flag.load(Ordering::Relaxed));
+    let write_files = async |writer: usize| {
+        let ((fs, dir), kind) = (&writers[writer], writer % 2);
+        let mut files: usize = 0;
+        while files < 8 * FILES_PER_BATCH && !is_proved() {
+            if !fs.is_delegated(dir.inode) {
+                delegate(fs, dir).await;
+            }
+            let (before, data) = (fs.stats().node_writes.count, content(files));
+            let counts = if kind == 0 {
+                let (name, new) = (files.to_string(), new_file(OWNER, FileReplaceCondition::Any));
+                fs.put_small_file(dir, name.as_bytes(), data, new, false).await.expect("put");
+                true
+            } else {
+                create_and_close(fs, dir, files, &data).await
+            };
+            if counts && fs.stats().node_writes.count > before {
+                has_bypassed[kind].store(true, Ordering::Relaxed);
+            }
+            files += 1;
+            if files.is_multiple_of(FILES_PER_BATCH) {
+                fs.sync_queued_changes().await.expect("synced");
+            }
+        }
+        fs.sync_queued_changes().await.expect("synced");
+        files
+    };
+    let written = futures::future::join_all((0..16).map(|n| Box::pin(write_files(n)))).await;
+    assert!(is_proved(), "(put, create) went to a node: {has_bypassed:?}; files: {written:?}");
+    let reader = cluster.fs("reader").await;
+    for (writer, files) in written.into_iter().enumerate() {
+        if let Some(last) = files.checked_sub(1) {
+            let read = reader.read_file(format!("d{writer}/{last}").as_bytes()).await;
+            assert!(read.expect("read") == content(last), "d{writer}/{last}");
+        }
+    }
+    cluster.stop().await;
+}
+
 /// 96 MiB arrive at once. That is less than the metadata plane has space for (R220).
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn files_go_to_the_nodes_while_the_log_is_congested() {
@@ -328,7 +392,7 @@ async fn files_go_to_the_nodes_while_the_log_is_congested() {
             Box::pin(async move {
                 let (name, data) = (n.to_string(), bytes(n, InlineData::BYTES_MAX));
                 let new = new_file(OWNER, FileReplaceCondition::Any);
-                // Each put waits for the leader. Eight queues alone can't congest the log.
+                // Each put waits for the leader, which refuses some of them.
                 fs.put_small_file(dir, name.as_bytes(), data, new, true).await.expect("put");
             })
         })

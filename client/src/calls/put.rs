@@ -51,12 +51,11 @@ impl FileSystem {
         if data.len() > InlineData::BYTES_MAX {
             return Err(FsError::TooLarge.into());
         }
+        let bypasses_log = self.state.cluster.should_bypass_congested_log(data.len() as u64);
         // The client can queue a put locally, instead of asking the metadata leader, only if the
         // name is new. A put with the condition `Version` replaces an existing file, so it always
         // goes to the leader.
-        if !wait
-            && !matches!(replace_condition, FileReplaceCondition::Version(..))
-            && !self.state.cluster.should_bypass_congested_log(data.len() as u64)
+        if !wait && !bypasses_log && !matches!(replace_condition, FileReplaceCondition::Version(..))
         {
             let new =
                 NewInodeSpec { kind: FileKind::File, mode, uid, gid, inline_data: Some(&data) };
@@ -70,7 +69,7 @@ impl FileSystem {
         let mode = mode & 0o7777;
         let (cluster, kind) = (&self.state.cluster, usize::from(dir.is_in_job_dir));
         let inline_table_full_until = cluster.lock_change_queue().inline_data_disabled_until[kind];
-        if inline_table_full_until.is_none_or(|until| until <= Instant::now()) {
+        if !bypasses_log && inline_table_full_until.is_none_or(|until| until <= Instant::now()) {
             let (parent_dir, name, content_source) = (
                 dir.inode,
                 name.to_vec(),

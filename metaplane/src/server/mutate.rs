@@ -561,7 +561,7 @@ impl MetadataShardService {
         }
         // The client then writes the file to the data nodes (R220).
         if op.inline_data().is_some_and(|data| data.0.len() > InlineData::BYTES_MAX_WHILE_CONGESTED)
-            && self.voter.is_log_congested()
+            && self.voter.is_log_backlog_half_full()
         {
             return Err(FsError::TooLarge);
         }

@@ -303,6 +303,11 @@ impl Voter {
         self.proposer.is_congested()
     }
 
+    /// Whether large commands have used up half of the memory in which they may wait for the log.
+    pub fn is_log_backlog_half_full(&self) -> bool {
+        self.proposer.is_backlog_half_full()
+    }
+
     async fn propose_unless_stepped_down(
         &self,
         command: Command,
