@@ -278,6 +278,35 @@ def test_down_waits_a_minute_for_a_large_put_that_a_killed_leader_has_lost():
         return f"{time.monotonic() - begun:.0f} s"
 
 
+@slow
+def test_down_waits_a_minute_for_lost_deletes_and_s3_then_refuses_them():
+    """A batch and a single DELETE are on their way when the leader is killed."""
+    with cluster(start=False, s3="ebb", nodes=1, outside_ms=600_000) as c:
+        for key in [f"d/{n}" for n in range(100)] + ["single"]:
+            c.s3.put(key)
+        c.up()
+        m, held, is_dead = c.mount(), [], threading.Event()
+
+        def lose(r):
+            if r.op in ("DELETE", "DELETES") and ".ebb/" not in r.key and not is_dead.is_set():
+                held.append((r.op, r.message))
+                if r.op == "DELETES":
+                    is_dead.wait(HANG_SECONDS)
+                return LOSE_REQUEST
+
+        c.s3.front.rule = lose
+        (m / "single").unlink()
+        wait_for("the DELETE", lambda: held)
+        subprocess.run(["find", m / "d", "-type", "f", "-delete"], check=True)
+        wait_for("the batch", lambda: any(op == "DELETES" for op, _ in held))
+        c.kill9("meta")
+        is_dead.set()
+        wait_for("`ebb down`", lambda: c.down(ok=False).returncode == 0, 150)
+        check(set(c.s3.keys("d/") + c.s3.keys("single")) <= {"d/"}, "objects are left")
+        late = {(op, c.s3.front.pass_on("POST", message)[0]) for op, message in held}
+        check(late == {("DELETE", 403), ("DELETES", 403)}, f"the late requests got {late}")
+
+
 def test_the_embedded_server_verifies_checksums_in_trailers():
     import botocore.auth
     import botocore.awsrequest

@@ -6,7 +6,8 @@
 //! - Otherwise each key gets a DELETE with If-Match.
 //! - If the server ignores that too, a HEAD checks the etag just before each DELETE.
 //!
-//! In all cases each key has its own nonce in the Raft log, and its own outcome.
+//! In all cases each key has its own nonce in the Raft log, and its own outcome. Each
+//! request has a short-lived signature, if the server supports that (R32).
 
 use super::Flusher;
 use super::failures::FailureCause;
@@ -16,7 +17,9 @@ use crate::base::increment_counter;
 use crate::bucket::attributes;
 use ebb_bucket::{ErrorKind, Etag, S3Error, fits_in_batch_delete};
 use ebb_dataplane_protocol::control::PutPrecondition;
-use ebb_metaplane_protocol::flush::{PendingS3KeyOp, PendingS3KeyOpKind, S3MutationResult};
+use ebb_metaplane_protocol::flush::{
+    LATE_PUT_EFFECT_DELAY_MAX_MS, PendingS3KeyOp, PendingS3KeyOpKind, S3MutationResult,
+};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use ebb_voter::random_u128;
 use futures::StreamExt;
@@ -69,6 +72,14 @@ impl Flusher {
         }
     }
 
+    /// Returns the time in ms within which S3 executes a delete, if it ever does. `None`: deletes
+    /// have the usual signature. A delete's signature expires sooner than a PUT's, so a PUT's time
+    /// leaves S3 enough for all keys of a batch.
+    pub(super) fn late_delete_delay_max_ms(&self) -> Option<u64> {
+        let is_short_lived = self.bucket_manager.probed_s3_capabilities().short_lived_requests;
+        is_short_lived.then_some(LATE_PUT_EFFECT_DELAY_MAX_MS)
+    }
+
     /// Sends the deletes among `work`, and commits their outcomes.
     pub(super) async fn send_due_s3_deletes(&self, work: &[PendingS3KeyOp]) -> FsResult<()> {
         let mut due = work.to_vec();
@@ -119,7 +130,13 @@ impl Flusher {
         {
             return HashMap::new();
         }
-        let replies = match self.bucket_manager.bucket.delete_many(&objects).await {
+        // One key's check holds for all: a new leader marks each request of its predecessor as lost
+        // before it gives up any of them.
+        let (first, nonce) = &deletes[0];
+        let Ok(bucket) = self.s3_client_with_short_signature_ttl(&first.key, *nonce).await else {
+            return HashMap::new();
+        };
+        let replies = match bucket.delete_many(&objects).await {
             Ok(replies) => replies,
             Err(e) if e.is_ambiguous() || e.is_transient() => vec![Err(e); objects.len()],
             // S3 has refused the whole request. Single DELETEs show which keys it refuses.
@@ -158,7 +175,9 @@ impl Flusher {
         S3RequestOutcome {
             request_nonce,
             result: s3_result,
-            lost_reply_record: lost.then(|| self.make_lost_s3_reply_record(request_nonce, None)),
+            lost_reply_record: lost.then(|| {
+                self.make_lost_s3_reply_record(request_nonce, self.late_delete_delay_max_ms())
+            }),
         }
     }
 
@@ -181,29 +200,31 @@ impl Flusher {
         );
         let deleted = if let Some(reply) = batch_reply {
             reply
-        } else if has_enforced_precondition {
-            self.bucket_manager.bucket.delete(&w.key, Some(&expected)).await
         } else {
-            // The server has no conditional DELETE, so check the etag first. Another program may
+            // If the server has no conditional DELETE, check the etag first. Another program may
             // still write in between.
-            match self.look_up_s3_delete_outcome(&w.key, Some(&expected)).await {
-                Ok(S3MutationResult::Failed(_)) => {}
-                Ok(settled) => return DeleteOutcome::from_received_reply(settled),
-                Err(FsError::S3Refused(why)) => {
-                    let failed = DeleteOutcome::from_received_reply(S3MutationResult::Failed(why));
-                    return DeleteOutcome {
-                        cause_if_failed: FailureCause::RefusedChange,
-                        ..failed
-                    };
-                }
-                Err(e) => {
-                    return DeleteOutcome::from_received_reply(S3MutationResult::Failed(
-                        e.to_string(),
-                    ));
+            if !has_enforced_precondition {
+                match self.look_up_s3_delete_outcome(&w.key, Some(&expected)).await {
+                    Ok(S3MutationResult::Failed(_)) => {}
+                    Ok(settled) => return DeleteOutcome::from_received_reply(settled),
+                    Err(FsError::S3Refused(why)) => {
+                        let failed =
+                            DeleteOutcome::from_received_reply(S3MutationResult::Failed(why));
+                        return DeleteOutcome {
+                            cause_if_failed: FailureCause::RefusedChange,
+                            ..failed
+                        };
+                    }
+                    Err(e) => {
+                        return DeleteOutcome::from_received_reply(S3MutationResult::Failed(
+                            e.to_string(),
+                        ));
+                    }
                 }
             }
+            let if_match = has_enforced_precondition.then_some(&expected);
             match self.s3_client_with_short_signature_ttl(&w.key, nonce).await {
-                Ok(bucket) => bucket.delete(&w.key, None).await,
+                Ok(bucket) => bucket.delete(&w.key, if_match).await,
                 Err(why) => {
                     return DeleteOutcome::from_received_reply(S3MutationResult::Failed(why));
                 }

@@ -418,6 +418,7 @@ impl Flusher {
         for w in work {
             let PendingS3KeyOpKind::Resolve {
                 nonces,
+                inode,
                 method,
                 remaining_signature_ttl_ms: Some(logged_ms),
                 ..
@@ -438,6 +439,13 @@ impl Flusher {
                     shorter
                         .push(UnansweredS3RequestTtl { request_nonce, remaining_signature_ttl_ms });
                 }
+            } else if inode.is_none()
+                && self.late_delete_delay_max_ms().is_some_and(|ms| ms < *logged_ms)
+            {
+                // This is a previous leader's delete. It was recorded with the usual time, because
+                // the takeover doesn't wait for the probe of S3.
+                let at_most_ms = self.late_delete_delay_max_ms();
+                shorter.push(self.make_lost_s3_reply_record(request_nonce, at_most_ms));
             }
         }
         self.persist_lost_s3_replies(shorter).await

@@ -137,9 +137,9 @@ impl Flusher {
         )
     }
 
-    /// Returns an S3 client whose signatures expire within seconds, for a COPY or DELETE whose
-    /// precondition S3 doesn't enforce. Returns the normal client if the server doesn't support
-    /// such signatures.
+    /// Returns an S3 client whose signatures expire within seconds, for a delete, or for a COPY
+    /// whose precondition S3 doesn't enforce. Returns the normal client if the server doesn't
+    /// support such signatures.
     ///
     /// The function first sets the expiry time. Only then does it confirm that no other leader has
     /// recorded the request as failed. So a leader that takes over later needs to wait only one

@@ -87,6 +87,26 @@ async fn tag_at(world: &World, key: &str) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_conditional_delete_delays_a_shutdown_by_less_than_a_minute() {
+    let world = World::new().await;
+    let meta = start_with_short_resolve(&world, 3_600_000).await;
+    let c = meta.session().await;
+    c.touch(ROOT, "gone").await;
+    c.settle().await;
+    let lose = FaultRule::for_next_requests(Operation::Delete, 1, FaultKind::LostReply);
+    assert!(world.s3.faults().try_add(lose.with_key_containing("gone")));
+    c.unlink(ROOT, "gone").await.expect("removed");
+    c.flush().await;
+    let reply = c.admin(AdminCall::Shutdown { abandon: false }).await.expect("begun");
+    let AdminReply::Flushed(report) = reply else { panic!("not a report: {reply:?}") };
+    let seconds = report.failed_paths_and_reasons.iter().find_map(|(_, why)| {
+        why.split_once("expires in ")?.1.strip_suffix(" s")?.parse::<u64>().ok()
+    });
+    assert!(seconds.is_some_and(|seconds| seconds <= 50), "{report:?}");
+    meta.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delete_that_arrives_late_does_not_hit_an_equal_file_made_anew() {
     let world = World::new().await;
     let meta = start_with_short_resolve(&world, 3_000).await;

@@ -46,7 +46,8 @@ impl Bucket {
         }
         let delete = delete.build().map_err(|e| invalid(e.to_string()))?;
         let request = self.client().delete_objects().bucket(self.name()).delete(delete);
-        let (reply, _) = self.send(op, "", Duration::ZERO, || request.clone().send()).await?;
+        let send = || self.backdate_signature(request.clone().customize()).send();
+        let (reply, _) = self.send(op, "", Duration::ZERO, send).await?;
         let deleted = reply.deleted().iter().map(|object| (object.key(), None));
         let failed = reply.errors().iter().map(|error| (error.key(), Some(error)));
         let error_by_key: HashMap<_, _> = deleted.chain(failed).collect();
