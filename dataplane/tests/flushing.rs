@@ -190,6 +190,7 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
             part_number: stripe + 1,
             stripe: StripeIndex(stripe),
             part_bytes,
+            uses_crc32c: stripe == 1,
         })
     };
     let requests = [part(1, STRIPE_BYTES as u32), part(2, 3_000_000)];

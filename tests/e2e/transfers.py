@@ -207,6 +207,24 @@ def test_a_large_file_is_uploaded_by_all_of_its_primaries_at_once():
         go.set()
 
 
+def test_parts_carry_a_crc_in_place_of_an_md5_and_a_damaged_part_is_sent_again():
+    with cluster(s3="minio", nodes=1) as c:
+        data, first = random.randbytes(17 * MIB), threading.Lock()
+        (c.mount() / "large").write_bytes(data)
+
+        def damage_the_first(r):
+            if r.op == "PART" and r.key == "large" and first.acquire(blocking=False):
+                r.body = bytes([r.body[0] ^ 1]) + r.body[1:]
+
+        c.s3.front.rule = damage_the_first
+        c.ebb("flush", "--wait")
+        check(c.s3.get("large") == data, "the object differs")
+        parts = c.s3.front.seen("PART")
+        check(sorted(r.status for r in parts) == [200, 200, 400], parts)
+        for r in parts:
+            check("x-amz-checksum-crc32c" in r.headers and "content-md5" not in r.headers, r)
+
+
 def remove_tree(c, rule=None):
     """Removes 450 files, of which another program has replaced one. Returns the keys that stay."""
     keys = [f"d/{n:03}" for n in range(448)] + ["d/ends with a space ", "d/a&<b>"]

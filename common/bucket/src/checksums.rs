@@ -94,6 +94,16 @@ impl Checksums {
     }
 }
 
+/// Returns the CRC-32C of all bytes in `pieces`, and that of each 256 KiB.
+pub(crate) fn whole_and_unit_crcs(pieces: &[Bytes]) -> (u32, Vec<u32>) {
+    let (mut whole, mut units) = (0, SegmentedCrcHasher::default());
+    for piece in pieces {
+        whole = crc32c::crc32c_append(whole, piece);
+        units.update(piece);
+    }
+    (whole, units.finish())
+}
+
 /// Computes the CRC-32C of each 256 KiB of an object while the bytes arrive.
 #[derive(Debug, Default)]
 pub(crate) struct SegmentedCrcHasher {
@@ -266,6 +276,8 @@ mod tests {
                 found.crcs_per_256_kib,
                 body.chunks(unit).map(crc32c::crc32c).collect::<Vec<_>>()
             );
+            let crcs = (crc32c::crc32c(&body), found.crcs_per_256_kib.clone());
+            assert_eq!(whole_and_unit_crcs(&pieces), crcs);
             let mut metadata = Metadata::new();
             found.write_to_metadata(&mut metadata);
             assert_eq!(Checksums::from_metadata(&metadata, size as u64), Some(found));

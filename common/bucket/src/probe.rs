@@ -17,7 +17,7 @@ use futures::future::{BoxFuture, join_all, try_join_all};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    client::Bucket,
+    client::{Bucket, PartChecksum},
     config::EtagForm,
     error::{ErrorKind, S3Error},
     operation::Operation,
@@ -53,6 +53,8 @@ pub struct S3Capabilities {
     /// Whether UploadPartCopy honours a condition on its source's etag. If not, a HEAD of the
     /// source follows each copied part.
     pub part_copy_if_match: bool,
+    /// Whether UploadPart verifies a CRC-32C. If not, each part needs an MD5.
+    pub part_crc32c: bool,
     /// The credentials lack s3:DeleteObject.
     pub delete_denied: bool,
     /// The credentials lack s3:AbortMultipartUpload.
@@ -85,6 +87,7 @@ impl S3Capabilities {
         copy_if_match: true,
         part_copy: true,
         part_copy_if_match: true,
+        part_crc32c: true,
         delete_denied: false,
         abort_denied: false,
         tags_denied: false,
@@ -340,7 +343,7 @@ impl S3CapabilityProbe<'_> {
     /// shared source of copies.
     async fn detect_capabilities(&self) -> Result<S3Capabilities, S3Error> {
         let source = &self.put_test_object("copy-source").await?;
-        let tests: [BoxFuture<'_, Result<bool, S3Error>>; 15] = [
+        let tests: [BoxFuture<'_, Result<bool, S3Error>>; 16] = [
             Box::pin(self.supports_conditional_put(
                 "put-absent",
                 WritePrecondition::IfAbsent,
@@ -384,6 +387,7 @@ impl S3CapabilityProbe<'_> {
             Box::pin(async {
                 Ok(!self.is_delete_denied && self.supports_delete_many_if_match().await?)
             }),
+            Box::pin(self.supports_part_crc32c()),
         ];
         // Each test runs to its end even if another fails, so that no test leaves a multipart
         // upload behind.
@@ -400,6 +404,7 @@ impl S3CapabilityProbe<'_> {
             tags_denied,
             bare_markers: next()?,
             delete_many_if_match: next()? && delete_if_match,
+            part_crc32c: next()?,
             put_if_absent,
             put_if_match,
             get_if_match,
@@ -454,6 +459,29 @@ impl S3CapabilityProbe<'_> {
         }
         let right = self.bucket.delete_many(&[(key.as_str(), etag.clone())]).await;
         Ok(matches!(right.as_deref(), Ok([Ok(())])) && !self.still_has_etag(name, &etag).await?)
+    }
+
+    /// The server must refuse a part with a wrong CRC-32C, and complete an upload whose part has
+    /// the right one. Any other reply counts as "not supported", because an MD5 always works.
+    async fn supports_part_crc32c(&self) -> Result<bool, S3Error> {
+        let (bucket, key) = (self.bucket, self.key("part-crc"));
+        let upload = bucket.create_multipart(&key, &Metadata::new()).await?;
+        let body = Bytes::from_static(b"the only part");
+        let wrong =
+            bucket.send_part(&key, &upload, 1, body.clone().into(), PartChecksum::WrongCrc32c);
+        let is_refused = wrong.await.is_err_and(|e| e.kind == ErrorKind::Integrity);
+        let right = bucket.upload_part_with_crc32c(&key, &upload, 1, body.into()).await;
+        let parts = Vec::from_iter(right.ok());
+        let is_supported = is_refused
+            && !parts.is_empty()
+            && bucket
+                .complete_multipart(&key, &upload, &parts, &WritePrecondition::None)
+                .await
+                .is_ok();
+        if !is_supported {
+            self.abort_or_complete_upload(&key, &upload, &parts).await?;
+        }
+        Ok(is_supported)
     }
 
     /// Starts a multipart upload, and copies one part for it with UploadPartCopy, in up to
@@ -564,6 +592,7 @@ impl S3CapabilityProbe<'_> {
             "copy-match",
             "parts",
             "parts-match",
+            "part-crc",
             "brief",
         ];
         let keys = names.into_iter().filter(|_| !self.is_delete_denied).map(|name| self.key(name));

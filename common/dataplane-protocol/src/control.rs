@@ -235,6 +235,8 @@ pub struct UploadPart {
     pub stripe: StripeIndex,
     /// Length of the part in bytes: 16 MiB, or less for the file's last part.
     pub part_bytes: u32,
+    /// Whether the S3 server verifies a part's CRC-32C. The part then needs no MD5.
+    pub uses_crc32c: bool,
 }
 
 /// The result of one S3 mutation.

@@ -264,6 +264,8 @@ pub enum S3Operation<B> {
         upload_id: String,
         /// Number of the part, from 1.
         part_number: u32,
+        /// Whether S3 gets the part's CRC-32C in place of its MD5.
+        uses_crc32c: bool,
         /// The part's content, as a list of segments.
         body: Vec<PayloadSegment<B>>,
     },

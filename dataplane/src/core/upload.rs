@@ -73,6 +73,7 @@ enum UploadKind {
         key: String,
         upload_id: String,
         part_number: u32,
+        uses_crc32c: bool,
     },
 }
 
@@ -234,6 +235,7 @@ impl<B: Buffer> Core<B> {
             key: part.s3_key,
             upload_id: part.upload_id,
             part_number: part.part_number,
+            uses_crc32c: part.uses_crc32c,
         };
         self.queue_upload(Upload {
             requester: UploadRequester::Part(reply_to),
@@ -373,8 +375,8 @@ impl<B: Buffer> Core<B> {
             UploadKind::Put { key, metadata, condition, expires_s } => {
                 S3Operation::Put { key, body, metadata, condition, expires_s }
             }
-            UploadKind::Part { key, upload_id, part_number } => {
-                S3Operation::UploadPart { key, upload_id, part_number, body }
+            UploadKind::Part { key, upload_id, part_number, uses_crc32c } => {
+                S3Operation::UploadPart { key, upload_id, part_number, uses_crc32c, body }
             }
         };
         let completion_token = self.io.register_pending_io(PendingIo::Upload(id));

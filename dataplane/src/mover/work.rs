@@ -117,9 +117,12 @@ pub(crate) async fn upload_object_or_part(
             let put = bucket.put(&key, upload_body_of(body), &metadata, &(&condition).into()).await;
             put.map(|etag| (etag, Vec::new()))
         }
-        S3Operation::UploadPart { key, upload_id, part_number, body } => {
-            let upload = UploadId::new(upload_id);
-            let part = bucket.upload_part(&key, &upload, part_number, upload_body_of(body)).await;
+        S3Operation::UploadPart { key, upload_id, part_number, uses_crc32c, body } => {
+            let (upload, body) = (UploadId::new(upload_id), upload_body_of(body));
+            let part = match uses_crc32c {
+                true => bucket.upload_part_with_crc32c(&key, &upload, part_number, body).await,
+                false => bucket.upload_part(&key, &upload, part_number, body).await,
+            };
             part.map(|p| (p.etag, p.crcs))
         }
         S3Operation::Fetch { .. } => {

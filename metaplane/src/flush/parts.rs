@@ -465,6 +465,7 @@ impl Flusher {
                     part_number: number,
                     stripe: stripe_index,
                     part_bytes,
+                    uses_crc32c: self.bucket_manager.probed_s3_capabilities().part_crc32c,
                 });
                 let (connections, begun) = (&self.node_manager.core_connections, Instant::now());
                 let reply = connections.send_transfer_rpc_with_keepalive(map, core, &request).await;

@@ -21,7 +21,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::link::UploadProgressCounter;
 use crate::{
-    checksums::{ChecksumVerdict, ChecksumVerifier, Checksums},
+    checksums::{ChecksumVerdict, ChecksumVerifier, Checksums, whole_and_unit_crcs},
     error::{ErrorKind, S3Error},
     operation::Operation,
     types::ObjectInfo,
@@ -47,6 +47,11 @@ impl UploadBody {
 
     pub(super) fn checksums(&self) -> Checksums {
         Checksums::of(&self.buffers)
+    }
+
+    /// Returns the CRC-32C of the whole body, and that of each 256 KiB.
+    pub(super) fn crcs(&self) -> (u32, Vec<u32>) {
+        whole_and_unit_crcs(&self.buffers)
     }
 
     /// Converts the upload's bytes into a stream for the SDK. Each piece that the connection takes

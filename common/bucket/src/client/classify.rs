@@ -138,7 +138,10 @@ fn kind_of_reply(op: Operation, status: u16, code: &str) -> ErrorKind {
         | "Throttling"
         | "ThrottlingException"
         | "TooManyRequests" => return ErrorKind::Throttled,
-        "BadDigest" | "IncompleteBody" | "XAmzContentSHA256Mismatch" => {
+        "BadDigest"
+        | "IncompleteBody"
+        | "XAmzContentChecksumMismatch"
+        | "XAmzContentSHA256Mismatch" => {
             return ErrorKind::Integrity;
         }
         "ExpiredToken"

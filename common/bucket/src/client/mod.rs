@@ -59,6 +59,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 pub use body::{GetBody, UploadBody};
 pub use delete_many::fits_in_batch_delete;
+pub(crate) use multipart::PartChecksum;
 pub use pieces::{ObjectVersion, OpenGet};
 pub use read::url_decode_listed_key;
 pub use short_lived::SHORT_LIVED_SIGNATURE_TTL;

@@ -8,6 +8,7 @@ use async_recursion::async_recursion as boxed;
 use std::{ops::Range, time::Duration};
 
 use aws_sdk_s3::types::{CompletedMultipartUpload, CompletedPart, EncodingType};
+use aws_smithy_types::base64;
 
 use super::{
     Bucket, UploadBody, foreign_xml, headers,
@@ -16,7 +17,6 @@ use super::{
     write::{content_length, etag_of_reply, is_kms_encrypted, user_metadata_to_sdk_map},
 };
 use crate::{
-    checksums::Checksums,
     error::{ErrorKind, S3Error},
     operation::Operation,
     types::{
@@ -30,6 +30,15 @@ use crate::{
 const PART_COPY_BYTES_PER_S_MIN: u64 = 4 << 20;
 /// The time that is added to the timeout of CompleteMultipartUpload for each part.
 const COMPLETE_TIMEOUT_PER_PART: Duration = Duration::from_millis(100);
+
+/// The checksum with which S3 verifies an uploaded part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PartChecksum {
+    Md5,
+    Crc32c,
+    /// A CRC-32C that doesn't match the bytes. The probe tests with it that the server verifies.
+    WrongCrc32c,
+}
 
 impl Bucket {
     #[boxed]
@@ -80,20 +89,44 @@ impl Bucket {
         number: u32,
         body: impl Into<UploadBody>,
     ) -> Result<Part, S3Error> {
-        self.send_part(key, upload, number, body.into()).await
+        self.send_part(key, upload, number, body.into(), PartChecksum::Md5).await
     }
 
-    #[boxed]
-    async fn send_part(
+    /// Like [`Self::upload_part`], but sends a CRC-32C in place of the MD5, which takes far less
+    /// processor time. Callers must check [`crate::S3Capabilities::part_crc32c`] first.
+    pub async fn upload_part_with_crc32c(
         &self,
         key: &str,
         upload: &UploadId,
         number: u32,
         body: UploadBody,
     ) -> Result<Part, S3Error> {
+        self.send_part(key, upload, number, body, PartChecksum::Crc32c).await
+    }
+
+    #[boxed]
+    pub(crate) async fn send_part(
+        &self,
+        key: &str,
+        upload: &UploadId,
+        number: u32,
+        body: UploadBody,
+        checksum: PartChecksum,
+    ) -> Result<Part, S3Error> {
         let op = Operation::UploadPart;
         let full = self.escaped_prefixed_key(op, key)?;
-        let checksums = self.config().content_md5.then(|| body.checksums());
+        let (md5, crc, crcs) = match checksum {
+            _ if !self.config().content_md5 => (None, None, Vec::new()),
+            PartChecksum::Md5 => {
+                let checksums = body.checksums();
+                (Some(checksums.content_md5()), None, checksums.into_crcs())
+            }
+            PartChecksum::Crc32c | PartChecksum::WrongCrc32c => {
+                let (whole, crcs) = body.crcs();
+                let claimed = whole ^ u32::from(checksum == PartChecksum::WrongCrc32c);
+                (None, Some(base64::encode(claimed.to_be_bytes())), crcs)
+            }
+        };
         let (part, length) =
             (checked_part_number(op, key, number)?, content_length(op, key, &body)?);
         let send = |stream| {
@@ -104,14 +137,14 @@ impl Bucket {
                 .upload_id(upload.as_str())
                 .part_number(part)
                 .content_length(length)
-                .set_content_md5(checksums.as_ref().map(Checksums::content_md5))
+                .set_content_md5(md5.clone())
+                .set_checksum_crc32_c(crc.clone())
                 .body(stream)
                 .customize()
                 .disable_payload_signing()
                 .send()
         };
         let reply = self.upload(op, key, &body, send).await?;
-        let crcs = checksums.map(Checksums::into_crcs).unwrap_or_default();
         Ok(Part { number, etag: etag_of_reply(op, key, reply.e_tag())?, crcs })
     }
 

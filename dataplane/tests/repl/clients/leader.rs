@@ -152,6 +152,7 @@ impl World {
                         part_number: stripe as u32 + 1,
                         stripe: StripeIndex(stripe as u32),
                         part_bytes: LENGTHS[stripe] as u32,
+                        uses_crc32c: true,
                     };
                     let part = ControlRequest::UploadPart(part);
                     self.control(n, file, stripe, &part, Request::Part(file, g, stripe));
