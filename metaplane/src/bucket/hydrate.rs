@@ -151,6 +151,11 @@ impl BucketManager {
                 attributes::default_attrs_for_prefix_dir(&self.config.bucket, true),
             )),
             changed => {
+                // Another request may have fetched the attributes meanwhile. Then a rename may have
+                // moved the object, and the reply says nothing about this file (R37).
+                if !matches!(source()?, Ok(Some(now)) if now.0 == key && now.1 == etag) {
+                    return Ok(HeadOutcome::NotNeeded);
+                }
                 let attr_result = self
                     .voter
                     .read_local_state(|_, r| r.attr_and_is_incomplete(inode))

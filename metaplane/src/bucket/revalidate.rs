@@ -48,6 +48,12 @@ impl BucketManager {
                 return Ok(());
             }
         };
+        // If the file was renamed and flushed meanwhile, this cluster has itself deleted or reused
+        // the key. The state machine can't tell, because the moved object has the same etag (R37).
+        let known_now = self.voter.read_local_state(|_, r| r.s3_revalidation_info(inode));
+        if !matches!(known_now.map_err(fs_error)?, Ok(Some(now)) if now == known) {
+            return Ok(());
+        }
         let same = info.as_ref().filter(|i| i.etag.as_str() == known.expected_etag);
         if let Some(info) = same {
             let written = attributes::round_down_to_whole_seconds(info.last_modified.into());

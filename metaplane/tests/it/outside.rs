@@ -261,3 +261,27 @@ async fn clients_hardly_wait_for_an_s3_server_that_is_silent() {
     world.s3.faults().clear();
     meta.stop().await;
 }
+
+/// The HEAD reaches S3 when a rename has moved the object away, and finds nothing at the old key.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_head_of_a_renamed_files_old_key_doesnt_remove_the_file() {
+    let world = World::new().await;
+    world.put("before", b"checkpoint").await;
+    let meta = world.start_with(config(&world, 3_600_000)).await;
+    let (c, other) = (meta.session().await, meta.session().await);
+    assert_eq!(c.names(ROOT, 10).await, ["before"]);
+    let file = c.lookup(ROOT, "before").await.expect("there").inode;
+    let heads = count(&c, "s3_heads").await;
+    let delay = FaultRule::for_next_requests(Operation::Head, 1, FaultKind::Delay { ms: 700 });
+    world.s3.faults().try_add(FaultRule { key_contains: Some("before".into()), ..delay });
+    let rename = async {
+        seen("the HEAD", async || count(&c, "s3_heads").await > heads).await;
+        c.rename(ROOT, "before", ROOT, "after", 0).await.expect("renamed");
+        c.settle().await;
+    };
+    let (compared, ()) = tokio::join!(other.query(Query::CompareWithS3(file)), rename);
+    assert!(compared.is_ok(), "{compared:?}");
+    assert_eq!(c.lookup(ROOT, "after").await.map(|attr| attr.inode), Ok(file));
+    assert_eq!(world.keys().await, ["after"]);
+    meta.stop().await;
+}
