@@ -25,7 +25,7 @@ from leases import counters
 
 FILE_BYTES = 4000
 # The LISTs that the budget saves up, and those that may be in flight when a count begins.
-SAVED_LISTS, LISTS_IN_FLIGHT = 64, 8
+SAVED_LISTS, LISTS_IN_FLIGHT = 128, 8
 
 
 def data_set(c, count):

@@ -7,7 +7,9 @@
 //! directory, or the rest of a page. One page may cover a thousand fragments. So a volume's
 //! fragments are listed one at a time, in the order of their keys, and those that were never listed
 //! count as one page. Listing the rest of a page cuts the next page, and so on, until the rests
-//! have merged. Each rest needs a LIST until then, so it counts as a page.
+//! have merged. Each rest needs a LIST until then. While the whole pages of all volumes fit into
+//! the budget, its savings pay for the rests, and no volume gets a stretch. Beyond that, each rest
+//! counts as a page.
 
 use super::{Page, Position, Range, RangeTable, Size};
 use ebb_dataplane_protocol::VolumeId;
@@ -15,7 +17,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Maximum number of LISTs that the budget saves up while fewer are needed.
-pub(super) const SAVED_PAGES_MAX: u32 = 64;
+pub(super) const SAVED_PAGES_MAX: u32 = 128;
+/// While the budget is enough, this many saved LISTs are kept for new ranges and for the rests of
+/// pages. Until they are saved up again, a whole page waits for [`DEFERRED_PAGE_LATENESS`].
+const RESERVED_PAGES: f64 = 96.0;
 /// Maximum number of LISTs in flight.
 pub(super) const PAGES_IN_FLIGHT_MAX: usize = 8;
 /// The percentage of the budget that is shared among volumes. The rest makes up for new ranges, and
@@ -23,6 +28,9 @@ pub(super) const PAGES_IN_FLIGHT_MAX: usize = 8;
 const SHARED_PERCENT: f64 = 80.0;
 /// A range is urgent when it has reached this part of its maximum age.
 const URGENT_LATENESS: f64 = 0.75;
+/// The part of its maximum age until which a whole page waits while the savings are low. That is
+/// more than [`SHARED_PERCENT`], so that the savings grow.
+const DEFERRED_PAGE_LATENESS: f64 = 0.85;
 /// The rest of a page is listed out of order at this part of its maximum age. That is more than
 /// [`SHARED_PERCENT`], so that the spare budget merges the rests.
 const PAGE_REST_LATENESS_MAX: f64 = 0.9;
@@ -34,6 +42,8 @@ pub(super) struct Budget {
     saved_pages: f64,
     counted_at: Instant,
     loads: BTreeMap<VolumeId, Load>,
+    /// Whether the shared part of the budget covers all ranges in use, except the fragments.
+    is_enough: bool,
 }
 
 /// What one volume's ranges in use need.
@@ -62,6 +72,7 @@ impl Budget {
             saved_pages: SAVED_PAGES_MAX.into(),
             counted_at: now,
             loads: BTreeMap::new(),
+            is_enough: true,
         }
     }
 
@@ -83,14 +94,15 @@ impl Budget {
     }
 
     /// Gives each volume an equal share. What a volume doesn't need goes to the others (max-min
-    /// fairness).
-    fn share_among(&mut self, mut loads: BTreeMap<VolumeId, Load>) {
+    /// fairness). `whole_pages_per_s` is what all volumes need without their fragments.
+    fn share_among(&mut self, mut loads: BTreeMap<VolumeId, Load>, whole_pages_per_s: f64) {
         let mut by_need = Vec::from_iter(loads.values_mut());
         by_need.sort_by(|a, b| a.total_pages_per_s().total_cmp(&b.total_pages_per_s()));
         let (mut left, count) = (self.pages_per_s * SHARED_PERCENT / 100.0, by_need.len());
+        self.is_enough = whole_pages_per_s <= left;
         for (served, load) in by_need.into_iter().enumerate() {
             let (need, share) = (load.total_pages_per_s(), left / (count - served) as f64);
-            load.stretch = (need / share).max(1.0);
+            load.stretch = if self.is_enough { 1.0 } else { (need / share).max(1.0) };
             left -= need.min(share);
         }
         self.loads = loads;
@@ -107,6 +119,7 @@ impl RangeTable {
     /// Drops the ranges that are neither in use nor fresh, and shares the budget among the rest.
     pub(super) fn count_ranges(&mut self, now: Instant) {
         let (mut loads, mut bytes) = (BTreeMap::<VolumeId, Load>::new(), 0);
+        let mut whole_pages_per_s = 0.0;
         self.ranges.retain(|start, range| {
             if let Some(usage) = range.current_usage(now) {
                 let (load, need) =
@@ -118,6 +131,9 @@ impl RangeTable {
                 } else {
                     load.pages_per_s += need;
                 }
+                if !range.is_fragment(start) {
+                    whole_pages_per_s += need;
+                }
             } else {
                 let age_max = range.usage.as_ref().map_or(self.default_age_max, |u| u.age_max);
                 if range.listed_at().is_none_or(|at| at + age_max <= now) {
@@ -128,7 +144,7 @@ impl RangeTable {
             true
         });
         self.bytes = bytes;
-        self.budget.share_among(loads);
+        self.budget.share_among(loads, whole_pages_per_s);
     }
 
     /// Returns the next page to list, if one is due and the budget allows it.
@@ -147,6 +163,7 @@ impl RangeTable {
         // New fragments have an order of their own, so that they don't wait for the rests of pages.
         let mut first_fragments = BTreeMap::<(VolumeId, Size), &Position>::new();
         let (mut best_rank, mut best) = (None, None);
+        let must_save = self.budget.is_enough && self.budget.saved_pages < RESERVED_PAGES;
         for (start, range) in &self.ranges {
             let Some(usage) = range.current_usage(now) else { continue };
             let Some(load) = self.budget.loads.get(&usage.volume) else { continue };
@@ -171,6 +188,10 @@ impl RangeTable {
             let is_urgent = lateness >= URGENT_LATENESS;
             if !is_awaited && !is_urgent && load.stretch > 1.0 && range.size != Size::Unknown {
                 // The budget is short, so it goes to the ranges that were never listed.
+                continue;
+            }
+            let can_be_deferred = range.size == Size::Page && lateness < DEFERRED_PAGE_LATENESS;
+            if !is_awaited && must_save && can_be_deferred {
                 continue;
             }
             // A new fragment leaves the order of keys once there was time to list all others.

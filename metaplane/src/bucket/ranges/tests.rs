@@ -6,7 +6,7 @@ use super::*;
 use crate::bucket::keys::{key_after, only_key};
 use ebb_dataplane_protocol::seeds::seeds_by_form;
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeSet;
 
@@ -168,16 +168,38 @@ fn up_to_32_pages_in_use_never_get_older_than_the_setting() {
         let mut w = World::new(seed, &bucket);
         // Any division among volumes: the last one has the rest.
         let volumes = w.rng.random_range(1..=pages.min(16));
+        // The age counts from the first use. The first pages overlap, and leave rests.
+        w.compared_at.extend(bucket.iter().map(|key| (key.clone(), w.now)));
         for round in 0..10 {
             for (n, key) in bucket.iter().enumerate() {
                 w.open((n / PAGE_KEYS).min(volumes - 1) as u64, key);
             }
-            // The first pages overlap, so there are some more ranges until their rests have merged.
             let highest = w.highest_age(&bucket, secs(10));
-            assert!(round < 2 || highest <= AGE_MAX * 3 / 2, "{highest:?} in round {round}");
+            assert!(highest <= AGE_MAX, "{highest:?} in round {round}");
         }
         assert!(w.highest_age(&bucket, secs(30)) <= AGE_MAX);
         assert_eq!((w.table.ranges.len(), w.table.age_max(w.now)), (pages, AGE_MAX));
+    }
+}
+
+/// Each first open begins a page at its own key, so these pages leave the most rests.
+#[test]
+fn a_shuffled_first_epoch_over_32_pages_keeps_the_age() {
+    for seed in seeds_by_form(2, 20) {
+        let mut bucket = keys("d", 32);
+        let mut w = World::new(seed, &bucket);
+        bucket.shuffle(&mut w.rng);
+        for opened in (4..=bucket.len()).step_by(4) {
+            for key in &bucket[opened - 4..opened] {
+                w.open(0, key);
+                w.compared_at.entry(key.clone()).or_insert(w.now);
+            }
+            w.run(STEP);
+            let highest = bucket[..opened].iter().map(|key| w.age(key)).max();
+            assert!(highest <= Some(AGE_MAX), "{highest:?} after {opened} opens");
+        }
+        let highest = w.highest_age(&bucket, secs(30));
+        assert!(highest <= AGE_MAX, "{highest:?} with {} ranges", w.table.ranges.len());
     }
 }
 
