@@ -236,7 +236,8 @@ impl RangeTable {
             if range.size == Size::Unknown {
                 range.compared_at = range.compared_at.min(known_at);
             }
-            range.usage = Usage::merge(range.usage.take(), usage.within(&at.key, &range.end));
+            let added = usage.within(&at.key, &range.end);
+            range.usage = Usage::merge(range.usage.take(), added, &self.budget);
             at.key.clone_from(&range.end);
         }
     }
@@ -288,7 +289,8 @@ impl RangeTable {
         let mut whole = Range::new(end, size, Some(page.chosen_at));
         let covered = Vec::from_iter(self.ranges.range(&start..&after).map(|(at, _)| at.clone()));
         for range in covered.iter().filter_map(|at| self.ranges.remove(at)) {
-            whole.usage = Usage::merge(whole.usage, range.usage.filter(|u| u.is_current(now)));
+            let usage = range.usage.filter(|usage| usage.is_current(now));
+            whole.usage = Usage::merge(whole.usage, usage, &self.budget);
         }
         if let Some(usage) = &mut whole.usage {
             usage.awaited_until = None;

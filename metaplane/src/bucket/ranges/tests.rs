@@ -270,6 +270,21 @@ fn one_volumes_data_set_leaves_the_others_their_age() {
     }
 }
 
+/// The small volume's client has cached its file, and doesn't ask again.
+#[test]
+fn a_page_that_reaches_into_a_large_volume_keeps_the_age_of_the_small_one() {
+    let (small, large) = ([key("a", 0)], keys("large", 80));
+    let mut w = World::new(1, &[&small[..], &large[..]].concat());
+    w.open(2, &small[0]);
+    w.run(secs(1));
+    w.open(1, &large[0]);
+    w.shuffle(1, &large, 2, secs(15));
+    assert!(w.table.budget.stretch(VolumeId(1)) > 2.0);
+    w.open(1, &large[0]);
+    let highest = w.highest_age(&small, secs(15));
+    assert!(highest <= AGE_MAX, "{highest:?}");
+}
+
 #[test]
 fn keys_stay_compared_while_other_writers_move_the_ends_of_pages() {
     for seed in seeds_by_form(4, 100) {

@@ -1,5 +1,6 @@
 //! How clients use a range of keys: which keys, since when, and how old their metadata may be.
 
+use super::budget::Budget;
 use crate::bucket::keys::Keys;
 use ebb_dataplane_protocol::VolumeId;
 use std::time::{Duration, Instant};
@@ -27,8 +28,10 @@ pub(super) struct Usage {
     /// From the first to the last key that was used. If the range is split, a part that has none
     /// of these keys is not in use.
     pub(super) keys: Keys,
-    /// The volume whose share pays for the range: the one that has used it last.
+    /// The volume whose share pays for the range, and the time of its last use. Of several volumes,
+    /// it is the one with the lowest stretch, or else the first.
     pub(super) volume: VolumeId,
+    pub(super) volume_used_at: Instant,
     pub(super) first_at: Instant,
     pub(super) last_at: Instant,
     /// The lowest age that a recent use has asked for, and the time of that use.
@@ -43,6 +46,7 @@ impl Usage {
         Self {
             keys,
             volume: access.volume,
+            volume_used_at: access.at,
             first_at: access.at,
             last_at: access.at,
             age_max: access.age_max,
@@ -63,7 +67,7 @@ impl Usage {
         (start < end).then_some(Self { keys, awaited_until: None, ..*self })
     }
 
-    pub(super) fn merge(one: Option<Self>, other: Option<Self>) -> Option<Self> {
+    pub(super) fn merge(one: Option<Self>, other: Option<Self>, budget: &Budget) -> Option<Self> {
         let (older, mut newer) = match (one, other) {
             (Some(one), Some(other)) if one.last_at <= other.last_at => (one, other),
             (Some(one), Some(other)) => (other, one),
@@ -71,6 +75,12 @@ impl Usage {
         };
         if !older.is_current(newer.last_at) {
             return Some(newer);
+        }
+        if older.volume != newer.volume
+            && budget.stretch(older.volume) <= budget.stretch(newer.volume)
+            && newer.last_at < older.volume_used_at + IDLE_TIMEOUT
+        {
+            (newer.volume, newer.volume_used_at) = (older.volume, older.volume_used_at);
         }
         if older.age_max < newer.age_max && newer.last_at < older.age_max_asked_at + IDLE_TIMEOUT {
             (newer.age_max, newer.age_max_asked_at) = (older.age_max, older.age_max_asked_at);
