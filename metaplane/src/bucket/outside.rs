@@ -105,6 +105,11 @@ impl BucketManager {
         Some(policy.is_some_and(|ms| ms < self.config.timings.outside_ms))
     }
 
+    /// Whether `user.ebb.outside` is `never` for this inode.
+    pub(super) fn is_never_revalidated(r: StateReader<'_>, inode: InodeId) -> bool {
+        r.s3_revalidation_interval_ms(inode) == Ok(Some(REVALIDATION_INTERVAL_MS_NEVER))
+    }
+
     /// Called before a client gets a file's attributes or bytes. Returns `true` if the call has
     /// waited for a comparison: the caller must then read the attributes again.
     pub(crate) async fn revalidate_file_if_due(

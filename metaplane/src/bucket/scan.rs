@@ -24,6 +24,14 @@ const IDLE_TICK: Duration = Duration::from_millis(250);
 /// machine. That takes about a millisecond; then other tasks run.
 const KEYS_REVALIDATED_PER_BATCH: usize = 200;
 
+/// Which of the known files in a page are compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ComparedFiles {
+    All,
+    /// Not those with `user.ebb.outside=never`. A page for their neighbours has their keys, too.
+    ExceptNever,
+}
+
 /// Returns the known inode at the path of a directory's prefix.
 pub(super) fn dir_at_prefix(r: StateReader<'_>, prefix: &str) -> Option<InodeId> {
     let mut names = prefix.split_terminator('/');
@@ -69,7 +77,8 @@ impl BucketManager {
 
     async fn scan_page(self: Arc<Self>, page: Page) {
         increment_counter(&self.event_counters.outside_pages);
-        let end = self.compare_page(&page.start).await.inspect_err(|error| {
+        let end = self.compare_page(&page.start, ComparedFiles::ExceptNever).await;
+        let end = end.inspect_err(|error| {
             tracing::debug!(start = ?page.start, %error, "comparing a page of the bucket failed");
         });
         let tracker = &self.revalidation_tracker;
@@ -95,7 +104,7 @@ impl BucketManager {
                 let (mut at, end) =
                     (Position::new(Some(&prefix), &prefix), keys_below(&prefix).end);
                 while at.key < end {
-                    at.key = self.compare_page(&at).await?;
+                    at.key = self.compare_page(&at, ComparedFiles::All).await?;
                 }
             }
             let step = self.voter.read_local_state_then_yield(|_, r| {
@@ -108,7 +117,7 @@ impl BucketManager {
 
     /// Lists one page from `start` on, and applies the changes that other writers made there.
     /// Returns the first key after those that were compared.
-    async fn compare_page(&self, start: &Position) -> FsResult<String> {
+    async fn compare_page(&self, start: &Position, files: ComparedFiles) -> FsResult<String> {
         let sequence_before_list = self
             .voter
             .read_local_state(|_, r| r.last_applied_command_sequence())
@@ -123,7 +132,7 @@ impl BucketManager {
                 return Err(FsError::Io("S3 sent a page that ends before its start".into()));
             }
         };
-        let end = self.revalidate_changed_files(start, end, begun, &page).await?;
+        let end = self.revalidate_changed_files(start, end, begun, &page, files).await?;
         // Known files are compared on a full disk, too. New names wait until it has space.
         if self.check_disk_has_space().is_ok() {
             self.import_new_names(sequence_before_list, &page).await?;
@@ -177,6 +186,7 @@ impl BucketManager {
         mut end: String,
         begun: UnixNanos,
         page: &ListPage,
+        files: ComparedFiles,
     ) -> FsResult<String> {
         let listed: HashMap<&str, &ListedObject> =
             page.objects.iter().map(|o| (o.key.as_str(), o)).collect();
@@ -213,6 +223,13 @@ impl BucketManager {
                 // Each of these files needs a HEAD. The remaining keys are left to a later page.
                 end.clone_from(&at.key);
             }
+        }
+        if files == ComparedFiles::ExceptNever && !changed.is_empty() {
+            // They have counted above, so that a page doesn't read any number of them.
+            self.read_state(|r| {
+                changed.retain(|inode| !Self::is_never_revalidated(r, *inode));
+                Ok(())
+            })?;
         }
         futures::stream::iter(changed)
             .map(|inode| self.revalidate_file_now(inode))

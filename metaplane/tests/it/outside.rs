@@ -285,3 +285,28 @@ async fn a_late_head_of_a_renamed_files_old_key_doesnt_remove_the_file() {
     assert_eq!(world.keys().await, ["after"]);
     meta.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_page_for_its_neighbour_leaves_a_file_with_never_alone() {
+    let world = World::new().await;
+    for key in ["a/f", "b/f"] {
+        world.put(key, b"old").await;
+    }
+    let meta = world.start_with(config(&world, 300)).await;
+    let c = meta.session().await;
+    let b = c.lookup(ROOT, "b").await.expect("there").inode;
+    let (name, value) = (b"user.ebb.outside".to_vec(), Some(b"never".to_vec()));
+    let how = xattr::SetXattrCondition::Any;
+    c.op(Op::SetXattr { inode: b, name, value, how }).await.expect("set");
+    assert_eq!(c.resolve("/b/f").await.expect("there").size, 3);
+    assert_eq!(c.resolve("/a/f").await.expect("there").size, 3);
+    world.put("b/f", b"longer").await;
+    // The page that shows the second change begins after the first has been applied.
+    for content in [&b"four"[..], b"five!"] {
+        world.put("a/f", content).await;
+        let size = content.len() as u64;
+        seen("the new size", async || c.resolve("/a/f").await.is_ok_and(|a| a.size == size)).await;
+    }
+    assert_eq!(c.resolve("/b/f").await.expect("there").size, 3);
+    meta.stop().await;
+}
