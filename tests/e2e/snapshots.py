@@ -48,8 +48,7 @@ def newest_snapshot_bytes(c):
 
 
 def add_voter_under_load(files):
-    # The loaded files have no objects, so a comparison with the bucket would remove them.
-    with cluster(nodes=1, outside_ms=86_400_000, inodes_max=2 * files + 100_000) as c:
+    with cluster(nodes=1, inodes_max=2 * files + 100_000) as c:
         # The check reads all files, and only at the leader.
         c.runs_final_fsck = files <= 100_000
         counters = lambda: dict(c.status()["counters"])
@@ -72,6 +71,8 @@ def add_voter_under_load(files):
         load.join()
         check(not load.error, f"a call failed: {load.error!r}")
         complete(c, 2)
+        first = root.parent / "ebb-bench-known/00000000/sample-000000000000.jpg"
+        check(first.exists(), "a comparison with the bucket has removed the loaded files")
         end, memory = counters(), peak_memory(c.pid("meta-2"))
         newest = newest_snapshot_bytes(c)
         said = (

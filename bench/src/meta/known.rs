@@ -7,6 +7,7 @@ use crate::BenchError;
 use ebb_metaplane_protocol::dump::{
     DUMP_RECORDS_PER_PAGE_MAX, DumpLoadStep, DumpRecord, DumpedS3Object,
 };
+use ebb_metaplane_protocol::xattr::{S3_REVALIDATION_INTERVAL_XATTR, encode_xattrs};
 use ebb_metaplane_protocol::{AdminCall, FileKind, Request, Response, UnixNanos};
 use ebb_rpc::MetaClient;
 use std::time::Instant;
@@ -56,7 +57,10 @@ fn records(files: u64) -> impl Iterator<Item = DumpRecord> {
         let file = format!("{}/sample-{n:012}.jpg", name(n));
         dir.into_iter().chain([record(file, FileKind::File)])
     });
-    std::iter::once(record(TOP.to_owned(), FileKind::Directory)).chain(below)
+    // The files have no objects, so a comparison with the bucket would remove them.
+    let xattrs = encode_xattrs(&vec![(S3_REVALIDATION_INTERVAL_XATTR.to_vec(), b"never".to_vec())]);
+    let top = DumpRecord { xattrs, ..record(TOP.to_owned(), FileKind::Directory) };
+    std::iter::once(top).chain(below)
 }
 
 async fn step(
