@@ -61,3 +61,12 @@ async fn an_empty_page_does_not_restart_a_listing_of_uploads() {
     let uploads = bucket.list_multipart_uploads("").await.expect("uploads");
     assert_eq!(Vec::from_iter(uploads.iter().map(|upload| &upload.key)), ["a", "b"]);
 }
+
+/// The lookup of a name whose key has the greatest length asks for the keys below `key/`.
+#[tokio::test]
+async fn a_prefix_that_is_longer_than_any_key_needs_no_request() {
+    let bucket = scripted("ListBucketResult", Vec::new()).await;
+    let request = ListRequest { prefix: "k".repeat(1_024) + "/", ..Default::default() };
+    let page = bucket.list(&request).await.expect("a page");
+    assert!(page.objects.is_empty() && page.next_continuation_token.is_none());
+}

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     error::{ErrorKind, S3Error},
     operation::Operation,
-    types::{Etag, ListPage, ListRequest, ListedObject},
+    types::{Etag, KEY_BYTES_MAX, ListPage, ListRequest, ListedObject},
 };
 
 /// Maximum number of pages that one listing call requests. Beyond it, the call fails because the
@@ -55,8 +55,12 @@ impl Bucket {
     pub(super) async fn list_once(&self, request: &ListRequest) -> Result<ListPage, S3Error> {
         let op = Operation::List;
         let prefix = format!("{}{}", self.inner.prefix, request.prefix);
+        // No key has such a prefix, and a server may refuse the request.
+        if prefix.len() > KEY_BYTES_MAX {
+            return Ok(ListPage::default());
+        }
         let start_after =
-            request.start_after.as_ref().map(|key| format!("{}{key}", self.inner.prefix));
+            request.start_after.as_ref().map(|key| start_after_param(&self.inner.prefix, key));
         let max_keys = request.max_keys.map(|n| i32::try_from(n.min(1000)).unwrap_or(1000));
         let (reply, _permit) = self
             .send_read_request(op, &request.prefix, || {
@@ -122,6 +126,14 @@ fn is_in_order(page: &ListPage) -> bool {
         .is_sorted_by(|a, b| a == b || is_valid_key_listing_order(a, b))
 }
 
+/// Joins the bucket's prefix and `key`, and cuts the result to the length of the longest key. The
+/// cut skips no key. If it falls inside a character, the page may begin a few keys early.
+fn start_after_param(bucket_prefix: &str, key: &str) -> String {
+    let mut param = format!("{bucket_prefix}{key}");
+    param.truncate(param.floor_char_boundary(KEY_BYTES_MAX));
+    param
+}
+
 /// Returns whether the page has an entry that comes after `start_after`.
 ///
 /// A common prefix equal to `start_after` doesn't count: some servers just repeat it. A common
@@ -156,6 +168,13 @@ mod tests {
         assert!(is_in_order(&page(&["a.txt", "a/b", "b"])));
         assert!(is_in_order(&page(&["a/b", "a/", "a.txt", "b"])));
         assert!(!is_in_order(&page(&["a/b", "b", "a.txt"])));
+    }
+
+    #[test]
+    fn start_after_is_no_longer_than_a_key() {
+        let key = format!("{}\u{10ffff}", "k".repeat(KEY_BYTES_MAX - 4));
+        assert_eq!(start_after_param("", &key), key);
+        assert_eq!(start_after_param("p/", &key), format!("p/{}", &key[..KEY_BYTES_MAX - 4]));
     }
 
     #[test]
