@@ -153,6 +153,7 @@ def test_a_walk_of_a_known_tree_takes_flat_listings():
             f"{ {name: count for name, count in calls.items() if count} }"
         )
         check(idle["s3_heads"] + used["s3_heads"] == 0 and used["queries"] <= 2 * 306, said)
+        check(calls.get("getxattr", 0) <= 10, said)
         check(used["s3_lists"] <= 15 * (1 + seconds / 2), said)
         check_time(used["outside_waits"] == 0, said)
         return said

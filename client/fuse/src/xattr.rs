@@ -9,6 +9,9 @@ use crate::stats::{self, RequestKind};
 use ebb_client::{HEADERS_XATTR, InodeId, Result, SetXattrCondition};
 use std::sync::Arc;
 
+/// The attribute with a file's SELinux label. A kernel with SELinux answers for it by itself.
+const SELINUX_LABEL_XATTR: &[u8] = b"security.selinux";
+
 /// Converts the flags of setxattr(2).
 fn xattr_mode_of_flags(flags: i32) -> Option<SetXattrCondition> {
     match flags {
@@ -85,6 +88,11 @@ impl MountState {
             match s.fs.xattr(inode, &name).await {
                 Err(e) if s.removed_dir_attr(inode, &e).await.is_some() => {
                     reply.send_errno(libc::ENODATA)
+                }
+                // `ls -l` asks for the label of each file, and the kernel caches no answer. After
+                // EOPNOTSUPP, which NFS without labels returns too, `ls` stops asking.
+                Err(e) if name == SELINUX_LABEL_XATTR && e.errno() == libc::ENODATA => {
+                    reply.send_errno(libc::EOPNOTSUPP)
                 }
                 value => reply_with_value_or_size("getxattr", value, size, reply),
             }
