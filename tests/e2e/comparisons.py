@@ -159,6 +159,25 @@ def test_a_walk_of_a_known_tree_takes_flat_listings():
         return said
 
 
+@slow
+def test_a_file_that_was_dirty_when_a_client_cached_it_is_compared_after_its_flush():
+    """A dirty file uses no range. The client caches a clean file's attributes for 30 s."""
+    with cluster(s3="any", nodes=1) as c:
+        writer, reader, cached = c.mount(), c.mount("other"), threading.Event()
+
+        def rule(r):
+            if r.op == "PUT" and r.key == "f":
+                cached.wait(HANG_SECONDS)
+
+        c.s3.front.rule = rule
+        (writer / "f").write_bytes(b"ours")
+        check((reader / "f").stat().st_size == 4, "the size of the dirty file")
+        cached.set()
+        c.ebb("flush", "--wait")
+        c.s3.put("f", b"theirs")
+        wait_for("the new size", lambda: (reader / "f").stat().st_size == 6, time_limit(6))
+
+
 def test_clients_that_ask_for_the_same_cold_name_share_one_request():
     """S3 answers when all clients have asked."""
     clients = 12
