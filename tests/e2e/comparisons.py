@@ -104,7 +104,7 @@ def test_shuffled_files_are_nearly_as_fast_as_without_comparisons():
         epoch(c.mount(), used)
         c.s3.front.ms = 25
         usual = max(epoch(new_mount(c), used) for _ in range(3))
-        os.setxattr(c.mount() / "set", "user.ebb.outside", b"never")
+        os.setxattr(new_mount(c) / "set", "user.ebb.outside", b"never")
 
         def is_quiet():
             return time.monotonic() - c.s3.front.seen("LIST")[-1].at > 3
