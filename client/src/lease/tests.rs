@@ -78,7 +78,7 @@ enum Break {
     NotForgotten,
     /// A late command ends leases that were given since.
     LateCommand,
-    /// A late call counts as a new one.
+    /// The leader numbers calls as they arrive, so a late call counts as a new one.
     LateCall,
     /// Data of an earlier epoch stays in the cache.
     EpochKept,
@@ -437,7 +437,6 @@ fn every_part_of_the_rules_is_needed() {
             Break::ReadsDoNotWait => 1_951,
             Break::ReadsNotNoted => 959,
             Break::LateCommand => 132,
-            Break::LateCall => 4_402,
             Break::NumbersWithoutShard => 3_553,
             _ => 0,
         };

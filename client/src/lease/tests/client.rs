@@ -124,9 +124,7 @@ impl Sim {
             }
             Message::WatchReply { shard, watch, sent, mut answer } => {
                 // The reply to a repetition belongs to the same call.
-                if self.calling[client][shard] != Some(watch.watch_call_number)
-                    && self.without != Break::LateCall
-                {
+                if self.calling[client][shard] != Some(watch.watch_call_number) {
                     return;
                 }
                 self.calling[client][shard] = None;

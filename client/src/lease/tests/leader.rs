@@ -113,14 +113,15 @@ impl Sim {
                 let done = Message::Done { id: asked, ticket, saw: Vec::new(), lease: None };
                 self.waiting.push((shard, waits, client, done));
             }
-            Message::Watch { mut watch, sent, .. } => {
+            Message::Watch { watch, sent, .. } => {
+                let mut received = watch.clone();
                 if self.without == Break::LateCall {
-                    watch.watch_call_number += self.rng.random_range(0..1_000_000);
+                    received.watch_call_number = self.tick();
                 }
                 let had_lease = self.leases[shard].has_lease(session(client), self.now);
                 let mut answer = self.leases[shard].renew_lease_and_exchange_recalls(
                     session(client),
-                    &watch,
+                    &received,
                     self.now,
                 );
                 if answer.recalled_inodes.is_empty() {
