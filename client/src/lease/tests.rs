@@ -172,6 +172,8 @@ struct Sim {
     has_one_shard: bool,
     /// In every third run the clients take turns at being idle, and then ask for no lease (R173).
     has_idle_clients: bool,
+    /// In every second run many commands are late: some errors need one that a move overtakes.
+    has_slow_commands: bool,
     /// For inodes on their way to the other shard: the changes that the move waits for.
     moving: [Option<Vec<u64>>; INODES],
     versions: [u64; ITEMS],
@@ -246,6 +248,7 @@ impl Sim {
             place: std::array::from_fn(|inode| if has_one_shard { 0 } else { inode % SHARDS }),
             has_one_shard,
             has_idle_clients: seed % 3 == 1,
+            has_slow_commands: seed.is_multiple_of(2),
             moving: Default::default(),
             versions: [1; ITEMS],
             clients: (0..CLIENTS).map(|_| LeasedMetadataCache::default()).collect(),
@@ -262,7 +265,8 @@ impl Sim {
     }
 
     fn send(&mut self, client: usize, message: Message) {
-        let slow = self.rng.random_range(0..40) == 0;
+        let is_often_slow = self.has_slow_commands && matches!(message, Message::Op { .. });
+        let slow = self.rng.random_range(0..if is_often_slow { 4 } else { 40 }) == 0;
         let most = if slow { 2_500 } else { 30 };
         let delay = Duration::from_millis(self.rng.random_range(1..most));
         self.net.push((self.now + delay, client, message));
@@ -433,14 +437,14 @@ fn every_part_of_the_rules_is_needed() {
         Break::MissedRecallsSkipped,
     ] {
         // Few seeds notice some of the parts. The search begins at a seed that did so last time.
+        // It tries all seeds, so an outdated first seed costs only time.
         let first_seed = match without {
             Break::ReadsDoNotWait => 1_951,
             Break::ReadsNotNoted => 959,
-            Break::LateCommand => 132,
-            Break::NumbersWithoutShard => 3_553,
             _ => 0,
         };
-        let found = (first_seed..5_000).chain(0..first_seed).find_map(|seed| run(seed, without).1);
+        let mut seeds = (first_seed..20_000).chain(0..first_seed);
+        let found = seeds.find_map(|seed| run(seed, without).1);
         println!("{without:?}: {found:?}");
         assert!(found.is_some(), "{without:?}: no seed fails without this part");
     }
