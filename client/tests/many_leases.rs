@@ -103,7 +103,9 @@ async fn idle_clients_hardly_call_and_miss_nothing() {
         is_done.then_some(())
     })
     .await;
-    println!("after {:?}; an idle call lasts {IDLE_WATCH_REPLY_DELAY_MAX:?}", begun.elapsed());
+    // The idle calls began about two seconds before. So they were far from their timeout.
+    let took = begun.elapsed();
+    assert!(took < IDLE_WATCH_REPLY_DELAY_MAX / 2, "the recalls took {took:?}");
     assert_eq!(holder.read(held, 0, 10).await.expect("a read"), &b"old"[..]);
     cluster.stop().await;
 }

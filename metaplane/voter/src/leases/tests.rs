@@ -5,6 +5,7 @@ use super::contended::CONTENDED_QUIET_TIME;
 use super::table::UNAWAITED_RECALL_TIMEOUT;
 use super::*;
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
+use futures::FutureExt;
 
 const DIR: InodeId = InodeId(2);
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -238,4 +239,45 @@ fn reads_that_wait_for_one_grace_period_share_an_invalidation() {
     }
     assert_eq!(crowd.table().pending_invalidation_count(), 1);
     assert_eq!(crowd.change(file(999)).len(), 1);
+}
+
+/// Lets a client with leases on two files wait in an idle watch call, and then runs `event`.
+/// Returns the reply, if it comes without any wait.
+fn idle_reply_after(event: impl FnOnce(&SharedCacheLeases)) -> Option<RecallWatchReply> {
+    let leases = SharedCacheLeases::new();
+    leases.reset_if_new_leader_term(0, 1);
+    let mut call = RecallWatchRequest { watch_call_number: 1, is_idle: true, ..Default::default() };
+    let first = leases.answer_watch_call(session(0), &call).now_or_never().expect("a new epoch");
+    (call.cache_epoch, call.open_leases_granted_in_epoch) = (first.cache_epoch, first.cache_epoch);
+    call.watch_call_number += 1;
+    leases.grant_leases_for_file_open(session(0), &[file(0), file(1)], 1).expect("a lease");
+    let mut reply = Box::pin(leases.answer_watch_call(session(0), &call));
+    assert_eq!(reply.as_mut().now_or_never(), None, "the leader holds the call");
+    event(&leases);
+    reply.now_or_never()
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_kind_of_recall_ends_the_call_of_an_idle_client_at_once() {
+    let change = |inode| {
+        idle_reply_after(|leases| _ = leases.invalidate_caches_for_command(&[], &[inode], None))
+    };
+    assert_eq!(change(file(2)), None, "the client has no lease on this file");
+    assert_eq!(change(file(1)).expect("a change").recalled_inodes, [file(1)]);
+
+    let reply = idle_reply_after(|leases| {
+        leases.set_leases_max(2);
+        leases.grant(session(0), &[file(2)]).expect("a lease");
+    });
+    assert_eq!(reply.expect("a full table").recalled_inodes, [file(0)]);
+
+    let reply = idle_reply_after(|leases| _ = leases.recall_and_list_deletable_files(&[file(0)]));
+    assert_eq!(reply.expect("an unlink").recalled_open_leases.len(), 1);
+    let reply = idle_reply_after(|leases| _ = leases.begin_eviction(&[file(0)]));
+    assert_eq!(reply.expect("an eviction of the file").recalled_open_leases.len(), 1);
+    let reply = idle_reply_after(|leases| _ = leases.recall_delegation(session(0), DIR));
+    assert_eq!(reply.expect("a delegation").recalled_delegations, [DIR]);
+
+    idle_reply_after(|leases| leases.remove_session(session(0))).expect("the session's end");
+    idle_reply_after(SharedCacheLeases::end_watch_calls).expect("a leader that stops");
 }
