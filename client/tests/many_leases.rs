@@ -216,5 +216,17 @@ async fn queries_without_a_lease_wait_for_grace_periods_too() {
         })
         .await;
     }
+
+    // The question for a version has its own way while the file's directory is still delegated.
+    let file = write_file(&team.operator, dir, "f", b"content").await;
+    until("the question for a version waits", || async {
+        holder.batch(Vec::new(), vec![dir]).await;
+        let before = team.cluster.count("kernel_waits").await;
+        let give_back = DelegatedChange::new_return_with_kernel_cache(parent, vec![file]);
+        holder.batch(vec![give_back], Vec::new()).await;
+        reader.query(Query::Version(file)).await.expect("a version");
+        (team.cluster.count("kernel_waits").await > before).then_some(())
+    })
+    .await;
     team.cluster.stop().await;
 }
