@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::{ClusterId, Opcode, ReplyStatus, SessionId, codec};
+use ebb_metaplane_protocol::lease::RecallWatchRequest;
 use ebb_metaplane_protocol::{Request, Response, SessionCall, SessionReply};
 use ebb_rpc::server::{Peer, RpcRequestHandler, RpcServerCounters, serve};
 use ebb_rpc::{CallerIdentity, Frame, MetaClient};
@@ -156,6 +157,46 @@ async fn old_lists_of_voters_are_not_believed() {
     }
     call(&client).await;
     assert_eq!(client.known_addresses(), both);
+}
+
+/// A leader that holds all calls, and counts pings.
+struct HoldingLeader(watch::Sender<u64>);
+
+impl RpcRequestHandler for HoldingLeader {
+    async fn handle(&self, _peer: Peer, frame: Frame) -> Frame {
+        if frame.header.opcode != Opcode::Ping {
+            return std::future::pending().await;
+        }
+        self.0.send_modify(|pings| *pings += 1);
+        Frame::new(frame.header.reply(ReplyStatus::Ok), Bytes::new(), Bytes::new())
+    }
+}
+
+/// Lets a new client wait in a watch call. Returns the count of its pings.
+async fn pings_during_watch_call(is_idle: bool) -> watch::Receiver<u64> {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+    let address = listener.local_addr().expect("bound").to_string();
+    let (sender, pings) = watch::channel(0);
+    let (key, leader) = (ClusterKey::new(KEY), Arc::new(HoldingLeader(sender)));
+    let (counters, stop) = (Arc::default(), CancellationToken::new());
+    tokio::spawn(serve(listener, key, ClusterId(7), 1024, leader, counters, stop));
+    let identity = CallerIdentity::new(ClusterKey::new(KEY), CallerRole::Client);
+    let client = MetaClient::new(vec![address], identity);
+    let call = RecallWatchRequest { is_idle, ..RecallWatchRequest::default() };
+    let request = Request::Session(SessionCall::Watch(SessionId(1), call));
+    tokio::spawn(async move { client.call(&request, TIMEOUT).await.is_ok() });
+    pings
+}
+
+#[tokio::test]
+async fn the_watch_call_of_an_idle_client_causes_no_pings() {
+    let idle = pings_during_watch_call(true).await;
+    let mut busy = pings_during_watch_call(false).await;
+    let pinged = tokio::time::timeout(TIMEOUT, busy.wait_for(|pings| *pings >= 4)).await;
+    assert!(pinged.is_ok_and(|pings| pings.is_ok()), "a client that isn't idle pings");
+    // Each client pings once for the voters' addresses.
+    let idle_pings = *idle.borrow();
+    assert!(idle_pings <= 1, "{idle_pings} pings");
 }
 
 /// One of several voters that elect a leader only after clients have asked them often.
