@@ -69,6 +69,7 @@ MODULES = [
     "promises",
     "open_leases",
     "full_lease_table",
+    "idle_clients",
     "links",
     "locks",
     "xattrs",
