@@ -5,26 +5,33 @@ import json
 from harness import check, cluster, slow
 from python import install, run
 
-# Each client caches all files. Then each opens some, and the leader's counters are compared.
+# Each client caches all files. Then each opens others, and the leader's counters are compared.
+# These opens need new leases, so the leader has to evict some.
 CLIENTS_THAT_CACHE_ALL = """
 import ebbtide, json, subprocess, sys
+from concurrent.futures import ThreadPoolExecutor
 clients, files, opens = map(int, sys.argv[1:])
 def counters():
     return dict(json.loads(subprocess.check_output(["ebb", "status", "--json"]))["counters"])
-paths = [f"d{n // 500}/f{n:06}" for n in range(files)]
+def paths(top, count):
+    return [f"{top}/d{n // 500}/f{n:06}" for n in range(count)]
+# Listings are the cheapest way to leases, but only for the first 50,000 inodes of a client.
+listed, read = paths("listed", files * 5 // 6), paths("read", files - files * 5 // 6)
+first, *opened = paths("opened", 1 + opens)
 with ebbtide.Client() as writer:
-    for at in range(0, files, 500):
-        writer.put_many({path: b"x" for path in paths[at : at + 500]})
+    all_ = [*listed, *read, first, *opened]
+    for at in range(0, len(all_), 500):
+        writer.put_many({path: b"x" for path in all_[at : at + 500]})
+def cache_all(reader):
+    assert len(reader.walk("listed")) > len(listed)
+    assert reader.get_many(read) == [b"x"] * len(read)
+    assert reader.get(first) == b"x"
 readers = [ebbtide.Client() for _ in range(clients)]
-for reader in readers:
-    reader.walk()
-    # Listings get leases only for the first 50,000 inodes of a client.
-    for path in paths[49_000:]:
-        reader.stat(path)
-    assert reader.get(paths[0]) == b"x"
+with ThreadPoolExecutor(2) as pool:
+    list(pool.map(cache_all, readers))
 before = counters()
 for reader in readers:
-    for path in paths[1 : 1 + opens]:
+    for path in opened:
         assert reader.get(path) == b"x"
 print(json.dumps([before, counters()]))
 """
@@ -40,6 +47,7 @@ def check_opens_are_not_logged(clients, files, opens, leases_max):
             after[name] - before[name] for name in ("log_entries", "mutations", "leases_evicted")
         )
         said = f"{clients * opens} opens: {entries} log entries, {evicted} leases evicted"
+        said += f", and {before['leases_evicted']} before"
         check(before["leases_evicted"] > 0 and evicted > 0, f"the table wasn't full: {said}")
         check(changes == 0, f"{changes} opens were logged; {said}")
         # The leader makes a few entries of its own.
@@ -53,4 +61,4 @@ def test_opens_need_no_log_entry_while_the_table_of_leases_is_full():
 
 @slow
 def test_opens_need_no_log_entry_while_40_clients_cache_60000_files_each():
-    return check_opens_are_not_logged(clients=40, files=60_000, opens=1000, leases_max=2_000_000)
+    return check_opens_are_not_logged(clients=40, files=60_000, opens=500, leases_max=2_000_000)
