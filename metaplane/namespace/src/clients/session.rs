@@ -105,11 +105,12 @@ impl StateReader<'_> {
     }
 
     pub(crate) fn all_sessions(&self) -> FsResult<Vec<(SessionId, Session)>> {
-        self.first_sessions(usize::MAX)
+        self.sessions_from(SessionId(0), usize::MAX)
     }
 
-    fn first_sessions(&self, count: usize) -> FsResult<Vec<(SessionId, Session)>> {
-        let all = self.scan_prefix(&[SESSION_TABLE], None, count);
+    fn sessions_from(&self, first: SessionId, count: usize) -> FsResult<Vec<(SessionId, Session)>> {
+        let from = key(SESSION_TABLE, &[&first.0.to_be_bytes()]);
+        let all = self.scan_prefix(&[SESSION_TABLE], Some(from.as_slice()), count);
         let session = |v: &[u8]| codec::decode(v).map_err(|_| corrupt_record_error("session"));
         all.iter().map(|(k, v)| Ok((SessionId(u64_at(k, 1)?), session(v)?))).collect()
     }
@@ -122,7 +123,8 @@ impl StateReader<'_> {
 
     /// The first `count` sessions in order, each with its label.
     pub fn session_ids_and_labels(&self, count: usize) -> FsResult<Vec<(SessionId, String)>> {
-        Ok(self.first_sessions(count)?.into_iter().map(|(id, s)| (id, s.session_label)).collect())
+        let first = self.sessions_from(SessionId(0), count)?;
+        Ok(first.into_iter().map(|(id, s)| (id, s.session_label)).collect())
     }
 
     /// Whether the client with this id has a session.
@@ -157,7 +159,9 @@ impl StateReader<'_> {
     pub fn token_authenticated_sessions(
         &self,
     ) -> FsResult<Vec<(SessionId, SessionTokenInfo, SessionRecordCounts)>> {
-        let all = self.all_sessions()?.into_iter();
+        // These sessions have the highest ids, so the others needn't be read.
+        let all =
+            self.sessions_from(SessionId::new_token_authenticated(0), usize::MAX)?.into_iter();
         Ok(all.filter_map(|(id, s)| Some((id, s.token_info?, s.record_counts()))).collect())
     }
 
