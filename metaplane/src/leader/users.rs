@@ -6,6 +6,7 @@
 
 use crate::base::{StopSignal, fs_error};
 use crate::service::MetadataShardService;
+use crate::service::users::SessionCountBound;
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Request, SessionCall};
@@ -79,18 +80,23 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Fails if the user already has too many sessions to open another. The caller must hold
+    /// Fails if the user already has too many sessions to open another. `bound` is in the user's
     /// `UserConcurrencyLimits::session_open_lock`. A `client` that has a session opens no other.
-    pub(crate) fn check_session_limit(&self, user: UserId, client: u128) -> FsResult<()> {
+    pub(crate) fn check_session_limit(
+        &self,
+        user: UserId,
+        client: u128,
+        bound: &mut SessionCountBound,
+    ) -> FsResult<()> {
+        let term = self.voter.leading_term().unwrap_or(0);
         let read = self.voter.read_local_state(|_, r| -> FsResult<bool> {
             let (size, used) = (self.config.clients_max as usize, r.session_count()? as usize);
             let own = || {
                 r.token_authenticated_sessions()
                     .map(|all| all.iter().filter(|s| s.1.user == user).count())
             };
-            Ok(is_user_within_table_fair_share(size, used, used)
-                || r.has_session_of_client(client)
-                || is_user_within_table_fair_share(size, used, own()?))
+            let has_room = |count| is_user_within_table_fair_share(size, used, used.min(count));
+            Ok(r.has_session_of_client(client) || bound.try_add_session(term, has_room, own)?)
         });
         match read.map_err(fs_error)?? {
             true => Ok(()),
@@ -213,6 +219,23 @@ mod tests {
     use ebb_metaplane_protocol::lease::RecallWatchRequest;
     use ebb_voter::leases::SharedCacheLeases;
     use futures::FutureExt;
+
+    #[test]
+    fn a_users_sessions_are_counted_only_at_the_limit_and_by_a_new_leader() {
+        let (mut bound, mut scan_count) = (SessionCountBound::default(), 0);
+        let mut open = |term: u64, sessions: usize| {
+            let count = || {
+                scan_count += 1;
+                Ok(sessions)
+            };
+            let is_added = bound.try_add_session(term, |own| own < 1_000, count);
+            (is_added.expect("counted"), scan_count)
+        };
+        (0..1_000).for_each(|sessions| assert_eq!(open(1, sessions), (true, 1)));
+        assert_eq!(open(1, 1_000), (false, 2));
+        assert_eq!(open(1, 10), (true, 3), "most sessions have ended");
+        assert_eq!(open(3, 1_000), (false, 4), "another leader has opened sessions");
+    }
 
     #[test]
     fn one_user_gets_three_quarters_of_the_leases_and_open_leases() {

@@ -489,11 +489,13 @@ impl MetadataShardService {
                 let token_info = caller.map(|caller| caller.token_info);
                 let user = token_info.map_or(UserId::OPERATOR, |token_info| token_info.user);
                 let user_limits = token_info.map(|_| self.user_limiter.concurrency_limits_of(user));
-                let _alone = match &user_limits {
+                let mut session_count_bound = match &user_limits {
                     Some(user_limits) => Some(user_limits.session_open_lock.lock().await),
                     None => None,
                 };
-                token_info.map_or(Ok(()), |_| self.check_session_limit(user, client))?;
+                if let Some(bound) = session_count_bound.as_deref_mut() {
+                    self.check_session_limit(user, client, bound)?;
+                }
                 let (holder, sessions_max) = (token_info, self.config.clients_max);
                 let open = Command::OpenSession { client, label, holder, sessions_max };
                 let reply = self.submit_command(open).await?;

@@ -40,7 +40,35 @@ pub(crate) struct UserConcurrencyLimits {
     pub(crate) lock_wait_permits: Arc<Semaphore>,
     admin_call_permits: Arc<Semaphore>,
     /// Locked while a session is opened, so that the count of the user's sessions stays right.
-    pub(crate) session_open_lock: tokio::sync::Mutex<()>,
+    pub(crate) session_open_lock: tokio::sync::Mutex<SessionCountBound>,
+}
+
+/// An upper bound of the number of one user's sessions. Counting them reads the sessions of all
+/// users, so the leader does that only if the bound is too high for a further session (R172).
+#[derive(Debug, Default)]
+pub(crate) struct SessionCountBound {
+    /// The bound holds only in its Raft term, because other leaders open sessions, too.
+    term_and_bound: Option<(u64, usize)>,
+}
+
+impl SessionCountBound {
+    /// Returns whether the user may open a session, and if so raises the bound. `has_room` says
+    /// whether a user with so many sessions may. `count` returns the exact number.
+    pub(crate) fn try_add_session(
+        &mut self,
+        term: u64,
+        has_room: impl Fn(usize) -> bool,
+        count: impl FnOnce() -> FsResult<usize>,
+    ) -> FsResult<bool> {
+        let known = self.term_and_bound.filter(|(known_term, _)| *known_term == term);
+        let mut bound = known.map_or(usize::MAX, |(_, bound)| bound);
+        if !has_room(bound) {
+            bound = count()?;
+        }
+        let is_added = has_room(bound);
+        self.term_and_bound = Some((term, bound.saturating_add(usize::from(is_added))));
+        Ok(is_added)
+    }
 }
 
 impl UserConcurrencyLimits {
