@@ -7,7 +7,7 @@ use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::batch::ALL_DELEGATED_DIRS_WILDCARD;
 use ebb_metaplane_protocol::command::{AbsentNames, Command};
 use ebb_metaplane_protocol::flush::OutsideChangeToS3Object;
-use ebb_metaplane_protocol::{FsError, FsResult, Op};
+use ebb_metaplane_protocol::{FsError, FsResult, Op, UnixNanos};
 use ebb_namespace::{ListingGoal, LookupWithoutS3Result, S3ListingState, StateReader, why};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -200,6 +200,21 @@ fn a_comparison_finds_new_names_only_inside_the_window() {
     w.evict(&files[1..2]);
     let missing = |key| w.read().first_missing_path_component(key).expect("readable");
     assert_eq!(["d/b", "d/c", "d/d"].map(missing), [None, None, Some((dir, 3))]);
+}
+
+#[test]
+fn a_reader_inside_an_old_window_gets_the_new_names_of_another_tool() {
+    let (mut w, _, dir, files) = stored(&["a", "b"]);
+    let [long_ago, just_now] =
+        [i64::MIN, i64::MAX].map(|since| ListingGoal::RecentEnd(b"b", UnixNanos(since)));
+    assert!(w.send_list(dir, just_now, 10).is_none(), "a complete directory is compared");
+    w.evict(&files[..1]);
+    w.bucket.foreign_put("d/c", b"c");
+    assert!(w.send_list(dir, ListingGoal::NamesAfter(b"b"), 10).is_none(), "the window has b");
+    assert!(w.send_list(dir, long_ago, 10).is_none(), "the window is recent enough");
+    let page = w.send_list(dir, just_now, 10).expect("the window is old");
+    assert!(w.import(page));
+    assert_eq!(w.names(dir), ["b", "c"]);
 }
 
 #[test]

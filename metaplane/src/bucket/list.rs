@@ -16,8 +16,9 @@ use ebb_bucket::{BucketConfig, ListPage, ListRequest, ListedObject, Operation, S
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::S3ListingPageRange;
 use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
-use ebb_metaplane_protocol::{Command, FsError, FsResult};
+use ebb_metaplane_protocol::{Command, FsError, FsResult, UnixNanos};
 use ebb_namespace::{ListingGoal, S3ListingState, StateReader};
+use ebb_voter::raft::clock::now;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -118,6 +119,21 @@ impl BucketManager {
         })
         .await?;
         Ok(true)
+    }
+
+    /// Begins a new window after the name `after`, if `dir` has evicted files and its end was
+    /// listed too long ago (R204). If S3 fails, the old window stays in use.
+    pub(crate) async fn renew_outdated_window(&self, dir: InodeId, after: &[u8]) {
+        let Ok(setting) = self.read_state(|r| r.s3_revalidation_interval_ms(dir)) else { return };
+        // The setting 0 concerns only opens.
+        let age_ms = setting.filter(|ms| *ms > 0).unwrap_or(self.config.timings.outside_ms);
+        let age_ns = i64::try_from(age_ms).unwrap_or(i64::MAX).saturating_mul(1_000_000);
+        let goal = ListingGoal::RecentEnd(after, UnixNanos(now().0.saturating_sub(age_ns)));
+        if self.s3_health.is_breaker_closed()
+            && let Err(e) = self.list_next_page(dir, goal).await
+        {
+            tracing::debug!(%dir, error = %e, "listing the end of a directory again failed");
+        }
     }
 
     async fn unless_s3_is_down(&self, listing: impl Future<Output = FsResult<()>>) -> FsResult<()> {

@@ -529,6 +529,8 @@ impl MetadataShardService {
         let limit = limit.clamp(1, DIR_PAGE_ENTRIES_MAX);
         if after.is_empty() {
             Box::pin(self.bucket_manager.revalidate_dir_if_due(dir, None)).await?;
+        } else {
+            Box::pin(self.bucket_manager.renew_outdated_window(dir, after)).await;
         }
         // The import of this directory from S3 may be unfinished. S3's order differs from
         // `readdir`'s: S3 lists the subdirectory `a/` after the file `a-b`. So a subdirectory may

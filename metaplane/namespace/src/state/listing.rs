@@ -10,6 +10,7 @@
 
 use crate::state::inode_parts::{DirInodeState, S3ListingState};
 use ebb_dataplane_protocol::NAME_BYTES_MAX;
+use ebb_metaplane_protocol::UnixNanos;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// What a directory is listed for. It decides which page of the listing comes next.
@@ -21,6 +22,9 @@ pub enum ListingGoal<'a> {
     Counted,
     /// A reader gets the names after this one. Empty: from the first name on.
     NamesAfter(&'a [u8]),
+    /// A reader that wants the names after this one gets no window that reached the directory's end
+    /// before this time. No comparison adds other S3 writers' new names to the end of a window.
+    RecentEnd(&'a [u8], UnixNanos),
 }
 
 /// A number of files, and the sum of their sizes.
@@ -134,6 +138,12 @@ impl DirInodeState {
             ListingGoal::Counted => return self.counted_through().map(str::to_owned),
             ListingGoal::Complete => &[][..],
             ListingGoal::NamesAfter(name) => name,
+            ListingGoal::RecentEnd(name, since) => {
+                let is_old = self.evicted_files.is_some()
+                    && self.s3_listing_state.window().1.is_none()
+                    && self.s3_listing_completed_at < since;
+                return is_old.then(|| key_before_names_after(prefix, name));
+            }
         };
         let wanted = key_before_names_after(prefix, name);
         if !self.s3_listing_state.begins_before_names_after(prefix, name) {
