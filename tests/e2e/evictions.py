@@ -4,6 +4,7 @@ them back (docs/change/PROTOCOL-EVICTION.md).
 EBB_E2E_OBJECTS sets the number of objects of the long walks. Their limit is a tenth of it.
 """
 
+import contextlib
 import errno
 import json
 import os
@@ -12,6 +13,7 @@ import subprocess
 import threading
 import time
 import zlib
+from concurrent.futures import ThreadPoolExecutor
 
 from front import refuse
 from harness import check, cluster, paused_process, server_of, slow, wait_for
@@ -22,6 +24,8 @@ OBJECTS = int(os.environ.get("EBB_E2E_OBJECTS", 3_000_000))
 FILES_PER_STAT = 37
 # A limit at which each file is evicted as soon as it may be.
 NO_FILES = 1
+# The number of listed names that the leader imports at once.
+NAMES_AT_ONCE = 2_000
 
 
 def evicted(c):
@@ -54,6 +58,26 @@ def walk(folder, relative=""):
                 yield from walk(entry.path, f"{relative}{entry.name}/")
             else:
                 yield f"{relative}{entry.name}", entry
+
+
+@contextlib.contextmanager
+def inode_counts(c):
+    """Yields a list that gets the number of inodes about twice a second."""
+    counts, is_over = [0], threading.Event()
+
+    def watch():
+        while not is_over.wait(0.5):
+            status = c.ebb("status", "--json", ok=False)
+            if status.returncode == 0:
+                counts.append(json.loads(status.stdout)["inodes"])
+
+    watcher = threading.Thread(target=watch, daemon=True)
+    watcher.start()
+    try:
+        yield counts
+    finally:
+        is_over.set()
+        watcher.join()
 
 
 def check_walks(objects, limit, per_folder):
@@ -130,6 +154,23 @@ def test_a_walk_over_millions_of_objects_keeps_the_limit_in_many_folders():
 @slow
 def test_a_walk_over_millions_of_objects_keeps_the_limit_in_one_folder():
     check_walks(OBJECTS, OBJECTS // 10, OBJECTS)
+
+
+@slow
+def test_many_clients_that_list_at_once_keep_the_limit():
+    folders, limit = 24, 3_000
+    sizes = {f"set/{d:02}/{n:03}": 1 for d in range(folders) for n in range(990)}
+    with cluster(s3="any", nodes=1, listing_is_enough=True, inodes_max=limit) as c:
+        c.s3.front.set_synthetic_objects(sizes)
+        c.ebb("ls", "/set")
+        # All clients find room in the metadata before the first page arrives.
+        c.s3.front.ms = 1_000
+        with inode_counts(c) as counts, ThreadPoolExecutor(folders) as pool:
+            listed = [*pool.map(lambda d: c.ebb("ls", f"/set/{d:02}").stdout, range(folders))]
+        names = [len(text.split()) for text in listed]
+        check(names == [990] * folders, f"the clients got these numbers of names: {names}")
+        most = limit * 9 // 8 + 2 * NAMES_AT_ONCE
+        check(max(counts) <= most, f"a limit of {limit}, but these numbers of inodes: {counts}")
 
 
 def write_tree(c, mnt, paths):

@@ -19,7 +19,7 @@ use ebb_voter::raft::clock::now;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 /// Without the setting `inodes_max`, each inode gets this many bytes of the metadata disk. A
 /// quarter of that is for the state. The rest is for snapshots, the log, and the reserve.
@@ -31,10 +31,12 @@ const INODES_EXAMINED_PER_READ: usize = 250;
 /// A file stays for this long after its import or upload, so that the call which looked it up can
 /// still use its inode number.
 const EVICTED_FILE_AGE_MIN: Duration = Duration::from_secs(1);
-/// Maximum time for which one page of a listing waits for evictions.
-const EVICTION_WAIT_MAX: Duration = Duration::from_secs(2);
-/// The same for a listing that counts a volume. It sends many pages at once, and nobody waits.
-const BACKGROUND_WAIT_MAX: Duration = Duration::from_secs(60);
+/// Maximum number of listed names that have passed the check of the limit, and aren't imported yet.
+const NAMES_BEING_IMPORTED_MAX: u32 = 2_000;
+/// Time after which a page of a listing waits no longer, if all files that may go are evicted.
+const EVICTION_WAIT_WITHOUT_BACKLOG: Duration = Duration::from_secs(2);
+/// Maximum time for which a page waits for evictions that lag behind.
+const EVICTION_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How often such a page checks the number of inodes, and the shortest pause after a pass that
 /// found too few files.
 const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -43,14 +45,31 @@ const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PAUSE_TO_SEARCH_TIME_RATIO: u32 = 10;
 
 /// What the leader knows about evictions beside the state. It is only in memory.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct InodeEvictor {
     opened_files: Mutex<OpenedFiles>,
     /// The directories of all [`SubtreePin`]s. A request has only a few.
     pinned_dirs: Mutex<Vec<InodeId>>,
     /// Set if the last pass found no file to evict, and none that is only too young.
     is_stuck: AtomicBool,
+    /// Set from the end of a pass that has seen all inodes until the next pass begins.
+    has_no_backlog: AtomicBool,
     pass_due: Notify,
+    /// One permit for each name of a listing that is being imported.
+    import_permits: Semaphore,
+}
+
+impl Default for InodeEvictor {
+    fn default() -> Self {
+        Self {
+            opened_files: Mutex::default(),
+            pinned_dirs: Mutex::default(),
+            is_stuck: AtomicBool::new(false),
+            has_no_backlog: AtomicBool::new(false),
+            pass_due: Notify::new(),
+            import_permits: Semaphore::new(NAMES_BEING_IMPORTED_MAX as usize),
+        }
+    }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -117,18 +136,31 @@ impl BucketManager {
         SubtreePin(&self.inode_evictor, dir)
     }
 
-    /// Waits while the state is far above its limit, unless evictions can't help (R207). The wait
-    /// is short if a client waits for the listing.
-    pub(super) async fn wait_for_room_in_state(&self, is_client_waiting: bool) {
-        let wait_max = if is_client_waiting { EVICTION_WAIT_MAX } else { BACKGROUND_WAIT_MAX };
-        let end = Instant::now() + wait_max;
-        while self.is_far_above_inode_limit() && Instant::now() < end {
-            self.inode_evictor.pass_due.notify_one();
-            if self.inode_evictor.is_stuck.load(Relaxed) {
-                return;
+    /// Waits for the turn of a page with `name_count` names, and then while the state is far above
+    /// its limit, unless evictions can't help (R207). Keep the permit until the page is applied.
+    pub(super) async fn wait_for_room_in_state(
+        &self,
+        name_count: usize,
+    ) -> Option<SemaphorePermit<'_>> {
+        if name_count == 0 {
+            return None;
+        }
+        let evictor = &self.inode_evictor;
+        let permits = name_count.min(NAMES_BEING_IMPORTED_MAX as usize) as u32;
+        let permit = evictor.import_permits.acquire_many(permits).await.ok();
+        let begun = Instant::now();
+        while self.is_far_above_inode_limit() && self.voter.leading_term().is_some() {
+            evictor.pass_due.notify_one();
+            let wait_max = match evictor.has_no_backlog.load(Relaxed) {
+                true => EVICTION_WAIT_WITHOUT_BACKLOG,
+                false => EVICTION_WAIT_MAX,
+            };
+            if evictor.is_stuck.load(Relaxed) || begun.elapsed() >= wait_max {
+                break;
             }
             tokio::time::sleep(EVICTION_POLL_INTERVAL).await;
         }
+        permit
     }
 
     /// Returns the warnings for `ebb status` about this metadata shard's inodes.
@@ -181,6 +213,7 @@ impl BucketManager {
             // An evicted file can't be found while S3 is away.
             return Ok(tick);
         }
+        self.inode_evictor.has_no_backlog.store(false, Relaxed);
         let limit = self.inodes_max();
         let cursor = self.voter.read_local_state(|_, r| r.inodes_by_age()).map_err(fs_error)??;
         let mut pass =
@@ -195,6 +228,7 @@ impl BucketManager {
             let chosen = self.choose_files_to_evict(&mut pass, wanted).await?;
             evicted += self.evict_unless_open(&mut pass, &chosen).await?;
         }
+        self.inode_evictor.has_no_backlog.store(true, Relaxed);
         let is_stuck = evicted == 0 && !pass.has_deferred_files;
         self.inode_evictor.is_stuck.store(is_stuck, Relaxed);
         let pause_min = if is_stuck { tick } else { EVICTION_POLL_INTERVAL };

@@ -158,7 +158,6 @@ impl BucketManager {
         (prefix, continuation): (String, String),
         imports: Option<&AtomicU64>,
     ) -> FsResult<()> {
-        self.wait_for_room_in_state(true).await;
         let sequence = self.read_state(|r| r.last_applied_command_sequence())?;
         self.check_disk_has_space()?;
         let early = self
@@ -196,6 +195,7 @@ impl BucketManager {
                 early.insert((prefix, next.clone()), asked);
             }
         }
+        let permit = self.wait_for_room_in_state(entries.len()).await;
         let page = S3ListingPageRange { start_cursor: continuation, next_cursor: next };
         let command = Command::Ingest {
             dir,
@@ -203,12 +203,12 @@ impl BucketManager {
             entries,
             page: Some(page),
         };
-        match self.submit_server_command(command).await {
-            // The state machine refused the page, because the directory changed during the listing.
-            // The caller finds that in the state, and lists again if it still needs the names.
-            Ok(_) | Err(FsError::Invalid(_)) => Ok(()),
-            Err(e) => Err(e),
-        }
+        // The state machine refuses the page if the directory has changed during the listing. The
+        // caller finds that in the state, and lists again if it still needs the names.
+        let submitted = Box::pin(self.voter.submit_with_permit(command, permit));
+        submitted.await.map_err(crate::base::fs_error)?;
+        self.loop_wakeups.command_applied.notify_one();
+        Ok(())
     }
 
     /// Sends the LIST for the page that begins after the key `after`.
@@ -317,12 +317,7 @@ impl BucketManager {
             }
             let must_stop = &must_stop;
             let listings = dirs.into_iter().map(|dir| async move {
-                while !must_stop() {
-                    self.wait_for_room_in_state(false).await;
-                    if !self.list_next_page(dir, ListingGoal::Counted).await? {
-                        break;
-                    }
-                }
+                while !must_stop() && self.list_next_page(dir, ListingGoal::Counted).await? {}
                 Ok::<(), FsError>(())
             });
             futures::future::try_join_all(listings).await?;

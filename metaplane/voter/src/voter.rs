@@ -286,6 +286,20 @@ impl Voter {
         Ok(reply)
     }
 
+    /// Like [`Self::submit`], but drops `permit` as soon as the command is applied. So a client
+    /// that is slow to drop its cache doesn't hold up the commands that wait for the permit.
+    pub async fn submit_with_permit(
+        &self,
+        command: Command,
+        permit: Option<tokio::sync::SemaphorePermit<'_>>,
+    ) -> Result<CommandReply, ProposeError> {
+        let mut step_downs = self.step_down_count.subscribe();
+        let (reply, waits) = self.propose_unless_stepped_down(command, &mut step_downs).await?;
+        drop(permit);
+        self.wait_for_recalls(&waits, &mut step_downs).await?;
+        Ok(reply)
+    }
+
     /// Commits and applies a command. Unlike [`Self::submit`], doesn't wait until clients have
     /// dropped the changed inodes from their caches.
     ///
