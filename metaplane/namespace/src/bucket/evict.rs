@@ -15,6 +15,7 @@ use ebb_metaplane_protocol::command::AbsentNames;
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{Attr, FsResult, UnixNanos};
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 /// Maximum number of inodes that [`InodesByAge`] reads with one scan. It is also the number by
 /// which the serial numbers that it returns may be out of order.
@@ -88,7 +89,7 @@ impl StateReader<'_> {
     /// Returns a cursor at the oldest inode.
     pub fn inodes_by_age(&self) -> FsResult<InodesByAge> {
         let (mut next_by_run, mut from) = (BTreeSet::new(), 0);
-        while let Some(&id) = self.inode_ids_from(InodeId(from), 1)?.first() {
+        while let Some(id) = self.first_inode_id_from(InodeId(from))? {
             next_by_run.insert((serial_number(id), id.pg_pool_and_shard_bits()));
             let last_of_run =
                 InodeId(u64::MAX).with_pg_pool_and_shard_bits(id.pg_pool_and_shard_bits());
@@ -98,10 +99,14 @@ impl StateReader<'_> {
         Ok(InodesByAge { next_by_run })
     }
 
-    fn inode_ids_from(&self, first: InodeId, limit: usize) -> FsResult<Vec<InodeId>> {
-        let from = key(INODE_TABLE, &[&be_bytes(first.0)]);
-        let page = self.scan_prefix(&[INODE_TABLE], Some(&from), limit);
+    fn inode_ids_in(&self, range: Range<InodeId>, limit: usize) -> FsResult<Vec<InodeId>> {
+        let [from, end] = [range.start, range.end].map(|id| key(INODE_TABLE, &[&be_bytes(id.0)]));
+        let page = self.0.scan(&from, &end, limit, false);
         page.iter().map(|(k, _)| u64_at(k, 1).map(InodeId)).collect()
+    }
+
+    fn first_inode_id_from(&self, first: InodeId) -> FsResult<Option<InodeId>> {
+        Ok(self.inode_ids_in(first..InodeId(u64::MAX), 1)?.pop())
     }
 
     /// Advances `cursor` by about `limit` inodes, and returns their ids.
@@ -115,14 +120,16 @@ impl StateReader<'_> {
             && let Some((serial, run)) = cursor.next_by_run.pop_first()
         {
             let first = InodeId(serial).with_pg_pool_and_shard_bits(run);
-            let mut ids = self.inode_ids_from(first, INODES_PER_SCAN_MAX + 1)?;
-            scanned += ids.len().max(1);
-            ids.retain(|id| id.pg_pool_and_shard_bits() == run);
             let other_runs_begin = cursor.next_by_run.first().map_or(u64::MAX, |next| next.0);
-            let end = other_runs_begin.saturating_add(INODES_PER_SCAN_MAX as u64);
-            let due = ids.partition_point(|id| serial_number(*id) < end).min(INODES_PER_SCAN_MAX);
-            cursor.next_by_run.extend(ids.get(due).map(|next| (serial_number(*next), run)));
-            found.extend_from_slice(&ids[..due]);
+            let end = InodeId(other_runs_begin.saturating_add(INODES_PER_SCAN_MAX as u64))
+                .with_pg_pool_and_shard_bits(run);
+            let ids = self.inode_ids_in(first..end, INODES_PER_SCAN_MAX)?;
+            scanned += ids.len().max(1);
+            let rest = ids.last().map_or(first, |last| InodeId(last.0 + 1));
+            let next = self.first_inode_id_from(rest)?;
+            let next = next.filter(|next| next.pg_pool_and_shard_bits() == run);
+            cursor.next_by_run.extend(next.map(|next| (serial_number(next), run)));
+            found.extend(ids);
         }
         Ok(found)
     }
