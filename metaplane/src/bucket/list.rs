@@ -19,6 +19,7 @@ use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, UnixNanos};
 use ebb_namespace::{ListingGoal, S3ListingState, StateReader};
 use ebb_voter::raft::clock::now;
+use futures::StreamExt;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,6 +33,9 @@ pub(super) const LIST_PAGE_KEYS_MAX: u32 = 1000;
 const BACKGROUND_LISTING_PAGES_MAX: usize = 100;
 /// Number of directories of a subtree that are listed at once.
 const DIRS_LISTED_AT_ONCE: usize = 32;
+/// Number of directories to list that one search of a subtree returns. Each search reads the
+/// entries of their parents again.
+const DIRS_PER_SEARCH: usize = 2_048;
 /// Before a directory is renamed, its whole subtree must be imported from S3's listing, because
 /// every object's key changes. If that imports more names than this, the rename fails with EXDEV.
 const DIR_RENAME_S3_IMPORTS_MAX: u64 = 100_000;
@@ -291,13 +295,12 @@ impl BucketManager {
     pub(crate) async fn list_subtree_for_rename(&self, root: InodeId) -> FsResult<()> {
         let imports = AtomicU64::new(0);
         loop {
-            let dirs =
-                self.read_state(|r| r.unlisted_dirs_in_subtree(root, DIRS_LISTED_AT_ONCE))?;
+            let dirs = self.read_state(|r| r.unlisted_dirs_in_subtree(root, DIRS_PER_SEARCH))?;
             if dirs.is_empty() {
                 return Ok(());
             }
             let listings = dirs.into_iter().map(|d| self.list_whole_directory(d, Some(&imports)));
-            futures::future::try_join_all(listings).await?;
+            run_dir_listings(listings.collect()).await?;
         }
     }
 
@@ -310,8 +313,7 @@ impl BucketManager {
     ) -> FsResult<()> {
         let must_stop = || only_while_room && self.is_near_inode_limit();
         loop {
-            let dirs =
-                self.read_state(|r| r.uncounted_dirs_in_subtree(root, DIRS_LISTED_AT_ONCE))?;
+            let dirs = self.read_state(|r| r.uncounted_dirs_in_subtree(root, DIRS_PER_SEARCH))?;
             if dirs.is_empty() || must_stop() {
                 return Ok(());
             }
@@ -320,7 +322,7 @@ impl BucketManager {
                 while !must_stop() && self.list_next_page(dir, ListingGoal::Counted).await? {}
                 Ok::<(), FsError>(())
             });
-            futures::future::try_join_all(listings).await?;
+            run_dir_listings(listings.collect()).await?;
         }
     }
 
@@ -367,6 +369,18 @@ impl BucketManager {
             }
         });
     }
+}
+
+/// Runs the listings of many directories, `DIRS_LISTED_AT_ONCE` at a time.
+async fn run_dir_listings(listings: Vec<impl Future<Output = FsResult<()>>>) -> FsResult<()> {
+    let mut results = futures::stream::iter(listings).buffer_unordered(DIRS_LISTED_AT_ONCE);
+    while let Some(result) = results.next().await {
+        // `Stale`: the directory was removed before its turn.
+        if result != Err(FsError::Stale) {
+            result?;
+        }
+    }
+    Ok(())
 }
 
 /// Converts a page of an S3 listing into directory entries. Also returns the page's last key.
