@@ -567,20 +567,29 @@ impl MetadataShardService {
                             .iter()
                             .filter(|e| e.attr_completeness == AttrCompleteness::Attrs)
                     };
+                    let (prefix, listing) = r.s3_prefix_and_listing_state(dir)?;
+                    // If S3 must be listed first, the import would recall a lease at once.
+                    let lacks_first_entry = |end: &str| {
+                        let (known, _) =
+                            first_possibly_unlisted_name(&prefix, end, &complete_through_name);
+                        page.entries.first().is_none_or(|first| first.name.as_slice() >= known)
+                    };
+                    let needs_listing = match &listing {
+                        _ if !listing.begins_before_names_after(&prefix, after) => true,
+                        S3ListingState::Listing { continuation: Some(end), .. } => {
+                            lacks_first_entry(end)
+                        }
+                        _ => false,
+                    };
                     let mut lease = None;
                     if delegation_holder.is_none()
+                        && !needs_listing
                         && (page.entries.is_empty() || known().next().is_some())
                     {
                         let inodes = known().map(|e| e.attr.inode).chain([dir]);
                         lease = self.grant_readdir_page_lease(session, inodes);
                     }
-                    Ok((
-                        page,
-                        r.s3_prefix_and_listing_state(dir)?,
-                        delegation_holder,
-                        changing,
-                        lease,
-                    ))
+                    Ok((page, (prefix, listing), delegation_holder, changing, lease))
                 })
                 .await
                 .map_err(fs_error)??;
