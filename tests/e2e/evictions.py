@@ -352,9 +352,26 @@ def test_copies_and_warming_work_on_more_files_than_the_limit():
         wait_for_inodes(c, 50)
         c.ebb("evict", "/")
         c.s3.front.forget()
-        warmed = c.ebb("warm", "/set", "--wait").stdout
-        # Above the limit, a file may be evicted before its turn: it would be cold again anyway.
-        check(warmed.startswith("180 files") and c.s3.front.seen("GET"), warmed)
+        # No GET is answered until most of the queued files are evicted.
+        before, may_answer = evicted(c), threading.Event()
+
+        def hold(request):
+            if request.op == "GET":
+                may_answer.wait()
+
+        c.s3.front.rule = hold
+        with ThreadPoolExecutor() as pool:
+            warming = pool.submit(c.ebb, "warm", "/set", "--wait")
+            try:
+                wait_for(
+                    "queued files to be evicted", lambda: evicted(c) >= before + 100, pause=0.2
+                )
+            finally:
+                may_answer.set()
+            said = warming.result().stdout
+        check(said.startswith("180 files"), said)
+        unfetched = sorted(sizes.keys() - {r.key for r in c.s3.front.seen("GET")})
+        check(not unfetched, f"{said.strip()}, but S3 got no GET for {unfetched}")
 
 
 @slow

@@ -11,10 +11,11 @@ use crate::service::MetadataShardService;
 use crate::service::warm::WarmRun;
 use ebb_dataplane_protocol::control::ControlRequest;
 use ebb_dataplane_protocol::{
-    ByteRange, ClusterMap, CoreRef, InodeId, NodeState, STRIPE_BYTES, SignedGrant, StripeIndex,
+    ByteRange, ClusterMap, CoreRef, FileAccessGrant, InodeId, NodeState, STRIPE_BYTES, SignedGrant,
+    StripeIndex,
 };
 use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, QueryReply};
+use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, QueryReply};
 use ebb_namespace::{DirPage, S3ListingState};
 use ebb_rpc::awake::Instant;
 use std::collections::HashSet;
@@ -30,9 +31,16 @@ const QUEUED_FILES_MAX: usize = 2_000;
 const WARM_CALLS_MAX: usize = 4_096;
 /// How long a run waits for data nodes to start.
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often a file is looked up again, if its inode is evicted before its turn.
+const EVICTED_FILE_LOOKUPS_MAX: usize = 4;
 
-/// A file, and its size when the walk found it.
-type QueuedFile = (InodeId, u64);
+/// A file as the walk has found it.
+struct QueuedFile {
+    inode: InodeId,
+    size: u64,
+    /// The file's directory and name. `None` if the run is for this one file.
+    place: Option<(InodeId, Vec<u8>)>,
+}
 
 impl MetadataShardService {
     /// Begins to warm the subtree of `root` in the background. `guard` is dropped at the end.
@@ -63,19 +71,21 @@ impl MetadataShardService {
     ) -> FsResult<()> {
         self.bucket_manager.list_uncounted_objects(root, true).await?;
         let found = self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(root));
-        let mut attrs = vec![found.map_err(fs_error)??.0];
+        let mut entries: Vec<(Attr, _)> = vec![(found.map_err(fs_error)??.0, None)];
         // The directories that are still to be read, each with the name after which it goes on.
         let mut dirs = Vec::new();
         loop {
-            let of_kind = |kind| attrs.iter().filter(move |attr| attr.kind == kind);
-            dirs.extend(of_kind(FileKind::Directory).rev().map(|dir| (dir.inode, Vec::new())));
-            let files: Vec<QueuedFile> =
-                of_kind(FileKind::File).map(|file| (file.inode, file.size)).collect();
+            let of_kind = |kind| entries.iter().filter(move |(attr, _)| attr.kind == kind);
+            dirs.extend(of_kind(FileKind::Directory).rev().map(|(dir, _)| (dir.inode, Vec::new())));
             // This keeps the whole page from being evicted while it waits for the queue (R198).
-            files.iter().for_each(|file| self.bucket_manager.record_file_opened(file.0));
-            for (inode, size) in files {
-                run.add_file(size);
-                if queue.send((inode, size)).await.is_err() {
+            for (file, _) in of_kind(FileKind::File) {
+                self.bucket_manager.record_file_opened(file.inode);
+            }
+            entries.retain(|(attr, _)| attr.kind == FileKind::File);
+            for (attr, place) in entries {
+                run.add_file(attr.size);
+                let file = QueuedFile { inode: attr.inode, size: attr.size, place };
+                if queue.send(file).await.is_err() {
                     return Ok(());
                 }
             }
@@ -92,7 +102,7 @@ impl MetadataShardService {
             };
             let last = page.entries.last().filter(|_| !page.is_last_page);
             dirs.extend(last.map(|entry| (dir, entry.name.clone())));
-            attrs = page.entries.into_iter().map(|entry| entry.attr).collect();
+            entries = page.entries.into_iter().map(|e| (e.attr, Some((dir, e.name)))).collect();
         }
     }
 
@@ -126,7 +136,8 @@ impl MetadataShardService {
         let primaries: HashSet<CoreRef> = map.pgs.iter().filter_map(|pg| pg.primary()).collect();
         let calls_max = (primaries.len().max(1) * WARM_CALLS_PER_CORE_MAX).min(WARM_CALLS_MAX);
         let (mut calls, mut call_count) = (JoinSet::new(), 0);
-        while let Some((inode, size)) = files.recv().await {
+        while let Some(file) = files.recv().await {
+            let (inode, size, file) = (file.inode, file.size, Arc::new(file));
             for stripe in (0..StripeIndex::count_for_bytes(size)).map(StripeIndex) {
                 if calls.len() >= calls_max {
                     calls.join_next().await;
@@ -138,10 +149,10 @@ impl MetadataShardService {
                     map = self.cluster_map()?;
                 }
                 let (service, map, run) = (Arc::clone(self), Arc::clone(&map), run.clone());
-                let start = stripe.start_offset();
+                let (file, start) = (Arc::clone(&file), stripe.start_offset());
                 let range = ByteRange { start, end: size.min(start + STRIPE_BYTES) };
                 calls.spawn(async move {
-                    let result = service.warm_stripe(&map, inode, stripe, range).await;
+                    let result = service.warm_stripe(&map, &file, stripe, range).await;
                     let describe = |why| format!("{}: {why}", service.path_text(inode));
                     run.record_fetch(range.end - range.start, result.map_err(describe));
                 });
@@ -151,17 +162,38 @@ impl MetadataShardService {
         Ok(())
     }
 
+    /// Returns a grant to read a queued file, or `None` if the file was deleted. Imports the file
+    /// again if its inode was evicted meanwhile (R199).
+    async fn grant_for_queued_file(
+        self: &Arc<Self>,
+        file: &QueuedFile,
+    ) -> FsResult<Option<FileAccessGrant>> {
+        let mut inode = file.inode;
+        for _ in 0..=EVICTED_FILE_LOOKUPS_MAX {
+            let grant = self.voter.read_local_state(|_, r| r.make_read_grant_for_leader(inode));
+            let (dir, name) = match (grant.map_err(fs_error)?, &file.place) {
+                (Err(FsError::Stale), Some(place)) => place,
+                (Err(FsError::Stale), None) => break,
+                (grant, _) => return Ok(grant.ok()),
+            };
+            let found = Box::pin(self.load_name_from_s3_if_unknown(*dir, name)).await?;
+            let Some(found) = found.inode else { return Ok(None) };
+            self.bucket_manager.record_file_opened(found);
+            inode = found;
+        }
+        Err(FsError::Stale)
+    }
+
     async fn warm_stripe(
-        &self,
+        self: &Arc<Self>,
         map: &ClusterMap,
-        inode: InodeId,
+        file: &QueuedFile,
         stripe: StripeIndex,
         range: ByteRange,
     ) -> Result<(), String> {
-        let grant = self.voter.read_local_state(|_, r| r.make_read_grant_for_leader(inode));
-        // An error means that the file was deleted meanwhile.
-        let Ok(grant) = grant.map_err(|e| e.to_string())? else { return Ok(()) };
-        let core = cores::primary_of_stripe(map, inode, stripe).ok_or("no data node runs")?;
+        let grant = self.grant_for_queued_file(file).await.map_err(|e| e.to_string())?;
+        let Some(grant) = grant else { return Ok(()) };
+        let core = cores::primary_of_stripe(map, grant.inode, stripe).ok_or("no data node runs")?;
         let request = ControlRequest::Warm(SignedGrant::sign(&grant, &self.cluster_key), range);
         let connections = &self.nodes.core_connections;
         match connections.send_transfer_rpc_with_keepalive(map, core, &request).await {
