@@ -32,6 +32,7 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
         dirty_oldest_ms: 0,
         pending_keys: 0,
         inodes: 0,
+        directories: 0,
         sessions: vec![],
         session_count: 0,
         bucket: String::new(),

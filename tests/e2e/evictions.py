@@ -401,3 +401,4 @@ def test_the_status_says_when_nothing_can_be_evicted():
     with cluster(nodes=1, inodes_max=10) as c:
         c.ebb("mkdir", "-p", "/" + "/".join("d" * 20))
         wait_for("the warning", lambda: any("`inodes_max` is 10" in w for w in c.warnings()))
+        check(c.status()["directories"] == 21, f"{c.status()['directories']} directories")

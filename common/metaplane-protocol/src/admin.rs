@@ -522,6 +522,8 @@ pub struct ClusterStatus {
     pub pending_keys: u64,
     /// Number of inodes in the metadata.
     pub inodes: u64,
+    /// Number of these inodes that are directories. They are never evicted.
+    pub directories: u64,
     /// Descriptions of the live client sessions: of the oldest 1,000, if there are more.
     pub sessions: Vec<String>,
     /// Number of live client sessions.

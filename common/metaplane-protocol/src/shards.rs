@@ -450,6 +450,8 @@ pub struct ShardStats {
     /// Number of inodes in the metadata shard, including the shard's own copy of the root
     /// directory.
     pub inode_count: u64,
+    /// Number of these inodes that are directories.
+    pub directory_count: u64,
     /// Total size of the metadata shard's files, in bytes.
     pub used_bytes: u64,
     /// Number of inodes with changes that aren't flushed to S3 yet.

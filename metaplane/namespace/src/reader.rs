@@ -88,6 +88,8 @@ pub struct S3RevalidationInfo {
 pub struct NamespaceStatus {
     /// Number of inodes in this metadata shard.
     pub inode_count: u64,
+    /// Number of these inodes that are directories.
+    pub directory_count: u64,
     /// Sum of the sizes of all regular files, in bytes.
     pub total_file_bytes: u64,
     /// Number of inodes that wait for a flush to S3, or are being flushed.
@@ -585,6 +587,7 @@ impl StateReader<'_> {
         let oldest = self.scan_prefix(&[DIRTY_QUEUE_TABLE], None, 1);
         Ok(NamespaceStatus {
             inode_count: self.counter(StateCounter::Inodes)?,
+            directory_count: self.counter(StateCounter::Directories)?,
             total_file_bytes: self.counter(StateCounter::UsedBytes)?,
             dirty_inode_count: self.counter(StateCounter::DirtyInodes)?,
             oldest_dirtied_at: oldest

@@ -344,6 +344,7 @@ impl MetadataShardService {
             dirty_oldest_ms: oldest / 1_000_000,
             pending_keys: counts.pending_s3_key_op_count,
             inodes: counts.inode_count,
+            directories: counts.directory_count,
             sessions: sessions.into_iter().map(|s| format!("{} {}", s.0, s.1)).collect(),
             session_count,
             bucket: format!("s3://{}/{}", bucket.bucket, bucket.key_prefix()),

@@ -28,6 +28,7 @@ impl MetadataShardService {
         let (c, incoming_cross_shard_rename_count, map) = read.await.map_err(fs_error)??;
         Ok(ShardStats {
             inode_count: c.inode_count,
+            directory_count: c.directory_count,
             used_bytes: c.total_file_bytes,
             dirty_inode_count: c.dirty_inode_count,
             oldest_dirtied_at: c.oldest_dirtied_at,
@@ -62,6 +63,7 @@ impl MetadataShardService {
             // Each metadata shard counts the root directory as an inode, but it must be counted
             // only once.
             own.inode_count += c.inode_count.saturating_sub(1);
+            own.directory_count += c.directory_count.saturating_sub(1);
             own.total_file_bytes += c.used_bytes;
             own.dirty_inode_count += c.dirty_inode_count;
             own.pending_s3_key_op_count += c.pending_s3_key_op_count;

@@ -197,6 +197,7 @@ impl NamespaceChecker {
         let dirty = n.dirty_queue_time_and_phase().is_some();
         self.checked_counts.dirty += u64::from(dirty);
         self.add_to_expected_counter_value(StateCounter::DirtyInodes, i64::from(dirty));
+        self.add_to_expected_counter_value(StateCounter::Directories, i64::from(n.is_dir()));
         self.add_to_expected_counter_value(
             StateCounter::UsedBytes,
             if n.is_file() { n.size as i64 } else { 0 },

@@ -102,11 +102,14 @@ pub(crate) enum StateCounter {
     /// Bytes reserved for the content of small files that clients may still send from their
     /// delegated directories. This is the sum over all volumes ([`crate::users::quota`]).
     ReservedInlineBytes = 48,
+    /// Number of inodes that are directories. They are never evicted.
+    Directories = 49,
 }
 
 /// The counters that sum up records or bytes, and that `ebb fsck` can therefore recount.
-pub(crate) const COUNTERS_RECOUNTED_BY_FSCK: [StateCounter; 11] = [
+pub(crate) const COUNTERS_RECOUNTED_BY_FSCK: [StateCounter; 12] = [
     StateCounter::Inodes,
+    StateCounter::Directories,
     StateCounter::UsedBytes,
     StateCounter::DirtyInodes,
     StateCounter::PendingKeys,

@@ -53,10 +53,8 @@ pub(super) fn render_verbose_sections(
 ) {
     let status = &cluster.status;
     let voters = format_count(cluster.voters as u64, "voter");
-    text.add_heading(
-        "Metadata",
-        &format!("{voters}, {} known", format_count(status.inodes, "inode")),
-    );
+    let (inodes, directories) = (format_count(status.inodes, "inode"), status.directories);
+    text.add_heading("Metadata", &format!("{voters}, {inodes} known (directories: {directories})"));
     for voter in &cluster.voter_statuses {
         render_section_item(text, &meta::describe_voter(voter));
     }
