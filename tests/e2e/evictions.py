@@ -271,6 +271,20 @@ def test_a_half_evicted_tree_moves_whole_to_another_metadata_shard():
         check_rename_of_a_half_evicted_tree(2, target)
 
 
+@slow
+def test_evictions_hide_no_import_from_the_limit_of_a_rename():
+    """The rename lists 100,000 names, while the files of another folder make room for them."""
+    sizes = {f"large/{n:06}": 1 for n in range(110_000)}
+    sizes |= {f"other/{n:05}": 1 for n in range(20_000)}
+    with cluster(s3="any", nodes=1, listing_is_enough=True, inodes_max=21_000) as c:
+        c.s3.front.ms = 1
+        c.s3.front.set_synthetic_objects(sizes)
+        mnt = c.mount()
+        c.ebb("ls", "/other")
+        renamed = error_of(os.rename, mnt / "large", mnt / "moved")
+        check(renamed == errno.EXDEV and evicted(c) > 10_000, f"errno {renamed}, {evicted(c)}")
+
+
 def test_a_directory_with_evicted_files_is_listed_before_it_is_delegated():
     with cluster(s3="minio", nodes=1, inodes_max=NO_FILES) as c:
         mnt = c.mount()

@@ -281,3 +281,20 @@ async fn each_kind_of_recall_ends_the_call_of_an_idle_client_at_once() {
     idle_reply_after(|leases| leases.remove_session(session(0))).expect("the session's end");
     idle_reply_after(SharedCacheLeases::end_watch_calls).expect("a leader that stops");
 }
+
+#[test]
+fn a_file_gets_either_an_open_lease_or_an_eviction() {
+    let mut table = OpenFileLeaseTable::default();
+    table.set_leases_max(100);
+    let (opened, chosen) = (file(0), file(1));
+    assert!(!table.try_begin_eviction(chosen, |_| {}), "the last leader's leases are unknown");
+    table.set_prior_term_lease_holders(0, [session(1)]);
+    assert!(!table.try_begin_eviction(chosen, |_| {}), "a session may have an older lease");
+    table.release_leases_older_than(session(1), 1);
+    assert!(table.try_grant(session(0), opened, 1));
+    assert!(!table.try_begin_eviction(opened, |_| {}) && table.has_recalls(session(0)));
+    assert!(table.try_begin_eviction(chosen, |_| {}));
+    assert!(!table.try_grant(session(0), chosen, 2), "the command may still evict the file");
+    table.end_evictions();
+    assert!(table.try_grant(session(0), chosen, 3));
+}
