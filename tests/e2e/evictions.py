@@ -6,6 +6,7 @@ EBB_E2E_OBJECTS sets the number of objects of the long walks. Their limit is a t
 
 import contextlib
 import errno
+import itertools
 import json
 import os
 import shutil
@@ -15,17 +16,32 @@ import time
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 
+import python
 from front import refuse
 from harness import check, cluster, paused_process, server_of, slow, wait_for
 from voters import leader
 
 OBJECTS = int(os.environ.get("EBB_E2E_OBJECTS", 3_000_000))
-# A walk checks each name, and the size and time of one in so many files. The volume adds up all.
-FILES_PER_STAT = 37
+# A walk through a mount checks this many names, and the size of one in `FILES_PER_STAT` of them.
+MOUNT_NAMES, FILES_PER_STAT = 2_500, 37
 # A limit at which each file is evicted as soon as it may be.
 NO_FILES = 1
 # The number of listed names that the leader imports at once.
 NAMES_AT_ONCE = 2_000
+# The time of all synthetic objects, in seconds.
+SYNTHETIC_MTIME = 1_767_323_045
+
+# Prints the number of files below `set`, and a digest of their paths, sizes and times.
+LIBRARY_WALK = """
+import ebbtide, zlib
+count = digest = 0
+with ebbtide.Client() as client:
+    for folder in client.list("set"):
+        for file in client.list(folder.path):
+            count += 1
+            digest = zlib.crc32(f"{file.path} {file.size} {file.modified:.3f};".encode(), digest)
+print(count, digest)
+"""
 
 
 def evicted(c):
@@ -87,55 +103,50 @@ def check_walks(objects, limit, per_folder):
     with cluster(s3="any", nodes=1, listing_is_enough=True, inodes_max=limit) as c:
         c.s3.front.ms = 1
         c.s3.front.set_synthetic_objects(sizes)
+        python.install(c)
         mnt, first = c.mount(), next(iter(sizes))
-        state_bytes, most_inodes, is_over = [], [0], threading.Event()
+        state_bytes, digest = [], 0
+        for path, size in sizes.items():
+            digest = zlib.crc32(f"{path} {size} {SYNTHETIC_MTIME:.3f};".encode(), digest)
 
-        def watch():
-            while not is_over.wait(1):
-                status = c.ebb("status", "--json", ok=False)
-                if status.returncode == 0:
-                    most_inodes[0] = max(most_inodes[0], json.loads(status.stdout)["inodes"])
-
-        def digest_of_walk():
+        def check_walk(which):
             """Also notes the size of the state's file at the end."""
-            begun, keys, digest = time.monotonic(), iter(sizes), 0
-            for n, (path, entry) in enumerate(walk(mnt / "set", "set/")):
-                check(path == next(keys), f"{path} is out of place")
-                if n % FILES_PER_STAT == 0:
-                    found = entry.stat()
-                    check(found.st_size == sizes[path], f"{path} has {found.st_size} bytes")
-                    digest = zlib.crc32(b"%d" % found.st_mtime_ns, digest)
-            check(next(keys, None) is None, "the walk lacks names")
+            begun, found = time.monotonic(), python.run(c, "-c", LIBRARY_WALK).strip()
+            print(
+                f"{which} walk: {objects} objects in {time.monotonic() - begun:.1f} s", flush=True
+            )
+            check(found == f"{objects} {digest}", f"files and digest: {found}, not {digest}")
             state_bytes.append(next(c.dir.glob("meta*/state.redb")).stat().st_size)
-            print(f"{objects} objects in {time.monotonic() - begun:.1f} s", flush=True)
-            return digest
 
-        watcher = threading.Thread(target=watch, daemon=True)
-        watcher.start()
-        try:
-            with open(mnt / first, "rb", buffering=0) as held:
-                number = os.fstat(held.fileno()).st_ino
-                c.ebb("volume", "create", "/set")
-                wait_for("the volume to be counted", lambda: volume(c)[2], 60 + objects / 2000, 0.3)
-                right = (1 + folders + objects, sum(sizes.values()), True)
-                check(volume(c) == right, f"the volume has {volume(c)}, not {right}")
-                check(digest_of_walk() == digest_of_walk(), "the second walk shows other times")
-                check(volume(c) == right, f"after the walks: {volume(c)}, not {right}")
-                check(held.read() == b"w" * sizes[first], "the open file has other bytes")
-                check((mnt / first).stat().st_ino == number, "the open file has another number")
-        finally:
-            is_over.set()
-            watcher.join()
-        heads = len(c.s3.front.seen("HEAD", under="set/"))
-        print(f"at most {most_inodes[0]} inodes; state {state_bytes}; {heads} HEADs", flush=True)
-        # The count lists up to 32 folders at once.
-        most = limit * 9 // 8 + min(32, folders) * min(per_folder, 1000) + 1000 + folders
-        check(most_inodes[0] <= most, f"{most_inodes[0]} inodes, with a limit of {limit}")
+        with inode_counts(c) as counts, open(mnt / first, "rb", buffering=0) as held:
+            number, begun = os.fstat(held.fileno()).st_ino, time.monotonic()
+            c.ebb("volume", "create", "/set")
+            wait_for("the volume to be counted", lambda: volume(c)[2], 60 + objects / 2000, 0.3)
+            print(f"count: {objects} objects in {time.monotonic() - begun:.1f} s", flush=True)
+            right = (1 + folders + objects, sum(sizes.values()), True)
+            check(volume(c) == right, f"the volume has {volume(c)}, not {right}")
+            check_walk("first")
+            check_walk("second")
+            heads = len(c.s3.front.seen("HEAD", under="set/"))
+            sample = [*itertools.islice(walk(mnt / "set", "set/"), MOUNT_NAMES)]
+            paths = [path for path, _ in sample]
+            check(paths == [*itertools.islice(sizes, MOUNT_NAMES)], f"a mount shows {paths}")
+            for path, entry in sample[::FILES_PER_STAT]:
+                found = entry.stat()
+                is_right = (found.st_size, found.st_mtime) == (sizes[path], SYNTHETIC_MTIME)
+                check(is_right, f"{path}: {found}")
+            check(volume(c) == right, f"after the walks: {volume(c)}, not {right}")
+            check(held.read() == b"w" * sizes[first], "the open file has other bytes")
+            check((mnt / first).stat().st_ino == number, "the open file has another number")
+        print(f"at most {max(counts)} inodes; state {state_bytes}; {heads} HEADs", flush=True)
+        # One folder is listed page by page. The leader may import once while it waits to evict.
+        most = limit * 9 // 8 + 2 * min(NAMES_AT_ONCE, folders * 1000) + folders
+        check(max(counts) <= most, f"{max(counts)} inodes, with a limit of {limit}")
         check(evicted(c) >= 3 * (objects - most), f"only {evicted(c)} files were evicted")
         # The file grows by doubling, and may just have been at such a step.
         check(state_bytes[1] <= 2 * state_bytes[0], f"the state grows: {state_bytes}")
         check(state_bytes[1] <= (64 << 20) + 4096 * most, f"the state has {state_bytes} bytes")
-        check(heads <= objects // FILES_PER_STAT // 2, f"{heads} HEADs")
+        check(heads <= objects // 100, f"{heads} HEADs")
 
 
 def test_a_walk_over_more_objects_than_the_limit_keeps_it_in_many_folders():
