@@ -7,9 +7,12 @@ use crate::tokens::{TIMEOUT, Team};
 use ebb_client::{
     ClientStats, FileOwner, FileSystem, InodeId, JobHints, OpenFlags, SetAttr, SetXattrCondition,
 };
+use ebb_dataplane_protocol::auth::CallerRole;
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_metaplane_protocol::query::{FETCH_PATH_DEPTH_MAX, FETCH_PATHS_MAX};
 use ebb_metaplane_protocol::{AdminCall, Query, QueryReply};
+use ebb_rpc::{CallerIdentity, Connection};
 use ebbtide::ErrorKind;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -61,20 +64,50 @@ async fn requests_of_read(fs: &FileSystem, paths: &[String]) -> ClientStats {
     fs.stats().delta_since(&before)
 }
 
-/// Flushes inline data to S3, and reads it, so that the data nodes fetch it from there.
-async fn move_to_nodes(operator: &FileSystem, paths: &[String]) {
-    flush(operator).await;
-    requests_of_read(operator, paths).await;
+/// Flushes inline data to S3, and reads it until the data nodes have cached all of it. A job's
+/// files stay inline data.
+async fn move_to_nodes(cluster: &TestCluster, paths: &[String]) {
+    flush(&cluster.fs("operator").await).await;
+    let bytes = 4_000 * paths.iter().filter(|path| !path.starts_with("/.ebb/")).count() as u64;
+    until("the nodes have all files", || async {
+        let fs = cluster.fs("operator").await;
+        requests_of_read(&fs, paths).await;
+        fs.close().await.expect("closed");
+        // The client counts a prefetch only after it has handed the files over.
+        let sent = fs.stats();
+        (sent.s3_reads.count == 0 && sent.node_reads.bytes >= bytes).then_some(())
+    })
+    .await;
 }
 
-/// Waits until a new client reads the files with exactly these numbers of queries and of round
-/// trips to cores. A stall of the machine can end a lease, and so add requests to one attempt.
-async fn expect_requests(new_fs: impl AsyncFn() -> FileSystem, paths: &[String], n: [u64; 2]) {
+/// The number of grants, reads and writes that the data nodes have received, by their own count.
+async fn node_request_count(cluster: &TestCluster) -> u64 {
+    let identity = CallerIdentity::new(cluster.key.clone(), CallerRole::Controller);
+    let (status, mut count) = (cluster.status().await, 0);
+    for node in &status.map.nodes {
+        let address = format!("{}:{}", node.host, node.ports[0]);
+        let core = Connection::connect(&address, &identity, TIMEOUT).await.expect("connected");
+        match core.send_control_request(&ControlRequest::Stats, TIMEOUT).await {
+            Ok(ControlReply::Stats(stats)) => count += stats.data_requests,
+            other => panic!("{other:?}"),
+        }
+    }
+    count
+}
+
+/// Waits until a new client reads the files with exactly these numbers of requests to the leader
+/// and to the nodes. A stall of the machine can end a lease, and so add requests to one attempt.
+async fn expect_requests(
+    cluster: &TestCluster,
+    new_fs: impl AsyncFn() -> FileSystem,
+    paths: &[String],
+    n: [u64; 2],
+) {
     until("the expected requests", || async {
-        let fs = new_fs().await;
+        let (fs, before) = (new_fs().await, node_request_count(cluster).await);
         let sent = requests_of_read(&fs, paths).await;
         fs.close().await.expect("closed");
-        let counts = [sent.leader_queries.count, sent.node_reads.count];
+        let counts = [sent.leader_queries.count, node_request_count(cluster).await - before];
         println!("{} files: {counts:?}, expected {n:?}", paths.len());
         (counts == n && sent.leader_changes.count == 0).then_some(())
     })
@@ -82,21 +115,21 @@ async fn expect_requests(new_fs: impl AsyncFn() -> FileSystem, paths: &[String],
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_batch_takes_one_request_to_the_leader_and_one_round_trip_to_each_core() {
+async fn a_batch_takes_one_request_to_the_leader_and_one_to_each_core() {
     let cluster = TestCluster::start(2).await;
     let paths = shuffled_paths(&["a", "b", "c/d", "c/e/f", "g", "h", "i", "j", "k", "l"]);
     put(&cluster, &paths).await;
     let (new_fs, operator) = (async || cluster.fs("reader").await, cluster.fs("operator").await);
-    move_to_nodes(&operator, &paths).await;
-    expect_requests(&new_fs, &paths, [1, 2]).await;
+    move_to_nodes(&cluster, &paths).await;
+    expect_requests(&cluster, &new_fs, &paths, [1, 2]).await;
     // The second batch has the same files, whose bytes are fetched only once.
     let twice = [&paths[..], &paths[..]].concat();
-    expect_requests(&new_fs, &twice, [2, 2]).await;
+    expect_requests(&cluster, &new_fs, &twice, [2, 2]).await;
     // A job's files stay inline data. Their 800,000 bytes need two replies, and no data node.
     let job = operator.cluster().begin_job("j", JobHints::default(), TIMEOUT).await.expect("begun");
     let in_job: Vec<String> = paths.iter().map(|p| format!("{}/{p}", job.dir_path())).collect();
     put(&cluster, &in_job).await;
-    expect_requests(&new_fs, &in_job, [2, 0]).await;
+    expect_requests(&cluster, &new_fs, &in_job, [2, 0]).await;
     cluster.stop().await;
 }
 
@@ -111,8 +144,8 @@ async fn each_metadata_shard_gets_one_request() {
     assert!(shards > 1);
     let paths = shuffled_paths(&tops);
     put(&cluster, &paths).await;
-    move_to_nodes(&cluster.fs("operator").await, &paths).await;
-    expect_requests(async || cluster.fs("reader").await, &paths, [shards, shards]).await;
+    move_to_nodes(&cluster, &paths).await;
+    expect_requests(&cluster, async || cluster.fs("reader").await, &paths, [shards, shards]).await;
     cluster.stop().await;
 }
 
@@ -247,10 +280,10 @@ async fn a_token_gets_one_batch_for_each_volume_and_no_file_of_another_user() {
     let job_dir = job.dir_path();
     let paths = shuffled_paths(&["users/bob/a", "users/bob/b", "shared", job_dir.as_str()]);
     put(&team.cluster, &paths).await;
-    move_to_nodes(&team.operator, &paths).await;
+    move_to_nodes(&team.cluster, &paths).await;
     // Each of the three volumes needs one request to find its top directory, and one batch. The
     // job's bytes come with the reply.
-    expect_requests(async || team.fs("bob").await, &paths, [6, 2]).await;
+    expect_requests(&team.cluster, async || team.fs("bob").await, &paths, [6, 2]).await;
     let mixed = ["users/bob/f", "users/ada/f", "shared/f", "users", "f"].map(String::from);
     let (old, missing) = (Ok(b"old".to_vec()), Err(libc::ENOENT));
     let expected = [old.clone(), missing.clone(), old, Err(libc::EISDIR), missing];

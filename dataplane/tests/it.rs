@@ -6,6 +6,7 @@ mod encryption;
 mod flushing;
 mod peers;
 mod power_loss;
+mod read_many;
 mod refusals;
 mod replicated;
 mod serving;

@@ -3,12 +3,13 @@
 //! following files (docs/change/PROTOCOL.md, R169). A program may also name many files at once
 //! (`paths/many.rs`).
 //!
-//! All requests that go to the same thread (core) of a data node are sent together, and none is
-//! retried. If a prefetch fails, the file's first read sends its own request, and reports any
+//! Each thread (core) of a data node gets one request for up to 1 MiB of files (R223). The files
+//! that it leaves out, such as those that only S3 has, then get single reads, all at once. Nothing
+//! is retried. If a prefetch fails, the file's first read sends its own request, and reports any
 //! error.
 
 use crate::connection::cluster::ClusterClientState;
-use crate::connection::pool::DataNodeCoreAddress;
+use crate::connection::pool::{DataNodeConnection, DataNodeCoreAddress};
 use crate::known::contents::ContentFetchGuard;
 use crate::open::grant::CachedAccessGrant;
 use crate::open::transfer::{
@@ -16,8 +17,12 @@ use crate::open::transfer::{
     verify_read_reply,
 };
 use bytes::Bytes;
+use ebb_dataplane_protocol::data::DataRequestContext;
 use ebb_dataplane_protocol::header::FLAG_CACHE_MISS;
-use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, Header, Opcode, ReplyStatus};
+use ebb_dataplane_protocol::read_many::{
+    FileRead, ReadManyReply, ReadManyRequest, count_for_one_request,
+};
+use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, Header, Opcode, ReplyStatus, codec};
 use ebb_metaplane_protocol::query::FileWithOpenLease;
 use ebb_rpc::Frame;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -29,12 +34,24 @@ use std::time::{Duration, Instant};
 /// the missing files send their own requests.
 const PREFETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A planned prefetch of one small file: the request that reads the whole file, and the locked
-/// cache entry in which the bytes will be stored.
+/// A planned prefetch of one small file: the header and context of a single read of the whole file,
+/// and the locked cache entry in which the bytes will be stored.
 struct SmallFilePrefetch {
     access_grant: CachedAccessGrant,
-    request: Frame,
+    header: Header,
+    context: DataRequestContext,
     cache_entry_guard: ContentFetchGuard,
+}
+
+impl SmallFilePrefetch {
+    fn to_file_read(&self) -> FileRead {
+        FileRead {
+            grant: self.access_grant.signed_grant.clone(),
+            pg: self.header.pg,
+            pg_epoch: self.context.pg_epoch,
+            length: self.header.length_in_chunk,
+        }
+    }
 }
 
 /// Starts to prefetch the bytes of each of `files` that is small and not cached yet.
@@ -85,9 +102,41 @@ fn plan_prefetch(
         map.pg_of(inode, chunk).filter(|_| map.version >= grant.decoded_grant.min_map_version)?;
     let length_in_chunk = file.attr.size as u32;
     let header = Header { pg, inode, chunk, length_in_chunk, ..Header::request(Opcode::Read, 0) };
-    let body = Bytes::copy_from_slice(&build_data_request_context(&grant, map, entry).encode());
-    let request = Frame::new(header, body, Bytes::new());
-    Some((entry.primary()?, SmallFilePrefetch { access_grant: grant, request, cache_entry_guard }))
+    let context = build_data_request_context(&grant, map, entry);
+    let prefetch = SmallFilePrefetch { access_grant: grant, header, context, cache_entry_guard };
+    Some((entry.primary()?, prefetch))
+}
+
+/// Sends one request for many files. Returns the bytes of each file that the core has served.
+async fn read_many(
+    link: &DataNodeConnection,
+    request: &ReadManyRequest,
+) -> Option<Vec<Option<Bytes>>> {
+    let length_in_chunk = request.padded_bytes() as u32;
+    let header = Header { length_in_chunk, ..Header::request(Opcode::ReadMany, 0) };
+    let frame = Frame::new(header, codec::encode(request).into(), Bytes::new());
+    let [frame] = link.rpc_connection.call_pipelined([frame]).await.ok()?;
+    if frame.header.status != ReplyStatus::Ok {
+        return None;
+    }
+    let reply = codec::decode::<ReadManyReply>(&frame.body).ok()?;
+    let contents = reply.verify_and_split(&request.files, &frame.payload)?;
+    // The bytes are copied, so that one cached file doesn't pin the whole reply.
+    Some(contents.into_iter().map(|content| content.map(Bytes::copy_from_slice)).collect())
+}
+
+/// Reads one file into its cache entry. Returns the header of the reply.
+async fn read_one(link: &DataNodeConnection, mut prefetch: SmallFilePrefetch) -> Option<Header> {
+    let body = Bytes::copy_from_slice(&prefetch.context.encode());
+    let request = Frame::new(prefetch.header, body, Bytes::new());
+    let (status, reply, _) =
+        send_request_with_access_grant(link, &prefetch.access_grant, request).await.ok()?;
+    let length = u64::from(prefetch.header.length_in_chunk);
+    let bytes = verify_read_reply(&reply, 0, length).ok().filter(|_| status == ReplyStatus::Ok)?;
+    // The bytes are copied, so that the cache doesn't pin the reply's larger buffer: the reply has
+    // whole blocks, and may share its buffer with other replies.
+    *prefetch.cache_entry_guard = Some(Bytes::copy_from_slice(&bytes));
+    Some(reply.header)
 }
 
 async fn prefetch_from_core(
@@ -107,19 +156,28 @@ async fn prefetch_from_core(
         .get_or_connect(&map, core, address, SMALL_READ_CONNECTION_INDEX, session_epoch, identity)
         .await
         .ok()?;
-    let read = async |SmallFilePrefetch { access_grant, request, mut cache_entry_guard }| {
-        let length = u64::from(request.header.length_in_chunk);
-        let (status, reply, _) =
-            send_request_with_access_grant(&link, &access_grant, request).await.ok()?;
-        let bytes =
-            verify_read_reply(&reply, 0, length).ok().filter(|_| status == ReplyStatus::Ok)?;
-        // The bytes are copied, so that the cache doesn't pin the reply's larger buffer: the reply
-        // has whole blocks, and may share its buffer with other replies.
-        *cache_entry_guard = Some(Bytes::copy_from_slice(&bytes));
-        Some(reply.header)
-    };
     let (sent, mut all, mut missed) = (Instant::now(), 0, 0);
-    let mut replies: FuturesUnordered<_> = prefetches.into_iter().map(read).collect();
+    let mut unsent: Vec<FileRead> =
+        prefetches.iter().map(SmallFilePrefetch::to_file_read).collect();
+    let (mut prefetches, mut left_out) = (prefetches.into_iter(), Vec::new());
+    // The requests go one after the other, because each takes a large buffer of the core.
+    while !unsent.is_empty() {
+        let count = count_for_one_request(&unsent);
+        let files = unsent.drain(..count).collect();
+        let request = ReadManyRequest { map_version: map.version, files };
+        let mut contents = read_many(&link, &request).await.unwrap_or_default().into_iter();
+        for mut prefetch in prefetches.by_ref().take(count) {
+            match contents.next().flatten() {
+                Some(bytes) => {
+                    all += bytes.len() as u64;
+                    *prefetch.cache_entry_guard = Some(bytes);
+                }
+                None => left_out.push(prefetch),
+            }
+        }
+    }
+    let mut replies: FuturesUnordered<_> =
+        left_out.into_iter().map(|prefetch| read_one(&link, prefetch)).collect();
     while let Some(reply) = replies.next().await {
         let Some(reply) = reply else { continue };
         all += u64::from(reply.payload_bytes);

@@ -1,7 +1,7 @@
 //! Reads many whole files with few requests (docs/change/PROTOCOL-CLIENTS.md, R222 and R223).
 //!
 //! The paths are divided into *batches*. One request to the leader opens the files of a batch under
-//! open leases. `open/prefetch.rs` then reads the small ones, with one round trip to each core of
+//! open leases. `open/prefetch.rs` then reads the small ones, with one request to each core of
 //! the data nodes. Any file for which this fails is read in the ordinary way, so a batch changes
 //! only the number of requests, and never a result.
 

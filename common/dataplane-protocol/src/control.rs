@@ -354,7 +354,9 @@ pub struct CoreStats {
     pub clean_bytes: u64,
     /// Number of files whose blocks the core keeps unchanged, because a flush to S3 is in progress.
     pub pins: u64,
-    /// Read requests answered.
+    /// Grants, reads and writes that clients have sent. A read of many files is one request.
+    pub data_requests: u64,
+    /// Reads answered. Each file of a read of many files counts.
     pub reads: u64,
     /// Write requests answered.
     pub writes: u64,

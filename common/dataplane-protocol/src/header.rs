@@ -73,6 +73,8 @@ pub enum Opcode {
     /// CRC-32C for each 4 KiB block that the write touches. The payload has the bytes. The reply's
     /// body is a [`crate::data::WriteReply`].
     Write = 0x12,
+    /// Reads many small files, each with its own grant. See [`crate::read_many`].
+    ReadMany = 0x13,
     // --- data ports, metadata plane: bodies are `control::ControlRequest` --
     /// A [`crate::control::ControlRequest`]; reply [`crate::control::ControlReply`].
     Control = 0x20,
@@ -101,6 +103,7 @@ impl Opcode {
             0x10 => Self::PresentGrant,
             0x11 => Self::Read,
             0x12 => Self::Write,
+            0x13 => Self::ReadMany,
             0x20 => Self::Control,
             0x30 => Self::Replicate,
             0x31 => Self::PeerRead,

@@ -184,8 +184,10 @@ pub fn header(bytes: &[u8]) {
     }
 }
 
-/// Checks the fixed bodies of frequent requests.
+/// Checks the bodies of reads and writes.
 pub fn data(bytes: &[u8]) {
+    archive::<crate::read_many::ReadManyRequest>(bytes);
+    archive::<crate::read_many::ReadManyReply>(bytes);
     if let Some((context, rest)) = DataRequestContext::decode(bytes) {
         assert_eq!([&context.encode()[..], rest].concat(), bytes);
     }

@@ -32,6 +32,7 @@ pub mod header;
 pub mod hostile;
 pub mod ids;
 pub mod map;
+pub mod read_many;
 pub mod replica;
 #[cfg(feature = "testing")]
 pub mod seeds;

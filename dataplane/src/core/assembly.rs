@@ -64,6 +64,9 @@ pub(crate) struct BlockRangeRequest {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum BlockRangeRequester {
     Read(u64),
+    /// A read of many files, and this file's position in it. Fails instead of waiting for a buffer
+    /// or for a fetch.
+    ReadMany(u64, u16),
     Upload(UploadId, usize),
     Peer(u64),
 }
@@ -212,6 +215,15 @@ impl<B: Buffer> Core<B> {
             );
             return true;
         };
+        let may_wait = !matches!(requester, BlockRangeRequester::ReadMany(..));
+        let busy = RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS);
+        if !may_wait && plan.segments.iter().any(|p| p.data_source == BlockDataSource::Miss) {
+            if let Some(guard) = plan.block_read_guard {
+                self.store.release_read_guard(guard);
+            }
+            self.fail_block_range_read(id, busy);
+            return true;
+        }
         let all_zero = plan.segments.iter().all(|p| p.data_source == BlockDataSource::Zero);
         if !all_zero
             && range_request.buffer_purpose == BufferPurpose::Reply
@@ -238,7 +250,10 @@ impl<B: Buffer> Core<B> {
                 if let Some(guard) = plan.block_read_guard {
                     self.store.release_read_guard(guard);
                 }
-                return false;
+                if !may_wait {
+                    self.fail_block_range_read(id, busy);
+                }
+                return !may_wait;
             };
             a.result_buf = Some(buf);
             a.is_result_buf_allocated = true;
@@ -598,6 +613,9 @@ impl<B: Buffer> Core<B> {
         };
         match a.requester {
             BlockRangeRequester::Read(read) => self.reply_to_client_read(read, outcome),
+            BlockRangeRequester::ReadMany(read, position) => {
+                self.on_file_of_many_read(read, position, outcome)
+            }
             BlockRangeRequester::Upload(upload, part) => {
                 self.on_upload_body_segment_read(upload, part, outcome)
             }
@@ -629,7 +647,7 @@ impl<B: Buffer> Core<B> {
     pub(crate) fn try_time_out_block_range_read(&mut self, id: BlockRangeReadId) -> bool {
         match self.block_range_reads.get(&id).map(|a| a.requester) {
             Some(BlockRangeRequester::Upload(..)) => false,
-            Some(BlockRangeRequester::Read(_) | BlockRangeRequester::Peer(_)) => {
+            Some(_) => {
                 self.fail_block_range_read(
                     id,
                     RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS),

@@ -28,10 +28,11 @@
 //! 5. `journal.rs` makes the record durable, and `replica/` sends the write to the backups. Then
 //!    `write.rs` replies.
 //!
-//! A read goes from `read.rs` to `assembly.rs`, which takes blocks from `dram.rs`, the device or
-//! `fill.rs`; `readahead.rs` fetches more for sequential readers. Requests from the metadata leader
-//! go to `control.rs`, and from there to `control_steps.rs` or, for uploads, to `upload.rs`. All of
-//! these modules queue their commands in `io.rs`, with the types of `pending.rs`.
+//! A read goes from `read.rs` or `read_many.rs` to `assembly.rs`, which takes blocks from
+//! `dram.rs`, the device or `fill.rs`; `readahead.rs` fetches more for sequential readers. Requests
+//! from the metadata leader go to `control.rs`, and from there to `control_steps.rs` or, for
+//! uploads, to `upload.rs`. All of these modules queue their commands in `io.rs`, with the types of
+//! `pending.rs`.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -56,6 +57,7 @@ mod pending;
 mod placement;
 mod present;
 mod read;
+mod read_many;
 mod readahead;
 mod replica;
 mod scrub;
@@ -197,6 +199,7 @@ pub struct Core<B> {
     /// that the placement group's backups have not acknowledged yet, so a failover could still undo
     /// it.
     reads_awaiting_replication_by_id: HashMap<u64, (read::ReadTask, assembly::BlockRangeData<B>)>,
+    read_many_tasks: HashMap<u64, read_many::ReadManyTask<B>>,
     writes: HashMap<WriteTaskId, WriteTask<B>>,
     /// Writes that cannot start yet, in one queue per chunk, oldest first.
     waiting_writes_by_chunk: BTreeMap<(InodeId, ChunkIndex), VecDeque<WriteTaskId>>,
@@ -247,6 +250,7 @@ impl<B: Buffer> Core<B> {
             block_range_reads: HashMap::default(),
             client_reads_by_id: HashMap::default(),
             reads_awaiting_replication_by_id: HashMap::default(),
+            read_many_tasks: HashMap::default(),
             writes: HashMap::default(),
             waiting_writes_by_chunk: BTreeMap::new(),
             should_retry_waiting_writes: false,
@@ -499,7 +503,8 @@ impl<B: Buffer> Core<B> {
         }
         let allowed = match r.header.opcode {
             Opcode::Ping => true,
-            Opcode::PresentGrant | Opcode::Read | Opcode::Write => {
+            Opcode::PresentGrant | Opcode::Read | Opcode::ReadMany | Opcode::Write => {
+                self.stats.data_requests += 1;
                 r.peer.role == CallerRole::Client
             }
             // Control requests come from the metadata plane. Operators' tools may send only the
@@ -524,6 +529,7 @@ impl<B: Buffer> Core<B> {
         match r.header.opcode {
             Opcode::PresentGrant => self.handle_grant_from_client(reply_to, r.peer, &r.body),
             Opcode::Read => self.handle_client_read(reply_to, r.peer, &r.body),
+            Opcode::ReadMany => self.handle_read_many(reply_to, r.peer, &r.body),
             Opcode::Write => self.handle_client_write(reply_to, r.peer, &r.body, r.payload),
             Opcode::Control => self.handle_control_request(reply_to, &r.body),
             Opcode::PeerRead => self.serve_peer_read(reply_to, &r.body),

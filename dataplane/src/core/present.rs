@@ -32,14 +32,8 @@ impl<B: Buffer> Core<B> {
         let Ok(signed) = codec::decode::<SignedGrant>(body) else {
             return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
         };
-        let grant = match self.verify_signed_grant(&signed) {
-            Some(grant) if grant.session == peer.session => grant,
-            _ => {
-                self.stats.refused_grants += 1;
-                return self
-                    .io
-                    .refuse(reply_to, RequestRefusal::from_status(ReplyStatus::Forbidden));
-            }
+        let Some(grant) = self.verify_grant_of_client(peer, &signed) else {
+            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::Forbidden));
         };
         if self.map_view.map_version() < grant.min_map_version {
             return self.await_cluster_map(grant.min_map_version, reply_to, Some(peer), body);
@@ -52,6 +46,42 @@ impl<B: Buffer> Core<B> {
                 ControlReplyKind::Present(Box::new(grant)),
             ),
         }
+    }
+
+    /// Caches a client's grant and its file layout, as [`Self::handle_grant_from_client`] does.
+    /// Returns `None` if that would refuse the grant, or wait for a cluster map or the journal.
+    pub(crate) fn accept_grant_without_waiting(
+        &mut self,
+        peer: PeerInfo,
+        signed: &SignedGrant,
+    ) -> Option<FileAccessGrant> {
+        let map_version = self.map_view.map_version();
+        let grant = self.verify_grant_of_client(peer, signed)?;
+        if map_version < grant.min_map_version {
+            return None;
+        }
+        match self.steps_to_apply_file_layout(&grant).ok()?.as_slice() {
+            [] => {}
+            [ControlRequestStep::Install(inode, layout)] => {
+                self.grant_cache.insert_file_layout(*inode, Arc::clone(layout), map_version)
+            }
+            _ => return None,
+        }
+        self.grant_cache.insert_grant(&grant);
+        Some(grant)
+    }
+
+    /// Decodes a client's grant. Returns `None` unless it is valid, and for the client's session.
+    fn verify_grant_of_client(
+        &mut self,
+        peer: PeerInfo,
+        signed: &SignedGrant,
+    ) -> Option<FileAccessGrant> {
+        let grant = self.verify_signed_grant(signed).filter(|grant| grant.session == peer.session);
+        if grant.is_none() {
+            self.stats.refused_grants += 1;
+        }
+        grant
     }
 
     /// Decodes a signed grant. Returns `None` unless the signature is valid, the grant is for this

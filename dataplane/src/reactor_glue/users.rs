@@ -21,7 +21,7 @@ fn request_size_class_index(header: &Header) -> usize {
     let bytes = (header.offset_in_chunk as usize % BLOCK_SIZE + header.length_in_chunk as usize)
         .next_multiple_of(BLOCK_SIZE);
     let class = BufferSizeClass::for_len(bytes)
-        .filter(|_| matches!(header.opcode, Opcode::Read | Opcode::Write));
+        .filter(|_| matches!(header.opcode, Opcode::Read | Opcode::ReadMany | Opcode::Write));
     class.map_or(0, |class| 1 + class as usize)
 }
 
