@@ -17,6 +17,7 @@ use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry};
 use ebb_metaplane_protocol::{FileKind, FsResult, UnixNanos};
 use ebb_namespace::StateReader;
 use ebb_voter::raft::clock::now;
+use futures::future::join_all;
 use std::time::{Duration, Instant};
 
 /// The extended attribute `user.ebb.outside` sets the maximum age of metadata, in ms. These values
@@ -57,7 +58,7 @@ enum Scope {
 }
 
 /// A reply's use of the bucket.
-struct Use {
+pub(crate) struct Use {
     scope: Scope,
     access: Access,
     /// The inode that may count as fresh for a while, if the scope is.
@@ -100,14 +101,52 @@ impl BucketManager {
     /// A directory sets that interval for its subtree, with the extended attribute
     /// `user.ebb.outside`. Returns `None` if this metadata shard doesn't have the inode.
     pub(crate) fn has_short_revalidation_interval(&self, inode: InodeId) -> Option<bool> {
-        let policy =
-            self.voter.read_local_state(|_, r| r.s3_revalidation_interval_ms(inode)).ok()?.ok()?;
+        self.voter.read_local_state(|_, r| self.is_interval_short(r, inode)).ok()?
+    }
+
+    fn is_interval_short(&self, r: StateReader<'_>, inode: InodeId) -> Option<bool> {
+        let policy = r.s3_revalidation_interval_ms(inode).ok()?;
         Some(policy.is_some_and(|ms| ms < self.config.timings.outside_ms))
     }
 
     /// Whether `user.ebb.outside` is `never` for this inode.
     pub(super) fn is_never_revalidated(r: StateReader<'_>, inode: InodeId) -> bool {
         r.s3_revalidation_interval_ms(inode) == Ok(Some(REVALIDATION_INTERVAL_MS_NEVER))
+    }
+
+    /// Prepares the revalidation of one of many files that get open leases together: adds the
+    /// file's use of the bucket to `uses`, unless the file is fresh. Returns `false` if the file
+    /// must be checked too often for an open lease.
+    pub(crate) fn add_use_for_open_lease(
+        &self,
+        r: StateReader<'_>,
+        inode: InodeId,
+        uses: &mut Vec<Use>,
+    ) -> bool {
+        if self.is_interval_short(r, inode) != Some(false) {
+            return false;
+        }
+        if !self.revalidation_tracker.is_fresh(inode)
+            && let Some(used) = self.use_of_file(r, inode)
+        {
+            if used.is_checked_at_open {
+                return false;
+            }
+            self.begin_range_at_small_dir(r, &used);
+            uses.push(used);
+        }
+        true
+    }
+
+    /// Like [`Self::revalidate_file_if_due`], for the uses from [`Self::add_use_for_open_lease`].
+    pub(crate) async fn revalidate_files_if_due(&self, uses: &[Use]) {
+        let mut waits = Vec::new();
+        for used in uses {
+            if self.report_use(used, true) == Freshness::Awaited {
+                waits.push(self.wait_for_pages(used));
+            }
+        }
+        join_all(waits).await;
     }
 
     /// Called before a client gets a file's attributes or bytes. Returns `true` if the call has

@@ -6,6 +6,7 @@
 
 use super::fetch::{PREFETCH_INLINE_BYTES_MAX, PrefetchedFileOrListing, SessionWithRights};
 use crate::base::fs_error;
+use crate::bucket::outside::Use;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{FileAccessGrant, InodeId, SessionId, SignedGrant};
 use ebb_metaplane_protocol::lease::CacheLease;
@@ -16,7 +17,6 @@ use ebb_metaplane_protocol::query::{
 use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::{Attr, Command, FileKind, FsError, FsResult, QueryReply};
 use ebb_namespace::{LookupWithoutS3Result, StateReader};
-use futures::future::join_all;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -75,14 +75,17 @@ impl MetadataShardService {
             )));
         }
         let requester = SessionWithRights(session, rights);
-        let found = self.voter.read_local_state(|_, r| self.find_files(r, requester, dir, paths));
-        let found = found.map_err(fs_error)??;
-        let chosen = join_all(found.into_iter().map(|file| self.revalidate_or_skip(file))).await;
+        // Each file needs several walks up to the root. The cache saves loading their inodes again.
+        let found = self.voter.read_local_state(|_, r| {
+            r.with_record_cache(|r| self.find_files(r, requester, dir, paths))
+        });
+        let (chosen, uses) = found.map_err(fs_error)??;
+        self.bucket_manager.revalidate_files_if_due(&uses).await;
         if chosen.iter().all(Option::is_none) || !self.register_for_open_leases(session).await? {
             return Ok(QueryReply::FetchedPaths(None));
         }
         let read = self.voter.read_state_for_client_reply(session, |_, r| {
-            self.grant_leases_for_paths(r, requester, dir, paths, &chosen)
+            r.with_record_cache(|r| self.grant_leases_for_paths(r, requester, dir, paths, &chosen))
         });
         let reply = read.await.map_err(fs_error)?.map(|(cache_lease, files)| {
             let sign = |(attr, grant): (Attr, FileAccessGrant)| FileWithOpenLease {
@@ -95,14 +98,15 @@ impl MetadataShardService {
         Ok(QueryReply::FetchedPaths(reply))
     }
 
-    /// Returns the file at each path, if the requester may read it and its attributes are known.
+    /// Returns the file at each path, if the requester may read it, its attributes are known, and
+    /// it may get an open lease. Also returns the parts of the bucket on which these files depend.
     fn find_files(
         &self,
         r: StateReader<'_>,
         SessionWithRights(session, rights): SessionWithRights<'_>,
         dir: InodeId,
         paths: &[Vec<EntryName>],
-    ) -> FsResult<Vec<Option<InodeId>>> {
+    ) -> FsResult<(Vec<Option<InodeId>>, Vec<Use>)> {
         // If `dir` has moved to another metadata shard, this error sends the client there.
         r.attr_and_is_incomplete(dir)?;
         let may_read = |file: &InodeId| {
@@ -111,17 +115,13 @@ impl MetadataShardService {
             })
         };
         let mut resolver = PathResolver::new(r, session, dir);
-        Ok(paths.iter().map(|path| resolver.file_at(self, path).filter(may_read)).collect())
-    }
-
-    /// Compares a file with the bucket if that is due, as each open does. Returns `None` if the
-    /// file must be opened in the ordinary way.
-    async fn revalidate_or_skip(&self, file: Option<InodeId>) -> Option<InodeId> {
-        let file = file?;
-        if self.bucket_manager.has_short_revalidation_interval(file) != Some(false) {
-            return None;
+        let (mut files, mut uses) = (Vec::new(), Vec::new());
+        for path in paths {
+            let file = resolver.file_at(self, path).filter(may_read);
+            let bucket = &self.bucket_manager;
+            files.push(file.filter(|file| bucket.add_use_for_open_lease(r, *file, &mut uses)));
         }
-        self.bucket_manager.revalidate_file_if_due(file, true).await.ok().map(|_| file)
+        Ok((files, uses))
     }
 
     /// Has the log record that the session may have open leases, unless it has done so (R59).

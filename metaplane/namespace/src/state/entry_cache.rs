@@ -1,4 +1,5 @@
-//! A cache of counters and decoded records, which lives while one Raft log entry is applied.
+//! A cache of counters and decoded records, which lives while one Raft log entry is applied, or
+//! during one read of many files ([`StateReader::with_record_cache`]).
 //!
 //! A create reads some twenty counters, its directory or file seven times, and its session five
 //! times. The cache saves looking these up in the key-value store and decoding them each time.
@@ -12,7 +13,7 @@
 use crate::state::client_records::Session;
 use crate::state::inode::Inode;
 use crate::state::kv::{Kv, KvRead};
-use crate::state::tables::{COUNTER_TABLE, INODE_TABLE, SESSION_TABLE};
+use crate::state::tables::{COUNTER_TABLE, INODE_TABLE, SESSION_TABLE, StateReader};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use std::cell::RefCell;
 
@@ -22,6 +23,8 @@ const CACHED_STATE_COUNTERS_MAX: usize = 64;
 /// Maximum number of decoded inodes that are cached while one command is applied. Four are enough
 /// even for a rename, which touches two files and their two directories.
 const CACHED_INODES_MAX: usize = 4;
+/// The same during a read of many files, which needs all directories above each file.
+const CACHED_INODES_FOR_READ_MAX: usize = 32;
 
 type KeyValuePair = (Vec<u8>, Vec<u8>);
 
@@ -34,16 +37,25 @@ enum CachedCounter {
     Changed(u64),
 }
 
-/// Caches counters, a few decoded inodes, and the most recently used client session, while a Raft
-/// log entry is applied.
+/// Caches counters, a few decoded inodes, and the most recently used client session.
 pub struct DecodedRecordCache {
     counter_values_by_id: RefCell<[CachedCounter; CACHED_STATE_COUNTERS_MAX]>,
     /// The most recently decoded or saved inodes, oldest first.
     inodes: RefCell<Vec<Inode>>,
+    inodes_max: usize,
     session: RefCell<Option<(SessionId, Session)>>,
 }
 
 impl DecodedRecordCache {
+    fn new(inodes_max: usize) -> Self {
+        Self {
+            counter_values_by_id: RefCell::new([CachedCounter::Unknown; CACHED_STATE_COUNTERS_MAX]),
+            inodes: RefCell::default(),
+            inodes_max,
+            session: RefCell::default(),
+        }
+    }
+
     pub(crate) fn counter_value(&self, counter_id: u8) -> Option<u64> {
         match self.counter_values_by_id.borrow().get(usize::from(counter_id)) {
             Some(CachedCounter::Known(value) | CachedCounter::Changed(value)) => Some(*value),
@@ -66,7 +78,7 @@ impl DecodedRecordCache {
         let mut inodes = self.inodes.borrow_mut();
         match inodes.iter().position(|n| n.id == inode.id) {
             Some(at) => drop(inodes.remove(at)),
-            None if inodes.len() == CACHED_INODES_MAX => drop(inodes.remove(0)),
+            None if inodes.len() == self.inodes_max => drop(inodes.remove(0)),
             None => {}
         }
         inodes.push(inode);
@@ -106,6 +118,34 @@ fn decode_counter(value: &[u8]) -> Option<u64> {
     value.try_into().ok().map(u64::from_le_bytes)
 }
 
+/// A view of the state, which can't change, wrapped with a cache of counters and decoded records.
+struct CachingKvReader<'k> {
+    kv: &'k dyn KvRead,
+    decoded_record_cache: DecodedRecordCache,
+}
+
+impl KvRead for CachingKvReader<'_> {
+    fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
+        self.kv.get(key)
+    }
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<KeyValuePair> {
+        self.kv.scan(start, end, limit, reverse)
+    }
+    fn decoded_record_cache(&self) -> Option<&DecodedRecordCache> {
+        Some(&self.decoded_record_cache)
+    }
+}
+
+impl StateReader<'_> {
+    /// Runs `read` with a reader that remembers the counters and the last inodes that it has
+    /// decoded. The store still sees the first read of each record.
+    pub fn with_record_cache<T>(self, read: impl FnOnce(StateReader<'_>) -> T) -> T {
+        let decoded_record_cache = DecodedRecordCache::new(CACHED_INODES_FOR_READ_MAX);
+        let cached = CachingKvReader { kv: self.0, decoded_record_cache };
+        read(StateReader(&cached))
+    }
+}
+
 /// A key-value store wrapped with a cache of counters and decoded records, for the duration of one
 /// log entry.
 pub(crate) struct CachingKv<'k> {
@@ -115,14 +155,7 @@ pub(crate) struct CachingKv<'k> {
 
 impl<'k> CachingKv<'k> {
     pub(crate) fn new(kv: &'k mut dyn Kv) -> Self {
-        let counter_values_by_id =
-            RefCell::new([CachedCounter::Unknown; CACHED_STATE_COUNTERS_MAX]);
-        let decoded_record_cache = DecodedRecordCache {
-            counter_values_by_id,
-            inodes: RefCell::default(),
-            session: RefCell::default(),
-        };
-        Self { kv, decoded_record_cache }
+        Self { kv, decoded_record_cache: DecodedRecordCache::new(CACHED_INODES_MAX) }
     }
 
     /// Writes the changed counters to the store. Call this after the last command of the log entry.

@@ -21,8 +21,8 @@ pub trait KvRead {
         limit: usize,
         reverse: bool,
     ) -> Vec<(Vec<u8>, Vec<u8>)>;
-    /// Returns the cache of counters and decoded records, if this store has one. Only `CachingKv`
-    /// does, which wraps the store while a Raft log entry is applied.
+    /// Returns the cache of counters and decoded records, if this store has one. Only the
+    /// wrappers in `entry_cache.rs` do.
     #[doc(hidden)]
     fn decoded_record_cache(&self) -> Option<&DecodedRecordCache> {
         None
