@@ -288,6 +288,10 @@ async fn a_token_gets_one_batch_for_each_volume_and_no_file_of_another_user() {
     let (old, missing) = (Ok(b"old".to_vec()), Err(libc::ENOENT));
     let expected = [old.clone(), missing.clone(), old, Err(libc::EISDIR), missing];
     assert_eq!(read(&bob, &mixed).await, expected);
+    // Together, these paths are longer than a token's request may be.
+    let long = format!("users/bob/{0}/{0}/{0}/{0}", "n".repeat(240));
+    put(&team.cluster, std::slice::from_ref(&long)).await;
+    requests_of_read(&bob, &vec![long; FETCH_PATHS_MAX]).await;
 
     let (own, hers) = (team.inode("users/bob").await, team.inode("users/ada").await);
     until("the session has a lease", || async {

@@ -25,6 +25,11 @@ use tokio::sync::Semaphore;
 
 /// Maximum number of batches that one call reads at the same time.
 const CONCURRENT_BATCHES_MAX: usize = 4;
+/// Maximum size in bytes of the paths in one request. The leader closes the connection of a client
+/// with a token whose request has more than 192 KiB.
+const PATH_BYTES_PER_REQUEST_MAX: usize = 128 << 10;
+/// An upper bound of the bytes that a name takes in a request, besides its own.
+const NAME_OVERHEAD_BYTES: usize = 24;
 /// Maximum number of files that one call reads in the ordinary way at the same time.
 const CONCURRENT_SINGLE_READS_MAX: usize = 64;
 
@@ -35,6 +40,16 @@ struct WantedFile<'a> {
     path: &'a [u8],
     /// The names that lead to the file from the directory of its batch.
     names: Vec<EntryName>,
+}
+
+/// Returns the first of `files` whose paths fit into one request. Any one path fits.
+fn files_for_one_request<'f, 'a>(files: &'f [WantedFile<'a>]) -> &'f [WantedFile<'a>] {
+    let mut bytes = 0;
+    let fits = |file: &&WantedFile<'_>| {
+        bytes += file.names.iter().map(|name| name.len() + NAME_OVERHEAD_BYTES).sum::<usize>();
+        bytes <= PATH_BYTES_PER_REQUEST_MAX
+    };
+    &files[..files.iter().take_while(fits).count()]
 }
 
 /// A file that the leader has opened under an open lease, with a request for many paths.
@@ -107,7 +122,7 @@ impl FileSystem {
         let (mut leased, mut paths_max) = (Vec::new(), batch.len());
         while leased.len() < batch.len() {
             let next = &batch[leased.len()..batch.len().min(leased.len() + paths_max)];
-            match self.open_paths(dir, next).await {
+            match self.open_paths(dir, files_for_one_request(next)).await {
                 // A reply with much inline data ends early. The next one will probably end early,
                 // too, so the next request has fewer paths.
                 Ok(answered) => {
