@@ -20,6 +20,19 @@ use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 
 const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
+const COUNT_ATTEMPTS_MAX: usize = 4;
+
+/// Runs `attempt` until it finds the expected count of requests, a few times at most. Leases and
+/// prefetches time out after a second, so a stall of the machine adds requests to one attempt. It
+/// never saves any. Each attempt must use a new client, and must check the results itself.
+async fn expect_count<F: Future<Output = bool>>(what: &str, mut attempt: impl FnMut(usize) -> F) {
+    for n in 0..COUNT_ATTEMPTS_MAX {
+        if attempt(n).await {
+            return;
+        }
+    }
+    panic!("{what}: in none of {COUNT_ATTEMPTS_MAX} attempts");
+}
 
 /// 4,000 bytes that no other path has.
 fn content(path: &str) -> Vec<u8> {
@@ -95,21 +108,21 @@ async fn node_request_count(cluster: &TestCluster) -> u64 {
     count
 }
 
-/// Waits until a new client reads the files with exactly these numbers of requests to the leader
-/// and to the nodes. A stall of the machine can end a lease, and so add requests to one attempt.
+/// Checks that a new client reads the files with exactly these numbers of requests to the leader
+/// and to the nodes.
 async fn expect_requests(
     cluster: &TestCluster,
     new_fs: impl AsyncFn() -> FileSystem,
     paths: &[String],
     n: [u64; 2],
 ) {
-    until("the expected requests", || async {
+    expect_count("the expected requests", |_| async {
         let (fs, before) = (new_fs().await, node_request_count(cluster).await);
         let sent = requests_of_read(&fs, paths).await;
         fs.close().await.expect("closed");
         let counts = [sent.leader_queries.count, node_request_count(cluster).await - before];
         println!("{} files: {counts:?}, expected {n:?}", paths.len());
-        (counts == n && sent.leader_changes.count == 0).then_some(())
+        counts == n && sent.leader_changes.count == 0
     })
     .await;
 }
@@ -122,8 +135,8 @@ async fn a_batch_takes_one_request_to_the_leader_and_one_to_each_core() {
     let (new_fs, operator) = (async || cluster.fs("reader").await, cluster.fs("operator").await);
     move_to_nodes(&cluster, &paths).await;
     expect_requests(&cluster, &new_fs, &paths, [1, 2]).await;
-    // The second batch has the same files, whose bytes are fetched only once.
-    let twice = [&paths[..], &paths[..]].concat();
+    // Both batches have all files. Only the one whose reply comes first fetches their bytes.
+    let twice = Vec::from_iter(paths.iter().cycle().take(FETCH_PATHS_MAX + paths.len()).cloned());
     expect_requests(&cluster, &new_fs, &twice, [2, 2]).await;
     // A job's files stay inline data. Their 800,000 bytes need two replies, and no data node.
     let job = operator.cluster().begin_job("j", JobHints::default(), TIMEOUT).await.expect("begun");
@@ -181,7 +194,7 @@ async fn unusual_paths_get_the_results_of_single_reads_and_leave_the_others_in_t
     expected.extend(unusual.map(|(path, result)| (path.to_owned(), result)));
     expected.shuffle(&mut StdRng::seed_from_u64(2));
     let (paths, results): (Vec<String>, Vec<_>) = expected.into_iter().unzip();
-    until("far fewer requests than files", || async {
+    expect_count("far fewer requests than files", |_| async {
         let reader = cluster.fs("reader").await;
         for ((path, got), expected) in paths.iter().zip(read(&reader, &paths).await).zip(&results) {
             assert!(got == *expected, "{path:?}: {:?}", got.map(|bytes| bytes.len()));
@@ -190,7 +203,7 @@ async fn unusual_paths_get_the_results_of_single_reads_and_leave_the_others_in_t
         println!("{sent:?}");
         // Single reads look up each name of their paths. Only `strict/f` needs a handle.
         let is_few = sent.leader_queries.count <= FETCH_PATH_DEPTH_MAX as u64 + 30;
-        (is_few && sent.node_reads.count <= 12 && sent.leader_changes.count >= 1).then_some(())
+        is_few && sent.node_reads.count <= 12 && sent.leader_changes.count >= 1
     })
     .await;
     let library = connect(&cluster, "library").await;
@@ -315,7 +328,9 @@ async fn lookups_bring_open_leases_only_while_opens_follow_them() {
     // In a shuffled order some lookups come in name order by chance, and prefetch entries.
     paths.sort_by(|a, b| b.cmp(a));
     put(&cluster, &paths).await;
-    until("one request for each file", || async {
+    // A flush during the count would recall leases.
+    flush(&cluster.fs("operator").await).await;
+    expect_count("one request for each file", |_| async {
         let fs = cluster.leased_fs("reader").await;
         for path in &paths {
             fs.resolve_parent(path.as_bytes()).await.expect("there");
@@ -335,7 +350,7 @@ async fn lookups_bring_open_leases_only_while_opens_follow_them() {
         }
         let after_stats = queries_to_read(&paths[230..231]).await;
         println!("{first} for 8 files, {later} for 92, {after_stats} for one after 130 stats");
-        (later == 92 && after_stats == 2).then_some(())
+        later == 92 && after_stats == 2
     })
     .await;
     cluster.stop().await;

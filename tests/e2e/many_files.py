@@ -34,6 +34,12 @@ def data_set(c, top, count):
     return files
 
 
+def expect_count(what, attempt):
+    """Runs `attempt` until it finds the expected count of requests, four times at most. Leases
+    time out after a second, so a stall of the machine adds requests. It never saves any."""
+    check(any(attempt() for _ in range(4)), f"{what}: in none of four attempts")
+
+
 def queries(c):
     return dict(c.status()["counters"])["queries"]
 
@@ -50,14 +56,16 @@ def test_get_many_and_cat_need_few_requests_and_each_file_is_audited():
             before = queries(c)
             got = json.loads(python.run(c, "-c", READ, how, json.dumps(paths), **env))
             check(got == files, f"{how}: wrong files: {sorted(got.keys() ^ files.keys())[:5]}")
-            return queries(c) - before
+            count = queries(c) - before
+            print(f"{how}: {count} queries")
+            return count
 
         # No name has its attributes yet, and no node has a byte.
         read("get_many", [*files])
         # A client also asks for the map and for its rights, and looks up the missing file.
-        wait_for("few requests", lambda: read("get_many", [*files]) <= 4)
-        wait_for("few requests", lambda: read("cat", [*files, "data/0/missing"]) <= 12)
-        wait_for("few requests", lambda: read("get_many", [*files], EBB_TOKEN=ada.token) <= 6)
+        expect_count("few requests", lambda: read("get_many", [*files]) <= 4)
+        expect_count("few requests", lambda: read("cat", [*files, "data/0/missing"]) <= 12)
+        expect_count("few requests", lambda: read("get_many", [*files], EBB_TOKEN=ada.token) <= 6)
 
         def audited():
             trail = (c.dir / "log/meta.audit.jsonl").read_text().splitlines()
@@ -95,5 +103,5 @@ def test_a_shuffled_read_through_a_mount_needs_one_request_to_the_leader_and_one
             # The first eight opens need a second request.
             return leader <= 215 and changes == 0 and nodes <= 200
 
-        wait_for("one request of each kind for a file", is_cheap)
+        expect_count("one request of each kind for a file", is_cheap)
         return said[-1]
