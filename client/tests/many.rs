@@ -4,6 +4,7 @@
 use crate::common::{TestCluster, until};
 use crate::library::connect;
 use crate::tokens::{TIMEOUT, Team};
+use ebb_bucket::{Bucket, Metadata, WritePrecondition};
 use ebb_client::{
     ClientStats, FileOwner, FileSystem, InodeId, JobHints, OpenFlags, SetAttr, SetXattrCondition,
 };
@@ -351,6 +352,35 @@ async fn lookups_bring_open_leases_only_while_opens_follow_them() {
         let after_stats = queries_to_read(&paths[230..231]).await;
         println!("{first} for 8 files, {later} for 92, {after_stats} for one after 130 stats");
         later == 92 && after_stats == 2
+    })
+    .await;
+    cluster.stop().await;
+}
+
+/// A listing of the bucket lacks the mode and the owner, so each file needs a HEAD at first.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_first_lookup_or_open_of_a_listed_file_takes_one_request() {
+    let cluster = TestCluster::start(1).await;
+    let bucket = Bucket::connect(cluster.s3.bucket_config("tide")).await;
+    for path in (0..COUNT_ATTEMPTS_MAX).flat_map(|n| [format!("{n}/a"), format!("{n}/b")]) {
+        let (metadata, any) = (Metadata::new(), WritePrecondition::None);
+        bucket.put(&path, content(&path), &metadata, &any).await.expect("a put");
+    }
+    let (shared, operator) = (&cluster, &cluster.fs("operator").await);
+    expect_count("one request for each file", |n| async move {
+        let (dir, a, b) = (n.to_string(), format!("{n}/a"), format!("{n}/b"));
+        let inode = operator.resolve(dir.as_bytes()).await.expect("there").inode;
+        operator.readdir_with_partial_attrs(inode, b"", 10).await.expect("listed");
+        let fs = shared.leased_fs("reader").await;
+        fs.resolve(dir.as_bytes()).await.expect("there");
+        let before = fs.stats().leader_queries.count;
+        for _ in 0..2 {
+            fs.resolve(b.as_bytes()).await.expect("there");
+        }
+        assert_eq!(fs.read_file(a.as_bytes()).await.expect("read"), content(&a));
+        let queries = fs.stats().leader_queries.count - before;
+        println!("{queries} queries for two lookups of one file, and an open of another");
+        queries == 2
     })
     .await;
     cluster.stop().await;

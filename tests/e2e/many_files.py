@@ -100,6 +100,9 @@ def test_a_shuffled_read_through_a_mount_needs_one_request_to_the_leader_and_one
             )
             said.append(f"200 files: {leader} queries, {nodes} reads; from the kernel {calls}")
             print(said[-1])
+            # The first pass, in which each file needs a HEAD, is never repeated. So this limit has
+            # room for stalls, but not for a second request for each file.
+            check(leader <= 350, said[-1])
             # The first eight opens need a second request.
             return leader <= 215 and changes == 0 and nodes <= 200
 

@@ -150,12 +150,16 @@ impl MetadataShardService {
     ) -> FsResult<Option<QueryReply>> {
         let found = self
             .voter
-            .read_local_state(|_, r| self.file_inode_without_s3_or_recall(r, session, dir, name))
+            .read_local_state(|_, r| r.lookup_with_delegation_holder(session, dir, name))
             .map_err(fs_error)?;
-        let Some(inode) = found else { return Ok(None) };
+        // The file may lack its attributes: the open fetches them, and then checks the name again.
+        let Ok((LookupWithoutS3Result::Found { attr, .. }, None)) = found else { return Ok(None) };
+        if attr.kind != FileKind::File {
+            return Ok(None);
+        }
         match Box::pin(self.open_file_with_open_lease(
             session,
-            inode,
+            attr.inode,
             Some((dir, name)),
             &OpenPrefetchRequest::default(),
             None,

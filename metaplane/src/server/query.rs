@@ -309,8 +309,9 @@ impl MetadataShardService {
                 };
                 let is_top =
                     covering == Some(inode) && !r.shares_delegation_holder_with_parent(inode)?;
-                let lease =
-                    covering.map_or_else(|| self.grant_cache_lease(session, &[inode]), |_| None);
+                // Storing missing attributes would recall the lease at once.
+                let may_lease = covering.is_none() && !needs_s3_head;
+                let lease = may_lease.then(|| self.grant_cache_lease(session, &[inode])).flatten();
                 Ok((attr, needs_s3_head, lease, covering.map(|dir| (dir, is_top))))
             });
             let (attr, needs_s3_head, lease, covering) = read.await.map_err(fs_error)??;
@@ -403,6 +404,9 @@ impl MetadataShardService {
                     };
                     let lease = match &state {
                         _ if delegation_holder.is_some() || is_delegated_dir => None,
+                        // Storing the attributes would recall this lease, and the client could
+                        // then not cache the reply.
+                        LookupWithoutS3Result::Found { needs_attrs: true, .. } => None,
                         LookupWithoutS3Result::Found { attr, .. } => {
                             self.grant_cache_lease(session, &[parent, attr.inode])
                         }
