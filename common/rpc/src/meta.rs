@@ -44,6 +44,11 @@ const IDLE_PING_INTERVAL_MULTIPLIER: u32 = 10;
 /// A client without calls closes its connection only when this many pings in a row have timed out.
 /// If all idle clients left a slow server at once, their return would make it slower still.
 const IDLE_PING_TIMEOUTS_MAX: u32 = 4;
+/// A client's timeouts and pauses double with each timeout beyond this many, unless a leader replies
+/// in between. One server that hangs causes fewer, so it is left as quickly as ever.
+const TIMEOUTS_BEFORE_SLOWDOWN: u32 = 3;
+/// Maximum number of such doublings.
+const SLOWDOWN_DOUBLINGS_MAX: u32 = 2;
 /// Maximum number of metadata server addresses that a client remembers (I9).
 const KNOWN_ADDRESSES_MAX: usize = 64;
 /// Maximum number of redirects to another leader that a call follows without a pause.
@@ -131,6 +136,9 @@ struct KnownServers {
     follower_connections: Vec<Connection>,
     /// Whether a leader has ever replied to this client.
     has_reached_leader: bool,
+    /// Number of connects and pings that found a server too slow or full, since a leader last
+    /// replied.
+    overload_count: u32,
 }
 
 impl KnownServers {
@@ -159,12 +167,32 @@ impl LeaderClientState {
         self.known_servers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Counts the result of a connect or a ping, if the server was too slow or full.
+    fn record_if_overloaded<T>(&self, result: &Result<T, RpcError>) {
+        if let Err(RpcError::Timeout { .. } | RpcError::Full(_)) = result {
+            let mut known = self.lock_known_servers();
+            known.overload_count = known.overload_count.saturating_add(1);
+        }
+    }
+
+    /// Returns the factor by which the short timeouts and the pauses are longer now (R184). Servers
+    /// are few and in a hurry, so they never slow down.
+    fn slowdown(&self) -> u32 {
+        if self.identity.role != CallerRole::Client {
+            return 1;
+        }
+        let excess =
+            self.lock_known_servers().overload_count.saturating_sub(TIMEOUTS_BEFORE_SLOWDOWN);
+        1 << excess.min(SLOWDOWN_DOUBLINGS_MAX)
+    }
+
     /// Records a reply of the leader. `membership` is the Raft log index of the last membership
     /// change. A newer index than the known one triggers a ping, which fetches the voters'
     /// addresses.
     fn record_reply_of_leader(&self, membership: u64) {
         let mut known = self.lock_known_servers();
         known.has_reached_leader = true;
+        known.overload_count = 0;
         known.follower_connections.clear();
         if membership > known.membership_log_index {
             self.membership_changed.notify_one();
@@ -210,6 +238,7 @@ impl LeaderClient {
             next_address_index: 0,
             follower_connections: Vec::new(),
             has_reached_leader: false,
+            overload_count: 0,
         };
         let (current_connection, known) = (Mutex::default(), std::sync::Mutex::new(known));
         let membership_changed = Arc::default();
@@ -340,7 +369,7 @@ impl LeaderClient {
             Request::Session(SessionCall::Watch(_, watch)) if watch.is_idle => {
                 with_jitter(IDLE_WATCH_BACKOFF)
             }
-            _ => with_jitter(backoff),
+            _ => with_jitter(backoff * self.inner.slowdown()),
         }
     }
 
@@ -434,12 +463,15 @@ impl LeaderClient {
             current.connection = Some(kept.clone());
             return Ok(kept);
         }
-        let limit = if alone { CONNECT_TIMEOUT } else { FAILOVER_CONNECT_TIMEOUT };
+        let limit =
+            if alone { CONNECT_TIMEOUT } else { FAILOVER_CONNECT_TIMEOUT * self.inner.slowdown() };
         let left = deadline.time_remaining().max(BACKOFF_MIN);
         let last = current.credential.as_ref().unwrap_or(&self.inner.identity.credential);
         let credential = last.with_token_reloaded_from_file();
         let identity = CallerIdentity { credential, ..self.inner.identity.clone() };
-        let c = Connection::connect(&address, &identity, left.min(limit)).await?;
+        let connected = Connection::connect(&address, &identity, left.min(limit)).await;
+        self.inner.record_if_overloaded(&connected);
+        let c = connected?;
         current.credential = Some(identity.credential);
         current.connection = Some(c.clone());
         let membership_changed = Arc::clone(&self.inner.membership_changed);
@@ -465,7 +497,8 @@ fn fetch_voters_from_another_server(
     Box::pin(async {
         // The pause prevents a busy loop if each new connection breaks immediately after it is
         // made.
-        tokio::time::sleep(BACKOFF_MAX).await;
+        let Some(slowdown) = inner.upgrade().map(|inner| inner.slowdown()) else { return };
+        tokio::time::sleep(with_jitter(BACKOFF_MAX * slowdown)).await;
         let Some(client) = inner.upgrade().map(|inner| LeaderClient { inner }) else { return };
         for _ in client.known_addresses() {
             if client.connection(Instant::now() + CONNECT_TIMEOUT).await.is_ok() {
@@ -515,11 +548,11 @@ async fn ping_and_track_voters(
             continue;
         }
         intervals_without_ping = 0;
-        let Some(alone) = inner.upgrade().map(|i| i.lock_known_servers().addresses.len() <= 1)
-        else {
-            return;
-        };
-        let limit = if alone { PING_TIMEOUT } else { FAILOVER_PING_TIMEOUT };
+        let Some(state) = inner.upgrade() else { return };
+        let alone = state.lock_known_servers().addresses.len() <= 1;
+        let limit = if alone { PING_TIMEOUT } else { FAILOVER_PING_TIMEOUT * state.slowdown() };
+        // A ping must not keep a dropped client alive.
+        drop(state);
         let pinged = connection.ping(limit).await;
         received_bytes = connection.received_bytes();
         ping_timeouts = if pinged.is_ok() { 0 } else { ping_timeouts + 1 };
@@ -538,8 +571,11 @@ async fn ping_and_track_voters(
             {
                 intervals_without_ping = IDLE_PING_INTERVAL_MULTIPLIER;
             }
-            Err(error) => {
+            Err(ref error) => {
                 tracing::debug!(%error, "a metadata server does not reply to pings");
+                if let Some(state) = inner.upgrade() {
+                    state.record_if_overloaded(&pinged);
+                }
                 connection.close();
                 if changed_now {
                     fetch_voters_from_another_server(&inner).await;

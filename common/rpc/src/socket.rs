@@ -12,13 +12,16 @@ use crate::tls::{ENCRYPT_BATCH_BYTES, Tls};
 use bytes::{Buf, Bytes};
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::HelloRequest;
+use futures::FutureExt;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
-use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, ReadBuf};
+use tokio::io::{
+    AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, Interest, ReadBuf,
+};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{Notify, oneshot};
@@ -125,6 +128,11 @@ impl Socket {
         loop {
             let input = send_then_receive(&mut stream, &handshake.take_outgoing_bytes()).await;
             turns.wait_for_turn(handshake.claims_to_be_server(&input)).await?;
+            // A caller that has given up meanwhile isn't worth a signature.
+            let readiness = stream.ready(Interest::READABLE).now_or_never();
+            if matches!(readiness, Some(Ok(ready)) if ready.is_read_closed()) {
+                return Err(HandshakeError::Closed);
+            }
             match handshake.receive(&input) {
                 Ok(None) => {}
                 Ok(Some(hello)) => match admit(hello) {

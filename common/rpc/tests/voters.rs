@@ -242,3 +242,28 @@ async fn during_an_election_a_client_makes_one_handshake_with_each_voter() {
     client.call(&request, TIMEOUT).await.expect("a leader replies");
     assert_eq!(counters.accepted_connections.load(std::sync::atomic::Ordering::Relaxed), 2);
 }
+
+/// Returns the address of a proxy to `server`, through which a handshake takes 1.5 s.
+async fn with_slow_handshakes(server: &Running) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+    let (address, to) = (listener.local_addr().expect("bound").to_string(), server.address.clone());
+    tokio::spawn(async move {
+        while let Ok((mut caller, _)) = listener.accept().await {
+            let to = to.clone();
+            tokio::spawn(async move {
+                tokio::time::sleep(Duration::from_millis(1500)).await;
+                let mut server = tokio::net::TcpStream::connect(to).await?;
+                tokio::io::copy_bidirectional(&mut caller, &mut server).await
+            });
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_client_reaches_voters_that_are_all_too_slow_for_its_first_timeout() {
+    let leader = server(&Voters::default()).await;
+    let addresses = vec![with_slow_handshakes(&leader).await, with_slow_handshakes(&leader).await];
+    let identity = CallerIdentity::new(ClusterKey::new(KEY), CallerRole::Client);
+    call(&MetaClient::new(addresses, identity)).await;
+}
