@@ -12,7 +12,7 @@ use crate::clock;
 use crate::core::CoreHeartbeatReport;
 use crate::mail::{CoreMailboxes, CoreMessage};
 use crate::mover::LastS3Error;
-use ebb_dataplane_protocol::auth::LiveTokenSessions;
+use ebb_dataplane_protocol::auth::{LiveTokenSessions, SessionListVersion};
 use ebb_dataplane_protocol::replica::{
     MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX, PgMembershipRequestLists,
 };
@@ -182,6 +182,7 @@ pub(crate) struct HeartbeatTask {
     pub(crate) node: NodeId,
     pub(crate) map: Arc<ClusterMap>,
     pub(crate) live_sessions: Option<Arc<LiveTokenSessions>>,
+    pub(crate) live_sessions_version: Option<SessionListVersion>,
     pub(crate) core_reports: Vec<Arc<Mutex<CoreHeartbeatReport>>>,
     pub(crate) core_mailboxes: CoreMailboxes,
     /// When the node's current lease expires, in ms since boot. `/readyz` reads this.
@@ -211,7 +212,11 @@ impl HeartbeatTask {
                         };
                         self.map = Arc::new(map);
                     }
-                    self.live_sessions = sessions.map(Arc::new).or(self.live_sessions.take());
+                    if let Some(update) = sessions {
+                        self.live_sessions_version = Some(update.version);
+                        let old = self.live_sessions.take().unwrap_or_default();
+                        self.live_sessions = Some(old.updated(update).map_or(old, Arc::new));
+                    }
                     let expired_at_ms = self.node_lease_expires_at_ms.load(Ordering::Relaxed);
                     let gap_ms = clock::now_ms().saturating_sub(expired_at_ms);
                     if expired_at_ms != 0 && gap_ms > 0 {
@@ -308,7 +313,7 @@ impl HeartbeatTask {
                 .as_ref()
                 .map_or(0, ebb_bucket::Bucket::upload_progress_count),
             wall_clock: clock::wall_clock_time(),
-            sessions: self.live_sessions.as_ref().map(|sessions| sessions.list_version),
+            sessions: self.live_sessions_version,
         }
     }
 

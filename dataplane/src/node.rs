@@ -302,6 +302,7 @@ async fn run_node(mut config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(
     let beat = HeartbeatTask {
         node_lease_expires_at_ms: lease_until_ms,
         live_sessions: None,
+        live_sessions_version: None,
         meta_client: meta,
         registration: who,
         node,

@@ -150,11 +150,8 @@ impl AuthProof {
 
 /// The client sessions that were opened with a user's token and have not ended. Data nodes get this
 /// list with their heartbeats, and stop serving the token sessions that have ended (R118).
-#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LiveTokenSessions {
-    /// A version number by which an outdated copy of this list is detected. It changes whenever a
-    /// token-authenticated session ends, or the user table changes.
-    pub list_version: u64,
     /// The highest session number that had been assigned when this list was made. Session numbers
     /// count up. A session with a higher number is newer than the list, so it may be alive although
     /// `live_session_ids` lacks it.
@@ -170,6 +167,48 @@ impl LiveTokenSessions {
             && session.number() <= self.highest_issued_session_number
             && self.live_session_ids.binary_search(&session).is_err()
     }
+
+    /// Returns the list after `update`, or `None` if it stays the same. The update must be the
+    /// reply to this list's version.
+    pub fn updated(&self, update: SessionListUpdate) -> Option<Self> {
+        let mut live_session_ids = Vec::new();
+        if let Some(ended) = update.ended {
+            if ended.is_empty() {
+                return None;
+            }
+            let old = self.live_session_ids.iter().copied();
+            live_session_ids.extend(old.filter(|id| ended.binary_search(id).is_err()));
+        }
+        live_session_ids.extend(update.added);
+        let highest_issued_session_number = update.version.highest_session_number;
+        Some(Self { highest_issued_session_number, live_session_ids })
+    }
+}
+
+/// How much a data node or a metadata shard knows about the sessions of the first shard. It sends
+/// this with its next call, and gets only the changes since (R172).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct SessionListVersion {
+    /// The cluster's incarnation. The other fields compare only within one incarnation.
+    pub incarnation: u64,
+    /// The version of the user table.
+    pub user_table_version: u64,
+    /// Number of sessions that had ended, with or without a token.
+    pub ended_count: u64,
+    /// The highest session number that the list covers.
+    pub highest_session_number: u64,
+}
+
+/// Brings a data node's [`LiveTokenSessions`] up to date.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct SessionListUpdate {
+    /// The version of the list after this update.
+    pub version: SessionListVersion,
+    /// The token sessions that have ended since the node's version, sorted by id. `None`: `added`
+    /// is the whole list.
+    pub ended: Option<Vec<SessionId>>,
+    /// The live token sessions that are newer than the node's list, sorted by id.
+    pub added: Vec<SessionId>,
 }
 
 /// The addresses of a TCP connection, as one of its two sides sees them.

@@ -236,7 +236,7 @@ pub fn grant(bytes: &[u8]) {
 
 /// Checks the messages of the handshake.
 pub fn auth(bytes: &[u8]) {
-    archive::<crate::auth::LiveTokenSessions>(bytes);
+    archive::<crate::auth::SessionListUpdate>(bytes);
     archive::<HelloRequest>(bytes);
     archive::<HelloReply>(bytes);
     if let Ok(hello) = codec::decode::<HelloRequest>(bytes) {

@@ -2,7 +2,7 @@
 //! leader's replies.
 
 use crate::attr::UnixNanos;
-use ebb_dataplane_protocol::auth::LiveTokenSessions;
+use ebb_dataplane_protocol::auth::{SessionListUpdate, SessionListVersion};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_dataplane_protocol::stats::S3Requests;
@@ -63,9 +63,8 @@ pub enum NodeCall {
         upload_progress_count: u64,
         /// The node's wall-clock time.
         wall_clock: UnixNanos,
-        /// The version of the list of live sessions ([`LiveTokenSessions`]) that the node has, if
-        /// any.
-        sessions: Option<u64>,
+        /// The version of the list of live sessions that the node has, if any.
+        sessions: Option<SessionListVersion>,
     },
 }
 
@@ -93,8 +92,8 @@ pub enum NodeReply {
         /// Whether the node's process must stop, because a newer process replaced it or the node
         /// was removed.
         must_stop: bool,
-        /// The live sessions of clients with tokens. `None` if the node already has the current
-        /// list.
-        sessions: Option<LiveTokenSessions>,
+        /// The changes of the list of live sessions with tokens. `None` if the node already has the
+        /// current list.
+        sessions: Option<SessionListUpdate>,
     },
 }

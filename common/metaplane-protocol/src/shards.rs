@@ -20,6 +20,7 @@ use crate::query::{DirEntry, Query};
 use crate::rights::SessionTokenInfo;
 use crate::user_table::{UserTable, VolumeUsageInShard};
 use crate::{FsError, FsResult, Request, Response};
+use ebb_dataplane_protocol::auth::SessionListVersion;
 use ebb_dataplane_protocol::{
     ClusterMapUpdate, HandleId, Incarnation, InodeId, MapVersion, NodeId, PgId, SessionId,
 };
@@ -258,8 +259,9 @@ pub enum ShardCall {
     /// Asks which client a session belongs to. The call goes to the first metadata shard, in which
     /// all sessions are opened. Reply `Session`.
     Session(SessionId),
-    /// Asks the first shard which of these sessions have ended. Reply `Sessions`.
-    Ended(Vec<SessionId>),
+    /// Asks the first shard which of these sessions have ended, and which others have ended since
+    /// the version of its last reply. Reply `Sessions`.
+    Ended(Vec<SessionId>, SessionListVersion),
     /// Asks the first metadata shard to create the pool of placement groups with this index. A pool
     /// is a set of groups with the same replica count and storage medium. Reply `Done`.
     OpenPool(u16),
@@ -382,6 +384,17 @@ pub struct ShardMessage {
     pub destination_shard: u8,
     /// The event that the message reports.
     pub body: ShardMessageBody,
+}
+
+/// The reply to [`ShardCall::Ended`].
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct EndedSessions {
+    /// Those of the call's sessions that have ended.
+    pub among_asked: Vec<SessionId>,
+    /// All sessions that have ended since the call's version. `None`: that is no longer known.
+    pub since_version: Option<Vec<SessionId>>,
+    /// The version for the next call.
+    pub version: SessionListVersion,
 }
 
 /// The event that a [`ShardMessage`] reports to another metadata shard.
@@ -510,7 +523,7 @@ pub enum ShardReply {
     /// The usage of each volume in the metadata shard.
     VolumeUsage(Vec<VolumeUsageInShard>),
     /// The sessions that have ended.
-    Sessions(Vec<SessionId>),
+    Sessions(EndedSessions),
     /// The reply to [`ShardCall::RecallOpenLeases`]: the files that a session may still have open
     /// for reading.
     Inodes(Vec<InodeId>),

@@ -10,6 +10,8 @@ pub const HANDLES_PER_SESSION_MAX: u32 = 65_536;
 /// The highest value of the setting `clients_max`, which limits the open sessions. A data node core
 /// remembers the applied writes of this many sessions.
 pub const SESSIONS_MAX: u64 = 65_536;
+/// Number of ended sessions whose ids are kept, to tell data nodes and other metadata shards.
+pub const RECENT_SESSION_ENDS_MAX: u64 = 4_096;
 /// Maximum number of replies that are stored for answering retries, for a session that
 /// authenticated with a user's token. At the limit, new requests must wait until the client
 /// acknowledges earlier replies.

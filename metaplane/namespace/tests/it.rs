@@ -22,6 +22,7 @@ mod members;
 mod open_leases;
 mod pools;
 mod posix_model;
+mod session_list;
 mod sessions_and_map;
 mod shard_maps;
 mod shard_names;

@@ -59,11 +59,12 @@ impl MetadataShardService {
                 let (map, update, registered_boot_id, sessions) = self
                     .voter
                     .read(|_, r| {
+                        let user_table = self.load_user_table_cached(r)?;
                         Ok::<_, FsError>((
                             self.cluster_map_in(r)?,
                             self.map_update_for_peer(r, map_version)?,
                             r.node_boot_id(node)?,
-                            r.live_sessions_if_changed(sessions)?,
+                            r.session_list_update(sessions, &user_table)?,
                         ))
                     })
                     .await

@@ -121,7 +121,7 @@ impl MetadataShardService {
         self.voter.read_local_state(|_, r| self.load_user_table_cached(r)).map_err(fs_error)?
     }
 
-    fn load_user_table_cached(&self, r: StateReader<'_>) -> FsResult<Arc<UserTable>> {
+    pub(super) fn load_user_table_cached(&self, r: StateReader<'_>) -> FsResult<Arc<UserTable>> {
         let mut known = self.rights_cache.rights_cache();
         if known.user_table.version != r.user_table_version()? {
             known.user_table = Arc::new(r.user_table()?);

@@ -67,14 +67,8 @@ impl MetadataShardService {
                 let client = self.voter.read(|_, r| r.session_client_info(session)).await;
                 ShardReply::Session(client.map_err(fs_error)??)
             }
-            ShardCall::Ended(sessions) => {
-                let read = self.voter.read(|_, r| -> FsResult<Vec<_>> {
-                    let mut ended = Vec::new();
-                    for session in sessions {
-                        ended.extend((!r.session_exists(session)?).then_some(session));
-                    }
-                    Ok(ended)
-                });
+            ShardCall::Ended(asked, known) => {
+                let read = self.voter.read(|_, r| r.ended_sessions_for_shard(&asked, known));
                 ShardReply::Sessions(read.await.map_err(fs_error)??)
             }
             ShardCall::OpenPool(pool) => {

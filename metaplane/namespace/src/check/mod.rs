@@ -40,7 +40,7 @@ const RECORDS_PER_PAGE: usize = 1_000;
 const TRACKED_TRUNCATED_INODES_MAX: usize = 1 << 20;
 
 /// All tables of the store, in the order in which `ebb fsck` checks them.
-const TABLES_IN_CHECK_ORDER: [u8; 47] = [
+const TABLES_IN_CHECK_ORDER: [u8; 48] = [
     PG_PRIMARY_NOTIFICATION_TABLE,
     CLUSTER_MAP_TABLE,
     INODE_TABLE,
@@ -52,6 +52,7 @@ const TABLES_IN_CHECK_ORDER: [u8; 47] = [
     SESSION_BY_CLIENT_TABLE,
     ENDED_SESSION_TABLE,
     ENDED_SESSIONS_BY_USER_TABLE,
+    RECENT_SESSION_ENDS_TABLE,
     CACHED_REPLY_TABLE,
     HANDLE_TABLE,
     HANDLES_BY_SESSION_TABLE,

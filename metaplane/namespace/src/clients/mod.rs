@@ -2,6 +2,7 @@
 //!
 //! - `session`: client sessions. Each operation passes through here first, so that a retry gets the
 //!   remembered reply instead of being applied twice (I7).
+//! - `session_list`: tells data nodes and other metadata shards which sessions have ended.
 //! - `handle`: open files.
 //! - `grant`: signed permissions to read or write a file on the data nodes. Issuing a write grant
 //!   marks the file as dirty (I2).
@@ -23,3 +24,4 @@ pub(crate) mod late;
 pub(crate) mod lock;
 pub(crate) mod open_lease;
 pub(crate) mod session;
+pub(crate) mod session_list;

@@ -8,7 +8,6 @@ use crate::state::client_records::{DelegationState, OpenFileHandle, Session};
 use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::auth::LiveTokenSessions;
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Sequence, SessionId, codec};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::flush::{NotificationToPrimary, WriteGenerationSealResult};
@@ -108,7 +107,11 @@ impl StateReader<'_> {
         self.sessions_from(SessionId(0), usize::MAX)
     }
 
-    fn sessions_from(&self, first: SessionId, count: usize) -> FsResult<Vec<(SessionId, Session)>> {
+    pub(super) fn sessions_from(
+        &self,
+        first: SessionId,
+        count: usize,
+    ) -> FsResult<Vec<(SessionId, Session)>> {
         let from = key(SESSION_TABLE, &[&first.0.to_be_bytes()]);
         let all = self.scan_prefix(&[SESSION_TABLE], Some(from.as_slice()), count);
         let session = |v: &[u8]| codec::decode(v).map_err(|_| corrupt_record_error("session"));
@@ -163,34 +166,6 @@ impl StateReader<'_> {
         let all =
             self.sessions_from(SessionId::new_token_authenticated(0), usize::MAX)?.into_iter();
         Ok(all.filter_map(|(id, s)| Some((id, s.token_info?, s.record_counts()))).collect())
-    }
-
-    /// Returns the list of token-authenticated sessions that data nodes may serve, or `None` if the
-    /// list's version is still `known_version`.
-    ///
-    /// If a user loses an access right, the user's sessions are ended, but that may take a while.
-    /// So the list omits these sessions immediately, and data nodes stop serving them (R118).
-    pub fn live_sessions_if_changed(
-        &self,
-        known_version: Option<u64>,
-    ) -> FsResult<Option<LiveTokenSessions>> {
-        let changes = self.counter(StateCounter::SessionsEnded)? + self.user_table_version()?;
-        let list_version = self.counter(StateCounter::Incarnation)? << 48 ^ changes;
-        if known_version == Some(list_version) {
-            return Ok(None);
-        }
-        let (user_table, highest_issued_session_number) =
-            (self.user_table()?, self.counter(StateCounter::NextSession)?);
-        let all = self.token_authenticated_sessions()?.into_iter();
-        let live_session_ids = all
-            .filter(|(_, holder, _)| !user_table.has_session_user_lost_rights(holder))
-            .map(|(id, ..)| id)
-            .collect();
-        Ok(Some(LiveTokenSessions {
-            list_version,
-            highest_issued_session_number,
-            live_session_ids,
-        }))
     }
 
     /// Whether any file that a session has open is in the middle of a move to another metadata
@@ -464,7 +439,7 @@ impl CommandContext<'_> {
             self.kv.delete(&key(SESSIONS_WITH_OPEN_LEASES_TABLE, &[&be_bytes(id.0)]));
             self.kv.delete(&key(SESSION_TABLE, &[&be_bytes(id.0)]));
             self.kv.add_to_counter(StateCounter::Sessions, -1)?;
-            self.kv.add_to_counter(StateCounter::SessionsEnded, s.token_info.is_some().into())?;
+            self.record_session_end(id)?;
             self.quota_editor().replace_session_reservation(
                 &s.delegation_state.quota_reservation(id),
                 &Default::default(),

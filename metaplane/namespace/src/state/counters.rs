@@ -87,7 +87,7 @@ pub(crate) enum StateCounter {
     ReadOnly = 42,
     /// The user table's version.
     UserTable = 43,
-    /// Number of ended sessions that had authenticated with a token.
+    /// Number of sessions that have ended.
     SessionsEnded = 44,
     /// Number of billing lines (one per hour and volume) that aren't written to the bucket yet.
     Lines = 45,

@@ -16,6 +16,7 @@
 //! | `C` | client | session |
 //! | `e` | ended session | its delegation state: see [`crate::clients::late`] |
 //! | `s` | user, slot of a ring buffer | an ended session of the user; without a slot, the number of such sessions |
+//! | `d` | slot of a ring buffer | one of the sessions that ended last: see [`crate::clients::session_list`] |
 //! | `R` | session, request sequence number | the remembered reply |
 //! | `H` | handle | [`crate::state::client_records::OpenFileHandle`] |
 //! | `h` | session, inode, handle | one byte: whether the handle has write access |
@@ -72,6 +73,7 @@ pub(crate) const SESSION_TABLE: u8 = b'S';
 pub(crate) const SESSION_BY_CLIENT_TABLE: u8 = b'C';
 pub(crate) const ENDED_SESSION_TABLE: u8 = b'e';
 pub(crate) const ENDED_SESSIONS_BY_USER_TABLE: u8 = b's';
+pub(crate) const RECENT_SESSION_ENDS_TABLE: u8 = b'd';
 pub(crate) const CACHED_REPLY_TABLE: u8 = b'R';
 pub(crate) const HANDLE_TABLE: u8 = b'H';
 pub(crate) const HANDLES_BY_SESSION_TABLE: u8 = b'h';
