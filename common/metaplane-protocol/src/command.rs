@@ -306,8 +306,8 @@ pub enum Command {
     /// of HEAD requests.
     SetIngestAttrs(Vec<(InodeId, String, AttrsFromS3Object)>),
     /// Applies changes that other programs made to objects in the bucket, which the leader found by
-    /// comparing files with S3.
-    Adopt(Vec<OutsideChangeToS3Object>),
+    /// comparing files with S3. Each change comes with the key that the leader has read.
+    Adopt(Vec<(String, OutsideChangeToS3Object)>),
     /// Records that flushes found a file's backing S3 object replaced or deleted. The flush needed
     /// that object for the parts of the file that weren't rewritten.
     BaseChanged(Vec<BackingObjectChange>),

@@ -214,7 +214,7 @@ impl CommandContext<'_> {
                 }))
             }
             Command::Adopt(changes) => command_reply_from_result(
-                changes.iter().try_for_each(|a| self.try_apply_outside_s3_change(a).map(|_| ())),
+                changes.iter().try_for_each(|(key, change)| self.adopt_change_at_key(key, change)),
             ),
             Command::EvictInodes(inodes) => command_reply_from_result(self.evict_inodes(inodes)),
             Command::BaseChanged(found) => command_reply_from_result(

@@ -141,12 +141,15 @@ fn a_late_page_brings_back_no_file_that_another_tool_has_deleted() {
     let late = w.send_list(dir, ListingGoal::Complete, 10).expect("incomplete");
     let known = w.read().s3_revalidation_info(files[1]).expect("readable").expect("clean");
     w.bucket.objects.remove("d/b");
-    w.done(Command::Adopt(vec![OutsideChangeToS3Object {
-        inode: files[1],
-        object_lineage: known.object_lineage,
-        old_etag: Some(known.expected_etag),
-        new_object: None,
-    }]));
+    w.done(Command::Adopt(vec![(
+        known.s3_key,
+        OutsideChangeToS3Object {
+            inode: files[1],
+            object_lineage: known.object_lineage,
+            old_etag: Some(known.expected_etag),
+            new_object: None,
+        },
+    )]));
     assert!(w.import(late));
     assert_eq!(w.names(dir), ["a"]);
 }

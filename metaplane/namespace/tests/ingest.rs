@@ -283,12 +283,15 @@ fn an_outside_change_is_adopted_only_when_nothing_is_dirty() {
     let r = w.read().s3_revalidation_info(id).expect("readable").expect("clean");
     let etag = w.bucket.foreign_put("a", b"22");
     let new_object = Some(ForeignS3Object { etag, size: 2, attrs: attrs(FileKind::File, true) });
-    let adopt = Command::Adopt(vec![OutsideChangeToS3Object {
-        inode: id,
-        object_lineage: r.object_lineage,
-        old_etag: Some(r.expected_etag.clone()),
-        new_object,
-    }]);
+    let adopt = Command::Adopt(vec![(
+        r.s3_key,
+        OutsideChangeToS3Object {
+            inode: id,
+            object_lineage: r.object_lineage,
+            old_etag: Some(r.expected_etag.clone()),
+            new_object,
+        },
+    )]);
     w.done(adopt.clone());
     let now = w.attr(id);
     assert_eq!((now.size, now.is_dirty), (2, false));
@@ -319,12 +322,15 @@ fn an_object_deleted_outside_is_gone_and_queues_nothing() {
     let id = w.lookup(ROOT, "a").expect("there").inode;
     let r = w.read().s3_revalidation_info(id).expect("readable").expect("clean");
     w.bucket.objects.clear();
-    w.done(Command::Adopt(vec![OutsideChangeToS3Object {
-        inode: id,
-        object_lineage: r.object_lineage,
-        old_etag: Some(r.expected_etag),
-        new_object: None,
-    }]));
+    w.done(Command::Adopt(vec![(
+        r.s3_key,
+        OutsideChangeToS3Object {
+            inode: id,
+            object_lineage: r.object_lineage,
+            old_etag: Some(r.expected_etag),
+            new_object: None,
+        },
+    )]));
     assert!(w.names(ROOT).is_empty());
     assert!(
         w.read().pending_s3_key_ops(None, 10, true, UnixNanos(w.now)).expect("readable").is_empty()
@@ -349,12 +355,10 @@ fn an_open_file_whose_object_is_deleted_outside_has_no_claim_to_its_key() {
         }
         w.bucket.objects.clear();
         let (object_lineage, old_etag) = (r.object_lineage, Some(r.expected_etag));
-        w.done(Command::Adopt(vec![OutsideChangeToS3Object {
-            inode,
-            object_lineage,
-            old_etag,
-            new_object: None,
-        }]));
+        w.done(Command::Adopt(vec![(
+            r.s3_key,
+            OutsideChangeToS3Object { inode, object_lineage, old_etag, new_object: None },
+        )]));
         assert_eq!((w.attr(inode).nlink, check(&w.kv)), (0, vec![]));
         w.expected.remove(&inode);
         // The same bytes have the same etag.
@@ -418,14 +422,34 @@ fn an_outside_change_under_a_pending_chmod_or_rename_is_no_conflict() {
     w.expected.insert(b, b"also theirs".to_vec());
     let layout = w.read().make_read_grant_for_leader(b).expect("it lives").layout;
     let new_object = Some(ForeignS3Object { etag, size: 11, attrs: attrs(FileKind::File, true) });
-    w.done(Command::Adopt(vec![OutsideChangeToS3Object {
-        inode: b,
-        object_lineage: layout.object_lineage,
-        old_etag: layout.backing_object.map(|b| b.etag),
-        new_object,
-    }]));
+    w.done(Command::Adopt(vec![(
+        "b".into(),
+        OutsideChangeToS3Object {
+            inode: b,
+            object_lineage: layout.object_lineage,
+            old_etag: layout.backing_object.map(|b| b.etag),
+            new_object,
+        },
+    )]));
     w.settle_all();
     w.check_bucket();
     assert_eq!(w.names(ROOT), ["a", "c"], "there was no conflict");
     assert_eq!(w.attr(a).mode, 0o600);
+}
+
+#[test]
+fn a_head_of_a_key_that_the_object_has_left_changes_nothing() {
+    let mut w = World::new();
+    let s = w.session();
+    let inode = w.put_file(s, ROOT, "a", b"checkpoint");
+    w.settle_all();
+    let r = w.read().s3_revalidation_info(inode).expect("readable").expect("clean");
+    w.rename(s, (ROOT, "a"), (ROOT, "b")).expect("renamed");
+    w.settle_all();
+    // The test takes the present etag, so that only the key tells the two objects apart.
+    let moved = w.read().s3_revalidation_info(inode).expect("readable").expect("clean");
+    let (object_lineage, old_etag) = (moved.object_lineage, Some(moved.expected_etag));
+    let deleted = OutsideChangeToS3Object { inode, object_lineage, old_etag, new_object: None };
+    w.done(Command::Adopt(vec![(r.s3_key, deleted)]));
+    assert_eq!(w.names(ROOT), ["b"]);
 }

@@ -270,12 +270,10 @@ fn an_object_deleted_outside_takes_its_name_along_and_nothing_else() {
     w.bucket.objects.remove(&known.s3_key);
     let open = w.open(s, id, READ).expect("opened");
     let (object_lineage, old_etag) = (known.object_lineage, Some(known.expected_etag));
-    w.done(Command::Adopt(vec![OutsideChangeToS3Object {
-        inode: id,
-        object_lineage,
-        old_etag,
-        new_object: None,
-    }]));
+    w.done(Command::Adopt(vec![(
+        known.s3_key,
+        OutsideChangeToS3Object { inode: id, object_lineage, old_etag, new_object: None },
+    )]));
     assert_eq!((w.names(ROOT), w.attr(id).nlink), (vec!["b".to_owned()], 1));
     let again = w.op(s, Op::Regrant { handle: open.handle, write: false, write_end: 0 });
     assert!(again.is_ok(), "an open file can still be read: {again:?}");
@@ -300,12 +298,10 @@ fn a_foreign_object_at_another_name_takes_that_name_and_nothing_else() {
             ebb_metaplane_protocol::flush::ForeignS3Object { etag, size: 6, attrs }
         });
         let (object_lineage, old_etag) = (known.object_lineage, Some(known.expected_etag));
-        w.done(Command::Adopt(vec![OutsideChangeToS3Object {
-            inode: link,
-            object_lineage,
-            old_etag,
-            new_object,
-        }]));
+        w.done(Command::Adopt(vec![(
+            known.s3_key,
+            OutsideChangeToS3Object { inode: link, object_lineage, old_etag, new_object },
+        )]));
         assert_eq!(w.attr(id).nlink, 1);
         if replaced {
             let theirs = w.lookup(ROOT, "b").expect("there");
@@ -354,12 +350,10 @@ fn a_change_outside_reaches_all_names() {
     let attrs = attrs_of(&w.bucket.objects["a"]);
     let new_object = Some(ebb_metaplane_protocol::flush::ForeignS3Object { etag, size: 7, attrs });
     let (object_lineage, old_etag) = (known.object_lineage, Some(known.expected_etag));
-    w.done(Command::Adopt(vec![OutsideChangeToS3Object {
-        inode: id,
-        object_lineage,
-        old_etag,
-        new_object,
-    }]));
+    w.done(Command::Adopt(vec![(
+        known.s3_key,
+        OutsideChangeToS3Object { inode: id, object_lineage, old_etag, new_object },
+    )]));
     w.expected.insert(id, b"changed".to_vec());
     w.settle_all();
     assert_eq!(body(&w, "b"), b"changed");

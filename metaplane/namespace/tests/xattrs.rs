@@ -166,12 +166,10 @@ fn an_outside_change_brings_its_own() {
         let attrs = attrs_of(&w.bucket.objects["f"]);
         let new_object = Some(ForeignS3Object { etag, size: body.len() as u64, attrs });
         let (object_lineage, old_etag) = (r.object_lineage, Some(r.expected_etag));
-        w.done(Command::Adopt(vec![OutsideChangeToS3Object {
-            inode: f,
-            object_lineage,
-            old_etag,
-            new_object,
-        }]));
+        w.done(Command::Adopt(vec![(
+            r.s3_key,
+            OutsideChangeToS3Object { inode: f, object_lineage, old_etag, new_object },
+        )]));
         assert_eq!(w.xattrs(f), xattrs);
     }
     assert_eq!(records(&w), 0);

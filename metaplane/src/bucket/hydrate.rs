@@ -21,7 +21,7 @@ pub(crate) type Refusals = Vec<(InodeId, FsError)>;
 
 enum HeadOutcome {
     Attrs(InodeId, String, AttrsFromS3Object),
-    ChangedOutside(OutsideChangeToS3Object),
+    ChangedOutside(String, OutsideChangeToS3Object),
     NotNeeded,
     /// S3 refused the HEAD, and would refuse it again; or S3's reply was corrupt.
     Refused(InodeId, FsError),
@@ -85,7 +85,7 @@ impl BucketManager {
         for f in found {
             match f {
                 HeadOutcome::Attrs(inode, etag, a) => attrs.push((inode, etag, a)),
-                HeadOutcome::ChangedOutside(change) => outside_changes.push(change),
+                HeadOutcome::ChangedOutside(key, change) => outside_changes.push((key, change)),
                 HeadOutcome::NotNeeded => {}
                 HeadOutcome::Refused(inode, why) => refused.push((inode, why)),
             }
@@ -151,16 +151,13 @@ impl BucketManager {
                 attributes::default_attrs_for_prefix_dir(&self.config.bucket, true),
             )),
             changed => {
-                // Another request may have fetched the attributes meanwhile. Then a rename may have
-                // moved the object, and the reply says nothing about this file (R37).
-                if !matches!(source()?, Ok(Some(now)) if now.0 == key && now.1 == etag) {
-                    return Ok(HeadOutcome::NotNeeded);
-                }
                 let attr_result = self
                     .voter
                     .read_local_state(|_, r| r.attr_and_is_incomplete(inode))
                     .map_err(fs_error)?;
-                let Ok((attr, _)) = attr_result else { return Ok(HeadOutcome::NotNeeded) };
+                // If another request has fetched the attributes meanwhile, renames may have moved
+                // the object away and back (R37).
+                let Ok((attr, true)) = attr_result else { return Ok(HeadOutcome::NotNeeded) };
                 let new_object = match changed {
                     Some(info) => Some(
                         attributes::foreign_object_from_head_reply(&self.bucket, &key, &info)
@@ -169,12 +166,15 @@ impl BucketManager {
                     None => None,
                 };
                 let old_etag = Some(etag);
-                Ok(HeadOutcome::ChangedOutside(OutsideChangeToS3Object {
-                    inode,
-                    object_lineage: attr.object_lineage,
-                    old_etag,
-                    new_object,
-                }))
+                Ok(HeadOutcome::ChangedOutside(
+                    key,
+                    OutsideChangeToS3Object {
+                        inode,
+                        object_lineage: attr.object_lineage,
+                        old_etag,
+                        new_object,
+                    },
+                ))
             }
         }
     }

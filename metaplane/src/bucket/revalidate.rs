@@ -48,8 +48,8 @@ impl BucketManager {
                 return Ok(());
             }
         };
-        // If the file was renamed and flushed meanwhile, this cluster has itself deleted or reused
-        // the key. The state machine can't tell, because the moved object has the same etag (R37).
+        // Renames may have moved the object away and back meanwhile. The state machine can't tell,
+        // because the key and the etag are the same again (R37).
         let known_now = self.voter.read_local_state(|_, r| r.s3_revalidation_info(inode));
         if !matches!(known_now.map_err(fs_error)?, Ok(Some(now)) if now == known) {
             return Ok(());
@@ -90,7 +90,7 @@ impl BucketManager {
             old_etag: Some(known.expected_etag),
             new_object: object,
         };
-        self.submit_server_command(Command::Adopt(vec![adopt])).await?;
+        self.submit_server_command(Command::Adopt(vec![(known.s3_key, adopt)])).await?;
         Ok(())
     }
 }

@@ -311,6 +311,20 @@ impl CommandContext<'_> {
         }
     }
 
+    /// Applies a change that a HEAD of `s3_key` has shown, unless the inode's object is at another
+    /// key now. A rename keeps the etag, and this cluster then deletes or reuses the old key (R37).
+    pub(crate) fn adopt_change_at_key(
+        &mut self,
+        s3_key: &str,
+        change: &OutsideChangeToS3Object,
+    ) -> FsResult<()> {
+        let Some(n) = self.reader().find_inode(change.inode)? else { return Ok(()) };
+        if n.layout.backing_object.as_ref().is_some_and(|b| b.key == s3_key) {
+            self.try_apply_outside_s3_change(change)?;
+        }
+        Ok(())
+    }
+
     /// Updates an inode after another S3 writer has replaced or deleted the inode's object. Returns
     /// whether the change was applied.
     ///

@@ -145,12 +145,10 @@ impl Sim {
                 .then_some(())?;
             let old_etag = Some(self.w.bucket.objects[&key].etag.clone());
             let new_object = Some(ForeignS3Object { etag, size, attrs });
-            self.w.done(Command::Adopt(vec![OutsideChangeToS3Object {
-                inode,
-                object_lineage,
-                old_etag,
-                new_object,
-            }]));
+            self.w.done(Command::Adopt(vec![(
+                key,
+                OutsideChangeToS3Object { inode, object_lineage, old_etag, new_object },
+            )]));
         } else {
             let s3_object = Some(ListedS3Object { key, etag, size });
             let entries = vec![DirEntryFromS3 { name: at.1.clone().into(), s3_object, attrs }];

@@ -627,12 +627,10 @@ impl Run {
                         let new_object =
                             Some(ForeignS3Object { etag: o.etag.clone(), size, attrs });
                         let (inode, old_etag) = (new, Some(b.etag));
-                        w.done(Command::Adopt(vec![OutsideChangeToS3Object {
-                            inode,
-                            object_lineage,
-                            old_etag,
-                            new_object,
-                        }]));
+                        w.done(Command::Adopt(vec![(
+                            b.key,
+                            OutsideChangeToS3Object { inode, object_lineage, old_etag, new_object },
+                        )]));
                     }
                     assert_eq!(w.attr(new).size, o.body.len() as u64);
                     w.expected.insert(new, o.body);
@@ -689,12 +687,10 @@ impl Run {
         if self.w.attr(inode).nlink == 1 && self.rng.random_bool(0.2) {
             self.w.bucket.objects.remove(&key);
             let (object_lineage, old_etag) = (r.object_lineage, Some(r.expected_etag));
-            self.w.done(Command::Adopt(vec![OutsideChangeToS3Object {
-                inode,
-                object_lineage,
-                old_etag,
-                new_object: None,
-            }]));
+            self.w.done(Command::Adopt(vec![(
+                r.s3_key,
+                OutsideChangeToS3Object { inode, object_lineage, old_etag, new_object: None },
+            )]));
             self.w.expected.remove(&inode);
             return;
         }
@@ -708,12 +704,15 @@ impl Run {
             // The change is found at once, or else by the next flush, if there is one.
             let attrs = attrs_of(&self.w.bucket.objects[&key]);
             let new_object = Some(ForeignS3Object { etag, size: 12, attrs });
-            self.w.done(Command::Adopt(vec![OutsideChangeToS3Object {
-                inode,
-                object_lineage: r.object_lineage,
-                old_etag: Some(r.expected_etag),
-                new_object,
-            }]));
+            self.w.done(Command::Adopt(vec![(
+                r.s3_key,
+                OutsideChangeToS3Object {
+                    inode,
+                    object_lineage: r.object_lineage,
+                    old_etag: Some(r.expected_etag),
+                    new_object,
+                },
+            )]));
             self.w.expected.insert(inode, bytes[..12].to_vec());
         } else {
             // The file is overwritten completely at once, so it needs no base.
