@@ -30,29 +30,30 @@ impl BucketManager {
     }
 
     /// Checks now, with a HEAD, whether another writer has changed or deleted a clean file's S3
-    /// object, and applies that change. Does nothing if the HEAD fails or takes too long. Ignores a
-    /// difference while this cluster has an S3 request in flight for the file, because that request
-    /// may be the cause (R35).
-    pub(crate) async fn revalidate_file_now(&self, inode: InodeId) -> FsResult<()> {
+    /// object, and applies that change. Ignores a difference while this cluster has an S3 request in
+    /// flight for the file, because that request may be the cause (R35).
+    ///
+    /// Does nothing if the HEAD fails or takes too long. Returns `false` if a retry may then help.
+    pub(crate) async fn revalidate_file_now(&self, inode: InodeId) -> FsResult<bool> {
         let known = self.voter.read_local_state(|_, r| r.s3_revalidation_info(inode));
-        let Ok(Some(known)) = known.map_err(fs_error)? else { return Ok(()) };
+        let Ok(Some(known)) = known.map_err(fs_error)? else { return Ok(true) };
         let Some(permit) = self.head_permit_unless_s3_is_silent(&known.s3_key).await? else {
-            return Ok(());
+            return Ok(false);
         };
         let head = self.send_head_confirming_404(permit, &known.s3_key);
         let info = match ebb_rpc::awake::timeout_excluding_stalls(WAIT_MAX, head).await {
             Ok(Ok(info)) => info,
-            Ok(Err(_)) => return Ok(()),
+            Ok(Err(error)) => return Ok(!error.is_transient()),
             Err(_) => {
                 self.s3_health.record_timeout("a HEAD took too long");
-                return Ok(());
+                return Ok(false);
             }
         };
         // Renames may have moved the object away and back meanwhile. The state machine can't tell,
         // because the key and the etag are the same again (R37).
         let known_now = self.voter.read_local_state(|_, r| r.s3_revalidation_info(inode));
         if !matches!(known_now.map_err(fs_error)?, Ok(Some(now)) if now == known) {
-            return Ok(());
+            return Ok(true);
         }
         let same = info.as_ref().filter(|i| i.etag.as_str() == known.expected_etag);
         if let Some(info) = same {
@@ -60,11 +61,11 @@ impl BucketManager {
             if written <= known.revalidated_at
                 || self.revalidation_tracker.last_modified_unless_seen(inode, written) < written
             {
-                return Ok(());
+                return Ok(true);
             }
             self.revalidation_tracker.seen_last_modified.insert(inode, written);
             if attributes::is_object_of_inode(self.cluster_id, info, inode) {
-                return Ok(());
+                return Ok(true);
             }
         }
         let object = match &info {
@@ -79,7 +80,7 @@ impl BucketManager {
                 .read_local_state(|_, r| r.matches_s3_object_attrs(inode, &object.attrs))
                 .map_err(fs_error)?;
             if has.unwrap_or(true) {
-                return Ok(());
+                return Ok(true);
             }
         }
         increment_counter(&self.event_counters.outside_changes_found_in_s3);
@@ -91,6 +92,6 @@ impl BucketManager {
             new_object: object,
         };
         self.submit_server_command(Command::Adopt(vec![(known.s3_key, adopt)])).await?;
-        Ok(())
+        Ok(true)
     }
 }

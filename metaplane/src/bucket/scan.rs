@@ -137,7 +137,7 @@ impl BucketManager {
         if self.check_disk_has_space().is_ok() {
             self.import_new_names(sequence_before_list, &page).await?;
         }
-        Ok(end)
+        end.ok_or_else(|| FsError::S3Unavailable("a HEAD of a changed object failed".into()))
     }
 
     async fn list_page(&self, start: &Position) -> FsResult<ListPage> {
@@ -179,7 +179,8 @@ impl BucketManager {
 
     /// Finds the known files from `start` up to `end` that differ from `page`. Confirms each
     /// difference with a HEAD, and applies the change to the state machine. Returns the end of the
-    /// compared keys, which is before `end` if many files differ.
+    /// compared keys, which is before `end` if many files differ. Returns `None` if a HEAD must be
+    /// sent again (R189).
     async fn revalidate_changed_files(
         &self,
         start: &Position,
@@ -187,7 +188,7 @@ impl BucketManager {
         begun: UnixNanos,
         page: &ListPage,
         files: ComparedFiles,
-    ) -> FsResult<String> {
+    ) -> FsResult<Option<String>> {
         let listed: HashMap<&str, &ListedObject> =
             page.objects.iter().map(|o| (o.key.as_str(), o)).collect();
         let differs = |r: StateReader<'_>, key: &str, inode: InodeId| {
@@ -231,12 +232,12 @@ impl BucketManager {
                 Ok(())
             })?;
         }
-        futures::stream::iter(changed)
+        let are_compared: Vec<bool> = futures::stream::iter(changed)
             .map(|inode| self.revalidate_file_now(inode))
             .buffer_unordered(self.s3_request_queue.permits_max())
-            .try_collect::<()>()
+            .try_collect()
             .await?;
-        Ok(end)
+        Ok((!are_compared.contains(&false)).then_some(end))
     }
 
     /// Imports the files and directories that a page shows and the namespace lacks. Skips names

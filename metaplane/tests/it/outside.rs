@@ -310,3 +310,25 @@ async fn a_page_for_its_neighbour_leaves_a_file_with_never_alone() {
     assert_eq!(c.resolve("/b/f").await.expect("there").size, 3);
     meta.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_age_grows_while_a_difference_cant_be_confirmed() {
+    let world = World::new().await;
+    world.put("d/changed", b"one").await;
+    let meta = world.start_with(config(&world, 300)).await;
+    let c = meta.session().await;
+    let file = c.resolve("/d/changed").await.expect("there").inode;
+    let slow = FaultRule::for_every_request(Operation::Head, FaultKind::Delay { ms: 1_500 });
+    world.s3.faults().try_add(slow.with_key_containing("changed"));
+    world.put("d/changed", b"longer").await;
+    let size = async || match c.query(Query::GetAttr(file)).await {
+        Ok(QueryReply::Attr(attr)) => attr.size,
+        other => panic!("not attributes: {other:?}"),
+    };
+    // Pages that counted as compared would keep the age at about two timeouts of a HEAD.
+    seen("the real age", async || size().await == 3 && c.status().await.outside_age_ms > 3_000)
+        .await;
+    world.s3.faults().clear();
+    seen("the new size", async || size().await == 6).await;
+    meta.stop().await;
+}
