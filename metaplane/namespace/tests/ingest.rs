@@ -453,3 +453,18 @@ fn a_head_of_a_key_that_the_object_has_left_changes_nothing() {
     w.done(Command::Adopt(vec![(r.s3_key, deleted)]));
     assert_eq!(w.names(ROOT), ["b"]);
 }
+
+#[test]
+fn a_complete_directory_is_as_old_as_its_first_page_or_its_oldest_entry() {
+    for first in [None, page("", Some("a"))] {
+        let mut w = World::format(true);
+        w.bucket.foreign_put("a", b"1");
+        let (a, last) = (file(&w, "", "a", true), page(first.as_ref().map_or("", |_| "a"), None));
+        assert_eq!(ingest(&mut w, ROOT, vec![a], first), CommandReply::Done);
+        let read_by = UnixNanos(w.now);
+        w.now += 3_600_000_000_000;
+        assert_eq!(ingest(&mut w, ROOT, Vec::new(), last), CommandReply::Done);
+        let known_at = w.read().s3_names_known_at(ROOT).expect("readable").expect("complete");
+        assert!(UnixNanos(0) < known_at && known_at <= read_by, "{known_at:?}, {read_by:?}");
+    }
+}

@@ -220,7 +220,7 @@ impl BucketManager {
         for link in entries.iter().filter(|entry| !is_dir(entry) && entry.attr.nlink > 1) {
             self.use_without_waiting(link.attr.inode, false);
         }
-        let listed_at = self.voter.read_local_state(|_, r| r.s3_listing_completed_at(dir));
+        let listed_at = self.voter.read_local_state(|_, r| r.s3_names_known_at(dir));
         if matches!(listed_at, Ok(Ok(Some(_)))) {
             return self.use_without_waiting(dir, true) && self.is_default_revalidation_enough(dir);
         }
@@ -274,7 +274,7 @@ impl BucketManager {
     }
 
     fn use_of_dir(&self, r: StateReader<'_>, dir: InodeId) -> Option<Use> {
-        let listed_at = r.s3_listing_completed_at(dir).ok()??;
+        let listed_at = r.s3_names_known_at(dir).ok()??;
         // The root also has `.ebb`, and the directories of other metadata shards.
         let has_subdirs = dir == InodeId::ROOT || r.attr_and_is_incomplete(dir).ok()?.0.nlink > 2;
         let prefix = r.s3_prefix_of_dir(dir).ok()?;

@@ -96,7 +96,7 @@ impl BucketManager {
             for dir in inodes {
                 let prefix = self.voter.read_local_state(|_, r| {
                     if r.evicted_file_count(dir).ok()?.unwrap_or(0) == 0 {
-                        r.s3_listing_completed_at(dir).ok()??;
+                        r.s3_names_known_at(dir).ok()??;
                     }
                     r.s3_prefix_of_dir(dir).ok()
                 });

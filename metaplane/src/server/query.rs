@@ -635,6 +635,12 @@ impl MetadataShardService {
                 }
                 entries.truncate(sure);
                 end = false;
+            } else if after.is_empty()
+                && std::mem::take(&mut has_listed)
+                && Box::pin(self.bucket_manager.revalidate_dir_if_due(dir, None)).await?
+            {
+                // The listing has only added names, and those known before were too old (R188).
+                continue;
             }
             let due = entries
                 .iter()

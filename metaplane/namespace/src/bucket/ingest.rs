@@ -28,6 +28,8 @@ use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 /// the listing began. If the scan reaches this limit without an answer, the directory is skipped,
 /// and a later listing imports it.
 const TOMBSTONES_SCANNED_PER_DIR_MAX: usize = 1_000;
+/// A directory that has this many entries before its listing begins counts as old after it.
+const ENTRIES_SCANNED_FOR_AGE_MAX: usize = 1_000;
 
 impl CommandContext<'_> {
     pub(crate) fn import_s3_listing(
@@ -51,6 +53,9 @@ impl CommandContext<'_> {
             if !d.dir.as_mut().is_some_and(|state| state.begin_listing_page(&page.start_cursor)) {
                 return Err(FsError::Invalid("the listing is at another page".into()));
             }
+            if let Some(state) = d.dir.as_mut().filter(|_| page.start_cursor.is_empty()) {
+                state.s3_names_known_at = self.oldest_entry_known_at(dir)?;
+            }
             self.save_inode(d)?;
         }
         let prefix = self.reader().s3_prefix_of_dir(dir)?;
@@ -61,12 +66,23 @@ impl CommandContext<'_> {
         let mut d = self.reader().dir_inode(dir)?;
         let Some(state) = &mut d.dir else { return Ok(()) };
         let was_counted = state.is_counted();
-        state.s3_listing_completed_at = self.now;
         state.end_listing_page(page.next_cursor.as_deref());
         let unlisted = -i64::from(state.is_fully_listed_from_s3());
         let uncounted = i64::from(was_counted) - i64::from(state.is_counted());
         self.save_inode(d)?;
         self.adjust_s3_unlisted_dir_counts(dir, unlisted, uncounted)
+    }
+
+    /// Returns when the oldest entry of `dir` was last read from S3 or written there. A listing
+    /// only adds names, so it doesn't make the known entries any younger (R188).
+    fn oldest_entry_known_at(&self, dir: InodeId) -> FsResult<UnixNanos> {
+        let entries = self.reader().raw_dir_entries(dir, b"", ENTRIES_SCANNED_FOR_AGE_MAX)?;
+        if entries.len() == ENTRIES_SCANNED_FOR_AGE_MAX {
+            return Ok(UnixNanos(0));
+        }
+        // A damaged record is left to `ebb fsck`, so that the directory can still be listed.
+        let inodes = entries.iter().filter_map(|(_, id)| self.reader().find_inode(*id).ok()?);
+        Ok(inodes.filter(|n| n.has_s3_key()).map(|n| n.revalidated_at).fold(self.now, Ord::min))
     }
 
     fn import_s3_listing_entry(

@@ -28,8 +28,8 @@ pub enum S3ListingState {
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct DirInodeState {
     pub(crate) s3_listing_state: S3ListingState,
-    /// When the directory's listing from S3 was completed.
-    pub(crate) s3_listing_completed_at: UnixNanos,
+    /// When the listing from S3 began, or the time of the oldest entry that was known before it.
+    pub(crate) s3_names_known_at: UnixNanos,
     /// Number of directories in this subtree, including this one, that aren't completely listed
     /// from S3. The directory can be renamed only at zero.
     pub(crate) s3_unlisted_dir_count: u64,
@@ -60,7 +60,7 @@ impl DirInodeState {
     pub(crate) fn new_fully_listed(now: UnixNanos) -> Self {
         Self {
             s3_listing_state: S3ListingState::Complete,
-            s3_listing_completed_at: now,
+            s3_names_known_at: now,
             s3_unlisted_dir_count: 0,
             s3_uncounted_dir_count: 0,
             evicted_files: None,

@@ -314,15 +314,15 @@ impl StateReader<'_> {
         Ok(n.dir.as_ref().filter(|d| d.is_counted()).map(|d| d.evicted_totals().count))
     }
 
-    /// Returns the time at which a directory was last fully listed from S3. `None`: the listing is
+    /// Returns the time of the oldest information about a directory's names. `None`: the listing is
     /// incomplete, or the directory is a temporary one below `.ebb`, which isn't in the bucket.
-    pub fn s3_listing_completed_at(&self, dir: InodeId) -> FsResult<Option<UnixNanos>> {
+    pub fn s3_names_known_at(&self, dir: InodeId) -> FsResult<Option<UnixNanos>> {
         let n = self.dir_inode(dir)?;
         let listed = n
             .dir
             .as_ref()
             .filter(|d| d.s3_listing_state == S3ListingState::Complete && !n.is_in_job_dir());
-        Ok(listed.map(|d| d.s3_listing_completed_at))
+        Ok(listed.map(|d| d.s3_names_known_at))
     }
 
     /// Returns the two S3 keys that a name in `parent` could have: as a file, and as a directory.
