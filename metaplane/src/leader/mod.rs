@@ -127,6 +127,9 @@ pub(crate) async fn run(service: Arc<MetadataShardService>, shutdown: Cancellati
                     StopSignal(lead.stop.clone()),
                     Arc::clone(&is_cluster_starting),
                 );
+                if !matches!(service.voter.read_local_state(|_, r| r.session_count()), Ok(Ok(0))) {
+                    service.voter.leases().begin_reconnect_grace_period();
+                }
                 service.voter.start_serving_clients(lead.term);
                 tracing::info!(term = lead.term, "this voter is the leader");
             }

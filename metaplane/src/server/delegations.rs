@@ -390,8 +390,8 @@ impl MetadataShardService {
 
     /// Waits until clients have sent the changes that they have queued for the inode or its
     /// subtree. To make them send, recalls all delegations in the inode's volume. Doesn't wait for
-    /// a client whose cache lease has ended. Fails with `Again` if changes are still missing after
-    /// `REQUESTED_FLUSH_STALL_TIMEOUT`.
+    /// a client whose cache lease has ended, unless this leader has just begun to serve (R164).
+    /// Fails with `Again` if changes are still missing after `REQUESTED_FLUSH_STALL_TIMEOUT`.
     pub(crate) async fn wait_for_queued_changes(&self, inode: InodeId) -> FsResult<()> {
         self.wait_for_queued_changes_before_reply(inode, NO_SESSION).await
     }
@@ -413,7 +413,8 @@ impl MetadataShardService {
                 r.delegation_epoch_if_held(holder, ALL_DELEGATED_DIRS_WILDCARD)
             });
             matches!(now, Ok(Ok(Some(now))) if now == delegation_epoch)
-                && self.voter.leases().recall_delegation(holder, ALL_DELEGATED_DIRS_WILDCARD)
+                && (self.voter.leases().recall_delegation(holder, ALL_DELEGATED_DIRS_WILDCARD)
+                    || self.voter.leases().is_in_reconnect_grace_period())
                 && (holder != caller || begun.elapsed() < DELEGATION_RETURN_WAIT_MAX)
         };
         let is_blocked = |session| -> FsResult<bool> {

@@ -469,3 +469,21 @@ async fn a_burst_of_large_commands_is_replicated() {
     futures::future::join_all(burst).await;
     c.mkdir(ROOT, "after").await.expect("the log goes on");
 }
+
+/// The holder sends no watch call, like a client that hasn't found the new leader yet (R164).
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flush_at_a_new_leader_waits_for_a_holder_that_has_no_lease_yet() {
+    let world = World::new().await;
+    let configs = configs(&world);
+    let mut running = start_all(&world, &configs).await;
+    let (holder, c) = (client_of_all(&configs).await, client_of_all(&configs).await);
+    let dir = holder.mkdir(ROOT, "held").await.expect("made").inode;
+    assert_eq!(holder.batch(1, vec![dir]).await.delegated_dirs, [dir]);
+    running[leader(&c).await].take().expect("runs").stop().await;
+    c.mkdir(ROOT, "other").await.expect("the new leader serves");
+    let early = tokio::time::timeout(Duration::from_secs(1), c.flush()).await;
+    assert!(early.is_err(), "the flush didn't wait: {early:?}");
+    for meta in running.into_iter().flatten() {
+        meta.stop().await;
+    }
+}

@@ -39,6 +39,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot, watch};
 
+/// The time that clients get to find a leader that has begun to serve, and to renew their leases.
+const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
 /// The ids of the cache invalidations that a reply must wait for. An invalidation is complete when
 /// no client can still use its cached copy of the changed inodes.
 pub type PendingInvalidationIds = Vec<u64>;
@@ -94,6 +97,8 @@ struct LeaseTables {
     /// Each directory comes with the client's cache epoch. The exemption is void if the client has
     /// reset its cache since, which starts a new epoch.
     recall_exemptions_by_command: HashMap<CommandId, (SessionId, Vec<(InodeId, u64)>)>,
+    /// Until this time, a client may lack a lease only because no leader was serving.
+    clients_reconnect_until: Option<Instant>,
 }
 
 impl LeaseTables {
@@ -265,6 +270,16 @@ impl SharedCacheLeases {
             s.awaited_invalidations
                 .retain(|id, _| s.cache_leases.is_any_invalidation_pending(&[*id]));
         });
+    }
+
+    /// Call this when the leader begins to serve, if clients have sessions from before (R164).
+    pub fn begin_reconnect_grace_period(&self) {
+        self.tables_guard().clients_reconnect_until = Some(Instant::now() + RECONNECT_GRACE_PERIOD);
+    }
+
+    /// Whether a client without a lease may be healthy, and just hasn't reached this leader yet.
+    pub fn is_in_reconnect_grace_period(&self) -> bool {
+        self.tables_guard().clients_reconnect_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Lets all waiting watch calls return. Call this when the voter stops serving, so that idle
