@@ -66,6 +66,9 @@ impl CommandContext<'_> {
         let mut d = self.reader().dir_inode(dir)?;
         let Some(state) = &mut d.dir else { return Ok(()) };
         let was_counted = state.is_counted();
+        if let Some(evicted) = &mut state.evicted_files {
+            evicted.last_page_at = self.now;
+        }
         state.end_listing_page(page.next_cursor.as_deref());
         let unlisted = -i64::from(state.is_fully_listed_from_s3());
         let uncounted = i64::from(was_counted) - i64::from(state.is_counted());

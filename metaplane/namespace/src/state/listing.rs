@@ -59,6 +59,8 @@ pub(crate) struct EvictedFiles {
     /// The sequence number of the last command that changed any of the evicted files. S3's reply to
     /// a request from before that command may be outdated (R200, R201).
     newest_change_sequence: u64,
+    /// When the last page was imported. Until the first one, the age of the directory's names.
+    pub(crate) last_page_at: UnixNanos,
 }
 
 /// Whether `key` is at or below the upper end `end`. `None` is above all keys.
@@ -139,9 +141,8 @@ impl DirInodeState {
             ListingGoal::Complete => &[][..],
             ListingGoal::NamesAfter(name) => name,
             ListingGoal::RecentEnd(name, since) => {
-                let is_old = self.evicted_files.is_some()
-                    && self.s3_listing_state.window().1.is_none()
-                    && self.s3_listing_completed_at < since;
+                let is_old = self.evicted_files.as_ref().is_some_and(|e| e.last_page_at < since)
+                    && self.s3_listing_state.window().1.is_none();
                 return is_old.then(|| key_before_names_after(prefix, name));
             }
         };
@@ -205,6 +206,7 @@ impl DirInodeState {
                 totals: FileTotals::default(),
                 recount: continuation.is_some().then(FileTotals::default),
                 newest_change_sequence: 0,
+                last_page_at: self.s3_names_known_at,
             })
         });
         evicted.newest_change_sequence = evicted.newest_change_sequence.max(change_sequence);
