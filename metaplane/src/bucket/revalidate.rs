@@ -30,8 +30,8 @@ impl BucketManager {
     }
 
     /// Checks now, with a HEAD, whether another writer has changed or deleted a clean file's S3
-    /// object, and applies that change. Ignores a difference while this cluster has an S3 request in
-    /// flight for the file, because that request may be the cause (R35).
+    /// object, and applies that change. Ignores a difference while this cluster has an S3 request
+    /// in flight for the file, because that request may be the cause (R35).
     ///
     /// Does nothing if the HEAD fails or takes too long. Returns `false` if a retry may then help.
     pub(crate) async fn revalidate_file_now(&self, inode: InodeId) -> FsResult<bool> {
