@@ -11,11 +11,11 @@ import time
 from full import filled, refused, small_disk
 from harness import (
     HANG_SECONDS,
-    alone,
     also_timed,
     check,
     check_time,
     cluster,
+    large,
     mount_stats,
     slow,
     time_limit,
@@ -90,13 +90,12 @@ def test_a_second_shuffled_epoch_waits_for_no_request_to_s3():
     return check_second_epoch(objects=8_000, files=200, lists_per_s=1)
 
 
-@slow
+@large
 def test_a_second_shuffled_epoch_of_20000_files_stays_within_the_budget():
     return check_second_epoch(objects=200_000, files=20_000, lists_per_s=10)
 
 
-@slow
-@alone
+@large
 def test_shuffled_files_are_nearly_as_fast_as_without_comparisons():
     with cluster(s3="any", nodes=1, size="1GiB") as c:
         used = random.Random(53).sample(data_set(c, 100_000), 10_000)

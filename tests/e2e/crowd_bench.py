@@ -8,7 +8,7 @@ import subprocess
 import time
 
 import harness
-from harness import alone, check, check_time, cluster, slow, wait_for
+from harness import check, check_time, cluster, large, slow, wait_for
 from voters import complete, leader
 
 CLIENTS = int(os.environ.get("EBB_E2E_CLIENTS", "5000"))
@@ -81,8 +81,7 @@ def test_a_small_crowd_outlives_the_leader():
         check_time(not lost_node_leases(c), f"a node lost its lease: {lost_node_leases(c)}")
 
 
-@slow
-@alone
+@large
 def test_thousands_of_clients_read_one_model_cost_little_and_outlive_the_leader():
     with cluster(nodes=2, meta=3) as c:
 

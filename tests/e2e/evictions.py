@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import python
 from front import refuse
-from harness import check, cluster, paused_process, server_of, slow, wait_for
+from harness import check, cluster, large, paused_process, server_of, slow, wait_for
 from voters import leader
 
 OBJECTS = int(os.environ.get("EBB_E2E_OBJECTS", 3_000_000))
@@ -157,12 +157,12 @@ def test_a_walk_over_more_objects_than_the_limit_keeps_it_in_one_folder():
     check_walks(8_000, 3_000, 8_000)
 
 
-@slow
+@large
 def test_a_walk_over_millions_of_objects_keeps_the_limit_in_many_folders():
     check_walks(OBJECTS, OBJECTS // 10, 500)
 
 
-@slow
+@large
 def test_a_walk_over_millions_of_objects_keeps_the_limit_in_one_folder():
     check_walks(OBJECTS, OBJECTS // 10, OBJECTS)
 

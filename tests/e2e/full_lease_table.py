@@ -2,7 +2,7 @@
 
 import json
 
-from harness import check, cluster, slow
+from harness import check, cluster, large
 from python import install, run
 
 # Each client caches all files. Then each opens others, and the leader's counters are compared.
@@ -59,6 +59,6 @@ def test_opens_need_no_log_entry_while_the_table_of_leases_is_full():
     return check_opens_are_not_logged(clients=8, files=1000, opens=700, leases_max=4096)
 
 
-@slow
+@large
 def test_opens_need_no_log_entry_while_40_clients_cache_60000_files_each():
     return check_opens_are_not_logged(clients=40, files=60_000, opens=500, leases_max=2_000_000)

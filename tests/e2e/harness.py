@@ -157,6 +157,13 @@ def slow(test):
     return test
 
 
+def large(test):
+    """Puts a test into the large form, `scripts/test large`. It is for counts at full size, which
+    need a release build, and the machine for themselves."""
+    test.large = True
+    return alone(test)
+
+
 def alone(test):
     """No other test runs beside this one, because it measures, or uses all processors."""
     test.alone = True

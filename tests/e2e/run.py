@@ -7,7 +7,7 @@ process of its own.
 The short form takes about ten minutes, with two tests at a time. Each change must pass it.
 It checks counts and orders, and no time that a slow machine can miss. The long form has the tests
 with the marker `slow`, and the second runs of those with `also_delegated` or `also_timed`.
-harness.py explains the markers.
+The large form has the counts at full size, for a release build. harness.py explains the markers.
 
 The output of a test is printed when it has ended. Tests mostly wait (for leases, elections, S3), so
 several can run at a time. A test that hangs fails: its output shows where each thread waits, and
@@ -150,6 +150,8 @@ def tests():
 def form_of(name):
     if name.startswith("kubernetes."):
         return "kubernetes"
+    if hasattr(tests()[name], "large"):
+        return "large"
     is_long = hasattr(tests()[name], "slow") or name.endswith(tuple(SECOND_RUNS.values()))
     return "long" if is_long else "short"
 
@@ -288,7 +290,7 @@ def main():
         help="tests whose name contains one of these; real-s3: those of ON_REAL_S3",
     )
     parser.add_argument(
-        "--form", choices=["short", "long", "kubernetes"], help="only what this form has"
+        "--form", choices=["short", "long", "large", "kubernetes"], help="only what this form has"
     )
     parser.add_argument(
         "--share",
