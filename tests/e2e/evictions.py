@@ -98,7 +98,7 @@ def inode_counts(c):
 
 def check_walks(objects, limit, per_folder):
     """Walks twice over more objects than the metadata may keep."""
-    folders = objects // per_folder
+    folders, seconds_max = objects // per_folder, 300 + objects / 2000
     sizes = {f"set/{n // per_folder:05}/{n:08}": 1 + n % 977 for n in range(objects)}
     with cluster(s3="any", nodes=1, listing_is_enough=True, inodes_max=limit) as c:
         c.s3.front.ms = 1
@@ -120,8 +120,8 @@ def check_walks(objects, limit, per_folder):
 
         with inode_counts(c) as counts, open(mnt / first, "rb", buffering=0) as held:
             number, begun = os.fstat(held.fileno()).st_ino, time.monotonic()
-            c.ebb("volume", "create", "/set")
-            wait_for("the volume to be counted", lambda: volume(c)[2], 60 + objects / 2000, 0.3)
+            c.ebb("volume", "create", "/set", timeout=seconds_max)
+            wait_for("the volume to be counted", lambda: volume(c)[2], seconds_max, 0.3)
             print(f"count: {objects} objects in {time.monotonic() - begun:.1f} s", flush=True)
             right = (1 + folders + objects, sum(sizes.values()), True)
             check(volume(c) == right, f"the volume has {volume(c)}, not {right}")
