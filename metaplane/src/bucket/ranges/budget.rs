@@ -4,12 +4,13 @@
 //! be older than the settings ask for.
 //!
 //! A *fragment* is a range of the flat listing that isn't one whole page: a file's key, a small
-//! directory, or the rest of a page. One page may cover a thousand fragments. So a volume's
-//! fragments are listed one at a time, in the order of their keys, and those that were never listed
+//! directory, or the rest of a page. One page may cover a thousand fragments. So fragments are
+//! listed one at a time, in the order of their keys ([`Order`]), and those that were never listed
 //! count as one page. Listing the rest of a page cuts the next page, and so on, until the rests
 //! have merged. Each rest needs a LIST until then. While the whole pages of all volumes fit into
-//! the budget, its savings pay for the rests, and no volume gets a stretch. Beyond that, each rest
-//! counts as a page.
+//! the budget, its savings pay for the rests, and no volume gets a stretch. This *sweep* then goes
+//! before all pages for which no call waits. It leaves only whole pages behind it, so one pass
+//! merges all rests. Beyond that budget, each rest counts as a page.
 
 use super::{Page, Position, Range, RangeTable, Size};
 use ebb_dataplane_protocol::VolumeId;
@@ -19,7 +20,7 @@ use std::time::{Duration, Instant};
 /// Maximum number of LISTs that the budget saves up while fewer are needed.
 pub(super) const SAVED_PAGES_MAX: u32 = 128;
 /// While the budget is enough, this many saved LISTs are kept for new ranges and for the rests of
-/// pages. Until they are saved up again, a whole page waits for [`DEFERRED_PAGE_LATENESS`].
+/// pages. Until they are saved up again, a whole page waits for [`DEFERRED_LATENESS_MAX`].
 const RESERVED_PAGES: f64 = 96.0;
 /// Maximum number of LISTs in flight.
 pub(super) const PAGES_IN_FLIGHT_MAX: usize = 8;
@@ -27,13 +28,11 @@ pub(super) const PAGES_IN_FLIGHT_MAX: usize = 8;
 /// for the time that a LIST takes.
 const SHARED_PERCENT: f64 = 80.0;
 /// A range is urgent when it has reached this part of its maximum age.
-const URGENT_LATENESS: f64 = 0.75;
-/// The part of its maximum age until which a whole page waits while the savings are low. That is
-/// more than [`SHARED_PERCENT`], so that the savings grow.
-const DEFERRED_PAGE_LATENESS: f64 = 0.85;
-/// The rest of a page is listed out of order at this part of its maximum age. That is more than
-/// [`SHARED_PERCENT`], so that the spare budget merges the rests.
-const PAGE_REST_LATENESS_MAX: f64 = 0.9;
+pub(super) const URGENT_LATENESS: f64 = 0.75;
+/// The part of its maximum age until which a listed range may be put off: a whole page while the
+/// savings are low, and the rest of a page until its turn. That is more than [`SHARED_PERCENT`], so
+/// that some of the budget is left for the savings, and for merging the rests.
+const DEFERRED_LATENESS_MAX: f64 = 0.85;
 
 #[derive(Debug)]
 pub(super) struct Budget {
@@ -109,6 +108,18 @@ impl Budget {
     }
 }
 
+/// A set of fragments that are listed one at a time, in the order of their keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Order {
+    /// A volume's fragments that were never listed.
+    New(VolumeId),
+    /// The rests of all volumes, while the budget is enough. Pages cross the ends of volumes, so a
+    /// sweep for each volume would cut the pages that the next volume's sweep has just made whole.
+    Sweep,
+    /// A volume's rests, while the budget is short.
+    Rests(VolumeId),
+}
+
 impl Range {
     fn is_fragment(&self, start: &Position) -> bool {
         self.size != Size::Page && self.is_listed_flat(start)
@@ -160,8 +171,7 @@ impl RangeTable {
     }
 
     fn most_urgent_page(&self, now: Instant) -> Option<Page> {
-        // New fragments have an order of their own, so that they don't wait for the rests of pages.
-        let mut first_fragments = BTreeMap::<(VolumeId, Size), &Position>::new();
+        let mut first_fragments = BTreeMap::<Order, &Position>::new();
         let (mut best_rank, mut best) = (None, None);
         let must_save = self.budget.is_enough && self.budget.saved_pages < RESERVED_PAGES;
         for (start, range) in &self.ranges {
@@ -172,9 +182,13 @@ impl RangeTable {
             {
                 continue;
             }
-            let fragment_of = range.is_fragment(start).then_some(usage.volume);
-            if let Some(volume) = fragment_of {
-                let first = first_fragments.entry((volume, range.size)).or_insert(start);
+            let fragment_of = range.is_fragment(start).then_some(match range.size {
+                Size::Unknown => Order::New(usage.volume),
+                _ if self.budget.is_enough => Order::Sweep,
+                _ => Order::Rests(usage.volume),
+            });
+            if let Some(order) = fragment_of {
+                let first = first_fragments.entry(order).or_insert(start);
                 if start.key < first.key {
                     *first = start;
                 }
@@ -190,7 +204,7 @@ impl RangeTable {
                 // The budget is short, so it goes to the ranges that were never listed.
                 continue;
             }
-            let can_be_deferred = range.size == Size::Page && lateness < DEFERRED_PAGE_LATENESS;
+            let can_be_deferred = range.size == Size::Page && lateness < DEFERRED_LATENESS_MAX;
             if !is_awaited && must_save && can_be_deferred {
                 continue;
             }
@@ -198,15 +212,19 @@ impl RangeTable {
             let all_new_s = f64::from(load.new_fragment_count) / self.budget.pages_per_s;
             let is_overdue = match range.size {
                 Size::Unknown => is_urgent && age_s >= all_new_s * URGENT_LATENESS,
-                Size::PartOfPage | Size::Page => lateness >= PAGE_REST_LATENESS_MAX,
+                Size::PartOfPage | Size::Page => lateness >= DEFERRED_LATENESS_MAX,
             };
-            let is_in_order = fragment_of.is_some() && !is_awaited && !is_overdue;
-            if is_in_order && self.pages_in_flight.iter().any(|p| p.fragment_of == fragment_of) {
+            let is_next = fragment_of.is_some()
+                && self.pages_in_flight.iter().all(|page| page.fragment_of != fragment_of);
+            let is_sweep = is_next && fragment_of == Some(Order::Sweep);
+            let is_in_order = fragment_of.is_some() && !is_awaited && (is_sweep || !is_overdue);
+            if is_in_order && !is_next {
                 continue;
             }
             // Awaited ranges all have one rank, so the one with the lowest key wins.
             let rank = match is_awaited {
-                true => (2, 0.0),
+                true => (3, 0.0),
+                false if is_sweep => (2, 0.0),
                 false => (u8::from(is_urgent && load.stretch <= 1.0), lateness),
             };
             if Some(rank) > best_rank {
@@ -216,12 +234,14 @@ impl RangeTable {
         }
         let (start, size, fragment_of, is_in_order, is_awaited) = best?;
         let first =
-            fragment_of.filter(|_| is_in_order).and_then(|v| first_fragments.remove(&(v, size)));
+            fragment_of.filter(|_| is_in_order).and_then(|order| first_fragments.remove(&order));
         let range = first.unwrap_or(start);
         let start = match self.ranges.get(range)?.is_listed_flat(range) {
             true => Position::new(None, &range.key),
             false => range.clone(),
         };
+        // A rest that is listed out of order doesn't hold up the sweep.
+        let fragment_of = fragment_of.filter(|_| is_in_order || size == Size::Unknown);
         Some(Page { start, is_awaited, range: range.clone(), chosen_at: now, fragment_of })
     }
 

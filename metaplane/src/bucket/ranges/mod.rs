@@ -20,7 +20,7 @@ mod usage;
 
 pub(super) use self::usage::Access;
 
-use self::budget::Budget;
+use self::budget::{Budget, Order, URGENT_LATENESS};
 use self::usage::Usage;
 use super::keys::{Keys, keys_below};
 use ebb_dataplane_protocol::VolumeId;
@@ -122,8 +122,8 @@ pub(super) struct Page {
     /// The start of the range for which the page was chosen.
     range: Position,
     chosen_at: Instant,
-    /// The range's volume, if the range is a fragment (see `budget.rs`).
-    fragment_of: Option<VolumeId>,
+    /// The fragments that wait for this page.
+    fragment_of: Option<Order>,
 }
 
 /// Whether metadata is young enough for a reply.
@@ -191,7 +191,10 @@ impl RangeTable {
         let age_max = access.age_max.mul_f64(self.budget.stretch(access.volume));
         let (mut fresh_until, mut old) = (access.at + age_max, None);
         for (start, range) in self.ranges_with(dir, keys) {
-            match range.listed_at().max(access.known_at).map(|at| at + age_max) {
+            // R190: metadata that nobody was using must leave time for its next comparison.
+            let first_used_at = range.usage.as_ref().map_or(access.at, |usage| usage.first_at);
+            let is_in_time = |at: &Instant| first_used_at <= *at + age_max.mul_f64(URGENT_LATENESS);
+            match range.listed_at().max(access.known_at).filter(is_in_time).map(|at| at + age_max) {
                 Some(until) if access.at < until => fresh_until = fresh_until.min(until),
                 _ => {
                     old = Some(start.clone());

@@ -182,24 +182,42 @@ fn up_to_32_pages_in_use_never_get_older_than_the_setting() {
     }
 }
 
-/// Each first open begins a page at its own key, so these pages leave the most rests.
+/// Each first open begins a page at its own key, so these pages leave the most rests. An open may
+/// wait for its page. It must get fresh metadata, which must stay so without another call.
 #[test]
 fn a_shuffled_first_epoch_over_32_pages_keeps_the_age() {
     for seed in seeds_by_form(2, 20) {
         let mut bucket = keys("d", 32);
         let mut w = World::new(seed, &bucket);
         bucket.shuffle(&mut w.rng);
-        for opened in (4..=bucket.len()).step_by(4) {
-            for key in &bucket[opened - 4..opened] {
-                w.open(0, key);
-                w.compared_at.entry(key.clone()).or_insert(w.now);
+        let (mut batches, mut calls, mut served) = (bucket.chunks(4), Vec::new(), Vec::new());
+        while served.len() < bucket.len() {
+            calls.extend(batches.next().into_iter().flatten().map(|key| (key, w.now)));
+            for (key, begun) in std::mem::take(&mut calls) {
+                match w.open(0, key) {
+                    Freshness::FreshUntil(_) => served.push(key),
+                    Freshness::Awaited if w.now < begun + WAIT_MAX => calls.push((key, begun)),
+                    _ => panic!("{key} is served with old metadata"),
+                }
             }
             w.run(STEP);
-            let highest = bucket[..opened].iter().map(|key| w.age(key)).max();
-            assert!(highest <= Some(AGE_MAX), "{highest:?} after {opened} opens");
+            let highest = served.iter().map(|key| w.age(key)).max();
+            assert!(highest <= Some(AGE_MAX), "{highest:?} after {} opens", served.len());
         }
         let highest = w.highest_age(&bucket, secs(30));
         assert!(highest <= AGE_MAX, "{highest:?} with {} ranges", w.table.ranges.len());
+    }
+}
+
+#[test]
+fn a_first_use_waits_unless_there_is_time_for_the_next_page() {
+    let bucket = keys("d", 1);
+    for (age, waits) in [(AGE_MAX * 3 / 4, false), (AGE_MAX - STEP, true)] {
+        let mut w = World::new(1, &bucket);
+        let known_at = Some(w.now);
+        w.run(age);
+        let freshness = w.table.use_keys(&only_key(&bucket[0]), Access { known_at, ..w.access(0) });
+        assert_eq!(freshness == Freshness::Awaited, waits, "{freshness:?} at {age:?}");
     }
 }
 
