@@ -377,7 +377,7 @@ impl ClusterClientState {
             );
             self.cluster_map_cache.clear();
             self.meta_client.reset_membership_log_index();
-            self.data_node_connections.close_all();
+            self.data_node_connections.drop_all();
             self.metadata_cache.reset();
         }
         Ok(())

@@ -255,11 +255,10 @@ impl DataNodeConnectionPool {
         Ok(link)
     }
 
-    /// Closes all connections, because the session was replaced.
-    pub(crate) fn close_all(&self) {
-        for (_, link) in lock(&self.state).connections.drain() {
-            link.close();
-        }
+    /// Gives up all connections, because the session was replaced. Each closes after its last call
+    /// in flight: a write without a reply can't be repeated in another session, and would be lost.
+    pub(crate) fn drop_all(&self) {
+        lock(&self.state).connections.clear();
     }
 }
 
