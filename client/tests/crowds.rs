@@ -40,23 +40,27 @@ async fn cold_file(team: &Team, dir: &str, name: &str) -> Query {
     Query::Lookup { parent: inode, name: name.into(), prefetch: 0 }
 }
 
-/// The look-up of a file of Bob whose HEAD gets no reply.
-async fn slow_file(team: &Team) -> Request {
+/// Returns `count` look-ups of files of Bob whose HEADs get no reply. Look-ups of one name share a
+/// HEAD, so these have more names than the leader has permits for S3.
+async fn slow_lookups(team: &Team, count: usize) -> Vec<Request> {
     let delay = FaultRule::for_every_request(Operation::Head, FaultKind::Delay { ms: 20_000 });
     team.cluster.s3.faults().try_add(delay.with_key_containing("slow"));
-    Request::Query { session: SessionId(0), query: cold_file(team, "users/bob", "slow").await }
+    let names = Vec::from_iter((0..40).map(|n| format!("slow-{n}")));
+    let queries = join_all(names.iter().map(|name| cold_file(team, "users/bob", name))).await;
+    let requests = queries.into_iter().map(|query| Request::Query { session: SessionId(0), query });
+    requests.cycle().take(count).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_wait_for_s3_hold_up_no_node_and_no_other_client() {
     let team = Team::start(1).await;
-    let (_, slow) = tokio::join!(cold_file(&team, "users/ada", "cold"), slow_file(&team));
+    let (_, slow) = tokio::join!(cold_file(&team, "users/ada", "cold"), slow_lookups(&team, 220));
     let with_key = CallerIdentity::new(team.cluster.key.clone(), CallerRole::Client);
     let with_token = CallerIdentity::new(team.token("bob").await, CallerRole::Client);
     let mut crowd = Vec::new();
     // More than the leader has permits, and more than a user has turns.
     for identity in [&with_key; 20].into_iter().chain([&with_token; 6]) {
-        crowd.push(send_as(&team, identity, vec![slow.clone(); 220]).await);
+        crowd.push(send_as(&team, identity, slow.clone()).await);
     }
     let others = async {
         ada_is_served(&team).await;
@@ -74,9 +78,9 @@ async fn requests_that_wait_for_s3_hold_up_no_node_and_no_other_client() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_user_leaves_requests_to_s3_to_the_others() {
     let team = Team::start(1).await;
-    let (_, slow) = tokio::join!(cold_file(&team, "users/ada", "cold"), slow_file(&team));
+    let (_, slow) = tokio::join!(cold_file(&team, "users/ada", "cold"), slow_lookups(&team, 220));
     let with_token = CallerIdentity::new(team.token("bob").await, CallerRole::Client);
-    let crowd = send_as(&team, &with_token, vec![slow; 220]).await;
+    let crowd = send_as(&team, &with_token, slow).await;
     let ada = team.fs("ada").await;
     let read = timeout(TIMEOUT, ada.read_file(b"/users/ada/cold")).await;
     assert_eq!(read.expect("her HEAD doesn't wait for his").expect("read"), &b"cold"[..]);
@@ -99,17 +103,17 @@ async fn a_request_whose_answer_has_come_during_its_wait_is_not_sent_to_s3() {
     for reply in join_all(calls).await {
         assert_eq!(reply.expect("a reply").error(), None);
     }
-    // Those that get a turn before the first answer is in the log.
+    // They share one HEAD. A comparison with the bucket may add some.
     let heads = team.cluster.s3.faults().injected_count();
-    assert!(heads < 400, "{heads} HEADs for 1,000 look-ups of one name");
+    assert!(heads < 10, "{heads} HEADs for 1,000 look-ups of one name");
     team.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_is_renewed_while_many_calls_of_its_client_wait_for_s3() {
     let team = Team::start(1).await;
-    let (slow, bob) = (slow_file(&team).await, team.liar(team.token("bob").await).await);
-    let calls = join_all((0..1_000).map(|_| bob.meta.call(&slow, 4 * TIMEOUT)));
+    let (slow, bob) = (slow_lookups(&team, 1_000).await, team.liar(team.token("bob").await).await);
+    let calls = join_all(slow.iter().map(|lookup| bob.meta.call(lookup, 4 * TIMEOUT)));
     let renewal = Request::Session(SessionCall::renewal(bob.session));
     let renewed = async {
         let heads = || team.cluster.s3.faults().injected_count();

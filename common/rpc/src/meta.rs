@@ -44,8 +44,8 @@ const IDLE_PING_INTERVAL_MULTIPLIER: u32 = 10;
 /// A client without calls closes its connection only when this many pings in a row have timed out.
 /// If all idle clients left a slow server at once, their return would make it slower still.
 const IDLE_PING_TIMEOUTS_MAX: u32 = 4;
-/// A client's timeouts and pauses double with each timeout beyond this many, unless a leader replies
-/// in between. One server that hangs causes fewer, so it is left as quickly as ever.
+/// A client's timeouts and pauses double with each timeout beyond this many, unless a leader
+/// replies in between. One server that hangs causes fewer, so it is left as quickly as ever.
 const TIMEOUTS_BEFORE_SLOWDOWN: u32 = 3;
 /// Maximum number of such doublings.
 const SLOWDOWN_DOUBLINGS_MAX: u32 = 2;
