@@ -23,9 +23,11 @@ use ebb_metaplane_protocol::{Command, CommandReply};
 use ebb_namespace::StateReader;
 use ebb_rpc::Frame;
 use futures::stream::BoxStream;
-use openraft::async_runtime::WatchReceiver;
+use openraft::async_runtime::{WatchReceiver, WatchSender};
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest};
 use openraft::storage::Snapshot;
+use openraft::type_config::TypeConfigExt;
+use openraft::type_config::alias::{WatchReceiverOf, WatchSenderOf};
 use openraft::{Config, SnapshotPolicy};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -68,7 +70,9 @@ pub struct Voter {
     latest_term_opened_to_clients: watch::Sender<u64>,
     /// A counter of the times that this voter stopped serving as the leader. Calls in flight watch
     /// the counter, and fail when it changes.
-    step_down_count: watch::Sender<u64>,
+    /// This is Raft's kind of channel, because tokio's wakes its receivers in random order, and a
+    /// simulation couldn't replay that.
+    step_down_count: WatchSenderOf<TypeConfig, u64>,
 }
 
 impl Voter {
@@ -203,7 +207,7 @@ impl Voter {
             client_requests_in_progress: request_count,
             serving_term: AtomicU64::new(0),
             latest_term_opened_to_clients: watch::Sender::new(0),
-            step_down_count: watch::Sender::new(0),
+            step_down_count: TypeConfig::watch_channel(0).0,
         };
         if initialized {
             // The voter has a Raft log or a vote, so its identity file `voter.json` must mark it as
@@ -325,7 +329,7 @@ impl Voter {
     async fn propose_unless_stepped_down(
         &self,
         command: Command,
-        step_downs: &mut watch::Receiver<u64>,
+        step_downs: &mut WatchReceiverOf<TypeConfig, u64>,
     ) -> Result<(CommandReply, PendingInvalidationIds), ProposeError> {
         let submitted = self.propose(command);
         tokio::pin!(submitted);
@@ -370,7 +374,7 @@ impl Voter {
     async fn wait_for_recalls(
         &self,
         waits: &[u64],
-        step_downs: &mut watch::Receiver<u64>,
+        step_downs: &mut WatchReceiverOf<TypeConfig, u64>,
     ) -> Result<(), ProposeError> {
         if waits.is_empty() {
             return Ok(());
@@ -441,7 +445,10 @@ impl Voter {
     /// to it for too long.
     pub fn stop_serving_clients(&self) {
         self.serving_term.store(0, Ordering::Release);
-        self.step_down_count.send_modify(|n| *n += 1);
+        self.step_down_count.send_if_modified(|n| {
+            *n += 1;
+            true
+        });
         self.leases().end_watch_calls();
     }
 

@@ -33,7 +33,10 @@ use super::{Entry, LogId, TypeConfig, Vote};
 use futures::{Stream, TryStreamExt, stream};
 pub(super) use index::entry_bytes;
 use index::{EntryOrLocation, RaftLogIndex};
+use openraft::async_runtime::{WatchReceiver, WatchSender};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::type_config::TypeConfigExt;
+use openraft::type_config::alias::WatchSenderOf;
 use openraft::{OptionalSend, RaftLogReader};
 use std::fmt::Debug;
 use std::io;
@@ -43,7 +46,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use writer::{LogWriter, LogWriterJob, SyncStats};
 
 /// Encodes an entry as in the log, and appends its bytes.
@@ -155,7 +158,7 @@ pub struct LogStore {
     sync_stats: Arc<SyncStats>,
     /// The first log index that is kept. Earlier entries are purged, or will be as soon as Raft no
     /// longer uses them.
-    first_kept_index: watch::Sender<u64>,
+    first_kept_index: WatchSenderOf<TypeConfig, u64>,
 }
 
 impl LogStore {
@@ -213,7 +216,7 @@ impl LogStore {
         let dir = dir.to_owned();
         let (disk, client_requests_in_progress) =
             (Arc::clone(disk), options.client_requests_in_progress);
-        let first_kept_index = watch::Sender::new(0);
+        let first_kept_index = TypeConfig::watch_channel(0).0;
         Ok(Self {
             disk,
             dir,
@@ -296,12 +299,12 @@ impl LogStore {
     /// replication calls that are still sending such entries, because openraft delays a purge until
     /// no call uses them.
     pub(crate) fn set_first_kept_index(&self, index: u64) {
-        self.first_kept_index.send_replace(index);
+        self.first_kept_index.send_if_different(index);
     }
 
     /// The first index that is still sent to followers. Earlier entries are about to be purged.
     pub(crate) fn first_kept_index(&self) -> u64 {
-        *self.first_kept_index.borrow()
+        *self.first_kept_index.borrow_watched()
     }
 
     /// Waits until [`Self::set_first_kept_index`] has announced the purge of the log entry at
@@ -310,7 +313,7 @@ impl LogStore {
     pub(crate) async fn wait_until_purge_announced(&self, index: u64) {
         // `wait_for` fails only if the channel's sender is dropped. That can't happen, because
         // `self` owns the sender.
-        let _ = self.first_kept_index.subscribe().wait_for(|from| index < *from).await;
+        let _ = self.first_kept_index.subscribe().wait_until(|from| index < *from).await;
     }
 
     /// Whether a Raft vote is saved on disk: this voter has voted, or has followed a leader.
