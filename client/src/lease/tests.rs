@@ -440,7 +440,9 @@ fn every_part_of_the_rules_is_needed() {
         // It tries all seeds, so an outdated first seed costs only time.
         let first_seed = match without {
             Break::ReadsDoNotWait => 1_951,
-            Break::ReadsNotNoted => 959,
+            Break::ReadsNotNoted => 3_615,
+            Break::LateCommand => 247,
+            Break::NumbersWithoutShard => 668,
             _ => 0,
         };
         let mut seeds = (first_seed..20_000).chain(0..first_seed);
