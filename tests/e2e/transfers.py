@@ -19,6 +19,7 @@ import harness
 import python
 from buckets import BUCKET, KEY
 from front import LOSE_REPLY, LOSE_REQUEST, refuse, reply
+from groups import settled
 from harness import HANG_SECONDS, check, cluster, slow, wait_for
 from slow_uploads import holding
 
@@ -132,6 +133,7 @@ def test_warm_fetches_on_all_nodes_at_once_and_shows_its_progress():
         )
         front.set_synthetic_objects(sizes | {"other/secret": 10, "other/plain": 10})
         c.up()
+        settled(c, 3)
         held, go = [], threading.Event()
 
         def hold(r):
@@ -183,6 +185,7 @@ def test_a_large_file_is_uploaded_by_all_of_its_primaries_at_once():
     """The node with the file's first part gets no answer. The others upload all of their parts."""
     with cluster(s3="any", nodes=2) as c:
         front, stripes = c.s3.front, 40
+        settled(c, 2)
         with open(c.mount() / "large", "wb", buffering=0) as file:
             for stripe in range(stripes):
                 os.pwrite(file.fileno(), b"x" * 4096, stripe * 16 * MIB)
