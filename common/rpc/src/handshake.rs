@@ -374,6 +374,12 @@ impl ServerHandshake {
         std::mem::take(&mut self.transport.outgoing_bytes)
     }
 
+    /// Whether `bytes`, which are received and not processed yet, begin TLS's first message. The
+    /// reply to it needs a signature, and is the only expensive step.
+    pub(crate) fn needs_signature(&self, bytes: &[u8]) -> bool {
+        self.transport.received_bytes == 0 && bytes.first() == Some(&TLS_HANDSHAKE_RECORD_TYPE)
+    }
+
     /// Whether the caller says that it is a server or an operator's tool, and no client. `bytes`
     /// are received and not processed yet. Anybody can say so: use it only to order handshakes.
     pub fn claims_to_be_server(&mut self, bytes: &[u8]) -> bool {

@@ -130,7 +130,8 @@ impl Socket {
             turns.wait_for_turn(handshake.claims_to_be_server(&input)).await?;
             // A caller that has given up meanwhile isn't worth a signature.
             let readiness = stream.ready(Interest::READABLE).now_or_never();
-            if matches!(readiness, Some(Ok(ready)) if ready.is_read_closed()) {
+            let has_left = matches!(readiness, Some(Ok(ready)) if ready.is_read_closed());
+            if has_left && handshake.needs_signature(&input) {
                 return Err(HandshakeError::Closed);
             }
             match handshake.receive(&input) {
