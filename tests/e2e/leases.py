@@ -1,6 +1,7 @@
 """Mounts and clients that remember names and attributes under leases (docs/change/PROTOCOL.md, R52 to
 R55)."""
 
+import contextlib
 import errno
 import fcntl
 import itertools
@@ -14,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from guest import errno_of
 from harness import (
+    alone,
     also_delegated,
     also_timed,
     check,
@@ -137,6 +139,39 @@ def test_a_mount_that_stands_still_holds_up_others_for_a_second():
         check_time(sorted(seconds)[1] < 0.5, f"the second changes waited, too: {seconds}")
         check_time(slowest > 0.2, f"a change waited for the paused mount: {slowest:.2f} s")
         return f"the slowest chmod took {slowest:.2f} s"
+
+
+@slow
+@alone
+def test_a_change_during_a_first_lookup_is_seen():
+    """The kernel creates an inode only when the thread that looked it up runs again. That thread
+    has a low priority here, so a recall often comes earlier."""
+    with cluster(nodes=1) as c, contextlib.ExitStack() as hogs:
+        a, b, names = c.mount("a"), c.mount("b"), [str(n) for n in range(2000)]
+        for name in names:
+            (a / name).touch(0o600)
+        c.settle()
+        for _ in os.sched_getaffinity(0):
+            hog = hogs.enter_context(subprocess.Popen(["sh", "-c", "while :; do :; done"]))
+            hogs.callback(hog.kill)
+
+        def seconds_of_stat(path):
+            begun = time.monotonic()
+            os.stat(path)
+            return time.monotonic() - begun
+
+        checked, end = 0, time.monotonic() + 30
+        with ThreadPoolExecutor(1, initializer=os.nice, initargs=[19]) as pool:
+            while names and time.monotonic() < end:
+                name = names.pop()
+                lookup = pool.submit(seconds_of_stat, b / name)
+                time.sleep(len(names) % 30 / 10_000)
+                os.chmod(a / name, 0o644)
+                # A longer wait for a processor is the exception that SEMANTICS.md names.
+                if lookup.result() < 0.03:
+                    check(os.stat(b / name).st_mode & 0o777 == 0o644, f"{name} has its old mode")
+                    checked += 1
+        return f"{checked} changes"
 
 
 @slow

@@ -5,7 +5,8 @@
 //! client changes the inode, and the kernel must then stop using its copy.
 //!
 //! - **Attributes** are cached for a short time. At a recall, the mount tells the kernel to drop
-//!   them.
+//!   them. That misses an inode which the kernel is only about to create from a reply. Then the
+//!   recall completes only after the attributes in that reply have expired.
 //! - **Names** (dentries) can't be dropped that way. The kernel would have to lock the directory,
 //!   and the process that holds that lock may be waiting for this very recall. So the kernel may
 //!   cache a name only for [`DENTRY_TTL`], and the recall of a directory completes only after all
@@ -74,7 +75,7 @@ struct DentryCacheStateByDir(Mutex<HashMap<InodeId, DirDentryCacheState>>);
 
 impl DentryCacheStateByDir {
     fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, DirDentryCacheState>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Returns whether the kernel may cache an entry of `dir` that is about to be sent in a reply.
@@ -125,6 +126,37 @@ impl DentryCacheStateByDir {
     }
 }
 
+/// The inodes whose attributes the kernel may still cache, each with the time of its last reply.
+/// Holds the replies of two periods of [`KERNEL_CACHE_AGE_MAX`] at most.
+#[derive(Default)]
+struct RecentAttrReplies {
+    period_began_at: Option<Instant>,
+    of_this_period: HashMap<InodeId, Instant>,
+    of_last_period: HashMap<InodeId, Instant>,
+}
+
+impl RecentAttrReplies {
+    fn record(&mut self, inode: InodeId, now: Instant) {
+        if self.period_began_at.is_none_or(|at| at + KERNEL_CACHE_AGE_MAX <= now) {
+            std::mem::swap(&mut self.of_this_period, &mut self.of_last_period);
+            self.of_this_period.clear();
+            self.period_began_at = Some(now);
+        }
+        self.of_this_period.insert(inode, now);
+    }
+
+    /// Returns until when the kernel may use attributes of `inode`, if that is after `now`.
+    fn expires_at(&self, inode: InodeId, now: Instant) -> Option<Instant> {
+        let sent_at =
+            self.of_this_period.get(&inode).or_else(|| self.of_last_period.get(&inode))?;
+        Some(*sent_at + KERNEL_CACHE_AGE_MAX).filter(|end| now < *end)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// Decides how long the kernel may cache the names and attributes in replies, and invalidates them
 /// when leases are recalled.
 pub(crate) struct KernelCache {
@@ -135,6 +167,7 @@ pub(crate) struct KernelCache {
     /// reply with outdated data reaches the kernel after the invalidation.
     invalidation_barrier: Arc<RwLock<()>>,
     dentry_state_by_dir: Arc<DentryCacheStateByDir>,
+    recent_attr_replies: Arc<Mutex<RecentAttrReplies>>,
 }
 
 /// Held while a reply with names or attributes is built and sent. Invalidations of the kernel's
@@ -162,9 +195,11 @@ impl KernelCache {
     ) -> Self {
         let invalidation_barrier = Arc::<RwLock<()>>::default();
         let dentry_state_by_dir = Arc::<DentryCacheStateByDir>::default();
-        let (replies, names, node_table) = (
+        let recent_attr_replies = Arc::<Mutex<RecentAttrReplies>>::default();
+        let (replies, names, attrs, node_table) = (
             Arc::clone(&invalidation_barrier),
             Arc::clone(&dentry_state_by_dir),
+            Arc::clone(&recent_attr_replies),
             Arc::clone(nodes),
         );
         // The invalidation callback holds only a weak reference to the FUSE connection. The client
@@ -182,10 +217,14 @@ impl KernelCache {
             // after the invalidation.
             drop(replies.write().unwrap_or_else(PoisonError::into_inner));
             let connection = to_kernel.upgrade()?;
-            for inode in inodes {
-                invalidate_kernel_attrs(&connection, &node_table, *inode);
-            }
-            names.record_invalidation(inodes, why == CacheInvalidationCause::Others, Instant::now())
+            // The kernel creates an inode only when the thread that looked it up runs again.
+            let attrs_expire_at = inodes
+                .iter()
+                .filter(|inode| !invalidate_kernel_attrs(&connection, &node_table, **inode))
+                .filter_map(|inode| lock(&attrs).expires_at(*inode, Instant::now()))
+                .max();
+            let is_remote_change = why == CacheInvalidationCause::Others;
+            names.record_invalidation(inodes, is_remote_change, Instant::now()).max(attrs_expire_at)
         }));
         let (connection, nodes) = (Arc::clone(connection), Arc::clone(nodes));
         Self {
@@ -194,6 +233,7 @@ impl KernelCache {
             fuse_node_table: nodes,
             invalidation_barrier,
             dentry_state_by_dir,
+            recent_attr_replies,
         }
     }
 
@@ -256,7 +296,7 @@ impl KernelCache {
         let nodes =
             fuse_node_ids_used_so_far(inode, self.fs.s3_replacement_count_of_open_file(inode));
         let forget =
-            move || nodes.for_each(|node| connection.device.invalidate_inode_cache(node, true));
+            move || nodes.for_each(|node| _ = connection.device.invalidate_inode_cache(node, true));
         let _ = tokio::task::spawn_blocking(forget).await;
     }
 }
@@ -273,9 +313,11 @@ impl InvalidationsBlockedGuard<'_> {
             _ => current_fuse_node_id(a) == a.inode.to_st_ino(),
         };
         let left = self.kernel_cache.fs.attr_cache_ttl(a).filter(|_| has_one_node);
-        left.and_then(|left| left.checked_sub(TTL_ROUNDING_MARGIN))
-            .unwrap_or_default()
-            .min(ATTR_TTL)
+        let ttl = left.unwrap_or_default().saturating_sub(TTL_ROUNDING_MARGIN).min(ATTR_TTL);
+        if !ttl.is_zero() {
+            lock(&self.kernel_cache.recent_attr_replies).record(a.inode, Instant::now());
+        }
+        ttl
     }
 
     /// Returns the dentry cache timeout for the entry `name` of `dir` in the FUSE reply that is
@@ -303,16 +345,32 @@ impl AttrTtlWithInvalidationsBlocked<'_> {
 
 /// Makes the kernel drop an inode's cached attributes, but not its pages. The kernel takes no page
 /// lock for that. So this call never blocks on a read that this process has yet to answer.
-fn invalidate_kernel_attrs(connection: &Connection, nodes: &FuseNodeTable, inode: InodeId) {
-    nodes
-        .node_ids_of(inode)
-        .into_iter()
-        .for_each(|node| connection.device.invalidate_inode_cache(node, false));
+/// Returns whether the kernel has all of the inode's nodes.
+fn invalidate_kernel_attrs(connection: &Connection, nodes: &FuseNodeTable, inode: InodeId) -> bool {
+    let mut has_all = true;
+    for node in nodes.node_ids_of(inode) {
+        has_all &= connection.device.invalidate_inode_cache(node, false);
+    }
+    has_all
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reply_is_remembered_until_its_attributes_have_expired() {
+        let (mut replies, begun) = (RecentAttrReplies::default(), Instant::now());
+        let at = |ms: u64| begun + Duration::from_millis(ms);
+        for now in 0..500 {
+            replies.record(InodeId(now), at(now));
+            for sent in 0..=now {
+                let end = Some(at(sent) + KERNEL_CACHE_AGE_MAX).filter(|end| at(now) < *end);
+                assert_eq!(replies.expires_at(InodeId(sent), at(now)), end, "{sent} at {now}");
+            }
+        }
+        assert!(replies.of_this_period.len() + replies.of_last_period.len() <= 120);
+    }
 
     #[test]
     fn a_directory_is_forgotten_when_the_kernel_has_no_name_of_it() {

@@ -97,12 +97,12 @@ impl Device {
 
     /// Makes the kernel drop the cached attributes of a node id. With `drops_pages`, the kernel
     /// also drops the cached pages, and this call then waits for the file's running reads and
-    /// writes.
-    pub(crate) fn invalidate_inode_cache(&self, node: u64, drops_pages: bool) {
+    /// writes. Returns whether the kernel has this node.
+    pub(crate) fn invalidate_inode_cache(&self, node: u64, drops_pages: bool) -> bool {
         let from: i64 = if drops_pages { 0 } else { -1 };
         let body = ReplyBody::default().put_u64(node).put_u64(from as u64).put_u64(0);
-        if let Err(e) = self.write_message(0, NOTIFY_INVAL_INODE, &body, &[]) {
-            tracing::debug!(node, error = %e, "the kernel has no such node");
-        }
+        self.write_message(0, NOTIFY_INVAL_INODE, &body, &[])
+            .inspect_err(|e| tracing::debug!(node, error = %e, "the kernel has no such node"))
+            .is_ok()
     }
 }
