@@ -167,8 +167,8 @@ def test_a_change_during_a_first_lookup_is_seen():
                 lookup = pool.submit(seconds_of_stat, b / name)
                 time.sleep(len(names) % 30 / 10_000)
                 os.chmod(a / name, 0o644)
-                # A longer wait for a processor is the exception that SEMANTICS.md names.
-                if lookup.result() < 0.03:
+                # SEMANTICS.md excepts waits of over 30 ms, and the kernel's clock ticks each 10 ms.
+                if lookup.result() < 0.02:
                     check(os.stat(b / name).st_mode & 0o777 == 0o644, f"{name} has its old mode")
                     checked += 1
         return f"{checked} changes"
