@@ -352,6 +352,25 @@ fn files_that_a_late_batch_may_name_are_not_evicted() {
 }
 
 #[test]
+fn a_replacement_file_is_not_evicted_between_two_late_batches() {
+    for has_new_holder in [false, true] {
+        let mut it = Paused::new();
+        it.w.settle_all();
+        assert_eq!(it.send(1, &[it.set(it.open, 0o600, Some(b"ours"))]), Ok(true));
+        assert_ne!(it.w.lookup(it.dir, "open").expect("there").inode, it.open, "it is replaced");
+        if has_new_holder {
+            assert!(it.w.delegate(it.other, it.dir));
+            it.w.give_back(it.other, it.dir);
+        }
+        let newer = it.w.put_file(it.other, it.dir, "newer", b"newer");
+        it.w.settle_all();
+        assert_eq!(it.w.evict_all(), [newer]);
+        assert_eq!(it.send(2, &[it.set(it.open, 0o444, None)]), Ok(true));
+        assert_eq!(it.w.lookup(it.dir, "open").expect("there").mode, 0o444);
+    }
+}
+
+#[test]
 fn a_late_create_waits_for_a_listing_and_spares_an_evicted_file_of_its_name() {
     let mut it = Paused::new();
     it.w.put_file(it.other, it.dir, "same", b"theirs");

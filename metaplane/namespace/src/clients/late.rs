@@ -48,7 +48,8 @@ pub(crate) struct EndedSessionChangeBatchState {
     auth_token_info: Option<SessionTokenInfo>,
     /// The sequence number of the command that ended the session.
     session_end_command_sequence: u64,
-    /// The highest inode serial number at the session's end. Its changes name no newer inode.
+    /// The highest inode serial number at the session's end. Its changes name no newer inode,
+    /// except through `original_and_replacement_inodes`.
     highest_inode_serial_number: u64,
     /// Whether one of the changes that arrived after the session's end could not be applied. All
     /// further changes of that session are then dropped too, because they may depend on the dropped
@@ -444,10 +445,17 @@ impl CommandContext<'_> {
         let Ok(OpOutcome::Attr(made)) = self.publish_complete_file(SessionId(0), &file) else {
             return Ok(None);
         };
-        // Creating the new file in place of `old` has updated the directory's mtime and ctime. Undo
-        // that: to programs on the client it is the file that they created earlier, so the
-        // directory must not change again.
-        self.update_inode(parent_dir, |dir| (dir.mtime, dir.ctime) = (before.mtime, before.ctime))?;
+        let serial_number = self.reader().highest_inode_serial_number()?;
+        self.update_inode(parent_dir, |dir| {
+            // Creating the new file in place of `old` has updated the directory's mtime and ctime.
+            // Undo that: to programs on the client it is the file that they created earlier, so the
+            // directory must not change again.
+            (dir.mtime, dir.ctime) = (before.mtime, before.ctime);
+            // The session's next batch may change the new file, so it must not be evicted (R205).
+            if let Some(state) = &mut dir.dir {
+                state.late_batch_serial_number_max = serial_number;
+            }
+        })?;
         ended_session_state.original_and_replacement_inodes.push((old.id, made.inode));
         let mut new = self.reader().inode(made.inode)?;
         // A ctime can only advance. Reset it to 0, so that `apply_batched_setattr` can then set the
