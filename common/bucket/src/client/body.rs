@@ -29,6 +29,10 @@ use crate::{
 
 /// Maximum number of bytes that an upload's body hands to its HTTP connection at once.
 const BODY_FRAME_BYTES_MAX: usize = 1 << 20;
+/// A body with a deadline hands this many of its last bytes to the connection one by one. hyper
+/// queues at most 16 frames, so it asks for the last byte only when it has written all large frames
+/// to the socket. Otherwise 1.4 MB could still wait in this process at the deadline (R219).
+const SINGLE_BYTE_FRAMES: u64 = 32;
 
 /// The bytes of an upload, as a list of buffers, so that they needn't be copied into one buffer.
 #[derive(Debug, Clone, Default)]
@@ -111,6 +115,16 @@ struct BufferListBody {
     deadline: Option<Instant>,
 }
 
+impl BufferListBody {
+    fn next_frame_bytes_max(&self) -> usize {
+        if self.deadline.is_none() {
+            return BODY_FRAME_BYTES_MAX;
+        }
+        let large_frame_bytes = self.remaining_bytes.saturating_sub(SINGLE_BYTE_FRAMES);
+        large_frame_bytes.clamp(1, BODY_FRAME_BYTES_MAX as u64) as usize
+    }
+}
+
 impl Body for BufferListBody {
     type Data = Bytes;
     type Error = io::Error;
@@ -123,8 +137,9 @@ impl Body for BufferListBody {
         if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             return Poll::Ready(Some(Err(io::Error::other("the signature has expired"))));
         }
-        if frame.len() > BODY_FRAME_BYTES_MAX {
-            self.buffers.push_front(frame.split_off(BODY_FRAME_BYTES_MAX));
+        let frame_bytes_max = self.next_frame_bytes_max();
+        if frame.len() > frame_bytes_max {
+            self.buffers.push_front(frame.split_off(frame_bytes_max));
         }
         self.remaining_bytes -= frame.len() as u64;
         self.upload_progress.record_progress();
@@ -256,5 +271,35 @@ impl GetBody {
             return Err(S3Error::new(ErrorKind::Corrupt, Operation::Get, &self.key, text));
         }
         Ok(all.freeze())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::task::Waker;
+
+    const MIB: usize = 1 << 20;
+
+    /// Returns the length of each frame of a body of 2 MiB.
+    fn frame_lengths(deadline: Option<Instant>) -> Vec<usize> {
+        let mut body = BufferListBody {
+            buffers: VecDeque::from([Bytes::from(vec![0; 2 * MIB])]),
+            remaining_bytes: 2 * MIB as u64,
+            upload_progress: UploadProgressCounter::default(),
+            deadline,
+        };
+        let (mut lengths, mut context) = (Vec::new(), Context::from_waker(Waker::noop()));
+        while let Poll::Ready(Some(Ok(frame))) = Pin::new(&mut body).poll_frame(&mut context) {
+            lengths.push(frame.data_ref().map_or(0, Bytes::len));
+        }
+        lengths
+    }
+
+    #[test]
+    fn a_body_with_a_deadline_ends_with_more_single_bytes_than_hyper_queues() {
+        assert_eq!(frame_lengths(None), [MIB, MIB]);
+        let lengths = frame_lengths(Some(Instant::now() + Duration::from_secs(3_600)));
+        assert_eq!(lengths, [vec![MIB, MIB - 32], vec![1; 32]].concat());
     }
 }
