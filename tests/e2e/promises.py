@@ -430,7 +430,9 @@ def test_calls_fail_after_a_minute_without_the_leader_a_node_or_s3():
         try:
             yield
         finally:
-            together.wait()
+            # A broken barrier must not replace this thread's own error.
+            with contextlib.suppress(threading.BrokenBarrierError):
+                together.wait()
 
     def check_minute(what, call, promised=60):
         begun = time.monotonic()
@@ -467,8 +469,19 @@ def test_calls_fail_after_a_minute_without_the_leader_a_node_or_s3():
             with with_the_others():
                 return check_minute("S3", lambda: (d / "f").write_text("kept"))
 
+    def run(test):
+        try:
+            return test()
+        except BaseException:
+            # If the setup has failed, the others would wait for this thread.
+            together.abort()
+            raise
+
     with ThreadPoolExecutor() as pool:
-        return ", ".join(pool.map(lambda test: test(), [without_leader, without_node, without_s3]))
+        runs = [pool.submit(run, test) for test in (without_leader, without_node, without_s3)]
+    # A broken barrier is only the effect of another thread's error, so that error is raised first.
+    runs.sort(key=lambda r: isinstance(r.exception(), threading.BrokenBarrierError))
+    return ", ".join(r.result() for r in runs)
 
 
 @slow
