@@ -564,7 +564,9 @@ impl CommandContext<'_> {
         let (place, record) = (key(INODE_TABLE, &[&id]), codec::encode(&inode));
         if is_new {
             self.kv.add_to_counter(StateCounter::Inodes, 1)?;
-            self.kv.add_to_counter(StateCounter::Directories, i64::from(inode.is_dir()))?;
+            if inode.is_dir() {
+                self.kv.add_to_counter(StateCounter::Directories, 1)?;
+            }
             self.kv.put_new(&place, &record);
         } else {
             self.kv.put(&place, &record);
@@ -598,7 +600,9 @@ impl CommandContext<'_> {
             (n.used_bytes_at_load as i64).wrapping_neg(),
         )?;
         self.kv.add_to_counter(StateCounter::Inodes, -1)?;
-        self.kv.add_to_counter(StateCounter::Directories, -i64::from(n.is_dir()))?;
+        if n.is_dir() {
+            self.kv.add_to_counter(StateCounter::Directories, -1)?;
+        }
         if let Some(file) = n.inode.hard_link_target() {
             self.kv.delete(&key(HARD_LINK_TABLE, &[&be_bytes(file.0), &id]));
         }
