@@ -30,3 +30,26 @@ pub fn maximize_backlog(listener: &impl AsFd) {
         tracing::warn!(%error, "cannot lengthen the queue of new connections");
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::{TcpListener, TcpStream};
+    use std::time::Duration;
+
+    /// The listener accepts nothing, so a connection beyond its queue would never be made.
+    #[test]
+    fn a_crowd_fits_into_the_queue_of_a_listener() {
+        let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn");
+        let allowed: usize = allowed.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(128);
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let address = listener.local_addr().expect("bound");
+        maximize_backlog(&listener);
+        let mut crowd = Vec::new();
+        while crowd.len() < allowed.min(300) {
+            let connected = TcpStream::connect_timeout(&address, Duration::from_secs(20));
+            assert!(connected.is_ok(), "after {} connections: {connected:?}", crowd.len());
+            crowd.push(connected);
+        }
+    }
+}
