@@ -449,4 +449,15 @@ mod tests {
         assert_eq!(fitted(50_000, 2, 1 << 40, 9_280), 4_000);
         assert_eq!(fitted(0, 1, 1 << 40, 896), CLIENTS_MAX_DEFAULT_MIN);
     }
+
+    #[test]
+    fn the_limit_of_leases_follows_memory_and_shards() {
+        let limit = |leases_max, shards| {
+            let usual = MetaConfig::new("dir", "", ClusterId(1), "key", BucketConfig::new("b"));
+            MetaConfig { leases_max, shards, ..usual }.leases_per_shard_max() as u64
+        };
+        let by_memory = ebb_http::metrics::usable_memory_bytes() / (3 << 10);
+        assert_eq!([limit(0, 1), limit(0, 2)], [by_memory, by_memory / 2]);
+        assert_eq!([limit(100_000, 4), limit(1, 1)], [25_000, 4_096]);
+    }
 }
