@@ -76,6 +76,28 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Returns one metadata shard's limit of inodes. A `setting` of 0 follows the disk, and a
+/// `disk_bytes` of 0 means that the disk's size is unknown.
+fn inode_limit(setting: u64, disk_bytes: u64, shard_count: u8) -> u64 {
+    match (setting, disk_bytes) {
+        (0, 0) => u64::MAX / 2,
+        (0, disk) => disk / DISK_BYTES_PER_INODE / u64::from(shard_count.max(1)),
+        (set, _) => set.min(u64::MAX / 2),
+    }
+}
+
+/// Returns the status's warning if more than half of the inode numbers are used.
+fn inode_numbers_warning(used: u64, total: u64) -> Option<String> {
+    (used > total / 2).then(|| {
+        format!(
+            "{} % of the inode numbers are used up. Without them, new and evicted files fail \
+             with ENOSPC: `ebb down` and `ebb up` start the numbers anew, and a larger \
+             `inodes_max` makes them last longer",
+            used / (total / 100).max(1)
+        )
+    })
+}
+
 /// While this guard exists, no file at or below a directory is chosen for eviction. Otherwise a
 /// request that needs a complete listing could list for ever (R206).
 pub(crate) struct SubtreePin<'a>(&'a InodeEvictor, InodeId);
@@ -101,11 +123,7 @@ struct EvictionPass {
 impl BucketManager {
     /// Returns the number of inodes above which this metadata shard evicts files.
     pub(crate) fn inodes_max(&self) -> u64 {
-        match (self.config.inodes_max, self.disk_space.total_bytes()) {
-            (0, 0) => u64::MAX / 2,
-            (0, disk) => disk / DISK_BYTES_PER_INODE / u64::from(self.shard.shard_count.max(1)),
-            (set, _) => set.min(u64::MAX / 2),
-        }
+        inode_limit(self.config.inodes_max, self.disk_space.total_bytes(), self.shard.shard_count)
     }
 
     fn inode_count(&self) -> FsResult<u64> {
@@ -177,14 +195,7 @@ impl BucketManager {
         }
         let numbers = self.voter.read_local_state(|_, r| r.used_and_total_inode_numbers());
         let (used, total) = numbers.map_err(fs_error)??;
-        if used > total / 2 {
-            warnings.push(format!(
-                "{} % of the inode numbers are used up. Without them, new and evicted files fail \
-                 with ENOSPC: `ebb down` and `ebb up` start the numbers anew, and a larger \
-                 `inodes_max` makes them last longer",
-                used / (total / 100).max(1)
-            ));
-        }
+        warnings.extend(inode_numbers_warning(used, total));
         Ok(warnings)
     }
 
@@ -306,5 +317,26 @@ impl BucketManager {
             self.inode_evictor.is_stuck.store(false, Relaxed);
         }
         Ok(gone)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_of_inodes_follows_the_disk_and_the_shards() {
+        // 10 GiB is the default of the Helm chart.
+        assert_eq!(inode_limit(0, 10 << 30, 1), 1_310_720);
+        assert_eq!(inode_limit(0, 10 << 30, 4), 327_680);
+        assert_eq!(inode_limit(300_000, 10 << 30, 4), 300_000);
+        assert!(inode_limit(0, 0, 1) > 1 << 40, "an unknown size evicts nothing");
+    }
+
+    #[test]
+    fn the_status_warns_when_half_of_the_inode_numbers_are_used() {
+        assert_eq!(inode_numbers_warning(1 << 35, 1 << 36), None);
+        let warning = inode_numbers_warning((1 << 35) + 1, 1 << 36).expect("a warning");
+        assert!(warning.starts_with("50 % of the inode numbers"), "{warning}");
     }
 }
