@@ -61,7 +61,10 @@ fn assert_exact_shares(map: &ClusterMap, case: &str) {
 
 #[test]
 fn each_of_1600_cores_has_its_share_and_a_change_of_the_nodes_moves_few_groups() {
-    for (groups, replicas) in [(2048, 1), (2048, 2), (4096, 1), (4096, 2), (4096, 3)] {
+    let values = include_str!("../../../deploy/chart/values.yaml");
+    let in_chart = values.lines().find_map(|line| line.strip_prefix("  groups: "));
+    let in_chart: u16 = in_chart.and_then(|text| text.parse().ok()).expect("the chart's default");
+    for (groups, replicas) in [(in_chart, 1), (in_chart, 2), (4096, 1), (4096, 2), (4096, 3)] {
         let case = format!("{groups} groups with {replicas} copies");
         let mut map = empty_map(groups, (1..=100).map(|id| node(id, 16, 100)));
         let members = settle(&mut map, replicas, &case).len();
