@@ -234,6 +234,20 @@ fn a_quota_stays_full_and_a_volume_counted_when_its_files_are_evicted() {
 }
 
 #[test]
+fn the_bill_counts_evicted_files() {
+    let (mut w, ..) = stored(&["one", "three"]);
+    w.volume("d", 100, 100).expect("made");
+    w.stamp_all();
+    assert_eq!(w.evict_all().len(), 2);
+    let now = w.read().latest_log_entry_time().expect("readable").0;
+    let [before, after] = [now, now + 1_000_000_000].map(|at| {
+        let hours = w.read().bill_lines_by_hour(UnixNanos(at)).expect("readable");
+        hours.iter().flat_map(|(_, lines)| lines).map(|line| line.used.stored).sum::<u128>()
+    });
+    assert_eq!(after - before, 8 * 1_000, "8 bytes for 1,000 ms");
+}
+
+#[test]
 fn a_directory_that_becomes_a_volume_brings_its_evicted_files_along() {
     let (mut w, ..) = stored(&["one", "three"]);
     w.evict_all();
