@@ -184,6 +184,17 @@ def test_many_clients_that_list_at_once_keep_the_limit():
         check(max(counts) <= most, f"a limit of {limit}, but these numbers of inodes: {counts}")
 
 
+@slow
+def test_a_lookup_at_the_limit_lists_no_neighbours():
+    with cluster(s3="any", nodes=1, inodes_max=NO_FILES) as c:
+        c.s3.front.set_synthetic_objects({f"d/{n:03}": 1 for n in range(500)})
+        c.ebb("stat", "/d/007")
+        # A file stays for a second. A listing would have arrived in that time.
+        wait_for("an eviction", lambda: evicted(c) > 0)
+        imported = c.status()["inodes"] + evicted(c)
+        check(imported < 10, f"{imported} inodes were imported: {c.s3.front.seen('LIST')}")
+
+
 def write_tree(c, mnt, paths):
     """Writes files whose content is their path, and waits until the bucket has them."""
     for path in paths:
