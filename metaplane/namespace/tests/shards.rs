@@ -510,6 +510,41 @@ fn a_reverted_rename_between_shards_leaves_the_objects_and_frees_their_keys() {
     }
 }
 
+/// R199: the leader of the file's former shard may have given open leases on it.
+#[test]
+fn a_file_that_has_come_from_another_shard_is_not_evicted() {
+    let shard_of = |name: &str| shard_of_root_dir_entry(name.as_bytes(), SHARDS);
+    let new_name = TOP.into_iter().find(|name| shard_of(name) != shard_of(TOP[0])).expect("one");
+    let (from, to) = (vec![TOP[0].to_owned()], vec![new_name.to_owned()]);
+    let mut w = World::new(1);
+    let (shard, parent, name) = w.place(&from).expect("in the root");
+    let (exclusive, open) = (true, WRITE);
+    let made =
+        w.op(shard, Op::Create { parent, name, mode: 0o600, uid: 1, gid: 2, exclusive, open });
+    let Ok(OpOutcome::Opened { attr, handle, grant, .. }) = made else { panic!("not created") };
+    w.open.push((attr.inode, handle, grant.write_generation));
+    w.model.insert(from.clone(), Node::Leaf(format!("data-{}", attr.inode)));
+    while !w.open.is_empty() {
+        w.write();
+    }
+    let is_evictable_after_flush = |w: &mut World, path: &Path| {
+        for _ in 0..10 {
+            (0..SHARDS).for_each(|own| w.send_messages(own));
+            (0..SHARDS).for_each(|own| w.store(own));
+        }
+        let (shard, inode) = w.find(path).expect("there");
+        assert_eq!(w.reader(shard).inode_backed_by_s3_key(&path[0]), Ok(Some(inode)), "{path:?}");
+        !w.reader(shard).evictable_files(&[inode]).is_empty()
+    };
+    assert!(is_evictable_after_flush(&mut w, &from), "before the rename");
+    while w.between == 0 {
+        let (source, dest) = (w.place(&from).expect("old"), w.place(&to).expect("new"));
+        w.rename_between(source, &from, dest, &to, 0, true);
+        w.recover();
+    }
+    assert!(!is_evictable_after_flush(&mut w, &to), "after the rename");
+}
+
 /// R68: the first Raft group that asks becomes the shard, however often it asks.
 #[test]
 fn a_shard_is_founded_once() {
