@@ -6,10 +6,11 @@ use super::attributes;
 use super::fair_queue::S3Permit;
 use super::ranges::WAIT_MAX;
 use crate::base::{fs_error, increment_counter};
-use ebb_bucket::Operation;
+use ebb_bucket::{ListRequest, Operation};
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::flush::OutsideChangeToS3Object;
+use ebb_metaplane_protocol::flush::{ForeignS3Object, OutsideChangeToS3Object};
 use ebb_metaplane_protocol::{Command, FsResult};
+use ebb_namespace::S3RevalidationInfo;
 
 impl BucketManager {
     /// Waits for a permit to send a HEAD, for as long as S3 answers other requests (R193). Returns
@@ -33,7 +34,7 @@ impl BucketManager {
     /// object, and applies that change. Ignores a difference while this cluster has an S3 request
     /// in flight for the file, because that request may be the cause (R35).
     ///
-    /// Does nothing if the HEAD fails or takes too long. Returns `false` if a retry may then help.
+    /// Returns `false` if the file was not compared, because S3 has failed or took too long.
     pub(crate) async fn revalidate_file_now(&self, inode: InodeId) -> FsResult<bool> {
         let known = self.voter.read_local_state(|_, r| r.s3_revalidation_info(inode));
         let Ok(Some(known)) = known.map_err(fs_error)? else { return Ok(true) };
@@ -43,16 +44,14 @@ impl BucketManager {
         let head = self.send_head_confirming_404(permit, &known.s3_key);
         let info = match ebb_rpc::awake::timeout_excluding_stalls(WAIT_MAX, head).await {
             Ok(Ok(info)) => info,
-            Ok(Err(error)) => return Ok(!error.is_transient()),
+            Ok(Err(error)) if error.is_transient() => return Ok(false),
+            Ok(Err(_)) => return Box::pin(self.revalidate_file_with_list(inode, known)).await,
             Err(_) => {
                 self.s3_health.record_timeout("a HEAD took too long");
                 return Ok(false);
             }
         };
-        // Renames may have moved the object away and back meanwhile. The state machine can't tell,
-        // because the key and the etag are the same again (R37).
-        let known_now = self.voter.read_local_state(|_, r| r.s3_revalidation_info(inode));
-        if !matches!(known_now.map_err(fs_error)?, Ok(Some(now)) if now == known) {
+        if self.has_changed_here(inode, &known)? {
             return Ok(true);
         }
         let same = info.as_ref().filter(|i| i.etag.as_str() == known.expected_etag);
@@ -83,6 +82,61 @@ impl BucketManager {
                 return Ok(true);
             }
         }
+        self.adopt_outside_change(inode, known, object).await.map(|()| true)
+    }
+
+    /// Compares a file whose HEAD S3 has refused, with a LIST of its key (R37). Otherwise clients
+    /// would get the old object from the caches for ever. Returns whether the file was compared.
+    async fn revalidate_file_with_list(
+        &self,
+        inode: InodeId,
+        known: S3RevalidationInfo,
+    ) -> FsResult<bool> {
+        increment_counter(&self.event_counters.s3_list_requests);
+        let prefix = known.s3_key.clone();
+        let request = ListRequest { prefix, max_keys: Some(1), ..ListRequest::default() };
+        let list = self.list_through_fair_queue(&request);
+        let Ok(Ok(page)) = ebb_rpc::awake::timeout_excluding_stalls(WAIT_MAX, list).await else {
+            return Ok(false);
+        };
+        if page.objects.is_empty() && page.next_continuation_token.is_some() {
+            return Ok(false);
+        }
+        let listed = page.objects.iter().find(|object| object.key == known.s3_key);
+        if listed.is_some_and(|object| object.etag.as_str() == known.expected_etag)
+            || self.has_changed_here(inode, &known)?
+        {
+            return Ok(true);
+        }
+        // A LIST shows no attributes. A directory would lose its settings, and the other names of a
+        // file would be stored with the default attributes (R108).
+        let attr = self.read_state(|r| r.attr_and_is_incomplete(inode));
+        if listed.is_some() && !attr.is_ok_and(|(attr, _)| attr.nlink == 1) {
+            return Ok(false);
+        }
+        let object = listed.map(|object| ForeignS3Object {
+            etag: object.etag.as_str().to_owned(),
+            size: object.size,
+            attrs: attributes::attrs_from_listed_object(&self.config.bucket, object),
+        });
+        self.adopt_outside_change(inode, known, object).await.map(|()| true)
+    }
+
+    /// Whether this cluster has changed the file since `known` was read. Renames may have moved the
+    /// object away and back. The state machine can't tell, because the key and the etag are the
+    /// same again (R37).
+    fn has_changed_here(&self, inode: InodeId, known: &S3RevalidationInfo) -> FsResult<bool> {
+        let known_now = self.voter.read_local_state(|_, r| r.s3_revalidation_info(inode));
+        Ok(!matches!(known_now.map_err(fs_error)?, Ok(Some(now)) if now == *known))
+    }
+
+    /// Replaces a file's object in the state machine. `None`: the object was deleted.
+    async fn adopt_outside_change(
+        &self,
+        inode: InodeId,
+        known: S3RevalidationInfo,
+        object: Option<ForeignS3Object>,
+    ) -> FsResult<()> {
         increment_counter(&self.event_counters.outside_changes_found_in_s3);
         tracing::info!(key = known.s3_key, "another program changed the object");
         let adopt = OutsideChangeToS3Object {
@@ -91,7 +145,6 @@ impl BucketManager {
             old_etag: Some(known.expected_etag),
             new_object: object,
         };
-        self.submit_server_command(Command::Adopt(vec![(known.s3_key, adopt)])).await?;
-        Ok(true)
+        self.submit_server_command(Command::Adopt(vec![(known.s3_key, adopt)])).await.map(drop)
     }
 }

@@ -312,6 +312,25 @@ async fn a_page_for_its_neighbour_leaves_a_file_with_never_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_is_seen_although_s3_refuses_the_head() {
+    let world = World::new().await;
+    for key in ["d/secret", "d/secret-kept", "d/secret-removed"] {
+        world.put(key, b"one").await;
+    }
+    let meta = world.start_with(config(&world, 300)).await;
+    let c = meta.session().await;
+    let d = c.lookup(ROOT, "d").await.expect("there").inode;
+    let sizes = async || Vec::from_iter(c.entries(d, 10).await.iter().map(|e| e.attr.size));
+    assert_eq!(sizes().await, [3, 3, 3]);
+    let denied = FaultRule::for_every_request(Operation::Head, FaultKind::Denied);
+    world.s3.faults().try_add(denied.with_key_containing("secret"));
+    world.put("d/secret", b"longer").await;
+    world.bucket.delete("d/secret-removed", None).await.expect("deleted");
+    seen("the new size and the removal", async || sizes().await == [6, 3]).await;
+    meta.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_age_grows_while_a_difference_cant_be_confirmed() {
     let world = World::new().await;
     world.put("d/changed", b"one").await;
