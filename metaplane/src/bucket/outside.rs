@@ -7,15 +7,15 @@
 
 use super::BucketManager;
 use super::fair_queue;
-use super::keys::{Keys, keys_below, only_key};
+use super::keys::{Keys, key_after, keys_below, only_key};
 use super::list::LIST_PAGE_KEYS_MAX;
 use super::ranges::{Access, Freshness, WAIT_MAX};
 use super::scan::dir_at_prefix;
 use crate::base::{fs_error, increment_counter};
-use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry};
 use ebb_metaplane_protocol::{FileKind, FsResult, UnixNanos};
-use ebb_namespace::StateReader;
+use ebb_namespace::{S3ListingState, StateReader};
 use ebb_voter::raft::clock::now;
 use futures::future::join_all;
 use std::time::{Duration, Instant};
@@ -47,6 +47,23 @@ fn parent_prefix(key: &str) -> &str {
     path.rfind('/').map_or("", |at| &key[..=at])
 }
 
+fn has_subdirs(r: StateReader<'_>, dir: InodeId) -> Option<bool> {
+    // The root also has `.ebb`, and the directories of other metadata shards.
+    Some(dir == InodeId::ROOT || r.attr_and_is_incomplete(dir).ok()?.0.nlink > 2)
+}
+
+/// The keys of the names after `after`, up to `last` or else to the end of the directory. `after`
+/// comes from a client. If it is no valid name, the keys begin at the directory's start.
+fn keys_of_names(prefix: &str, after: &[u8], last: Option<&[u8]>) -> Keys {
+    let key_after_name = |name: &[u8]| {
+        let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len());
+        let name = std::str::from_utf8(name).ok().filter(|_| is_valid)?;
+        Some(key_after(&format!("{prefix}{name}")))
+    };
+    let all = keys_below(prefix);
+    key_after_name(after).unwrap_or(all.start)..last.and_then(key_after_name).unwrap_or(all.end)
+}
+
 /// The part of the bucket on which a reply depends.
 enum Scope {
     Keys(Keys),
@@ -54,6 +71,11 @@ enum Scope {
     Dir {
         prefix: String,
         has_subdirs: bool,
+    },
+    /// Some names of a directory that has subdirectories, without the keys below these.
+    Names {
+        prefix: String,
+        keys: Keys,
     },
 }
 
@@ -201,6 +223,43 @@ impl BucketManager {
         Ok(true)
     }
 
+    /// Called before a client gets a page of a listing that [`Self::revalidate_dir_if_due`] doesn't
+    /// cover: a later page, or one of an incomplete directory. `entries` follow the name `after`.
+    /// Returns `true` if the call has waited: the caller must then read the page again.
+    pub(crate) async fn revalidate_dir_page_if_due(
+        &self,
+        dir: InodeId,
+        after: &[u8],
+        entries: &[DirEntry],
+        is_last_page: bool,
+    ) -> FsResult<bool> {
+        if self.revalidation_tracker.is_fresh(dir) {
+            return Ok(false);
+        }
+        let read = self.voter.read_local_state(|_, r| {
+            let (prefix, listing) = r.s3_prefix_and_listing_state(dir).ok()?;
+            let known_at = match listing == S3ListingState::Complete {
+                true => r.s3_names_known_at(dir).ok()??,
+                false => r.oldest_known_at(entries.iter().map(|entry| entry.attr.inode))?,
+            };
+            let last = entries.last().filter(|_| !is_last_page).map(|entry| &entry.name[..]);
+            let keys = Some(keys_of_names(&prefix, after, last)).filter(|k| k.start < k.end)?;
+            let scope = match has_subdirs(r, dir)? {
+                true => Scope::Names { prefix, keys },
+                false => Scope::Keys(keys),
+            };
+            self.use_of(r, dir, scope, known_at)
+        });
+        let Some(used) = read.map_err(fs_error)? else { return Ok(false) };
+        // A page that was just imported uses no range, so a first listing isn't sent twice.
+        let Access { at, age_max, known_at, .. } = used.access;
+        if known_at.is_some_and(|known_at| at < known_at + age_max / 2) {
+            return Ok(false);
+        }
+        // One page says nothing about the rest of the directory.
+        Ok(self.use_and_wait(&Use { inode: None, ..used }).await)
+    }
+
     /// Keeps a file, or the names of a directory, compared with the bucket for the next minute.
     /// Returns whether they are fresh now.
     pub(crate) fn use_without_waiting(&self, inode: InodeId, is_dir: bool) -> bool {
@@ -275,8 +334,7 @@ impl BucketManager {
 
     fn use_of_dir(&self, r: StateReader<'_>, dir: InodeId) -> Option<Use> {
         let listed_at = r.s3_names_known_at(dir).ok()??;
-        // The root also has `.ebb`, and the directories of other metadata shards.
-        let has_subdirs = dir == InodeId::ROOT || r.attr_and_is_incomplete(dir).ok()?.0.nlink > 2;
+        let has_subdirs = has_subdirs(r, dir)?;
         let prefix = r.s3_prefix_of_dir(dir).ok()?;
         self.use_of(r, dir, Scope::Dir { prefix, has_subdirs }, listed_at)
     }
@@ -345,6 +403,9 @@ impl BucketManager {
             Scope::Keys(keys) => tracker.ranges().use_keys(keys, access),
             Scope::Dir { prefix, has_subdirs } => {
                 tracker.ranges().use_dir(prefix, *has_subdirs, access)
+            }
+            Scope::Names { prefix, keys } => {
+                tracker.ranges().use_listing(Some(prefix.as_str()), keys, access)
             }
         };
         match (freshness, used.inode) {

@@ -542,7 +542,7 @@ impl MetadataShardService {
         // `complete_through_name`.
         let (mut complete_through_name, mut has_listed, mut refused) =
             (after.to_vec(), false, Vec::new());
-        let mut has_recalled = false;
+        let (mut has_recalled, mut has_compared) = (false, false);
         for _ in 0..S3_PAGES_PER_READDIR_MAX {
             // One read of the state both gets the directory's entries and checks that the directory
             // isn't delegated. With two reads, another session could get the delegation in between,
@@ -641,6 +641,14 @@ impl MetadataShardService {
             {
                 // The listing has only added names, and those known before were too old (R188).
                 continue;
+            }
+            let is_dir_compared = after.is_empty() && *listing == S3ListingState::Complete;
+            if !is_dir_compared && !std::mem::replace(&mut has_compared, true) {
+                let compared =
+                    self.bucket_manager.revalidate_dir_page_if_due(dir, after, &entries, end);
+                if Box::pin(compared).await? {
+                    continue;
+                }
             }
             let due = entries
                 .iter()

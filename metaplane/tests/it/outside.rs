@@ -204,6 +204,37 @@ async fn the_same_bytes_written_again_with_another_mode_or_time_are_seen() {
     meta.stop().await;
 }
 
+/// No page here has attributes or a lease, and no reader sees a whole directory.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_of_a_part_of_a_directory_sees_changes() {
+    let world = World::new().await;
+    // One LIST leaves `large` incomplete. `small` has a subdirectory, so it needs a delimiter.
+    let mut keys = Vec::from_iter((0..1_000).map(|n| format!("large/z{n:03}")));
+    keys.extend(["large/a", "large/b", "small/a", "small/b", "small/z000/f"].map(str::to_owned));
+    for batch in keys.chunks(32) {
+        futures::future::join_all(batch.iter().map(|key| world.put(key, b"x"))).await;
+    }
+    let meta = world.start_with(config(&world, 300)).await;
+    let c = meta.session().await;
+    for (dir, after, limit) in [("large", "", 3), ("small", "a", 2)] {
+        let inode = c.lookup(ROOT, dir).await.expect("there").inode;
+        let shows = async |name: &str| {
+            let query = Query::ReadNames { inode, after: after.as_bytes().to_vec(), limit };
+            match c.query(query).await {
+                Ok(QueryReply::Page { entries, .. }) => {
+                    entries.iter().any(|entry| entry.name == name.as_bytes())
+                }
+                other => panic!("not a page: {other:?}"),
+            }
+        };
+        assert!(shows("b").await, "{dir} lacks b");
+        world.bucket.delete(&format!("{dir}/b"), None).await.expect("deleted");
+        world.put(&format!("{dir}/c"), b"x").await;
+        seen(dir, async || shows("c").await && !shows("b").await).await;
+    }
+    meta.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_file_that_becomes_a_folder_is_seen_and_the_reverse() {
     let world = World::new().await;

@@ -31,6 +31,16 @@ const TOMBSTONES_SCANNED_PER_DIR_MAX: usize = 1_000;
 /// A directory that has this many entries before its listing begins counts as old after it.
 const ENTRIES_SCANNED_FOR_AGE_MAX: usize = 1_000;
 
+impl StateReader<'_> {
+    /// Returns when the oldest of `inodes` was last read from S3 or written there. `None`: none of
+    /// them has a key.
+    pub fn oldest_known_at(&self, inodes: impl Iterator<Item = InodeId>) -> Option<UnixNanos> {
+        // A damaged record is left to `ebb fsck`, so that its directory can still be listed.
+        let inodes = inodes.filter_map(|id| self.find_inode(id).ok()?);
+        inodes.filter(|n| n.has_s3_key()).map(|n| n.revalidated_at).min()
+    }
+}
+
 impl CommandContext<'_> {
     pub(crate) fn import_s3_listing(
         &mut self,
@@ -83,9 +93,8 @@ impl CommandContext<'_> {
         if entries.len() == ENTRIES_SCANNED_FOR_AGE_MAX {
             return Ok(UnixNanos(0));
         }
-        // A damaged record is left to `ebb fsck`, so that the directory can still be listed.
-        let inodes = entries.iter().filter_map(|(_, id)| self.reader().find_inode(*id).ok()?);
-        Ok(inodes.filter(|n| n.has_s3_key()).map(|n| n.revalidated_at).fold(self.now, Ord::min))
+        let oldest = self.reader().oldest_known_at(entries.iter().map(|(_, id)| *id));
+        Ok(oldest.map_or(self.now, |at| at.min(self.now)))
     }
 
     fn import_s3_listing_entry(

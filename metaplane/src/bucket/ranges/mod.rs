@@ -183,7 +183,13 @@ impl RangeTable {
         freshness
     }
 
-    fn use_listing(&mut self, dir: Option<&str>, keys: &Keys, access: Access) -> Freshness {
+    /// Like [`Self::use_keys`], but in the listing of the directory `dir`, if one is given.
+    pub(super) fn use_listing(
+        &mut self,
+        dir: Option<&str>,
+        keys: &Keys,
+        access: Access,
+    ) -> Freshness {
         if self.bytes > TABLE_BYTES_MAX {
             self.drop_a_quarter(access.at);
         }
