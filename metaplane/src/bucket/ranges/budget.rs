@@ -11,6 +11,9 @@
 //! the budget, its savings pay for the rests, and no volume gets a stretch. This *sweep* then goes
 //! before all pages for which no call waits. It leaves only whole pages behind it, so one pass
 //! merges all rests. Beyond that budget, each rest counts as a page.
+//!
+//! A slow S3 makes the sweep long, and the savings may be spent before it begins. So while the
+//! whole pages fit, a listed range that can't be put off any longer is listed without savings, too.
 
 use super::{Page, Position, Range, RangeTable, Size};
 use ebb_dataplane_protocol::VolumeId;
@@ -22,8 +25,10 @@ pub(super) const SAVED_PAGES_MAX: u32 = 128;
 /// While the budget is enough, this many saved LISTs are kept for new ranges and for the rests of
 /// pages. Until they are saved up again, a whole page waits for [`DEFERRED_LATENESS_MAX`].
 const RESERVED_PAGES: f64 = 96.0;
-/// Maximum number of LISTs in flight.
+/// Maximum number of LISTs in flight, except for overdue ranges while the budget is enough.
 pub(super) const PAGES_IN_FLIGHT_MAX: usize = 8;
+/// The maximum with those ranges: 32 pages, and a rest of each.
+pub(super) const OVERDUE_PAGES_IN_FLIGHT_MAX: usize = 64;
 /// The percentage of the budget that is shared among volumes. The rest makes up for new ranges, and
 /// for the time that a LIST takes.
 const SHARED_PERCENT: f64 = 80.0;
@@ -38,11 +43,11 @@ const DEFERRED_LATENESS_MAX: f64 = 0.85;
 pub(super) struct Budget {
     pages_per_s: f64,
     /// The pages that could be sent at `counted_at`.
-    saved_pages: f64,
+    pub(super) saved_pages: f64,
     counted_at: Instant,
     loads: BTreeMap<VolumeId, Load>,
     /// Whether the shared part of the budget covers all ranges in use, except the fragments.
-    is_enough: bool,
+    pub(super) is_enough: bool,
 }
 
 /// What one volume's ranges in use need.
@@ -84,7 +89,7 @@ impl Budget {
         self.loads.get(&volume).is_none_or(|load| load.stretch <= 1.0 && !load.has_missed_wait)
     }
 
-    fn has_page(&mut self, now: Instant) -> bool {
+    pub(super) fn has_page(&mut self, now: Instant) -> bool {
         let earned =
             now.saturating_duration_since(self.counted_at).as_secs_f64() * self.pages_per_s;
         self.saved_pages = (self.saved_pages + earned).min(SAVED_PAGES_MAX.into());
@@ -160,17 +165,21 @@ impl RangeTable {
 
     /// Returns the next page to list, if one is due and the budget allows it.
     pub(in crate::bucket) fn next_page(&mut self, now: Instant) -> Option<Page> {
-        if self.pages_in_flight.len() >= PAGES_IN_FLIGHT_MAX || !self.budget.has_page(now) {
+        let (has_page, in_flight) = (self.budget.has_page(now), self.pages_in_flight.len());
+        let only_overdue = !has_page || in_flight >= PAGES_IN_FLIGHT_MAX;
+        if only_overdue && (!self.budget.is_enough || in_flight >= OVERDUE_PAGES_IN_FLIGHT_MAX) {
             return None;
         }
         self.count_ranges(now);
-        let page = self.most_urgent_page(now)?;
-        self.budget.saved_pages -= 1.0;
+        let page = self.most_urgent_page(now, only_overdue)?;
+        if has_page {
+            self.budget.saved_pages -= 1.0;
+        }
         self.pages_in_flight.push(page.clone());
         Some(page)
     }
 
-    fn most_urgent_page(&self, now: Instant) -> Option<Page> {
+    fn most_urgent_page(&self, now: Instant, only_overdue: bool) -> Option<Page> {
         let mut first_fragments = BTreeMap::<Order, &Position>::new();
         let (mut best_rank, mut best) = (None, None);
         let must_save = self.budget.is_enough && self.budget.saved_pages < RESERVED_PAGES;
@@ -214,6 +223,10 @@ impl RangeTable {
                 Size::Unknown => is_urgent && age_s >= all_new_s * URGENT_LATENESS,
                 Size::PartOfPage | Size::Page => lateness >= DEFERRED_LATENESS_MAX,
             };
+            let must_keep_age = is_overdue && range.size != Size::Unknown && self.budget.is_enough;
+            if only_overdue && !must_keep_age {
+                continue;
+            }
             let is_next = fragment_of.is_some()
                 && self.pages_in_flight.iter().all(|page| page.fragment_of != fragment_of);
             let is_sweep = is_next && fragment_of == Some(Order::Sweep);

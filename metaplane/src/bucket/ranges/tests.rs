@@ -1,6 +1,6 @@
 //! Runs the table against a simulated bucket and clock.
 
-use super::budget::{PAGES_IN_FLIGHT_MAX, SAVED_PAGES_MAX};
+use super::budget::{OVERDUE_PAGES_IN_FLIGHT_MAX, PAGES_IN_FLIGHT_MAX, SAVED_PAGES_MAX};
 use super::usage::IDLE_TIMEOUT;
 use super::*;
 use crate::bucket::keys::{key_after, only_key};
@@ -25,6 +25,8 @@ struct World {
     /// Each page in flight, with the time of its reply and its end.
     replies: Vec<(Instant, Page, Option<String>)>,
     sent: Vec<Position>,
+    /// How many of these pages were sent without savings.
+    unpaid_count: usize,
     /// When the newest flat page that has each key was sent.
     compared_at: BTreeMap<String, Instant>,
     latency_ms: std::ops::Range<u64>,
@@ -52,6 +54,7 @@ impl World {
             bucket: bucket.iter().cloned().collect(),
             replies: Vec::new(),
             sent: Vec::new(),
+            unpaid_count: 0,
             compared_at: BTreeMap::new(),
             latency_ms: 25..150,
             has_empty_pages: false,
@@ -113,7 +116,14 @@ impl World {
                 }
                 self.table.finish_page(&page, end, now);
             }
-            while let Some(page) = self.table.next_page(now) {
+            loop {
+                let is_paid = self.table.budget.has_page(now);
+                let Some(page) = self.table.next_page(now) else { break };
+                self.unpaid_count += usize::from(!is_paid);
+                if !is_paid || self.replies.len() >= PAGES_IN_FLIGHT_MAX {
+                    let is_listed = self.table.ranges[&page.range].size != Size::Unknown;
+                    assert!(is_listed && self.table.budget.is_enough, "{page:?}");
+                }
                 let latency = Duration::from_millis(self.rng.random_range(self.latency_ms.clone()));
                 let end = match self.has_empty_pages {
                     true => page.start.key.clone(),
@@ -123,8 +133,9 @@ impl World {
                 self.replies.push((now + latency, page, Some(end)));
             }
             let earned = (now - self.begun).as_secs_f64() * f64::from(PAGES_PER_S);
-            assert!(self.sent.len() <= SAVED_PAGES_MAX as usize + earned.ceil() as usize);
-            assert!(self.replies.len() <= PAGES_IN_FLIGHT_MAX);
+            let paid_count = self.sent.len() - self.unpaid_count;
+            assert!(paid_count <= SAVED_PAGES_MAX as usize + earned.ceil() as usize);
+            assert!(self.replies.len() <= OVERDUE_PAGES_IN_FLIGHT_MAX);
         }
         let ranges = &self.table.ranges;
         for ((start, range), next) in ranges.iter().zip(ranges.keys().skip(1)) {
@@ -210,6 +221,31 @@ fn a_shuffled_first_epoch_over_32_pages_keeps_the_age() {
 }
 
 #[test]
+fn the_age_of_32_pages_holds_with_a_slow_s3_and_without_savings() {
+    for seed in seeds_by_form(2, 40) {
+        let bucket = keys("d", 32);
+        let (mut w, mut served) = (World::new(seed, &bucket), BTreeSet::new());
+        w.latency_ms = 300..450;
+        for step in 0..600 {
+            for _ in 0..4 {
+                let key = bucket.choose(&mut w.rng).expect("a key");
+                if matches!(w.open(0, key), Freshness::FreshUntil(_)) {
+                    served.insert(key);
+                }
+            }
+            if step >= 100 {
+                w.table.budget.saved_pages = 0.0;
+            }
+            w.run(STEP);
+            let (highest, ranges) = (served.iter().map(|k| w.age(k)).max(), w.table.ranges.len());
+            assert!(highest <= Some(AGE_MAX), "{highest:?} in step {step}, with {ranges} ranges");
+        }
+        // No more than a page and a rest for each of the 32, in each 3 s of the last 25.
+        assert!((1..64 * 25 / 3).contains(&w.unpaid_count), "{} pages", w.unpaid_count);
+    }
+}
+
+#[test]
 fn a_first_use_waits_unless_there_is_time_for_the_next_page() {
     let bucket = keys("d", 1);
     for (age, waits) in [(AGE_MAX * 3 / 4, false), (AGE_MAX - STEP, true)] {
@@ -248,6 +284,7 @@ fn beyond_the_budget_no_call_waits_and_the_shown_age_holds() {
         assert!((secs(24)..secs(36)).contains(&shown), "{shown:?}");
         let highest = w.highest_age(&used, secs(30));
         assert!(highest <= shown, "{highest:?} of {shown:?}");
+        assert_eq!(w.unpaid_count, 0);
     }
 }
 
