@@ -48,6 +48,14 @@ def evicted(c):
     return dict(c.status()["counters"])["inodes_evicted"]
 
 
+def imported_and_listed(c):
+    """The inodes that were ever made, and the LISTs that were no comparisons."""
+    status = c.status()
+    counters = dict(status["counters"])
+    lists = counters["s3_lists"] - counters["outside_pages"]
+    return status["inodes"] + counters["inodes_evicted"], lists
+
+
 def wait_for_inodes(c, most):
     wait_for(f"the metadata to have {most} inodes", lambda: c.status()["inodes"] <= most)
 
@@ -111,10 +119,14 @@ def check_walks(objects, limit, per_folder):
 
         def check_walk(which):
             """Also notes the size of the state's file at the end."""
+            before = imported_and_listed(c)
             begun, found = time.monotonic(), python.run(c, "-c", LIBRARY_WALK).strip()
-            print(
-                f"{which} walk: {objects} objects in {time.monotonic() - begun:.1f} s", flush=True
-            )
+            seconds = time.monotonic() - begun
+            imported, lists = (now - then for now, then in zip(imported_and_listed(c), before))
+            said = f"{objects} objects in {seconds:.1f} s, {imported} imported, {lists} LISTs"
+            print(f"{which} walk: {said}", flush=True)
+            # The status may lack an eviction that is under way.
+            check(imported <= objects * 1.1 + NAMES_AT_ONCE, f"names came twice: {said}")
             check(found == f"{objects} {digest}", f"files and digest: {found}, not {digest}")
             state_bytes.append(next(c.dir.glob("meta*/state.redb")).stat().st_size)
 
