@@ -92,49 +92,74 @@ pub(super) async fn build_sdk_client(config: &BucketConfig) -> Client {
         _ => None,
     };
     let s3_http = s3_http.unwrap_or_else(|| http.clone());
+    let sdk = aws_sdk_s3::config::Builder::from(&shared)
+        .http_client(s3_http.clone())
+        .force_path_style(endpoint.is_some());
+    let mut sdk = apply_bucket_config(sdk, config, tls_config_error.filter(|_| !plain));
+    if config.credentials.is_none() {
+        let settings = AwsConnectionSettings {
+            region,
+            general_http_client: http,
+            endpoint,
+            s3_http_client: s3_http,
+        };
+        let renewed = RenewingCredentialsProvider::new(settings, config.read_only);
+        sdk = sdk.credentials_provider(renewed.clone()).interceptor(renewed);
+    }
+    Client::from_conf(sdk.build())
+}
+
+/// Builds the SDK's client from `config` alone. `http_client` carries its requests.
+pub(super) fn build_sdk_client_through(
+    config: &BucketConfig,
+    http_client: SharedHttpClient,
+) -> Client {
+    let sdk = aws_sdk_s3::config::Builder::new()
+        .behavior_version(BehaviorVersion::latest())
+        .region(Region::new(config.region.as_deref().unwrap_or(REGION_DEFAULT).to_owned()))
+        .http_client(http_client)
+        .force_path_style(true);
+    Client::from_conf(apply_bucket_config(sdk, config, None).build())
+}
+
+/// Adds the settings that don't depend on the environment. Those of `config` take precedence over
+/// the environment's, such as AWS_ENDPOINT_URL_S3.
+fn apply_bucket_config(
+    sdk: aws_sdk_s3::config::Builder,
+    config: &BucketConfig,
+    tls_config_error: Option<String>,
+) -> aws_sdk_s3::config::Builder {
     // The SDK gets only a connect timeout, because `Bucket::send` limits the time of each request.
     let timeouts =
         TimeoutConfig::builder().connect_timeout(config.timeouts.connect_timeout()).build();
-    let mut sdk = aws_sdk_s3::config::Builder::from(&shared)
-        .http_client(s3_http.clone())
+    let mut sdk = sdk
         .retry_config(RetryConfig::disabled())
         .timeout_config(timeouts)
         .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
         .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
         .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
-        .force_path_style(config.path_style.unwrap_or(endpoint.is_some()))
         .identity_cache(IdentityCache::no_cache())
         .interceptor(RequestRejectionInterceptor {
             is_read_only: config.read_only,
-            tls_config_error: tls_config_error.filter(|_| !plain),
+            tls_config_error,
         })
         .interceptor(UnescapeKeyInterceptor);
+    if let Some(path_style) = config.path_style {
+        sdk = sdk.force_path_style(path_style);
+    }
     if let Some(endpoint) = &config.endpoint {
-        // The endpoint in the configuration also takes precedence over AWS_ENDPOINT_URL_S3.
         sdk = sdk.endpoint_url(endpoint.clone());
     }
-    let sdk = match &config.credentials {
-        Some(keys) => sdk.credentials_provider(Credentials::new(
+    if let Some(keys) = &config.credentials {
+        sdk = sdk.credentials_provider(Credentials::new(
             keys.access_key.clone(),
             keys.secret_key.clone(),
             keys.session_token.clone(),
             None,
             "ebb-configuration",
-        )),
-        None => {
-            let renewed = RenewingCredentialsProvider::new(
-                AwsConnectionSettings {
-                    region,
-                    general_http_client: http,
-                    endpoint,
-                    s3_http_client: s3_http,
-                },
-                config.read_only,
-            );
-            sdk.credentials_provider(renewed.clone()).interceptor(renewed)
-        }
-    };
-    Client::from_conf(sdk.build())
+        ));
+    }
+    sdk
 }
 
 /// An SDK interceptor that fails S3 requests before they are sent: all requests if the TLS settings

@@ -44,6 +44,7 @@ mod throttle;
 mod web_identity;
 mod write;
 
+use crate::HttpClient;
 use async_recursion::async_recursion as boxed;
 use std::{
     future::Future,
@@ -140,8 +141,18 @@ impl Bucket {
     /// ([`Bucket::check_access`]).
     #[boxed]
     pub async fn connect(config: BucketConfig) -> Self {
+        Self::connect_through(config, None).await
+    }
+
+    /// Like [`Bucket::connect`]. If `http_client` is given, it carries all requests, and only
+    /// `config` counts: neither the environment nor a file is read.
+    pub async fn connect_through(config: BucketConfig, http_client: Option<HttpClient>) -> Self {
         let shared = Arc::new(SharedS3EndpointState::default());
-        let client = shared.server_clock.attach_to(&connect::build_sdk_client(&config).await);
+        let client = match http_client {
+            Some(http_client) => connect::build_sdk_client_through(&config, http_client),
+            None => connect::build_sdk_client(&config).await,
+        };
+        let client = shared.server_clock.attach_to(&client);
         Self::with_new_limits(client, config, shared)
     }
 
