@@ -42,7 +42,15 @@ async fn opening_a_session_is_tried_again_while_the_leader_stops() {
     let address = listener.local_addr().expect("bound").to_string();
     let (key, leader) = (ClusterKey::new([7; 32]), Arc::new(StoppingLeader::default()));
     let (handler, counters, stop) = (Arc::clone(&leader), Arc::default(), Default::default());
-    tokio::spawn(serve(listener, key.clone(), ClusterId(7), 1 << 20, handler, counters, stop));
+    tokio::spawn(serve(
+        Box::new(listener),
+        key.clone(),
+        ClusterId(7),
+        1 << 20,
+        handler,
+        counters,
+        stop,
+    ));
     let connected = Cluster::connect(vec![address], key, "client", ClientConfig::default()).await;
     let error = connected.map(drop).expect_err("refused").to_string();
     assert!(error.contains(FINAL_REFUSAL), "{error}");

@@ -6,10 +6,9 @@
 //! priority.
 
 use rustix::process::nice;
-use std::future::Future;
 use std::io;
 use std::thread::available_parallelism;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 
 /// The nice value of the background threads (nice(2), which on Linux applies to the calling
 /// thread). Beside a busy thread they get a quarter of the processor, which is enough to flush a
@@ -20,7 +19,10 @@ const BACKGROUND_THREADS_MAX: usize = 4;
 /// The Tokio runtime for low-priority background work. Dropping this value stops the runtime's
 /// threads without waiting for their tasks.
 #[derive(Debug)]
-pub(crate) struct BackgroundRuntime(Option<Runtime>);
+pub(crate) struct BackgroundRuntime {
+    pub(crate) handle: Handle,
+    runtime: Option<Runtime>,
+}
 
 impl BackgroundRuntime {
     pub(crate) fn start() -> io::Result<Self> {
@@ -34,19 +36,13 @@ impl BackgroundRuntime {
             })
             .enable_all()
             .build()?;
-        Ok(Self(Some(runtime)))
-    }
-
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        if let Some(runtime) = &self.0 {
-            runtime.spawn(task);
-        }
+        Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime) })
     }
 }
 
 impl Drop for BackgroundRuntime {
     fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
+        if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
     }

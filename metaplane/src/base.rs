@@ -1,7 +1,6 @@
 //! The state that all parts of one metadata shard share in this process: its voter, its counters,
 //! and the notifications of its loops. [`crate::service`] describes the parts.
 
-use crate::background::BackgroundRuntime;
 use crate::config::MetaConfig;
 use crate::disk_space::DiskSpace;
 use crate::peers::ShardLeaderClients;
@@ -192,7 +191,8 @@ pub(crate) struct ShardContext {
     pub(crate) shard_leader_clients: ShardLeaderClients,
     pub(crate) cluster_key: ClusterKey,
     pub(crate) voter: Voter,
-    pub(crate) background_runtime: Arc<BackgroundRuntime>,
+    pub(crate) background_runtime: tokio::runtime::Handle,
+    pub(crate) disk: Arc<dyn ebb_voter::raft::disk::Disk>,
     pub(crate) disk_space: DiskSpace,
     pub(crate) loop_wakeups: LeaderLoopWakeups,
     pub(crate) event_counters: ShardEventCounters,

@@ -12,7 +12,6 @@
 use crate::base::ShardContext;
 use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
 use ebb_metaplane_protocol::{FsError, FsResult};
-use ebb_voter::raft::disk::{Disk, HostDisk};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -89,7 +88,7 @@ impl ShardContext {
             .log_bytes_at_last_check
             .store(self.voter.log.bytes_appended_since_open(), Ordering::Relaxed);
         let dir = &self.config.dir;
-        match HostDisk.free_and_total_bytes(dir).ok().and_then(|(free, total)| {
+        match self.disk.free_and_total_bytes(dir).ok().and_then(|(free, total)| {
             self.disk_space.record_space_and_detect_transition(free, total)
         }) {
             Some(true) => {

@@ -45,4 +45,4 @@ mod start;
 pub use bucket::probe_bucket_for_warnings;
 pub use config::{MetaConfig, MetaServerTimings, NodeScalingPlanner};
 pub use error::MetaError;
-pub use start::run_metadata_server;
+pub use start::{MetaEnvironment, run_metadata_server, run_metadata_server_in};

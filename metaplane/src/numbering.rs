@@ -16,7 +16,7 @@ use crate::error::MetaError;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Request, Response};
 use ebb_rpc::{CallerIdentity, LeaderClient};
-use ebb_voter::raft::disk::HostDisk;
+use ebb_voter::raft::disk::Disk;
 use ebb_voter::raft::identity::VoterIdentity;
 use ebb_voter::raft::network::Network;
 use futures::future::join_all;
@@ -48,6 +48,7 @@ async fn fetch_voters(leader: &LeaderClient) -> Option<Vec<VoterStatus>> {
 pub(crate) async fn choose_voter_id(
     config: &mut MetaConfig,
     identity: &CallerIdentity,
+    disk: &dyn Disk,
 ) -> Result<(), MetaError> {
     if config.servers.is_empty() {
         return Ok(());
@@ -60,9 +61,8 @@ pub(crate) async fn choose_voter_id(
         MetaError::Config(format!("servers does not name this server, {address}"))
     })?;
     let failed = |e| MetaError::io(&config.dir, e);
-    let mut own =
-        VoterIdentity::load_or_create(&HostDisk, &config.dir, place, ebb_voter::random_u128())
-            .map_err(failed)?;
+    let mut own = VoterIdentity::load_or_create(disk, &config.dir, place, ebb_voter::random_u128())
+        .map_err(failed)?;
     if !own.joined && own.id < VOTER_ID_INCREMENT_ON_REPLACE {
         let network = Network::new(Arc::new(identity.clone()), own.clone());
         let others = Vec::from_iter(config.servers.iter().filter(|s| *s != address).cloned());
@@ -80,9 +80,9 @@ pub(crate) async fn choose_voter_id(
                 own.id = earlier.max().unwrap_or(place) + VOTER_ID_INCREMENT_ON_REPLACE;
                 // An earlier start may have made the other shards' directories under the old id.
                 // That id is about to be removed from those shards, too.
-                match std::fs::remove_dir_all(config.other_shards_dir()) {
+                match disk.remove_tree(&config.other_shards_dir()) {
                     Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(failed(e)),
-                    _ => own.save(&HostDisk, &config.dir).map_err(failed)?,
+                    _ => own.save(disk, &config.dir).map_err(failed)?,
                 }
                 tracing::warn!(id = own.id, "the directory is empty: this server is a new voter");
             }

@@ -20,7 +20,7 @@ use crate::numbering;
 use crate::peers::ShardLeaderClients;
 use crate::server::RpcHandler;
 use crate::service::MetadataShardService;
-use ebb_bucket::{Bucket, ErrorKind, S3Capabilities, S3Error};
+use ebb_bucket::{Bucket, ErrorKind, HttpClient, S3Capabilities, S3Error};
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::header::METADATA_SERVER_BODY_BYTES_MAX;
@@ -29,7 +29,9 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::shards::ShardIdentity;
 use ebb_rpc::CallerIdentity;
 use ebb_rpc::awake::Instant;
-use ebb_voter::raft::environment::VoterEnvironment;
+use ebb_rpc::host::Listener;
+use ebb_voter::raft::disk::{Disk, HostDisk};
+use ebb_voter::raft::environment::{RaftTuning, VoterEnvironment};
 use ebb_voter::{Voter, VoterError};
 use futures::future::{join_all, select_all};
 use nix::fcntl::{Flock, FlockArg};
@@ -40,7 +42,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 /// How long the stopping server waits for its loops, and for requests in progress, to end.
@@ -56,6 +58,19 @@ const STARTUP_LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// test that runs a server.
 type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
+/// What a metadata server takes from its machine, besides the network ([`ebb_rpc::host`]). The
+/// simulator supplies its own.
+pub struct MetaEnvironment {
+    pub cluster_key: ClusterKey,
+    /// The file system that has the configuration's `dir`.
+    pub disk: Arc<dyn Disk>,
+    pub raft_tuning: RaftTuning,
+    /// Carries the requests to S3. `None`: HTTP, as the configuration and the machine say.
+    pub s3_http_client: Option<HttpClient>,
+    /// Runs the work that normally no client waits for.
+    pub background_runtime: Handle,
+}
+
 /// Runs a metadata server until `shutdown` completes.
 pub fn run_metadata_server(
     config: MetaConfig,
@@ -68,37 +83,64 @@ fn boxed_server_future(
     config: MetaConfig,
     shutdown: BoxedFuture<()>,
 ) -> BoxedFuture<Result<(), MetaError>> {
-    Box::pin(run_server_until_shutdown(config, shutdown))
+    Box::pin(run_on_this_machine(config, shutdown))
 }
 
-async fn run_server_until_shutdown(
+/// Like [`run_metadata_server`], in another environment. The configuration must have `cluster` and
+/// `clients_max`. Its `key_file` isn't read, and its `dir` isn't locked.
+pub fn run_metadata_server_in(
+    environment: MetaEnvironment,
+    config: MetaConfig,
+    shutdown: BoxedFuture<()>,
+) -> BoxedFuture<Result<(), MetaError>> {
+    Box::pin(run_server_until_shutdown(environment, config, shutdown))
+}
+
+async fn run_on_this_machine(
     mut config: MetaConfig,
     shutdown: BoxedFuture<()>,
 ) -> Result<(), MetaError> {
     config.validate()?;
     let open_files = ebb_rpc::limits::open_files_for_connections();
     config.fit_clients_max(ebb_http::metrics::usable_memory_bytes(), open_files);
-    let key = config.read_cluster_key()?;
-    let cluster_id = config.cluster_id()?;
+    let cluster_key = config.read_cluster_key()?;
     std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
     let _lock = lock_data_dir(&config.dir)?;
+    let background_runtime = BackgroundRuntime::start().map_err(MetaError::Threads)?;
+    let environment = MetaEnvironment {
+        cluster_key,
+        disk: Arc::new(HostDisk),
+        raft_tuning: RaftTuning::default(),
+        s3_http_client: None,
+        background_runtime: background_runtime.handle.clone(),
+    };
+    run_metadata_server_in(environment, config, shutdown).await
+}
+
+async fn run_server_until_shutdown(
+    environment: MetaEnvironment,
+    mut config: MetaConfig,
+    shutdown: BoxedFuture<()>,
+) -> Result<(), MetaError> {
+    let cluster_id = config.cluster_id()?;
     let rpc_identity = CallerIdentity {
         cluster: cluster_id,
-        ..CallerIdentity::new(key.clone(), CallerRole::Meta)
+        ..CallerIdentity::new(environment.cluster_key.clone(), CallerRole::Meta)
     };
     // Choosing the voter id queries the other servers, and must happen before this server binds its
     // port. A query to an unbound port fails at once. A bound port that isn't served yet would make
     // servers that start together wait for each other.
-    numbering::choose_voter_id(&mut config, &rpc_identity).await?;
-    let listener = TcpListener::bind(&config.listen)
+    numbering::choose_voter_id(&mut config, &rpc_identity, &*environment.disk).await?;
+    let listener = ebb_rpc::host::current()
+        .bind(&config.listen)
         .await
         .map_err(|source| MetaError::Listen { address: config.listen.clone(), source })?;
-    let local = listener.local_addr().map_err(|e| MetaError::io(&config.dir, e))?;
+    let local = listener.local_address().map_err(|e| MetaError::io(&config.dir, e))?;
     let advertised_address = config.advertise.clone().unwrap_or_else(|| local.to_string());
     let monitor = MetricsServer::start("meta", config.metrics).await?;
 
-    let bucket = Bucket::connect(config.bucket.clone()).await;
-    let background_runtime = Arc::new(BackgroundRuntime::start().map_err(MetaError::Threads)?);
+    let bucket =
+        Bucket::connect_through(config.bucket.clone(), environment.s3_http_client.clone()).await;
     let rpc_counters = Arc::new(ebb_rpc::server::RpcServerCounters::default());
     let mut servers: Vec<String> = config.members.values().cloned().collect();
     if servers.is_empty() {
@@ -107,15 +149,13 @@ async fn run_server_until_shutdown(
     if servers.is_empty() {
         servers.push(advertised_address.clone());
     }
-    let key = key.clone();
     let fair_queue = S3RequestFairQueue::new(config.bucket.concurrency);
     let shared = ProcessResources {
         cluster_id,
-        cluster_key: key,
+        environment,
         rpc_identity,
         advertised_address,
         meta_addresses: servers,
-        background_runtime,
         bucket,
         fair_queue,
         rpc_counters,
@@ -130,13 +170,12 @@ async fn run_server_until_shutdown(
 /// The state that the services of all metadata shards of a process share.
 struct ProcessResources {
     cluster_id: ClusterId,
-    cluster_key: ClusterKey,
+    environment: MetaEnvironment,
     rpc_identity: CallerIdentity,
     /// The host:port at which other processes reach this server.
     advertised_address: String,
     /// The addresses of all metadata servers, as known at the start.
     meta_addresses: Vec<String>,
-    background_runtime: Arc<BackgroundRuntime>,
     bucket: Bucket,
     fair_queue: Arc<S3RequestFairQueue>,
     rpc_counters: Arc<ebb_rpc::server::RpcServerCounters>,
@@ -153,13 +192,17 @@ impl ProcessResources {
             connection_index: u32::from(shard.index),
             ..self.rpc_identity.clone()
         };
-        if !shard.is_first_shard() {
-            std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
-        }
+        let MetaEnvironment { cluster_key, disk, raft_tuning, background_runtime, .. } =
+            &self.environment;
+        disk.create_dirs(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
         let voter = Voter::start(
             &config.voter_config(),
             &self.advertised_address,
-            VoterEnvironment::production(identity),
+            VoterEnvironment {
+                disk: Arc::clone(disk),
+                raft_tuning: raft_tuning.clone(),
+                ..VoterEnvironment::production(identity)
+            },
         )
         .await?;
         voter.leases().set_leases_max(config.leases_per_shard_max());
@@ -172,9 +215,10 @@ impl ProcessResources {
                 &self.meta_addresses,
                 &self.rpc_identity,
             ),
-            cluster_key: self.cluster_key.clone(),
+            cluster_key: cluster_key.clone(),
             voter,
-            background_runtime: Arc::clone(&self.background_runtime),
+            background_runtime: background_runtime.clone(),
+            disk: Arc::clone(disk),
             disk_space: Default::default(),
             loop_wakeups: Default::default(),
             event_counters: Default::default(),
@@ -220,7 +264,7 @@ impl ProcessResources {
 /// failure.
 async fn serve_shards(
     shards: Vec<Arc<MetadataShardService>>,
-    listener: TcpListener,
+    listener: Box<dyn Listener>,
     monitor: MetricsServer,
     shared: &ProcessResources,
     shutdown: BoxedFuture<()>,
@@ -238,7 +282,7 @@ async fn serve_shards(
     let handler = Arc::new(RpcHandler::new(shards.clone(), Arc::clone(&ready)));
     let serving = tokio::spawn(ebb_rpc::server::serve(
         listener,
-        shared.cluster_key.clone(),
+        shared.environment.cluster_key.clone(),
         cluster,
         METADATA_SERVER_BODY_BYTES_MAX,
         handler,

@@ -282,7 +282,15 @@ mod tests {
         let port = listener.local_addr().expect("bound").port();
         let (key, handler) = (ClusterKey::new([1; 32]), Arc::new(Answer));
         let (counters, stop) = Default::default();
-        tokio::spawn(serve(listener, key.clone(), ClusterId(1), 1024, handler, counters, stop));
+        tokio::spawn(serve(
+            Box::new(listener),
+            key.clone(),
+            ClusterId(1),
+            1024,
+            handler,
+            counters,
+            stop,
+        ));
         let (pool, map) = (DataNodeConnectionPool::default(), ClusterMap::default());
         let connect = async || {
             let core = CoreRef { node: NodeId(1), core: CoreId(0) };

@@ -18,8 +18,8 @@
 //! thread, if this process has none. No lock is used, because it could be held at the time of the
 //! fork.
 
+use crate::host::process_local;
 use std::ops::Add;
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
@@ -114,13 +114,21 @@ struct GlobalTimeoutClock {
     tick_lock_holder_pid: AtomicU32,
 }
 
-static GLOBAL_TIMEOUT_CLOCK: LazyLock<GlobalTimeoutClock> = LazyLock::new(|| GlobalTimeoutClock {
-    started_at: std::time::Instant::now(),
-    clock: RunningTimeClock::new(),
-    is_driven_by_tokio_task: AtomicBool::new(false),
-    tick_thread_pid: AtomicU32::new(0),
-    tick_lock_holder_pid: AtomicU32::new(0),
-});
+impl Default for GlobalTimeoutClock {
+    fn default() -> Self {
+        Self {
+            started_at: std::time::Instant::now(),
+            clock: RunningTimeClock::new(),
+            is_driven_by_tokio_task: AtomicBool::new(false),
+            tick_thread_pid: AtomicU32::new(0),
+            tick_lock_holder_pid: AtomicU32::new(0),
+        }
+    }
+}
+
+fn timeout_clock() -> &'static GlobalTimeoutClock {
+    process_local()
+}
 
 impl GlobalTimeoutClock {
     fn monotonic_elapsed_ns(&self) -> u64 {
@@ -137,10 +145,13 @@ impl GlobalTimeoutClock {
         (awake, stalled)
     }
 
-    /// Starts the thread that ticks the clock, unless this process has started it already.
+    /// Starts the thread that ticks the clock, unless this process has started it already, or a
+    /// task ticks.
     fn start_tick_thread(&'static self) {
         let pid = std::process::id();
-        if self.tick_thread_pid.swap(pid, SeqCst) == pid {
+        if self.tick_thread_pid.swap(pid, SeqCst) == pid
+            || self.is_driven_by_tokio_task.load(SeqCst)
+        {
             return;
         }
         let ticks = std::thread::Builder::new().name("ebb-awake".into()).spawn(|| {
@@ -173,12 +184,12 @@ impl GlobalTimeoutClock {
 /// By default, a background thread regularly confirms that the process is running. This function
 /// spawns a tokio task that replaces that thread. The runtime must live as long as the process.
 pub fn spawn_clock_tick_task() {
+    timeout_clock().is_driven_by_tokio_task.store(true, SeqCst);
     tokio::spawn(async {
-        GLOBAL_TIMEOUT_CLOCK.is_driven_by_tokio_task.store(true, SeqCst);
         let mut overloaded_ticks = 0;
         loop {
             if overloaded_ticks % OVERLOAD_TIMEOUT_STRETCH_FACTOR == 0 {
-                GLOBAL_TIMEOUT_CLOCK.tick();
+                timeout_clock().tick();
             }
             if overloaded_ticks == OVERLOAD_CHECKS_BEFORE_WARNING {
                 tracing::warn!("this server can't keep up; until it does, its timeouts are longer");
@@ -197,7 +208,7 @@ pub fn spawn_clock_tick_task() {
 /// Returns the total time so far that didn't count against timeouts, because this process was
 /// stopped, swapped out or overloaded.
 pub fn total_stall_time() -> Duration {
-    Duration::from_nanos(GLOBAL_TIMEOUT_CLOCK.running_and_stalled_ns().1)
+    Duration::from_nanos(timeout_clock().running_and_stalled_ns().1)
 }
 
 /// A point in time on a clock that stands still while this process is stalled.
@@ -209,7 +220,7 @@ impl Instant {
     /// swapped out, apart from at most one second per stall. In an overloaded server, the clock
     /// runs slower.
     pub fn now() -> Self {
-        Self(Duration::from_nanos(GLOBAL_TIMEOUT_CLOCK.running_and_stalled_ns().0))
+        Self(Duration::from_nanos(timeout_clock().running_and_stalled_ns().0))
     }
 
     /// Returns the time since this instant. Most of the time in which this process was stopped,

@@ -21,7 +21,6 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -123,16 +122,6 @@ impl std::fmt::Debug for Connection {
     }
 }
 
-/// Resolves a host name, and connects to one of its addresses. The addresses are tried in random
-/// order, so that a retry can reach another server if the first server accepts but can't serve.
-async fn connect_to_any(address: &str) -> std::io::Result<TcpStream> {
-    use std::hash::{BuildHasher, RandomState};
-    let (mut all, hasher) =
-        (Vec::from_iter(tokio::net::lookup_host(address).await?), RandomState::new());
-    all.sort_by_key(|one| hasher.hash_one(one));
-    TcpStream::connect(&all[..]).await
-}
-
 fn connect_error(address: &str, source: std::io::Error) -> RpcError {
     if source.raw_os_error() == Some(nix::libc::EMFILE) {
         return RpcError::Full(format!(
@@ -153,11 +142,8 @@ impl Connection {
         timeout: Duration,
     ) -> Result<Self, RpcError> {
         let opening = async {
-            let stream =
-                connect_to_any(address).await.map_err(|source| connect_error(address, source))?;
-            // Disables Nagle's algorithm: requests are written as whole frames, so waiting for more
-            // bytes would only add 40 ms.
-            let _ = stream.set_nodelay(true);
+            let stream = crate::host::current().connect(address).await;
+            let stream = stream.map_err(|source| connect_error(address, source))?;
             let address = address.to_owned();
             Socket::connect(stream, identity).await.map_err(|e| match e {
                 HandshakeError::WrongKey => RpcError::WrongKey { address },

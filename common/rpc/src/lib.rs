@@ -18,7 +18,8 @@
 //!    `users.rs` limits the resources of each user, and the server's handler makes the reply.
 //! 5. `connection.rs` matches the reply to its call by the request id.
 //!
-//! [`limits`] raises the operating system's limits on sockets.
+//! [`host`] has the sockets, which the simulator replaces. [`limits`] raises the operating system's
+//! limits on them.
 //!
 //! What the calls mean, and how access grants, cluster maps and sessions are used, is in
 //! ebb-client.
@@ -31,6 +32,7 @@ mod error;
 mod frame;
 pub mod handshake;
 mod handshake_queue;
+pub mod host;
 mod keepalive;
 pub mod limits;
 mod log_limiter;

@@ -12,6 +12,7 @@
 
 use crate::frame::{Frame, SERVER_READ_BUFFER_BYTES, TOKEN_USER_FRAME_TRANSFER_TIMEOUT};
 use crate::handshake::{HandshakeError, ListenerAuth};
+use crate::host::{Listener, Stream};
 use crate::keepalive::KeepaliveSender;
 use crate::log_limiter::LogLimiter;
 use crate::socket::{HandshakeTurns, ReadHalf, Socket, WriteHalf};
@@ -27,7 +28,6 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
@@ -99,7 +99,7 @@ pub trait RpcRequestHandler: Send + Sync + 'static {
 
 /// Serves a port until `shutdown` is cancelled. Then all connections are closed.
 pub async fn serve<H: RpcRequestHandler>(
-    listener: TcpListener,
+    listener: Box<dyn Listener>,
     key: ClusterKey,
     cluster: ClusterId,
     body_bytes_max: u32,
@@ -108,7 +108,6 @@ pub async fn serve<H: RpcRequestHandler>(
     shutdown: CancellationToken,
 ) {
     let listener_auth = ListenerAuth::new(key, cluster).with_user_tokens();
-    crate::limits::maximize_backlog(&listener);
     let client_connections_max = handler.client_connections_max();
     let slots = Arc::new(Semaphore::new(client_connections_max + RESERVED_CONNECTIONS));
     let context = Arc::new(ConnectionContext {
@@ -131,7 +130,7 @@ pub async fn serve<H: RpcRequestHandler>(
             () = shutdown.cancelled() => return,
             accepted = listener.accept() => accepted,
         };
-        let (stream, address) = match accepted {
+        let stream = match accepted {
             Ok(accepted) => accepted,
             Err(e) => {
                 // The usual cause is a lack of file descriptors, so wait until some are closed.
@@ -156,7 +155,7 @@ pub async fn serve<H: RpcRequestHandler>(
             let _slot = slot;
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = context.serve_connection(stream, address, connection) => {}
+                () = context.serve_connection(stream, connection) => {}
             }
         };
         // The task is spawned under the lock, so that it is in the table of unauthenticated
@@ -257,8 +256,8 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
         Ok(AdmittedCaller { peer, is_valid, user, _client_permit })
     }
 
-    async fn serve_connection(&self, stream: TcpStream, address: SocketAddr, connection: u64) {
-        let _ = stream.set_nodelay(true);
+    async fn serve_connection(&self, stream: Stream, connection: u64) {
+        let address = stream.peer_address;
         let admit = |hello| self.admit(hello, address, connection);
         // The handshake's state is boxed, so that an idle connection doesn't keep its memory.
         let proving =

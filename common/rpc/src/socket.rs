@@ -1,4 +1,4 @@
-//! A tokio TCP socket that runs the handshake, and is then split into a read half and a write half.
+//! A TCP connection that runs the handshake, and is then split into a read half and a write half.
 //! The halves use TLS unless the handshake agreed to drop it.
 //!
 //! Both halves share the TLS state behind a mutex. Neither half holds that mutex during a system
@@ -8,22 +8,18 @@ use crate::handshake::{
     CallerIdentity, ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, ListenerAuth,
 };
 use crate::handshake_queue::HandshakeQueue;
+use crate::host::{Stream, StreamReader, StreamWriter};
 use crate::tls::{ENCRYPT_BATCH_BYTES, Tls};
 use bytes::{Buf, Bytes};
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::HelloRequest;
-use futures::FutureExt;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
-use tokio::io::{
-    AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, Interest, ReadBuf,
-};
-use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, ReadBuf};
 use tokio::sync::{Notify, oneshot};
 
 /// Maximum number of buffers in one vectored write, or in one batch that TLS encrypts.
@@ -31,7 +27,7 @@ const BUFFERS_PER_WRITE_MAX: usize = 128;
 
 /// A socket after its handshake.
 pub(crate) struct Socket {
-    stream: TcpStream,
+    stream: Stream,
     tls: Option<Tls>,
 }
 
@@ -76,7 +72,7 @@ impl HandshakeTurns {
 
 /// Sends `output`, and returns the next received bytes of the handshake. The result is empty if the
 /// connection has ended.
-async fn send_then_receive(stream: &mut TcpStream, output: &[u8]) -> Vec<u8> {
+async fn send_then_receive(stream: &mut Stream, output: &[u8]) -> Vec<u8> {
     let mut input = Vec::with_capacity(HANDSHAKE_BYTES_MAX);
     if stream.write_all(output).await.is_ok() {
         let _ = stream.read_buf(&mut input).await;
@@ -88,13 +84,11 @@ impl Socket {
     /// Runs the caller's side of the handshake. Returns the socket, and the id of the cluster that
     /// the server belongs to.
     pub(crate) async fn connect(
-        mut stream: TcpStream,
+        mut stream: Stream,
         identity: &CallerIdentity,
     ) -> Result<(Self, ClusterId), HandshakeError> {
-        let (Ok(local), Ok(server)) = (stream.local_addr(), stream.peer_addr()) else {
-            return Err(HandshakeError::Closed);
-        };
-        let mut handshake = ClientHandshake::new(identity, local, server)?;
+        let mut handshake =
+            ClientHandshake::new(identity, stream.local_address, stream.peer_address)?;
         loop {
             let input = send_then_receive(&mut stream, &handshake.take_outgoing_bytes()).await;
             match handshake.receive(&input) {
@@ -119,7 +113,7 @@ impl Socket {
     /// `admit` takes the caller's share of the server's limits. Its error says which limit is
     /// reached, and is sent to the caller.
     pub(crate) async fn accept<T>(
-        mut stream: TcpStream,
+        mut stream: Stream,
         listener_auth: &ListenerAuth,
         turns: &HandshakeTurns,
         admit: impl FnOnce(HelloRequest) -> Result<T, String>,
@@ -129,9 +123,7 @@ impl Socket {
             let input = send_then_receive(&mut stream, &handshake.take_outgoing_bytes()).await;
             turns.wait_for_turn(handshake.claims_to_be_server(&input)).await?;
             // A caller that has given up meanwhile isn't worth a signature.
-            let readiness = stream.ready(Interest::READABLE).now_or_never();
-            let has_left = matches!(readiness, Some(Ok(ready)) if ready.is_read_closed());
-            if has_left && handshake.needs_signature(&input) {
+            if stream.reader.has_peer_closed() && handshake.needs_signature(&input) {
                 return Err(HandshakeError::Closed);
             }
             match handshake.receive(&input) {
@@ -164,7 +156,7 @@ impl Socket {
     /// Splits the socket into its receiving and its sending half. The receiving half gets a buffer
     /// of `read_buffer_bytes`.
     pub(crate) fn split(self, read_buffer_bytes: usize) -> (ReadHalf, WriteHalf) {
-        let (read, socket) = self.stream.into_split();
+        let Stream { reader: read, writer: socket, .. } = self.stream;
         let tls = self.tls.map(|tls| Arc::new(Mutex::new(tls)));
         let read = BufReader::with_capacity(read_buffer_bytes, read);
         (
@@ -180,7 +172,7 @@ pub(crate) fn lock_tls(tls: &Mutex<Tls>) -> MutexGuard<'_, Tls> {
 
 /// The receiving half of a connection. It decrypts if the connection uses TLS.
 pub(crate) struct ReadHalf {
-    buffered_socket: BufReader<OwnedReadHalf>,
+    buffered_socket: BufReader<Box<dyn StreamReader>>,
     tls: Option<Arc<Mutex<Tls>>>,
     /// Number of bytes read so far. While the number grows, a large frame is still arriving.
     pub(crate) received_bytes: Arc<AtomicU64>,
@@ -223,7 +215,7 @@ impl ReadHalf {
 
 /// The sending half of a connection. It encrypts if the connection uses TLS.
 pub(crate) struct WriteHalf {
-    socket: OwnedWriteHalf,
+    socket: Box<dyn StreamWriter>,
     tls: Option<Arc<Mutex<Tls>>>,
     /// Encrypted TLS records that the socket hasn't accepted yet. They hold at most
     /// [`ENCRYPT_BATCH_BYTES`] of plaintext.
@@ -233,15 +225,15 @@ pub(crate) struct WriteHalf {
 impl WriteHalf {
     /// Waits until the socket may accept more.
     pub(crate) async fn writable(&self) -> io::Result<()> {
-        self.socket.writable().await
+        std::future::poll_fn(|cx| self.socket.poll_writable(cx)).await
     }
 
     /// Writes as much of `pieces` as the socket accepts without blocking. Returns whether
     /// everything was written. If not, the caller must call again even if `pieces` is empty,
     /// because encrypted records may remain.
     pub(crate) fn try_write_all(&mut self, pieces: &mut VecDeque<Bytes>) -> io::Result<bool> {
-        let Some(tls) = &self.tls else { return try_write_all(&self.socket, pieces) };
-        while try_write_all(&self.socket, &mut self.unsent_tls_records)? {
+        let Some(tls) = &self.tls else { return try_write_all(&*self.socket, pieces) };
+        while try_write_all(&*self.socket, &mut self.unsent_tls_records)? {
             if pieces.is_empty() {
                 return Ok(true);
             }
@@ -256,9 +248,9 @@ impl WriteHalf {
     }
 }
 
-fn try_write_all(half: &OwnedWriteHalf, pieces: &mut VecDeque<Bytes>) -> io::Result<bool> {
+fn try_write_all(half: &dyn StreamWriter, pieces: &mut VecDeque<Bytes>) -> io::Result<bool> {
     while !pieces.is_empty() {
-        match consume_front_bytes(pieces, usize::MAX, |slices| half.try_write_vectored(slices)) {
+        match consume_front_bytes(pieces, usize::MAX, |slices| half.try_write(slices)) {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),
             Ok(_) => {}
             Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(false),

@@ -53,7 +53,7 @@ async fn port(key: [u8; 32], cluster: u128) -> Port {
     let (c, s) = (Arc::clone(&counters), stop.clone());
     tokio::spawn(async move {
         let key = ClusterKey::new(key);
-        serve(listener, key, ClusterId(cluster), 1 << 20, Arc::new(Echo), c, s).await;
+        serve(Box::new(listener), key, ClusterId(cluster), 1 << 20, Arc::new(Echo), c, s).await;
     });
     Port { address, counters, stop }
 }

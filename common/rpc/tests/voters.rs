@@ -69,7 +69,7 @@ async fn server(voters: &Voters) -> Running {
     };
     let (handler, s, key) = (Arc::new(handler), stop.clone(), ClusterKey::new(KEY));
     let counters = Arc::new(RpcServerCounters::default());
-    tokio::spawn(serve(listener, key, ClusterId(7), 1 << 20, handler, counters, s));
+    tokio::spawn(serve(Box::new(listener), key, ClusterId(7), 1 << 20, handler, counters, s));
     Running { address, asked, mortal, stop }
 }
 
@@ -179,7 +179,7 @@ async fn pings_during_watch_call(is_idle: bool) -> watch::Receiver<u64> {
     let (sender, pings) = watch::channel(0);
     let (key, leader) = (ClusterKey::new(KEY), Arc::new(HoldingLeader(sender)));
     let (counters, stop) = (Arc::default(), CancellationToken::new());
-    tokio::spawn(serve(listener, key, ClusterId(7), 1024, leader, counters, stop));
+    tokio::spawn(serve(Box::new(listener), key, ClusterId(7), 1024, leader, counters, stop));
     let identity = CallerIdentity::new(ClusterKey::new(KEY), CallerRole::Client);
     let client = MetaClient::new(vec![address], identity);
     let call = RecallWatchRequest { is_idle, ..RecallWatchRequest::default() };
@@ -231,7 +231,15 @@ async fn during_an_election_a_client_makes_one_handshake_with_each_voter() {
     for listener in listeners {
         let voter = Candidate { addresses: all.join(","), refusals_left: refusals_left.clone() };
         let (key, counters, stop) = (ClusterKey::new(KEY), counters.clone(), Default::default());
-        tokio::spawn(serve(listener, key, ClusterId(7), 1024, Arc::new(voter), counters, stop));
+        tokio::spawn(serve(
+            Box::new(listener),
+            key,
+            ClusterId(7),
+            1024,
+            Arc::new(voter),
+            counters,
+            stop,
+        ));
     }
     let identity = CallerIdentity::new(ClusterKey::new(KEY), CallerRole::Client);
     let client = MetaClient::new(all[..1].to_vec(), identity);

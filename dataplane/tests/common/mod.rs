@@ -207,7 +207,7 @@ impl World {
         let stop = CancellationToken::new();
         let handler = Arc::new(FakeMeta { state: Arc::clone(&meta) });
         tokio::spawn(serve(
-            listener,
+            Box::new(listener),
             key(),
             CLUSTER,
             ebb_dataplane_protocol::header::METADATA_SERVER_BODY_BYTES_MAX,

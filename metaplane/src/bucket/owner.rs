@@ -126,10 +126,6 @@ enum OwnershipRenewalOutcome {
     NotReadYet,
 }
 
-fn host_name() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
-}
-
 fn now_ms() -> i64 {
     now().0 / 1_000_000
 }
@@ -311,7 +307,7 @@ impl BucketManager {
             writer: format!("{writer:032x}"),
             renewed_ms: now_ms(),
             group: self.voter.raft_group_name(),
-            place: format!("{}:{}", host_name(), self.config.dir.display()),
+            place: format!("{}:{}", ebb_rpc::host::current().name(), self.config.dir.display()),
         };
         let etag = match &found {
             None => None,

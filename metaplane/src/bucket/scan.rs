@@ -65,7 +65,7 @@ impl BucketManager {
                 let scan = Arc::clone(self).scan_page(page);
                 match is_awaited {
                     true => drop(tokio::spawn(scan)),
-                    false => self.background_runtime.spawn(scan),
+                    false => drop(self.background_runtime.spawn(scan)),
                 }
             }
             let tick = if tracker.ranges().is_in_use() { BUSY_TICK } else { IDLE_TICK };

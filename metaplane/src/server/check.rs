@@ -99,7 +99,8 @@ impl MetadataShardService {
         let running = Arc::new(FsckRun { run_id, state, finished: Notify::new() });
         *current = Some(Arc::clone(&running));
         let works = Arc::clone(&running);
-        tokio::task::spawn_blocking(move || works.check_snapshot(&frozen_state));
+        ebb_rpc::host::current()
+            .spawn_blocking(Box::new(move || works.check_snapshot(&frozen_state)));
         Ok(running)
     }
 

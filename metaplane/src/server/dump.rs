@@ -32,7 +32,7 @@ impl MetadataShardService {
             FsError::Invalid("this dump ended (new leader, or a timeout): start again".into())
         })?;
         let cluster = self.cluster_id.to_string();
-        let page = tokio::task::spawn_blocking(move || {
+        let page = ebb_rpc::host::run_blocking(move || {
             read_dump_page(&frozen_state, dump_number, walk, cluster)
         })
         .await;

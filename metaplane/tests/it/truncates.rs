@@ -60,7 +60,16 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
     let (handler, stopped) = (Arc::new(FakeCore { gate, truncates_seen }), stop.clone());
     tokio::spawn(async move {
         let counters = Arc::new(RpcServerCounters::default());
-        serve(listener, ClusterKey::new(KEY), CLUSTER, 1 << 20, handler, counters, stopped).await;
+        serve(
+            Box::new(listener),
+            ClusterKey::new(KEY),
+            CLUSTER,
+            1 << 20,
+            handler,
+            counters,
+            stopped,
+        )
+        .await;
     });
     let identity = CallerIdentity::new(ClusterKey::new(KEY), CallerRole::Data);
     let node = MetaClient::new(vec![meta.address.clone()], identity);

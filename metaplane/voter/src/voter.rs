@@ -573,9 +573,8 @@ impl Voter {
     /// commands continue.
     pub async fn point_in_time_view(&self) -> Result<PointInTimeStateView, ProposeError> {
         let state = self.state.clone();
-        let opened = tokio::task::spawn_blocking(move || state.point_in_time_view()).await;
-        let opened = opened.unwrap_or_else(|e| Err(io::Error::other(e)));
-        opened.map_err(|e| ProposeError::Stopped(e.to_string()))
+        let opened = ebb_rpc::host::run_blocking(move || state.point_in_time_view()).await;
+        opened.flatten().map_err(|e| ProposeError::Stopped(e.to_string()))
     }
 
     /// Handles a Raft message from another voter, and returns the reply frame.

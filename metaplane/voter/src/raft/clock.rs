@@ -10,7 +10,8 @@
 //! - If the wall clock is behind, this clock runs at half speed until both agree.
 
 use ebb_metaplane_protocol::UnixNanos;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use ebb_rpc::host::process_local;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// The largest forward jump of the system's wall clock, in nanoseconds, that [`SteadyClock`]
@@ -60,14 +61,22 @@ impl SteadyClock {
     }
 }
 
-static CLOCK: LazyLock<(Instant, Mutex<SteadyClock>)> = LazyLock::new(|| {
-    let steady = SteadyClock {
-        last_returned_ns: wall_clock().0,
-        uptime_at_last_tick: Duration::ZERO,
-        wall_clock_ahead_since_uptime: None,
-    };
-    (Instant::now(), Mutex::new(steady))
-});
+/// The leader's clock of this process.
+struct ProcessClock {
+    first_used_at: Instant,
+    steady: Mutex<SteadyClock>,
+}
+
+impl Default for ProcessClock {
+    fn default() -> Self {
+        let steady = SteadyClock {
+            last_returned_ns: wall_clock().0,
+            uptime_at_last_tick: Duration::ZERO,
+            wall_clock_ahead_since_uptime: None,
+        };
+        Self { first_used_at: Instant::now(), steady: Mutex::new(steady) }
+    }
+}
 
 /// Returns the system's wall-clock time, which may jump.
 pub fn wall_clock() -> UnixNanos {
@@ -77,15 +86,16 @@ pub fn wall_clock() -> UnixNanos {
 
 /// Returns the time of the leader's clock, which follows the wall clock but never goes back.
 pub fn now() -> UnixNanos {
-    let (begun, steady) = &*CLOCK;
+    let ProcessClock { first_used_at, steady } = process_local();
     let mut steady = steady.lock().unwrap_or_else(PoisonError::into_inner);
-    UnixNanos(steady.tick_and_get_unix_ns(wall_clock().0, begun.elapsed()))
+    UnixNanos(steady.tick_and_get_unix_ns(wall_clock().0, first_used_at.elapsed()))
 }
 
 /// Sets the clock of a new leader to at least the latest time in the log.
 pub fn raise_leader_clock_to(latest_log_time: UnixNanos) {
     let _ = now();
-    let mut steady = CLOCK.1.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut steady =
+        process_local::<ProcessClock>().steady.lock().unwrap_or_else(PoisonError::into_inner);
     steady.last_returned_ns = steady.last_returned_ns.max(latest_log_time.0);
 }
 

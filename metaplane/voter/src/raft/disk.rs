@@ -56,6 +56,8 @@ pub trait Disk: Debug + Send + Sync {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
+    /// Removes a directory with all that is in it.
+    fn remove_tree(&self, dir: &Path) -> io::Result<()>;
     /// Makes the creation, removal and renaming of files in a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
     /// Opens the redb database at `path`, and creates it if it doesn't exist.
@@ -121,6 +123,9 @@ impl Disk for HostDisk {
     }
     fn remove(&self, path: &Path) -> io::Result<()> {
         std::fs::remove_file(path)
+    }
+    fn remove_tree(&self, dir: &Path) -> io::Result<()> {
+        std::fs::remove_dir_all(dir)
     }
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         File::open(dir)?.sync_all()

@@ -433,6 +433,11 @@ impl Disk for SimDisk {
             Ok(())
         })
     }
+    fn remove_tree(&self, dir: &Path) -> io::Result<()> {
+        self.operation(|_| Ok(()))?;
+        self.device.wipe_dir(dir);
+        Ok(())
+    }
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.barrier(|p| {
             let defect = self.defect.filter(|l| *l != DiskDefect::Log);
