@@ -1,0 +1,4 @@
+//! Runs a whole cluster in one thread, on simulated time, network, disks and S3. One seed decides
+//! everything, and replays its run exactly.
+
+pub mod os;

@@ -1,0 +1,3 @@
+//! The tests that run on simulated time.
+
+mod os;
