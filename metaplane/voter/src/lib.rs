@@ -20,6 +20,8 @@ pub mod membership;
 pub mod raft;
 #[cfg(test)]
 mod sim;
+#[cfg(any(test, feature = "testing"))]
+pub mod sim_disk;
 mod voter;
 
 pub use voter::{InProgressRequestGuard, Voter};

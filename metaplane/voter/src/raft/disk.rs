@@ -1,5 +1,5 @@
 //! Abstracts the file system of a voter: the host's real one, or a simulated one that loses power
-//! (`crate::sim`).
+//! (`crate::sim_disk`).
 //!
 //! Log, vote, identity, state and snapshots use only [`Disk`]. That trait promises what POSIX does,
 //! and no more: bytes are durable after [`DiskFile::sync`], names after [`Disk::sync_dir`].

@@ -7,7 +7,8 @@
 //! run:
 //!
 //! 1. `world.rs` makes the nodes, and `processes.rs` starts a voter on each.
-//! 2. A client (`clients.rs`) sends a change through `net.rs`. The voters write it to `disk.rs`.
+//! 2. A client (`clients.rs`) sends a change through `net.rs`. The voters write it to
+//!    [`crate::sim_disk`].
 //! 3. Meanwhile `faults.rs` crashes voters, cuts links and changes the membership.
 //! 4. `seen.rs` checks each reply against all that was known before the request.
 //!
@@ -24,7 +25,6 @@
 
 mod catch_up;
 mod clients;
-mod disk;
 mod faults;
 mod net;
 mod processes;
@@ -35,8 +35,8 @@ mod silence;
 mod slow_links;
 mod world;
 
+use crate::sim_disk::DiskDefect;
 use clients::Client;
-use disk::DiskDefect;
 use ebb_dataplane_protocol::seeds::{is_long_form, seeds_by_form};
 use runtime::Seeded;
 use std::collections::BTreeMap;

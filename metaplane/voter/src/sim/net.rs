@@ -183,13 +183,13 @@ impl Net {
 pub(super) struct SimDial {
     pub(super) world: Weak<World>,
     pub(super) id: u64,
-    pub(super) power: Arc<super::disk::Power>,
+    pub(super) power: Arc<crate::sim_disk::Power>,
 }
 
 struct SimLine {
     world: Weak<World>,
     from: u64,
-    power: Arc<super::disk::Power>,
+    power: Arc<crate::sim_disk::Power>,
     address: String,
     there: Arc<Process>,
 }

@@ -1,6 +1,5 @@
 //! How voters start and end: by a crash, in order, or with the loss of their directories.
 
-use super::disk::{DiskDefect, Power, SimDisk};
 use super::net::SimDial;
 use super::world::{Break, Process, World, address};
 use crate::VoterConfig;
@@ -8,6 +7,7 @@ use crate::VoterError;
 use crate::raft::disk::Disk;
 use crate::raft::environment::VoterEnvironment;
 use crate::raft::identity::VoterIdentity;
+use crate::sim_disk::{DEVICE_BYTES_DEFAULT, DiskDefect, Power, SimDisk};
 use crate::voter::Voter;
 use ebb_metaplane_protocol::UnixNanos;
 use std::path::Path;
@@ -30,13 +30,15 @@ impl World {
                 power.cut_after(self.rng.between(1, 60));
             }
             let slow_ms = Arc::new(AtomicU64::new(4));
+            if node.is_short {
+                node.device.set_space(DEVICE_BYTES_DEFAULT, DEVICE_BYTES_DEFAULT - (200 << 20));
+            }
             let disk = SimDisk {
                 device: node.device.clone(),
                 power: Arc::clone(&power),
-                rng: self.rng.clone(),
+                rng: Arc::new(self.rng.clone()),
                 defect: self.defect(),
                 direct: node.direct,
-                is_short: node.is_short,
                 slow_ms: Arc::clone(&slow_ms),
             };
             let dial = SimDial { world: Arc::downgrade(self), id, power: Arc::clone(&power) };
@@ -183,10 +185,9 @@ impl World {
             let disk = SimDisk {
                 device: node.device.clone(),
                 power: Power::new(),
-                rng: self.rng.clone(),
+                rng: Arc::new(self.rng.clone()),
                 defect: None,
                 direct: false,
-                is_short: false,
                 slow_ms: Arc::default(),
             };
             let identity = VoterIdentity::load_or_create(&disk, &node.config.dir, id, 0);

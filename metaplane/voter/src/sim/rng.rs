@@ -2,6 +2,7 @@
 //! events, to verify that.
 
 use super::runtime::Seeded;
+use crate::sim_disk::DiskRng;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::fmt::{Debug, Formatter};
@@ -15,6 +16,15 @@ pub(super) struct SimRng(Arc<Mutex<(SmallRng, u64)>>);
 impl Debug for SimRng {
     fn fmt(&self, f: &mut Formatter<'_>) -> std::fmt::Result {
         f.write_str("SimRng")
+    }
+}
+
+impl DiskRng for SimRng {
+    fn chance(&self, odds: f64) -> bool {
+        SimRng::chance(self, odds)
+    }
+    fn below(&self, n: u64) -> u64 {
+        SimRng::below(self, n)
     }
 }
 

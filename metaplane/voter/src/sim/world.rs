@@ -1,7 +1,6 @@
 //! A simulated group of voters. Each has a device, and a process that may end at any moment. Also
 //! keeps what was observed of them.
 
-use super::disk::{Device, DiskDefect, Power};
 use super::net::Net;
 use super::rng::SimRng;
 use super::seen::Seen;
@@ -9,6 +8,7 @@ use crate::VoterConfig;
 use crate::raft::Raft;
 use crate::raft::environment::RaftTuning;
 use crate::raft::kv::StateKvReader as View;
+use crate::sim_disk::{Device, DiskDefect, Power};
 use crate::voter::Voter;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_namespace::{KvRead, StateReader};

@@ -3,12 +3,15 @@
 //! The power fails between two operations or within one. That one then has happened in part and
 //! returns an error, as do all operations after it.
 //!
-//! A [`DiskDefect`] breaks one of the disk's promises, to test whether the simulation detects that.
+//! The disk has a size. A write that needs more than the free space fails with ENOSPC.
+//!
+//! The simulator of voters (`sim/`) and that of the whole cluster (`tests/sim`) both use this disk.
+//! A [`DiskDefect`] breaks one of the disk's promises, to test whether a simulation detects that.
 
-use super::rng::SimRng;
 use crate::raft::disk::{Disk, DiskFile, OpenMode};
 use redb::{Database, DatabaseError, StorageBackend};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,10 +19,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 const SECTOR: u64 = 512;
+/// The size of a device, unless [`Device::set_space`] gives it another.
+pub const DEVICE_BYTES_DEFAULT: u64 = 100 << 30;
+
+/// The seeded random generator of a simulation.
+pub trait DiskRng: Debug + Send + Sync {
+    /// Returns `true` with the probability `odds`.
+    fn chance(&self, odds: f64) -> bool;
+    /// Returns a number below `n`, which must not be 0.
+    fn below(&self, n: u64) -> u64;
+}
 
 /// A promise that the disk breaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DiskDefect {
+pub enum DiskDefect {
     /// Synced parts of the log are lost.
     Log,
     /// A synced vote is lost.
@@ -53,6 +66,8 @@ struct Content {
     synced: Vec<u8>,
     /// The writes and changes of length since the last sync.
     since: Vec<(u64, Change)>,
+    /// Each handle of the file has a clone. A removed file keeps its space while it is open.
+    handles: Arc<()>,
 }
 
 #[derive(Clone, Debug)]
@@ -85,7 +100,7 @@ impl Content {
     }
 
     /// Keeps what was synced and a part of the rest. Returns `true` if a write was torn.
-    fn lose_power(&mut self, rng: &SimRng) -> bool {
+    fn lose_power(&mut self, rng: &dyn DiskRng) -> bool {
         let mut torn = false;
         // Between two syncs, a database writes its pages in an order that differs from run to run.
         self.since.sort_by_key(|(at, change)| (matches!(change, Change::Write(_)), *at));
@@ -141,9 +156,56 @@ struct DeviceContent {
     synced_names: BTreeMap<PathBuf, u64>,
     /// The changes since the last sync. Each group happens as one (a rename).
     since: Vec<(PathBuf, Vec<Entry>)>,
+    space: Space,
+}
+
+/// The size of the device, and what others use of it.
+#[derive(Clone, Copy, Debug)]
+struct Space {
+    total_bytes: u64,
+    other_files_bytes: u64,
+    refused_write_count: u64,
+}
+
+impl Default for Space {
+    fn default() -> Self {
+        Self { total_bytes: DEVICE_BYTES_DEFAULT, other_files_bytes: 0, refused_write_count: 0 }
+    }
 }
 
 impl DeviceContent {
+    fn used_bytes(&self) -> u64 {
+        let takes_space = |(file, content): &(&u64, &Content)| {
+            Arc::strong_count(&content.handles) > 1 || self.path_of(**file).is_some()
+        };
+        self.files.iter().filter(takes_space).map(|(_, content)| content.now.len() as u64).sum()
+    }
+
+    fn free_bytes(&self) -> u64 {
+        self.space.total_bytes.saturating_sub(self.space.other_files_bytes + self.used_bytes())
+    }
+
+    /// Returns the file's content, if the device has room for the file to be `length` bytes long.
+    fn content_with_room(&mut self, file: u64, length: u64) -> io::Result<&mut Content> {
+        let growth = length.saturating_sub(self.files.entry(file).or_default().now.len() as u64);
+        if growth > 0 && growth > self.free_bytes() {
+            self.space.refused_write_count += 1;
+            return Err(nix::errno::Errno::ENOSPC.into());
+        }
+        Ok(self.files.entry(file).or_default())
+    }
+
+    /// Frees the memory of files that are closed, and that no power failure can bring back.
+    fn drop_removed_files(&mut self) {
+        let unsynced = self.since.iter().flat_map(|(_, entries)| entries).filter_map(|e| match e {
+            Entry::Set(_, file) => Some(file),
+            Entry::Gone(_) => None,
+        });
+        let named: BTreeSet<_> =
+            self.names.values().chain(self.synced_names.values()).chain(unsynced).collect();
+        self.files.retain(|file, c| named.contains(file) || Arc::strong_count(&c.handles) > 1);
+    }
+
     fn change(&mut self, dir: &Path, entries: Vec<Entry>) {
         entries.iter().for_each(|e| e.apply(&mut self.names));
         self.since.push((dir.to_owned(), entries));
@@ -156,7 +218,7 @@ impl DeviceContent {
 
 /// A device. It survives the restarts of its node.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Device(Arc<Mutex<DeviceContent>>);
+pub struct Device(Arc<Mutex<DeviceContent>>);
 
 impl Device {
     fn lock(&self) -> MutexGuard<'_, DeviceContent> {
@@ -164,7 +226,7 @@ impl Device {
     }
 
     /// Leaves the content as after a power failure. Returns the number of torn writes.
-    pub(super) fn lose_power(&self, rng: &SimRng, defect: Option<DiskDefect>) -> u64 {
+    pub fn lose_power(&self, rng: &dyn DiskRng, defect: Option<DiskDefect>) -> u64 {
         let platter = &mut *self.lock();
         let mut stopped = BTreeSet::new();
         for (dir, entries) in std::mem::take(&mut platter.since) {
@@ -188,12 +250,29 @@ impl Device {
     }
 
     /// Deletes everything.
-    pub(super) fn wipe(&self) {
-        *self.lock() = DeviceContent::default();
+    pub fn wipe(&self) {
+        let platter = &mut *self.lock();
+        *platter = DeviceContent { space: platter.space, ..DeviceContent::default() };
+    }
+
+    /// Sets the size of the device, and how much of it the files of other programs take.
+    pub fn set_space(&self, total_bytes: u64, other_files_bytes: u64) {
+        let space = &mut self.lock().space;
+        (space.total_bytes, space.other_files_bytes) = (total_bytes, other_files_bytes);
+    }
+
+    /// Returns the bytes of all files that were written through a [`SimDisk`].
+    pub fn used_bytes(&self) -> u64 {
+        self.lock().used_bytes()
+    }
+
+    /// Returns how many writes have failed because the device was full.
+    pub fn refused_write_count(&self) -> u64 {
+        self.lock().space.refused_write_count
     }
 
     /// Removes a directory's files.
-    pub(super) fn wipe_dir(&self, dir: &Path) {
+    pub fn wipe_dir(&self, dir: &Path) {
         let platter = &mut *self.lock();
         platter.names.retain(|path, _| !path.starts_with(dir));
         platter.synced_names.retain(|path, _| !path.starts_with(dir));
@@ -202,24 +281,24 @@ impl Device {
 
 /// The power supply of a node, from one start to the next crash.
 #[derive(Debug)]
-pub(super) struct Power {
+pub struct Power {
     on: AtomicBool,
     /// Operations until the power fails. 0: no failure is planned.
     left: AtomicU64,
 }
 
 impl Power {
-    pub(super) fn new() -> Arc<Self> {
+    pub fn new() -> Arc<Self> {
         Arc::new(Self { on: AtomicBool::new(true), left: AtomicU64::new(0) })
     }
-    pub(super) fn is_on(&self) -> bool {
+    pub fn is_on(&self) -> bool {
         self.on.load(Ordering::SeqCst)
     }
-    pub(super) fn cut(&self) {
+    pub fn cut(&self) {
         self.on.store(false, Ordering::SeqCst);
     }
     /// The power fails within the operation with this number, counted from 1.
-    pub(super) fn cut_after(&self, operations: u64) {
+    pub fn cut_after(&self, operations: u64) {
         self.left.store(operations, Ordering::SeqCst);
     }
     /// Whether the next operation succeeds. The last one fails after it has begun.
@@ -249,17 +328,15 @@ fn absent(path: &Path) -> io::Error {
 
 /// The device, as one process of a node uses it.
 #[derive(Clone, Debug)]
-pub(super) struct SimDisk {
-    pub(super) device: Device,
-    pub(super) power: Arc<Power>,
-    pub(super) rng: SimRng,
-    pub(super) defect: Option<DiskDefect>,
+pub struct SimDisk {
+    pub device: Device,
+    pub power: Arc<Power>,
+    pub rng: Arc<dyn DiskRng>,
+    pub defect: Option<DiskDefect>,
     /// Whether writes can bypass the cache.
-    pub(super) direct: bool,
-    /// Whether the disk says that it is at its reserve. No write fails for that.
-    pub(super) is_short: bool,
+    pub direct: bool,
     /// Longest duration of an operation.
-    pub(super) slow_ms: Arc<AtomicU64>,
+    pub slow_ms: Arc<AtomicU64>,
 }
 
 impl SimDisk {
@@ -288,6 +365,7 @@ impl SimDisk {
 struct SimFile {
     disk: SimDisk,
     file: u64,
+    _handle: Arc<()>,
     stable: bool,
     /// Whether this is a database. Then the power fails between its syncs and not within a write,
     /// so that a run can be replayed.
@@ -318,7 +396,7 @@ impl DiskFile for SimFile {
     }
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         let write = |p: &mut DeviceContent| {
-            p.files.entry(self.file).or_default().write(at, bytes);
+            p.content_with_room(self.file, at + bytes.len() as u64)?.write(at, bytes);
             Ok(())
         };
         if self.paged {
@@ -350,7 +428,7 @@ impl StorageBackend for SimFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.disk.power.is_on().then_some(()).ok_or_else(gone)?;
         let mut platter = self.disk.device.lock();
-        let file = platter.files.entry(self.file).or_default();
+        let file = platter.content_with_room(self.file, len)?;
         file.now.resize(len as usize, 0);
         file.since.push((len, Change::Length));
         Ok(())
@@ -391,7 +469,8 @@ impl SimDisk {
             (_, Some(file)) => file,
             (_, None) => return Err(absent(path)),
         };
-        Ok(SimFile { disk: self.clone(), file, stable, paged: false })
+        let handle = Arc::clone(&self.device.lock().files.entry(file).or_default().handles);
+        Ok(SimFile { disk: self.clone(), file, _handle: handle, stable, paged: false })
     }
 }
 
@@ -452,6 +531,7 @@ impl Disk for SimDisk {
             let done: Vec<(PathBuf, Vec<Entry>)> = done;
             done.iter().flat_map(|d| &d.1).for_each(|e| e.apply(&mut p.synced_names));
             p.since = left;
+            p.drop_removed_files();
         })
     }
     fn open_database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
@@ -460,7 +540,8 @@ impl Disk for SimDisk {
         Database::builder().set_cache_size(cache_bytes).create_with_backend(file)
     }
     fn free_and_total_bytes(&self, _dir: &Path) -> io::Result<(u64, u64)> {
-        Ok((if self.is_short { 200 << 20 } else { 100 << 30 }, 100 << 30))
+        let platter = self.device.lock();
+        Ok((platter.free_bytes(), platter.space.total_bytes))
     }
     fn simulated_latency(&self) -> Option<Duration> {
         let most = self.slow_ms.load(Ordering::SeqCst).max(1);
