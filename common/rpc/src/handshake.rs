@@ -91,10 +91,7 @@ pub fn describe_connection_addresses(
     caller: SocketAddr,
     server: SocketAddr,
 ) -> ConnectionAddresses {
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
-    let namespace = std::fs::read_link("/proc/thread-self/ns/net").ok();
-    let network = boot.zip(namespace).map(|(boot, net)| format!("{boot}{}", net.display()));
-    ConnectionAddresses::new(caller, server, network)
+    ConnectionAddresses::new(caller, server, crate::host::current().network_namespace())
 }
 
 /// Why a handshake failed. In the error texts, "it" means the other side.

@@ -24,6 +24,8 @@ use tokio::sync::oneshot;
 pub trait Host: Sync {
     /// Returns the machine's name, or an empty text if it has none.
     fn name(&self) -> String;
+    /// Identifies the kernel's boot and the calling thread's network namespace, if they are known.
+    fn network_namespace(&self) -> Option<String>;
     /// Opens a TCP connection to `address` (host:port).
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>>;
     /// Listens on `address` (host:port). Port 0 takes a free port.
@@ -176,6 +178,12 @@ pub struct OperatingSystem;
 impl Host for OperatingSystem {
     fn name(&self) -> String {
         std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+    }
+
+    fn network_namespace(&self) -> Option<String> {
+        let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+        let namespace = std::fs::read_link("/proc/thread-self/ns/net").ok()?;
+        Some(format!("{boot}{}", namespace.display()))
     }
 
     /// Tries the addresses of a host name in random order, so that a retry can reach another server

@@ -269,6 +269,10 @@ impl Host for SimulatedHost {
         self.machine.name().to_owned()
     }
 
+    fn network_namespace(&self) -> Option<String> {
+        Some(self.name())
+    }
+
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(tcp::connect(self.machine, address))
     }
