@@ -52,7 +52,7 @@ fn read_token_file(file: &Path) -> Result<Token, String> {
     if file.to_str().is_some_and(|name| Token::parse(name).is_ok()) {
         return Err("a token was given in place of a token file: put it into EBB_TOKEN".into());
     }
-    let text = std::fs::read_to_string(file).map_err(|e| e.to_string());
+    let text = crate::host::current().read_text_file(file).map_err(|e| e.to_string());
     let token = text.and_then(|text| Token::parse(&text).map_err(|e| e.to_string()));
     token.map_err(|why| format!("token file {}: {why}", file.display()))
 }

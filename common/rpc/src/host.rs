@@ -1,5 +1,5 @@
-//! What a process takes from the operating system: TCP, threads that may block, and variables that
-//! exist once in each process.
+//! What a process takes from the operating system: TCP, token files, threads that may block, and
+//! variables that exist once in each process.
 //!
 //! Clients and servers reach these only through [`current`]. That is the [`OperatingSystem`],
 //! unless the thread has entered another [`Host`]. The simulator (`tests/sim`) enters one for each
@@ -12,6 +12,7 @@ use std::cell::Cell;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::SocketAddr;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::OnceLock;
 use std::task::{Context, Poll, ready};
@@ -30,6 +31,8 @@ pub trait Host: Sync {
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>>;
     /// Listens on `address` (host:port). Port 0 takes a free port.
     fn bind<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;
+    /// Reads a small text file, such as a token file.
+    fn read_text_file(&self, path: &Path) -> io::Result<String>;
     /// Starts work that may block its thread.
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>);
     /// Returns the variables of this process.
@@ -205,6 +208,10 @@ impl Host for OperatingSystem {
             crate::limits::maximize_backlog(&listener);
             Ok(Box::new(listener) as Box<dyn Listener>)
         })
+    }
+
+    fn read_text_file(&self, path: &Path) -> io::Result<String> {
+        std::fs::read_to_string(path)
     }
 
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {

@@ -4,8 +4,9 @@ use super::process::{self, Process};
 use super::scheduler::{now, rng};
 use rand::Rng;
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// What a correct wall clock shows at the start of a run: 2030-01-01, in ms since 1970.
@@ -55,6 +56,7 @@ struct MachineState {
     wall_clock_error_ms: i64,
     round_time: Duration,
     traffic: Traffic,
+    text_files: BTreeMap<PathBuf, String>,
 }
 
 thread_local! {
@@ -76,6 +78,7 @@ impl Machine {
                 wall_clock_error_ms: 0,
                 round_time: Duration::from_micros(10),
                 traffic: Traffic::default(),
+                text_files: BTreeMap::new(),
             });
             Self(all.len() - 1)
         })
@@ -185,6 +188,15 @@ impl Machine {
 
     pub fn traffic(self) -> Traffic {
         self.with(|state| state.traffic)
+    }
+
+    /// Stores a small file, such as a token file, that the machine's processes can read.
+    pub fn write_text_file(self, path: &Path, text: String) {
+        self.with(|state| state.text_files.insert(path.to_owned(), text));
+    }
+
+    pub(super) fn text_file(self, path: &Path) -> Option<String> {
+        self.with(|state| state.text_files.get(path).cloned())
     }
 
     /// Returns the delay of one segment to `peer`, without the time for its bytes.

@@ -16,6 +16,7 @@ use rand::Rng;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
@@ -279,6 +280,10 @@ impl Host for SimulatedHost {
 
     fn bind<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         Box::pin(async move { tcp::bind(self.machine, address) })
+    }
+
+    fn read_text_file(&self, path: &Path) -> io::Result<String> {
+        self.machine.text_file(path).ok_or(io::ErrorKind::NotFound.into())
     }
 
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
