@@ -122,6 +122,10 @@ pub struct MetaConfig {
     /// for each 8 KiB of the disk of `dir`, divided among the shards.
     #[serde(default)]
     pub inodes_max: u64,
+    /// Maximum total bytes of small files that a metadata shard keeps until S3 has them. Further
+    /// files go to the data nodes. Fixed when the cluster is formatted. 0: 256 MiB.
+    #[serde(default)]
+    pub inline_bytes_max: u64,
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
     #[serde(default)]
     pub metrics: Option<std::net::SocketAddr>,
@@ -258,6 +262,7 @@ impl MetaConfig {
             outside_lists_per_s: outside_lists_per_s_default(),
             leases_max: 0,
             inodes_max: 0,
+            inline_bytes_max: 0,
             metrics: None,
             ready_file: None,
             s3_start_timeout_s: s3_start_timeout_s_default(),

@@ -37,11 +37,18 @@ pub struct FsAccessSettings {
     /// Length of the prefix below which the cluster keeps its objects in the bucket. S3 counts it
     /// towards the length of a key, so paths must be shorter by this much.
     pub bucket_prefix_bytes: u32,
+    /// Maximum total bytes of inline data in one metadata shard. 0: the default.
+    pub inline_bytes_max: u64,
 }
 
 impl Default for FsAccessSettings {
     fn default() -> Self {
-        Self { is_read_only: false, root_mode_uid_gid: (0o755, 0, 0), bucket_prefix_bytes: 0 }
+        Self {
+            is_read_only: false,
+            root_mode_uid_gid: (0o755, 0, 0),
+            bucket_prefix_bytes: 0,
+            inline_bytes_max: 0,
+        }
     }
 }
 

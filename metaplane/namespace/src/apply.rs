@@ -304,6 +304,9 @@ impl CommandContext<'_> {
         if access.bucket_prefix_bytes > 0 {
             self.kv.set_counter(StateCounter::BucketPrefixBytes, access.bucket_prefix_bytes.into());
         }
+        if access.inline_bytes_max > 0 {
+            self.kv.set_counter(StateCounter::InlineBytesMax, access.inline_bytes_max);
+        }
         self.kv.set_counter(StateCounter::ClusterHigh, (cluster.0 >> 64) as u64);
         self.kv.set_counter(StateCounter::ClusterLow, cluster.0 as u64);
         self.kv.set_counter(StateCounter::Incarnation, u64::from(incarnation.0));

@@ -138,14 +138,15 @@ impl BucketManager {
         self.s3_capabilities.get().copied().unwrap_or_default()
     }
 
-    /// Returns the settings with which a new state machine is formatted: the read-only flag, and
-    /// the root directory's mode and owner.
+    /// Returns the settings with which a new state machine is formatted: the read-only flag, the
+    /// root directory's mode and owner, and the limits that all voters must agree on.
     pub(crate) fn initial_access_settings(&self) -> FsAccessSettings {
         let bucket = &self.config.bucket;
         FsAccessSettings {
             is_read_only: bucket.read_only,
             root_mode_uid_gid: (bucket.dir_mode, bucket.uid, bucket.gid),
             bucket_prefix_bytes: bucket.key_prefix().len() as u32,
+            inline_bytes_max: self.config.inline_bytes_max,
         }
     }
 

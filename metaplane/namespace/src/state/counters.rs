@@ -104,6 +104,8 @@ pub(crate) enum StateCounter {
     ReservedInlineBytes = 48,
     /// Number of inodes that are directories. They are never evicted.
     Directories = 49,
+    /// The limit of `InlineBytes`; 0 means the default.
+    InlineBytesMax = 50,
 }
 
 /// The counters that sum up records or bytes, and that `ebb fsck` can therefore recount.

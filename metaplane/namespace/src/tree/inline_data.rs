@@ -24,7 +24,7 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 
 /// Maximum total bytes of small files' content that one metadata shard stores inline, not counting
 /// the first 2 KiB of each file. Temporary files below `.ebb/jobs` may use at most half of this
-/// limit.
+/// limit. The setting `inline_bytes_max` replaces this value.
 const INLINE_TABLE_BYTES_MAX: u64 = 256 << 20;
 
 /// Describes the table of inline data when it is so full that some new files can't store their data
@@ -91,6 +91,13 @@ impl Inode {
 }
 
 impl StateReader<'_> {
+    fn inline_bytes_max(&self) -> FsResult<u64> {
+        Ok(match self.counter(StateCounter::InlineBytesMax)? {
+            0 => INLINE_TABLE_BYTES_MAX,
+            set => set,
+        })
+    }
+
     /// Fills in `layout.inline_data` with a small file's content from the key-value store. Leaves
     /// the field empty if the stored length no longer matches `layout`, which means that `layout`
     /// is outdated.
@@ -169,7 +176,7 @@ impl StateReader<'_> {
     fn has_space_for_inline_data(&self, charged_bytes: u64, dir: &Inode) -> FsResult<bool> {
         if dir.is_in_job_dir() {
             let (used, size) =
-                (self.counter(StateCounter::JobInlineBytes)?, INLINE_TABLE_BYTES_MAX / 2);
+                (self.counter(StateCounter::JobInlineBytes)?, self.inline_bytes_max()? / 2);
             let own = self
                 .inline_data_usage_in_jobs(dir.volume.owner_if_job_volume().unwrap_or_default())?;
             if used + charged_bytes > size
@@ -178,7 +185,7 @@ impl StateReader<'_> {
                 return Ok(false);
             }
         }
-        let (used, size) = (self.counter(StateCounter::InlineBytes)?, INLINE_TABLE_BYTES_MAX);
+        let (used, size) = (self.counter(StateCounter::InlineBytes)?, self.inline_bytes_max()?);
         // Each user may take only a fair share of the space for inline data. First check that as if
         // one user owned all inline data. If even this fits, so does the real owner's usage, and
         // the possibly large user table needn't be read.
@@ -213,7 +220,7 @@ impl StateReader<'_> {
             return Ok(true);
         }
         if let Some(owner) = dir.volume.owner_if_job_volume()
-            && !fits(self.inline_data_usage_in_jobs(owner)?, INLINE_TABLE_BYTES_MAX / 2)
+            && !fits(self.inline_data_usage_in_jobs(owner)?, self.inline_bytes_max()? / 2)
         {
             return Ok(false);
         }
@@ -221,8 +228,8 @@ impl StateReader<'_> {
             stored_bytes: self.counter(StateCounter::InlineBytes)?,
             reserved_bytes: 0,
         };
-        Ok(fits(all, INLINE_TABLE_BYTES_MAX)
-            || fits(self.volume_owner_inline_data_usage(dir.volume)?, INLINE_TABLE_BYTES_MAX))
+        Ok(fits(all, self.inline_bytes_max()?)
+            || fits(self.volume_owner_inline_data_usage(dir.volume)?, self.inline_bytes_max()?))
     }
 
     /// Returns a report if this metadata shard is running out of space for small files' content
@@ -230,7 +237,7 @@ impl StateReader<'_> {
     /// couldn't store another file of the maximum inline size.
     pub fn inline_data_space_warning(&self) -> FsResult<Option<InlineDataSpaceWarning>> {
         let (more, size) =
-            (charged_inline_data_bytes(InlineData::BYTES_MAX), INLINE_TABLE_BYTES_MAX);
+            (charged_inline_data_bytes(InlineData::BYTES_MAX), self.inline_bytes_max()?);
         let bytes = self.counter(StateCounter::InlineBytes)?;
         let in_jobs = self.counter(StateCounter::JobInlineBytes)?;
         if bytes < size / 4 {
