@@ -4,12 +4,13 @@
 //! again and again, so it reaches a new leader at once. Some requests are given up without an
 //! answer.
 
-use super::record::{ClientName, Recorder, attr_answer, listed, opened, refused};
+use super::record::{ClientName, Recorder};
 use super::rng::Rng;
 use super::{CallResult, Plan, worker};
 use crate::BenchError;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{HandleId, InodeId, ReplyStatus, Sequence, SessionId};
+use ebb_history::client::{attr_answer, listed, opened, refused};
 use ebb_history::history::{Answer, Name, Operation};
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::op::OpenMode;

@@ -1,12 +1,12 @@
 //! A client that uses the client library.
 
-use super::record::{ClientName, Recorder, attr_answer, listed, opened, refused};
+use super::record::{ClientName, Recorder};
 use super::rng::Rng;
 use super::{CallResult, Plan};
 use crate::BenchError;
-use ebb_client::{ClientError, FileHandle, FileOwner, FileSystem, InodeId, OpenFlags, SetAttr};
+use ebb_client::{FileHandle, FileOwner, FileSystem, InodeId, OpenFlags};
+use ebb_history::client::{call, failed, kind_of, opened};
 use ebb_history::history::{Answer, Name, Operation};
-use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
 use std::sync::Arc;
 
 const KIND: &str = "by the library";
@@ -25,23 +25,6 @@ pub(super) struct Client {
 
 fn bytes(name: Name) -> Vec<u8> {
     name.to_string().into_bytes()
-}
-
-fn failed(error: &ClientError) -> CallResult {
-    match error {
-        ClientError::Fs(e) => refused(e),
-        ClientError::Stale => refused(&ebb_metaplane_protocol::FsError::Stale),
-        e => CallResult::Unclear(kind_of(e)),
-    }
-}
-
-/// The error without numbers and addresses, so that equal ones are counted together.
-fn kind_of(error: &ClientError) -> String {
-    match error {
-        ClientError::Metadata(_) => "the metadata plane did not answer".into(),
-        ClientError::Data { .. } => "a data node did not answer".into(),
-        e => e.to_string(),
-    }
 }
 
 impl Client {
@@ -205,42 +188,6 @@ impl Client {
     }
 
     async fn call(&self, operation: Operation) -> CallResult {
-        let fs = &self.fs;
-        let done = |()| Answer::Done;
-        let result = match operation {
-            Operation::Mkdir { parent, name } => {
-                let made =
-                    fs.mkdir(InodeId(parent), &bytes(name), 0o755, FileOwner::default()).await;
-                made.map(|attr| attr_answer(&attr))
-            }
-            Operation::Unlink { parent, name } => {
-                fs.unlink(InodeId(parent), &bytes(name)).await.map(done)
-            }
-            Operation::Rmdir { parent, name } => {
-                fs.rmdir(InodeId(parent), &bytes(name)).await.map(done)
-            }
-            Operation::Rename { parent, name, new_parent, new_name, flags } => {
-                let (from, to) = (InodeId(parent), InodeId(new_parent));
-                fs.rename(from, &bytes(name), to, &bytes(new_name), flags).await.map(done)
-            }
-            Operation::Truncate { inode, size } => {
-                let set = SetAttr { size: Some(size), ..SetAttr::default() };
-                fs.setattr(InodeId(inode), set).await.map(|attr| attr_answer(&attr))
-            }
-            Operation::Lookup { parent, name } => {
-                fs.lookup(InodeId(parent), &bytes(name)).await.map(|attr| attr_answer(&attr))
-            }
-            Operation::Stat { inode } => {
-                fs.getattr(InodeId(inode)).await.map(|attr| attr_answer(&attr))
-            }
-            Operation::List { inode } => {
-                let page = fs.readdir(InodeId(inode), b"", DIR_PAGE_ENTRIES_MAX).await;
-                page.map(|(entries, end)| listed(&entries, end))
-            }
-            Operation::Create { .. } | Operation::Write { .. } => {
-                return CallResult::Unclear("not sent".into());
-            }
-        };
-        result.map_or_else(|e| failed(&e), CallResult::Answer)
+        call(&self.fs, operation).await.map_or_else(|e| failed(&e), CallResult::Answer)
     }
 }

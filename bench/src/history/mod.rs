@@ -25,7 +25,8 @@ mod rng;
 use crate::BenchError;
 use crate::report::{Report, Row, ToReport};
 use ebb_client::{ClientConfig, Cluster, FileOwner, FileSystem, InodeId};
-use ebb_history::history::{Answer, Line, Operation};
+use ebb_history::client::CallResult;
+use ebb_history::history::{Line, Operation};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::Credential;
 use record::Recorder;
@@ -176,16 +177,6 @@ pub async fn run(plan: &Plan, begun: impl FnOnce()) -> Result<(Vec<Line>, Counts
     fresh.close().await?;
     fs.close().await?;
     Ok(recorder.finish())
-}
-
-/// The result of an operation.
-enum CallResult {
-    /// The operation has an answer.
-    Answer(Answer),
-    /// The operation did nothing, for a reason that the tree's specification doesn't have (EXDEV).
-    Refused,
-    /// The result is unknown, for this reason.
-    Unclear(String),
 }
 
 impl ToReport for Counts {

@@ -2,9 +2,7 @@
 
 use super::rng::Rng;
 use super::{CallResult, Counts};
-use ebb_client::{Attr, DirEntry, FileKind};
-use ebb_history::history::{Answer, Failure, Kind, Line, Name, Operation, OperationRecord, Seen};
-use ebb_metaplane_protocol::FsError;
+use ebb_history::history::{Answer, Kind, Line, Operation, OperationRecord, Seen};
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -194,60 +192,4 @@ impl RecorderState {
             Answer::Done | Answer::Failed(_) | Answer::Odd(_) => {}
         }
     }
-}
-
-/// The attributes that are checked.
-pub(super) fn seen(attr: &Attr) -> Result<Seen, Answer> {
-    let kind = match attr.kind {
-        FileKind::File => Kind::File,
-        FileKind::Directory => Kind::Directory,
-        _ => {
-            return Err(Answer::Odd(format!("inode {} is of a wrong kind", attr.inode.0)));
-        }
-    };
-    Ok(Seen { inode: attr.inode.0, kind, size: attr.size, links: attr.nlink })
-}
-
-/// The answer with an inode's attributes.
-pub(super) fn attr_answer(attr: &Attr) -> Answer {
-    seen(attr).map_or_else(|odd| odd, Answer::Seen)
-}
-
-/// The answer to a create.
-pub(super) fn opened(attr: &Attr, created: bool) -> Answer {
-    seen(attr).map_or_else(|odd| odd, |seen| Answer::Opened { seen, created })
-}
-
-/// The answer to a listing.
-pub(super) fn listed(entries: &[DirEntry], end: bool) -> Answer {
-    if !end {
-        return Answer::Odd("a directory of more than a page".into());
-    }
-    let mut names = Vec::with_capacity(entries.len());
-    for entry in entries {
-        let Some(name) = Name::parse(&entry.name) else {
-            return Answer::Odd(format!("the name {}", String::from_utf8_lossy(&entry.name)));
-        };
-        match seen(&entry.attr) {
-            Ok(seen) => names.push((name, seen)),
-            Err(odd) => return odd,
-        }
-    }
-    names.sort_by_key(|(name, _)| *name);
-    Answer::Names(names)
-}
-
-/// The result of a refused operation.
-pub(super) fn refused(error: &FsError) -> CallResult {
-    CallResult::Answer(Answer::Failed(match error {
-        FsError::NotFound => Failure::NotFound,
-        FsError::Exists => Failure::Exists,
-        FsError::NotDirectory => Failure::NotDirectory,
-        FsError::IsDirectory => Failure::IsDirectory,
-        FsError::NotEmpty => Failure::NotEmpty,
-        FsError::Invalid(_) => Failure::Invalid,
-        FsError::Stale => Failure::Stale,
-        FsError::CrossDevice => return CallResult::Refused,
-        e => return CallResult::Unclear(e.to_string()),
-    }))
 }

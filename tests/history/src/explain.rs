@@ -57,6 +57,7 @@ fn asked(operation: &Operation) -> String {
         }
         Operation::Create { parent, name, exclusive: false } => format!("create {parent}/{name}"),
         Operation::Mkdir { parent, name } => format!("mkdir {parent}/{name}"),
+        Operation::Link { inode, parent, name } => format!("link {inode} as {parent}/{name}"),
         Operation::Unlink { parent, name } => format!("unlink {parent}/{name}"),
         Operation::Rmdir { parent, name } => format!("rmdir {parent}/{name}"),
         Operation::Rename { parent, name, new_parent, new_name, flags } => {

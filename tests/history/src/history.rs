@@ -56,6 +56,15 @@ pub enum Operation {
         /// Name.
         name: Name,
     },
+    /// Gives a file a further name. Answer `Done`.
+    Link {
+        /// The file.
+        inode: u64,
+        /// Directory.
+        parent: u64,
+        /// Name.
+        name: Name,
+    },
     /// Removes a file. Answer `Done`.
     Unlink {
         /// Directory.

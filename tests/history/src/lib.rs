@@ -11,9 +11,10 @@
 //! 3. [`tree`] is the specification: it says whether an answer is right in a state of the tree.
 //! 4. If there is no order, [`explain`] prints where the search got stuck.
 //!
-//! Sans-IO: no clock, no randomness, no files. A search that takes too long returns "gave up",
-//! which doesn't count as a pass.
+//! These are sans-IO: no clock, no randomness, no files. A search that takes too long returns "gave
+//! up", which doesn't count as a pass. [`client`] is for programs that record a history.
 
+pub mod client;
 pub mod explain;
 pub mod history;
 pub mod search;

@@ -119,9 +119,13 @@ impl TreeState {
     }
 
     fn remove(&mut self, place: (Inode, Name)) {
-        if let Some(gone) = self.entries.remove(&place) {
+        if let Some(gone) = self.entries.remove(&place).filter(|gone| self.links(*gone) == 0) {
             self.nodes.remove(&gone);
         }
+    }
+
+    fn links(&self, of: Inode) -> usize {
+        self.entries.values().filter(|i| **i == of).count()
     }
 
     /// The same state, with the inode number of a file that had none.
@@ -165,6 +169,7 @@ impl TreeState {
                     false => Effect::Refused(why),
                 }
             }
+            Operation::Link { inode, parent, name } => self.link(known(inode), known(parent), name),
             Operation::Unlink { parent, name } => self.removal(known(parent), name, Kind::File),
             Operation::Rmdir { parent, name } => self.removal(known(parent), name, Kind::Directory),
             Operation::Rename { parent, name, new_parent, new_name, flags } => {
@@ -208,6 +213,22 @@ impl TreeState {
                 Effect::Becomes(after, Some(inode))
             }
         }
+    }
+
+    fn link(&self, file: Inode, dir: Inode, name: Name) -> Effect {
+        let mut why = self.not_a_directory(dir);
+        if self.node(file).is_none() {
+            why.extend([Failure::Stale, Failure::NotFound]);
+        }
+        if self.entry(dir, name).is_some() {
+            why.push(Failure::Exists);
+        }
+        if !why.is_empty() {
+            return Effect::Refused(why);
+        }
+        let mut after = self.clone();
+        after.entries.insert((dir, name), file);
+        Effect::Becomes(after, None)
     }
 
     fn removal(&self, dir: Inode, name: Name, kind: Kind) -> Effect {
@@ -286,8 +307,9 @@ pub const NOREPLACE: u32 = 1;
 pub const EXCHANGE: u32 = 2;
 
 /// Whether the attributes in an answer are right. Doesn't compare the inode number.
-fn is_described(node: Node, seen: &Seen) -> bool {
-    let of_file = node.kind == Kind::Directory || (seen.size == node.size && seen.links == 1);
+fn is_described(node: Node, links: usize, seen: &Seen) -> bool {
+    let of_file =
+        node.kind == Kind::Directory || (seen.size == node.size && seen.links as usize == links);
     node.kind == seen.kind && of_file
 }
 
@@ -315,7 +337,7 @@ impl Tree {
     /// Compares `inode` with an answer. The answer may tell the inode number of an inode that had
     /// none.
     fn shown(&self, state: &TreeState, inode: Inode, seen: &Seen) -> Step<TreeState> {
-        if !state.node(inode).is_some_and(|n| is_described(n, seen)) {
+        if !state.node(inode).is_some_and(|n| is_described(n, state.links(inode), seen)) {
             return Step::Impossible;
         }
         match inode {
@@ -395,7 +417,7 @@ impl Specification for Tree {
         let made = |seen: &Seen, kind: Kind, place| {
             let fresh = self.makers.get(&seen.inode) == Some(&number);
             let fresh = fresh && !state.nodes.contains_key(&Inode::Known(seen.inode));
-            match fresh && is_described(Node { kind, size: 0 }, seen) {
+            match fresh && is_described(Node { kind, size: 0 }, 1, seen) {
                 true => put(kind, place, Inode::Known(seen.inode)),
                 false => Step::Impossible,
             }
@@ -447,7 +469,12 @@ impl Tree {
             let (Inode::Known(number), Some(node)) = (inode, state.node(inode)) else {
                 return Seen { inode: 0, kind: Kind::File, size: 0, links: 0 };
             };
-            Seen { inode: number, kind: node.kind, size: node.size, links: 1 }
+            Seen {
+                inode: number,
+                kind: node.kind,
+                size: node.size,
+                links: state.links(inode).max(1) as u32,
+            }
         };
         let opens = matches!(operation, Operation::Create { .. });
         let is_write = matches!(operation, Operation::Write { .. });
