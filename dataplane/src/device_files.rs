@@ -163,7 +163,7 @@ impl DirectoryLock {
 /// Opens a device file, and waits up to `timeout` if another process has locked it. The lock of a
 /// killed process lasts a little longer than the process, because the kernel closes its io_uring in
 /// the background.
-fn open_device(path: &Path, timeout: Duration) -> Result<DeviceFile, FileError> {
+fn open_device(path: &Path, timeout: Duration) -> Result<OpenDeviceFile, FileError> {
     let mut waited = Duration::ZERO;
     loop {
         match DeviceFile::open(path, OpenMode::Existing) {
@@ -174,7 +174,7 @@ fn open_device(path: &Path, timeout: Duration) -> Result<DeviceFile, FileError> 
                 std::thread::sleep(FILE_LOCK_POLL_INTERVAL);
                 waited += FILE_LOCK_POLL_INTERVAL;
             }
-            other => return other,
+            other => return other.map(|file| OpenDeviceFile { file, temporary_path: None }),
         }
     }
 }
@@ -182,15 +182,19 @@ fn open_device(path: &Path, timeout: Duration) -> Result<DeviceFile, FileError> 
 /// Compares every block of a device file with its checksum, without changing anything. No running
 /// node may have the file open. Returns the same errors as opening the device file.
 pub fn verify_checksums(path: &Path) -> Result<ebb_store::DeviceCheckReport, DeviceFileError> {
-    let file = open_device(path, FILE_LOCK_TIMEOUT_FOR_VERIFY)?;
-    ebb_store::verify(&mut BlockingDevice(&file))
+    let mut file = open_device(path, FILE_LOCK_TIMEOUT_FOR_VERIFY)?;
+    ebb_store::verify(&mut file)
         .map_err(|source| DeviceFileError::Open { path: path.to_owned(), source })
 }
 
-/// Gives the store blocking access to a device file, for formatting, recovery and checks. A running
-/// core uses io_uring instead.
+/// A device file that is open and locked. It gives the store blocking access, for formatting,
+/// recovery and checks. A running core uses io_uring instead.
 #[derive(Debug)]
-struct BlockingDevice<'a>(&'a DeviceFile);
+pub(crate) struct OpenDeviceFile {
+    pub(crate) file: DeviceFile,
+    /// The name of a new regular file, until the file is formatted.
+    temporary_path: Option<TemporaryPath>,
+}
 
 fn io_error(e: FileError) -> io::Error {
     match e {
@@ -199,16 +203,17 @@ fn io_error(e: FileError) -> io::Error {
     }
 }
 
-impl BlockingDeviceIo for BlockingDevice<'_> {
+impl BlockingDeviceIo for OpenDeviceFile {
     fn len(&self) -> io::Result<u64> {
-        self.0.size().map_err(io_error)
+        self.file.size().map_err(io_error)
     }
     fn read_at(&mut self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         let mut bounce = Buf::unpooled(buf.len().min(BOUNCE_BUFFER_BYTES));
         let mut done = 0;
         while done < buf.len() {
             let n = (buf.len() - done).min(BOUNCE_BUFFER_BYTES);
-            let got = self.0.read_at(&mut bounce[..n], offset + done as u64).map_err(io_error)?;
+            let got =
+                self.file.read_at(&mut bounce[..n], offset + done as u64).map_err(io_error)?;
             if got < n {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
@@ -223,13 +228,13 @@ impl BlockingDeviceIo for BlockingDevice<'_> {
         while done < buf.len() {
             let n = (buf.len() - done).min(BOUNCE_BUFFER_BYTES);
             bounce[..n].copy_from_slice(&buf[done..done + n]);
-            self.0.write_at(&bounce[..n], offset + done as u64).map_err(io_error)?;
+            self.file.write_at(&bounce[..n], offset + done as u64).map_err(io_error)?;
             done += n;
         }
         Ok(())
     }
     fn sync(&mut self) -> io::Result<()> {
-        self.0.sync_data().map_err(io_error)
+        self.file.sync_data().map_err(io_error)
     }
 }
 
@@ -294,7 +299,7 @@ const BUSY_JOURNAL_BATCH_INTERVAL_MAX: Duration = Duration::from_millis(50);
 /// The temporary name of a new device file. The file is removed when this is dropped, so that a
 /// start that fails leaves nothing on the disk.
 #[derive(Debug)]
-pub(crate) struct TemporaryPath(PathBuf);
+struct TemporaryPath(PathBuf);
 
 impl Drop for TemporaryPath {
     fn drop(&mut self) {
@@ -321,15 +326,73 @@ fn check_free_disk_space(
     Ok(())
 }
 
+/// A core's device before the core runs. The provided methods are those of a block device.
+pub trait Device: BlockingDeviceIo + Send + Sized + 'static {
+    /// Returns the device's name, for messages.
+    fn path(&self) -> &Path;
+
+    /// Called when the device has been formatted for `core`, before its store is opened.
+    fn finish_formatting(self, _core: CoreId) -> Result<Self, DeviceFileError> {
+        Ok(self)
+    }
+
+    /// Starts to write zeros to the regions that were never written, if that makes them faster.
+    fn start_zero_fill(&self, _store: &mut Store) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Removes the store that takes the first `bytes` of the device.
+    fn erase(mut self, bytes: u64) -> io::Result<()> {
+        blank::erase_store(&mut self, bytes)
+    }
+}
+
+impl Device for OpenDeviceFile {
+    fn path(&self) -> &Path {
+        self.file.path()
+    }
+
+    /// Gives a new regular file its final name.
+    fn finish_formatting(mut self, core: CoreId) -> Result<Self, DeviceFileError> {
+        let Some(temporary) = self.temporary_path.take() else { return Ok(self) };
+        self.file.sync_all()?;
+        drop(self);
+        let dir = temporary.0.parent().unwrap_or(Path::new(".")).to_owned();
+        let path = device_file_path(&dir, core.0);
+        let renamed = std::fs::rename(&temporary.0, &path)
+            .and_then(|()| std::fs::File::open(&dir))
+            .and_then(|d| d.sync_all());
+        renamed.map_err(|source| DeviceFileError::Directory { dir, source })?;
+        Ok(open_device(&path, FILE_LOCK_TIMEOUT)?)
+    }
+
+    /// A file has regions that were never written if it is new, or if an earlier run was
+    /// interrupted.
+    fn start_zero_fill(&self, store: &mut Store) -> io::Result<()> {
+        let hole = self.file.first_hole_offset(store.geometry().data_area_byte_offset());
+        if let Some(unwritten) = hole.and_then(|at| store.reserve_blocks_for_zero_fill(at)) {
+            let (filler, core) = (self.file.zero_filler(), store.identity().core_id);
+            let thread = std::thread::Builder::new().name(format!("zeros-{core}"));
+            thread.spawn(move || zero_fill_unwritten_regions(&filler, &unwritten))?;
+        }
+        Ok(())
+    }
+
+    fn erase(mut self, bytes: u64) -> io::Result<()> {
+        match self.file.is_block_device() {
+            true => blank::erase_store(&mut self, bytes),
+            false => std::fs::remove_file(self.path()),
+        }
+    }
+}
+
 /// A device file that is open and locked, but that no core uses yet.
-pub(crate) enum PreparedDeviceFile {
+pub enum PreparedDeviceFile<D> {
     /// The device file already existed. The fields are the open file, the on-device store that was
     /// recovered from it, and the node id that was found in its superblock.
-    Existing(DeviceFile, Box<Store>, NodeId),
-    /// A new file under its temporary name. It is formatted when the node's id is known.
-    Fresh(DeviceFile, Geometry, TemporaryPath),
-    /// A blank block device, not formatted.
-    Blank(DeviceFile, Geometry),
+    Existing(D, Box<Store>, NodeId),
+    /// A new file or a blank block device. It is formatted when the node's id is known.
+    Blank(D, Geometry),
 }
 
 /// The path of a core's device file.
@@ -337,7 +400,7 @@ pub(crate) fn device_file_path(dir: &Path, core: u16) -> PathBuf {
     dir.join(format!("shard-{core}.ebb"))
 }
 
-impl PreparedDeviceFile {
+impl PreparedDeviceFile<OpenDeviceFile> {
     /// Opens a core's device file, or prepares a new one of `bytes`. The caller has locked the
     /// directory.
     pub(crate) fn prepare_regular_file(
@@ -352,8 +415,8 @@ impl PreparedDeviceFile {
             .try_exists()
             .map_err(|source| DeviceFileError::Directory { dir: dir.to_owned(), source })?;
         if there {
-            let file = open_device(&path, FILE_LOCK_TIMEOUT)?;
-            let found = read_store_identity(&mut BlockingDevice(&file))
+            let mut file = open_device(&path, FILE_LOCK_TIMEOUT)?;
+            let found = read_store_identity(&mut file)
                 .map_err(|source| DeviceFileError::Open { path, source })?;
             return Self::recover_existing(file, found, core, cluster);
         }
@@ -377,46 +440,57 @@ impl PreparedDeviceFile {
             tracing::info!(path = %path.display(), bytes = geometry.device_bytes, "zero-filling a new device file");
             file.zero_filler().fill(0..geometry.device_bytes)?;
         }
-        Ok(Self::Fresh(file, geometry, temporary))
+        Ok(Self::Blank(OpenDeviceFile { file, temporary_path: Some(temporary) }, geometry))
     }
 
-    /// Opens the whole block device at `path` for the data node core with index `core`. Recovers
-    /// the store if the device has one. A device without a store is accepted only if it is blank.
+    /// Opens the whole block device at `path` for the data node core with index `core`.
     pub(crate) fn prepare_block_device(
         path: &Path,
         core: u16,
         cluster: ClusterId,
     ) -> Result<Self, DeviceFileError> {
         let file = open_device(path, FILE_LOCK_TIMEOUT)?;
-        let path = path.to_owned();
-        if !file.is_block_device() {
-            return Err(DeviceFileError::NotABlockDevice { path });
+        if !file.file.is_block_device() {
+            return Err(DeviceFileError::NotABlockDevice { path: path.to_owned() });
         }
-        match read_store_identity(&mut BlockingDevice(&file)) {
+        Self::from_block_device(file, core, cluster)
+    }
+}
+
+impl<D: Device> PreparedDeviceFile<D> {
+    /// Recovers the store of `core` if the device has one. A device without a store is accepted
+    /// only if it is blank.
+    pub fn from_block_device(
+        mut file: D,
+        core: u16,
+        cluster: ClusterId,
+    ) -> Result<Self, DeviceFileError> {
+        let path = file.path().to_owned();
+        match read_store_identity(&mut file) {
             Ok(found) => return Self::recover_existing(file, found, core, cluster),
             Err(OpenError::NotFormatted) => {}
             Err(source) => return Err(DeviceFileError::Open { path, source }),
         }
-        let bytes = file.size()?;
+        let check_failed = |source| DeviceFileError::Open {
+            path: path.clone(),
+            source: OpenError::Io { doing: "checking whether the device is blank", source },
+        };
+        let bytes = file.len().map_err(check_failed)?;
         if bytes > DEVICE_BYTES_MAX {
             tracing::warn!(path = %path.display(), bytes, used = DEVICE_BYTES_MAX, "larger than a store can use");
         }
         let geometry = Geometry::for_device(bytes.min(DEVICE_BYTES_MAX))
             .map_err(|source| DeviceFileError::Geometry { path: path.clone(), source })?;
-        match blank::find_nonzero_byte(&mut BlockingDevice(&file), bytes) {
-            Ok(None) => Ok(Self::Blank(file, geometry)),
-            Ok(Some(found)) => Err(DeviceFileError::NotBlank { path, found }),
-            Err(source) => {
-                let doing = "checking whether the device is blank";
-                Err(DeviceFileError::Open { path, source: OpenError::Io { doing, source } })
-            }
+        match blank::find_nonzero_byte(&mut file, bytes).map_err(check_failed)? {
+            None => Ok(Self::Blank(file, geometry)),
+            Some(found) => Err(DeviceFileError::NotBlank { path, found }),
         }
     }
 
     /// Checks that an existing device file belongs to this core and cluster, and recovers its
     /// store.
     fn recover_existing(
-        file: DeviceFile,
+        mut file: D,
         found: StoreIdentity,
         core: u16,
         cluster: ClusterId,
@@ -430,7 +504,7 @@ impl PreparedDeviceFile {
             let reason = format!("it is core {}'s device file, not core {core}'s", found.core_id);
             return Err(DeviceFileError::Mismatch { path, reason });
         }
-        let store = Store::open(&mut BlockingDevice(&file), cluster)
+        let store = Store::open(&mut file, cluster)
             .map_err(|source| DeviceFileError::Open { path, source })?;
         Ok(Self::Existing(file, Box::new(store), found.node_id))
     }
@@ -440,7 +514,7 @@ impl PreparedDeviceFile {
     pub(crate) fn store_identity(&self) -> Option<StoreIdentity> {
         match self {
             Self::Existing(_, store, _) => Some(store.identity()),
-            Self::Fresh(..) | Self::Blank(..) => None,
+            Self::Blank(..) => None,
         }
     }
 
@@ -470,10 +544,7 @@ impl PreparedDeviceFile {
     pub(crate) fn erase(self) -> Result<(), DeviceFileError> {
         let Self::Existing(file, store, _) = self else { return Ok(()) };
         let path = file.path().to_owned();
-        let erased = match file.is_block_device() {
-            true => blank::erase_store(&mut BlockingDevice(&file), store.geometry().device_bytes),
-            false => std::fs::remove_file(&path),
-        };
+        let erased = file.erase(store.geometry().device_bytes);
         let doing = "erasing the store of a removed node";
         erased.map_err(|source| DeviceFileError::Open {
             path,
@@ -486,24 +557,12 @@ impl PreparedDeviceFile {
         let data = |g: &Geometry| u64::from(g.data_block_count()) * ebb_store::BLOCK_SIZE as u64;
         match self {
             Self::Existing(_, store, _) => data(&store.geometry()),
-            Self::Fresh(_, geometry, _) | Self::Blank(_, geometry) => data(geometry),
+            Self::Blank(_, geometry) => data(geometry),
         }
     }
 
     /// Formats the device file if it is new, and opens its store.
-    pub(crate) fn open(
-        self,
-        identity: StoreIdentity,
-    ) -> Result<(DeviceFile, Store), DeviceFileError> {
-        let format = |file: &DeviceFile, geometry| {
-            format_device(&mut BlockingDevice(file), geometry, identity)
-                .map_err(|source| DeviceFileError::Format { path: file.path().to_owned(), source })
-        };
-        let recover =
-            |file: DeviceFile| match Store::open(&mut BlockingDevice(&file), identity.cluster_id) {
-                Ok(store) => Ok((file, store)),
-                Err(source) => Err(DeviceFileError::Open { path: file.path().to_owned(), source }),
-            };
+    pub(crate) fn open(self, identity: StoreIdentity) -> Result<(D, Store), DeviceFileError> {
         let (file, mut store) = match self {
             Self::Existing(file, store, node_id) => {
                 let found = StoreIdentity { node_id, ..store.identity() };
@@ -524,36 +583,20 @@ impl PreparedDeviceFile {
                 }
                 (file, *store)
             }
-            Self::Blank(file, geometry) => {
-                tracing::info!(path = %file.path().display(), bytes = geometry.device_bytes, "formatting a blank device");
-                format(&file, geometry)?;
-                recover(file)?
-            }
-            Self::Fresh(file, geometry, temporary) => {
-                format(&file, geometry)?;
-                file.sync_all()?;
-                drop(file);
-                let dir = temporary.0.parent().unwrap_or(Path::new(".")).to_owned();
-                let path = device_file_path(&dir, identity.core_id.0);
-                let renamed = std::fs::rename(&temporary.0, &path)
-                    .and_then(|()| std::fs::File::open(&dir))
-                    .and_then(|d| d.sync_all());
-                renamed.map_err(|source| DeviceFileError::Directory { dir, source })?;
-                recover(open_device(&path, FILE_LOCK_TIMEOUT)?)?
+            Self::Blank(mut file, geometry) => {
+                let path = file.path().to_owned();
+                tracing::info!(path = %path.display(), bytes = geometry.device_bytes, "formatting a blank device");
+                format_device(&mut file, geometry, identity)
+                    .map_err(|source| DeviceFileError::Format { path, source })?;
+                let mut file = file.finish_formatting(identity.core_id)?;
+                let path = file.path().to_owned();
+                let store = Store::open(&mut file, identity.cluster_id)
+                    .map_err(|source| DeviceFileError::Open { path, source })?;
+                (file, store)
             }
         };
-        // If the file has regions that were never written, start a thread that fills them with
-        // zeros. This is the case if the file is new, or if an earlier run was interrupted.
-        let hole = file.first_hole_offset(store.geometry().data_area_byte_offset());
-        if let Some(unwritten) = hole.and_then(|at| store.reserve_blocks_for_zero_fill(at)) {
-            let filler = file.zero_filler();
-            let thread = std::thread::Builder::new().name(format!("zeros-{}", identity.core_id));
-            let started = thread.spawn(move || zero_fill_unwritten_regions(&filler, &unwritten));
-            started.map_err(|source| DeviceFileError::Directory {
-                dir: file.path().to_owned(),
-                source,
-            })?;
-        }
+        file.start_zero_fill(&mut store)
+            .map_err(|source| DeviceFileError::Directory { dir: file.path().to_owned(), source })?;
         Ok((file, store))
     }
 }

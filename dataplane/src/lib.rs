@@ -1,8 +1,8 @@
 //! The data node: serves chunks of files over io_uring. It runs one thread per device file, and
 //! each of these threads is called a *core*.
 //!
-//! [`node`] starts and stops the process, and `device_files.rs` opens the device files. A read that
-//! misses the cache takes this path:
+//! [`node`] starts and stops the process, in an [`environment`]. The real one is `machine.rs`, for
+//! which `device_files.rs` opens the device files. A read that misses the cache takes this path:
 //!
 //! 1. The thread's io_uring event loop (`reactor_glue/`) receives the request.
 //! 2. The module [`core`] decides what happens, without any I/O. It serves only under a lease and a
@@ -20,7 +20,9 @@ mod clock;
 pub mod config;
 pub mod core;
 mod device_files;
+pub mod environment;
 mod heartbeat;
+mod machine;
 mod mail;
 mod metrics;
 mod mover;
@@ -31,5 +33,6 @@ mod resolve;
 pub use config::{ConfigError, NodeConfig};
 pub use device_files::{DeviceFileError, verify_checksums};
 pub use heartbeat::HeartbeatError;
-pub use node::{NodeError, NodeReadyInfo, run};
+pub use machine::run;
+pub use node::{NodeError, NodeReadyInfo, run_in};
 pub use reactor_glue::CoreError;

@@ -1,9 +1,9 @@
 //! Starts, runs and stops a data node's process.
 //!
-//! At the start, the node checks that it can create an io_uring, opens its existing device files,
-//! and binds its ports. Only then does it register with the metadata plane, so that a node that
-//! can't serve doesn't register (R100). Afterwards it formats any new device files and starts its
-//! cores' threads. Nothing is served before the first lease.
+//! At the start, the node opens its existing device files, and binds its ports. Only then does it
+//! register with the metadata plane, so that a node that can't serve doesn't register (R100).
+//! Afterwards it formats any new device files and starts its cores' threads. Nothing is served
+//! before the first lease. Devices, ports and threads come from a [`NodeEnvironment`].
 //!
 //! At shutdown, the node hands its placement groups over to other nodes (R136). Then it takes no
 //! new requests, finishes the requests in progress, and stops its cores' threads.
@@ -14,31 +14,26 @@ use crate::config::{
     UPLOAD_MEMORY_BYTES,
 };
 use crate::core::{CoreHeartbeatReport, CoreLimits};
-use crate::device_files::{DeviceFileError, DirectoryLock, PreparedDeviceFile};
+use crate::device_files::{DeviceFileError, PreparedDeviceFile};
+use crate::environment::{BoxedFuture, NodeEnvironment};
 use crate::heartbeat::{self, HeartbeatError, HeartbeatTask, NodeRegistrationRequest};
 use crate::mail::{CoreMailboxes, CoreMessage};
 use crate::metrics::NodeMetrics;
 use crate::mover;
-use crate::reactor_glue::{CoreError, CoreEventLoop, CoreEventLoopParams, CoreIdentity};
+use crate::reactor_glue::{CoreError, CoreEventLoopParams, CoreIdentity};
 use crate::resolve;
 use ebb_bucket::{Bucket, BucketConfig};
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{CoreId, CoreRef, NodeId, StorageMedium};
 use ebb_http::metrics::MetricsServer;
-use ebb_ring::MailboxSender;
 use ebb_rpc::{CallerIdentity, MetaClient};
 use serde::Serialize;
 use std::future::Future;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, OnceLock};
-use std::thread::JoinHandle;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::task::JoinSet;
 
-/// Maximum number of retries to bind a port that is in use.
-const BIND_RETRIES_MAX: u32 = 100;
-const BIND_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(50);
 /// The percentage of a core's buffer memory that is reserved for replication.
 const REPLICATION_ARENA_PERCENT: u8 = 12;
 
@@ -115,51 +110,29 @@ fn random_id() -> Result<u128, NodeError> {
     Ok(u128::from_le_bytes(bytes))
 }
 
-/// A future on the heap. `run` returns the node's future in this form to save compile time. The
-/// code of an unboxed future would be compiled again in each program and test that runs a node,
-/// instead of once in this crate.
-type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+/// The running cores. Each task returns its core's index, and how the core has ended.
+type RunningCores = JoinSet<(u16, Result<(), CoreError>)>;
 
-/// Runs a data node until `shutdown` completes, another process takes the node's place, or one of
-/// the node's I/O threads fails.
-pub fn run(
-    config: NodeConfig,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Pin<Box<dyn Future<Output = Result<(), NodeError>> + Send>> {
-    run_node_as_boxed_future(config, Box::pin(shutdown))
-}
-
-fn run_node_as_boxed_future(
+/// Like [`crate::run`], in any environment. The configuration must have `connections_max`. Its
+/// `dir` isn't locked, and its `key_file` is read only if it has no `cluster`.
+pub async fn run_in<E: NodeEnvironment>(
+    environment: E,
     config: NodeConfig,
     shutdown: BoxedFuture<()>,
-) -> BoxedFuture<Result<(), NodeError>> {
-    Box::pin(run_node(config, shutdown))
-}
-
-async fn run_node(mut config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), NodeError> {
+) -> Result<(), NodeError> {
     config.validate()?;
-    let open_files = ebb_rpc::limits::open_files_for_connections();
-    config.fit_connections_max(ebb_http::metrics::usable_memory_bytes(), open_files);
-    let key = config.read_cluster_key()?;
-    let cluster = config.cluster_id()?;
-
-    ebb_ring::check_setup(&ring_config(&config))
-        .map_err(|source| CoreError::Setup { core: 0, source })?;
-    let dir = config.dir.clone();
-    // The directory lock is held as long as the node runs.
-    let _lock = run_blocking(0, move || DirectoryLock::acquire(&dir)).await??;
+    let (key, cluster) = (environment.cluster_key(), config.cluster_id()?);
+    let environment = Arc::new(environment);
     let metrics_server = MetricsServer::start("data", config.metrics).await?;
     let identity = CallerIdentity { cluster, ..CallerIdentity::new(key.clone(), CallerRole::Data) };
     let meta = MetaClient::new(config.meta.clone(), identity);
     let mut shutdown = std::pin::pin!(shutdown);
     let (files, listeners, who, registered) = loop {
-        let prepare = config.clone();
-        let files = run_blocking(0, move || prepare_device_files(&prepare)).await??;
+        let (machine, own_config) = (Arc::clone(&environment), config.clone());
+        let files = run_blocking(0, move || prepare_device_files(&*machine, &own_config)).await??;
         let known = files.iter().find_map(PreparedDeviceFile::store_identity);
         let medium = if config.memory { StorageMedium::Memory } else { StorageMedium::Device };
-        let binding = config.clone();
-        let (listeners, core_listen_ports) =
-            run_blocking(0, move || bind_core_listeners(&binding)).await??;
+        let (listeners, core_listen_ports) = bind_core_listeners(&*environment, &config).await?;
         let who = NodeRegistrationRequest {
             store_id: known.map_or(medium.new_store_id(random_id()?), |known| known.store_id),
             known_node_id: known.map(|known| known.node_id).filter(|node| *node != NodeId(0)),
@@ -200,7 +173,6 @@ async fn run_node(mut config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(
     let refresh = Arc::new(Notify::new());
     let reports: Vec<Arc<Mutex<CoreHeartbeatReport>>> =
         files.iter().map(|_| Arc::default()).collect();
-    let (ended_tx, mut ended) = mpsc::unbounded_channel();
 
     // Open all device files before starting any I/O thread. Opening can fail, for example for
     // another node's device file. This function can then simply return the error, because no thread
@@ -217,67 +189,50 @@ async fn run_node(mut config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(
         };
         opened.push(run_blocking(core, move || file.open(whose)).await??);
     }
-    let mut cores = Vec::with_capacity(opened.len());
+    let (mut cores, mut senders) = (JoinSet::new(), Vec::new());
     let parts = opened.into_iter().zip(listeners).zip(job_senders).zip(resolvers).zip(&reports);
     for (i, (((((device, mut core_store), listener), s3_request_sender), resolver), report)) in
         parts.enumerate()
     {
         let core = i as u16;
-        let start = CoreStartOptions {
+        core_store.set_memory_limit(share_of_core(&config, config.index_bytes));
+        if core_store.identity().node_id != node {
+            // Append the node id to the store's journal, without waiting for the record. The record
+            // becomes durable with the first journal write of the running core. If the process dies
+            // before that, the next start appends the id again.
+            let failed = |reason| NodeError::Thread { core, reason };
+            core_store.persist_node_id(node).map_err(|e| failed(e.to_string()))?;
+        }
+        let (on_started, started) = oneshot::channel();
+        let setup = CoreEventLoopParams {
             core_index: core,
             pinned_cpu: config.cpus.get(i).copied(),
-            all_cores_index_memory_bytes: config.index_bytes,
-            all_cores_dram_cache_bytes: config.dram_bytes,
-            scrub_bytes_per_s: config.scrub_bytes_per_s,
-            scrub_pause_between_passes_ms: config.scrub_rest_s.saturating_mul(1000),
-            core_count: u64::from(config.cores),
-            node,
+            reactor_config: ring_config(&config),
+            store: core_store,
+            limits: core_limits(&config),
+            client_conns_max: config.connections_max as usize,
+            on_started,
+            s3_request_sender,
+            heartbeat_report: Arc::clone(report),
+            heartbeat_trigger: Arc::clone(&refresh),
+            identity: CoreIdentity {
+                cluster_key: key.clone(),
+                cluster_id: cluster,
+                local_core: CoreRef { node, core: CoreId(core) },
+                store_id: store,
+                boot_id: who.boot_id,
+            },
+            should_encrypt_file_data: config.encrypt,
+            resolver,
         };
-        let (reactor_config, client_conns_max) = (ring_config(&config), config.connections_max);
-        let (report, refresh) = (Arc::clone(report), Arc::clone(&refresh));
-        let local_core = CoreRef { node, core: CoreId(core) };
-        let caller = CoreIdentity {
-            cluster_key: key.clone(),
-            cluster_id: cluster,
-            local_core,
-            store_id: store,
-            boot_id: who.boot_id,
-        };
-        let (ended_tx, should_encrypt_file_data) = (ended_tx.clone(), config.encrypt);
-        let started = run_blocking(core, move || -> Result<_, NodeError> {
-            core_store.set_memory_limit(
-                (start.all_cores_index_memory_bytes / start.core_count)
-                    .max(PER_CORE_MEMORY_BUDGET_BYTES_MIN),
-            );
-            let setup = CoreEventLoopParams {
-                core_index: core,
-                reactor_config,
-                client_conns_max: client_conns_max as usize,
-                listener,
-                device,
-                store: core_store,
-                limits: CoreLimits {
-                    upload_buffer_bytes_max: (UPLOAD_MEMORY_BYTES / start.core_count)
-                        .max(PER_CORE_MEMORY_BUDGET_BYTES_MIN),
-                    dram_cache_bytes: start.all_cores_dram_cache_bytes / start.core_count,
-                    scrub_bytes_per_s: start.scrub_bytes_per_s,
-                    scrub_pause_between_passes_ms: start.scrub_pause_between_passes_ms,
-                    ..CoreLimits::default()
-                },
-                s3_request_sender,
-                heartbeat_report: report,
-                heartbeat_trigger: refresh,
-                identity: caller,
-                should_encrypt_file_data,
-                resolver,
-            };
-            start_core(start, setup, ended_tx)
-        })
-        .await??;
-        cores.push(started);
+        let running = environment.start_core(setup, device, listener);
+        cores.spawn(async move { (core, running.await) });
+        match started.await {
+            Ok(mailbox_sender) => senders.push(mailbox_sender),
+            Err(_) => return Err(wait_for_failed_core(&mut cores).await),
+        }
     }
-    let senders = cores.iter().map(|c| c.mailbox_sender.clone()).collect();
-    let _ = mailboxes.set(senders);
+    let _ = mailboxes.set(senders.clone());
     let s3_error = Arc::new(mover::LastS3Error::default());
     let moving = mover::run_s3_requests(
         job_queue,
@@ -286,8 +241,12 @@ async fn run_node(mut config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(
         Arc::clone(&s3_error),
     );
     let mover = tokio::spawn(moving);
-    let resolver = tokio::spawn(resolve::run_dns_resolver(resolve_queue, Arc::clone(&mailboxes)));
-    let bucket = Bucket::connect(bucket_config).await;
+    let resolver = tokio::spawn(resolve::run_dns_resolver(
+        resolve_queue,
+        Arc::clone(&mailboxes),
+        E::look_up_host,
+    ));
+    let bucket = Bucket::connect_through(bucket_config, environment.s3_http_client()).await;
     let _ = bucket_tx.send(Some(bucket.clone()));
     let probe = tokio::spawn(mover::probe_if_match_etag_form(bucket, node));
     let lease_until_ms = Arc::default();
@@ -325,22 +284,18 @@ async fn run_node(mut config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(
         shutdown.await;
         leaving.await;
     });
-    let outcome = wait_for_shutdown_or_failure(shutdown, beat, &mut ended).await;
+    let outcome = wait_for_shutdown_or_failure(shutdown, beat, &mut cores).await;
     if let Some(path) = &config.ready_file {
         let _ = std::fs::remove_file(path);
     }
 
-    for core in &cores {
-        let _ = core.mailbox_sender.try_send(if outcome.is_ok() {
-            CoreMessage::Drain
-        } else {
-            CoreMessage::Stop
-        });
+    for sender in &senders {
+        let _ =
+            sender.try_send(if outcome.is_ok() { CoreMessage::Drain } else { CoreMessage::Stop });
     }
-    for core in cores {
-        let joined = run_blocking(core.core_index, move || core.thread.join()).await?;
-        if joined.is_err() {
-            tracing::error!(core = core.core_index, "the core's thread panicked");
+    while let Some(ended) = cores.join_next().await {
+        if let Ok((_, Err(error))) = ended {
+            tracing::error!(%error, "a core failed while the node stopped");
         }
     }
     mover.abort();
@@ -352,7 +307,7 @@ async fn run_node(mut config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(
 async fn wait_for_shutdown_or_failure(
     shutdown: std::pin::Pin<&mut (impl Future<Output = ()> + Send)>,
     mut beat: tokio::task::JoinHandle<HeartbeatError>,
-    ended: &mut mpsc::UnboundedReceiver<(u16, Result<(), CoreError>)>,
+    cores: &mut RunningCores,
 ) -> Result<(), NodeError> {
     let outcome = tokio::select! {
         () = shutdown => Ok(()),
@@ -360,103 +315,37 @@ async fn wait_for_shutdown_or_failure(
             Ok(why) => return Err(why.into()),
             Err(e) => Err(NodeError::Thread { core: 0, reason: format!("heartbeat: {e}") }),
         },
-        core = ended.recv() => match core {
-            Some((_, Err(e))) => Err(e.into()),
-            Some((core, Ok(()))) => {
-                Err(NodeError::Thread { core, reason: "its thread ended without an error".into() })
-            }
-            None => Ok(()),
-        },
+        error = wait_for_failed_core(cores) => Err(error),
     };
     beat.abort();
     outcome
 }
 
-struct CoreStartOptions {
-    core_index: u16,
-    pinned_cpu: Option<usize>,
-    all_cores_index_memory_bytes: u64,
-    all_cores_dram_cache_bytes: u64,
-    scrub_bytes_per_s: u64,
-    scrub_pause_between_passes_ms: u64,
-    core_count: u64,
-    node: NodeId,
-}
-
-struct CoreThread {
-    core_index: u16,
-    mailbox_sender: MailboxSender<CoreMessage>,
-    thread: JoinHandle<()>,
-}
-
-/// Starts the thread of a data node core, and waits until that thread has set up its io_uring and
-/// event loop.
-fn start_core(
-    start: CoreStartOptions,
-    mut setup: CoreEventLoopParams,
-    ended: mpsc::UnboundedSender<(u16, Result<(), CoreError>)>,
-) -> Result<CoreThread, NodeError> {
-    let core = start.core_index;
-    let failed = |reason: String| NodeError::Thread { core, reason };
-    if setup.store.identity().node_id != start.node {
-        // Append the node id to the store's journal, without waiting for the record. The record
-        // becomes durable with the first journal write of the running core. If the process dies
-        // before that, the next start appends the id again.
-        setup.store.persist_node_id(start.node).map_err(|e| failed(e.to_string()))?;
-    }
-    let (up_tx, up) = std::sync::mpsc::sync_channel(1);
-    let thread = std::thread::Builder::new()
-        .name(format!("ebb-core-{core}"))
-        .spawn(move || {
-            pin_thread_to_cpu(core, start.pinned_cpu);
-            let glue = match CoreEventLoop::new(setup) {
-                Ok((glue, mail)) => {
-                    let _ = up_tx.send(Ok(mail));
-                    glue
-                }
-                Err(e) => {
-                    let _ = up_tx.send(Err(e));
-                    return;
-                }
-            };
-            let mut end = CoreExitReporter {
-                core_index: core,
-                exit_sender: ended,
-                outcome: Err(CoreError::Panicked { core }),
-            };
-            end.outcome = glue.run();
-        })
-        .map_err(|e| failed(e.to_string()))?;
-    match up.recv() {
-        Ok(Ok(mailbox_sender)) => Ok(CoreThread { core_index: core, mailbox_sender, thread }),
-        Ok(Err(e)) => Err(e.into()),
-        Err(_) => Err(failed("its thread ended during the start".into())),
+/// Waits until a core ends although it wasn't told to. A node never goes on with a core missing.
+async fn wait_for_failed_core(cores: &mut RunningCores) -> NodeError {
+    match cores.join_next().await {
+        Some(Ok((_, Err(e)))) => e.into(),
+        Some(Ok((core, Ok(())))) => {
+            NodeError::Thread { core, reason: "its thread ended without an error".into() }
+        }
+        Some(Err(_)) | None => {
+            NodeError::Thread { core: 0, reason: "the runtime has ended".into() }
+        }
     }
 }
 
-/// A drop guard that tells the node's main task how one of the node's I/O threads ended. The guard
-/// also reports a panic, so a node never goes on with a thread missing.
-struct CoreExitReporter {
-    core_index: u16,
-    exit_sender: mpsc::UnboundedSender<(u16, Result<(), CoreError>)>,
-    outcome: Result<(), CoreError>,
+/// Returns one core's share of a node's memory budget.
+fn share_of_core(config: &NodeConfig, bytes: u64) -> u64 {
+    (bytes / u64::from(config.cores)).max(PER_CORE_MEMORY_BUDGET_BYTES_MIN)
 }
 
-impl Drop for CoreExitReporter {
-    fn drop(&mut self) {
-        let outcome = std::mem::replace(&mut self.outcome, Ok(()));
-        let _ = self.exit_sender.send((self.core_index, outcome));
-    }
-}
-
-fn pin_thread_to_cpu(core: u16, cpu: Option<usize>) {
-    use nix::sched::{CpuSet, sched_setaffinity};
-    use nix::unistd::Pid;
-    let Some(cpu) = cpu else { return };
-    let mut set = CpuSet::new();
-    let pinned = set.set(cpu).and_then(|()| sched_setaffinity(Pid::from_raw(0), &set));
-    if let Err(error) = pinned {
-        tracing::warn!(core, cpu, %error, "cannot pin the core to its CPU; it runs on any");
+fn core_limits(config: &NodeConfig) -> CoreLimits {
+    CoreLimits {
+        upload_buffer_bytes_max: share_of_core(config, UPLOAD_MEMORY_BYTES),
+        dram_cache_bytes: config.dram_bytes / u64::from(config.cores),
+        scrub_bytes_per_s: config.scrub_bytes_per_s,
+        scrub_pause_between_passes_ms: config.scrub_rest_s.saturating_mul(1000),
+        ..CoreLimits::default()
     }
 }
 
@@ -466,7 +355,7 @@ fn pin_thread_to_cpu(core: u16, cpu: Option<usize>) {
 /// Replication gets a pool of its own. A client's write holds its buffer while it waits for another
 /// core's ack, so with a shared pool two cores could deadlock. The replication pool has about an
 /// eighth of the memory, which is enough to keep a device busy.
-fn ring_config(config: &NodeConfig) -> ebb_ring::ReactorConfig {
+pub(crate) fn ring_config(config: &NodeConfig) -> ebb_ring::ReactorConfig {
     ebb_ring::ReactorConfig {
         arena_bytes: usize::try_from(config.arena_bytes).unwrap_or(usize::MAX),
         arena_percent_by_size_class: [3, 15, 46, 36],
@@ -476,53 +365,29 @@ fn ring_config(config: &NodeConfig) -> ebb_ring::ReactorConfig {
     }
 }
 
-fn prepare_device_files(config: &NodeConfig) -> Result<Vec<PreparedDeviceFile>, NodeError> {
+fn prepare_device_files<E: NodeEnvironment>(
+    environment: &E,
+    config: &NodeConfig,
+) -> Result<Vec<PreparedDeviceFile<E::Device>>, NodeError> {
     let cluster = config.cluster_id()?;
-    let each = config.capacity_bytes / u64::from(config.cores);
-    let file = |core: u16| match config.devices.get(usize::from(core)) {
-        Some(device) => PreparedDeviceFile::prepare_block_device(device, core, cluster),
-        None => PreparedDeviceFile::prepare_regular_file(
-            &config.dir,
-            core,
-            each,
-            config.memory,
-            cluster,
-        ),
-    };
+    let file = |core| environment.prepare_device(config, core, cluster);
     let files = (0..config.cores).map(file).collect::<Result<Vec<_>, _>>()?;
     PreparedDeviceFile::check_same_store(&files)?;
     Ok(files)
 }
 
-fn bind_core_listeners(config: &NodeConfig) -> Result<(Vec<TcpListener>, Vec<u16>), NodeError> {
+async fn bind_core_listeners<E: NodeEnvironment>(
+    environment: &E,
+    config: &NodeConfig,
+) -> Result<(Vec<E::Listener>, Vec<u16>), NodeError> {
     let mut listeners = Vec::new();
-    let mut ports = Vec::new();
     for core in 0..usize::from(config.cores) {
         let port = config.ports.get(core).copied().unwrap_or(0);
         let address = format!("{}:{port}", config.listen);
-        let fail = |source| NodeError::Listen { address: address.clone(), source };
-        let listener = bind_with_retries(&address).map_err(fail)?;
-        ebb_rpc::limits::maximize_backlog(&listener);
-        ports.push(listener.local_addr().map_err(fail)?.port());
-        listeners.push(listener);
+        let listening = environment.listen(&address).await;
+        listeners.push(listening.map_err(|source| NodeError::Listen { address, source })?);
     }
-    Ok((listeners, ports))
-}
-
-/// Binds a listening socket, and retries while the port is in use. After a restart, the previous
-/// process's socket may stay open for a moment, because the kernel closes that process's io_uring
-/// in the background.
-fn bind_with_retries(address: &str) -> std::io::Result<TcpListener> {
-    let mut tries = 0;
-    loop {
-        match TcpListener::bind(address) {
-            Err(e) if e.kind() == std::io::ErrorKind::AddrInUse && tries < BIND_RETRIES_MAX => {
-                tries += 1;
-                std::thread::sleep(BIND_RETRY_DELAY);
-            }
-            other => return other,
-        }
-    }
+    Ok(listeners.into_iter().unzip())
 }
 
 /// Writes the ready file under another name and renames it, so that no reader sees half of it.
@@ -534,11 +399,11 @@ fn write_ready_file(path: &Path, ready: &NodeReadyInfo) -> Result<(), NodeError>
     std::fs::rename(&temporary, path).map_err(fail)
 }
 
-async fn run_blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     core: u16,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, NodeError> {
-    tokio::task::spawn_blocking(work)
+    ebb_rpc::host::run_blocking(work)
         .await
         .map_err(|e| NodeError::Thread { core, reason: e.to_string() })
 }

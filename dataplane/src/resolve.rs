@@ -7,7 +7,7 @@
 
 use crate::mail::{CoreMailboxes, CoreMessage};
 use ebb_ring::MailboxSendError;
-use std::net::{IpAddr, ToSocketAddrs};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
@@ -48,14 +48,18 @@ pub(crate) fn new_dns_lookup_channel(cores: usize) -> (Vec<DnsLookupSender>, Dns
 
 /// Resolves the host names that the data node's threads (cores) put into `names`, and sends each
 /// address to the mailbox of the thread that asked. Runs until all these threads have ended.
-pub(crate) async fn run_dns_resolver(mut names: DnsLookupReceiver, mailboxes: CoreMailboxes) {
+pub(crate) async fn run_dns_resolver(
+    mut names: DnsLookupReceiver,
+    mailboxes: CoreMailboxes,
+    look_up_host: fn(&str) -> Option<IpAddr>,
+) {
     let slots = Arc::new(Semaphore::new(CONCURRENT_LOOKUPS_MAX));
     while let Some((core, host)) = names.recv().await {
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
         let mailboxes = Arc::clone(&mailboxes);
         tokio::spawn(async move {
             let name = host.clone();
-            let found = tokio::task::spawn_blocking(move || {
+            let found = ebb_rpc::host::run_blocking(move || {
                 let ip = look_up_host(&name);
                 // Release the semaphore on the blocking thread, so that the limit on lookups holds
                 // even if the task that waits for the result is cancelled.
@@ -65,16 +69,6 @@ pub(crate) async fn run_dns_resolver(mut names: DnsLookupReceiver, mailboxes: Co
             let ip = found.await.unwrap_or_default();
             deliver_address(&mailboxes, core, host, ip).await;
         });
-    }
-}
-
-fn look_up_host(host: &str) -> Option<IpAddr> {
-    match (host, 0).to_socket_addrs() {
-        Ok(mut found) => found.next().map(|a| a.ip()),
-        Err(error) => {
-            tracing::warn!(host, %error, "a node's name has no address");
-            None
-        }
     }
 }
 

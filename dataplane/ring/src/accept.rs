@@ -19,8 +19,8 @@ use crate::slab::SlabKey;
 
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Identifies one of the reactor's listening sockets.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// Identifies one of the reactor's listening sockets. The default names no socket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ListenerId(pub(crate) SlabKey);
 
 pub(crate) struct Listener {

@@ -34,6 +34,11 @@ impl ConnId {
     pub fn to_bits(self) -> u64 {
         self.0.to_bits()
     }
+
+    /// The reverse of [`Self::to_bits`].
+    pub fn from_bits(bits: u64) -> ConnId {
+        ConnId(SlabKey::from_bits(bits))
+    }
 }
 
 pub(crate) struct Conn {

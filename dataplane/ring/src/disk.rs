@@ -37,8 +37,8 @@ const PRIORITY_READ_BYTES_MIN: usize = 64 << 10;
 /// waits for others. Fast devices need up to 16 at a time to reach their speed.
 const DISK_SATURATION_QUEUE_DEPTH: u32 = 16;
 
-/// Identifies one of the reactor's open device files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// Identifies one of the reactor's open device files. The default names no file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileId(pub(crate) SlabKey);
 
 /// What a completed write guarantees.

@@ -102,5 +102,5 @@ pub use nix::errno::Errno;
 pub use op::OpId;
 pub use reactor::{Reactor, ReactorStats};
 pub use segment::{IoSegment, IoSegments};
-pub use setup::check_setup;
+pub use setup::{check_setup, create_arena};
 pub use wake::{Mailbox, MailboxSendError, MailboxSender, Waker, mailbox};

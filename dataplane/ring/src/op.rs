@@ -17,8 +17,8 @@ use crate::ring::Ring;
 use crate::segment::{IoSegments, gather_iovecs};
 use crate::slab::SlabKey;
 
-/// Identifies an operation until its completion event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// Identifies an operation until its completion event. The default names no operation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub(crate) SlabKey);
 
 impl OpId {

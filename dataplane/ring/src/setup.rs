@@ -53,9 +53,7 @@ pub(crate) fn create_ring_and_arena(
     cfg: &ReactorConfig,
     first_candidate_index: usize,
 ) -> Result<RingSetup, SetupError> {
-    cfg.validate().map_err(SetupError::Config)?;
-    let plan = layout::compute_arena_layout(cfg)
-        .map_err(|need| SetupError::ArenaTooSmall { have: cfg.arena_bytes, need })?;
+    let arena = create_arena(cfg)?;
     let mut warnings = Vec::new();
 
     let (uring, lost) = open_ring(cfg, &RING_SETUP_FLAG_CANDIDATES[first_candidate_index..])?;
@@ -64,10 +62,6 @@ pub(crate) fn create_ring_and_arena(
     }
     register_files(&uring, cfg)?;
 
-    let arena = Arena::new(plan).map_err(|errno| SetupError::Os {
-        what: "mapping the buffer arena",
-        source: errno.into(),
-    })?;
     if !arena.has_huge_pages() {
         warnings.push(SetupWarning::NoHugePages);
     }
@@ -102,6 +96,15 @@ pub(crate) fn create_ring_and_arena(
         uring,
     };
     Ok(RingSetup { ring, arena, warnings })
+}
+
+/// Checks the configuration, and creates the buffer arena that it describes, without an io_uring.
+pub fn create_arena(cfg: &ReactorConfig) -> Result<Arena, SetupError> {
+    cfg.validate().map_err(SetupError::Config)?;
+    let plan = layout::compute_arena_layout(cfg)
+        .map_err(|need| SetupError::ArenaTooSmall { have: cfg.arena_bytes, need })?;
+    Arena::new(plan)
+        .map_err(|errno| SetupError::Os { what: "mapping the buffer arena", source: errno.into() })
 }
 
 /// Checks that the io_uring for this configuration can be created, without allocating the buffer

@@ -3,7 +3,7 @@
 
 /// Identifies a value in a [`Slab`]: the index of its slot, and a counter of how often that slot
 /// was reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SlabKey {
     pub(crate) index: u32,
     pub(crate) generation: u32,

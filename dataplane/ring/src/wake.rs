@@ -8,6 +8,7 @@ mod flags;
 
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::sync::Arc;
+use std::task::{self, Wake};
 
 use crossbeam::channel::{Receiver, Sender, TrySendError, bounded};
 use nix::errno::Errno;
@@ -18,6 +19,22 @@ use flags::WakeFlags;
 struct WakerState {
     wake_flags: WakeFlags,
     eventfd: EventFd,
+}
+
+impl Wake for WakerState {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if self.wake_flags.wake() {
+            // Other errors than EINTR mean that the counter is at its limit, and then a wake-up is
+            // already pending.
+            while let Err(Errno::EINTR) =
+                nix::unistd::write(self.eventfd.as_fd(), &1u64.to_ne_bytes())
+            {}
+        }
+    }
 }
 
 /// A handle with which any thread can wake one reactor. `run_event_loop_turn` then returns
@@ -33,6 +50,12 @@ impl std::fmt::Debug for Waker {
     }
 }
 
+impl From<Waker> for task::Waker {
+    fn from(waker: Waker) -> Self {
+        waker.shared.into()
+    }
+}
+
 impl Waker {
     pub(crate) fn new() -> Result<Waker, Errno> {
         // Blocking on purpose: for a non-blocking descriptor, io_uring would return EAGAIN instead
@@ -44,13 +67,7 @@ impl Waker {
     /// Ends the reactor's sleep, or prevents it, with a `Woken` event. Cheap while the reactor is
     /// awake. Does nothing once the reactor is gone.
     pub fn wake(&self) {
-        if self.shared.wake_flags.wake() {
-            // Other errors than EINTR mean that the counter is at its limit, and then a wake-up is
-            // already pending.
-            while let Err(Errno::EINTR) =
-                nix::unistd::write(self.shared.eventfd.as_fd(), &1u64.to_ne_bytes())
-            {}
-        }
+        self.shared.wake_by_ref();
     }
 
     /// Announces that the reactor's thread is about to sleep. Returns `false` if the thread must
@@ -90,7 +107,7 @@ pub enum MailboxSendError<T> {
 #[derive(Debug)]
 pub struct MailboxSender<T> {
     queue: Sender<T>,
-    reactor_waker: Waker,
+    reactor_waker: task::Waker,
 }
 
 impl<T> Clone for MailboxSender<T> {
@@ -104,7 +121,7 @@ impl<T> MailboxSender<T> {
     pub fn try_send(&self, message: T) -> Result<(), MailboxSendError<T>> {
         match self.queue.try_send(message) {
             Ok(()) => {
-                self.reactor_waker.wake();
+                self.reactor_waker.wake_by_ref();
                 Ok(())
             }
             Err(TrySendError::Full(m)) => Err(MailboxSendError::Full(m)),
@@ -129,9 +146,12 @@ impl<T> Mailbox<T> {
 
 /// Creates a mailbox for up to `capacity` messages. Each send wakes the receiving reactor through
 /// `reactor_waker`.
-pub fn mailbox<T>(capacity: usize, reactor_waker: Waker) -> (MailboxSender<T>, Mailbox<T>) {
+pub fn mailbox<T>(
+    capacity: usize,
+    reactor_waker: impl Into<task::Waker>,
+) -> (MailboxSender<T>, Mailbox<T>) {
     let (tx, rx) = bounded(capacity.max(1));
-    (MailboxSender { queue: tx, reactor_waker }, Mailbox { queue: rx })
+    (MailboxSender { queue: tx, reactor_waker: reactor_waker.into() }, Mailbox { queue: rx })
 }
 
 #[cfg(all(test, not(loom)))]

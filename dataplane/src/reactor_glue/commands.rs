@@ -57,7 +57,7 @@ impl CoreEventLoop {
                 let done = self.net.reactor.write(
                     self.device_file,
                     RingToken(token.0),
-                    segment,
+                    segment.into(),
                     offset,
                     Durability::Buffered,
                 );
@@ -120,7 +120,7 @@ impl CoreEventLoop {
         let done = self.net.reactor.write(
             self.device_file,
             RingToken(token.0),
-            segment,
+            segment.into(),
             offset,
             durability,
         );

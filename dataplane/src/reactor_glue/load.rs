@@ -8,6 +8,8 @@
 //! waits for the rest of the iteration in which it arrived. Then it waits for the requests before
 //! it in the next iteration.
 
+use std::time::Duration;
+
 /// A core counts as saturated if its idle time is at most the elapsed time divided by this number.
 const SATURATED_TOTAL_TO_IDLE_RATIO: u64 = 10;
 
@@ -18,31 +20,19 @@ pub(super) struct CoreLoadSample {
     /// (`CoreEventLoop::now_ms`).
     pub(super) sampled_at_ms: u64,
     /// Time that the thread ran or waited for a processor.
-    total_runnable_ms: u64,
-    total_event_loop_turns: u64,
-    total_requests: u64,
+    pub(super) total_runnable_ms: u64,
+    pub(super) total_event_loop_turns: u64,
+    pub(super) total_requests: u64,
+}
+
+/// Reads from /proc how long the calling thread has run or waited for a processor.
+pub(super) fn thread_runnable_time() -> Duration {
+    // The file has three numbers: ns spent running, ns spent waiting for a CPU, and time slices.
+    let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
+    Duration::from_nanos(text.split(' ').take(2).filter_map(|ns| ns.parse::<u64>().ok()).sum())
 }
 
 impl CoreLoadSample {
-    /// Takes a load sample: reads from /proc how long the calling thread has run or waited for a
-    /// CPU, and stores that time together with the given counters.
-    pub(super) fn sample_current_thread(
-        at_ms: u64,
-        total_event_loop_turns: u64,
-        total_requests: u64,
-    ) -> Self {
-        // The file has three numbers: ns spent running, ns spent waiting for a CPU, and time
-        // slices.
-        let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-        let awake_ns: u64 = text.split(' ').take(2).filter_map(|ns| ns.parse::<u64>().ok()).sum();
-        Self {
-            sampled_at_ms: at_ms,
-            total_runnable_ms: awake_ns / 1_000_000,
-            total_event_loop_turns,
-            total_requests,
-        }
-    }
-
     /// Estimates how long requests waited for the core's thread between the earlier sample `past`
     /// and `self`, summed over all requests, in ms. Returns 0 if the thread was idle for more than
     /// a tenth of that interval.
@@ -92,11 +82,9 @@ mod tests {
     fn the_kernel_says_how_long_a_thread_was_awake() {
         let start = std::time::Instant::now();
         // The kernel updates its count when a thread goes to sleep.
-        std::thread::sleep(std::time::Duration::from_millis(1));
-        let then = CoreLoadSample::sample_current_thread(0, 0, 0);
-        while CoreLoadSample::sample_current_thread(0, 0, 0).total_runnable_ms
-            < then.total_runnable_ms + 20
-        {
+        std::thread::sleep(Duration::from_millis(1));
+        let then = thread_runnable_time();
+        while thread_runnable_time() < then + Duration::from_millis(20) {
             assert!(start.elapsed().as_secs() < 60, "it never gets on");
         }
         assert!(start.elapsed().as_millis() >= 19, "awake for longer than there was time");

@@ -15,6 +15,8 @@
 //! 3. `commands.rs` submits the core's device writes to io_uring. Calls to backups go through
 //!    `peers.rs` and `link.rs`.
 //! 4. This file passes the completions to the core, and `commands.rs` sends the core's reply.
+//!
+//! All I/O goes through the trait in `reactor.rs`, so the simulator runs this module unchanged.
 
 mod commands;
 mod conn;
@@ -26,6 +28,7 @@ mod net;
 #[cfg(test)]
 mod peer_tests;
 mod peers;
+mod reactor;
 mod slots;
 mod users;
 
@@ -40,8 +43,8 @@ use ebb_dataplane_protocol::auth::LiveTokenSessions;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::stats::DiskSyncLatency;
 use ebb_ring::{
-    Arena, Buf, ConnId, DeviceFile, Event, EventLoopError, FileId, ListenerId, Mailbox,
-    MailboxSender, Reactor, SetupError, mailbox,
+    Arena, Buf, ConnId, Event, EventLoopError, FileId, ListenerId, Mailbox, MailboxSender,
+    SetupError, mailbox,
 };
 use ebb_rpc::handshake::ListenerAuth;
 use ebb_rpc::{LogLimiter, awake};
@@ -50,8 +53,9 @@ pub(crate) use link::CoreIdentity;
 use net::{NetEvent, TlsReactor};
 use nix::time::{ClockId, clock_gettime};
 use peers::PeerConnPool;
+pub use reactor::CoreReactor;
 use std::collections::{BTreeSet, VecDeque};
-use std::net::TcpListener;
+use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -72,16 +76,18 @@ const RECENT_REQUEST_WINDOW_MS: u64 = 20;
 /// ms. After that, it exits anyway.
 const DRAIN_TIMEOUT_MS: u64 = 5000;
 
-/// Everything that a core needs to start.
-pub(crate) struct CoreEventLoopParams {
-    pub(crate) core_index: u16,
-    pub(crate) reactor_config: ebb_ring::ReactorConfig,
+/// Everything that a core needs to start, besides its reactor.
+pub struct CoreEventLoopParams {
+    pub core_index: u16,
+    /// The CPU to which the core's thread is to be pinned, if any.
+    pub pinned_cpu: Option<usize>,
+    pub reactor_config: ebb_ring::ReactorConfig,
+    pub store: Store,
+    pub limits: CoreLimits,
     /// Maximum number of connections from clients.
     pub(crate) client_conns_max: usize,
-    pub(crate) listener: TcpListener,
-    pub(crate) device: DeviceFile,
-    pub(crate) store: Store,
-    pub(crate) limits: CoreLimits,
+    /// Gets the core's mailbox when the core has started.
+    pub(crate) on_started: tokio::sync::oneshot::Sender<MailboxSender<CoreMessage>>,
     pub(crate) s3_request_sender: S3RequestSender,
     pub(crate) heartbeat_report: Arc<Mutex<CoreHeartbeatReport>>,
     /// Notifying this makes the node send a heartbeat at once.
@@ -140,7 +146,7 @@ pub enum CoreError {
 
 /// The event loop of one core: connects the I/O-free [`Core`] to its io_uring, its sockets and its
 /// device file.
-pub(crate) struct CoreEventLoop {
+pub struct CoreEventLoop {
     core_index: u16,
     net: TlsReactor,
     listener_auth: ListenerAuth,
@@ -203,24 +209,15 @@ pub(crate) struct CoreEventLoop {
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
 
 impl CoreEventLoop {
-    /// Sets up a core and its io_uring. Call this on the thread that will run the core.
-    pub(crate) fn new(
+    /// Sets up a core on a reactor that has the core's device file and listening socket.
+    pub fn new(
         setup: CoreEventLoopParams,
-    ) -> Result<(Self, MailboxSender<CoreMessage>), CoreError> {
+        reactor: Box<dyn CoreReactor>,
+        device_file: FileId,
+        listener: ListenerId,
+    ) -> Self {
         let core = setup.core_index;
-        let mut reactor = Reactor::new(setup.reactor_config)
-            .map_err(|source| CoreError::Setup { core, source })?;
         let (sender, mail) = mailbox(MAILBOX_MESSAGES_MAX, reactor.waker());
-        let file = reactor.add_file(setup.device).map_err(|r| CoreError::Refused {
-            core,
-            what: "device file",
-            why: r.reason.to_string(),
-        })?;
-        let listener = reactor.add_listener(setup.listener).map_err(|r| CoreError::Refused {
-            core,
-            what: "listening socket",
-            why: r.reason.to_string(),
-        })?;
         let mut limits = setup.limits;
         let dram = match limits.dram_cache_bytes {
             0 => None,
@@ -235,14 +232,15 @@ impl CoreEventLoop {
         let CoreIdentity { cluster_key: key, cluster_id: cluster, .. } = &setup.identity;
         let (key, cluster) = (key, *cluster);
         let core = Core::new(setup.store, key.clone(), cluster, limits, buffers);
-        let glue = Self {
+        let _ = setup.on_started.send(sender);
+        Self {
             core_index: setup.core_index,
             net: TlsReactor::new(reactor),
             listener_auth: ListenerAuth::new(key.clone(), cluster).with_data_node_credentials(),
             live_sessions: Arc::default(),
             should_encrypt_file_data: setup.should_encrypt_file_data,
             core,
-            device_file: file,
+            device_file,
             listener: Some(listener),
             conns: HashMap::default(),
             unauthenticated_conns: BTreeSet::new(),
@@ -272,43 +270,45 @@ impl CoreEventLoop {
             device_failure: None,
             refusal_log_limiter: LogLimiter::default(),
             zeros_for_holes: &ZEROS,
-        };
-        Ok((glue, sender))
+        }
     }
 
-    /// Runs until a message tells the core to end. Returns an error if the device or the io_uring
-    /// fails.
-    pub(crate) fn run(mut self) -> Result<(), CoreError> {
+    /// Gives the reactor all that is left to send, and returns how long the next turn may wait for
+    /// an event. Call this before each [`Self::run_turn`].
+    pub fn prepare_to_wait(&mut self) -> Duration {
+        self.net.prepare_to_wait(self.sleep_timeout())
+    }
+
+    /// Waits up to `timeout` for the reactor's events, and handles them. Breaks when a message has
+    /// told the core to end, or with an error if the device or the io_uring has failed.
+    pub fn run_turn(&mut self, timeout: Duration) -> ControlFlow<Result<(), CoreError>> {
         let core = self.core_index;
-        loop {
-            self.net
-                .run_event_loop_turn(self.sleep_timeout())
-                .map_err(|source| CoreError::Turn { core, source })?;
-            self.update_now_ms();
-            self.handle_ready_events();
-            self.net.run_queued_handshakes(
-                self.now_ms,
-                self.now_ms < self.last_request_at_ms + RECENT_REQUEST_WINDOW_MS,
-            );
-            self.handle_ready_events();
-            self.retry_conns_awaiting_buffer();
-            self.resume_throttled_users();
-            self.peers.close_timed_out_conns(&mut self.net, self.now_ms);
-            self.deliver_peer_rpc_results();
-            self.core.end_event_loop_turn(self.now_ms);
-            self.run_core_commands();
-            if self.now_ms >= self.next_tick_at_ms {
-                self.run_periodic_tasks();
-            }
-            if let Some(why) = self.device_failure {
-                self.update_heartbeat_report();
-                return Err(CoreError::Device { core, why });
-            }
-            if self.should_exit() {
-                self.update_heartbeat_report();
-                return Ok(());
-            }
+        if let Err(source) = self.net.run_event_loop_turn(timeout) {
+            return ControlFlow::Break(Err(CoreError::Turn { core, source }));
         }
+        self.update_now_ms();
+        self.handle_ready_events();
+        self.net.run_queued_handshakes(
+            self.now_ms,
+            self.now_ms < self.last_request_at_ms + RECENT_REQUEST_WINDOW_MS,
+        );
+        self.handle_ready_events();
+        self.retry_conns_awaiting_buffer();
+        self.resume_throttled_users();
+        self.peers.close_timed_out_conns(&mut self.net, self.now_ms);
+        self.deliver_peer_rpc_results();
+        self.core.end_event_loop_turn(self.now_ms);
+        self.run_core_commands();
+        if self.now_ms >= self.next_tick_at_ms {
+            self.run_periodic_tasks();
+        }
+        if self.device_failure.is_none() && !self.should_exit() {
+            return ControlFlow::Continue(());
+        }
+        self.update_heartbeat_report();
+        ControlFlow::Break(
+            self.device_failure.map_or(Ok(()), |why| Err(CoreError::Device { core, why })),
+        )
     }
 
     fn update_now_ms(&mut self) {
@@ -492,11 +492,12 @@ impl CoreEventLoop {
         if self.now_ms >= self.last_load_sample.sampled_at_ms + TICK_INTERVAL_MS {
             let (turns, stats) =
                 (self.net.reactor.stats().event_loop_turn_count, &mut self.core.stats);
-            let load = load::CoreLoadSample::sample_current_thread(
-                self.now_ms,
-                turns,
-                stats.reads + stats.writes,
-            );
+            let load = load::CoreLoadSample {
+                sampled_at_ms: self.now_ms,
+                total_runnable_ms: self.net.reactor.thread_runnable_time().as_millis() as u64,
+                total_event_loop_turns: turns,
+                total_requests: stats.reads + stats.writes,
+            };
             stats.wait_ms += load.estimate_request_wait_ms_since(self.last_load_sample);
             stats.device_ms = self.net.reactor.stats().disk_saturated_time.as_millis() as u64;
             (stats.syncs, stats.sync_ms) =

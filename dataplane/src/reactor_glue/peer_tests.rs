@@ -65,7 +65,7 @@ impl TestCore {
     fn new(host: &str, port: u16) -> Self {
         let cfg =
             ebb_ring::ReactorConfig { arena_bytes: 128 << 20, conns_max: 8, ..Default::default() };
-        let mut net = TlsReactor::new(Reactor::new(cfg).expect("a ring"));
+        let mut net = TlsReactor::new(Box::new(Reactor::new(cfg).expect("a ring")));
         let caller = CoreIdentity {
             cluster_key: key(),
             cluster_id: CLUSTER,
@@ -104,7 +104,8 @@ impl TestCore {
     }
 
     fn turn(&mut self) {
-        self.net.run_event_loop_turn(Duration::from_millis(5)).expect("turns");
+        let timeout = self.net.prepare_to_wait(Duration::from_millis(5));
+        self.net.run_event_loop_turn(timeout).expect("turns");
         self.now = self.now();
         let (net, peers, now) = (&mut self.net, &mut self.peers, self.now);
         while let Some(event) = net.next_event() {

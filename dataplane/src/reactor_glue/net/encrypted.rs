@@ -5,10 +5,9 @@
 //! Received TLS records are decrypted into the caller's buffer, so the data stays aligned for
 //! direct I/O.
 
-use super::NetEvent;
+use super::{CoreReactor, NetEvent};
 use ebb_ring::{
-    Buf, CompletionToken, ConnId, Errno, Event, IoSegments, NetError, OpRejectReason, Reactor,
-    RejectedOp,
+    Buf, CompletionToken, ConnId, Errno, Event, IoSegments, NetError, OpRejectReason, RejectedOp,
 };
 use ebb_rpc::tls::{ENCRYPT_BATCH_BYTES, Tls};
 use std::collections::VecDeque;
@@ -73,7 +72,7 @@ impl EncryptedConn {
         Ok(())
     }
 
-    pub(super) fn close_when_sent(&mut self, ring: &mut Reactor) {
+    pub(super) fn close_when_sent(&mut self, ring: &mut dyn CoreReactor) {
         self.should_close_when_sent = true;
         if self.send_queue.is_empty() {
             ring.close_when_sent(self.conn);
@@ -83,7 +82,7 @@ impl EncryptedConn {
     /// Encrypts the next queued bytes, at most `ENCRYPT_BATCH_BYTES`, and starts sending them.
     /// Several small messages may go into one TLS record. Does nothing while an earlier send is in
     /// flight.
-    pub(super) fn encrypt_and_send_queued(&mut self, ring: &mut Reactor) {
+    pub(super) fn encrypt_and_send_queued(&mut self, ring: &mut dyn CoreReactor) {
         if self.is_sending || self.send_queue.is_empty() {
             return;
         }
@@ -105,7 +104,7 @@ impl EncryptedConn {
         self.send_queue_encrypted_bytes += ENCRYPT_BATCH_BYTES - bytes_left;
         self.is_sending = true;
         if self.tls.encrypt(&plain, &mut records).is_err()
-            || ring.send(self.conn, TLS_RECORD_IO_TOKEN, records).is_err()
+            || ring.send(self.conn, TLS_RECORD_IO_TOKEN, records.into()).is_err()
         {
             ring.close(self.conn);
         }
@@ -115,7 +114,7 @@ impl EncryptedConn {
     /// that is now sent completely.
     pub(super) fn on_tls_records_sent(
         &mut self,
-        ring: &mut Reactor,
+        ring: &mut dyn CoreReactor,
         result: Result<(), NetError>,
         events: &mut VecDeque<NetEvent>,
     ) {
@@ -147,7 +146,7 @@ impl EncryptedConn {
     /// enough bytes have already arrived.
     pub(super) fn recv(
         &mut self,
-        ring: &mut Reactor,
+        ring: &mut dyn CoreReactor,
         buf: Buf,
         buf_range: Range<usize>,
         exact: bool,
@@ -168,7 +167,7 @@ impl EncryptedConn {
     /// `Received` event.
     pub(super) fn on_tls_records_received(
         &mut self,
-        ring: &mut Reactor,
+        ring: &mut dyn CoreReactor,
         records: Buf,
         result: Result<usize, NetError>,
     ) -> Option<NetEvent> {
@@ -179,7 +178,7 @@ impl EncryptedConn {
         }
     }
 
-    fn decrypt(&mut self, ring: &mut Reactor) -> Option<NetEvent> {
+    fn decrypt(&mut self, ring: &mut dyn CoreReactor) -> Option<NetEvent> {
         let wanted = self.pending_receive.as_mut()?;
         let mut records =
             self.tls_records.as_ref().map_or(&[][..], |buf| &buf[self.undecrypted_range.clone()]);

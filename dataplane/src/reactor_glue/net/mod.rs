@@ -13,17 +13,16 @@
 //! 2. [`TlsReactor::next_event`] reports the peer's hello message, and [`TlsReactor::accept_hello`]
 //!    accepts it.
 //! 3. `encrypted.rs` receives TLS records, and decrypts the request into the caller's buffer.
-//! 4. [`TlsReactor::send`] queues the reply. In the next [`TlsReactor::run_event_loop_turn`],
+//! 4. [`TlsReactor::send`] queues the reply. In the next [`TlsReactor::prepare_to_wait`],
 //!    `encrypted.rs` encrypts and sends it.
 
 mod encrypted;
 mod share;
 
+use super::CoreReactor;
 use ebb_dataplane_protocol::auth::{ConnectionAddresses, HelloRequest};
 use ebb_dataplane_protocol::hash::HashMap;
-use ebb_ring::{
-    Buf, CompletionToken, ConnId, Event, IoSegments, OpRejectReason, Reactor, RejectedOp,
-};
+use ebb_ring::{Buf, CompletionToken, ConnId, Event, IoSegments, OpRejectReason, RejectedOp};
 use ebb_rpc::handshake::{
     self, ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, ListenerAuth, ServerHandshake,
 };
@@ -67,7 +66,7 @@ enum TlsState {
 pub(super) struct TlsReactor {
     /// The reactor. Use it directly for everything except sending, receiving and gracefully
     /// closing, which must go through TLS.
-    pub(super) reactor: Reactor,
+    pub(super) reactor: Box<dyn CoreReactor>,
     tls_state_by_conn: HashMap<ConnId, TlsState>,
     /// The events from the last call of `Reactor::run_event_loop_turn` that are not handled yet.
     /// They are in reverse order, so that `pop` returns the oldest.
@@ -75,7 +74,7 @@ pub(super) struct TlsReactor {
     /// Events that the TLS layer produced. They are delivered before the reactor's remaining
     /// events, so that `Closed` stays a connection's last event.
     tls_events: VecDeque<NetEvent>,
-    /// Connections that may have queued messages. The next call of `run_event_loop_turn` encrypts
+    /// Connections that may have queued messages. The next call of `prepare_to_wait` encrypts
     /// and sends these messages.
     conns_to_encrypt: Vec<ConnId>,
     /// Received bytes of incoming TLS handshakes that are not processed yet, as (connection,
@@ -87,7 +86,7 @@ pub(super) struct TlsReactor {
 }
 
 impl TlsReactor {
-    pub(super) fn new(reactor: Reactor) -> Self {
+    pub(super) fn new(reactor: Box<dyn CoreReactor>) -> Self {
         Self {
             reactor,
             tls_state_by_conn: HashMap::default(),
@@ -99,24 +98,31 @@ impl TlsReactor {
         }
     }
 
-    /// Encrypts the messages that were queued since the last call, and runs one iteration of the
-    /// io_uring reactor's event loop. Afterwards, call [`Self::next_event`] until it returns
-    /// `None`.
-    pub(super) fn run_event_loop_turn(
-        &mut self,
-        mut timeout: Duration,
-    ) -> Result<(), ebb_ring::EventLoopError> {
+    /// Encrypts the messages that were queued since the last call. Returns `timeout`, or less if
+    /// this layer has work to do earlier.
+    pub(super) fn prepare_to_wait(&mut self, timeout: Duration) -> Duration {
         debug_assert!(self.reactor_events.is_empty());
         for conn in self.conns_to_encrypt.drain(..) {
             if let Some(TlsState::Encrypted(encrypted)) = self.tls_state_by_conn.get_mut(&conn) {
-                encrypted.encrypt_and_send_queued(&mut self.reactor);
+                encrypted.encrypt_and_send_queued(&mut *self.reactor);
             }
         }
         if !self.tls_events.is_empty() {
-            timeout = Duration::ZERO;
+            Duration::ZERO
         } else if !self.unprocessed_handshake_reads.is_empty() {
-            timeout = timeout.min(Duration::from_millis(1));
+            timeout.min(Duration::from_millis(1))
+        } else {
+            timeout
         }
+    }
+
+    /// Runs one iteration of the reactor's event loop, with the timeout that
+    /// [`Self::prepare_to_wait`] has returned. Afterwards, call [`Self::next_event`] until it
+    /// returns `None`.
+    pub(super) fn run_event_loop_turn(
+        &mut self,
+        timeout: Duration,
+    ) -> Result<(), ebb_ring::EventLoopError> {
         self.reactor.run_event_loop_turn(Some(timeout), &mut self.reactor_events)?;
         self.reactor_events.reverse();
         Ok(())
@@ -143,7 +149,7 @@ impl TlsReactor {
                         self.tls_state_by_conn.get_mut(&conn)
                     {
                         encrypted.on_tls_records_sent(
-                            &mut self.reactor,
+                            &mut *self.reactor,
                             result,
                             &mut self.tls_events,
                         );
@@ -161,7 +167,7 @@ impl TlsReactor {
                         self.tls_state_by_conn.get_mut(&conn)
                     {
                         self.tls_events.extend(encrypted.on_tls_records_received(
-                            &mut self.reactor,
+                            &mut *self.reactor,
                             buf,
                             result,
                         ));
@@ -301,7 +307,7 @@ impl TlsReactor {
         // The ring refuses the send only if the connection has ended, which the next receive
         // reports.
         if !output.is_empty() {
-            drop(self.reactor.send(conn, HANDSHAKE_IO_TOKEN, output));
+            drop(self.reactor.send(conn, HANDSHAKE_IO_TOKEN, output.into()));
         }
     }
 
@@ -322,7 +328,7 @@ impl TlsReactor {
 
     // --- Sending, receiving and closing, on connections whose handshake is complete ---
 
-    /// Queues a message like [`Reactor::send`], and encrypts it if the connection uses TLS. The
+    /// Queues a message like [`CoreReactor::send`], and encrypts it if the connection uses TLS. The
     /// caller must limit the number of queued messages.
     pub(super) fn send(
         &mut self,
@@ -339,7 +345,7 @@ impl TlsReactor {
         }
     }
 
-    /// Receives like [`Reactor::recv_available_bytes`], and decrypts if the connection uses TLS.
+    /// Receives like [`CoreReactor::recv_available_bytes`], and decrypts if necessary.
     pub(super) fn recv_some(
         &mut self,
         conn: ConnId,
@@ -349,7 +355,7 @@ impl TlsReactor {
         self.recv(conn, buf, range, false)
     }
 
-    /// Receives like [`Reactor::recv_exact`], and decrypts if the connection uses TLS.
+    /// Receives like [`CoreReactor::recv_exact`], and decrypts if the connection uses TLS.
     pub(super) fn recv_exact(
         &mut self,
         conn: ConnId,
@@ -370,7 +376,7 @@ impl TlsReactor {
             None if exact => self.reactor.recv_exact(conn, CompletionToken(0), buf, range),
             None => self.reactor.recv_available_bytes(conn, CompletionToken(0), buf, range),
             Some(TlsState::Encrypted(encrypted)) => {
-                self.tls_events.extend(encrypted.recv(&mut self.reactor, buf, range, exact)?);
+                self.tls_events.extend(encrypted.recv(&mut *self.reactor, buf, range, exact)?);
                 Ok(())
             }
             Some(_) => {
@@ -380,11 +386,11 @@ impl TlsReactor {
     }
 
     /// Closes the connection gracefully, once all queued messages are sent. Unlike
-    /// [`Reactor::close_when_sent`], this also waits for messages that are still queued in the TLS
+    /// [`CoreReactor::close_when_sent`], this also waits for messages that are still queued in the TLS
     /// layer for encryption.
     pub(super) fn close_when_sent(&mut self, conn: ConnId) {
         match self.tls_state_by_conn.get_mut(&conn) {
-            Some(TlsState::Encrypted(encrypted)) => encrypted.close_when_sent(&mut self.reactor),
+            Some(TlsState::Encrypted(encrypted)) => encrypted.close_when_sent(&mut *self.reactor),
             _ => self.reactor.close_when_sent(conn),
         }
     }

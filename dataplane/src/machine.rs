@@ -1,0 +1,181 @@
+//! Runs a data node on the real machine: with its limits, its files, its sockets, and a thread and
+//! an io_uring for each core.
+
+use crate::config::NodeConfig;
+use crate::device_files::{DeviceFileError, DirectoryLock, OpenDeviceFile, PreparedDeviceFile};
+use crate::environment::{BoxedFuture, NodeEnvironment};
+use crate::node::{NodeError, ring_config, run_blocking, run_in};
+use crate::reactor_glue::{CoreError, CoreEventLoop, CoreEventLoopParams};
+use ebb_bucket::HttpClient;
+use ebb_dataplane_protocol::ClusterId;
+use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_ring::{OpRejectReason, Reactor, SetupError};
+use std::io;
+use std::net::{IpAddr, TcpListener, ToSocketAddrs};
+use std::ops::ControlFlow;
+use std::pin::Pin;
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// Maximum number of retries to bind a port that is in use.
+const BIND_RETRIES_MAX: u32 = 100;
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Runs a data node until `shutdown` completes, another process takes the node's place, or one of
+/// the node's I/O threads fails.
+pub fn run(
+    config: NodeConfig,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> Pin<Box<dyn Future<Output = Result<(), NodeError>> + Send>> {
+    run_node_as_boxed_future(config, Box::pin(shutdown))
+}
+
+fn run_node_as_boxed_future(
+    config: NodeConfig,
+    shutdown: BoxedFuture<()>,
+) -> BoxedFuture<Result<(), NodeError>> {
+    Box::pin(run_on_this_machine(config, shutdown))
+}
+
+async fn run_on_this_machine(
+    mut config: NodeConfig,
+    shutdown: BoxedFuture<()>,
+) -> Result<(), NodeError> {
+    config.validate()?;
+    let open_files = ebb_rpc::limits::open_files_for_connections();
+    config.fit_connections_max(ebb_http::metrics::usable_memory_bytes(), open_files);
+    let cluster_key = config.read_cluster_key()?;
+    // A node that can't serve must not register (R100).
+    ebb_ring::check_setup(&ring_config(&config))
+        .map_err(|source| CoreError::Setup { core: 0, source })?;
+    let dir = config.dir.clone();
+    // The directory lock is held as long as the node runs.
+    let _lock = run_blocking(0, move || DirectoryLock::acquire(&dir)).await??;
+    run_in(RealMachine { cluster_key }, config, shutdown).await
+}
+
+struct RealMachine {
+    cluster_key: ClusterKey,
+}
+
+impl NodeEnvironment for RealMachine {
+    type Device = OpenDeviceFile;
+    type Listener = TcpListener;
+
+    fn cluster_key(&self) -> ClusterKey {
+        self.cluster_key.clone()
+    }
+
+    fn s3_http_client(&self) -> Option<HttpClient> {
+        None
+    }
+
+    fn look_up_host(host: &str) -> Option<IpAddr> {
+        match (host, 0).to_socket_addrs() {
+            Ok(mut found) => found.next().map(|a| a.ip()),
+            Err(error) => {
+                tracing::warn!(host, %error, "a node's name has no address");
+                None
+            }
+        }
+    }
+
+    fn prepare_device(
+        &self,
+        config: &NodeConfig,
+        core: u16,
+        cluster: ClusterId,
+    ) -> Result<PreparedDeviceFile<OpenDeviceFile>, DeviceFileError> {
+        let bytes = config.capacity_bytes / u64::from(config.cores);
+        match config.devices.get(usize::from(core)) {
+            Some(device) => PreparedDeviceFile::prepare_block_device(device, core, cluster),
+            None => PreparedDeviceFile::prepare_regular_file(
+                &config.dir,
+                core,
+                bytes,
+                config.memory,
+                cluster,
+            ),
+        }
+    }
+
+    async fn listen(&self, address: &str) -> io::Result<(TcpListener, u16)> {
+        let address = address.to_owned();
+        let listener = ebb_rpc::host::run_blocking(move || bind_with_retries(&address)).await??;
+        ebb_rpc::limits::maximize_backlog(&listener);
+        let port = listener.local_addr()?.port();
+        Ok((listener, port))
+    }
+
+    fn start_core(
+        &self,
+        setup: CoreEventLoopParams,
+        device: OpenDeviceFile,
+        listener: TcpListener,
+    ) -> BoxedFuture<Result<(), CoreError>> {
+        let core = setup.core_index;
+        let (outcome_sender, outcome) = oneshot::channel();
+        let thread = std::thread::Builder::new()
+            .name(format!("ebb-core-{core}"))
+            .spawn(move || drop(outcome_sender.send(run_core(setup, device, listener))));
+        Box::pin(async move {
+            let what = "starting its thread";
+            thread.map_err(|source| CoreError::Setup {
+                core,
+                source: SetupError::Os { what, source },
+            })?;
+            outcome.await.unwrap_or(Err(CoreError::Panicked { core }))
+        })
+    }
+}
+
+/// Creates an io_uring on the calling thread, and runs a core on it until the core ends.
+fn run_core(
+    setup: CoreEventLoopParams,
+    device: OpenDeviceFile,
+    listener: TcpListener,
+) -> Result<(), CoreError> {
+    let core = setup.core_index;
+    pin_thread_to_cpu(core, setup.pinned_cpu);
+    let mut reactor = Reactor::new(setup.reactor_config.clone())
+        .map_err(|source| CoreError::Setup { core, source })?;
+    let refused =
+        |what, why: OpRejectReason| CoreError::Refused { core, what, why: why.to_string() };
+    let file = reactor.add_file(device.file).map_err(|r| refused("device file", r.reason))?;
+    let listener =
+        reactor.add_listener(listener).map_err(|r| refused("listening socket", r.reason))?;
+    let mut event_loop = CoreEventLoop::new(setup, Box::new(reactor), file, listener);
+    loop {
+        let timeout = event_loop.prepare_to_wait();
+        if let ControlFlow::Break(outcome) = event_loop.run_turn(timeout) {
+            return outcome;
+        }
+    }
+}
+
+fn pin_thread_to_cpu(core: u16, cpu: Option<usize>) {
+    use nix::sched::{CpuSet, sched_setaffinity};
+    use nix::unistd::Pid;
+    let Some(cpu) = cpu else { return };
+    let mut set = CpuSet::new();
+    let pinned = set.set(cpu).and_then(|()| sched_setaffinity(Pid::from_raw(0), &set));
+    if let Err(error) = pinned {
+        tracing::warn!(core, cpu, %error, "cannot pin the core to its CPU; it runs on any");
+    }
+}
+
+/// Binds a listening socket, and retries while the port is in use. After a restart, the previous
+/// process's socket may stay open for a moment, because the kernel closes that process's io_uring
+/// in the background.
+fn bind_with_retries(address: &str) -> io::Result<TcpListener> {
+    let mut tries = 0;
+    loop {
+        match TcpListener::bind(address) {
+            Err(e) if e.kind() == io::ErrorKind::AddrInUse && tries < BIND_RETRIES_MAX => {
+                tries += 1;
+                std::thread::sleep(BIND_RETRY_DELAY);
+            }
+            other => return other,
+        }
+    }
+}
