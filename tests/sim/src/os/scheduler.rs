@@ -130,7 +130,7 @@ fn make_panics_fail_the_run() {
 /// Ends the run with a failure, after the running process's turn. Only the first failure counts.
 pub fn fail(why: impl std::fmt::Display) {
     let failure = format!("at {:.3} s in {}: {why}", now().as_secs_f64(), process::current_name());
-    FAILURE.with_borrow_mut(|first| drop(first.get_or_insert(failure)));
+    FAILURE.set(FAILURE.take().or(Some(failure)));
 }
 
 /// Returns the simulated time since the start of the run. It stands still during a process's turn.
