@@ -3,3 +3,4 @@
 
 pub mod node;
 pub mod os;
+pub mod s3;

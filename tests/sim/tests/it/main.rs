@@ -1,3 +1,4 @@
 //! The tests that run on simulated time.
 
 mod os;
+mod s3;

@@ -1,0 +1,89 @@
+//! What kind of S3 server a run has. The features stay the same during a run.
+
+use super::faults::one_of;
+use crate::os::rng;
+use ebb_bucket::S3Capabilities;
+use rand::Rng;
+use std::time::Duration;
+
+/// The properties of an S3 server. The default is AWS S3.
+#[derive(Clone, Debug)]
+pub struct S3Features {
+    /// What a probe of the server should find. The server ignores each condition that is `false`
+    /// here. Missing permissions and `bare_markers` aren't simulated.
+    pub capabilities: S3Capabilities,
+    /// Whether objects are encrypted with KMS. Then etags are random, and no MD5s.
+    pub encrypts_with_kms: bool,
+    /// Maximum number of entries in one page of a listing.
+    pub page_entries_max: usize,
+    /// The mean time that S3 works on a request.
+    pub latency: Duration,
+    /// A mutation of an object takes effect within this time after it was sent, or never. The
+    /// cluster must be configured to wait at least as long for an unanswered request (R32).
+    pub request_lifetime: Duration,
+}
+
+impl Default for S3Features {
+    fn default() -> Self {
+        Self {
+            capabilities: S3Capabilities::FULL_SUPPORT,
+            encrypts_with_kms: false,
+            page_entries_max: 1000,
+            latency: Duration::from_millis(20),
+            request_lifetime: Duration::from_secs(15 * 60),
+        }
+    }
+}
+
+impl S3Features {
+    /// Draws a server. Most obey all conditions.
+    pub fn draw() -> Self {
+        let all = S3Capabilities::FULL_SUPPORT;
+        let maybe = || rng().random_bool(0.5);
+        let like_minio = S3Capabilities {
+            delete_if_match: false,
+            delete_many_if_match: false,
+            copy_if_absent: false,
+            copy_if_match: false,
+            ..all
+        };
+        let capabilities = match rng().random_range(0..10) {
+            0..6 => all,
+            6 => like_minio,
+            7 | 8 => {
+                let part_copy = maybe();
+                S3Capabilities {
+                    delete_many_if_match: maybe(),
+                    part_copy,
+                    part_copy_if_match: part_copy && maybe(),
+                    part_crc32c: maybe(),
+                    ..all
+                }
+            }
+            _ => {
+                let (put, complete) = (maybe(), maybe());
+                S3Capabilities {
+                    put_if_absent: put,
+                    put_if_match: put,
+                    complete_if_absent: complete,
+                    complete_if_match: complete,
+                    get_if_match: maybe(),
+                    ..like_minio
+                }
+            }
+        };
+        Self {
+            capabilities,
+            encrypts_with_kms: rng().random_bool(0.1),
+            page_entries_max: one_of(&[3, 20, 1000, 1000]),
+            latency: Duration::from_millis(one_of(&[1, 20, 20, 100])),
+            ..Self::default()
+        }
+    }
+
+    /// Whether the server obeys all conditions that protect another writer's object. If not,
+    /// Ebbtide may overwrite or delete such an object (docs/use/BUCKET.md).
+    pub fn obeys_all_conditions(&self) -> bool {
+        self.capabilities.unsupported_precondition_names().is_empty()
+    }
+}

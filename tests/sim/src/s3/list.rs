@@ -1,0 +1,137 @@
+//! Lists objects, multipart uploads and parts, one page at a time. Keys are always URL-encoded.
+
+use super::faults::happens;
+use super::reply::{Refusal, Reply, element, format_time, parent, quoted};
+use super::request::Request;
+use super::{Object, State};
+use crate::os::{self, rng};
+use aws_smithy_types::date_time::Format;
+use rand::Rng;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+
+fn key_element(name: &str, key: &str) -> String {
+    element(name, form_urlencoded::byte_serialize(key.as_bytes()).collect::<String>())
+}
+
+impl State {
+    /// Takes one page from `entries`. Also returns whether more entries follow.
+    fn page<T>(&self, entries: impl Iterator<Item = T>, asked: Option<usize>) -> (Vec<T>, bool) {
+        let mut length = self.features.page_entries_max.min(asked.unwrap_or(usize::MAX));
+        let mut page: Vec<T> = entries.take(length + 1).collect();
+        if page.len() > 1 && length > 1 && happens(self.faults.short_page_share) {
+            os::count("S3 short pages", 1);
+            length = rng().random_range(1..page.len());
+        }
+        let is_truncated = page.len() > length;
+        page.truncate(length);
+        (page, is_truncated)
+    }
+
+    /// Returns the keys with their objects, and the common prefixes, that are greater than `after`.
+    /// So a common prefix that contains `after` is left out, as AWS documents.
+    fn entries<'a>(
+        &'a self,
+        prefix: &'a str,
+        delimiter: Option<&'a str>,
+        after: &'a str,
+    ) -> impl Iterator<Item = (&'a str, Option<&'a Object>)> {
+        let mut next = Included(prefix.max(after).to_owned());
+        let all = std::iter::from_fn(move || {
+            let first = self.objects.range::<String, _>((next.as_ref(), Unbounded)).next();
+            let (key, object) = first.filter(|(key, _)| key.starts_with(prefix))?;
+            let rest = &key[prefix.len()..];
+            let end = delimiter.and_then(|delimiter| Some(rest.find(delimiter)? + delimiter.len()));
+            let Some(end) = end else {
+                next = Excluded(key.clone());
+                return Some((key.as_str(), Some(object)));
+            };
+            let common = &key[..prefix.len() + end];
+            // No key is this long, so the next key doesn't begin with `common`.
+            next = Excluded(common.to_owned() + &char::MAX.to_string().repeat(256));
+            Some((common, None))
+        });
+        all.filter(move |(name, _)| *name > after)
+    }
+
+    pub(super) fn list(&mut self, request: &Request) -> Reply {
+        // A token is a unique number, and the last entry that was listed.
+        let token_id = self.next_id();
+        let after = match request.parameter("continuation-token") {
+            Some(token) => {
+                let last = token.split_once('-').and_then(|(_, last)| hex::decode(last).ok());
+                last.and_then(|last| String::from_utf8(last).ok()).expect("a token from a reply")
+            }
+            None => request.parameter("start-after").unwrap_or_default().to_owned(),
+        };
+        let delimiter = request.parameter("delimiter").filter(|text| !text.is_empty());
+        let entries = self.entries(request.key_or_prefix(), delimiter, &after);
+        let (page, is_truncated) = if happens(self.faults.empty_page_share) {
+            tracing::info!("{request} gets an empty page");
+            os::count("S3 empty pages", 1);
+            (Vec::new(), true)
+        } else {
+            self.page(entries, request.number("max-keys"))
+        };
+        let mut xml = element("EncodingType", "url") + &element("IsTruncated", is_truncated);
+        if is_truncated {
+            let last = hex::encode(page.last().map_or(after.as_str(), |(name, _)| *name));
+            xml += &element("NextContinuationToken", format!("{token_id}-{last}"));
+        }
+        for (name, object) in page {
+            xml += &match object {
+                Some(object) => {
+                    let time = format_time(object.last_modified_s, Format::DateTime);
+                    let fields = [
+                        key_element("Key", name),
+                        element("LastModified", time),
+                        element("ETag", quoted(&object.etag)),
+                        element("Size", object.body.len()),
+                    ];
+                    parent("Contents", &fields.concat())
+                }
+                None => parent("CommonPrefixes", &key_element("Prefix", name)),
+            };
+        }
+        Reply::xml("ListBucketResult", &xml)
+    }
+
+    pub(super) fn list_uploads(&self, request: &Request) -> Reply {
+        let key_marker = request.parameter("key-marker").unwrap_or_default();
+        // Without an id, all uploads of the marker's key are skipped. Each id is less than `~`.
+        let marker = (key_marker, request.parameter("upload-id-marker").unwrap_or("~"));
+        let uploads = self.uploads.iter().filter(|((key, id), _)| {
+            key.starts_with(request.key_or_prefix()) && (key.as_str(), id.as_str()) > marker
+        });
+        let (page, is_truncated) = self.page(uploads, request.number("max-uploads"));
+        let mut xml = element("EncodingType", "url") + &element("IsTruncated", is_truncated);
+        if let Some(((key, id), _)) = page.last() {
+            xml += &(key_element("NextKeyMarker", key) + &element("NextUploadIdMarker", id));
+        }
+        for ((key, id), upload) in page {
+            let time = format_time(upload.object.last_modified_s, Format::DateTime);
+            let fields =
+                [key_element("Key", key), element("UploadId", id), element("Initiated", time)];
+            xml += &parent("Upload", &fields.concat());
+        }
+        Reply::xml("ListMultipartUploadsResult", &xml)
+    }
+
+    pub(super) fn list_parts(&self, request: &Request) -> Result<Reply, Refusal> {
+        let first = request.number("part-number-marker").unwrap_or(0) + 1;
+        let parts = self.find_upload(request)?.parts.range(first..);
+        let (page, is_truncated) = self.page(parts, request.number("max-parts"));
+        let mut xml = element("IsTruncated", is_truncated);
+        if let Some((number, _)) = page.last() {
+            xml += &element("NextPartNumberMarker", number);
+        }
+        for (number, part) in page {
+            let fields = [
+                element("PartNumber", number),
+                element("ETag", quoted(&part.etag)),
+                element("Size", part.body.len()),
+            ];
+            xml += &parent("Part", &fields.concat());
+        }
+        Ok(Reply::xml("ListPartsResult", &xml))
+    }
+}
