@@ -53,7 +53,7 @@ mod uploads;
 pub use access::{S3Credentials, is_gateway_access_key};
 pub use config::{GatewayConfig, OidcIssuerConfig};
 pub use login::log_in;
-pub use server::{GatewayServer, StartError};
+pub use server::{GatewayEnvironment, GatewayServer, StartError};
 
 /// Locks a mutex, and ignores poisoning: no change of the gateway's tables can stop halfway.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {

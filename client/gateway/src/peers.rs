@@ -21,7 +21,6 @@ use std::io::{Error, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpStream;
 
 /// Timeout for connecting to another gateway.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -117,8 +116,8 @@ where
     B::Error: Into<s3s::StdError>,
 {
     let connect = async {
-        let stream = TcpStream::connect(peer).await?;
-        stream.set_nodelay(true)?;
+        let address = peer.to_string();
+        let stream = ebb_rpc::host::current().connect(&address).await?;
         let tls = tokio_rustls::TlsConnector::from(client_config_for_server_key(public_key(key))?);
         // rustls needs a server name. An IP address serves as one, and is not sent as SNI.
         tls.connect(Ipv4Addr::UNSPECIFIED.into(), stream).await

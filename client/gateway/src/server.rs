@@ -16,12 +16,13 @@ use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_http::metrics::MetricsServer;
 use ebb_http::port::{self, HttpListenerConfig, ReplyCounters, RequestHandler};
 use ebb_metaplane_protocol::FsError;
+use ebb_rpc::host::Listener;
 use ebb_rpc::{CallerIdentity, LeaderClient};
 use s3s::S3Result;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpListener, UdpSocket};
+use tokio::net::UdpSocket;
 use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
 
@@ -32,8 +33,6 @@ const CONNECTIONS_MAX: usize = 1_536;
 /// KiB of each request don't count toward this limit. Replies of more than 128 KiB count, too,
 /// until they are sent.
 const BUFFERED_BYTES_MAX: usize = 192 << 20;
-/// Maximum number of connections that wait to be accepted (the backlog of `listen`).
-const LISTEN_BACKLOG: u32 = 4_096;
 /// Maximum number of bytes that all GETs and copies together read ahead.
 const READAHEAD_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of bytes that the gateway has written to files, and that no data node has
@@ -172,18 +171,38 @@ pub struct GatewayServer {
     tasks: JoinSet<()>,
 }
 
-fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
-    let bind = || {
-        let socket = match address {
-            SocketAddr::V4(_) => tokio::net::TcpSocket::new_v4()?,
-            SocketAddr::V6(_) => tokio::net::TcpSocket::new_v6()?,
-        };
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
-        let local = socket.local_addr()?;
-        Ok((socket.listen(LISTEN_BACKLOG)?, local))
-    };
-    bind().map_err(|source| StartError::Listen { address, source })
+/// What a gateway takes from its machine. The simulator supplies its own.
+pub struct GatewayEnvironment {
+    /// The cluster's key.
+    pub key: ClusterKey,
+    /// The port for S3 clients.
+    pub client_port: Box<dyn Listener>,
+    /// The port for other gateways.
+    pub peer_port: Box<dyn Listener>,
+    /// The address at which other gateways reach `peer_port`.
+    pub peer_address: SocketAddr,
+}
+
+impl GatewayEnvironment {
+    /// Reads the key file and opens the ports that `config` names.
+    async fn from_config(config: &GatewayConfig) -> Result<Self, StartError> {
+        let bad = StartError::Config;
+        let file = config.key_file.display();
+        let key = std::fs::read_to_string(&config.key_file).map_err(|e| e.to_string());
+        let key = key.and_then(|text| ClusterKey::from_hex(&text).map_err(|e| e.to_string()));
+        let key = key.map_err(|e| bad(format!("key_file {file}: {e}")))?;
+        let own = advertised_ip(config).await;
+        let own = own.map_err(|e| bad(format!("no route to the metadata servers: {e}")))?;
+        let (client_port, _) = listen(config.listen)?;
+        let within = if config.advertise.is_some() { config.listen.ip() } else { own };
+        let within = if within.is_loopback() { own } else { within };
+        let (peer_port, bound) = listen((within, config.peer_port).into())?;
+        Ok(Self { key, client_port, peer_port, peer_address: (own, bound.port()).into() })
+    }
+}
+
+fn listen(address: SocketAddr) -> Result<(Box<dyn Listener>, SocketAddr), StartError> {
+    port::listen(address).map_err(|source| StartError::Listen { address, source })
 }
 
 /// Returns the IP address at which other gateways reach this gateway.
@@ -214,11 +233,17 @@ fn external_listener_config(
 impl GatewayServer {
     /// Starts to serve on the current tokio runtime.
     pub async fn start(config: GatewayConfig) -> Result<Self, StartError> {
+        let environment = GatewayEnvironment::from_config(&config).await?;
+        Self::start_in(config, environment).await
+    }
+
+    /// Like [`Self::start`], but takes the key and the ports from `environment`.
+    pub async fn start_in(
+        config: GatewayConfig,
+        environment: GatewayEnvironment,
+    ) -> Result<Self, StartError> {
+        let GatewayEnvironment { key, client_port, peer_port, peer_address } = environment;
         let bad = StartError::Config;
-        let file = config.key_file.display();
-        let key = std::fs::read_to_string(&config.key_file).map_err(|e| e.to_string());
-        let key = key.and_then(|text| ClusterKey::from_hex(&text).map_err(|e| e.to_string()));
-        let key = key.map_err(|e| bad(format!("key_file {file}: {e}")))?;
         if config.meta.is_empty() {
             return Err(bad("meta is empty: give the metadata servers, host:port".into()));
         }
@@ -231,12 +256,9 @@ impl GatewayServer {
                 return Err(bad("give both certificate_file and private_key_file, or none".into()));
             }
         };
-        let own = advertised_ip(&config).await;
-        let own = own.map_err(|e| bad(format!("no route to the metadata servers: {e}")))?;
-        let (clients, address) = listen(config.listen)?;
-        let within = if config.advertise.is_some() { config.listen.ip() } else { own };
-        let within = if within.is_loopback() { own } else { within };
-        let (peers, peer_address) = listen((within, config.peer_port).into())?;
+        let address = client_port.local_address();
+        let address =
+            address.map_err(|source| StartError::Listen { address: config.listen, source })?;
         let metrics_server = MetricsServer::start("gateway", config.metrics).await?;
         let replies = Arc::<ReplyCounters>::default();
         let meta_leader_client = LeaderClient::new(
@@ -247,8 +269,7 @@ impl GatewayServer {
             meta_leader_client,
             reply_counters: Arc::clone(&replies),
         });
-        let for_peers = (own, peer_address.port()).into();
-        let gateway = Arc::new(Gateway::new(&config, key, address, for_peers).map_err(bad)?);
+        let gateway = Arc::new(Gateway::new(&config, key, address, peer_address).map_err(bad)?);
         let front = HttpFrontend::new(Arc::clone(&gateway), config.domain);
         let of_cluster = ebb_rpc::tls::server_config(&gateway.cluster_key);
         let answer = replies.instrument_handler(front.request_handler(true));
@@ -260,8 +281,8 @@ impl GatewayServer {
         };
         let (shutdown_sender, mut stopped) = watch::channel(false);
         let mut tasks = JoinSet::new();
-        tasks.spawn(port::serve(clients, for_clients, stopped.clone()));
-        tasks.spawn(port::serve(peers, for_peers, stopped.clone()));
+        tasks.spawn(port::serve(client_port, for_clients, stopped.clone()));
+        tasks.spawn(port::serve(peer_port, for_peers, stopped.clone()));
         let swept = Arc::clone(&gateway);
         tasks.spawn(async move {
             while tokio::time::timeout(STALE_UPLOAD_SCAN_INTERVAL, stopped.changed()).await.is_err() {

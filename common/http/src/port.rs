@@ -12,6 +12,7 @@
 use std::{
     collections::BTreeMap,
     io,
+    net::SocketAddr,
     pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -22,6 +23,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use ebb_rpc::host::{Listener, Stream};
 use futures::future::BoxFuture;
 use hyper::{
     body::{Frame, Incoming, SizeHint},
@@ -29,19 +31,22 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
+use nix::sys::socket::{setsockopt, sockopt::TcpUserTimeout};
 use s3s::{
     Body, HttpError, HttpResponse,
     dto::{Timestamp, TimestampFormat},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpListener, TcpStream},
+    net::TcpSocket,
     sync::{Notify, Semaphore, watch},
     task::JoinSet,
 };
 
 use crate::access::OnAuthenticated;
 
+/// Maximum number of connections that wait to be accepted (the backlog of `listen`).
+const LISTEN_BACKLOG: u32 = 4_096;
 /// Maximum number of bytes in one read from a connection, and so in one piece of a received body.
 const READ_BYTES_MAX: usize = 128 * 1024;
 /// Maximum size in bytes of a request's line and headers, which are read before the client is
@@ -188,10 +193,22 @@ impl hyper::body::Body for ReplyBody {
     }
 }
 
+/// Opens a port of this machine for [`serve`]. Also returns the address that was bound.
+pub fn listen(address: SocketAddr) -> io::Result<(Box<dyn Listener>, SocketAddr)> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.set_reuseaddr(true)?;
+    // Each connection inherits TCP_USER_TIMEOUT. It also closes the connection of a client that
+    // stops reading, and so keeps its receive window closed.
+    setsockopt(&socket, TcpUserTimeout, &(STALLED_REPLY_TIMEOUT.as_millis() as u32))?;
+    socket.bind(address)?;
+    let address = socket.local_addr()?;
+    Ok((Box::new(socket.listen(LISTEN_BACKLOG)?), address))
+}
+
 /// Serves until `stop` is true. Then gives the requests in progress on authenticated connections up
 /// to [`SHUTDOWN_TIMEOUT`] to finish.
 pub async fn serve(
-    listener: TcpListener,
+    listener: Box<dyn Listener>,
     port: HttpListenerConfig,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -201,7 +218,7 @@ pub async fn serve(
     loop {
         while connections.try_join_next().is_some() {}
         let next = async {
-            let stream = listener.accept().await?.0;
+            let stream = listener.accept().await?;
             while permits.available_permits() == 0 {
                 if let Some(evict) = lock(&evictable).pop_eviction_candidate(port.connections_max) {
                     evict.notify_one();
@@ -250,17 +267,12 @@ async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
 }
 
 async fn serve_connection(
-    stream: TcpStream,
+    stream: Stream,
     slot: Arc<EvictableConnection>,
     port: Arc<HttpListenerConfig>,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    use nix::sys::socket::{setsockopt, sockopt::TcpUserTimeout};
-    stream.set_nodelay(true)?;
-    // TCP_USER_TIMEOUT also closes the connection of a client that stops reading, and so keeps its
-    // receive window closed.
-    setsockopt(&stream, TcpUserTimeout, &(STALLED_REPLY_TIMEOUT.as_millis() as u32))?;
-    let from = stream.peer_addr()?;
+    let from = stream.peer_address;
     let Some(tls) = &port.tls else {
         return serve_http_requests(stream, from, slot, &port, stop).await;
     };
@@ -276,7 +288,7 @@ async fn serve_connection(
 
 async fn serve_http_requests(
     stream: impl AsyncRead + AsyncWrite + Unpin,
-    from: std::net::SocketAddr,
+    from: SocketAddr,
     slot: Arc<EvictableConnection>,
     port: &HttpListenerConfig,
     mut stop: watch::Receiver<bool>,

@@ -43,7 +43,7 @@ use ebb_bucket::{BucketConfig, TimestampNanos};
 use ebb_http::{access, port};
 use s3s::{auth::SimpleAuth, service::S3ServiceBuilder};
 use serde::{Deserialize, Serialize};
-use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
+use tokio::{sync::watch, task::JoinHandle};
 
 use service::logged_internal_error;
 
@@ -115,13 +115,6 @@ impl std::fmt::Debug for EmbeddedServer {
     }
 }
 
-async fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), ServerError> {
-    let failed = |source| ServerError::Listen { address, source };
-    let listener = TcpListener::bind(address).await.map_err(failed)?;
-    let local = listener.local_addr().map_err(failed)?;
-    Ok((listener, local))
-}
-
 impl EmbeddedServer {
     /// Reads the header of every object, and starts to serve on the current tokio runtime.
     #[boxed]
@@ -134,7 +127,8 @@ impl EmbeddedServer {
         let store = Arc::new(opened.unwrap_or_else(|e| {
             Err(ServerError::Directory { dir: config.dir.clone(), source: io::Error::other(e) })
         })?);
-        let (listener, local_addr) = listen(config.listen).await?;
+        let (listener, local_addr) = port::listen(config.listen)
+            .map_err(|source| ServerError::Listen { address: config.listen, source })?;
         let faults = FaultInjector::default();
         let (shutdown_sender, stopped) = watch::channel(false);
 

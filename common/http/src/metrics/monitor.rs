@@ -26,7 +26,6 @@ use s3s::{Body, HttpResponse};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
-use tokio::net::TcpListener;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
@@ -171,8 +170,7 @@ impl MetricsServer {
     ) -> Result<Self, ListenError> {
         let Some(address) = address else { return Ok(Self(None)) };
         let failed = |source| ListenError { address, source };
-        let listener = TcpListener::bind(address).await.map_err(failed)?;
-        let address = listener.local_addr().map_err(failed)?;
+        let (listener, address) = port::listen(address).map_err(failed)?;
         let shared = Arc::new(MetricsServerState {
             role,
             started_at: SystemTime::now(),
