@@ -14,6 +14,9 @@ const WALL_CLOCK_AT_START_MS: i64 = 1_893_456_000_000;
 /// The address of the first machine. The others follow.
 const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 
+/// The speed of a healthy machine: see [`Machine::set_round_time`].
+pub const ROUND_TIME_DEFAULT: Duration = Duration::from_micros(10);
+
 /// A machine's link to the network. All of the machine's connections share it, in each direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Link {
@@ -76,7 +79,7 @@ impl Machine {
                 is_on: true,
                 boot: 0,
                 wall_clock_error_ms: 0,
-                round_time: Duration::from_micros(10),
+                round_time: ROUND_TIME_DEFAULT,
                 traffic: Traffic::default(),
                 text_files: BTreeMap::new(),
             });
@@ -177,7 +180,7 @@ impl Machine {
     }
 
     /// Sets the speed of the processors: the mean time for one round of a process's tasks, which
-    /// are up to 61. The default is 10 µs.
+    /// are up to 61.
     pub fn set_round_time(self, time: Duration) {
         self.with(|state| state.round_time = time);
     }

@@ -21,8 +21,8 @@ mod scheduler;
 mod tcp;
 mod trace;
 
-pub use machine::{Link, Machine, Traffic};
+pub use machine::{Link, Machine, ROUND_TIME_DEFAULT, Traffic};
 pub use process::Process;
-pub use scheduler::{Outcome, RunOptions, SeededRng, fail, now, rng, run, sleep};
+pub use scheduler::{Outcome, RunOptions, SeededRng, fail, now, pick, rng, run, sleep};
 pub use tcp::transfer;
 pub use trace::{count, note};

@@ -161,6 +161,11 @@ pub fn rng() -> SeededRng {
     SeededRng(())
 }
 
+/// Returns a random one of `choices`, which must not be empty.
+pub fn pick<T: Clone>(choices: &[T]) -> T {
+    choices[rand::Rng::random_range(&mut rng(), 0..choices.len())].clone()
+}
+
 /// A handle of the run's random generator, which is SplitMix64 (Steele, Lea and Flood, 2014).
 #[derive(Clone, Copy, Debug)]
 pub struct SeededRng(());

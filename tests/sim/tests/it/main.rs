@@ -1,4 +1,6 @@
 //! The tests that run on simulated time.
 
+mod cluster;
 mod os;
 mod s3;
+mod seeds;

@@ -1,0 +1,233 @@
+//! The shape and the settings of a simulated cluster, and how a seed draws them.
+//!
+//! No setting is left to follow the real machine's memory or disk, because then a seed would run
+//! differently on another machine.
+
+use crate::node::TinyCoreLimits;
+use crate::os::{pick, rng};
+use crate::s3::S3Features;
+use ebb_dataplane::NodeConfig;
+use ebb_metaplane::{MetaConfig, MetaServerTimings};
+use ebb_voter::raft::environment::RaftTuning;
+use rand::Rng;
+use std::fmt;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// What [`SimCluster::start`](super::SimCluster::start) builds.
+#[derive(Clone, Debug)]
+pub struct ClusterPlan {
+    /// The number of metadata servers.
+    pub servers: u32,
+    pub shards: u8,
+    /// The number of voters of each shard. 0: all servers vote in all shards. Only then do the
+    /// servers number themselves, so that one can replace itself after losing its disk (R137).
+    pub voters: u8,
+    /// The number of data nodes at the start. 0: the cluster never has one, so only files with
+    /// inline data can be written.
+    pub nodes: u32,
+    pub replicas: u8,
+    pub min_in_sync: u8,
+    pub pg_count: u16,
+    /// The number of cores of each data node.
+    pub cores: u16,
+    pub node_capacity_bytes: u64,
+    /// The size of each metadata server's disk.
+    pub server_disk_bytes: u64,
+    pub limits: Limits,
+    pub core_limits: TinyCoreLimits,
+    pub timings: MetaServerTimings,
+    pub raft_tuning: RaftTuning,
+    pub s3_features: S3Features,
+    /// Changes each metadata server's configuration, after all settings above.
+    pub edit_meta_config: Edit<MetaConfig>,
+    /// Changes each data node's configuration, after all settings above.
+    pub edit_node_config: Edit<NodeConfig>,
+}
+
+/// Settings of [`MetaConfig`] and [`NodeConfig`], under their names there.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    pub clients_max: u64,
+    pub inodes_max: u64,
+    /// 0: the product's default.
+    pub inline_bytes_max: u64,
+    pub leases_max: u64,
+    pub cache_bytes: usize,
+    pub snapshot_log_bytes: u64,
+    pub outside_lists_per_s: u32,
+    /// The bucket's `concurrency`.
+    pub s3_concurrency: usize,
+    pub dram_bytes: u64,
+    pub hand_over_s: u64,
+}
+
+/// A function that changes a configuration.
+#[derive(Clone)]
+pub struct Edit<T>(Rc<dyn Fn(&mut T)>);
+
+impl<T> Edit<T> {
+    pub fn new(edit: impl Fn(&mut T) + 'static) -> Self {
+        Self(Rc::new(edit))
+    }
+
+    pub(super) fn apply(&self, config: &mut T) {
+        self.0(config);
+    }
+}
+
+impl<T> fmt::Debug for Edit<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("..")
+    }
+}
+
+impl Default for Limits {
+    /// Limits that a small test doesn't reach.
+    fn default() -> Self {
+        Self {
+            clients_max: 4_096,
+            inodes_max: 10_000_000,
+            inline_bytes_max: 0,
+            leases_max: 1_000_000,
+            cache_bytes: 16 << 20,
+            snapshot_log_bytes: 4 << 20,
+            outside_lists_per_s: 10,
+            s3_concurrency: 64,
+            dram_bytes: 4 << 20,
+            hand_over_s: 60,
+        }
+    }
+}
+
+impl Limits {
+    /// Makes each limit tiny in some of the runs.
+    fn draw() -> Self {
+        let usual = Self::default();
+        Self {
+            clients_max: pick(&[16, usual.clients_max, usual.clients_max]),
+            inodes_max: pick(&[16, 64, usual.inodes_max, usual.inodes_max]),
+            inline_bytes_max: pick(&[0, 0, 256 << 10, 1 << 20]),
+            leases_max: pick(&[1, usual.leases_max]),
+            cache_bytes: pick(&[64 << 10, usual.cache_bytes]),
+            snapshot_log_bytes: pick(&[16 << 10, 256 << 10, usual.snapshot_log_bytes]),
+            outside_lists_per_s: pick(&[1, usual.outside_lists_per_s]),
+            s3_concurrency: pick(&[4, 16, usual.s3_concurrency]),
+            dram_bytes: pick(&[0, 256 << 10, usual.dram_bytes]),
+            hand_over_s: pick(&[0, 5, usual.hand_over_s]),
+        }
+    }
+}
+
+impl Default for ClusterPlan {
+    /// One metadata server with one shard, and one data node. The timings are the product's.
+    fn default() -> Self {
+        Self {
+            servers: 1,
+            shards: 1,
+            voters: 0,
+            nodes: 1,
+            replicas: 1,
+            min_in_sync: 1,
+            pg_count: 8,
+            cores: 1,
+            node_capacity_bytes: 256 << 20,
+            server_disk_bytes: 100 << 30,
+            limits: Limits::default(),
+            core_limits: TinyCoreLimits::default(),
+            timings: MetaServerTimings::default(),
+            raft_tuning: RaftTuning { log_segment_bytes: 1 << 20, ..RaftTuning::default() },
+            s3_features: S3Features::default(),
+            edit_meta_config: Edit::new(|_| ()),
+            edit_node_config: Edit::new(|_| ()),
+        }
+    }
+}
+
+impl ClusterPlan {
+    /// Draws a small cluster. Leases and Raft's timeouts keep the product's values, because these
+    /// must be right for slow links.
+    pub fn draw() -> Self {
+        let usual = Self::default();
+        let (servers, shards) =
+            (pick(&[1, 1, 1, 3, 3, 3, 3, 3, 3, 4, 5]), pick(&[1, 1, 1, 1, 2, 2, 3]));
+        let nodes = pick(&[0, 1, 1, 2, 2, 3, 3, 4]);
+        let replicas = rng().random_range(1..=nodes.clamp(1, 3)) as u8;
+        // A run with a lost request lasts until that request has expired. So S3's 15 minutes would
+        // take most of the processor's time.
+        let is_like_aws = rng().random_ratio(1, 10);
+        let request_valid_ms = if is_like_aws { usual.timings.request_valid_ms } else { 60_000 };
+        let request_lifetime = Duration::from_millis(request_valid_ms);
+        Self {
+            servers,
+            shards,
+            voters: if servers > 3 && shards > 1 { 3 } else { 0 },
+            nodes,
+            replicas,
+            min_in_sync: if rng().random_bool(0.2) { replicas.min(2) } else { 1 },
+            pg_count: pick(&[1, 2, 4, 8, 16]),
+            cores: pick(&[1, 1, 2]),
+            node_capacity_bytes: pick(&[48 << 20, 64 << 20, usual.node_capacity_bytes]),
+            server_disk_bytes: pick(&[256 << 20, usual.server_disk_bytes]),
+            limits: Limits::draw(),
+            core_limits: TinyCoreLimits::draw(),
+            timings: MetaServerTimings {
+                flush_after_ms: pick(&[50, 500, 2_000, usual.timings.flush_after_ms]),
+                flush_after_max_ms: pick(&[5_000, usual.timings.flush_after_max_ms]),
+                outside_ms: pick(&[1_000, usual.timings.outside_ms]),
+                usage_scan_ms: pick(&[5_000, usual.timings.usage_scan_ms]),
+                rename_rest_ms: pick(&[0, 0, 100]),
+                request_valid_ms,
+                ..usual.timings
+            },
+            raft_tuning: RaftTuning {
+                state_db_persist_interval_ms: pick(&[500, 5_000]),
+                log_segment_bytes: pick(&[64 << 10, 1 << 20]),
+                ..usual.raft_tuning.clone()
+            },
+            s3_features: S3Features { request_lifetime, ..S3Features::draw() },
+            ..usual
+        }
+    }
+
+    /// Returns this plan without data nodes.
+    #[must_use]
+    pub fn without_nodes(self) -> Self {
+        Self { nodes: 0, replicas: 1, min_in_sync: 1, ..self }
+    }
+
+    /// Puts the plan's settings into the configuration of the server at `addresses[index]`.
+    pub(super) fn configure_server(
+        &self,
+        config: &mut MetaConfig,
+        addresses: &[String],
+        index: usize,
+    ) {
+        if self.voters == 0 {
+            config.servers = addresses.to_vec();
+        } else {
+            config.node_id = index as u64 + 1;
+            config.members = (1..).map(|id: u64| id.to_string()).zip(addresses.to_vec()).collect();
+        }
+        config.advertise = Some(addresses[index].clone());
+        (config.shards, config.voters) = (self.shards, self.voters);
+        (config.replicas, config.min_in_sync) = (self.replicas, self.min_in_sync);
+        config.pg_count = Some(self.pg_count);
+        config.timings = self.timings;
+        config.clients_max = self.limits.clients_max;
+        config.inodes_max = self.limits.inodes_max;
+        config.inline_bytes_max = self.limits.inline_bytes_max;
+        config.leases_max = self.limits.leases_max;
+        config.cache_bytes = self.limits.cache_bytes;
+        config.snapshot_log_bytes = self.limits.snapshot_log_bytes;
+        config.outside_lists_per_s = self.limits.outside_lists_per_s;
+        config.bucket.concurrency = self.limits.s3_concurrency;
+        self.edit_meta_config.apply(config);
+    }
+
+    pub(super) fn configure_node(&self, config: &mut NodeConfig) {
+        config.dram_bytes = self.limits.dram_bytes;
+        config.hand_over_s = self.limits.hand_over_s;
+        self.edit_node_config.apply(config);
+    }
+}

@@ -1,0 +1,153 @@
+//! The faults of a run. `inject.rs` has one function for each kind.
+//!
+//! Each seed draws which kinds it has, how often they come and how long they last. A run with a few
+//! kinds reaches states that a run with all of them would hardly ever reach ("Swarm Testing", Groce
+//! and others, 2012).
+
+mod inject;
+
+use crate::cluster::{ClusterPlan, Severity, SimCluster};
+use crate::os::{pick, rng};
+use clap::ValueEnum;
+use futures::future::join_all;
+use rand::Rng;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// A kind of fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum FaultKind {
+    /// A metadata server or a data node gets SIGKILL.
+    Kill,
+    /// A client gets SIGKILL, or its machine loses its power.
+    KillClient,
+    /// The machine of a metadata server or a data node loses its power.
+    PowerLoss,
+    /// All metadata servers and data nodes lose their power at once.
+    Blackout,
+    /// A metadata server or a data node gets SIGTERM.
+    Stop,
+    /// The leader of a shard gets SIGTERM, and starts again at once.
+    LeaderChange,
+    /// A disk is replaced by an empty one, where the cluster has another copy.
+    LostDisk,
+    /// A data node's disk is replaced, even if it has the only copy of some data.
+    LostOnlyCopy,
+    /// Some machines don't reach some others, in one direction or in both.
+    Partition,
+    /// Some machines don't reach S3, or don't get its replies.
+    S3Partition,
+    /// A machine's link has little bandwidth.
+    SlowLink,
+    /// A machine's link has little bandwidth, but enough for all calls to succeed.
+    MildSlowLink,
+    /// A machine's link has a long delay.
+    Delay,
+    /// A server, a node or the controller gets SIGSTOP.
+    Pause,
+    /// A client gets SIGSTOP.
+    PauseClient,
+    /// A machine's processors are slow.
+    SlowProcessor,
+    /// A disk is slow.
+    SlowDisk,
+    /// Another program fills a metadata server's disk, nearly or completely.
+    FullDisk,
+    /// A machine's wall clock is wrong.
+    WrongClock,
+    /// S3 is slow, refuses requests, loses replies or acts late.
+    S3,
+    /// S3 takes long for large uploads or for reads, but carries out each request.
+    MildSlowS3,
+    /// The operator asks for another number of data nodes, which may be zero.
+    Resize,
+}
+
+impl FaultKind {
+    fn severity(self) -> Severity {
+        match self {
+            Self::MildSlowLink | Self::MildSlowS3 => Severity::Mild,
+            _ => Severity::Severe,
+        }
+    }
+
+    /// Whether a cluster of this plan can have the fault.
+    fn applies_to(self, cluster: &ClusterPlan) -> bool {
+        match self {
+            Self::Resize | Self::LostOnlyCopy => cluster.nodes > 0,
+            Self::LostDisk => cluster.replicas > 1 || cluster.servers >= 3 && cluster.voters == 0,
+            _ => true,
+        }
+    }
+}
+
+/// Which faults a run has.
+#[derive(Clone, Debug)]
+pub struct FaultPlan {
+    pub kinds: Vec<FaultKind>,
+    /// How long faults keep coming.
+    pub duration: Duration,
+    /// The number of sequences of faults that run side by side.
+    pub concurrency: u32,
+    /// The longest pause between two faults of a sequence.
+    pub pause_max: Duration,
+    /// The longest fault. A fault that only slows a machine down may also stay until the end.
+    pub length_max: Duration,
+}
+
+impl FaultPlan {
+    /// Draws a plan. One in eight has faults that outlast a client's session and a call's timeout.
+    /// Another one in eight has only mild faults, for so long that a timeout would show.
+    pub fn draw(cluster: &ClusterPlan) -> Self {
+        if rng().random_ratio(1, 8) {
+            let (link, s3) = (FaultKind::MildSlowLink, FaultKind::MildSlowS3);
+            return Self {
+                kinds: pick(&[vec![link], vec![s3], vec![link, s3]]),
+                duration: Duration::from_secs(70),
+                concurrency: 2,
+                pause_max: Duration::from_secs(8),
+                length_max: Duration::from_secs(140),
+            };
+        }
+        let share = pick(&[0.1, 0.2, 0.4, 0.8]);
+        let is_drawn = |kind: &FaultKind| {
+            // After a loss of data the oracles can check little, so few runs have one.
+            let share = if *kind == FaultKind::LostOnlyCopy { share / 8.0 } else { share };
+            kind.applies_to(cluster) && rng().random_bool(share)
+        };
+        let (duration_s, length_max_s) = match rng().random_ratio(1, 7) {
+            true => (90, 75),
+            false => (rng().random_range(10..=30), pick(&[1, 5, 15])),
+        };
+        Self {
+            kinds: FaultKind::value_variants().iter().copied().filter(is_drawn).collect(),
+            duration: Duration::from_secs(duration_s),
+            concurrency: pick(&[1, 2, 2, 4]),
+            pause_max: Duration::from_secs(pick(&[1, 4, 8])),
+            length_max: Duration::from_secs(length_max_s),
+        }
+    }
+
+    /// Injects faults for the plan's duration. Those that haven't ended by then stay until
+    /// [`SimCluster::heal`].
+    pub async fn inject(&self, cluster: &SimCluster) {
+        tracing::info!("injecting {self:?}");
+        let kinds = self.kinds.iter().copied().filter(|kind| kind.applies_to(cluster.plan()));
+        let kinds = Vec::from_iter(kinds);
+        let sequence = async || {
+            loop {
+                sleep(self.pause_max.mul_f64(rng().random())).await;
+                if !kinds.is_empty() {
+                    inject::inject(cluster, pick(&kinds), self.draw_length()).await;
+                }
+            }
+        };
+        let _ = timeout(self.duration, join_all((0..self.concurrency).map(|_| sequence()))).await;
+    }
+
+    /// Half of all faults are spread evenly up to the longest. The others are mostly short.
+    fn draw_length(&self) -> Duration {
+        let share: f64 = rng().random();
+        self.length_max.mul_f64(if rng().random() { share } else { share.powi(4) })
+    }
+}

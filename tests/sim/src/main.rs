@@ -1,0 +1,213 @@
+//! `ebb-sim`: searches for failing seeds, replays one, or measures a large cluster. People run it
+//! through `scripts/simulate`.
+
+use clap::{Args, Parser, Subcommand};
+use ebb_sim::os::RunOptions;
+use ebb_sim::report::Report;
+use ebb_sim::scale::Scale;
+use ebb_sim::scenario::Scenario;
+use ebb_sim::search::{SEED_TIMEOUT_S_DEFAULT, Search, Totals};
+use indicatif::{ProgressBar, ProgressStyle};
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::{Duration, Instant, SystemTime};
+
+/// How many lines of its trace a search prints for a failing seed.
+const FAILURE_LINES: usize = 40;
+
+/// Runs a whole Ebbtide cluster on simulated time, network, disks and S3.
+#[derive(Parser)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+    /// Print the result as JSON.
+    #[arg(long, global = true)]
+    json: bool,
+    /// The real time after which a seed counts as hanging.
+    #[arg(long, global = true, value_name = "SECONDS", default_value_t = SEED_TIMEOUT_S_DEFAULT)]
+    seed_timeout: u64,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Run new seeds on all processors.
+    Search(SearchArgs),
+    /// Run one seed.
+    Seed {
+        seed: u64,
+        /// Print each line of the trace. EBB_LOG chooses the lines, as in ebb_client=debug,ebb=info.
+        #[arg(long)]
+        trace: bool,
+        #[command(flatten)]
+        scenario: Scenario,
+    },
+    /// Measure what an operation costs the metadata leader, at several sizes of the cluster.
+    Scale(ScaleArgs),
+}
+
+#[derive(Args)]
+struct SearchArgs {
+    /// Begin no seed after this many minutes. Default: 1, or no limit with --seeds.
+    minutes: Option<f64>,
+    /// Run at most this many seeds.
+    #[arg(long)]
+    seeds: Option<u64>,
+    /// The first seed. Default: a new one, from the time of day.
+    #[arg(long)]
+    from: Option<u64>,
+    /// How many seeds run at a time. Default: one on each processor.
+    #[arg(long)]
+    jobs: Option<usize>,
+    /// Run each seed twice, and fail if the runs differ.
+    #[arg(long)]
+    twice: bool,
+    /// Go on after a seed has failed.
+    #[arg(long)]
+    keep_going: bool,
+    #[command(flatten)]
+    scenario: Scenario,
+}
+
+#[derive(Args)]
+struct ScaleArgs {
+    /// The numbers of data nodes.
+    #[arg(long, value_delimiter = ',', default_value = "3,10,100")]
+    nodes: Vec<u32>,
+    /// The numbers of clients.
+    #[arg(long, value_delimiter = ',', default_value = "10,100,1000")]
+    clients: Vec<u32>,
+    /// The simulated time of each load.
+    #[arg(long, default_value_t = 300)]
+    seconds: u64,
+}
+
+fn main() -> ExitCode {
+    let cli = Cli::parse();
+    let is_clean = match &cli.command {
+        Command::Search(args) => search(&cli, args),
+        Command::Seed { seed, trace, scenario } => run_seed(&cli, *seed, *trace, scenario.clone()),
+        Command::Scale(args) => scale(&cli, args),
+    };
+    if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn print_json(value: &impl serde::Serialize) {
+    println!("{}", serde_json::to_string(value).expect("numbers and texts"));
+}
+
+fn print_counts(counts: &BTreeMap<String, u64>) {
+    counts.iter().for_each(|(what, n)| println!("{n:>12}  {what}"));
+}
+
+fn print_report(report: &Report, as_json: bool) {
+    let Report { seed, simulated_s, trace_hash, .. } = report;
+    if as_json {
+        return print_json(report);
+    }
+    match &report.failure {
+        Some(failure) => println!("{}\nseed {seed} fails {failure}", report.last_lines.join("\n")),
+        None => {
+            print_counts(&report.counts);
+            println!("seed {seed} is clean: {simulated_s:.0} simulated seconds, hash {trace_hash}");
+        }
+    }
+}
+
+fn run_seed(cli: &Cli, seed: u64, trace: bool, scenario: Scenario) -> bool {
+    let (timeout_s, as_json) = (cli.seed_timeout, cli.json);
+    std::thread::spawn(move || {
+        std::thread::sleep(Duration::from_secs(timeout_s));
+        let why = format!("because it hasn't ended within {timeout_s} s of real time");
+        print_report(&Report::of_failure(seed, why), as_json);
+        std::process::exit(1);
+    });
+    let mut options = RunOptions::new(seed);
+    options.prints_trace |= trace;
+    let is_trace_printed = options.prints_trace;
+    let (mut report, _) = Report::of_run(options, || scenario.run());
+    if is_trace_printed {
+        report.last_lines.clear();
+    }
+    print_report(&report, as_json);
+    report.failure.is_none()
+}
+
+fn summary(totals: &Totals) -> String {
+    format!(
+        "{} seeds, {} failed; {:.1} simulated hours, {} operations, {} faults",
+        totals.seeds,
+        totals.failures.len(),
+        totals.simulated_hours,
+        totals.count("operations"),
+        totals.count("faults"),
+    )
+}
+
+fn search(cli: &Cli, args: &SearchArgs) -> bool {
+    let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+    let first = args.from.unwrap_or(now_ms);
+    let seeds = first..first.saturating_add(args.seeds.unwrap_or(u64::MAX));
+    let minutes = args.minutes.or(args.seeds.is_none().then_some(1.0));
+    // This path names the running program even after a build has replaced its file.
+    let usual = Search::new("/proc/self/exe", args.scenario.clone(), seeds);
+    let search = Search {
+        duration: minutes.map_or(Duration::MAX, |minutes| Duration::from_secs_f64(minutes * 60.0)),
+        failures_max: if args.keep_going { usize::MAX } else { 1 },
+        jobs: args.jobs.unwrap_or(usual.jobs),
+        runs_twice: args.twice,
+        seed_timeout_s: cli.seed_timeout,
+        ..usual
+    };
+    let style = ProgressStyle::with_template("{bar:20} {percent:>3}% {elapsed:>4}  {wide_msg}");
+    let bar = if cli.json { ProgressBar::hidden() } else { ProgressBar::new(1_000) };
+    let (bar, began) = (bar.with_style(style.expect("a valid template")), Instant::now());
+    bar.enable_steady_tick(Duration::from_secs(1));
+    let totals = search.run(|report, totals| {
+        if report.failure.is_some() && !cli.json {
+            bar.suspend(|| println!("{}", search.describe_failure(report, FAILURE_LINES)));
+        }
+        let of_seeds = totals.seeds as f64 / (search.seeds.end - first) as f64;
+        let share = of_seeds.max(began.elapsed().div_duration_f64(search.duration));
+        bar.set_position((share * 1_000.0) as u64);
+        bar.set_message(summary(totals));
+    });
+    bar.finish_and_clear();
+    if cli.json {
+        print_json(&totals);
+    } else {
+        print_counts(&totals.counts);
+        println!("from seed {first}: {}", summary(&totals));
+    }
+    totals.failures.is_empty()
+}
+
+fn scale(cli: &Cli, args: &ScaleArgs) -> bool {
+    if !cli.json {
+        println!("At the metadata leader, for each operation:\n");
+        println!("| nodes | clients | operations | requests | bytes | log entries |");
+        println!("|--:|--:|--:|--:|--:|--:|");
+    }
+    for &nodes in &args.nodes {
+        for &clients in &args.clients {
+            let scale = Scale { nodes, clients, duration: Duration::from_secs(args.seconds) };
+            let (report, load) = Report::of_run(RunOptions::new(0), || scale.run());
+            let Some(load) = load else {
+                print_report(&report, cli.json);
+                return false;
+            };
+            if cli.json {
+                print_json(
+                    &serde_json::json!({ "nodes": nodes, "clients": clients, "sums": load }),
+                );
+                continue;
+            }
+            let [requests, bytes, entries] = [load.requests, load.bytes, load.log_entries]
+                .map(|sum| sum as f64 / load.operations as f64);
+            let operations = load.operations;
+            println!(
+                "| {nodes} | {clients} | {operations} | {requests:.2} | {bytes:.0} | {entries:.2} |"
+            );
+        }
+    }
+    true
+}

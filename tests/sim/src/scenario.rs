@@ -1,0 +1,50 @@
+//! The general run, which one seed decides: a cluster, a workload, faults, recovery and oracles.
+
+use crate::cluster::{ClusterPlan, SimCluster};
+use crate::faults::{FaultKind, FaultPlan};
+use clap::ValueEnum;
+use std::time::Duration;
+
+/// How long the workload goes on after the cluster has recovered.
+const CALM_LOAD_DURATION: Duration = Duration::from_secs(2);
+
+/// What a run takes from its caller in place of drawing it.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct Scenario {
+    /// Only metadata servers, clients and S3: no data nodes.
+    #[arg(long)]
+    pub no_nodes: bool,
+    /// These kinds of faults, in place of those that the seed draws. Without a value: none.
+    #[arg(long, value_name = "KINDS", value_delimiter = ',', num_args = 0..)]
+    pub faults: Option<Vec<FaultKind>>,
+}
+
+impl Scenario {
+    /// Returns the arguments of `ebb-sim` that give this scenario.
+    pub fn arguments(&self) -> Vec<String> {
+        let name = |kind: &FaultKind| Some(kind.to_possible_value()?.get_name().to_owned());
+        let faults = self.faults.as_ref().map(|kinds| match &kinds[..] {
+            [] => "--faults".to_owned(),
+            _ => format!("--faults={}", Vec::from_iter(kinds.iter().filter_map(name)).join(",")),
+        });
+        self.no_nodes.then(|| "--no-nodes".to_owned()).into_iter().chain(faults).collect()
+    }
+
+    /// Draws the plans, and runs them.
+    pub async fn run(self) {
+        let drawn = ClusterPlan::draw();
+        let cluster = if self.no_nodes { drawn.without_nodes() } else { drawn };
+        let mut faults = FaultPlan::draw(&cluster);
+        faults.kinds = self.faults.unwrap_or(faults.kinds);
+        run_plans(cluster, faults).await;
+    }
+}
+
+/// Runs a workload under faults. Then ends the faults, and checks all that the cluster promises.
+pub async fn run_plans(cluster: ClusterPlan, faults: FaultPlan) {
+    let cluster = SimCluster::start(cluster).await;
+    faults.inject(&cluster).await;
+    cluster.heal().await;
+    tokio::time::sleep(CALM_LOAD_DURATION).await;
+    cluster.wait_until_settled().await;
+}

@@ -1,0 +1,141 @@
+//! A simulated cluster survives what it promises to survive, and the simulator's faults are real.
+
+use ebb_client::{ClientConfig, Cluster, FileOwner, FileSystem};
+use ebb_metaplane_protocol::{AdminCall, AdminReply};
+use ebb_sim::cluster::{ClusterPlan, SimCluster};
+use ebb_sim::scale::Scale;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const SECOND: Duration = Duration::from_secs(1);
+/// A file of this size has no inline data, so it goes to a data node.
+const LARGE_BYTES: usize = 200 << 10;
+
+/// Connects a client in the test's own process.
+pub(crate) async fn connect(cluster: &SimCluster) -> FileSystem {
+    let config = ClientConfig { registers_for_shutdown_cleanup: false, ..Default::default() };
+    let session = Cluster::connect(cluster.meta_addresses(), cluster.key(), "test", config).await;
+    FileSystem::new(&session.expect("a session"))
+}
+
+async fn write(fs: &FileSystem, path: &str, byte: u8) {
+    let data = vec![byte; LARGE_BYTES];
+    fs.write_file(path.as_bytes(), &data, 0o644, FileOwner::default()).await.expect("written");
+}
+
+/// Reads a file with a new client, which has no cache.
+async fn expect_file(cluster: &SimCluster, path: &str, byte: u8) {
+    let data = connect(cluster).await.read_file(path.as_bytes()).await.expect("the file");
+    assert!(data == vec![byte; LARGE_BYTES], "{path} has other bytes");
+}
+
+/// Returns a plan in which no file is flushed by itself.
+fn plan_without_flushes() -> ClusterPlan {
+    let mut plan = ClusterPlan::default();
+    plan.timings.flush_after_ms = 3_600_000;
+    plan.timings.flush_after_max_ms = 3_600_000;
+    plan
+}
+
+#[test]
+fn a_synced_file_survives_a_blackout() {
+    ebb_sim::test(|| async {
+        let plan = ClusterPlan { servers: 3, shards: 2, ..plan_without_flushes() };
+        let cluster = SimCluster::start(plan).await;
+        write(&connect(&cluster).await, "/a", 1).await;
+        cluster.servers_and_nodes().iter().for_each(|server| server.lose_power());
+        cluster.heal().await;
+        assert!(cluster.s3().get("a").is_none());
+        expect_file(&cluster, "/a", 1).await;
+    });
+}
+
+#[test]
+fn a_cluster_goes_down_to_zero_nodes_and_wakes_for_a_read() {
+    ebb_sim::test(|| async {
+        let cluster = SimCluster::start(ClusterPlan { nodes: 2, ..plan_without_flushes() }).await;
+        write(&connect(&cluster).await, "/a", 1).await;
+        cluster.admin(AdminCall::SetDesiredNodes { nodes: 0 }).await.expect("a valid size");
+        cluster.wait_until_settled().await;
+        assert_eq!(cluster.s3().get("a").map(|object| object.body.len()), Some(LARGE_BYTES));
+        expect_file(&cluster, "/a", 1).await;
+        cluster.wait_until_settled().await;
+        assert_eq!(cluster.nodes().len(), 2);
+    });
+}
+
+#[test]
+fn a_leader_that_loses_its_disk_returns_as_a_new_voter() {
+    ebb_sim::test(|| async {
+        let plan = ClusterPlan { servers: 3, shards: 2, ..plan_without_flushes() };
+        let cluster = SimCluster::start(plan).await;
+        write(&connect(&cluster).await, "/a", 1).await;
+        assert!(cluster.lose_server_disk(&cluster.leader(0).await));
+        cluster.heal().await;
+        for shard in 0..2 {
+            let reply = cluster.admin_of_shard(shard, AdminCall::Voters).await;
+            let Ok(AdminReply::Voters(voters)) = reply else { panic!("{reply:?}") };
+            assert_eq!(voters.iter().filter(|voter| voter.id > 10).count(), 1, "{voters:?}");
+        }
+        expect_file(&cluster, "/a", 1).await;
+    });
+}
+
+#[test]
+fn two_copies_survive_the_loss_of_one_disk_after_another() {
+    ebb_sim::test(|| async {
+        let plan = ClusterPlan { nodes: 2, replicas: 2, ..plan_without_flushes() };
+        let cluster = SimCluster::start(plan).await;
+        write(&connect(&cluster).await, "/a", 1).await;
+        for node in cluster.nodes() {
+            assert!(cluster.lose_node_disk(&node, false).await);
+            cluster.heal().await;
+            cluster.wait_until_settled().await;
+        }
+        assert!(!cluster.may_have_lost_data());
+        expect_file(&cluster, "/a", 1).await;
+    });
+}
+
+#[test]
+fn the_only_copy_is_given_up_only_by_the_operator() {
+    ebb_sim::test(|| async {
+        let cluster = SimCluster::start(plan_without_flushes()).await;
+        write(&connect(&cluster).await, "/a", 1).await;
+        let node = &cluster.nodes()[0];
+        assert!(!cluster.lose_node_disk(node, false).await);
+        assert!(cluster.lose_node_disk(node, true).await);
+        cluster.heal().await;
+        assert!(cluster.may_have_lost_data());
+        let read = connect(&cluster).await.read_file(b"/a").await;
+        assert_eq!(read.map_err(|error| error.errno()).err(), Some(libc::EIO));
+    });
+}
+
+#[test]
+fn a_server_with_a_full_disk_stops_and_returns_when_there_is_space() {
+    ebb_sim::test(|| async {
+        let mut plan = plan_without_flushes();
+        plan.raft_tuning.log_segment_bytes = 64 << 10;
+        let cluster = SimCluster::start(plan).await;
+        write(&connect(&cluster).await, "/a", 1).await;
+        let server = &cluster.servers()[0];
+        let first_process = server.process();
+        server.set_free_disk_bytes(Some(0));
+        while server.process() == first_process {
+            let call = cluster.admin(AdminCall::SetDesiredNodes { nodes: 1 });
+            let _ = tokio::time::timeout(SECOND, call).await;
+        }
+        sleep(5 * SECOND).await;
+        cluster.heal().await;
+        expect_file(&cluster, "/a", 1).await;
+    });
+}
+
+#[test]
+fn no_operation_fails_while_a_cluster_resizes_and_changes_its_leader() {
+    ebb_sim::test(|| async {
+        let load = Scale { nodes: 3, clients: 10, duration: 20 * SECOND }.run().await;
+        assert!(load.operations > 30 && load.log_entries > 0, "{load:?}");
+    });
+}
