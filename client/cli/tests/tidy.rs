@@ -14,8 +14,9 @@ use std::process::Command;
 const LINES_MAX: usize = 800;
 /// Columns of comments and pages. Tables and fenced blocks may be wider.
 const COLUMNS_MAX: usize = 100;
-/// The only crate with `unsafe`, and the only file outside of it (ADR 0018).
-const UNSAFE_HOMES: [&str; 2] = ["dataplane/ring/", "client/python/src/raw.rs"];
+/// The only crate with `unsafe`, and the only files outside of it (ADR 0018, ADR 0024).
+const UNSAFE_HOMES: [&str; 3] =
+    ["dataplane/ring/", "client/python/src/raw.rs", "tests/sim/src/os/libc_hooks.rs"];
 /// Folders that ARCHITECTURE.md lists.
 const FOLDERS: &[&str] = &[
     "common/dataplane-protocol",
@@ -32,6 +33,7 @@ const FOLDERS: &[&str] = &[
     "client/cli",
     "tests/model",
     "tests/history",
+    "tests/sim",
     "scripts",
     "docs/adr",
     "tests/e2e",
@@ -276,7 +278,7 @@ fn no_file_is_too_large() {
 }
 
 #[test]
-fn unsafe_code_is_in_two_places_only() {
+fn unsafe_code_is_in_three_places_only() {
     let keyword = concat!("un", "safe");
     let lint = concat!("un", "safe_code");
     let mut offenders = Vec::new();
