@@ -112,6 +112,20 @@ fn one_after_the_other() {
 }
 
 #[test]
+fn a_file_lives_as_long_as_one_of_its_names() {
+    let linked = || {
+        let link = Operation::Link { inode: 10, parent: ROOT, name: M };
+        Told::new().did(0, 1, create(N), made(10)).did(2, 3, link, Answer::Done)
+    };
+    linked().did(4, 5, look_up(N), seen(file(10, 0))).has_no_order();
+    linked()
+        .did(4, 5, look_up(N), seen(Seen { links: 2, ..file(10, 0) }))
+        .did(6, 7, unlink(N), Answer::Done)
+        .did(8, 9, look_up(M), seen(file(10, 0)))
+        .has_an_order();
+}
+
+#[test]
 fn an_overlapping_create_may_be_seen_or_not() {
     for answer in [NOT_THERE, seen(file(10, 0))] {
         Told::new().did(0, 10, create(N), made(10)).did(1, 9, look_up(N), answer).has_an_order();
