@@ -14,11 +14,13 @@
 pub mod cluster;
 pub mod faults;
 pub mod node;
+pub mod oracles;
 pub mod os;
 pub mod report;
 pub mod s3;
 pub mod scale;
 pub mod scenario;
 pub mod search;
+pub mod workload;
 
 pub use report::test;

@@ -2,11 +2,8 @@
 
 use crate::cluster::{ClusterPlan, SimCluster};
 use crate::faults::{FaultKind, FaultPlan};
+use crate::workload::{Workload, WorkloadPlan};
 use clap::ValueEnum;
-use std::time::Duration;
-
-/// How long the workload goes on after the cluster has recovered.
-const CALM_LOAD_DURATION: Duration = Duration::from_secs(2);
 
 /// What a run takes from its caller in place of drawing it.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -34,17 +31,19 @@ impl Scenario {
     pub async fn run(self) {
         let drawn = ClusterPlan::draw();
         let cluster = if self.no_nodes { drawn.without_nodes() } else { drawn };
-        let mut faults = FaultPlan::draw(&cluster);
+        let (workload, mut faults) = (WorkloadPlan::draw(&cluster), FaultPlan::draw(&cluster));
         faults.kinds = self.faults.unwrap_or(faults.kinds);
-        run_plans(cluster, faults).await;
+        run_plans(cluster, workload, faults).await;
     }
 }
 
 /// Runs a workload under faults. Then ends the faults, and checks all that the cluster promises.
-pub async fn run_plans(cluster: ClusterPlan, faults: FaultPlan) {
+pub async fn run_plans(cluster: ClusterPlan, workload: WorkloadPlan, faults: FaultPlan) {
     let cluster = SimCluster::start(cluster).await;
+    let workload = Workload::start(&cluster, workload).await;
     faults.inject(&cluster).await;
     cluster.heal().await;
-    tokio::time::sleep(CALM_LOAD_DURATION).await;
+    workload.stop().await;
+    workload.check().await;
     cluster.wait_until_settled().await;
 }

@@ -1,0 +1,114 @@
+//! The checks of what the cluster says about itself: its status, its voters, and `ebb fsck`.
+
+use crate::cluster::{ClusterPlan, SimCluster};
+use crate::os;
+use ebb_metaplane_protocol::admin::VoterStatus;
+use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Under mild faults, a follower has all of the log again within this time.
+const FOLLOWER_LAG_TIME_MAX: Duration = Duration::from_secs(60);
+/// The entries that a follower may lack because they are on their way.
+const ENTRIES_IN_FLIGHT_MAX: u64 = 8;
+
+/// Returns one of the status' counters.
+pub fn counter(status: &ClusterStatus, name: &str) -> u64 {
+    let found = status.counters.iter().find(|(other, _)| other == name);
+    found.unwrap_or_else(|| panic!("the status has no counter {name}")).1
+}
+
+/// Checks the bounds of BOUNDS.md that the status shows. They hold under all faults.
+pub fn check_bounds(status: &ClusterStatus, plan: &ClusterPlan) -> Result<(), String> {
+    let within = |what: &str, used: u64, most: u64| match used <= most {
+        true => Ok(()),
+        false => Err(format!("a bound is exceeded: {used} {what}, and at most {most} may be")),
+    };
+    within("sessions", status.session_count, plan.limits.clients_max)?;
+    for node in &status.nodes {
+        let of = |what: &str| format!("{what} of {}", node.name);
+        let in_memory = node.cores.iter().map(|core| core.dram_bytes).sum();
+        within(&of("cached bytes in the memory"), in_memory, plan.limits.dram_bytes)?;
+        for core in &node.cores {
+            within(&of("clean bytes"), core.clean_bytes, core.capacity_bytes)?;
+            within(&of("dirty bytes"), core.dirty_bytes, core.capacity_bytes)?;
+            within(&of("connections"), core.client_connections, core.client_connections_max)?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks that slow links, a slow S3 and load make nobody look dead (R144, R150).
+#[derive(Debug, Default)]
+pub struct MildFaultWatch {
+    /// When each voter of each shard last had the whole log.
+    caught_up_at: BTreeMap<(u8, u64), Duration>,
+    term: Option<u64>,
+}
+
+impl MildFaultWatch {
+    pub fn check_status(&mut self, status: &ClusterStatus) -> Result<(), String> {
+        if let Some(lost) = status.cut_off.first() {
+            return Err(format!("under mild faults, node {} has lost its lease", lost.node));
+        }
+        let term = counter(status, "term");
+        match *self.term.get_or_insert(term) {
+            first if first == term => Ok(()),
+            first => Err(format!("under mild faults, the term has gone from {first} to {term}")),
+        }
+    }
+
+    pub fn check_voters(&mut self, shard: u8, voters: &[VoterStatus]) -> Result<(), String> {
+        for voter in voters {
+            let caught_up_at = self.caught_up_at.entry((shard, voter.id)).or_insert(os::now());
+            if voter.lag.is_some_and(|lag| lag <= ENTRIES_IN_FLIGHT_MAX) {
+                *caught_up_at = os::now();
+            } else if os::now() - *caught_up_at > FOLLOWER_LAG_TIME_MAX {
+                return Err(format!("under mild faults, {voter:?} doesn't catch up"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the work that the cluster has not finished, when no client is left.
+pub fn unfinished_work(status: &ClusterStatus, cluster: &SimCluster) -> Vec<String> {
+    let living = status.nodes.iter().filter(|node| status.map.node(node.node).is_some());
+    let pins = living.flat_map(|node| &node.cores).map(|core| core.pins).sum();
+    let counts = [
+        ("dirty inodes", status.dirty_inodes),
+        ("keys to delete or move", status.pending_keys),
+        ("sessions", status.session_count),
+        ("jobs", status.jobs.jobs.into()),
+        ("pinned files", pins),
+        ("open multipart uploads", cluster.s3().open_uploads() as u64),
+        ("requests that S3 may carry out late", cluster.s3().has_pending_effects().into()),
+    ];
+    let counters =
+        ["notices_pending", "lingering_files", "moves_pending", "dirty_bytes", "shards_silent"];
+    let all = counts.into_iter().chain(counters.map(|name| (name, counter(status, name))));
+    all.filter(|(_, count)| *count > 0).map(|(what, count)| format!("{what}: {count}")).collect()
+}
+
+/// Does what `ebb fsck` does, and fails at its first finding.
+pub async fn fsck(cluster: &SimCluster) -> Result<(), String> {
+    for shard in 0..cluster.plan().shards {
+        let mut running = None;
+        loop {
+            let progress = match cluster.admin_of_shard(shard, AdminCall::Check(running)).await {
+                Ok(AdminReply::Check(progress)) => progress,
+                other => return Err(format!("fsck of shard {shard} got {other:?}")),
+            };
+            if !progress.findings.is_empty() {
+                return Err(format!("fsck of shard {shard} has found {:#?}", progress.findings));
+            } else if progress.is_done {
+                break;
+            }
+            running = Some(progress.check_id);
+        }
+    }
+    match cluster.admin(AdminCall::StrayData).await {
+        Ok(AdminReply::StrayData(report)) if report.strays.is_empty() => Ok(()),
+        other => Err(format!("fsck has found dirty data that no file has: {other:?}")),
+    }
+}

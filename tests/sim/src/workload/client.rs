@@ -1,0 +1,288 @@
+//! One client: the library's [`FileSystem`] in a process, with what the oracles must know about
+//! each of its calls.
+
+use super::plan::ClientPlan;
+use super::shared::Shared;
+use crate::oracles::calls::{Circumstances, is_error_allowed};
+use crate::oracles::receipt::{Promise, QueuedChanges};
+use crate::os::{self, Machine, Process, rng};
+use ebb_client::{
+    Attr, ClientError, Cluster, Credential, FileHandle, FileOwner, FileReplaceCondition,
+    FileSystem, OpenFlags, OpenResult, PublishFileOptions, Result,
+};
+use ebb_dataplane_protocol::SessionId;
+use ebb_metaplane_protocol::FsError;
+use rand::Rng;
+use std::cell::RefCell;
+use std::fmt::Display;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+pub(super) const TOKEN_FILE: &str = "/token";
+pub(super) const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: false };
+pub(super) const CREATE_NEW: OpenFlags = OpenFlags { exclusive: true, ..WRITE };
+/// One in this many queued changes is followed by a fault of its client, if the plan has such.
+const QUEUED_CHANGES_PER_STRIKE: u32 = 20;
+const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) struct Client {
+    pub(super) shared: Rc<Shared>,
+    pub(super) plan: ClientPlan,
+    pub(super) fs: FileSystem,
+    /// The process that no fault hits.
+    pub(super) operator: Process,
+    first_session: SessionId,
+    queued: RefCell<Option<Rc<QueuedChanges>>>,
+}
+
+pub(super) fn is_not_found(error: &ClientError) -> bool {
+    matches!(error, ClientError::Fs(FsError::NotFound))
+}
+
+pub(super) fn is_stale(error: &ClientError) -> bool {
+    matches!(error, ClientError::Stale | ClientError::Fs(FsError::Stale))
+}
+
+impl Client {
+    /// Opens a session for the running process.
+    pub(super) async fn connect(
+        shared: &Rc<Shared>,
+        plan: &ClientPlan,
+        operator: Process,
+    ) -> Result<Rc<Self>> {
+        let credential = match plan.user {
+            Some(_) => Credential::from_token_file(Path::new(TOKEN_FILE)).expect("a token"),
+            None => shared.cluster.key().into(),
+        };
+        let (addresses, label) = (shared.cluster.meta_addresses(), Process::current().name());
+        let cluster = Cluster::connect(addresses, credential, label, plan.config()).await?;
+        Ok(Rc::new(Self {
+            shared: Rc::clone(shared),
+            plan: plan.clone(),
+            fs: FileSystem::new(&cluster),
+            operator,
+            first_session: cluster.session_id(),
+            queued: RefCell::default(),
+        }))
+    }
+
+    pub(super) fn session(&self) -> SessionId {
+        self.fs.cluster().session_id()
+    }
+
+    /// Returns the top-level directories in which this client may write.
+    pub(super) fn tops(&self) -> Vec<&str> {
+        self.shared.tops_of(&self.plan)
+    }
+
+    /// Returns the directory in `top` that only this client and its successors change.
+    pub(super) fn home(&self, top: &str) -> String {
+        format!("{top}/{}", Machine::current().name())
+    }
+
+    /// Returns the beginning of all paths that this client may read.
+    pub(super) fn readable_prefix(&self) -> String {
+        self.plan.user.map_or(String::new(), |_| format!("{}/", self.tops()[0]))
+    }
+
+    /// Makes a call of the library, and puts it into the trace.
+    pub(super) async fn call<T>(
+        &self,
+        what: impl Display,
+        call: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let (what, began) = (what.to_string(), os::now());
+        let _open = self.shared.open_calls.begin(&what);
+        let result = Box::pin(call).await;
+        self.note_end_of_call(&what, began, result.as_ref().err());
+        result
+    }
+
+    fn note_end_of_call(&self, what: &str, began: Duration, error: Option<&ClientError>) {
+        os::count("operations", 1);
+        let took = os::now() - began;
+        match error {
+            None => tracing::info!("{what}: done in {took:.1?}"),
+            Some(error) => tracing::info!("{what}: after {took:.1?}: {error}"),
+        }
+        let (config, (written, read)) = (self.plan.config(), self.fs.write_and_read_buffer_bytes());
+        if written > config.write_buffer_bytes || read > config.read_cache_bytes {
+            os::fail(format!("a bound is exceeded: {written} bytes to write, {read} read ahead"));
+        }
+    }
+
+    /// Returns what the calls that have just succeeded promise.
+    pub(super) fn promise(self: &Rc<Self>) -> Promise {
+        match self.queued_changes() {
+            None => Promise::Durable(os::now()),
+            Some(queued) => {
+                self.maybe_strike();
+                Promise::Queued(os::now(), queued)
+            }
+        }
+    }
+
+    /// Returns the client's queued changes, unless all that it has done is durable.
+    pub(super) fn queued_changes(self: &Rc<Self>) -> Option<Rc<QueuedChanges>> {
+        let stats = self.fs.stats();
+        if stats.queued_batches == 0 && !stats.has_lost_changes {
+            return None;
+        }
+        let mut current = self.queued.borrow_mut();
+        let queued = current.get_or_insert_with(|| {
+            let has_token = self.plan.user.is_some();
+            let queued = Rc::new(QueuedChanges { has_token, ..QueuedChanges::default() });
+            tokio::task::spawn_local(Rc::clone(self).watch_queue(self.session()));
+            queued
+        });
+        Some(Rc::clone(queued))
+    }
+
+    /// Notes when the queued changes have become durable. They were queued in `session`.
+    async fn watch_queue(self: Rc<Self>, session: SessionId) {
+        let _open = self.shared.open_calls.begin("send the queued changes");
+        while self.fs.stats().queued_batches > 0 {
+            tokio::time::sleep(QUEUE_POLL_INTERVAL).await;
+        }
+        if !self.exit_if_changes_are_lost()
+            && let Some(queued) = self.queued.take()
+        {
+            queued.were_late.set(self.session() != session);
+            queued.durable_at.set(Some(os::now()));
+            os::count("late queues", queued.were_late.get().into());
+        }
+    }
+
+    /// Ends the process if the client has lost queued changes, because it must then connect again.
+    fn exit_if_changes_are_lost(&self) -> bool {
+        let has_lost_changes = self.fs.stats().has_lost_changes;
+        if has_lost_changes && self.session() == self.first_session {
+            os::fail("queued changes are lost, although their session has not ended");
+        } else if has_lost_changes {
+            tracing::info!("the client has lost queued changes, and exits");
+            Process::current().kill();
+        }
+        has_lost_changes
+    }
+
+    /// Sometimes kills this client, or pauses it until its session has ended. A queue is sent
+    /// within 0.2 s, so a fault at a random time would seldom find one.
+    fn maybe_strike(&self) {
+        let (shared, process) = (&self.shared, Process::current());
+        if shared.strike_count.get() >= shared.plan.strikes_max
+            || !shared.may_add_faults()
+            || !rng().random_ratio(1, QUEUED_CHANGES_PER_STRIKE)
+        {
+            return;
+        }
+        shared.strike_count.update(|count| count + 1);
+        os::count("faults", 1);
+        if rng().random_ratio(1, 3) {
+            tracing::info!("FAULT {} is killed with queued changes", process.name());
+            return process.kill();
+        }
+        let length = Duration::from_secs(rng().random_range(33..45));
+        tracing::info!("FAULT {} is paused with queued changes, for {length:?}", process.name());
+        // The pause is repeated, because the end of another fault may resume the process.
+        self.operator.spawn_detached(async move {
+            let end = os::now() + length;
+            while os::now() < end {
+                process.pause();
+                os::sleep(Duration::from_millis(500)).await;
+            }
+            process.resume();
+        });
+        process.pause();
+    }
+
+    /// Returns what has happened since `began`, when the client had `session`.
+    pub(super) fn circumstances(&self, began: Duration, session: SessionId) -> Circumstances {
+        Circumstances {
+            took: os::now() - began,
+            had_faults: !self.shared.was_mild_since(began),
+            has_session_ended: self.session() != session,
+            has_lost_data: self.shared.cluster.may_have_lost_data(),
+            has_token: self.plan.user.is_some(),
+            has_few_sessions: self.shared.cluster.plan().limits.clients_max < 100,
+        }
+    }
+
+    /// Runs a round of calls that ends at its first error, and checks that the error is allowed.
+    pub(super) async fn run_round(&self, what: &str, round: impl Future<Output = Result<()>>) {
+        let (began, session) = (os::now(), self.session());
+        let _open = self.shared.open_calls.begin(what);
+        let result = Box::pin(round).await;
+        if self.exit_if_changes_are_lost() {
+            return;
+        } else if let Err(error) = result {
+            os::count("failed operations", 1);
+            let around = self.circumstances(began, session);
+            if !is_error_allowed(&error, around) {
+                os::fail(format!("{what} may not fail with {error:?}, in {around:?}"));
+            }
+        }
+        if self.shared.cluster.has_only_mild_faults() && self.session() != session {
+            os::fail("under mild faults, the session of a running client has expired");
+        }
+    }
+
+    /// Returns the attributes of the path's directory, and the path's last name.
+    pub(super) async fn parent(&self, path: &str) -> Result<(Attr, Vec<u8>)> {
+        self.fs.resolve_parent(path.as_bytes()).await
+    }
+
+    pub(super) async fn mkdir(&self, path: &str) -> Result<Attr> {
+        let (dir, name) = self.parent(path).await?;
+        let made = self.fs.mkdir(dir.inode, &name, 0o777, FileOwner::default());
+        self.call(format!("mkdir {path}"), made).await
+    }
+
+    /// Opens a file as open(2) with O_CREAT does.
+    pub(super) async fn create(&self, path: &str, flags: OpenFlags) -> Result<OpenResult> {
+        let (dir, name) = self.parent(path).await?;
+        let file = self.fs.create(dir.inode, &name, 0o644, FileOwner::default(), flags);
+        let OpenFlags { truncate, exclusive, .. } = flags;
+        let how = if exclusive { "create" } else { "open" };
+        let truncating = if truncate { " with O_TRUNC" } else { "" };
+        self.call(format!("{how} {path}{truncating}"), file).await
+    }
+
+    /// Closes a file after the calls that have ended with `result`. Returns the first error.
+    pub(super) async fn close<T>(&self, file: FileHandle, result: Result<T>) -> Result<T> {
+        let close = async {
+            // The kernel sends FLUSH for close(2), and RELEASE afterwards.
+            let flushed = if self.plan.is_mount { self.fs.flush(file).await } else { Ok(()) };
+            flushed.and(self.fs.release(file).await)
+        };
+        let closed = self.call("close", close).await;
+        result.and_then(|value| closed.map(|()| value))
+    }
+
+    /// Makes a file appear with all its bytes, as the library's `put` does.
+    pub(super) async fn put(
+        &self,
+        path: &str,
+        bytes: Vec<u8>,
+        replace_condition: FileReplaceCondition,
+    ) -> Result<()> {
+        let (fs, what) = (&self.fs, format!("put {} bytes at {path}", bytes.len()));
+        let new =
+            PublishFileOptions { mode: 0o644, owner: FileOwner::default(), replace_condition };
+        let put = async {
+            let (dir, name) = self.parent(path).await?;
+            if bytes.len() as u64 <= self.shared.put_bytes_max() {
+                return fs.put_small_file(&dir, &name, bytes, new, false).await.map(drop);
+            }
+            let file = fs.create_tmpfile_to_publish(&dir, &name).await?.handle;
+            let published = async {
+                fs.write(file, 0, &bytes).await?;
+                fs.link_tmpfile_under_name(file, dir.inode, &name, new).await
+            };
+            let published = published.await;
+            let _ = fs.release(file).await;
+            published.map(drop)
+        };
+        self.call(what, put).await
+    }
+}

@@ -1,0 +1,155 @@
+//! The general workload: real clients, each in a process on a machine of its own.
+//!
+//! 1. `plan.rs` draws the clients and their activities. `setup.rs` makes what they expect.
+//! 2. `process.rs` runs each client, and starts a new one when it was killed. Each activity has
+//!    *rounds* of a few calls, with pauses in between (`shared.rs`).
+//! 3. The rounds are in `names.rs`, `files.rs`, `reads.rs`, `trees.rs`, `outside.rs`, `sharing.rs`,
+//!    `temporary.rs`, `uploads.rs` and `conflicts.rs`. They tell the [oracles](crate::oracles) what
+//!    they do and see, and end at their first error. `client.rs` asks whether that error is allowed.
+//! 4. After the faults, [`Workload::stop`] waits for all calls. Then each activity has further
+//!    rounds, in which no call may fail.
+//! 5. `finish.rs` waits for the flush, and checks the final state.
+
+mod client;
+mod conflicts;
+mod files;
+mod finish;
+mod names;
+mod outside;
+mod plan;
+mod process;
+mod reads;
+mod setup;
+mod shared;
+mod sharing;
+mod temporary;
+mod trees;
+mod uploads;
+
+pub use plan::{Activity, ClientPlan, WorkloadPlan};
+pub use shared::ROUND_TICK;
+
+use crate::cluster::SimCluster;
+use crate::oracles::ledger::Ledger;
+use crate::oracles::require;
+use crate::oracles::status::{self, MildFaultWatch};
+use crate::os::{self, Process};
+use client::Client;
+use ebb_metaplane_protocol::{AdminCall, AdminReply};
+use futures::future::join_all;
+use shared::{Phase, Shared};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::task::{JoinHandle, spawn_local};
+
+/// Without faults, a round ends within this time. A close may wait a minute for the data nodes, and
+/// another for the leader. The session of a dead client keeps its locks for 40 s.
+const ROUND_TIME_MAX: Duration = Duration::from_secs(240);
+/// How long rounds begin in the calm phase. Another writer's changes are due after 6 s of it.
+const CALM_DURATION: Duration = Duration::from_secs(7);
+const STATUS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Returns the name of the machine of the client with this index.
+fn name_of(index: usize) -> String {
+    format!("client-{index}")
+}
+
+/// A running workload.
+pub struct Workload {
+    shared: Rc<Shared>,
+    clients: Vec<JoinHandle<()>>,
+}
+
+impl Workload {
+    /// Starts the clients. The caller must be the operator's process, and no fault may be at work.
+    pub async fn start(cluster: &SimCluster, plan: WorkloadPlan) -> Self {
+        tracing::info!("starting {plan:?}");
+        let (shared, operator) = (Rc::new(Shared::new(cluster, plan)), Process::current());
+        let tokens = async {
+            let client = Client::connect(&shared, &ClientPlan::library(&[]), operator).await?;
+            let tokens = setup::run(&client).await?;
+            client.fs.close().await.map(|()| tokens)
+        };
+        let tokens = tokens.await.expect("without faults, calls succeed");
+        let start_client = |(index, plan): (usize, &ClientPlan)| {
+            let machine = cluster.new_client_machine(&name_of(index));
+            if let Some(token) = plan.user.map(|user| tokens[user].clone()) {
+                process::renew_token(machine, &token);
+                spawn_local(process::keep_renewing_token(Rc::clone(&shared), machine, token));
+            }
+            spawn_local(process::supervise(Rc::clone(&shared), plan.clone(), machine))
+        };
+        let clients = shared.plan.clients.iter().enumerate().map(start_client).collect();
+        if shared.plan.has_other_writer {
+            let shared = Rc::clone(&shared);
+            spawn_local(async move {
+                while shared.wait_for_round(outside::OTHER_WRITER_PAUSE).await {
+                    outside::other_writer_round(&shared);
+                }
+            });
+        }
+        spawn_local(watch_status(Rc::clone(&shared)));
+        Self { shared, clients }
+    }
+
+    /// Returns what the clients have done to files, for tests of the oracles.
+    pub fn ledger(&self) -> &Ledger {
+        &self.shared.ledger
+    }
+
+    /// Ends the load, when the cluster has recovered from its faults. Fails if a call doesn't end
+    /// in bounded time, or if a new call fails.
+    pub async fn stop(&self) {
+        self.halt().await;
+        tracing::info!("all calls have ended, and new ones must succeed");
+        self.shared.calm_since.set(Some(os::now()));
+        self.shared.phase.send_replace(Phase::Calm);
+        os::sleep(CALM_DURATION).await;
+        self.halt().await;
+    }
+
+    async fn halt(&self) {
+        self.shared.phase.send_replace(Phase::Halted);
+        require(self.shared.open_calls.wait_for_all(ROUND_TIME_MAX).await);
+    }
+
+    /// Ends the clients, and waits until all is in the bucket. Comes after [`Self::stop`].
+    pub async fn flush(&mut self) {
+        self.end_clients().await;
+        require(finish::wait_until_flushed(&self.shared).await);
+    }
+
+    async fn end_clients(&mut self) {
+        self.shared.phase.send_replace(Phase::Ended);
+        let ended = tokio::time::timeout(ROUND_TIME_MAX, join_all(self.clients.drain(..))).await;
+        require(ended.map(drop).map_err(|_| "a client can't end its session".into()));
+    }
+
+    /// Flushes, and applies all oracles to the final state. Comes after [`Self::stop`].
+    pub async fn check(mut self) {
+        self.end_clients().await;
+        require(finish::run(&self.shared).await);
+        tracing::info!("all oracles agree");
+    }
+}
+
+/// Checks the status again and again, while the clients work.
+async fn watch_status(shared: Rc<Shared>) {
+    let (cluster, mut watch) = (&shared.cluster, MildFaultWatch::default());
+    while *shared.phase.borrow() != Phase::Ended {
+        let status = cluster.status().await;
+        require(status::check_bounds(&status, cluster.plan()));
+        if cluster.has_only_mild_faults() {
+            require(watch.check_status(&status));
+        }
+        for shard in (0..cluster.plan().shards).filter(|_| cluster.has_only_mild_faults()) {
+            if let Ok(AdminReply::Voters(all)) =
+                cluster.admin_of_shard(shard, AdminCall::Voters).await
+                && cluster.has_only_mild_faults()
+            {
+                require(watch.check_voters(shard, &all));
+            }
+        }
+        os::sleep(STATUS_INTERVAL).await;
+    }
+}

@@ -1,0 +1,130 @@
+//! Objects of other writers: those that were in the bucket before, and those that change beside the
+//! clients. No client changes these files.
+
+use super::client::Client;
+use super::files::draw_length;
+use super::reads;
+use super::shared::Shared;
+use crate::oracles::file::FileModel;
+use crate::oracles::ledger::PathState;
+use crate::oracles::receipt::{Promise, Receipt};
+use crate::oracles::require;
+use crate::os::{self, pick, rng};
+use ebb_client::{FileKind, Result};
+use futures::future::join_all;
+use rand::Rng;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+pub(super) const OTHER_WRITER_PAUSE: Duration = Duration::from_secs(2);
+/// The number of folders of cold objects. Each crowd takes the next one.
+const COLD_DIRS: usize = 4;
+/// A crowd of more calls than this is large.
+const SMALL_CROWD_CALLS_MAX: usize = 100;
+/// The number of large crowds in a run. Each takes much of the processor's time.
+const LARGE_CROWDS_MAX: usize = 2;
+
+/// The folder of the cold objects. It is in no volume, because a new volume is listed.
+pub(super) const COLD: &str = "cold";
+
+fn put(shared: &Shared, key: &str, size: u64, promise: Promise) {
+    let (content, receipt) = (shared.ledger.new_content(), Receipt::begin());
+    shared.cluster.s3().put(key, content.bytes(0..size).into());
+    shared.ledger.record(key, Some(&FileModel::new(content, size)), &receipt);
+    receipt.set(promise);
+}
+
+fn is_crowd_large(shared: &Shared) -> bool {
+    shared.plan.crowd_sessions * shared.plan.crowd_calls > SMALL_CROWD_CALLS_MAX
+}
+
+/// Fills the bucket, in folders without markers. Nothing has listed them yet.
+pub(super) fn put_cold_objects(shared: &Shared) {
+    for dir in 0..COLD_DIRS {
+        // A large crowd has more names than the leader has requests to S3.
+        for file in 0..if is_crowd_large(shared) && dir < LARGE_CROWDS_MAX { 50 } else { 10 } {
+            let key = format!("{COLD}/{dir}/{}/{file}", if file % 5 == 0 { "y/z" } else { "x" });
+            put(shared, &key, draw_length(20_000), Promise::Durable(os::now()));
+        }
+    }
+}
+
+/// Makes, replaces or deletes an object.
+pub(super) fn other_writer_round(shared: &Shared) {
+    let (top, name) = (&shared.tops.common, pick(&["0", "1", "2", "sub/0", "sub/1"]));
+    let key = format!("{top}/outside/{name}");
+    if matches!(shared.ledger.state(&key), PathState::Present(_)) && rng().random_ratio(1, 3) {
+        tracing::info!("another writer deletes {key}");
+        let receipt = Receipt::begin();
+        shared.cluster.s3().delete(&key);
+        shared.ledger.record(&key, None, &receipt);
+        receipt.set(Promise::Outside(os::now()));
+    } else {
+        tracing::info!("another writer puts {key}");
+        put(shared, &key, draw_length(300_000), Promise::Outside(os::now()));
+    }
+}
+
+pub(super) async fn cold_round(client: &Rc<Client>) -> Result<()> {
+    let shared = &client.shared;
+    let number = shared.crowd_count.get();
+    if client.plan.user.is_some() {
+        Ok(())
+    } else if number >= COLD_DIRS || rng().random_ratio(1, 4) {
+        walk(client, &format!("{COLD}/{}", rng().random_range(0..COLD_DIRS))).await
+    } else {
+        shared.crowd_count.set(number + 1);
+        crowd(client, number).await
+    }
+}
+
+async fn walk(client: &Client, root: &str) -> Result<()> {
+    let (shared, began, mut sizes) = (&client.shared, os::now(), BTreeMap::new());
+    let walked = client.fs.walk(root.as_bytes(), |entry| {
+        if entry.attr.kind == FileKind::File {
+            sizes.insert(
+                format!("{root}/{}", String::from_utf8_lossy(&entry.path)),
+                entry.attr.size,
+            );
+        }
+        Ok(())
+    });
+    client.call(format!("walk over {root}"), walked).await?;
+    let is_below = |path: &str| path.starts_with(root);
+    require(shared.ledger.check_listing(is_below, &sizes, shared.window(began)));
+    Ok(())
+}
+
+/// Has further sessions use the files of a cold folder, all at the same time.
+async fn crowd(client: &Rc<Client>, number: usize) -> Result<()> {
+    let (shared, paths) =
+        (&client.shared, client.shared.ledger.paths(&format!("{COLD}/{number}/")));
+    let is_large = is_crowd_large(shared) && number < LARGE_CROWDS_MAX;
+    let (sessions, calls) = match is_large || !is_crowd_large(shared) {
+        true => (shared.plan.crowd_sessions, shared.plan.crowd_calls),
+        false => (1, paths.len()),
+    };
+    tracing::info!("a crowd of {sessions} sessions makes {calls} calls each");
+    let member = async || {
+        let member = Client::connect(shared, &client.plan, client.operator).await?;
+        let use_file = async |path: String| match is_large {
+            true => reads::stat_quietly(&member, &path).await,
+            false if shared.has_data_nodes() => reads::read_whole(&member, &[path]).await,
+            false => reads::stat(&member, &path).await,
+        };
+        let round = async {
+            let results = join_all((0..calls).map(|_| use_file(pick(&paths)))).await;
+            // The crowd's own load may make its calls wait for S3 until they fail.
+            let is_overload = |error: &ebb_client::ClientError| is_large && error.is_outage();
+            results
+                .into_iter()
+                .filter(|result| !result.as_ref().is_err_and(is_overload))
+                .collect::<Result<()>>()
+        };
+        member.run_round("a crowd's calls", round).await;
+        let _ = member.fs.close().await;
+        Ok(())
+    };
+    join_all((0..sessions).map(|_| member())).await.into_iter().collect()
+}

@@ -1,0 +1,87 @@
+//! Files that never reach the bucket: those of jobs, and removed files that stay open.
+
+use super::client::{Client, is_not_found, is_stale};
+use super::files::draw_length;
+use crate::oracles::file::{FileModel, Seen};
+use crate::oracles::require;
+use crate::os::{self, pick};
+use ebb_client::{ClientError, FileHandle, FileReplaceCondition, JobHints, Result};
+use ebb_dataplane_protocol::{InlineData, SessionId};
+use ebb_metaplane_protocol::FsError;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The removed files that a client keeps open. They are more than a tiny table of inline data takes.
+const HOARDED_FILES_MAX: usize = 16;
+
+/// A removed file that is still open, with the session that has opened it.
+pub(super) type HoardedFile = (FileHandle, Rc<FileModel>, SessionId);
+
+/// Puts a new file, and returns what reads of it must show.
+async fn put(client: &Client, path: &str, size: u64) -> Result<Rc<FileModel>> {
+    let content = client.shared.ledger.new_content();
+    client.put(path, content.bytes(0..size), FileReplaceCondition::Nothing).await?;
+    Ok(FileModel::new(content, size))
+}
+
+fn check(client: &Client, what: &str, file: &FileModel, seen: Seen<'_>) {
+    let verdict = file.check(seen, client.shared.window(os::now()));
+    require(verdict.map_err(|why| format!("{what} is wrong: {why}")));
+}
+
+/// Begins a job, writes and reads files in it, and ends it.
+pub(super) async fn job_round(client: &Rc<Client>) -> Result<()> {
+    let (shared, fs, cluster) = (&client.shared, &client.fs, client.fs.cluster());
+    let (began, session) = (os::now(), client.session());
+    let job = cluster.begin_job("job", JobHints::default(), Duration::ZERO);
+    let job = client.call("begin a job", job).await?;
+    let work = async {
+        let bytes_max = if shared.has_data_nodes() { 400_000 } else { shared.put_bytes_max() };
+        let mut files = Vec::new();
+        for number in 0..3 {
+            let path = format!("{}/{number}", job.dir_path());
+            files.push((put(client, &path, draw_length(bytes_max)).await?, path));
+        }
+        tokio::time::sleep(Duration::from_secs(pick(&[0, 1, 8]))).await;
+        for (file, path) in files {
+            let bytes = client.call(format!("get {path}"), fs.read_file(path.as_bytes())).await?;
+            check(client, &path, &file, Seen::whole(&bytes));
+        }
+        Ok(())
+    };
+    let worked = work.await;
+    let ended = client.call("end the job", cluster.end_job(job.id)).await;
+    if ended.is_ok() && fs.resolve(job.dir_path().as_bytes()).await.is_ok() {
+        os::fail(format!("{} is still there after the end of its job", job.dir_path()));
+    }
+    // A job ends with its session, and its files are given up if their node is away for 10 s.
+    let is_allowed = |error: &ClientError| match error {
+        ClientError::Fs(FsError::NoJob(_) | FsError::NotFound) => client.session() != session,
+        ClientError::Fs(FsError::Io(_)) => !shared.was_mild_since(began),
+        error => is_stale(error) && !shared.was_mild_since(began),
+    };
+    let judge =
+        |result: Result<()>| result.or_else(|e| if is_allowed(&e) { Ok(()) } else { Err(e) });
+    judge(worked).and(judge(ended))
+}
+
+/// Adds removed files to the hoard, and reads one of them.
+pub(super) async fn hoard_round(client: &Rc<Client>, hoard: &mut Vec<HoardedFile>) -> Result<()> {
+    let (fs, size) = (&client.fs, InlineData::BYTES_MAX as u64);
+    for _ in 0..(HOARDED_FILES_MAX - hoard.len()).min(8) {
+        let path = format!("{}/{}", client.shared.tops.hoard, client.shared.new_number());
+        let (file, session) = (put(client, &path, size).await?, client.session());
+        let opened = client.call(format!("open {path}"), fs.open_path(path.as_bytes())).await?;
+        hoard.push((opened.handle, file, session));
+        let (dir, name) = client.parent(&path).await?;
+        client.call(format!("unlink {path}"), fs.unlink(dir.inode, &name)).await?;
+    }
+    let ((handle, file, session), range) = (pick(hoard), 0..4_096);
+    match client.call("read a removed file", fs.read_range(handle, range.clone())).await {
+        Ok(bytes) => check(client, "a removed file", &file, Seen::part(range, &bytes)),
+        Err(error) if client.session() != session && (is_stale(&error) || is_not_found(&error)) => {
+        }
+        Err(error) => return Err(error),
+    }
+    Ok(())
+}
