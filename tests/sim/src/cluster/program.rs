@@ -78,11 +78,14 @@ impl Program {
                 })
             }
             Self::Node { config, devices } => {
-                let (config, devices) = (*config.clone(), devices.clone());
-                let result = run_data_node(config, key, devices, s3.http_client(), shutdown).await;
+                let (config, failed_before) = (*config.clone(), devices.failed_write_count());
+                let result =
+                    run_data_node(config, key, devices.clone(), s3.http_client(), shutdown).await;
                 result.map_err(|error| {
                     let is_removed = matches!(error, NodeError::Heartbeat(_));
-                    let cause = if is_removed { Cause::Known } else { Cause::Unknown };
+                    let has_failed = devices.failed_write_count() > failed_before;
+                    let cause =
+                        if is_removed || has_failed { Cause::Known } else { Cause::Unknown };
                     ProgramError { text: error.to_string(), cause }
                 })
             }

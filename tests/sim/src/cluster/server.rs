@@ -208,6 +208,13 @@ impl Server {
         self.0.program.set_disk_latency_max(latency.unwrap_or(DISK_LATENCY_MAX));
     }
 
+    /// Makes the next write to a data node's device fail. The node must stop, and starts again.
+    pub fn fail_next_device_write(&self) {
+        if let Program::Node { devices, .. } = &self.0.program {
+            devices.fail_next_write();
+        }
+    }
+
     /// Has another program fill a metadata server's disk, until `free_bytes` are left. `None`
     /// removes that program's files. A data node has its devices for itself.
     pub fn set_free_disk_bytes(&self, free_bytes: Option<u64>) {

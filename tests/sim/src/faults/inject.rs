@@ -45,6 +45,7 @@ pub(super) async fn inject(cluster: &SimCluster, kind: FaultKind, length: Durati
         FaultKind::Pause | FaultKind::PauseClient => fault.pause().await,
         FaultKind::SlowProcessor => fault.slow_processor().await,
         FaultKind::SlowDisk => fault.slow_disk().await,
+        FaultKind::DeviceError => fault.device_error(),
         FaultKind::FullDisk => fault.full_disk().await,
         FaultKind::WrongClock => fault.wrong_clock().await,
         FaultKind::S3 => fault.s3(S3Faults::draw()).await,
@@ -228,6 +229,13 @@ impl Fault<'_> {
         server.set_disk_latency_max(Some(latency));
         let what = format_args!("the disk of {} takes up to {latency:?}", server.name());
         self.last_or_stay(what, || server.set_disk_latency_max(None)).await;
+    }
+
+    fn device_error(&self) {
+        if let Some(node) = self.cluster.nodes().choose(&mut rng()) {
+            self.report(format_args!("the next write to a device of {} fails", node.name()));
+            node.fail_next_device_write();
+        }
     }
 
     async fn full_disk(&self) {

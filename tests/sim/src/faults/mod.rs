@@ -51,6 +51,8 @@ pub enum FaultKind {
     SlowProcessor,
     /// A disk is slow.
     SlowDisk,
+    /// A write to a data node's device fails.
+    DeviceError,
     /// Another program fills a metadata server's disk, nearly or completely.
     FullDisk,
     /// A machine's wall clock is wrong.
@@ -74,7 +76,7 @@ impl FaultKind {
     /// Whether a cluster of this plan can have the fault.
     fn applies_to(self, cluster: &ClusterPlan) -> bool {
         match self {
-            Self::Resize | Self::LostOnlyCopy => cluster.nodes > 0,
+            Self::Resize | Self::DeviceError | Self::LostOnlyCopy => cluster.nodes > 0,
             Self::LostDisk => cluster.replicas > 1 || cluster.servers >= 3 && cluster.voters == 0,
             _ => true,
         }

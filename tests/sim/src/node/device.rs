@@ -31,7 +31,9 @@ struct NodeState {
     /// How often a process was cut off. Its handles have an older number, and do nothing.
     attachment: u64,
     latency_max: Duration,
-    fails_next_write: bool,
+    /// The next write or sync fails if it begins before this time.
+    fails_next_write_until: Duration,
+    failed_write_count: u64,
     core_limits: TinyCoreLimits,
 }
 
@@ -43,7 +45,8 @@ impl NodeDevices {
             disks: (0..cores).map(|_| Disk { size_bytes, ..Disk::default() }).collect(),
             attachment: 0,
             latency_max: LATENCY_MAX_DEFAULT,
-            fails_next_write: false,
+            fails_next_write_until: Duration::ZERO,
+            failed_write_count: 0,
             core_limits: TinyCoreLimits::default(),
         })))
     }
@@ -80,9 +83,13 @@ impl NodeDevices {
         self.lock().latency_max = latency;
     }
 
-    /// Makes the next write or sync of a running core fail with EIO. The node then stops.
+    /// Makes the next write or sync of a running core fail with EIO, if one begins within a second.
     pub fn fail_next_write(&self) {
-        self.lock().fails_next_write = true;
+        self.lock().fails_next_write_until = os::now() + Duration::from_secs(1);
+    }
+
+    pub fn failed_write_count(&self) -> u64 {
+        self.lock().failed_write_count
     }
 
     /// Sets the limits with which the node's cores start from now on.
@@ -266,7 +273,10 @@ impl OpenDevice {
     }
 
     fn take_failure(&self) -> bool {
-        std::mem::take(&mut self.devices.lock().fails_next_write)
+        let mut state = self.devices.lock();
+        let fails = os::now() < std::mem::take(&mut state.fails_next_write_until);
+        state.failed_write_count += u64::from(fails);
+        fails
     }
 
     /// Fills `into` with what the device has when the read ends.

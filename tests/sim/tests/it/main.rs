@@ -1,6 +1,7 @@
 //! The tests that run on simulated time.
 
 mod cluster;
+mod node;
 mod oracles;
 mod os;
 mod s3;
