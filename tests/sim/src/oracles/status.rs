@@ -75,13 +75,17 @@ impl MildFaultWatch {
 pub fn unfinished_work(status: &ClusterStatus, cluster: &SimCluster) -> Vec<String> {
     let living = status.nodes.iter().filter(|node| status.map.node(node.node).is_some());
     let pins = living.flat_map(|node| &node.cores).map(|core| core.pins).sum();
+    // An upload stays if the reply to its start is lost, and then has no part (R97). So may those
+    // of a test of S3's features, which have a few bytes.
+    let mut uploads = cluster.s3().open_uploads_with_parts();
+    uploads.retain(|key| !key.starts_with(".ebb/probe/"));
     let counts = [
         ("dirty inodes", status.dirty_inodes),
         ("keys to delete or move", status.pending_keys),
         ("sessions", status.session_count),
         ("jobs", status.jobs.jobs.into()),
         ("pinned files", pins),
-        ("open multipart uploads", cluster.s3().open_uploads() as u64),
+        ("open multipart uploads", uploads.len() as u64),
         ("requests that S3 may carry out late", cluster.s3().has_pending_effects().into()),
     ];
     let counters =

@@ -190,6 +190,13 @@ impl S3Server {
         self.state().uploads.len()
     }
 
+    /// Returns the keys of those of these uploads that have a part.
+    pub fn open_uploads_with_parts(&self) -> Vec<String> {
+        let state = self.state();
+        let with_parts = state.uploads.iter().filter(|(_, upload)| !upload.parts.is_empty());
+        with_parts.map(|((key, _), _)| key.clone()).collect()
+    }
+
     /// Whether a mutation that was sent may still take effect.
     pub fn has_pending_effects(&self) -> bool {
         self.state().pending_mutations > 0

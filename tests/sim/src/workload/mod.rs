@@ -129,7 +129,6 @@ impl Workload {
     pub async fn check(mut self) {
         self.end_clients().await;
         require(finish::run(&self.shared).await);
-        tracing::info!("all oracles agree");
     }
 }
 
