@@ -14,6 +14,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 /// How many lines of its trace a search prints for a failing seed.
 const FAILURE_LINES: usize = 40;
+/// Without a terminal, a search prints its totals each time after so many seeds.
+const SEEDS_PER_PROGRESS_LINE: u64 = 10;
 
 /// Runs a whole Ebbtide cluster on simulated time, network, disks and S3.
 #[derive(Parser)]
@@ -170,6 +172,9 @@ fn search(cli: &Cli, args: &SearchArgs) -> bool {
         let share = of_seeds.max(began.elapsed().div_duration_f64(search.duration));
         bar.set_position((share * 1_000.0) as u64);
         bar.set_message(summary(totals));
+        if bar.is_hidden() && totals.seeds % SEEDS_PER_PROGRESS_LINE == 0 {
+            eprintln!("{}", summary(totals));
+        }
     });
     bar.finish_and_clear();
     if cli.json {

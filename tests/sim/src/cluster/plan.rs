@@ -150,7 +150,7 @@ impl ClusterPlan {
     pub fn draw() -> Self {
         let usual = Self::default();
         let (servers, shards) =
-            (pick(&[1, 1, 1, 3, 3, 3, 3, 3, 3, 4, 5]), pick(&[1, 1, 1, 1, 2, 2, 3]));
+            (pick(&[1, 1, 1, 1, 1, 3, 3, 3, 3, 3, 3, 4, 5]), pick(&[1, 1, 1, 1, 1, 1, 2, 2, 3]));
         let nodes = pick(&[0, 1, 1, 2, 2, 3, 3, 4]);
         let replicas = rng().random_range(1..=nodes.clamp(1, 3)) as u8;
         // A run with a lost request lasts until that request has expired. So S3's 15 minutes would

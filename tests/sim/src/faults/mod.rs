@@ -7,12 +7,16 @@
 mod inject;
 
 use crate::cluster::{ClusterPlan, Severity, SimCluster};
-use crate::os::{pick, rng};
+use crate::os::{self, pick, rng};
+use crate::workload::ROUND_TICK;
 use clap::ValueEnum;
 use futures::future::join_all;
 use rand::Rng;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
+
+/// Most calls of the workload end within this time after its tick.
+const CALL_DURATION_USUAL: Duration = Duration::from_millis(20);
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -117,9 +121,12 @@ impl FaultPlan {
             let share = if *kind == FaultKind::LostOnlyCopy { share / 8.0 } else { share };
             kind.applies_to(cluster) && rng().random_bool(share)
         };
+        // Most of the processor's time goes into the voters' heartbeats.
+        let voter_count = cluster.servers * u32::from(cluster.shards);
+        let duration_s_max = if voter_count > 3 { 15 } else { 30 };
         let (duration_s, length_max_s) = match rng().random_ratio(1, 7) {
-            true => (90, 75),
-            false => (rng().random_range(10..=30), pick(&[1, 5, 15])),
+            true => (75, 75),
+            false => (rng().random_range(8..=duration_s_max), pick(&[1, 5, 15])),
         };
         Self {
             kinds: FaultKind::value_variants().iter().copied().filter(is_drawn).collect(),
@@ -138,13 +145,24 @@ impl FaultPlan {
         let kinds = Vec::from_iter(kinds);
         let sequence = async || {
             loop {
-                sleep(self.pause_max.mul_f64(rng().random())).await;
+                os::sleep(self.draw_pause()).await;
                 if !kinds.is_empty() {
                     inject::inject(cluster, pick(&kinds), self.draw_length()).await;
                 }
             }
         };
         let _ = timeout(self.duration, join_all((0..self.concurrency).map(|_| sequence()))).await;
+    }
+
+    /// Two of three pauses end just after a tick of the workload, when calls are in progress.
+    fn draw_pause(&self) -> Duration {
+        let pause = self.pause_max.mul_f64(rng().random());
+        if rng().random_ratio(1, 3) {
+            return pause;
+        }
+        let since_tick = (os::now() + pause).as_nanos() % ROUND_TICK.as_nanos();
+        let until_tick = ROUND_TICK - Duration::from_nanos(since_tick as u64);
+        pause + until_tick + CALL_DURATION_USUAL.mul_f64(rng().random::<f64>().powi(2))
     }
 
     /// Half of all faults are spread evenly up to the longest. The others are mostly short.
