@@ -41,8 +41,8 @@ pub enum Promise {
     Durable(Duration),
     /// The call returned at this time, and the change may have been in the client's queue.
     Queued(Duration, Rc<QueuedChanges>),
-    /// Another tool changed the bucket at this time.
-    Outside(Duration),
+    /// Another tool changed the bucket at this time. `None`: no time is promised for seeing that.
+    Outside(Option<Duration>),
 }
 
 /// The circumstances of a read, which decide what it must see.
@@ -96,9 +96,9 @@ impl Receipt {
                 let may_be_skipped = is_removal && queued.were_late.get();
                 at <= window.began && (is_delegated || is_durable && !may_be_skipped)
             }
-            Promise::Outside(at) => window
-                .calm_since
-                .is_some_and(|calm| at.max(calm) + OUTSIDE_CHANGE_AGE_MAX <= window.began),
+            Promise::Outside(at) => at
+                .zip(window.calm_since)
+                .is_some_and(|(at, calm)| at.max(calm) + OUTSIDE_CHANGE_AGE_MAX <= window.began),
         }
     }
 }

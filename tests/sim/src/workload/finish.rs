@@ -49,7 +49,7 @@ pub(super) async fn run(shared: &Rc<Shared>) -> Verdict {
     let seen_at = changed_at.max(shared.calm_since.get()).unwrap_or_default() + OUTSIDE_AGE;
     os::sleep(seen_at.saturating_sub(os::now())).await;
 
-    let is_in_home = |key: &str| key.contains("/client-");
+    let is_in_home = |key: &str| key.contains("/client-") && !key.starts_with(".ebb/");
     bucket::check_against_ledger(s3, &shared.ledger, is_in_home, shared.window(os::now()))?;
     let is_protected = s3.features().obeys_all_conditions();
     let unprotected = (!is_protected).then(|| conflicts::prefix(shared));
@@ -110,6 +110,12 @@ async fn remove_lost_files(client: &Rc<Client>) -> Verdict {
 
 async fn compare_tree_with_bucket(client: &Rc<Client>) -> Verdict {
     let (shared, s3) = (&client.shared, client.shared.cluster.s3());
+    if shared.compares_slowly() {
+        // The time for seeing another writer's change counts from the first call.
+        bucket::read_tree(&client.fs).await.map_err(failed)?;
+        os::sleep(OUTSIDE_AGE).await;
+        os::sleep(Duration::from_millis(shared.cluster.status().await.outside_age_ms)).await;
+    }
     let tree = bucket::read_tree(&client.fs).await.map_err(failed)?;
     bucket::check_against_tree(s3, &tree)?;
     // Only data nodes read from the bucket. Cold files would take most of the time, and can't differ.

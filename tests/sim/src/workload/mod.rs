@@ -139,7 +139,7 @@ async fn watch_status(shared: Rc<Shared>) {
         let status = cluster.status().await;
         require(status::check_bounds(&status, cluster.plan()));
         if cluster.has_only_mild_faults() {
-            require(watch.check_status(&status));
+            require(watch.check_status(&status, cluster.plan().shards));
         }
         for shard in (0..cluster.plan().shards).filter(|_| cluster.has_only_mild_faults()) {
             if let Ok(AdminReply::Voters(all)) =

@@ -54,15 +54,16 @@ pub(super) fn put_cold_objects(shared: &Shared) {
 pub(super) fn other_writer_round(shared: &Shared) {
     let (top, name) = (&shared.tops.common, pick(&["0", "1", "2", "sub/0", "sub/1"]));
     let key = format!("{top}/outside/{name}");
+    let promise = Promise::Outside((!shared.compares_slowly()).then(os::now));
     if matches!(shared.ledger.state(&key), PathState::Present(_)) && rng().random_ratio(1, 3) {
         tracing::info!("another writer deletes {key}");
         let receipt = Receipt::begin();
         shared.cluster.s3().delete(&key);
         shared.ledger.record(&key, None, &receipt);
-        receipt.set(Promise::Outside(os::now()));
+        receipt.set(promise);
     } else {
         tracing::info!("another writer puts {key}");
-        put(shared, &key, draw_length(300_000), Promise::Outside(os::now()));
+        put(shared, &key, draw_length(300_000), promise);
     }
 }
 

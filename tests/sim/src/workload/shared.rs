@@ -122,6 +122,12 @@ impl Shared {
         self.cluster.plan().limits.inodes_max < 10_000
     }
 
+    /// Whether the run may use more pages of keys than the leader compares with the bucket in five
+    /// seconds. The first call on a file may then get old metadata (BUCKET.md).
+    pub(super) fn compares_slowly(&self) -> bool {
+        self.cluster.plan().limits.outside_lists_per_s < 10
+    }
+
     /// Returns the size of a file that a put can store. Without data nodes it must be inline data
     /// even if the table is full or the log is congested.
     pub(super) fn put_bytes_max(&self) -> u64 {

@@ -269,7 +269,7 @@ fn a_queued_file_may_be_missing_only_after_its_session() {
 fn another_writers_object_is_due_after_five_seconds_without_faults() {
     ebb_sim::test(|| async {
         let ledger = Ledger::default();
-        ledger.record("f", Some(&FileModel::empty()), &receipt(Promise::Outside(os::now())));
+        ledger.record("f", Some(&FileModel::empty()), &receipt(Promise::Outside(Some(os::now()))));
         ledger.check("f", &[], window()).expect("not due yet");
         os::sleep(6 * SECOND).await;
         ledger.check("f", &[], Window { calm_since: None, ..window() }).expect("S3 may be away");
