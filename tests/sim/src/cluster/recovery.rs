@@ -16,6 +16,8 @@ use tokio::time::{sleep, timeout};
 /// How long a cluster without faults may take to start, to recover, or to reach its size. It allows
 /// for TCP's longest pause between two retransmissions.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(180);
+/// A server notices only once a second that its disk has space again.
+const RECOVERY_TIME_MIN: Duration = Duration::from_millis(1_500);
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// After the faults, the operator waits this long before giving up a node without its disk. The
 /// other copies of its data may still have to come back.
@@ -78,6 +80,7 @@ impl SimCluster {
             server.start();
         }
         let ended_at = os::now();
+        sleep(RECOVERY_TIME_MIN).await;
         self.wait_until("recovered", async || {
             self.check_servers().await?;
             let status = self.status().await;
