@@ -193,6 +193,7 @@ impl DataNodeManager {
             }
             return Err(e);
         }
+        self.liveness.forget_heartbeat(node);
         tracing::warn!(%node, lost = report.lost, reverted = report.reverted, "the node was abandoned");
         self.loop_wakeups.notifications_to_nodes_pending.notify_one();
         self.loop_wakeups.pg_membership_change_requested.notify_one();

@@ -423,6 +423,12 @@ impl DataNodeLiveness {
         full
     }
 
+    /// Forgets the last heartbeat of a node that has left the cluster map. Otherwise the dirty
+    /// bytes that the node has reported would count until the next election.
+    pub(crate) fn forget_heartbeat(&self, node: NodeId) {
+        self.table().heartbeats.remove(&node);
+    }
+
     /// Returns the sum of the dirty bytes that all data nodes reported in their last heartbeats.
     pub(crate) fn total_dirty_bytes_on_nodes(&self) -> u64 {
         self.table().heartbeats.values().flat_map(|h| &h.stats).map(|c| c.dirty_bytes).sum()

@@ -113,6 +113,21 @@ fn the_only_copy_is_given_up_only_by_the_operator() {
 }
 
 #[test]
+fn the_dirty_bytes_of_an_abandoned_node_count_no_longer() {
+    ebb_sim::test(|| async {
+        let cluster = SimCluster::start(plan_without_flushes()).await;
+        let dirty_bytes =
+            async || ebb_sim::oracles::status::counter(&cluster.status().await, "dirty_bytes");
+        write(&connect(&cluster).await, "/a", 1).await;
+        sleep(2 * SECOND).await;
+        assert!(dirty_bytes().await > 0);
+        assert!(cluster.lose_node_disk(&cluster.nodes()[0], true).await);
+        cluster.heal().await;
+        assert_eq!(dirty_bytes().await, 0);
+    });
+}
+
+#[test]
 fn a_server_with_a_full_disk_stops_and_returns_when_there_is_space() {
     ebb_sim::test(|| async {
         let mut plan = plan_without_flushes();
