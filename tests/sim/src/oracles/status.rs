@@ -9,6 +9,8 @@ use std::time::Duration;
 
 /// Under mild faults, a follower has all of the log again within this time.
 const FOLLOWER_LAG_TIME_MAX: Duration = Duration::from_secs(60);
+/// How long `ebb fsck` gives the nodes to drop dirty data that no file has.
+const STRAY_DATA_TIME_MAX: Duration = Duration::from_secs(15);
 /// The entries that a follower may lack because they are on their way.
 const ENTRIES_IN_FLIGHT_MAX: u64 = 8;
 
@@ -112,8 +114,13 @@ pub async fn fsck(cluster: &SimCluster) -> Result<(), String> {
             running = Some(progress.check_id);
         }
     }
-    match cluster.admin(AdminCall::StrayData).await {
-        Ok(AdminReply::StrayData(report)) if report.strays.is_empty() => Ok(()),
-        other => Err(format!("fsck has found dirty data that no file has: {other:?}")),
+    // A node learns of a flush a moment after its end.
+    let deadline = os::now() + STRAY_DATA_TIME_MAX;
+    loop {
+        match cluster.admin(AdminCall::StrayData).await {
+            Ok(AdminReply::StrayData(report)) if report.strays.is_empty() => return Ok(()),
+            _ if os::now() < deadline => os::sleep(Duration::from_millis(500)).await,
+            other => return Err(format!("fsck has found dirty data that no file has: {other:?}")),
+        }
     }
 }

@@ -66,7 +66,8 @@ pub(super) async fn wait_until_flushed(shared: &Shared) -> Verdict {
     let (cluster, timings) = (&shared.cluster, shared.cluster.plan().timings);
     let is_requested = !shared.plan.waits_for_background_flush;
     // A key may wait for an unanswered request, and then for one of the next leader.
-    let waits_ms = 2 * timings.request_valid_ms + timings.flush_after_max_ms;
+    let pause_ms = if is_requested { 0 } else { timings.flush_after_max_ms };
+    let waits_ms = 2 * timings.request_valid_ms + pause_ms;
     let (began, limit) = (os::now(), FLUSH_TIME_MAX + Duration::from_millis(waits_ms));
     loop {
         let mut report = None;

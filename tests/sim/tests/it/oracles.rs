@@ -134,6 +134,7 @@ fn a_temporary_object_that_stays_is_found() {
 fn a_call_that_fails_without_a_fault_is_found() {
     expect_failing_run("may not fail with", || async {
         let (cluster, workload) = start(&[Activity::Names]).await;
+        os::sleep(SECOND).await;
         // The run doesn't know of this fault.
         let server = cluster.servers()[0].machine();
         cluster.client_machines()[0].set_unreachable(server, true);
