@@ -11,6 +11,9 @@ pub struct Scenario {
     /// Only metadata servers, clients and S3: no data nodes.
     #[arg(long)]
     pub no_nodes: bool,
+    /// Only S3 callers and two gateways, in place of the drawn workload, if there are data nodes.
+    #[arg(long, conflicts_with = "no_nodes")]
+    pub only_gateways: bool,
     /// These kinds of faults, in place of those that the seed draws. Without a value: none.
     #[arg(long, value_name = "KINDS", value_delimiter = ',', num_args = 0..)]
     pub faults: Option<Vec<FaultKind>>,
@@ -24,14 +27,21 @@ impl Scenario {
             [] => "--faults".to_owned(),
             _ => format!("--faults={}", Vec::from_iter(kinds.iter().filter_map(name)).join(",")),
         });
-        self.no_nodes.then(|| "--no-nodes".to_owned()).into_iter().chain(faults).collect()
+        let flags = [(self.no_nodes, "--no-nodes"), (self.only_gateways, "--only-gateways")];
+        let flags =
+            flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag.to_owned());
+        flags.chain(faults).collect()
     }
 
     /// Draws the plans, and runs them.
     pub async fn run(self) {
         let drawn = ClusterPlan::draw();
         let cluster = if self.no_nodes { drawn.without_nodes() } else { drawn };
-        let (workload, mut faults) = (WorkloadPlan::draw(&cluster), FaultPlan::draw(&cluster));
+        let workload = match self.only_gateways && cluster.nodes > 0 {
+            true => WorkloadPlan { gateways: 2, ..WorkloadPlan::default() },
+            false => WorkloadPlan::draw(&cluster),
+        };
+        let mut faults = FaultPlan::draw(&cluster);
         faults.kinds = self.faults.unwrap_or(faults.kinds);
         run_plans(cluster, workload, faults).await;
     }

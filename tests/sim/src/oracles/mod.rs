@@ -10,8 +10,8 @@
 //! 3. The reader gives what it has seen to the ledger, which compares it with the promises.
 //! 4. At the end, `bucket.rs` compares the bucket with the ledger, and with the tree.
 //!
-//! `history.rs` checks calls on contended names, `exclusion.rs` locks and appends, and `status.rs`
-//! what the cluster says about itself.
+//! `history.rs` checks calls on contended names, `objects.rs` requests to gateways, `exclusion.rs`
+//! locks and appends, and `status.rs` what the cluster says about itself.
 
 pub mod bucket;
 pub mod calls;
@@ -20,6 +20,7 @@ pub mod exclusion;
 pub mod file;
 pub mod history;
 pub mod ledger;
+pub mod objects;
 pub mod receipt;
 pub mod status;
 

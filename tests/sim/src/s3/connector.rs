@@ -98,7 +98,7 @@ impl Connector {
 
 /// Returns the error by which `ebb_bucket` knows that nothing was sent. Only hyper's client can
 /// make that error, so this asks one that can't connect.
-async fn never_connected_error(kind: ErrorKind) -> ConnectorError {
+pub(crate) async fn never_connected_error(kind: ErrorKind) -> ConnectorError {
     let client: Client<_, String> = Client::builder(TokioExecutor::new()).build(FailsWith(kind));
     let result = client.get(Uri::from_static("http://s3")).await;
     ConnectorError::io(result.expect_err("no connection").into())

@@ -22,6 +22,7 @@ mod objects;
 mod reply;
 mod request;
 
+pub(crate) use connector::never_connected_error;
 pub use faults::{FaultScope, S3Faults};
 pub use features::S3Features;
 

@@ -3,7 +3,7 @@
 use super::client::Client;
 use super::plan::ClientPlan;
 use super::shared::Shared;
-use super::{conflicts, names, outside};
+use super::{conflicts, gateway, names, outside};
 use crate::oracles::{bucket, status};
 use crate::os::{self, Process};
 use ebb_client::{ClientError, FileKind, InodeId};
@@ -51,6 +51,7 @@ pub(super) async fn run(shared: &Rc<Shared>) -> Verdict {
 
     let is_in_home = |key: &str| key.contains("/client-") && !key.starts_with(".ebb/");
     bucket::check_against_ledger(s3, &shared.ledger, is_in_home, shared.window(os::now()))?;
+    gateway::check(shared)?;
     let is_protected = s3.features().obeys_all_conditions();
     let unprotected = (!is_protected).then(|| conflicts::prefix(shared));
     bucket::check_other_writers_objects(s3, unprotected.as_deref())?;

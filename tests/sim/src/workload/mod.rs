@@ -9,11 +9,14 @@
 //! 4. After the faults, [`Workload::stop`] waits for all calls. Then each activity has further
 //!    rounds, in which no call may fail.
 //! 5. `finish.rs` waits for the flush, and checks the final state.
+//!
+//! Beside these clients, a run may have S3 callers, which use `gateway/`.
 
 mod client;
 mod conflicts;
 mod files;
 mod finish;
+mod gateway;
 mod names;
 mod outside;
 mod plan;
@@ -79,7 +82,8 @@ impl Workload {
             }
             spawn_local(process::supervise(Rc::clone(&shared), plan.clone(), machine))
         };
-        let clients = shared.plan.clients.iter().enumerate().map(start_client).collect();
+        let mut clients = Vec::from_iter(shared.plan.clients.iter().enumerate().map(start_client));
+        clients.extend(gateway::start(&shared));
         if shared.plan.has_other_writer {
             let shared = Rc::clone(&shared);
             spawn_local(async move {

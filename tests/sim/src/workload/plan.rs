@@ -121,6 +121,8 @@ impl ClientPlan {
 #[derive(Clone, Debug, Default)]
 pub struct WorkloadPlan {
     pub clients: Vec<ClientPlan>,
+    /// The number of S3 gateways, through which further callers use a few keys.
+    pub gateways: u8,
     /// Whether another writer makes, replaces and deletes objects that the clients read.
     pub has_other_writer: bool,
     /// The size up to which one file of the run grows. All others stay small.
@@ -182,6 +184,7 @@ impl WorkloadPlan {
         };
         Self {
             clients,
+            gateways: if cluster.nodes > 0 { pick(&[0, 0, 0, 0, 1, 2]) } else { 0 },
             has_other_writer: rng().random_bool(share),
             large_file_bytes,
             crowd_sessions,

@@ -1,6 +1,7 @@
 //! What all clients of a run share: the records for the oracles, and what is expected of calls now.
 
 use super::conflicts::Conflict;
+use super::gateway::GatewayRecords;
 use super::plan::{ClientPlan, WorkloadPlan};
 use crate::cluster::SimCluster;
 use crate::oracles::calls::OpenCalls;
@@ -75,6 +76,7 @@ pub(super) struct Shared {
     pub(super) appended_ranges: Exclusion<u64>,
     pub(super) conflicts: RefCell<Vec<Rc<Conflict>>>,
     pub(super) crowd_count: Cell<usize>,
+    pub(super) gateways: GatewayRecords,
     last_number: Cell<u32>,
 }
 
@@ -94,6 +96,7 @@ impl Shared {
             appended_ranges: Exclusion::default(),
             conflicts: RefCell::default(),
             crowd_count: Cell::default(),
+            gateways: GatewayRecords::default(),
             last_number: Cell::default(),
         }
     }

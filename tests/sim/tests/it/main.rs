@@ -1,6 +1,7 @@
 //! The tests that run on simulated time.
 
 mod cluster;
+mod gateway;
 mod node;
 mod oracles;
 mod os;

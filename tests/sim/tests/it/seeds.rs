@@ -24,7 +24,7 @@ fn seeds_of_a_whole_cluster_are_clean() {
 
 #[test]
 fn a_seed_without_nodes_replays_in_another_process() {
-    let scenario = Scenario { no_nodes: true, faults: None };
+    let scenario = Scenario { no_nodes: true, ..Scenario::default() };
     expect_clean(&Search { runs_twice: true, ..search(scenario, seeds_by_form(2, 100)) });
 }
 
