@@ -1,8 +1,9 @@
 //! A simulated cluster survives what it promises to survive, and the simulator's faults are real.
 
-use ebb_client::{ClientConfig, Cluster, FileOwner, FileSystem};
+use ebb_client::{ClientConfig, Cluster, FileOwner, FileSystem, InodeId};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_sim::cluster::{ClusterPlan, SimCluster};
+use ebb_sim::s3::{FaultScope, S3Faults};
 use ebb_sim::scale::Scale;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -144,6 +145,32 @@ fn a_server_with_a_full_disk_stops_and_returns_when_there_is_space() {
         sleep(5 * SECOND).await;
         cluster.heal().await;
         expect_file(&cluster, "/a", 1).await;
+    });
+}
+
+#[test]
+fn a_flush_waits_for_the_upload_of_a_removed_file() {
+    ebb_sim::test(|| async {
+        let mut plan = ClusterPlan::default();
+        plan.timings.flush_after_ms = 50;
+        let cluster = SimCluster::start(plan).await;
+        let (fs, s3) = (connect(&cluster).await, cluster.s3());
+        // The PUT's effect or its reply comes after 10 to 20 s.
+        let (scope, delay_max) = (FaultScope::Only(ebb_bucket::Operation::Put), 20 * SECOND);
+        s3.set_faults(S3Faults { scope, slow_share: 1.0, delay_max, ..S3Faults::default() });
+        write(&fs, "/a", 1).await;
+        sleep(2 * SECOND).await;
+        s3.set_faults(S3Faults::default());
+        fs.unlink(InodeId::ROOT, b"a").await.expect("removed");
+        fs.close().await.expect("closed");
+        sleep(2 * SECOND).await;
+        let reply = cluster.admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true }).await;
+        assert!(
+            matches!(&reply, Ok(AdminReply::Flushed(r)) if r.dirty_inode_count == 0),
+            "{reply:?}"
+        );
+        let changes = s3.changes().iter().filter(|change| change.key == "a").count();
+        assert_eq!((changes, s3.get("a").is_some()), (2, false), "a PUT, and then a DELETE");
     });
 }
 
