@@ -43,6 +43,7 @@ struct ProcessState {
     busy_until: Duration,
     cpu_time: Duration,
     is_paused: bool,
+    stalled_until: Duration,
     is_killed: bool,
 }
 
@@ -82,6 +83,7 @@ impl Process {
             busy_until: Duration::ZERO,
             cpu_time: Duration::ZERO,
             is_paused: false,
+            stalled_until: Duration::ZERO,
             is_killed: false,
         };
         PROCESSES.with_borrow_mut(|all| all.push(state));
@@ -142,6 +144,12 @@ impl Process {
         self.schedule_turn(now());
     }
 
+    /// Gives the process no turn for `time`. Unlike a pause, nothing ends this sooner.
+    pub fn stall(self, time: Duration) {
+        self.with(|state| state.stalled_until = now() + time);
+        schedule(now() + time, move || self.schedule_turn(now()));
+    }
+
     /// Ends the process, as SIGKILL does: no task runs again, and its connections close. A process
     /// that kills itself finishes its turn.
     ///
@@ -189,7 +197,8 @@ impl Process {
     fn run_turn(self) {
         let taken = self.with(|state| {
             state.next_turn = None;
-            let runtime = state.runtime.take_if(|_| !state.is_paused && !state.is_killed)?;
+            let may_run = !state.is_paused && !state.is_killed && state.stalled_until <= now();
+            let runtime = state.runtime.take_if(|_| may_run)?;
             Some((runtime, std::mem::take(&mut state.new_tasks)))
         });
         let Some((runtime, mut new_tasks)) = taken else { return };

@@ -23,7 +23,9 @@ pub(super) const TOKEN_FILE: &str = "/token";
 pub(super) const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: false };
 pub(super) const CREATE_NEW: OpenFlags = OpenFlags { exclusive: true, ..WRITE };
 /// One in this many queued changes is followed by a fault of its client, if the plan has such.
-const QUEUED_CHANGES_PER_STRIKE: u32 = 20;
+const QUEUED_CHANGES_PER_STRIKE: u32 = 60;
+/// The same for removals, which are fewer, and can do more harm if they are late.
+pub(super) const QUEUED_REMOVALS_PER_STRIKE: u32 = 3;
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Client {
@@ -117,7 +119,7 @@ impl Client {
         match self.queued_changes() {
             None => Promise::Durable(os::now()),
             Some(queued) => {
-                self.maybe_strike();
+                self.maybe_strike(QUEUED_CHANGES_PER_STRIKE);
                 Promise::Queued(os::now(), queued)
             }
         }
@@ -168,32 +170,23 @@ impl Client {
 
     /// Sometimes kills this client, or pauses it until its session has ended. A queue is sent
     /// within 0.2 s, so a fault at a random time would seldom find one.
-    fn maybe_strike(&self) {
+    pub(super) fn maybe_strike(&self, once_in: u32) {
         let (shared, process) = (&self.shared, Process::current());
         if shared.strike_count.get() >= shared.plan.strikes_max
             || !shared.may_add_faults()
-            || !rng().random_ratio(1, QUEUED_CHANGES_PER_STRIKE)
+            || !rng().random_ratio(1, once_in)
         {
             return;
         }
         shared.strike_count.update(|count| count + 1);
         os::count("faults", 1);
-        if rng().random_ratio(1, 3) {
+        if rng().random_ratio(1, 4) {
             tracing::info!("FAULT {} is killed with queued changes", process.name());
             return process.kill();
         }
-        let length = Duration::from_secs(rng().random_range(33..45));
+        let length = Duration::from_secs(rng().random_range(38..48));
         tracing::info!("FAULT {} is paused with queued changes, for {length:?}", process.name());
-        // The pause is repeated, because the end of another fault may resume the process.
-        self.operator.spawn_detached(async move {
-            let end = os::now() + length;
-            while os::now() < end {
-                process.pause();
-                os::sleep(Duration::from_millis(500)).await;
-            }
-            process.resume();
-        });
-        process.pause();
+        process.stall(length);
     }
 
     /// Returns what has happened since `began`, when the client had `session`.

@@ -189,7 +189,7 @@ impl WorkloadPlan {
             large_file_bytes,
             crowd_sessions,
             crowd_calls,
-            strikes_max: pick(&[0, 0, 1, 2]),
+            strikes_max: pick(&[0, 1, 1, 2]),
             has_late_tokens: rng().random(),
             waits_for_background_flush: rng().random_ratio(1, 3),
         }

@@ -30,9 +30,12 @@ pub(super) async fn round(client: &Rc<Client>) -> Result<()> {
     for _ in 0..2 {
         let (ledger, prefix) = (&client.shared.ledger, client.readable_prefix());
         // Most faults show right after a change.
-        let paths = match rng().random_ratio(2, 3) {
-            true => ledger.recent_paths(&prefix),
-            false => ledger.paths(&prefix),
+        let mut being_removed = ledger.paths(&prefix);
+        being_removed.retain(|path| ledger.queued_removal(path).is_some());
+        let paths = match rng().random_range(0..6) {
+            0..2 if !being_removed.is_empty() => being_removed,
+            0..4 => ledger.recent_paths(&prefix),
+            _ => ledger.paths(&prefix),
         };
         let Some(path) = paths.choose(&mut rng()) else { break };
         match rng().random_range(0..8) {

@@ -316,3 +316,26 @@ fn overlaps_hangs_and_early_errors_are_found() {
         assert!(!is_error_allowed(&FsError::NotFound.into(), around));
     });
 }
+
+#[test]
+fn the_workload_reaches_a_late_removal_of_a_claimed_file() {
+    let has_claim = |seed| {
+        let outcome = os::run(RunOptions::new(seed), || async {
+            let cluster = SimCluster::start(ClusterPlan::default().without_nodes()).await;
+            let (trees, reads) = ([Activity::Trees], [Activity::Reads]);
+            let clients = vec![ClientPlan::mount(&trees), ClientPlan::library(&reads)];
+            let plan = WorkloadPlan { clients, strikes_max: 2, ..WorkloadPlan::default() };
+            let workload = Workload::start(&cluster, plan).await;
+            cluster.record_fault(ebb_sim::cluster::Severity::Severe);
+            os::sleep(90 * SECOND).await;
+            cluster.heal().await;
+            workload.stop().await;
+            workload.check().await;
+        });
+        outcome.result.unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+        let has = |what| outcome.counts.get(what).is_some_and(|count| *count > 0);
+        println!("seed {seed}: {:?}", outcome.counts);
+        has("claimed files") && has("late queues")
+    };
+    assert!((0..20).any(has_claim));
+}
