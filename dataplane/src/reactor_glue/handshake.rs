@@ -119,8 +119,8 @@ impl CoreEventLoop {
         self.live_sessions = sessions;
     }
 
-    /// If the caller is another data node, checks that it has reached the node, thread and store
-    /// that it meant to reach, and returns the caller's identity. A caller with an old cluster map
+    /// Checks that another data node or the leader has reached the node, thread and store that it
+    /// meant to reach (R231). Returns the caller's identity if it is a data node. The cluster map
     /// can be wrong in two ways. Another node or thread may have this address now, or this node may
     /// have a new store.
     fn verify_peer_node_hello(
@@ -128,17 +128,17 @@ impl CoreEventLoop {
         hello: &HelloRequest,
     ) -> Result<Option<CoreToCoreHello>, String> {
         match (hello.caller_role, hello.core_to_core_hello) {
-            (CallerRole::Node, Some(peer)) => {
+            (role @ (CallerRole::Node | CallerRole::Meta), Some(peer)) => {
                 let CoreIdentity { local_core, store_id, .. } = self.identity;
                 if (peer.callee_core, peer.callee_store_id) == (local_core, store_id) {
-                    Ok(Some(peer))
+                    Ok((role == CallerRole::Node).then_some(peer))
                 } else {
                     let CoreRef { node, core } = local_core;
                     Err(format!("this is core {core} of {node}, or its store is another one"))
                 }
             }
             (CallerRole::Node, None) => Err("a node must name the calling core".into()),
-            (_, Some(_)) => Err("only nodes may name a calling core".into()),
+            (_, Some(_)) => Err("only nodes and metadata servers may name a core".into()),
             (_, None) => Ok(None),
         }
     }

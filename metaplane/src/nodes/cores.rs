@@ -1,8 +1,11 @@
 //! Connections to the cores of data nodes: one per core, opened at first use and after a failure.
 
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
+use ebb_dataplane_protocol::auth::CoreToCoreHello;
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
-use ebb_dataplane_protocol::{CHUNKS_PER_STRIPE, ChunkIndex, ClusterMap, CoreRef, StripeIndex};
+use ebb_dataplane_protocol::{
+    CHUNKS_PER_STRIPE, ChunkIndex, ClusterMap, CoreId, CoreRef, NodeId, StripeIndex,
+};
 use ebb_rpc::awake::timeout_excluding_stalls;
 use ebb_rpc::{CallerIdentity, Connection, RpcError};
 use std::collections::{BTreeSet, HashMap};
@@ -122,7 +125,16 @@ impl CoreConnections {
         {
             return Ok(connection.clone());
         }
-        let connection = Connection::connect(&address, &self.identity, CONNECT_TIMEOUT)
+        // Another node may have the address by now, and must not answer for this one (R231).
+        let hello = CoreToCoreHello {
+            caller_core: CoreRef { node: NodeId(0), core: CoreId(0) },
+            caller_store_id: 0,
+            caller_boot_id: 0,
+            callee_core: core,
+            callee_store_id: map.node(core.node).ok_or(DataNodeCallError::Unknown(core))?.store,
+        };
+        let identity = CallerIdentity { peer_core_hello: Some(hello), ..self.identity.clone() };
+        let connection = Connection::connect(&address, &identity, CONNECT_TIMEOUT)
             .await
             .map_err(|source| DataNodeCallError::Call { core, source })?;
         *slot = Some((address, connection.clone()));
@@ -247,7 +259,7 @@ pub(crate) fn primary_of_stripe(
 mod tests {
     use super::*;
     use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
-    use ebb_dataplane_protocol::{CoreId, NodeId, NodeInfo, NodeState};
+    use ebb_dataplane_protocol::{NodeInfo, NodeState};
 
     #[tokio::test]
     async fn calls_to_a_silent_core_do_not_try_to_connect_one_after_the_other() {

@@ -1,7 +1,7 @@
 //! The product's data node keeps its promises on simulated devices, also at its limits.
 
 use crate::cluster::connect;
-use ebb_client::{FileOwner, FileSystem};
+use ebb_client::{FileOwner, FileSystem, OpenFlags};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_sim::cluster::{ClusterPlan, Edit, SimCluster};
 use ebb_sim::node::TinyCoreLimits;
@@ -191,5 +191,36 @@ fn a_new_copy_is_completed_through_a_slow_link() {
         for number in 0..8 {
             expect_file(&fs, number, 5 * MIB).await;
         }
+    });
+}
+
+/// R231. The new node would reply to a seal that the file has no dirty data.
+#[test]
+fn a_new_node_at_the_address_of_a_lost_one_does_not_answer_for_it() {
+    ebb_sim::test(|| async {
+        let mut plan = ClusterPlan { nodes: 2, replicas: 2, ..ClusterPlan::default() };
+        plan.timings.flush_after_ms = 2_000;
+        let cluster = SimCluster::start(plan).await;
+        let fs = connect(&cluster).await;
+        join_all((0..8).map(|number| write(&fs, number, MIB))).await;
+        sleep(10 * SECOND).await;
+        for number in 0..8 {
+            let inode = fs.resolve(format!("/{number}").as_bytes()).await.expect("a file").inode;
+            let file = fs.open(inode, OpenFlags { write: true, ..OpenFlags::default() }).await;
+            let handle = file.expect("an open file").handle;
+            fs.write(handle, 0, &content(number + 8, MIB)).await.expect("written");
+            fs.fsync(handle).await.expect("synced");
+            fs.release(handle).await.expect("closed");
+        }
+        // The flushes begin before the lost node's lease has ended.
+        let node = &cluster.nodes()[0];
+        assert!(cluster.lose_node_disk(node, false).await);
+        node.start();
+        sleep(30 * SECOND).await;
+        for number in 0..8 {
+            let object = cluster.s3().get(&number.to_string()).expect("a flushed file");
+            assert!(object.body == content(number + 8, MIB), "object {number} lacks a write");
+        }
+        assert_eq!(sum_of_cores(&cluster, |core| core.pins).await, 0);
     });
 }
