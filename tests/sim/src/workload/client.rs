@@ -13,7 +13,7 @@ use ebb_client::{
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::FsError;
 use rand::Rng;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::path::Path;
 use std::rc::Rc;
@@ -35,6 +35,7 @@ pub(super) struct Client {
     /// The process that no fault hits.
     pub(super) operator: Process,
     first_session: SessionId,
+    struck_at: Cell<Option<Duration>>,
     queued: RefCell<Option<Rc<QueuedChanges>>>,
 }
 
@@ -65,6 +66,7 @@ impl Client {
             fs: FileSystem::new(&cluster),
             operator,
             first_session: cluster.session_id(),
+            struck_at: Cell::default(),
             queued: RefCell::default(),
         }))
     }
@@ -94,6 +96,7 @@ impl Client {
         what: impl Display,
         call: impl Future<Output = Result<T>>,
     ) -> Result<T> {
+        self.let_strike_take_effect().await;
         let (what, began) = (what.to_string(), os::now());
         let _open = self.shared.open_calls.begin(&what);
         let result = Box::pin(call).await;
@@ -179,6 +182,7 @@ impl Client {
             return;
         }
         shared.strike_count.update(|count| count + 1);
+        self.struck_at.set(Some(os::now()));
         os::count("faults", 1);
         if rng().random_ratio(1, 4) {
             tracing::info!("FAULT {} is killed with queued changes", process.name());
@@ -187,6 +191,14 @@ impl Client {
         let length = Duration::from_secs(rng().random_range(38..48));
         tracing::info!("FAULT {} is paused with queued changes, for {length:?}", process.name());
         process.stall(length);
+    }
+
+    /// A fault that a process begins itself takes effect at the end of its turn. A further call in
+    /// that turn could send the queue, so it waits.
+    async fn let_strike_take_effect(&self) {
+        if self.struck_at.get() == Some(os::now()) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
     }
 
     /// Returns what has happened since `began`, when the client had `session`.
@@ -222,6 +234,7 @@ impl Client {
 
     /// Returns the attributes of the path's directory, and the path's last name.
     pub(super) async fn parent(&self, path: &str) -> Result<(Attr, Vec<u8>)> {
+        self.let_strike_take_effect().await;
         self.fs.resolve_parent(path.as_bytes()).await
     }
 
