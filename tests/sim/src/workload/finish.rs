@@ -120,7 +120,7 @@ async fn compare_tree_with_bucket(client: &Rc<Client>) -> Verdict {
     }
     let tree = bucket::read_tree(&client.fs).await.map_err(failed)?;
     bucket::check_against_tree(s3, &tree)?;
-    // Only data nodes read from the bucket. Cold files would take most of the time, and can't differ.
+    // Only data nodes read from the bucket. Cold files would take long, and can't differ.
     let has_bytes = |(key, attr): &(&String, &ebb_client::Attr)| {
         shared.has_data_nodes()
             && attr.size > 0

@@ -5,7 +5,7 @@
 //!    *rounds* of a few calls, with pauses in between (`shared.rs`).
 //! 3. The rounds are in `names.rs`, `files.rs`, `reads.rs`, `trees.rs`, `outside.rs`, `sharing.rs`,
 //!    `temporary.rs`, `uploads.rs` and `conflicts.rs`. They tell the [oracles](crate::oracles) what
-//!    they do and see, and end at their first error. `client.rs` asks whether that error is allowed.
+//!    they do and see, and end at their first error. `client.rs` asks if that error is allowed.
 //! 4. After the faults, [`Workload::stop`] waits for all calls. Then each activity has further
 //!    rounds, in which no call may fail.
 //! 5. `finish.rs` waits for the flush, and checks the final state.

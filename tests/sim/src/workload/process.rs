@@ -16,7 +16,8 @@ use std::time::{Duration, SystemTime};
 const TOKEN_LIFE: Duration = Duration::from_secs(15);
 const TOKEN_RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keeps a client running on `machine` until the workload has ended. Runs in the operator's process.
+/// Keeps a client running on `machine` until the workload has ended. The operator's process runs
+/// this.
 pub(super) async fn supervise(shared: Rc<Shared>, plan: ClientPlan, machine: Machine) {
     for life in 1.. {
         let name =

@@ -11,7 +11,7 @@ use ebb_metaplane_protocol::FsError;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The removed files that a client keeps open. They are more than a tiny table of inline data takes.
+/// The removed files that a client keeps open. They overfill a tiny table of inline data.
 const HOARDED_FILES_MAX: usize = 16;
 
 /// A removed file that is still open, with the session that has opened it.

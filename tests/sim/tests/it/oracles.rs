@@ -58,8 +58,8 @@ async fn start(activities: &[Activity]) -> (SimCluster, Workload) {
     (cluster, workload)
 }
 
-/// Runs a workload until all is flushed. Then `tamper` changes the bucket at the path of a file that
-/// exists, and at one that was removed.
+/// Runs a workload until all is flushed. Then `tamper` changes the bucket at the path of a file
+/// that exists, and at one that was removed.
 async fn check_after(tamper: fn(&SimCluster, &str, &str)) {
     let (cluster, mut workload) = start(&[Activity::Files]).await;
     os::sleep(5 * SECOND).await;
