@@ -128,7 +128,8 @@ impl Shared {
     /// Whether the run may use more pages of keys than the leader compares with the bucket in five
     /// seconds. The first call on a file may then get old metadata (BUCKET.md).
     pub(super) fn compares_slowly(&self) -> bool {
-        self.cluster.plan().limits.outside_lists_per_s < 10
+        let plan = self.cluster.plan();
+        plan.limits.outside_lists_per_s < 10 || plan.s3_features.page_entries_max < 1_000
     }
 
     /// Returns the size of a file that a put can store. Without data nodes it must be inline data
