@@ -37,7 +37,7 @@ enum Command {
     /// Run one seed.
     Seed {
         seed: u64,
-        /// Print each line of the trace. EBB_LOG chooses the lines, as in ebb_client=debug,ebb=info.
+        /// Print the whole trace. EBB_LOG chooses its lines, as in ebb_client=debug,ebb=info.
         #[arg(long)]
         trace: bool,
         #[command(flatten)]
