@@ -2,7 +2,7 @@
 //! removes a few files in its own directories. Each change goes into the ledger before its call.
 
 use super::client::{CREATE_NEW, Client, QUEUED_REMOVALS_PER_STRIKE, WRITE, is_stale};
-use super::plan::Activity;
+use super::plan::{Activity, name_of};
 use crate::oracles::file::{FileModel, Seen};
 use crate::oracles::ledger::{PathState, Rule};
 use crate::oracles::receipt::{Promise, Receipt};
@@ -31,7 +31,7 @@ pub(super) async fn round(client: &Rc<Client>) -> Result<()> {
     let first_writer =
         shared.plan.clients.iter().position(|c| c.activities.contains(&Activity::Files));
     let has_large_file =
-        first_writer.is_some_and(|index| super::name_of(index) == Machine::current().name());
+        first_writer.is_some_and(|index| name_of(index) == Machine::current().name());
     if has_large_file
         && shared.plan.large_file_bytes > 0
         && shared.has_data_nodes()

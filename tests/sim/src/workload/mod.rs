@@ -17,6 +17,7 @@ mod conflicts;
 mod files;
 mod finish;
 mod gateway;
+mod key_folder;
 mod names;
 mod outside;
 mod plan;
@@ -40,6 +41,7 @@ use crate::os::{self, Process};
 use client::Client;
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use futures::future::join_all;
+use plan::name_of;
 use shared::{Phase, Shared};
 use std::rc::Rc;
 use std::time::Duration;
@@ -51,11 +53,6 @@ const ROUND_TIME_MAX: Duration = Duration::from_secs(240);
 /// How long rounds begin in the calm phase. Another writer's changes are due after 6 s of it.
 const CALM_DURATION: Duration = Duration::from_secs(7);
 const STATUS_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Returns the name of the machine of the client with this index.
-fn name_of(index: usize) -> String {
-    format!("client-{index}")
-}
 
 /// A running workload.
 pub struct Workload {

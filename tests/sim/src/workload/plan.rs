@@ -203,3 +203,8 @@ impl WorkloadPlan {
         self.clients.iter().any(|client| client.user == Some(user))
     }
 }
+
+/// Returns the name of the machine of the client with this index.
+pub(super) fn name_of(index: usize) -> String {
+    format!("client-{index}")
+}

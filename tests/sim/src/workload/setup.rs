@@ -1,8 +1,8 @@
 //! Makes the directories, users and files that the clients expect. No fault is at work yet.
 
 use super::client::{Client, is_not_found};
-use super::plan::Activity;
-use super::{conflicts, files, name_of, outside, sharing};
+use super::plan::{Activity, name_of};
+use super::{conflicts, files, outside, sharing};
 use crate::os;
 use ebb_client::Result;
 use ebb_dataplane_protocol::token::Token;

@@ -1,7 +1,7 @@
 //! What all clients of a run share: the records for the oracles, and what is expected of calls now.
 
 use super::conflicts::Conflict;
-use super::gateway::GatewayRecords;
+use super::key_folder::GatewayRecords;
 use super::plan::{ClientPlan, WorkloadPlan};
 use crate::cluster::SimCluster;
 use crate::oracles::calls::OpenCalls;

@@ -4,20 +4,17 @@
 //!    killed. The callers share a machine that no fault hits.
 //! 2. `requests.rs` has a caller's requests. They go through the SDK, and `balancer.rs` sends each
 //!    to a random gateway.
-//! 3. `folder.rs` knows what was uploaded, and has each key's [history](crate::oracles::objects).
+//! 3. `../key_folder.rs` knows the uploads, and has each key's [history](crate::oracles::objects).
 //! 4. At the end, the object in the bucket counts as one more read of each key.
 
 mod balancer;
-mod folder;
 mod requests;
 
 use super::shared::{Phase, Shared};
 use crate::os::{self, Machine, rng};
 use ebb_gateway::{GatewayConfig, GatewayEnvironment, GatewayServer};
-use folder::Folder;
 use rand::Rng;
 use requests::Caller;
-use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -26,27 +23,6 @@ use tokio::task::{JoinHandle, spawn_local};
 const CLIENT_PORT: u16 = 9000;
 const CALLERS: usize = 3;
 const CALLER_PAUSE: Duration = Duration::from_secs(1);
-
-/// What the callers have done.
-#[derive(Default)]
-pub(super) struct GatewayRecords {
-    /// The callers use the last one.
-    folders: RefCell<Vec<Rc<Folder>>>,
-    /// The number of uploads with two parts so far. Each takes much processor time.
-    large_upload_count: Cell<u32>,
-}
-
-impl GatewayRecords {
-    /// Returns the folder for the next request.
-    fn current_folder(&self) -> Rc<Folder> {
-        let mut folders = self.folders.borrow_mut();
-        if !folders.last().is_some_and(|folder| folder.has_room()) {
-            let number = folders.len();
-            folders.push(Rc::new(Folder::new(format!("objects-{number}/"))));
-        }
-        Rc::clone(&folders[folders.len() - 1])
-    }
-}
 
 /// Starts the plan's gateways and their callers. Each returned task ends when its gateway has shut
 /// down, after the workload has ended.

@@ -3,10 +3,10 @@
 
 use super::CALLER_PAUSE;
 use super::balancer::{Balancer, HOST_NAME};
-use super::folder::{Folder, Key};
 use crate::oracles::objects::{Answer, Condition, Request, Version};
 use crate::oracles::require;
 use crate::os::{self, Machine, pick, rng};
+use crate::workload::key_folder::{Folder, Key};
 use crate::workload::shared::Shared;
 use aws_smithy_runtime_api::client::http::{SharedHttpConnector, http_client_fn};
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! A top-level folder with a few keys: what was uploaded there, and each key's history.
+//! A top-level folder with a few keys: what S3 callers have uploaded there, and each key's history.
 //!
 //! Nothing makes the folder or its subfolders. They come with their first object, and go with their
 //! last one (R127).
@@ -8,11 +8,33 @@ use crate::oracles::bucket::changes_of;
 use crate::oracles::content::Content;
 use crate::oracles::objects::{Answer, Condition, KeyHistory, Request, Version};
 use ebb_bucket::Etag;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 /// In S3's order, which differs from that of a directory's names: there `d` comes before `d.txt`.
 const NAMES: [&str; 3] = ["d.txt", "d/a", "d/e/b"];
+
+/// What the S3 callers have done.
+#[derive(Default)]
+pub(super) struct GatewayRecords {
+    /// The callers use the last one.
+    pub(super) folders: RefCell<Vec<Rc<Folder>>>,
+    /// The number of uploads with two parts so far. Each takes much processor time.
+    pub(super) large_upload_count: Cell<u32>,
+}
+
+impl GatewayRecords {
+    /// Returns the folder for the next request.
+    pub(super) fn current_folder(&self) -> Rc<Folder> {
+        let mut folders = self.folders.borrow_mut();
+        if !folders.last().is_some_and(|folder| folder.has_room()) {
+            let number = folders.len();
+            folders.push(Rc::new(Folder::new(format!("objects-{number}/"))));
+        }
+        Rc::clone(&folders[folders.len() - 1])
+    }
+}
 
 pub(super) struct Key {
     pub(super) name: String,
