@@ -249,7 +249,8 @@ pub struct HelloRequest {
     pub node: NodeId,
     /// The index of this connection among the session's parallel connections to this core.
     pub connection_index: u32,
-    /// Identifies the data node core (thread) that calls. Set only for [`CallerRole::Node`].
+    /// Identifies the data node core (thread) that calls. Set only for [`CallerRole::Node`], and by
+    /// a metadata leader, which names only the core that it wants to reach (R231).
     ///
     /// The called core keeps only one connection for each pair of calling core and
     /// `connection_index`. When a second connection authenticates, the called core closes the first

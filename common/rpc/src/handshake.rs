@@ -57,7 +57,7 @@ pub struct CallerIdentity {
     /// For a metadata server: the number of the metadata shard that the connection is for.
     pub connection_index: u32,
     /// Identifies the calling and the called core. Set only when a core calls a core of another
-    /// node.
+    /// node, or when the metadata leader calls a core.
     pub peer_core_hello: Option<CoreToCoreHello>,
     /// The connection is for file data, and continues without TLS if the node agrees (R112).
     pub should_offer_to_skip_tls: bool,

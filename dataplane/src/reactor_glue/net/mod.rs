@@ -386,8 +386,8 @@ impl TlsReactor {
     }
 
     /// Closes the connection gracefully, once all queued messages are sent. Unlike
-    /// [`CoreReactor::close_when_sent`], this also waits for messages that are still queued in the TLS
-    /// layer for encryption.
+    /// [`CoreReactor::close_when_sent`], this also waits for messages that are still queued in the
+    /// TLS layer for encryption.
     pub(super) fn close_when_sent(&mut self, conn: ConnId) {
         match self.tls_state_by_conn.get_mut(&conn) {
             Some(TlsState::Encrypted(encrypted)) => encrypted.close_when_sent(&mut *self.reactor),

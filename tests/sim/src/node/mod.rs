@@ -5,8 +5,8 @@
 //! A write takes this path:
 //!
 //! 1. `sockets.rs` receives the request from the simulated TCP.
-//! 2. `reactor.rs` returns the bytes as an event, and the core's task (this file) runs a turn of the
-//!    product's event loop.
+//! 2. `reactor.rs` returns the bytes as an event, and the core's task (this file) runs a turn of
+//!    the product's event loop.
 //! 3. The event loop starts device writes in `reactor.rs`, which end after a random time.
 //! 4. `device.rs` keeps the blocks, and knows which of them a power loss may tear.
 
@@ -72,7 +72,7 @@ pub fn node_config(
     }
 }
 
-/// Limits of a core that no setting makes as small as a short run needs them. `None`: the product's.
+/// Limits of a core that no setting makes as small as a short run needs. `None`: the product's.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TinyCoreLimits {
     pub index_bytes: Option<u64>,
