@@ -8,7 +8,6 @@ use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::admin::FlushReport;
-use ebb_metaplane_protocol::flush::{PendingS3KeyOp, PendingS3KeyOpKind};
 use ebb_namespace::FlushStage;
 use ebb_rpc::awake::Instant;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -65,8 +64,6 @@ impl MetadataShardService {
         let term = self.voter.leading_term();
         self.wait_for_queued_changes(root).await?;
         self.flush_subtree(term, root, &mut report).await?;
-        let uploading = self.wait_for_uploads_of_removed_files(term).await?;
-        self.add_undeleted_objects_to_report(&mut report, uploading);
         let open = self
             .move_unlinked_files_to_temp_keys(term, REQUESTED_FLUSH_STALL_TIMEOUT, |_| true)
             .await?;
@@ -123,47 +120,6 @@ impl MetadataShardService {
             }
             if walk.is_done() && found.is_empty() {
                 return Ok(());
-            }
-        }
-    }
-
-    /// Waits for the replies to uploads whose files have been removed meanwhile. Such an upload may
-    /// make an object, whose delete is scheduled only after the reply. Returns the keys whose
-    /// uploads are still running after [`REQUESTED_FLUSH_STALL_TIMEOUT`].
-    async fn wait_for_uploads_of_removed_files(&self, term: Option<u64>) -> FsResult<Vec<String>> {
-        let mut uploads = self.find_uploads_of_removed_files().await?;
-        let end = Instant::now() + REQUESTED_FLUSH_STALL_TIMEOUT;
-        while !uploads.is_empty() && Instant::now() < end {
-            tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
-            self.check_still_leader(term)?;
-            let read = self.voter.read_local_state(|_, r| {
-                uploads.retain(|(key, nonce)| r.is_s3_request_in_flight(key, *nonce) != Ok(false));
-            });
-            read.map_err(fs_error)?;
-        }
-        Ok(uploads.into_iter().map(|(key, _)| key).collect())
-    }
-
-    /// Returns the key and the nonce of each running upload whose inode no longer exists.
-    async fn find_uploads_of_removed_files(&self) -> FsResult<Vec<(String, u128)>> {
-        let (mut uploads, mut after) = (Vec::new(), None::<String>);
-        let now = ebb_voter::raft::clock::now();
-        loop {
-            let last = self.voter.read_local_state_then_yield(|_, r| -> FsResult<_> {
-                let page =
-                    r.pending_s3_key_ops(after.as_deref(), INODES_PER_TREE_WALK_STEP, true, now)?;
-                for PendingS3KeyOp { key, kind, .. } in &page {
-                    if let PendingS3KeyOpKind::Resolve { nonces, inode: Some(inode), .. } = kind
-                        && r.attr_and_is_incomplete(*inode).is_err()
-                    {
-                        uploads.extend(nonces.iter().map(|nonce| (key.clone(), *nonce)));
-                    }
-                }
-                Ok(page.last().map(|op| op.key.clone()))
-            });
-            after = last.await.map_err(fs_error)??;
-            if after.is_none() {
-                return Ok(uploads);
             }
         }
     }

@@ -17,6 +17,7 @@ use crate::StateReader;
 use crate::bucket::dangling::DanglingS3Requests;
 use crate::limits::{S3_KEY_TOMBSTONE_TTL_NS, S3_KEY_TOMBSTONES_MAX};
 use crate::state::counters::StateCounter;
+use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::LoadedInode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::control::PutPrecondition;
@@ -107,19 +108,29 @@ pub(crate) enum S3ObjectMutation {
 pub(crate) struct S3KeyState {
     pub(crate) expected_s3_object: ExpectedObject,
     pub(crate) in_flight_request: Option<InFlightS3Request>,
-    /// Whether the object at the key must be deleted.
+    /// Whether the object at the key must be deleted. While the upload of a removed file is in
+    /// flight, this refers to the object that the upload may make.
     pub(crate) needs_delete: bool,
     /// Requests for the key whose replies were lost, and that S3 may still execute (R33).
     pub(crate) dangling_s3_requests: Vec<DanglingS3Requests>,
 }
 
 impl S3KeyState {
+    /// Whether a flush or a write-through removal must wait for a delete of this key. They don't
+    /// wait for an upload whose reply is lost, because its outcome may be unknown for 15 minutes.
+    fn is_delete_awaited(&self) -> bool {
+        self.needs_delete
+            && !self.in_flight_request.as_ref().is_some_and(|a| {
+                a.is_outcome_unknown && matches!(a.mutation, S3ObjectMutation::Store { .. })
+            })
+    }
+
     /// Whether the leader's background loop has work for this S3 key. That is so in these cases:
     /// - The key's object must be deleted.
     /// - A request got no reply, and its outcome must be looked up, or S3 may still execute it.
     /// - A request other than an upload is in flight.
     ///
-    /// An upload in flight needs no such work, unless its reply is lost.
+    /// An upload in flight needs no such work, unless its reply is lost or its file is removed.
     pub(crate) fn needs_s3_delete_or_lookup(&self) -> bool {
         self.needs_delete
             || !self.dangling_s3_requests.is_empty()
@@ -287,7 +298,7 @@ impl StateReader<'_> {
             for (k, v) in page {
                 let state: S3KeyState =
                     codec::decode(&v).map_err(|_| corrupt_record_error("key state"))?;
-                if state.needs_delete {
+                if state.is_delete_awaited() {
                     due.push(
                         String::from_utf8(k[1..].to_vec())
                             .map_err(|_| corrupt_record_error("key"))?,
@@ -301,7 +312,7 @@ impl StateReader<'_> {
     /// Whether the object at this S3 key is scheduled for deletion, and that delete has not
     /// completed yet.
     pub fn is_s3_object_delete_pending(&self, s3_key: &str) -> FsResult<bool> {
-        Ok(self.stored_s3_key_state(s3_key)?.is_some_and(|state| state.needs_delete))
+        Ok(self.stored_s3_key_state(s3_key)?.is_some_and(|state| state.is_delete_awaited()))
     }
 
     /// Whether the request with this nonce (random id) is still logged as the one running request
@@ -386,12 +397,20 @@ impl CommandContext<'_> {
     /// key. Otherwise it must be deleted (I6).
     pub(crate) fn reevaluate_s3_object_delete(&mut self, s3_key: &str) -> FsResult<()> {
         let Some(mut state) = self.reader().stored_s3_key_state(s3_key)? else { return Ok(()) };
-        if state.in_flight_request.is_some() {
-            // Don't decide while an S3 request for the key is in flight. `apply_s3_result` calls
-            // this function again when that request has ended.
-            return Ok(());
-        }
-        state.needs_delete = matches!(state.expected_s3_object, ExpectedObject::Etag(_))
+        let may_have_object = match state.in_flight_request.as_ref().map(|a| &a.mutation) {
+            None => matches!(state.expected_s3_object, ExpectedObject::Etag(_)),
+            // The upload of a removed file may make an object. Its delete is pending from now on,
+            // but begins only after the upload has ended.
+            Some(S3ObjectMutation::Store { inode, .. })
+                if self.reader().find_inode(*inode)?.is_none_or(|n| n.nlink == 0) =>
+            {
+                true
+            }
+            // Don't decide while any other S3 request for the key is in flight. `apply_s3_result`
+            // calls this function again when that request has ended.
+            Some(_) => return Ok(()),
+        };
+        state.needs_delete = may_have_object
             && self.reader().inode_backed_by_s3_key(s3_key)?.is_none()
             && !self.reader().is_s3_key_needed_by_inode(s3_key)?;
         self.save_s3_key_state(s3_key, &state)
@@ -556,6 +575,9 @@ impl CommandContext<'_> {
                 }
             }
             S3ObjectMutation::Store { inode, .. } => {
+                // This is decided again below. Until then it would keep the key in use, and so
+                // prevent the import of another writer's object.
+                state.needs_delete = false;
                 let may_be_overwritten = match result {
                     S3MutationResult::Stored { etag, .. } => {
                         state.can_dangling_request_undo_upload(&attempt.mutation, etag)
@@ -678,7 +700,15 @@ impl CommandContext<'_> {
             let s3_key = b.key.clone();
             self.release_s3_key_for_delete(&s3_key, inode)?;
         }
+        // After a rename, a running upload has another key than the file's last name.
+        let upload_key = match &n.flush_phase {
+            FlushPhase::Flushing(f) => self.s3_key_of_request_nonce(f.request_nonce)?,
+            _ => None,
+        };
         self.delete_inode_records(n)?;
+        if let Some(s3_key) = upload_key {
+            self.reevaluate_s3_object_delete(&s3_key)?;
+        }
         if is_file {
             self.queue_notification_to_primaries(NotificationToPrimary::Drop {
                 inode,

@@ -1,6 +1,7 @@
 //! A simulated cluster survives what it promises to survive, and the simulator's faults are real.
 
 use ebb_client::{ClientConfig, Cluster, FileOwner, FileSystem, InodeId};
+use ebb_metaplane_protocol::xattr::{DURABILITY_XATTR, SetXattrCondition};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_sim::cluster::{ClusterPlan, SimCluster};
 use ebb_sim::s3::{FaultScope, S3Faults};
@@ -148,20 +149,30 @@ fn a_server_with_a_full_disk_stops_and_returns_when_there_is_space() {
     });
 }
 
+/// Starts a cluster, and returns while the PUT of `/d/a` has no reply. Also returns `/d`.
+async fn start_with_slow_upload() -> (SimCluster, FileSystem, InodeId) {
+    let mut plan = ClusterPlan::default();
+    plan.timings.flush_after_ms = 50;
+    let cluster = SimCluster::start(plan).await;
+    let (fs, s3) = (connect(&cluster).await, cluster.s3());
+    let made = fs.mkdir(InodeId::ROOT, b"d", 0o755, FileOwner::default()).await;
+    let dir = made.expect("a directory").inode;
+    sleep(2 * SECOND).await;
+    // The PUT's effect or its reply comes after 10 to 20 s.
+    let (scope, delay_max) = (FaultScope::Only(ebb_bucket::Operation::Put), 20 * SECOND);
+    s3.set_faults(S3Faults { scope, slow_share: 1.0, delay_max, ..S3Faults::default() });
+    write(&fs, "/d/a", 1).await;
+    sleep(2 * SECOND).await;
+    s3.set_faults(S3Faults::default());
+    (cluster, fs, dir)
+}
+
 #[test]
 fn a_flush_waits_for_the_upload_of_a_removed_file() {
     ebb_sim::test(|| async {
-        let mut plan = ClusterPlan::default();
-        plan.timings.flush_after_ms = 50;
-        let cluster = SimCluster::start(plan).await;
-        let (fs, s3) = (connect(&cluster).await, cluster.s3());
-        // The PUT's effect or its reply comes after 10 to 20 s.
-        let (scope, delay_max) = (FaultScope::Only(ebb_bucket::Operation::Put), 20 * SECOND);
-        s3.set_faults(S3Faults { scope, slow_share: 1.0, delay_max, ..S3Faults::default() });
-        write(&fs, "/a", 1).await;
-        sleep(2 * SECOND).await;
-        s3.set_faults(S3Faults::default());
-        fs.unlink(InodeId::ROOT, b"a").await.expect("removed");
+        let (cluster, fs, dir) = start_with_slow_upload().await;
+        let s3 = cluster.s3();
+        fs.unlink(dir, b"a").await.expect("removed");
         fs.close().await.expect("closed");
         sleep(2 * SECOND).await;
         let reply = cluster.admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true }).await;
@@ -169,8 +180,38 @@ fn a_flush_waits_for_the_upload_of_a_removed_file() {
             matches!(&reply, Ok(AdminReply::Flushed(r)) if r.dirty_inode_count == 0),
             "{reply:?}"
         );
-        let changes = s3.changes().iter().filter(|change| change.key == "a").count();
-        assert_eq!((changes, s3.get("a").is_some()), (2, false), "a PUT, and then a DELETE");
+        let changes = s3.changes().iter().filter(|change| change.key == "d/a").count();
+        assert_eq!((changes, s3.get("d/a").is_some()), (2, false), "a PUT, and then a DELETE");
+    });
+}
+
+#[test]
+fn the_upload_of_a_removed_file_counts_as_a_pending_key() {
+    ebb_sim::test(|| async {
+        let (cluster, fs, dir) = start_with_slow_upload().await;
+        fs.rename(dir, b"a", dir, b"b", 0).await.expect("renamed");
+        fs.unlink(dir, b"b").await.expect("removed");
+        fs.close().await.expect("closed");
+        sleep(2 * SECOND).await;
+        assert_eq!(cluster.status().await.pending_keys, 1);
+        sleep(40 * SECOND).await;
+        assert_eq!(
+            (cluster.status().await.pending_keys, cluster.s3().get("d/a").is_some()),
+            (0, false)
+        );
+    });
+}
+
+#[test]
+fn a_write_through_unlink_waits_for_the_upload_of_its_file() {
+    ebb_sim::test(|| async {
+        let (cluster, fs, dir) = start_with_slow_upload().await;
+        let how = SetXattrCondition::Any;
+        fs.set_xattr(dir, DURABILITY_XATTR, b"through", how).await.expect("set");
+        fs.unlink(dir, b"a").await.expect("removed");
+        let s3 = cluster.s3();
+        let changes = s3.changes().iter().filter(|change| change.key == "d/a").count();
+        assert_eq!((changes, s3.get("d/a").is_some()), (2, false), "a PUT, and then a DELETE");
     });
 }
 
