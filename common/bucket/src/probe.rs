@@ -10,6 +10,7 @@
 //! a new probe overwrites the objects of the last.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, SystemTime};
 
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
@@ -27,6 +28,11 @@ use crate::{
 /// Maximum number of attempts to test UploadPartCopy. If all replies are ambiguous, the server
 /// counts as not supporting the request.
 const PART_COPY_ATTEMPTS: usize = 3;
+/// The age, by S3's clock, from which a probe's multipart upload counts as abandoned.
+pub const ABANDONED_PROBE_UPLOAD_AGE: Duration = Duration::from_secs(10 * 60);
+/// A probe that takes longer fails. Its uploads may have been aborted as abandoned, which would
+/// falsify its results.
+const PROBE_TIME_MAX: Duration = Duration::from_secs(ABANDONED_PROBE_UPLOAD_AGE.as_secs() - 60);
 
 /// What an S3 server supports, and which optional permissions the credentials lack.
 ///
@@ -159,11 +165,33 @@ async fn probe_with_if_match_form(
         is_delete_denied,
         is_multipart_abort_denied: AtomicBool::new(false),
     };
+    let begun_s = bucket.server_time_s();
     let found = run.detect_capabilities().await;
     let swept = run.delete_test_objects().await;
     let found = found?;
     swept?;
+    let times_s = begun_s.zip(bucket.server_time_s());
+    if times_s.is_some_and(|(begun, now)| now > begun + PROBE_TIME_MAX.as_secs()) {
+        let text = "the test of S3's features took too long";
+        return Err(S3Error::new(ErrorKind::Timeout, Operation::Put, PROBE_PREFIX, text));
+    }
     Ok(found)
+}
+
+/// Aborts the multipart uploads that killed or failed probes have left. Only probes write below
+/// `.ebb/probe/`, so none of them is another program's (I13).
+pub async fn abort_abandoned_probe_uploads(bucket: &Bucket) -> Result<(), S3Error> {
+    let uploads = bucket.list_multipart_uploads(PROBE_PREFIX).await?;
+    let Some(now_s) = bucket.server_time_s() else { return Ok(()) };
+    let now = SystemTime::UNIX_EPOCH + Duration::from_secs(now_s);
+    for listed in uploads {
+        let age = listed.initiated.and_then(|begun| now.duration_since(begun).ok());
+        // The key is checked, too, because a server may ignore the listing's prefix.
+        if listed.key.starts_with(PROBE_PREFIX) && age >= Some(ABANDONED_PROBE_UPLOAD_AGE) {
+            bucket.abort_multipart(&listed.key, &listed.upload).await?;
+        }
+    }
+    Ok(())
 }
 
 struct S3CapabilityProbe<'a> {

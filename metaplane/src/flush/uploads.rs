@@ -4,10 +4,12 @@
 //! normally ends it. If that flush or its leader is gone, a periodic cleanup aborts the upload.
 //!
 //! The cleanup uses only the Raft log's records, and never lists the bucket's uploads. So it can't
-//! abort another program's upload (I13).
+//! abort another program's upload (I13). Only the uploads of S3 probes, which have no records, are
+//! found by a listing of `.ebb/probe/`.
 
 use super::Flusher;
 use crate::base::{StopSignal, fs_error};
+use ebb_bucket::probe::{ABANDONED_PROBE_UPLOAD_AGE, abort_abandoned_probe_uploads};
 use ebb_bucket::{Metadata, S3Error, UploadId};
 use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_metaplane_protocol::flush::MultipartUploadRef;
@@ -149,6 +151,27 @@ impl Flusher {
                 && let Err(error) = self.abort_abandoned_uploads().await
             {
                 tracing::debug!(%error, "looking for uploads to abort failed; retrying");
+            }
+        }
+    }
+
+    /// The loop of the first shard's leader that aborts the uploads of killed S3 probes. It sleeps
+    /// first, because a probe that was killed just before this leader began is not old enough yet.
+    pub(crate) async fn run_probe_upload_cleanup(&self, stop: StopSignal) {
+        if self.config.shard != 0 || self.config.bucket.read_only {
+            return;
+        }
+        while !stop.is_stopped_after_sleep(ABANDONED_PROBE_UPLOAD_AGE).await {
+            if !self.bucket_manager.is_bucket_owner() {
+                continue;
+            }
+            let sweep = Box::pin(abort_abandoned_probe_uploads(&self.bucket_manager.bucket));
+            if let Err(error) = sweep.await {
+                tracing::debug!(%error, "the uploads of S3 probes were not cleaned up");
+                // The rights to list and to abort uploads are optional.
+                if error.is_permanent() {
+                    return;
+                }
             }
         }
     }

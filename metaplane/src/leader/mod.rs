@@ -317,9 +317,10 @@ impl MetadataShardService {
         self.bucket_manager
             .raft_term_of_s3_request_recovery
             .store(self.voter.leading_term().unwrap_or(0), Ordering::Release);
-        futures::future::join3(
+        futures::future::join4(
             self.flusher.run_pending_s3_key_ops_loop(stop.clone(), unanswered),
             self.flusher.run_abandoned_upload_cleanup(stop.clone()),
+            self.flusher.run_probe_upload_cleanup(stop.clone()),
             self.flusher.run_flusher(stop.clone()),
         )
         .await;

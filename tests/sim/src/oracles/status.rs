@@ -78,10 +78,11 @@ impl MildFaultWatch {
 pub fn unfinished_work(status: &ClusterStatus, cluster: &SimCluster) -> Vec<String> {
     let living = status.nodes.iter().filter(|node| status.map.node(node.node).is_some());
     let pins = living.flat_map(|node| &node.cores).map(|core| core.pins).sum();
-    // An upload stays if the reply to its start is lost, and then has no part (R97). So may those
-    // of a test of S3's features, which have a few bytes.
+    // An upload stays if the reply to its start is lost, and then has no part (R97). Those of
+    // a test of S3's features stay until a sweep finds them old enough. A new leader sweeps later.
+    let swept_after = 3 * ebb_bucket::probe::ABANDONED_PROBE_UPLOAD_AGE;
     let mut uploads = cluster.s3().open_uploads_with_parts();
-    uploads.retain(|key| !key.starts_with(".ebb/probe/"));
+    uploads.retain(|(key, age)| !key.starts_with(".ebb/probe/") || *age > swept_after);
     let counts = [
         ("dirty inodes", status.dirty_inodes),
         ("keys to delete or move", status.pending_keys),

@@ -191,11 +191,14 @@ impl S3Server {
         self.state().uploads.len()
     }
 
-    /// Returns the keys of those of these uploads that have a part.
-    pub fn open_uploads_with_parts(&self) -> Vec<String> {
+    /// Returns the keys and ages of those of these uploads that have a part.
+    pub fn open_uploads_with_parts(&self) -> Vec<(String, Duration)> {
         let state = self.state();
         let with_parts = state.uploads.iter().filter(|(_, upload)| !upload.parts.is_empty());
-        with_parts.map(|((key, _), _)| key.clone()).collect()
+        let age = |begun_s: i64| Duration::from_secs(state.clock_s().abs_diff(begun_s));
+        with_parts
+            .map(|((key, _), upload)| (key.clone(), age(upload.object.last_modified_s)))
+            .collect()
     }
 
     /// Whether a mutation that was sent may still take effect.

@@ -1,5 +1,6 @@
 //! A simulated cluster survives what it promises to survive, and the simulator's faults are real.
 
+use ebb_bucket::{Bucket, Metadata, Operation};
 use ebb_client::{ClientConfig, Cluster, FileOwner, FileSystem, InodeId};
 use ebb_metaplane_protocol::xattr::{DURABILITY_XATTR, SetXattrCondition};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
@@ -159,7 +160,7 @@ async fn start_with_slow_upload() -> (SimCluster, FileSystem, InodeId) {
     let dir = made.expect("a directory").inode;
     sleep(2 * SECOND).await;
     // The PUT's effect or its reply comes after 10 to 20 s.
-    let (scope, delay_max) = (FaultScope::Only(ebb_bucket::Operation::Put), 20 * SECOND);
+    let (scope, delay_max) = (FaultScope::Only(Operation::Put), 20 * SECOND);
     s3.set_faults(S3Faults { scope, slow_share: 1.0, delay_max, ..S3Faults::default() });
     write(&fs, "/d/a", 1).await;
     sleep(2 * SECOND).await;
@@ -212,6 +213,33 @@ fn a_write_through_unlink_waits_for_the_upload_of_its_file() {
         let s3 = cluster.s3();
         let changes = s3.changes().iter().filter(|change| change.key == "d/a").count();
         assert_eq!((changes, s3.get("d/a").is_some()), (2, false), "a PUT, and then a DELETE");
+    });
+}
+
+#[test]
+fn the_uploads_of_a_killed_probe_are_aborted_and_no_others() {
+    ebb_sim::test(|| async {
+        let cluster = SimCluster::start(ClusterPlan { nodes: 0, ..Default::default() }).await;
+        let (s3, server) = (cluster.s3(), &cluster.servers()[0]);
+        let bucket = Bucket::connect_through(s3.bucket_config(), Some(s3.http_client())).await;
+        bucket.create_multipart("theirs", &Metadata::new()).await.expect("begun");
+        let (scope, delay_max) = (FaultScope::Only(Operation::UploadPart), 20 * SECOND);
+        s3.set_faults(S3Faults { scope, slow_share: 1.0, delay_max, ..S3Faults::default() });
+        server.kill();
+        server.start();
+        while s3.open_uploads() == 1 {
+            sleep(SECOND).await;
+        }
+        server.kill();
+        s3.set_faults(S3Faults::default());
+        cluster.heal().await;
+        sleep(300 * SECOND).await;
+        assert!(s3.open_uploads() > 1, "the probe has left no upload");
+        bucket.create_multipart(".ebb/probe/young", &Metadata::new()).await.expect("begun");
+        sleep(330 * SECOND).await;
+        let left = bucket.list_multipart_uploads("").await.expect("listed");
+        let keys = Vec::from_iter(left.iter().map(|upload| upload.key.as_str()));
+        assert_eq!(keys, [".ebb/probe/young", "theirs"]);
     });
 }
 
