@@ -168,11 +168,15 @@ impl Server {
     /// Stops the server's process as SIGSTOP does.
     pub fn pause(&self) {
         self.0.site.record_fault(Severity::Severe);
-        self.process().map(Process::pause);
+        if let Some(process) = self.process() {
+            process.pause();
+        }
     }
 
     pub fn resume(&self) {
-        self.process().map(Process::resume);
+        if let Some(process) = self.process() {
+            process.resume();
+        }
     }
 
     /// Cuts the machine's power. Unsynced writes are lost or torn.

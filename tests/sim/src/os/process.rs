@@ -180,7 +180,9 @@ impl Process {
             let time = time.max(state.busy_until);
             if state.next_turn.is_none_or(|(planned, _)| planned > time) {
                 let key = schedule(time, move || self.run_turn());
-                state.next_turn.replace(key).map(cancel);
+                if let Some(later) = state.next_turn.replace(key) {
+                    cancel(later);
+                }
             }
         });
     }
@@ -236,7 +238,9 @@ pub(super) fn end_round(sleep: Option<Duration>) {
         turn.is_over = sleep != Some(Duration::ZERO) || turn.rounds >= ROUNDS_PER_TURN_MAX;
         turn.waker.clone().filter(|_| turn.is_over)
     });
-    waker.map(Waker::wake);
+    if let Some(waker) = waker {
+        waker.wake();
+    }
 }
 
 /// If `fd` is the eventfd of a process's runtime, gives that process a turn and returns `true`.

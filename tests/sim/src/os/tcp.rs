@@ -312,7 +312,9 @@ impl AsyncRead for Reader {
         let has_room = pipe.window_used <= WINDOW_BYTES / 2;
         let writer = pipe.writer.take_if(|_| has_room);
         drop(pipes);
-        writer.map(Waker::wake);
+        if let Some(writer) = writer {
+            writer.wake();
+        }
         Poll::Ready(Ok(()))
     }
 }
