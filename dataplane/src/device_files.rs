@@ -13,7 +13,7 @@
 
 use crate::blank::{self, ExistingDeviceData};
 use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
-use ebb_dataplane_protocol::{ClusterId, CoreId, NodeId};
+use ebb_dataplane_protocol::{ClusterId, ClusterMap, CoreId, CoreRef, NodeId};
 use ebb_ring::{Buf, DeviceFile, FileError, OpenMode, ZeroFiller};
 use ebb_store::{
     BlockingDeviceIo, FormatError, Geometry, GeometryError, OpenError, Store, StoreIdentity,
@@ -109,6 +109,19 @@ pub enum DeviceFileError {
         path: PathBuf,
         /// The data that was found on the device.
         found: ExistingDeviceData,
+    },
+    /// A core's device is new, although the node's other devices are not, and the core has
+    /// placement groups.
+    #[error(
+        "the device of core {core} is missing or blank, but the cluster expects data on it: put it \
+         back. If it is lost, run `ebb node abandon {node}`, empty the node's other devices, and \
+         start the node again"
+    )]
+    Lost {
+        /// The node's id.
+        node: NodeId,
+        /// The core whose device is new.
+        core: CoreId,
     },
     /// The store in the device file cannot be opened: it belongs to another cluster, is missing or
     /// damaged, or cannot be read.
@@ -527,6 +540,23 @@ impl<D: Device> PreparedDeviceFile<D> {
             {
                 let reason = "it belongs to another store than the other device files".to_owned();
                 return Err(DeviceFileError::Mismatch { path: file.path().to_owned(), reason });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no core with placement groups has a new device. The node has its identity from
+    /// its other devices, so that core would serve its groups without their data (R232).
+    pub(crate) fn check_none_is_lost(
+        files: &[Self],
+        map: &ClusterMap,
+        node: NodeId,
+    ) -> Result<(), DeviceFileError> {
+        let is_known = files.iter().any(|file| matches!(file, Self::Existing(..)));
+        for (core, file) in (0..).map(CoreId).zip(files) {
+            let has_groups = map.pgs.iter().any(|pg| pg.members.contains(&CoreRef { node, core }));
+            if is_known && has_groups && matches!(file, Self::Blank(..)) {
+                return Err(DeviceFileError::Lost { node, core });
             }
         }
         Ok(())

@@ -34,6 +34,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 
+/// How long a node that has lost a device waits before it exits. Each start renews its lease, so
+/// after quick restarts no other member would ever take over its groups (R232).
+const LOST_DEVICE_EXIT_DELAY: std::time::Duration = std::time::Duration::from_secs(30);
 /// The percentage of a core's buffer memory that is reserved for replication.
 const REPLICATION_ARENA_PERCENT: u8 = 12;
 
@@ -161,6 +164,12 @@ pub async fn run_in<E: NodeEnvironment>(
     };
     let (store, ports) = (who.store_id, who.core_listen_ports.clone());
     let node = registered.node;
+    if let Err(error) = PreparedDeviceFile::check_none_is_lost(&files, &registered.map, node) {
+        tracing::error!(%error, "the node can't serve");
+        drop(listeners);
+        let _ = tokio::time::timeout(LOST_DEVICE_EXIT_DELAY, shutdown).await;
+        return Err(error.into());
+    }
     let pg_count = registered.map.pg_count();
     let bucket_config: BucketConfig =
         serde_json::from_str(&registered.bucket_config_json).map_err(NodeError::Bucket)?;

@@ -83,7 +83,8 @@ impl Program {
                     run_data_node(config, key, devices.clone(), s3.http_client(), shutdown).await;
                 result.map_err(|error| {
                     let is_removed = matches!(error, NodeError::Heartbeat(_));
-                    let has_failed = devices.failed_write_count() > failed_before;
+                    let has_failed = devices.failed_write_count() > failed_before
+                        || devices.has_lost_one_device();
                     let cause =
                         if is_removed || has_failed { Cause::Known } else { Cause::Unknown };
                     ProgramError { text: error.to_string(), cause }

@@ -212,6 +212,14 @@ impl Server {
         self.0.program.set_disk_latency_max(latency.unwrap_or(DISK_LATENCY_MAX));
     }
 
+    /// Cuts a data node's power, and replaces the device of one core by an empty one.
+    pub fn lose_one_device(&self, core: u16) {
+        self.lose_power();
+        if let Program::Node { devices, .. } = &self.0.program {
+            devices.wipe_one(core);
+        }
+    }
+
     /// Makes the next write to a data node's device fail. The node must stop, and starts again.
     pub fn fail_next_device_write(&self) {
         if let Program::Node { devices, .. } = &self.0.program {

@@ -78,6 +78,17 @@ impl NodeDevices {
         });
     }
 
+    /// Replaces one core's device by a blank one. The node must be down.
+    pub fn wipe_one(&self, core: u16) {
+        let disk = &mut self.lock().disks[usize::from(core)];
+        *disk = Disk { size_bytes: disk.size_bytes, is_lone_replacement: true, ..Disk::default() };
+    }
+
+    /// Whether [`Self::wipe_one`] has replaced a device.
+    pub fn has_lost_one_device(&self) -> bool {
+        self.lock().disks.iter().any(|disk| disk.is_lone_replacement)
+    }
+
     /// Makes each operation take a random time of up to `latency`, besides the time for its bytes.
     pub fn set_latency_max(&self, latency: Duration) {
         self.lock().latency_max = latency;
@@ -133,6 +144,8 @@ enum Fate {
 #[derive(Default)]
 struct Disk {
     size_bytes: u64,
+    /// Whether this device has replaced another while the node's other devices stayed.
+    is_lone_replacement: bool,
     /// The blocks that survive a power loss, by their numbers. The others are zeros.
     durable: BTreeMap<u64, Block>,
     /// The newer versions of blocks, oldest first, each with the number of its completion.

@@ -224,3 +224,20 @@ fn a_new_node_at_the_address_of_a_lost_one_does_not_answer_for_it() {
         assert_eq!(sum_of_cores(&cluster, |core| core.pins).await, 0);
     });
 }
+
+/// R232.
+#[test]
+fn a_node_that_has_lost_one_of_its_devices_does_not_serve_without_it() {
+    ebb_sim::test(|| async {
+        let plan = ClusterPlan { nodes: 2, replicas: 2, cores: 2, ..plan_without_flushes() };
+        let cluster = SimCluster::start(plan).await;
+        let fs = connect(&cluster).await;
+        join_all((0..16).map(|number| write(&fs, number, MIB / 4))).await;
+        let node = &cluster.nodes()[0];
+        node.lose_one_device(1);
+        node.start();
+        sleep(10 * SECOND).await;
+        let reader = connect(&cluster).await;
+        join_all((0..16).map(|number| expect_file(&reader, number, MIB / 4))).await;
+    });
+}
