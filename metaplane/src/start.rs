@@ -516,8 +516,8 @@ async fn probe_s3_capabilities_with_retries(
     let mut pause = Duration::from_millis(100);
     loop {
         // `check_access` has a timeout, so that an S3 server that accepts connections but never
-        // replies counts as unavailable. The test of S3's capabilities that follows may take minutes:
-        // it sends many requests, which take long on a slow server.
+        // replies counts as unavailable. The test of S3's capabilities that follows may take
+        // minutes: it sends many requests, which take long on a slow server.
         let left = timeout.saturating_sub(begun.elapsed());
         let error = match ebb_rpc::awake::timeout_excluding_stalls(
             left,
