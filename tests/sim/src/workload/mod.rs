@@ -30,6 +30,7 @@ mod temporary;
 mod trees;
 mod uploads;
 
+pub use gateway::{connect_to_gateways, start_gateway};
 pub use plan::{Activity, ClientPlan, WorkloadPlan};
 pub use shared::ROUND_TICK;
 

@@ -11,8 +11,12 @@ mod balancer;
 mod requests;
 
 use super::shared::{Phase, Shared};
+use crate::cluster::SimCluster;
 use crate::os::{self, Machine, rng};
-use ebb_gateway::{GatewayConfig, GatewayEnvironment, GatewayServer};
+use aws_smithy_runtime_api::client::http::{SharedHttpConnector, http_client_fn};
+use balancer::{Balancer, HOST_NAME};
+use ebb_bucket::{Bucket, BucketConfig};
+use ebb_gateway::{GatewayConfig, GatewayEnvironment, GatewayServer, S3Credentials};
 use rand::Rng;
 use requests::Caller;
 use std::net::SocketAddr;
@@ -52,7 +56,14 @@ async fn supervise(shared: Rc<Shared>, machine: Machine) {
 
 /// Runs a gateway until the workload has ended.
 async fn serve(shared: Rc<Shared>) {
-    let (cluster, host) = (&shared.cluster, ebb_rpc::host::current());
+    let gateway = start_gateway(&shared.cluster).await;
+    let _ = shared.phase.subscribe().wait_for(|phase| *phase == Phase::Ended).await;
+    gateway.shutdown().await;
+}
+
+/// Starts a gateway in the current process.
+pub async fn start_gateway(cluster: &SimCluster) -> GatewayServer {
+    let host = ebb_rpc::host::current();
     let listen = SocketAddr::from((Machine::current().ip(), CLIENT_PORT));
     let bucket = format!("s3://{}", cluster.s3().bucket_config().bucket);
     let config = GatewayConfig::new(listen, cluster.meta_addresses(), "/key".into(), bucket);
@@ -61,9 +72,17 @@ async fn serve(shared: Rc<Shared>) {
     let peer_address = peer_port.local_address().expect("an address");
     let environment =
         GatewayEnvironment { key: cluster.key(), client_port, peer_port, peer_address };
-    let gateway = GatewayServer::start_in(config, environment).await.expect("a gateway");
-    let _ = shared.phase.subscribe().wait_for(|phase| *phase == Phase::Ended).await;
-    gateway.shutdown().await;
+    GatewayServer::start_in(config, environment).await.expect("a gateway")
+}
+
+/// Returns the operator's S3 client, which sends each request to one of these machines' gateways.
+pub async fn connect_to_gateways(cluster: &SimCluster, gateways: Vec<Machine>) -> Bucket {
+    let key = S3Credentials::for_operator(&cluster.key());
+    let config = BucketConfig { read_attempts: 1, ..cluster.s3().bucket_config() }
+        .with_endpoint(format!("http://{HOST_NAME}"))
+        .with_credentials(key.access_key_id, key.secret_access_key);
+    let http = http_client_fn(move |_, _| SharedHttpConnector::new(Balancer(gateways.clone())));
+    Bucket::connect_through(config, Some(http)).await
 }
 
 /// Checks the history of each key, when all is flushed.

@@ -1,20 +1,17 @@
 //! The requests of one S3 caller. Each is recorded in its key's history, and a round ends at its
 //! first error.
 
-use super::CALLER_PAUSE;
-use super::balancer::{Balancer, HOST_NAME};
+use super::{CALLER_PAUSE, connect_to_gateways};
 use crate::oracles::objects::{Answer, Condition, Request, Version};
 use crate::oracles::require;
 use crate::os::{self, Machine, pick, rng};
 use crate::workload::key_folder::{Folder, Key};
 use crate::workload::shared::Shared;
-use aws_smithy_runtime_api::client::http::{SharedHttpConnector, http_client_fn};
 use bytes::Bytes;
 use ebb_bucket::{
-    Bucket, BucketConfig, ErrorKind, Etag, ListRequest, ListedObject, Metadata, ObjectInfo,
-    PART_BYTES_MIN, S3Error, WritePrecondition,
+    Bucket, ErrorKind, Etag, ListRequest, ListedObject, Metadata, ObjectInfo, PART_BYTES_MIN,
+    S3Error, WritePrecondition,
 };
-use ebb_gateway::S3Credentials;
 use md5::{Digest, Md5};
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -38,13 +35,7 @@ impl Caller {
     }
 
     async fn connect(&self) -> Bucket {
-        let (cluster, gateways) = (&self.shared.cluster, self.gateways.clone());
-        let key = S3Credentials::for_operator(&cluster.key());
-        let config = BucketConfig { read_attempts: 1, ..cluster.s3().bucket_config() }
-            .with_endpoint(format!("http://{HOST_NAME}"))
-            .with_credentials(key.access_key_id, key.secret_access_key);
-        let http = http_client_fn(move |_, _| SharedHttpConnector::new(Balancer(gateways.clone())));
-        Bucket::connect_through(config, Some(http)).await
+        connect_to_gateways(&self.shared.cluster, self.gateways.clone()).await
     }
 
     pub(super) async fn run(self) {
