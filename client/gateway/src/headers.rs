@@ -6,8 +6,8 @@ use crate::sums::ObjectChecksum;
 use crate::tree::S3RequestHandler;
 use ebb_client::{Attr, FileKind, InodeId, UnixNanos};
 use ebb_metaplane_protocol::object::{
-    CHECKSUM_HEADER, Etag, GatewayPutMetadata, HEADERS_XATTR, PART_SIZES_AND_CHECKSUMS_HEADER,
-    S3ObjectHeaders, STORED_HTTP_HEADERS,
+    CHECKSUM_HEADER, Etag, GatewayPutMetadata, HEADERS_XATTR, KMS_ENCRYPTION_HEADER,
+    PART_SIZES_AND_CHECKSUMS_HEADER, S3ObjectHeaders, STORED_HTTP_HEADERS,
 };
 use ebb_metaplane_protocol::xattr::{ENCODED_XATTRS_BYTES_MAX, encoded_xattrs_len};
 use hyper::HeaderMap;
@@ -167,6 +167,11 @@ pub(crate) fn to_reply_headers(headers: &S3ObjectHeaders, key: &str) -> HeaderMa
         if let (Ok(name), Ok(value)) = (name, HeaderValue::from_bytes(value.as_bytes())) {
             reply.insert(name, value);
         }
+    }
+    // Without this header, clients would compare the bytes with an etag that is no MD5.
+    let encryption = headers.0.get(KMS_ENCRYPTION_HEADER);
+    if let Some(kind) = encryption.and_then(|kind| HeaderValue::from_str(kind).ok()) {
+        reply.insert("x-amz-server-side-encryption", kind);
     }
     reply
 }

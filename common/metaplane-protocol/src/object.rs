@@ -21,11 +21,20 @@ const ETAG_WHEN_SAVED_HEADER: &str = "ebb-of";
 pub const CHECKSUM_HEADER: &str = "ebb-sum";
 /// Header with the sizes and checksums of an upload's parts.
 pub const PART_SIZES_AND_CHECKSUMS_HEADER: &str = "ebb-parts";
+/// Header with the kind of KMS encryption of the bucket's object, if the file has that object's
+/// etag. Such an etag looks like an MD5, and is none.
+pub const KMS_ENCRYPTION_HEADER: &str = "ebb-kms";
 /// The stored S3 headers that are dropped when a file's content changes, because they hold
-/// checksums or modification times. Ebbtide writes the first two, and other S3 tools write the
-/// rest.
-pub const CONTENT_DEPENDENT_HEADERS: [&str; 5] =
-    [CHECKSUM_HEADER, PART_SIZES_AND_CHECKSUMS_HEADER, "md5chksum", "mtime", "s3cmd-attrs"];
+/// checksums or modification times, or describe the etag. Ebbtide writes the first three, and other
+/// S3 tools write the rest.
+pub const CONTENT_DEPENDENT_HEADERS: [&str; 6] = [
+    CHECKSUM_HEADER,
+    PART_SIZES_AND_CHECKSUMS_HEADER,
+    KMS_ENCRYPTION_HEADER,
+    "md5chksum",
+    "mtime",
+    "s3cmd-attrs",
+];
 /// The standard HTTP headers that are stored with an object. In [`S3ObjectHeaders`] their names
 /// have a leading colon.
 pub const STORED_HTTP_HEADERS: [&str; 6] = [

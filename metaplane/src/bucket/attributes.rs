@@ -88,6 +88,7 @@ pub(crate) async fn attrs_from_head_reply(
         let unusual = foreign_s3_metadata_entries(&info.metadata)
             .filter(|(name, value)| !is_default_s3_header_for_object(key, name, value));
         headers::import_headers_into_xattrs(unusual, info.etag.as_str(), &mut xattrs);
+        headers::import_kms_encryption(&info.metadata, info.etag.as_str(), &mut xattrs);
     }
     let mark = info.metadata.get(HARD_LINK_METADATA_KEY);
     let link =

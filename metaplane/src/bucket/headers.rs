@@ -4,7 +4,9 @@
 use ebb_bucket::attributes::{EBBTIDE_METADATA_KEYS, XATTRS_METADATA_KEY};
 use ebb_bucket::{METADATA_BYTES_MAX, Metadata, metadata_bytes};
 use ebb_metaplane_protocol::flush::ObjectUploadPlan;
-use ebb_metaplane_protocol::object::{Etag, HEADERS_XATTR, S3ObjectHeaders, STORED_HTTP_HEADERS};
+use ebb_metaplane_protocol::object::{
+    Etag, HEADERS_XATTR, KMS_ENCRYPTION_HEADER, S3ObjectHeaders, STORED_HTTP_HEADERS,
+};
 use ebb_metaplane_protocol::xattr::{self, SetXattrCondition, Xattrs};
 
 /// Whether a header that a client has set on a file may be sent to S3 with the upload. Only
@@ -48,6 +50,18 @@ pub(super) fn import_headers_into_xattrs<'a>(
     }
 }
 
+/// Records in the file's extended attributes that its etag only looks like an MD5, if the object
+/// with this `metadata` is encrypted with KMS.
+pub(super) fn import_kms_encryption(metadata: &Metadata, etag: &str, xattrs: &mut Xattrs) {
+    let etag = Etag::from_s3_etag(etag);
+    let kind = metadata.get(":x-amz-server-side-encryption");
+    if let Some(kind) = kind.filter(|kind| kind.starts_with("aws:kms") && etag.is_md5()) {
+        let mut headers = S3ObjectHeaders::from_xattrs(xattrs, etag);
+        headers.0.insert(KMS_ENCRYPTION_HEADER.to_owned(), kind.clone());
+        try_store_headers_in_xattrs(xattrs, &headers, etag);
+    }
+}
+
 /// Returns `own_metadata`, the metadata for an S3 object, with the file's extended attributes
 /// added. HTTP headers that are kept in those attributes become real headers of the object, if
 /// `is_allowed_header` accepts them and they all fit into S3's size limit.
@@ -62,6 +76,8 @@ pub(super) fn add_xattrs_to_s3_metadata(
         metadata
     };
     let headers = S3ObjectHeaders::from_xattrs(&plan.xattrs, plan.attr.etag).0.into_iter();
+    // The new object has an etag and an encryption of its own.
+    let headers = headers.filter(|(name, _)| name != KMS_ENCRYPTION_HEADER);
     let (sent, kept): (Metadata, Metadata) = headers.partition(|(n, v)| is_allowed_header(n, v));
     let mut xattrs = plan.xattrs.clone();
     try_store_headers_in_xattrs(&mut xattrs, &S3ObjectHeaders(kept), plan.attr.etag);
