@@ -116,15 +116,6 @@ pub(crate) struct S3KeyState {
 }
 
 impl S3KeyState {
-    /// Whether a flush or a write-through removal must wait for a delete of this key. They don't
-    /// wait for an upload whose reply is lost, because its outcome may be unknown for 15 minutes.
-    fn is_delete_awaited(&self) -> bool {
-        self.needs_delete
-            && !self.in_flight_request.as_ref().is_some_and(|a| {
-                a.is_outcome_unknown && matches!(a.mutation, S3ObjectMutation::Store { .. })
-            })
-    }
-
     /// Whether the leader's background loop has work for this S3 key. That is so in these cases:
     /// - The key's object must be deleted.
     /// - A request got no reply, and its outcome must be looked up, or S3 may still execute it.
@@ -298,7 +289,7 @@ impl StateReader<'_> {
             for (k, v) in page {
                 let state: S3KeyState =
                     codec::decode(&v).map_err(|_| corrupt_record_error("key state"))?;
-                if state.is_delete_awaited() {
+                if state.needs_delete {
                     due.push(
                         String::from_utf8(k[1..].to_vec())
                             .map_err(|_| corrupt_record_error("key"))?,
@@ -312,7 +303,7 @@ impl StateReader<'_> {
     /// Whether the object at this S3 key is scheduled for deletion, and that delete has not
     /// completed yet.
     pub fn is_s3_object_delete_pending(&self, s3_key: &str) -> FsResult<bool> {
-        Ok(self.stored_s3_key_state(s3_key)?.is_some_and(|state| state.is_delete_awaited()))
+        Ok(self.stored_s3_key_state(s3_key)?.is_some_and(|state| state.needs_delete))
     }
 
     /// Whether the request with this nonce (random id) is still logged as the one running request

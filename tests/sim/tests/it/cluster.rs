@@ -187,6 +187,24 @@ fn a_flush_waits_for_the_upload_of_a_removed_file() {
 }
 
 #[test]
+fn a_flush_fails_while_the_upload_of_a_removed_file_is_in_doubt() {
+    ebb_sim::test(|| async {
+        let (cluster, fs, dir) = start_with_slow_upload().await;
+        let s3 = cluster.s3();
+        fs.unlink(dir, b"a").await.expect("removed");
+        fs.close().await.expect("closed");
+        // The PUT's reply is lost, and no HEAD can tell whether it has made an object.
+        s3.set_faults(S3Faults { is_away: true, ..S3Faults::default() });
+        sleep(120 * SECOND).await;
+        let reply = cluster.admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true }).await;
+        assert!(
+            !matches!(&reply, Ok(AdminReply::Flushed(r)) if r.dirty_inode_count == 0),
+            "{reply:?}"
+        );
+    });
+}
+
+#[test]
 fn the_upload_of_a_removed_file_counts_as_a_pending_key() {
     ebb_sim::test(|| async {
         let (cluster, fs, dir) = start_with_slow_upload().await;
