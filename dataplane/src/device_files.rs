@@ -554,7 +554,9 @@ impl<D: Device> PreparedDeviceFile<D> {
     ) -> Result<(), DeviceFileError> {
         let is_known = files.iter().any(|file| matches!(file, Self::Existing(..)));
         for (core, file) in (0..).map(CoreId).zip(files) {
-            let has_groups = map.pgs.iter().any(|pg| pg.members.contains(&CoreRef { node, core }));
+            // A syncing member counts, because its primary may have requested in-sync for it (R47).
+            let mut members = map.pgs.iter().flat_map(|pg| pg.in_sync_and_syncing_members());
+            let has_groups = members.any(|member| member == CoreRef { node, core });
             if is_known && has_groups && matches!(file, Self::Blank(..)) {
                 return Err(DeviceFileError::Lost { node, core });
             }
