@@ -114,8 +114,8 @@ pub enum DeviceFileError {
     /// placement groups.
     #[error(
         "the device of core {core} is missing or blank, but the cluster expects data on it: put it \
-         back. If it is lost, run `ebb node abandon {node}`, empty the node's other devices, and \
-         start the node again"
+         back. If it is lost, keep the node's other devices, and see \"Replacing a machine\" in \
+         docs/run/OPERATIONS.md: the data of node {node} may have other copies"
     )]
     Lost {
         /// The node's id.
