@@ -353,8 +353,11 @@ async fn a_change_is_seen_although_s3_refuses_the_head() {
     let d = c.lookup(ROOT, "d").await.expect("there").inode;
     let sizes = async || Vec::from_iter(c.entries(d, 10).await.iter().map(|e| e.attr.size));
     assert_eq!(sizes().await, [3, 3, 3]);
-    let denied = FaultRule::for_every_request(Operation::Head, FaultKind::Denied);
-    world.s3.faults().try_add(denied.with_key_containing("secret"));
+    // One permission covers both requests. A refused HEAD alone counts as a passing fault.
+    for operation in [Operation::Head, Operation::Get] {
+        let denied = FaultRule::for_every_request(operation, FaultKind::Denied);
+        world.s3.faults().try_add(denied.with_key_containing("secret"));
+    }
     world.put("d/secret", b"longer").await;
     world.bucket.delete("d/secret-removed", None).await.expect("deleted");
     seen("the new size and the removal", async || sizes().await == [6, 3]).await;
