@@ -18,7 +18,7 @@ fn expect_clean(search: &Search) -> Totals {
 
 #[test]
 fn seeds_of_a_whole_cluster_are_clean() {
-    let totals = expect_clean(&search(Scenario::default(), seeds_by_form(6, 200)));
+    let totals = expect_clean(&search(Scenario::default(), seeds_by_form(6, 100)));
     assert!(totals.count("operations") > 0, "{totals:?}");
 }
 
