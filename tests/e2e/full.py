@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 import harness
-from harness import check, cluster, slow, wait_for
+from harness import check, cluster, paused_process, slow, wait_for
 from users import volumes
 from voters import write_small_files
 
@@ -106,6 +106,11 @@ def test_a_full_disk_of_the_metadata_refuses_new_names_and_nothing_else():
         )
         # The last free space is taken, too. The server ends, and comes back when there is space.
         before = c.pid("meta")
+        # The log's space is allocated in advance, and would last for thousands of changes. With
+        # holes in its place, the next changes need space, as on a copy-on-write file system.
+        with paused_process(before):
+            for segment in Path(meta).glob("log/*.log"):
+                subprocess.run(["fallocate", "--dig-holes", segment], check=True)
         with filled(meta, 0) as fill_again:
             moving = subprocess.Popen(
                 [harness.EBB, "mv", "ebb:/renamed", "ebb:/moved"], env=c.env()
