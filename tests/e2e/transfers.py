@@ -3,6 +3,7 @@ deletes in batches (R214 to R219)."""
 
 import base64
 import concurrent.futures
+import contextlib
 import hashlib
 import http.client
 import json
@@ -160,9 +161,14 @@ def test_warm_fetches_on_all_nodes_at_once_and_shows_its_progress():
 
         terminal, its_end = pty.openpty()
         env = c.env() | {"TERM": "xterm"}
-        subprocess.run([harness.EBB, "warm", "--wait", "/set"], env=env, stderr=its_end, check=True)
-        os.set_blocking(terminal, False)
-        check(b"21 files" in os.read(terminal, 1 << 16), "a terminal shows no bar")
+        warm = subprocess.Popen([harness.EBB, "warm", "--wait", "/set"], env=env, stderr=its_end)
+        os.close(its_end)
+        shown = b""
+        # One read returns only a part of the output. After its end, a read fails with EIO.
+        with contextlib.suppress(OSError):
+            while piece := os.read(terminal, 4096):
+                shown += piece
+        check(warm.wait() == 0 and b"21 files" in shown, f"a terminal shows no bar: {shown}")
         said = c.ebb("warm", "--wait", "/other", ok=False)
         check(said.returncode != 0 and "/other/secret: S3 refuses" in said.stderr, said)
 
