@@ -145,7 +145,7 @@ fn a_call_that_fails_without_a_fault_is_found() {
 #[test]
 fn a_small_file_that_waits_for_its_upload_is_found() {
     expect_failing_run("is not in the bucket", || async {
-        let (cluster, workload) = start(&[Activity::Uploads]).await;
+        let (cluster, _workload) = start(&[Activity::Uploads]).await;
         let (scope, delay_max) = (FaultScope::Only(ebb_bucket::Operation::Put), 100 * SECOND);
         cluster.s3().set_faults(S3Faults {
             scope,
@@ -153,7 +153,8 @@ fn a_small_file_that_waits_for_its_upload_is_found() {
             delay_max,
             ..Default::default()
         });
-        workload.stop().await;
+        // The first round begins after a random pause.
+        os::sleep(300 * SECOND).await;
     });
 }
 
