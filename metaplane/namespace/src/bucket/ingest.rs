@@ -120,6 +120,10 @@ impl CommandContext<'_> {
         if !fits {
             return Ok(());
         }
+        let is_only_listed_prefix = is_dir && !e.attrs.is_from_head_request;
+        if is_only_listed_prefix && self.may_be_false_prefix(&s3_key, listing_command_sequence)? {
+            return Ok(());
+        }
         let object = e.s3_object.as_ref().filter(|o| !o.etag.is_empty());
         if let Some(existing) = self.reader().lookup_raw_dir_entry(dir, &e.name)? {
             if is_dir || !self.reader().is_replaceable_empty_dir(existing)? {
@@ -195,6 +199,15 @@ impl CommandContext<'_> {
         }
         Ok(r.is_s3_prefix_in_use(s3_key)
             || self.is_any_key_deleted_since_listing(s3_key, listing_command_sequence)?)
+    }
+
+    /// Whether this cluster may have deleted the object `k` while S3 listed the prefix
+    /// `k/`. MinIO keeps each object in a folder, and lists that folder as a prefix for a moment.
+    /// A removed file would then come back as a directory (R37).
+    fn may_be_false_prefix(&self, prefix: &str, listing_command_sequence: u64) -> FsResult<bool> {
+        let (r, s3_key) = (self.reader(), prefix.trim_end_matches('/'));
+        Ok(r.is_s3_object_delete_pending(s3_key)?
+            || r.tombstone_command_sequence(s3_key)?.is_some_and(|t| t > listing_command_sequence))
     }
 
     /// Whether this cluster has deleted an object below `prefix` after the command with the number

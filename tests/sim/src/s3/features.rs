@@ -14,6 +14,9 @@ pub struct S3Features {
     pub capabilities: S3Capabilities,
     /// Whether objects are encrypted with KMS. Then etags are random, and no MD5s.
     pub encrypts_with_kms: bool,
+    /// Whether a listing with a delimiter shows the key `k` as the prefix `k/`, if the cluster
+    /// deletes `k` meanwhile. MinIO does so, because it keeps each object in a folder.
+    pub lists_deleted_keys_as_prefixes: bool,
     /// Maximum number of entries in one page of a listing.
     pub page_entries_max: usize,
     /// The mean time that S3 works on a request.
@@ -28,6 +31,7 @@ impl Default for S3Features {
         Self {
             capabilities: S3Capabilities::FULL_SUPPORT,
             encrypts_with_kms: false,
+            lists_deleted_keys_as_prefixes: false,
             page_entries_max: 1000,
             latency: Duration::from_millis(20),
             request_lifetime: Duration::from_secs(15 * 60),
@@ -75,6 +79,7 @@ impl S3Features {
         Self {
             capabilities,
             encrypts_with_kms: rng().random_bool(0.1),
+            lists_deleted_keys_as_prefixes: !capabilities.delete_if_match,
             page_entries_max: one_of(&[3, 20, 1000, 1000]),
             latency: Duration::from_millis(one_of(&[1, 20, 20, 100])),
             ..Self::default()

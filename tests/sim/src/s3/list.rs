@@ -7,6 +7,7 @@ use super::{Object, State};
 use crate::os::{self, rng};
 use aws_smithy_types::date_time::Format;
 use rand::Rng;
+use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
 fn key_element(name: &str, key: &str) -> String {
@@ -53,6 +54,20 @@ impl State {
         all.filter(move |(name, _)| *name > after)
     }
 
+    /// Returns the false prefixes of a listing with a delimiter: see
+    /// [`S3Features::lists_deleted_keys_as_prefixes`](super::S3Features).
+    fn prefixes_of_deleted_keys(&self, request: &Request, after: &str) -> BTreeSet<String> {
+        let recent = self.changes.iter().rev().take_while(|change| change.time > request.sent_at);
+        let deleted = recent.filter(|change| change.by.is_some() && change.after.is_none());
+        let is_in_listing = |key: &&String| {
+            let name = key.strip_prefix(request.key_or_prefix());
+            name.is_some_and(|name| !name.is_empty() && !name.contains('/'))
+                && key.as_str() > after
+                && !self.objects.contains_key(*key)
+        };
+        deleted.map(|change| &change.key).filter(is_in_listing).map(|k| format!("{k}/")).collect()
+    }
+
     pub(super) fn list(&mut self, request: &Request) -> Reply {
         // A token is a unique number, and the last entry that was listed.
         let token_id = self.next_id();
@@ -65,13 +80,20 @@ impl State {
         };
         let delimiter = request.parameter("delimiter").filter(|text| !text.is_empty());
         let entries = self.entries(request.key_or_prefix(), delimiter, &after);
-        let (page, is_truncated) = if happens(self.faults.empty_page_share) {
+        let (mut page, is_truncated) = if happens(self.faults.empty_page_share) {
             tracing::info!("{request} gets an empty page");
             os::count("S3 empty pages", 1);
             (Vec::new(), true)
         } else {
             self.page(entries, request.number("max-keys"))
         };
+        let false_prefixes = self.prefixes_of_deleted_keys(request, &after);
+        if self.features.lists_deleted_keys_as_prefixes && delimiter.is_some() && !is_truncated {
+            os::count("S3 false prefixes", false_prefixes.len() as u64);
+            page.extend(false_prefixes.iter().map(|prefix| (prefix.as_str(), None)));
+            page.sort_by_key(|(name, _)| *name);
+            page.dedup_by_key(|(name, _)| *name);
+        }
         let mut xml = element("EncodingType", "url") + &element("IsTruncated", is_truncated);
         if is_truncated {
             let last = hex::encode(page.last().map_or(after.as_str(), |(name, _)| *name));

@@ -1,6 +1,7 @@
 //! The tests that run on simulated time.
 
 mod cluster;
+mod false_prefixes;
 mod gateway;
 mod node;
 mod oracles;
