@@ -3,16 +3,39 @@
 use ebb_dataplane_protocol::SessionId;
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::awake::Instant;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 const SESSION_TTL: Duration = Duration::from_millis(SESSION_TTL_MS);
+/// A new leader's grace period lasts while clients return, with pauses shorter than this.
+const GRACE_PERIOD_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// The grace period ends after this time, even if clients still return.
+const GRACE_PERIOD_MAX: Duration = Duration::from_millis(4 * SESSION_TTL_MS);
+
+/// The time after an election in which the sessions of earlier leaders don't expire (R184).
+#[derive(Debug)]
+struct GracePeriod {
+    began_at: Instant,
+    /// The sessions whose clients haven't reached this leader yet.
+    awaited: HashSet<SessionId>,
+    last_return_at: Instant,
+}
+
+impl GracePeriod {
+    fn protects(&self, session: SessionId, now: Instant) -> bool {
+        self.awaited.contains(&session)
+            && now < self.last_return_at + GRACE_PERIOD_PAUSE_MAX
+            && now < self.began_at + GRACE_PERIOD_MAX
+    }
+}
 
 /// The last renewal of each session.
 #[derive(Debug, Default)]
 pub(crate) struct SessionRenewals {
     last_renewed_at_by_session: Mutex<HashMap<SessionId, Instant>>,
+    /// `None` until the leader has read the sessions.
+    grace_period: Mutex<Option<GracePeriod>>,
     /// Held while a session with many open files is being ended, so that only one such teardown
     /// runs at a time.
     pub(crate) many_handle_session_end_lock: tokio::sync::Mutex<()>,
@@ -23,15 +46,29 @@ impl SessionRenewals {
         self.last_renewed_at_by_session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn lock_grace_period(&self) -> MutexGuard<'_, Option<GracePeriod>> {
+        self.grace_period.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Forgets all renewals.
     pub(crate) fn clear(&self) {
         self.lock_renewals().clear();
+        *self.lock_grace_period() = None;
     }
 
     /// Records that the session's client has just been in contact, which restarts the session's
     /// timeout.
     pub(crate) fn renew(&self, session: SessionId) {
-        self.lock_renewals().insert(session, Instant::now());
+        self.renew_at(session, Instant::now());
+    }
+
+    fn renew_at(&self, session: SessionId, now: Instant) {
+        self.lock_renewals().insert(session, now);
+        if let Some(grace) = self.lock_grace_period().as_mut()
+            && grace.awaited.remove(&session)
+        {
+            grace.last_return_at = now;
+        }
     }
 
     /// Whether [`Self::find_expired_sessions`] may have work at `now`: a renewal is overdue, or the
@@ -41,7 +78,8 @@ impl SessionRenewals {
         all.len() as u64 != session_count || all.values().any(|at| *at + SESSION_TTL <= now)
     }
 
-    /// Returns the sessions that haven't been renewed for `SESSION_TTL`.
+    /// Returns the sessions that haven't been renewed for `SESSION_TTL`, except for those in the
+    /// grace period.
     ///
     /// `sessions` must list all sessions that the state machine has. A listed session without a
     /// recorded renewal counts as renewed at `now`. The renewals of unlisted sessions are
@@ -51,9 +89,15 @@ impl SessionRenewals {
         mut sessions: Vec<SessionId>,
         now: Instant,
     ) -> Vec<SessionId> {
-        let mut all = self.lock_renewals();
+        let (mut all, mut grace) = (self.lock_renewals(), self.lock_grace_period());
+        let grace = grace.get_or_insert_with(|| GracePeriod {
+            began_at: now,
+            awaited: sessions.iter().copied().filter(|id| !all.contains_key(id)).collect(),
+            last_return_at: now,
+        });
         *all = sessions.iter().map(|id| (*id, all.get(id).copied().unwrap_or(now))).collect();
         sessions.retain(|id| all.get(id).is_some_and(|renewed| *renewed + SESSION_TTL <= now));
+        sessions.retain(|id| !grace.protects(*id, now));
         sessions
     }
 }
@@ -79,5 +123,22 @@ mod tests {
         assert_eq!(find_expired(2 * SESSION_TTL), [renewed, unknown]);
         assert_eq!(clock.find_expired_sessions(Vec::new(), start), []);
         assert!(clock.lock_renewals().is_empty(), "ended sessions are forgotten");
+    }
+
+    #[test]
+    fn sessions_wait_while_a_crowd_returns_to_a_new_leader_but_not_for_ever() {
+        let crowd = || Vec::from_iter((0..200).map(SessionId));
+        // One client returns each second, until `last_second`.
+        let first_expiry_of_last_client = |last_second: u32| {
+            let (renewals, start) = (SessionRenewals::default(), Instant::now());
+            (0..200).find(|second: &u32| {
+                let now = start + *second * SECOND;
+                if (1..=last_second).contains(second) {
+                    renewals.renew_at(SessionId((*second).into()), now);
+                }
+                renewals.find_expired_sessions(crowd(), now).contains(&SessionId(199))
+            })
+        };
+        assert_eq!([5, 50, 190].map(first_expiry_of_last_client), [30, 60, 120].map(Some));
     }
 }
