@@ -78,6 +78,9 @@ pub struct ClusterConfig {
     /// The cluster writes nothing to the bucket.
     #[serde(default)]
     pub read_only: bool,
+    /// The cluster shows the bucket as it was at this time, in ms since 1970. Needs `read_only`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at_unix_ms: Option<i64>,
     /// The encryption and storage class of objects that the cluster uploads.
     #[serde(default)]
     pub new_objects: S3UploadSettings,
@@ -225,6 +228,10 @@ impl ClusterDir {
     /// File of the cluster key.
     pub fn cluster_key_path(&self) -> PathBuf {
         self.dir.join("key")
+    }
+    /// The directory with the files that `ebb bucket add --credentials` names.
+    pub fn credentials_dir(&self) -> PathBuf {
+        self.dir.join("credentials")
     }
     /// Directory of the embedded S3 server.
     pub fn embedded_s3_dir(&self) -> PathBuf {
@@ -408,6 +415,7 @@ mod tests {
             replicas: 1,
             steal_bucket: false,
             read_only: false,
+            at_unix_ms: None,
             new_objects: S3UploadSettings {
                 sse: Some("AES256".into()),
                 ..S3UploadSettings::default()

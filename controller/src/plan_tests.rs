@@ -17,6 +17,7 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
         ..ClusterMap::default()
     };
     ClusterStatus {
+        added_buckets: Vec::new(),
         map,
         replicas: 1,
         min_in_sync: 1,

@@ -11,7 +11,7 @@
 use crate::clock;
 use crate::core::CoreHeartbeatReport;
 use crate::mail::{CoreMailboxes, CoreMessage};
-use crate::mover::LastS3Error;
+use crate::mover::NodeBuckets;
 use ebb_dataplane_protocol::auth::{LiveTokenSessions, SessionListVersion};
 use ebb_dataplane_protocol::replica::{
     MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX, PgMembershipRequestLists,
@@ -187,8 +187,7 @@ pub(crate) struct HeartbeatTask {
     /// When the node's current lease expires, in ms since boot. `/readyz` reads this.
     pub(crate) node_lease_expires_at_ms: Arc<AtomicU64>,
     pub(crate) heartbeat_trigger: Arc<Notify>,
-    pub(crate) s3_error: Arc<LastS3Error>,
-    pub(crate) bucket: tokio::sync::watch::Receiver<Option<ebb_bucket::Bucket>>,
+    pub(crate) buckets: Arc<NodeBuckets>,
 }
 
 impl HeartbeatTask {
@@ -294,7 +293,7 @@ impl HeartbeatTask {
         }
         membership_requests.members_to_mark_in_sync.truncate(MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX);
         membership_requests.members_to_remove.truncate(MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX);
-        let bucket = self.bucket.borrow();
+        let buckets = self.buckets.report();
         NodeCall::Heartbeat {
             node: self.node,
             boot: self.registration.boot_id,
@@ -302,15 +301,10 @@ impl HeartbeatTask {
             stats,
             dirty_groups,
             membership_requests,
-            s3_error: self.s3_error.message_and_age_ms(),
-            s3_requests: bucket
-                .as_ref()
-                .map(ebb_bucket::Bucket::request_counts)
-                .unwrap_or_default(),
-            s3_failing: bucket.as_ref().is_some_and(ebb_bucket::Bucket::is_failing),
-            upload_progress_count: bucket
-                .as_ref()
-                .map_or(0, ebb_bucket::Bucket::upload_progress_count),
+            s3_error: buckets.last_error,
+            s3_requests: buckets.requests,
+            s3_failing: buckets.is_failing,
+            upload_progress_count: buckets.upload_progress_count,
             wall_clock: clock::wall_clock_time(),
             sessions: self.live_sessions_version,
         }

@@ -31,7 +31,7 @@ use serde::Serialize;
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 
 /// How long a node that has lost a device waits before it exits. Each start renews its lease, so
@@ -177,7 +177,6 @@ pub async fn run_in<E: NodeEnvironment>(
 
     let (job_senders, job_queue) = mover::create_s3_request_queue(files.len());
     let (resolvers, resolve_queue) = resolve::new_dns_lookup_channel(files.len());
-    let (bucket_tx, bucket_rx) = watch::channel(None);
     let mailboxes: CoreMailboxes = Arc::new(OnceLock::new());
     let refresh = Arc::new(Notify::new());
     let reports: Vec<Arc<Mutex<CoreHeartbeatReport>>> =
@@ -242,21 +241,15 @@ pub async fn run_in<E: NodeEnvironment>(
         }
     }
     let _ = mailboxes.set(senders.clone());
-    let s3_error = Arc::new(mover::LastS3Error::default());
-    let moving = mover::run_s3_requests(
-        job_queue,
-        bucket_rx.clone(),
-        Arc::clone(&mailboxes),
-        Arc::clone(&s3_error),
-    );
+    let bucket = Bucket::connect_through(bucket_config, environment.s3_http_client()).await;
+    let buckets = Arc::new(mover::NodeBuckets::new(bucket.clone(), meta.clone()));
+    let moving = mover::run_s3_requests(job_queue, Arc::clone(&buckets), Arc::clone(&mailboxes));
     let mover = tokio::spawn(moving);
     let resolver = tokio::spawn(resolve::run_dns_resolver(
         resolve_queue,
         Arc::clone(&mailboxes),
         E::look_up_host,
     ));
-    let bucket = Bucket::connect_through(bucket_config, environment.s3_http_client()).await;
-    let _ = bucket_tx.send(Some(bucket.clone()));
     let probe = tokio::spawn(mover::probe_if_match_etag_form(bucket, node));
     let lease_until_ms = Arc::default();
     metrics_server.set_metrics_source(NodeMetrics {
@@ -278,8 +271,7 @@ pub async fn run_in<E: NodeEnvironment>(
         core_reports: reports,
         core_mailboxes: Arc::clone(&mailboxes),
         heartbeat_trigger: refresh,
-        s3_error,
-        bucket: bucket_rx,
+        buckets,
     };
     let beat = tokio::spawn(beat.run());
     if let Some(path) = &config.ready_file {

@@ -112,6 +112,8 @@ pub(crate) struct LeaderLoopWakeups {
     /// operator asks for a change, or when a step of a change has ended.
     pub(crate) pg_membership_change_requested: Notify,
     pub(crate) bucket_ownership_check_due: Notify,
+    /// Signalled when an added bucket may have come, gone, or changed its phase.
+    pub(crate) buckets_changed: Notify,
     /// Signalled when the user table has changed.
     pub(crate) user_table_changed: Notify,
     /// Signalled when a user may have lost an access right.
@@ -255,6 +257,11 @@ impl ShardContext {
 
     pub(crate) fn count_map_entries_sent(&self, count: usize) {
         self.event_counters.map_entries_sent.fetch_add(count as u64, Ordering::Relaxed);
+    }
+
+    /// Returns a key as users know it, which is its path without the first `/`.
+    pub(crate) fn key_text(&self, key: &str) -> String {
+        self.voter.read_local_state(|_, r| r.path_of_key(key)).unwrap_or_else(|_| key.to_owned())
     }
 
     pub(crate) fn path_text(&self, inode: InodeId) -> String {

@@ -391,8 +391,8 @@ impl MetaConfig {
     }
 
     /// How long the store may still carry out a request that got no reply, in ms (R32, R235).
-    pub(crate) fn request_valid_ms(&self) -> u64 {
-        self.timings.request_valid_ms.max(self.bucket.store.token_lifetime().as_millis() as u64)
+    pub(crate) fn request_valid_ms(&self, store: ebb_bucket::StoreKind) -> u64 {
+        self.timings.request_valid_ms.max(store.token_lifetime().as_millis() as u64)
     }
 
     /// Checks the ranges of the settings and their consistency, which deserialization doesn't

@@ -36,13 +36,13 @@ mod nodes;
 mod numbering;
 mod peers;
 mod retry_timer;
-mod s3_health;
 mod seats;
 mod server;
 mod service;
 mod shards;
 mod start;
 
+pub use bucket::attributes::attrs_from_head_reply;
 pub use bucket::probe_bucket_for_warnings;
 pub use config::{MetaConfig, MetaServerTimings, NodeScalingPlanner};
 pub use error::MetaError;

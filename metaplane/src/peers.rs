@@ -75,6 +75,8 @@ impl ShardContext {
         let timeout = match call {
             ShardCall::Flush(_)
             | ShardCall::Spill(_)
+            | ShardCall::Bucket(..)
+            | ShardCall::ReleaseBuckets
             | ShardCall::CheckNoHardLinksCross(_)
             | ShardCall::GiveUpJobFiles(..)
             | ShardCall::UnblockKey(..)

@@ -383,7 +383,7 @@ async fn start_all_shards(
     shards[0].check_fixed_settings()?;
     let are_new = bootstraps.into_iter().collect::<Result<Vec<bool>, _>>()?.contains(&true);
     for service in &shards[1..] {
-        match shards[0].bucket_manager.s3_capabilities.get() {
+        match shards[0].bucket_manager.first_bucket.capabilities.get() {
             Some(known) => service.set_s3_capabilities(*known),
             None => {
                 let (service, stop) = (Arc::clone(service), stop.clone());
@@ -490,7 +490,7 @@ async fn wait_until_elected_in_formatted_cluster(shards: &[Arc<MetadataShardServ
 
 fn record_s3_capabilities(service: &MetadataShardService, capabilities: S3Capabilities) {
     service.set_s3_capabilities(capabilities);
-    for lack in service.bucket_manager.s3_capability_warnings() {
+    for lack in service.bucket_manager.first_bucket.capability_warnings() {
         tracing::warn!("{lack}");
     }
 }
@@ -498,7 +498,7 @@ fn record_s3_capabilities(service: &MetadataShardService, capabilities: S3Capabi
 impl MetadataShardService {
     /// Stores the result of the probe, without which a leader can't write to the bucket.
     fn set_s3_capabilities(&self, capabilities: S3Capabilities) {
-        let _ = self.bucket_manager.s3_capabilities.set(capabilities);
+        let _ = self.bucket_manager.first_bucket.capabilities.set(capabilities);
         self.voter.set_ready_to_lead();
     }
 
@@ -533,13 +533,12 @@ impl MetadataShardService {
         while !stop.is_cancelled() {
             match probe_s3_capabilities_with_retries(self).await {
                 Ok(capabilities) => {
-                    self.bucket_manager.s3_health.record_s3_responded();
                     return record_s3_capabilities(self, capabilities);
                 }
                 Err(error) => {
                     tracing::error!(%error, "S3 is not usable yet; trying again");
                     // Records the error, so that `ebb status` shows it.
-                    self.bucket_manager.s3_health.record_failure(&error.to_string());
+                    self.bucket_manager.first_bucket.breaker().record_failure(&error.to_string());
                 }
             }
             let _ = stop.run_until_cancelled(tokio::time::sleep(Duration::from_secs(1))).await;
@@ -561,7 +560,7 @@ async fn probe_s3_capabilities_with_retries(
         let left = timeout.saturating_sub(begun.elapsed());
         let error = match ebb_rpc::awake::timeout_excluding_stalls(
             left,
-            service.bucket_manager.bucket.check_access(),
+            service.bucket_manager.first_bucket.check_access(),
         )
         .await
         {
@@ -569,8 +568,11 @@ async fn probe_s3_capabilities_with_retries(
             // writes need them; a read checks the etag in S3's reply instead.
             Ok(Ok(())) if service.config.bucket.read_only => return Ok(S3Capabilities::default()),
             Ok(Ok(())) => {
-                match ebb_bucket::probe::probe_s3_capabilities(&service.bucket_manager.bucket, &who)
-                    .await
+                match ebb_bucket::probe::probe_s3_capabilities(
+                    &service.bucket_manager.first_bucket,
+                    &who,
+                )
+                .await
                 {
                     Ok(capabilities) => return Ok(capabilities),
                     Err(e) if matches!(e.kind, ErrorKind::Denied | ErrorKind::Invalid) => {

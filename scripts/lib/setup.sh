@@ -160,20 +160,41 @@ need_go() {
 }
 
 # need_emulators   installs the emulators of Google Cloud Storage and Azure Blob Storage, and these
-# clouds' Python clients
+# clouds' Python clients. It never fails: the tests of a cloud that lacks one of them are skipped.
 need_emulators() {
-  need_python google-cloud-storage azure-storage-blob
-  if ! command -v fake-gcs-server >/dev/null; then
-    command -v go >/dev/null || need_conda go:go
-    say "building fake-gcs-server (Go)"
-    CGO_ENABLED=0 GOBIN=$ebb_tools/bin go install github.com/fsouza/fake-gcs-server@v1.56.1 || return
+  mkdir -p "$ebb_tools/bin"
+  need_python google-cloud-storage || echo "Google's Python client is not installed"
+  need_python azure-storage-blob || echo "Azure's Python client is not installed"
+  need_fake_gcs_server || echo "fake-gcs-server is not installed: that needs Go, and its registry"
+  need_azurite || echo "Azurite is not installed: that needs Node.js 20 with npm, and its registry"
+}
+
+# These two run to the left of `||`, where `set -e` has no effect.
+need_fake_gcs_server() {
+  command -v fake-gcs-server >/dev/null && return 0
+  need_conda go:go
+  command -v go >/dev/null || return 1
+  say "building fake-gcs-server (Go)"
+  CGO_ENABLED=0 GOBIN=$ebb_tools/bin timeout 1800 go install github.com/fsouza/fake-gcs-server@v1.56.1
+}
+
+need_azurite() {
+  command -v azurite-blob >/dev/null && return 0
+  local path=$PATH own=$ebb_tools/conda/nodejs
+  # Azurite asks for Node.js 22, but the tests pass with 20.
+  if ! { command -v npm && node -e 'process.exit(parseInt(process.versions.node) < 20 ? 1 : 0)'; } >/dev/null 2>&1; then
+    command -v micromamba >/dev/null || return 1
+    say "installing nodejs (conda-forge)"
+    [ -x "$own/bin/npm" ] || micromamba create -y -q -p "$own" -c conda-forge 'nodejs>=22' >/dev/null || return 1
+    path=$own/bin:$PATH
   fi
-  if ! command -v azurite-blob >/dev/null; then
-    command -v npm >/dev/null || { need_conda node:nodejs && need_conda npm:nodejs; }
-    say "installing Azurite (npm)"
-    npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$ebb_tools/azurite" azurite@3.37.0 || return
-    ln -sf "$ebb_tools/azurite/node_modules/.bin/azurite-blob" "$ebb_tools/bin/"
-  fi
+  say "installing Azurite (npm)"
+  PATH=$path timeout 900 npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$ebb_tools/azurite" azurite@3.37.0 || return 1
+  # The script names its Node.js, because the one on the PATH may be too old.
+  printf '#!/bin/sh\nexec "%s" "%s" "$@"\n' "$(PATH=$path command -v node)" \
+    "$ebb_tools/azurite/node_modules/.bin/azurite-blob" >"$ebb_tools/azurite/start"
+  chmod +x "$ebb_tools/azurite/start"
+  ln -sf "$ebb_tools/azurite/start" "$ebb_tools/bin/azurite-blob"
 }
 
 # pack_image NAME FOLDER [JSON]   prints an image with FOLDER as its layer, as `docker save` would.

@@ -1,15 +1,26 @@
 """Clusters whose bucket is on Google Cloud Storage or Azure Blob Storage (R234 to R236). The
 clouds' own Python clients play the other programs."""
 
+import base64
+import glob
 import json
 import os
 import random
 import re
 import threading
 
-from emulators import BUCKET, Azure, Google, cloud_cluster, method_and_path
-from front import LOSE_REPLY, LOSE_REQUEST
-from harness import check, cluster, digest, same, slow
+from emulators import (
+    Azure,
+    Google,
+    cloud_cluster,
+    json_reply,
+    method_and_path,
+    new_rsa_key,
+    pose_as,
+)
+from front import LOSE_REPLY, LOSE_REQUEST, reply
+from harness import Skipped, check, cluster, digest, same, slow, wait_for
+from suites import check_fsx, check_pjdfstest, open_to_all
 
 MIB = 1 << 20
 NAMES = ["a b", " ", "a+b%2F&c=d?#", "é😀", "éＡ", "<x>'\""]
@@ -27,6 +38,33 @@ def once(store, key, action):
 
     store.fault = fault
     return has_happened
+
+
+def check_files_come_and_go(kind):
+    """The short form's test of a cloud. The start's probe tries parts and each condition."""
+    with cloud_cluster(kind, start=False, nodes=1) as (c, store):
+        store.put("theirs", b"theirs")
+        said = c.up().stdout
+        check("lacks" not in said, f"the probe misses something: {said}")
+        m = c.mount()
+        check((m / "theirs").read_bytes() == b"theirs", "another program's object is a file")
+        has_happened = once(store, "ours", lambda: LOSE_REPLY)
+        (m / "ours").write_bytes(data := random.randbytes(300_000))
+        c.ebb("flush", "--wait")
+        check(has_happened.is_set() and store.get("ours") == data, "the file is stored")
+        (m / "ours").rename(m / "é +")
+        (m / "theirs").unlink()
+        c.ebb("flush", "--wait")
+        keys = [key for key in store.keys() if not key.startswith(".ebb/")]
+        check(keys == ["é +"] and store.get("é +") == data, f"the bucket has {keys}")
+
+
+def test_files_come_and_go_on_google():
+    check_files_come_and_go(Google)
+
+
+def test_files_come_and_go_on_azure():
+    check_files_come_and_go(Azure)
 
 
 def check_files_are_objects(kind):
@@ -194,6 +232,184 @@ def test_azure_gets_no_name_that_it_would_alter_and_no_block_that_it_would_refus
         check(store.get("folder/file") == b"theirs", "another file's object has changed")
 
 
+def check_metadata_of_other_tools_stays(c, store, key):
+    """Changes the object `key`, whose metadata is above S3's 2 KiB, by a copy and by a PUT."""
+    theirs = store.metadata(key)
+    m = c.mount()
+    (m / key).chmod(0o600)
+    c.ebb("flush", "--wait")
+    with open(m / key, "ab") as file:
+        file.write(b"!")
+    c.forget_all_but_the_bucket()
+    check(store.get(key) == b"theirs!", "the change is stored")
+    check(theirs.items() <= store.metadata(key).items(), f"it has {[*store.metadata(key)]}")
+    check((c.mount() / key).stat().st_mode & 0o777 == 0o600, "our metadata has room, too")
+
+
+# Azure sorts these two names unlike their bytes, also in the text that a request signs.
+LARGE_METADATA = {"key_a": "a" * 3000, "key1": "1" * 3000}
+
+
+@slow
+def test_an_object_on_google_keeps_large_metadata_its_kms_key_and_its_class():
+    with cloud_cluster(Google, start=False, nodes=1) as (c, store):
+        store.put("file", b"theirs", metadata=LARGE_METADATA)
+        kms_key, sent = "projects/p/locations/l/keyRings/r/cryptoKeys/k", []
+
+        def play_key_and_class(request):
+            """The emulator has neither."""
+            if method_and_path(request) == ("GET", "/storage/v1/b/ebb/o/file"):
+                more = {"kmsKeyName": f"{kms_key}/cryptoKeyVersions/1", "storageClass": "COLDLINE"}
+                return json_reply(store.ask("/storage/v1/b/ebb/o/file") | more)
+            if store.is_commit(request, "file"):
+                name = request.query.get("kmsKeyName") or request.query.get("destinationKmsKeyName")
+                sent.append((name, b'"storageClass":"COLDLINE"' in request.body))
+
+        store.fault = play_key_and_class
+        c.up()
+        check_metadata_of_other_tools_stays(c, store, "file")
+        check(len(sent) >= 2 and set(sent) == {(kms_key, True)}, f"the requests had {sent}")
+
+
+@slow
+def test_a_blob_on_azure_keeps_large_metadata_and_its_tier():
+    with cloud_cluster(Azure, start=False, nodes=1) as (c, store):
+        cool = store.blobs.StandardBlobTier.COOL
+        store.put("file", b"theirs", metadata=LARGE_METADATA, standard_blob_tier=cool)
+        c.up()
+        check_metadata_of_other_tools_stays(c, store, "file")
+        tier = store.container.get_blob_client("file").get_blob_properties().blob_tier
+        check(tier == "Cool", f"the tier is {tier}")
+
+
+def check_a_late_complete_brings_no_file_back(kind):
+    """R235. If the abort counted as a fence, the cluster would forget the key, and take the late
+    object for another writer's."""
+    with cloud_cluster(kind, nodes=1, outside_ms=1000) as (c, store):
+        m, held = c.mount(), []
+
+        def hold(request):
+            if store.is_commit(request, "file"):
+                held.append((method_and_path(request)[0], request.message))
+                return LOSE_REQUEST if len(held) == 1 else reply(400)
+            # The held compose has read its parts before the abort.
+            if method_and_path(request)[0] == "DELETE" and ".ebb/parts/" in request.key:
+                return reply(204)
+
+        store.fault = hold
+        (m / "file").write_bytes(bytes(17 * MIB))
+        c.ebb("flush")
+        wait_for("the Complete", lambda: held)
+        (m / "file").unlink()
+        c.ebb("flush", "--wait", "--timeout", 3, ok=False)
+        status, _, body = store.front.pass_on(*held[0])
+        check(status < 300 and store.keys("file") == ["file"], f"it doesn't land: {status} {body}")
+        # A listing that shows this object has seen the late one, too.
+        store.put("later", b"theirs")
+        wait_for("another writer's object", lambda: "later" in os.listdir(m))
+        check(os.listdir(m) == ["later"] and not (m / "file").exists(), "the file is back")
+        is_pending = c.status()["pending_keys"] > 0
+        check(is_pending or not store.keys("file"), "the cluster has forgotten the object")
+
+
+@slow
+def test_a_late_complete_brings_no_removed_file_back_on_google():
+    check_a_late_complete_brings_no_file_back(Google)
+
+
+@slow
+def test_a_late_complete_brings_no_removed_file_back_on_azure():
+    check_a_late_complete_brings_no_file_back(Azure)
+
+
+@slow
+def test_only_parts_that_are_a_week_old_are_swept_on_google():
+    """The leader sweeps each ten minutes, so its clocks jump."""
+    if not (library := glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")):
+        raise Skipped("libfaketime is not installed")
+    with cloud_cluster(Google, start=False, nodes=1) as (c, store):
+        old, young, unknown = (f".ebb/parts/{name}/1" for name in ("old", "young", "unknown"))
+        for key in old, young, unknown, "old file":
+            store.put(key, b"x")
+        long_ago = "2020-01-01T00:00:00Z"
+        store.listed_times = {old: long_ago, "old file": long_ago, unknown: "no time"}
+        offset, jumps = c.dir.parent / "offset", iter(range(0, 1 << 30, 601))
+
+        def jump():
+            offset.with_suffix(".new").write_text(f"+{next(jumps)}")
+            offset.with_suffix(".new").replace(offset)
+
+        jump()
+        clock = {"FAKETIME_TIMESTAMP_FILE": offset, "FAKETIME_NO_CACHE": 1}
+        clock |= {"FAKETIME_DONT_FAKE_MONOTONIC": 0, "LD_PRELOAD": library[0]}
+        c.up(inside=["env", *(f"{name}={value}" for name, value in clock.items())])
+        c.runs_final_fsck = False
+
+        def count_sweeps():
+            return sum(r.query.get("prefix") == ".ebb/parts/" for r in list(store.front.requests))
+
+        # When the second sweep lists, the first has sent all its deletes.
+        wait_for("two sweeps", lambda: count_sweeps() >= 2 or jump(), pause=2)
+        left = {*store.keys(".ebb/parts/"), *store.keys("old")}
+        check(left == {young, unknown, "old file"}, f"the sweep has left {left}")
+
+
+def check_suites(kind):
+    with cloud_cluster(kind, nodes=1, flush_after_ms=1000) as (c, _):
+        open_to_all(c)
+        m = c.mount()
+        m.chmod(0o755)
+        for name in "pjdfstest", "fsx":
+            (m / name).mkdir()
+            (m / name).chmod(0o755)
+        said = check_pjdfstest(c, m / "pjdfstest")
+        check_fsx(c, m / "fsx")
+        return said
+
+
+@slow
+def test_pjdfstest_and_fsx_pass_on_google():
+    return check_suites(Google)
+
+
+@slow
+def test_pjdfstest_and_fsx_pass_on_azure():
+    return check_suites(Azure)
+
+
+def without_logins(c):
+    """Variables with which no program, file or machine gives a login."""
+    base, nowhere = str(c.dir.parent), "127.0.0.1:1"
+    machine = {"GCE_METADATA_HOST": nowhere, "AZURE_IMDS_ENDPOINT": f"http://{nowhere}/"}
+    return machine | {"HOME": base, "XDG_CONFIG_HOME": base, "PATH": base}
+
+
+def check_a_public_bucket_is_read(kind):
+    with cloud_cluster(kind, start=False, nodes=1) as (c, store):
+        store.put("data/set", b"for all")
+        store.make_public()
+        c.extra_env = without_logins(c)
+        said = c.up(ok=False)
+        check(said.returncode != 0 and "no login" in said.stderr, f"a writer needs one: {said}")
+        c.up(read_only=True)
+        check(c.ebb("cat", "/data/set").stdout == "for all", "the object is a file")
+        check(c.ebb("rm", "/data/set", ok=False).returncode != 0, "the file is removed")
+        c.down()
+        methods = {request.op for request in store.front.requests}
+        check(methods <= {"GET", "HEAD", "LIST", "BUCKET"}, f"the store got {methods}")
+        check(store.keys() == ["data/set"], f"the bucket has {store.keys()}")
+
+
+@slow
+def test_a_public_bucket_on_google_is_read_without_a_login():
+    check_a_public_bucket_is_read(Google)
+
+
+@slow
+def test_a_public_container_on_azure_is_read_without_a_login():
+    check_a_public_bucket_is_read(Azure)
+
+
 def doctor(c, store, **env):
     """What `ebb doctor` says about the bucket, with these variables in place of the usual login."""
     c.extra_env = {"HOME": str(c.dir.parent), "XDG_CONFIG_HOME": str(c.dir.parent)} | env
@@ -235,17 +451,55 @@ def test_each_kind_of_login_to_google_works():
 
 
 @slow
+def test_the_key_of_a_service_account_logs_in_to_google():
+    with cloud_cluster(Google, start=False) as (c, store):
+        from cryptography.hazmat.primitives import hashes
+        from cryptography.hazmat.primitives.asymmetric import padding
+
+        (key, text), file = new_rsa_key(), c.dir.parent / "account.json"
+        account = {"type": "service_account", "client_email": "ebb@p.example", "private_key": text}
+        file.write_text(json.dumps(account))
+        # The library ignores a file's `token_uri`.
+        login = without_logins(c) | pose_as(store, "oauth2.googleapis.com")
+        login["GOOGLE_APPLICATION_CREDENTIALS"] = str(file)
+        check("all conditions hold" in (said := doctor(c, store, **login)), said)
+        check(len(store.logins) == 1, f"one login serves all requests: {store.logins}")
+        signed, _, signature = store.logins[0]["assertion"].rpartition(".")
+        decode = lambda part: base64.urlsafe_b64decode(part + "==")
+        key.public_key().verify(
+            decode(signature), signed.encode(), padding.PKCS1v15(), hashes.SHA256()
+        )
+        check(json.loads(decode(signed.split(".")[1]))["iss"] == "ebb@p.example", signed)
+
+        refusal = json_reply({"error": "invalid_grant"}, 400)
+        store.fault = lambda r: refusal if method_and_path(r)[1] == "/token" else None
+        said = doctor(c, store, **login)
+        check("invalid_grant" in said and text.split("\n")[1] not in said, f"no reason: {said}")
+
+
+@slow
+def test_a_service_principal_logs_in_to_azure_and_a_refusal_has_its_reason():
+    with cloud_cluster(Azure, start=False) as (c, store):
+        login = without_logins(c) | {"AZURE_AUTHORITY_HOST": store.front.url}
+        login |= {"AZURE_TENANT_ID": "tenant", "AZURE_CLIENT_ID": "client"}
+        said = doctor(c, store, **login, AZURE_CLIENT_SECRET=store.CLIENT_SECRET)
+        check("all conditions hold" in said, said)
+        grants = [form["grant_type"] for form in store.logins]
+        check(grants == ["client_credentials"], f"one login serves all requests: {grants}")
+        said = doctor(c, store, **login, AZURE_CLIENT_SECRET="an~old~secret")
+        check(re.search("service principal: .*401", said), f"no reason: {said}")
+        check("az login" in said and "an~old~secret" not in said, said)
+
+
+@slow
 def test_each_kind_of_key_for_azure_works():
     with cloud_cluster(Azure, start=False) as (c, store):
         said = doctor(c, store, AZURE_STORAGE_KEY="d3Jvbmc=")
         check("may list" not in said and "d3Jvbmc" not in said, said)
         text = f"DefaultEndpointsProtocol=http;AccountName={store.ACCOUNT};AccountKey={store.KEY}"
-        signature = store.blobs.generate_container_sas(
-            store.ACCOUNT, BUCKET, store.KEY, permission="racwdl", expiry="2999-01-01T00:00:00Z"
-        )
         for env in (
             {"AZURE_STORAGE_CONNECTION_STRING": text},
-            {"AZURE_STORAGE_SAS_TOKEN": signature},
+            {"AZURE_STORAGE_SAS_TOKEN": store.signature},
         ):
             check("all conditions hold" in (said := doctor(c, store, **env)), f"{env}: {said}")
 

@@ -150,7 +150,7 @@ def test_a_narrow_key_another_shell_and_a_user_get_no_false_error():
         # The server runs, but its next start would fail.
         typo, text = c.dir.parent / "meta.toml", (c.dir / "run/meta.toml").read_text()
         typo.write_text(f"{text}\n[bucket.credentials]\naccess_key = 'a'\nsecret_key = 'typo'\n")
-        names(c, "error", "can't be listed: S3 list of the bucket", "--config", typo)
+        names(c, "error", "can't be listed: list of the bucket", "--config", typo)
         names(c, "error", "not the file of a server", "--config", c.dir.parent / "tuning.toml")
         ada, _ = team(c)
         found = findings(ada)

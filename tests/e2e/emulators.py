@@ -9,17 +9,20 @@ A test whose emulator or client isn't installed is skipped.
 
 import base64
 import contextlib
+import datetime
 import http.client
 import importlib
 import json
+import re
 import shutil
 import socket
+import ssl
 import subprocess
 import threading
 import urllib.parse
 
 import harness
-from front import LOSE_REPLY, LOSE_REQUEST, Front, reply
+from front import LOSE_REPLY, LOSE_REQUEST, Front, read_head, reply
 
 BUCKET = "ebb"
 
@@ -48,6 +51,8 @@ class Emulator:
         self.dir, self.port, self.fault = directory, harness.free_port(), None
         self.front = Front(self.port, 25)
         self.front.rule = self.rule
+        # The form of each request for a token.
+        self.logins = []
         directory.mkdir()
 
     def start(self, *command):
@@ -84,10 +89,11 @@ class Google(Emulator):
         storage = need("fake-gcs-server", "google.cloud.storage")
         super().__init__(directory)
         self.changes = threading.Lock()
-        # The form of each request for a token.
-        self.logins = []
+        self.is_public = False
+        # What listings say about the time at which an object was made, by its key.
+        self.listed_times = {}
         host = self.front.url.removeprefix("http://")
-        options = f"-scheme http -backend memory -log-level error -public-host {host}"
+        options = "-scheme http -backend memory -log-level error -public-host 127.0.0.1"
         self.start("fake-gcs-server", "-host", "127.0.0.1", "-port", self.port, *options.split())
         client = storage.Client(
             "test",
@@ -103,14 +109,23 @@ class Google(Emulator):
         """Whether the request makes the object `key`."""
         path = method_and_path(request)[1]
         is_upload = (
-            path.startswith("/upload/") and f'"name":"{key}"'.encode() in request.body[:4096]
+            path.startswith("/upload/") and f'"name":"{key}"'.encode() in request.body[:16384]
         )
         is_copy = path.endswith(f"/rewriteTo/b/{BUCKET}/o/{key}")
         return is_upload or is_copy or path.endswith(f"/o/{key}/compose")
 
-    def put(self, key, body, **more):
+    def make_public(self):
+        self.is_public = True
+
+    def put(self, key, body, metadata=None, **more):
+        blob = self.bucket.blob(key)
+        if metadata:
+            blob.metadata = metadata
         with self.changes:
-            self.bucket.blob(key).upload_from_string(body, **more)
+            blob.upload_from_string(body, **more)
+
+    def metadata(self, key):
+        return self.bucket.get_blob(key).metadata
 
     def get(self, key):
         blob = self.bucket.get_blob(key)
@@ -138,7 +153,8 @@ class Google(Emulator):
         if path.endswith("/token"):
             self.logins.append(dict(urllib.parse.parse_qsl(request.body.decode())))
             return json_reply({"access_token": self.TOKEN, "expires_in": 3600})
-        if request.headers.get("authorization") != f"Bearer {self.TOKEN}":
+        is_public = self.is_public and method == "GET" and "authorization" not in request.headers
+        if request.headers.get("authorization") != f"Bearer {self.TOKEN}" and not is_public:
             return json_reply({"error": {"message": "Invalid Credentials"}}, 401)
         if method == "GET" and path.endswith("/o") and path.startswith("/storage/"):
             return self.page(path, request.query)
@@ -177,6 +193,8 @@ class Google(Emulator):
             return reply(404)
         start = query.get("pageToken") or query.get("startOffset", "")
         items = {item["name"]: item for item in found.get("items") or []}
+        for name in items.keys() & self.listed_times.keys():
+            items[name]["timeCreated"] = self.listed_times[name]
         names = [name for name in items if name >= start]
         for folder in found.get("prefixes") or []:
             below = urllib.parse.urlencode({"prefix": folder, "startOffset": start})
@@ -196,10 +214,12 @@ class Google(Emulator):
 
 
 class Azure(Emulator):
-    """Azurite obeys all conditions, and checks each request's signature."""
+    """Azurite obeys all conditions, and checks each request's signature. It takes tokens only
+    with TLS, so the front plays Entra ID, and exchanges a token for a shared access signature."""
 
     ACCOUNT = "tide"
     KEY = base64.b64encode(b"the key of a test").decode()
+    CLIENT_SECRET, TOKEN = "the~secret~of~a~test", "eyJ.of-a-test"
 
     def __init__(self, directory):
         self.blobs = need("azurite-blob", "azure.storage.blob")
@@ -213,6 +233,32 @@ class Azure(Emulator):
         endpoint = f"{self.front.url}/{self.ACCOUNT}"
         self.options = {"bucket": f"az://{self.ACCOUNT}/{BUCKET}", "s3_endpoint": endpoint}
         self.env = {"AZURE_STORAGE_KEY": self.KEY}
+        self.signature = self.blobs.generate_container_sas(
+            self.ACCOUNT, BUCKET, self.KEY, permission="racwdl", expiry="2999-01-01T00:00:00Z"
+        )
+
+    def carry_out(self, request):
+        if method_and_path(request)[1].endswith("/oauth2/v2.0/token"):
+            self.logins.append(form := dict(urllib.parse.parse_qsl(request.body.decode())))
+            if form.get("client_secret") != self.CLIENT_SECRET:
+                return json_reply({"error": "invalid_client"}, 401)
+            return json_reply({"access_token": self.TOKEN, "expires_in": 3600})
+        bearer, head = f"Bearer {self.TOKEN}", request.head.decode("latin1")
+        if request.headers.get("x-ms-copy-source-authorization") == bearer:
+            source = request.headers["x-ms-copy-source"]
+            head = head.replace(f": {source}\r\n", f": {source}?{self.signature}\r\n")
+        if request.headers.get("authorization") == bearer:
+            mark = "&" if request.query else "?"
+            head = head.replace(" HTTP/1.1", f"{mark}{self.signature} HTTP/1.1", 1)
+            head = re.sub(r"(x-ms-copy-source-)?authorization: .*\n", "", head)
+            request.head = head.encode("latin1")
+        return super().carry_out(request)
+
+    def make_public(self):
+        self.container.set_container_access_policy({}, public_access="container")
+
+    def metadata(self, key):
+        return self.container.get_blob_client(key).get_blob_properties().metadata
 
     def is_commit(self, request, key):
         """Whether the request makes the object `key`."""
@@ -233,6 +279,56 @@ class Azure(Emulator):
 
     def keys(self, prefix=""):
         return [blob.name for blob in self.container.list_blobs(prefix or None)]
+
+
+def new_rsa_key():
+    """Returns a private key of the package `cryptography`, which both clouds' clients need, and its
+    text."""
+    from cryptography.hazmat.primitives import serialization as forms
+    from cryptography.hazmat.primitives.asymmetric import rsa
+
+    key = rsa.generate_private_key(65537, 2048)
+    text = key.private_bytes(forms.Encoding.PEM, forms.PrivateFormat.PKCS8, forms.NoEncryption())
+    return key, text.decode()
+
+
+def pose_as(store, host):
+    """Starts a proxy through which the store's front answers as https://`host`. Returns the
+    variables that make a program use the proxy, and trust it."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes, serialization
+
+    (key, key_text), name = new_rsa_key(), x509.Name.from_rfc4514_string(f"CN={host}")
+    valid = datetime.datetime(2020, 1, 1), datetime.datetime(2999, 1, 1)
+    certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, *valid)
+    certificate = certificate.add_extension(
+        x509.SubjectAlternativeName([x509.DNSName(host)]), False
+    )
+    public, private = store.dir / "certificate.pem", store.dir / "key.pem"
+    public.write_bytes(
+        certificate.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+    )
+    private.write_text(key_text)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(public, private)
+    listener = socket.create_server(("127.0.0.1", 0))
+
+    def serve(client):
+        with client, contextlib.suppress(OSError, EOFError):
+            with client.makefile("rb") as stream:
+                read_head(stream)
+            client.sendall(b"HTTP/1.1 200 Connected\r\n\r\n")
+            store.front.serve(tls.wrap_socket(client, server_side=True))
+
+    def accept():
+        while True:
+            threading.Thread(target=serve, args=(listener.accept()[0],), daemon=True).start()
+
+    threading.Thread(target=accept, daemon=True).start()
+    proxy = f"http://127.0.0.1:{listener.getsockname()[1]}"
+    variables = {"HTTPS_PROXY": proxy, "ALL_PROXY": "", "NO_PROXY": ""}
+    lower_case = {name.lower(): value for name, value in variables.items()}
+    return variables | lower_case | {"SSL_CERT_FILE": str(public)}
 
 
 @contextlib.contextmanager

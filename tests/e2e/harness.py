@@ -350,6 +350,7 @@ class Cluster:
                     "address",
                     "steal_bucket",
                     "read_only",
+                    "at",
                     "sse",
                     "sse_kms_key_id",
                     "storage_class",

@@ -179,6 +179,15 @@ def test_the_page_of_buckets():
 
 
 @slow
+def test_the_page_of_undo():
+    instead = {
+        "ebb flush --wait": "ebb flush --wait | tee said",
+        "2026-12-28T09:00:07Z": "$(sed -n 's/^clean cut: //p' said)",
+    }
+    return run("docs/use/UNDO.md", instead=instead, s3="minio", needs=["aws"])
+
+
+@slow
 def test_the_page_of_users():
     port = free_port()
     before = f"ebb up --address 127.0.0.1:{port} --detach; mkdir tide results"

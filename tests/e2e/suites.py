@@ -114,6 +114,16 @@ def open_to_all(c):
             directory.chmod(0o755)
 
 
+def check_pjdfstest(c, folder):
+    """Runs all of pjdfstest that needs no remount. Returns its summary."""
+    config = c.dir.parent / "pjdfstest.toml"
+    config.write_text(PJDFSTEST.replace("allow_remount = true", "allow_remount = false"))
+    command = ["pjdfstest", "-c", str(config), "-p", str(folder), "--secondary-fs", "/dev/shm"]
+    said = summary(suite(command, c.dir.parent))
+    check(said.startswith("0 failed") and f"{len(EXPECTED)} expected failures" in said, said)
+    return said
+
+
 @slow
 def test_pjdfstest():
     with cluster() as c:
@@ -126,15 +136,7 @@ def test_pjdfstest():
         check(read_only.startswith("0 failed, 0 skipped"), read_only)
         # This runs in another process. Some tests leave files open, and a mount with files open for
         # writing can't be made read-only.
-        config.write_text(PJDFSTEST.replace("allow_remount = true", "allow_remount = false"))
-        rest = summary(
-            suite(
-                ["pjdfstest", "-c", str(config), "-p", str(m), "--secondary-fs", "/dev/shm"],
-                c.dir.parent,
-            )
-        )
-        check(rest.startswith("0 failed") and f"{len(EXPECTED)} expected failures" in rest, rest)
-        return f"{rest}; read-only: {read_only}"
+        return f"{check_pjdfstest(c, m)}; read-only: {read_only}"
 
 
 @slow
@@ -181,36 +183,22 @@ def test_mount_and_fstab_find_it():
         check(said.splitlines()[-1] == "kept", said)
 
 
-@slow
-def test_fsx():
+def check_fsx(c, folder):
     """Reads, writes, mappings, truncates, copies and reopens at random, with each read compared.
     Then again from S3 alone."""
+    base, config = c.dir.parent, c.dir.parent / "fsx.toml"
+    config.write_text(FSX)
+    for seed in "0", "1":
+        options = "-q", "-N", "2000", "-S", seed, "-f", str(config), "-P", str(base)
+        suite(["fsx", *options, str(folder / f"f{seed}")], base)
+    suite(["fsx", "-q", "-N", "4000", "-S", "1", "-P", str(base), str(folder / "plain")], base)
+    before = digest(folder)
+    c.ebb("flush", "--wait", "/")
+    c.ebb("evict", "/")
+    same(before, digest(folder), "the content after it came back from S3")
+
+
+@slow
+def test_fsx():
     with cluster() as c:
-        m = c.mount()
-        config = c.dir.parent / "fsx.toml"
-        config.write_text(FSX)
-        for seed in range(2):
-            suite(
-                [
-                    "fsx",
-                    "-q",
-                    "-N",
-                    "2000",
-                    "-S",
-                    str(seed),
-                    "-f",
-                    str(config),
-                    "-P",
-                    str(c.dir.parent),
-                    str(m / f"f{seed}"),
-                ],
-                c.dir.parent,
-            )
-        suite(
-            ["fsx", "-q", "-N", "4000", "-S", "1", "-P", str(c.dir.parent), str(m / "plain")],
-            c.dir.parent,
-        )
-        before = digest(m)
-        c.ebb("flush", "--wait", "/")
-        c.ebb("evict", "/")
-        same(before, digest(m), "the content after it came back from S3")
+        check_fsx(c, c.mount())

@@ -1,6 +1,6 @@
 //! The list of commands. Each command's arguments are defined beside its function.
 
-use crate::{bench, cluster, files, jobs, mount, observe, serve, users};
+use crate::{bench, cluster, files, jobs, mount, observe, restore, serve, users};
 use clap::{Parser, Subcommand};
 use ebb_cli::target::{GlobalOptions, version};
 use std::ops::Deref;
@@ -72,6 +72,9 @@ pub(crate) enum Command {
     Node(cluster::node::NodeArgs),
     /// List, add, remove or replace metadata servers
     Meta(cluster::meta::MetaArgs),
+    /// Add, list or remove further buckets
+    #[command(subcommand)]
+    Bucket(cluster::buckets::BucketCommand),
     /// Set the number of data nodes (0 too), or let the load decide
     Scale(cluster::scale::ScaleArgs),
     /// Run commands with a directory that is removed when they end
@@ -113,6 +116,8 @@ pub(crate) enum Command {
     Rm(files::commands::RmArgs),
     /// Write a subtree's dirty data to S3 now
     Flush(files::flush::FlushArgs),
+    /// Bring back files as they were, from a bucket that keeps versions
+    Restore(restore::RestoreArgs),
     /// Undo the renames, deletes and attribute changes that S3 refuses
     #[command(
         long_about = "Undoes the renames, deletes and changes of attributes that S3 refuses. It loses no data."
@@ -165,6 +170,7 @@ impl Command {
             Self::Mv(args) => vec![&mut args.source, &mut args.target],
             Self::Ls(args) => vec![&mut args.path],
             Self::Flush(args) => vec![&mut args.path],
+            Self::Restore(args) => std::iter::once(&mut args.path).chain(&mut args.to).collect(),
             Self::Evict(args) => vec![&mut args.path],
             Self::Warm(args) => vec![&mut args.path],
             _ => Vec::new(),

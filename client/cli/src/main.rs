@@ -11,7 +11,7 @@
 //! 5. An error becomes one line that says what to do, and an exit code ([`ebb_cli::exit`]).
 //!
 //! Each folder imports only the folders before it in this list: `base` (the library `ebb_cli`),
-//! `files`, `users`, `jobs`, `mount`, `cluster`, `observe`, `page`, `serve`.
+//! `files`, `users`, `jobs`, `mount`, `cluster`, `restore`, `observe`, `page`, `serve`.
 
 mod args;
 mod bench;
@@ -25,6 +25,7 @@ mod manual;
 mod mount;
 mod observe;
 mod page;
+mod restore;
 mod serve;
 mod users;
 
@@ -69,6 +70,7 @@ fn execute(mut cli: Cli) -> Result<(), CliError> {
     let handles_signals = match &cli.command {
         Command::Up(_) | Command::Down(_) | Command::Serve(_) | Command::Mount(_) => true,
         Command::Stats(_) | Command::Top(_) => true,
+        Command::Doctor(doctor) => doctor.thorough,
         Command::Job(job) => matches!(job.subcommand, JobCommand::Run(_)),
         _ => false,
     };
@@ -137,11 +139,13 @@ async fn dispatch(cli: &Cli) -> Result<(), CliError> {
         Command::Scale(a) => cluster::scale::scale_command(cli, a).await,
         Command::Job(a) => jobs::commands::job_command(cli, a).await,
         Command::User(a) => users::user::user_command(cli, a).await,
+        Command::Bucket(a) => cluster::buckets::bucket_command(cli, a).await,
         Command::Volume(a) => users::volume::volume_command(cli, a).await,
         Command::Token(a) => users::token::token_command(cli, a).await,
         Command::Usage(a) => users::usage::usage_command(cli, a).await,
         Command::Cache(a) => users::usage::clear_cache_command(cli, a).await,
         Command::Flush(a) => files::flush::flush_command(cli, a).await,
+        Command::Restore(a) => Box::pin(restore::restore_command(cli, a)).await,
         Command::Revert => files::flush::revert_refused_changes_command(cli).await,
         Command::Evict(a) => files::flush::evict_cache_command(cli, a).await,
         Command::Warm(a) => files::warm::warm_cache_command(cli, a).await,

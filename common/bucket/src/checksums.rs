@@ -181,7 +181,7 @@ impl ChecksumVerifier {
     /// Starts to verify a range of an object of `size` bytes against the checksums from the
     /// object's metadata.
     pub(crate) fn new(known: Checksums, etag: &Etag, range: &Range<u64>, size: u64) -> Self {
-        let is_certain = known.etag() == *etag;
+        let is_certain = known.etag() == etag.without_version_id();
         let from_first = known
             .crcs_per_256_kib
             .into_iter()

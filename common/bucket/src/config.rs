@@ -3,7 +3,7 @@
 //! Values that are missing come from the AWS_* environment variables and profile files:
 //! credentials, `AWS_REGION` (default us-east-1), `AWS_PROFILE`, `AWS_ENDPOINT_URL`.
 
-use std::{fmt, time::Duration};
+use std::{fmt, path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +12,10 @@ use crate::operation::Operation;
 
 /// The default of [`BucketConfig::concurrency`].
 const CONCURRENCY_DEFAULT: usize = 64;
+
+/// The environment variable that names the directory with [`BucketConfig::credentials_name`]'s file.
+pub const CREDENTIALS_DIR_VARIABLE: &str = "EBB_CREDENTIALS_DIR";
+const CREDENTIALS_DIR_DEFAULT: &str = "/etc/ebb/credentials";
 
 /// The forms of a bucket's URL, for messages.
 pub const BUCKET_URL_FORMS: &str =
@@ -112,6 +116,14 @@ pub struct BucketConfig {
     /// `secret_key` is the account's key.
     #[serde(default)]
     pub credentials: Option<StaticCredentials>,
+    /// The name of a file with credentials, which replace those of the environment (R244). Each
+    /// process looks for it in its own [`CREDENTIALS_DIR_VARIABLE`]. The format is the cloud's own:
+    /// an AWS profile `[default]`, Google's JSON, or lines with Azure's variables.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credentials_name: Option<String>,
+    /// Replaces [`CREDENTIALS_DIR_VARIABLE`] for this process. It is never sent or stored.
+    #[serde(skip)]
+    pub credentials_dir: Option<PathBuf>,
     #[serde(default)]
     pub timeouts: Timeouts,
     /// Maximum number of S3 requests in flight, for one `Bucket` and its clones. Further requests
@@ -130,6 +142,10 @@ pub struct BucketConfig {
     /// Nothing is written to the bucket, and no credentials are needed if it is public.
     #[serde(default)]
     pub read_only: bool,
+    /// Makes this a *view*: the bucket as it was at this time, in ms since 1970 by the bucket's
+    /// clock (R237). Needs `read_only`, and an S3 bucket that keeps versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at_unix_ms: Option<i64>,
     /// The server-side encryption of new objects: one of [`SERVER_SIDE_ENCRYPTION_MODES`]. Default:
     /// the bucket's own setting.
     #[serde(default)]
@@ -268,11 +284,14 @@ impl BucketConfig {
             region: None,
             path_style: None,
             credentials: None,
+            credentials_name: None,
+            credentials_dir: None,
             timeouts: Timeouts::default(),
             concurrency: concurrency_default(),
             read_attempts: read_attempts_default(),
             content_md5: true,
             read_only: false,
+            at_unix_ms: None,
             sse: None,
             sse_kms_key_id: None,
             storage_class: None,
@@ -288,6 +307,16 @@ impl BucketConfig {
     /// Checks the rules that serde can't check. The error says what to change.
     pub fn validate(&self) -> Result<(), String> {
         self.validate_store()?;
+        let is_file_name = |name: &&String| {
+            name.starts_with(|c: char| c.is_ascii_alphanumeric())
+                && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+        };
+        if let Some(name) = self.credentials_name.as_ref().filter(|name| !is_file_name(name)) {
+            return Err(format!(
+                "{name:?} is no name of credentials: give the name of a file in the servers' \
+                 directory of credentials, not a path or a secret"
+            ));
+        }
         // AWS gives these suffixes to the names of directory buckets, and of their access points.
         if self.bucket.ends_with("--x-s3") || self.bucket.ends_with("--xa-s3") {
             return Err(format!(
@@ -332,6 +361,15 @@ impl BucketConfig {
     fn validate_store(&self) -> Result<(), String> {
         if self.account.is_some() != (self.store == StoreKind::Azure) {
             return Err("a bucket on Azure needs an account, and no other bucket has one".into());
+        }
+        if self.at_unix_ms.is_some() && !self.store.is_s3() {
+            return Err(format!(
+                "only S3 buckets have views of the past: use the store's own tools for {}",
+                self.url()
+            ));
+        }
+        if self.at_unix_ms.is_some() && !self.read_only {
+            return Err("the past can't be changed: at_unix_ms needs read_only = true".into());
         }
         if self.store.is_s3() {
             return Ok(());
@@ -409,6 +447,14 @@ impl BucketConfig {
         self
     }
 
+    /// The file that [`Self::credentials_name`] names for this process.
+    pub(crate) fn credentials_file(&self) -> Option<PathBuf> {
+        let name = self.credentials_name.as_ref()?;
+        let dir = std::env::var_os(CREDENTIALS_DIR_VARIABLE).filter(|dir| !dir.is_empty());
+        let dir = self.credentials_dir.clone().or(dir.map(PathBuf::from));
+        Some(dir.unwrap_or_else(|| CREDENTIALS_DIR_DEFAULT.into()).join(name))
+    }
+
     /// The prefix as it is added before keys: empty, or with one `/` at its end.
     pub fn key_prefix(&self) -> String {
         let bare = self.prefix.trim_matches('/');
@@ -435,6 +481,16 @@ mod tests {
         }
         for url in ["az://evil.example#/b", "az:///b", "gs://b?x", "gs://.."] {
             assert!(BucketConfig::from_url(url).expect("a URL").validate().is_err(), "{url}");
+        }
+    }
+
+    #[test]
+    fn a_view_is_read_only_and_on_s3() {
+        let cases = [("s3://b", true, true), ("s3://b", false, false), ("gs://b", true, false)];
+        for (url, read_only, is_valid) in cases {
+            let plain = BucketConfig::from_url(url).expect("a bucket");
+            let view = BucketConfig { read_only, at_unix_ms: Some(1), ..plain };
+            assert_eq!(view.validate().is_ok(), is_valid, "{url} {read_only}");
         }
     }
 

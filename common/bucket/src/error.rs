@@ -7,6 +7,8 @@
 //! `client::classify` chooses the kind; callers match on `kind`, never on the text.
 //! [`ErrorKind::retry_advice`] is the one place that sorts the kinds into "try again" and "never".
 
+use ebb_dataplane_protocol::bucket_key::object_key;
+
 use crate::operation::Operation;
 
 /// The kind of a failure. After every kind except `Ambiguous`, it is certain that the mutation was
@@ -83,9 +85,9 @@ impl ErrorKind {
     }
 }
 
-/// A failed S3 call.
+/// A failed call. Its text names no store, because the drivers of all stores return it.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("S3 {op} of {}: {kind:?}: {message}", describe_key_or_bucket(.key))]
+#[error("{op} of {}: {kind:?}: {message}", describe_key_or_bucket(.key))]
 pub struct S3Error {
     pub kind: ErrorKind,
     pub op: Operation,
@@ -105,7 +107,7 @@ impl S3Error {
         key: impl Into<String>,
         message: impl Into<String>,
     ) -> Self {
-        Self { kind, op, key: key.into(), message: message.into() }
+        Self { kind, op, key: object_key(&key.into()).to_owned(), message: message.into() }
     }
 
     /// Returns whether the mutation may have taken effect despite the error. To find out, the

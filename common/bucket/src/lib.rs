@@ -43,10 +43,12 @@ pub use client::{
     SOCKET_BUFFER_BYTES_MIN, UploadBody, fits_in_batch_delete,
 };
 pub use config::{
-    BUCKET_URL_FORMS, BucketConfig, EtagForm, StaticCredentials, StoreKind, Timeouts,
+    BUCKET_URL_FORMS, BucketConfig, CREDENTIALS_DIR_VARIABLE, EtagForm, StaticCredentials,
+    StoreKind, Timeouts,
 };
 pub use content_type::content_type;
 pub use error::{ErrorKind, RetryAdvice, S3Error};
 pub use operation::Operation;
 pub use probe::S3Capabilities;
+pub use transport::CircuitBreaker;
 pub use types::*;

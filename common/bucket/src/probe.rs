@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::types::ABANDONED_PROBE_UPLOAD_AGE;
 use crate::{
-    client::{Bucket, PartChecksum},
+    client::{Bucket, PartChecksumKind},
     config::EtagForm,
     error::{ErrorKind, S3Error},
     operation::Operation,
@@ -128,6 +128,7 @@ pub async fn probe_s3_capabilities(
     bucket: &Bucket,
     prober_name: &str,
 ) -> Result<S3Capabilities, S3Error> {
+    let bucket = &bucket.without_key_root();
     let (mut form, mut found) =
         (EtagForm::Quoted, probe_with_if_match_form(bucket, prober_name, EtagForm::Quoted).await?);
     if !(found.put_if_match && found.complete_if_match) {
@@ -171,7 +172,7 @@ async fn probe_with_if_match_form(
     swept?;
     let times_s = begun_s.zip(bucket.server_time_s());
     if times_s.is_some_and(|(begun, now)| now > begun + PROBE_TIME_MAX.as_secs()) {
-        let text = "the test of S3's features took too long";
+        let text = "the test of the server's features took too long";
         return Err(S3Error::new(ErrorKind::Timeout, Operation::Put, PROBE_PREFIX, text));
     }
     Ok(found)
@@ -479,7 +480,7 @@ impl S3CapabilityProbe<'_> {
         let upload = bucket.create_multipart(&key, &Metadata::new()).await?;
         let body = Bytes::from_static(b"the only part");
         let wrong =
-            bucket.send_part(&key, &upload, 1, body.clone().into(), PartChecksum::WrongCrc32c);
+            bucket.send_part(&key, &upload, 1, body.clone().into(), PartChecksumKind::WrongCrc32c);
         let is_refused = wrong.await.is_err_and(|e| e.kind == ErrorKind::Integrity);
         let right = bucket.upload_part_with_crc32c(&key, &upload, 1, body.into()).await;
         let parts = Vec::from_iter(right.ok());

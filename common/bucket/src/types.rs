@@ -8,6 +8,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use aws_smithy_types::{DateTime, date_time::Format};
 use md5::{Digest as _, Md5};
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +35,15 @@ pub fn metadata_bytes(metadata: &Metadata) -> usize {
     user.map(|(name, value)| "x-amz-meta-".len() + name.len() + value.len()).sum()
 }
 
+/// Formats a time in ms since 1970 as in RFC 3339, such as `2026-12-28T09:00:07Z`.
+pub fn format_unix_ms(unix_ms: i64) -> String {
+    let text = DateTime::from_millis(unix_ms).fmt(Format::DateTime);
+    text.unwrap_or_else(|_| format!("{unix_ms} ms after 1970"))
+}
+
+/// In the etags of a view, this text is between S3's etag and the id of the version.
+const VERSION_ID_SEPARATOR: &str = "?v=";
+
 /// An entity tag, without quotes. Equal etags mean that the object's bytes are the same. They say
 /// nothing about its metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -57,6 +67,27 @@ impl Etag {
     /// 16 MiB.
     pub fn is_multipart(&self) -> bool {
         self.0.contains('-')
+    }
+
+    /// Returns the etag of the version `version_id` in a view (R237). The id is in hexadecimal
+    /// digits, so that none of its characters confuses [`Self::is_multipart`].
+    pub(crate) fn with_version_id(self, version_id: Option<&str>) -> Self {
+        match version_id {
+            Some(id) => Self(format!("{self}{VERSION_ID_SEPARATOR}{}", hex::encode(id))),
+            None => self,
+        }
+    }
+
+    /// The id of the version, if the etag is from a view.
+    pub(crate) fn version_id(&self) -> Option<String> {
+        let (_, digits) = self.0.rsplit_once(VERSION_ID_SEPARATOR)?;
+        String::from_utf8(hex::decode(digits).ok()?).ok()
+    }
+
+    /// The etag that S3 has given to the object, even if this etag is from a view.
+    pub fn without_version_id(&self) -> Self {
+        let parts = self.0.rsplit_once(VERSION_ID_SEPARATOR);
+        parts.map_or_else(|| self.clone(), |(etag, _)| Self(etag.to_owned()))
     }
 
     /// Computes the etag that S3 gives to an object made of these parts: the MD5 of the parts'
@@ -217,5 +248,18 @@ mod tests {
             assert_eq!(Etag::new(form).as_str(), "abc-2", "{form}");
         }
         assert_eq!(Etag::new("x").quoted(), "\"x\"");
+    }
+
+    #[test]
+    fn the_etag_of_a_view_keeps_any_version_id_and_the_kind_of_upload() {
+        for plain in [Etag::new("abc"), Etag::new("abc-2")] {
+            assert_eq!((plain.version_id(), plain.without_version_id()), (None, plain.clone()));
+            for id in ["null", "8fad18e9-98e8", "3/L4+k.\"?v=é "] {
+                let etag = Etag::new(plain.clone().with_version_id(Some(id)).as_str());
+                assert_eq!(etag.version_id().as_deref(), Some(id));
+                assert_eq!(etag.without_version_id(), plain);
+                assert_eq!(etag.is_multipart(), plain.is_multipart());
+            }
+        }
     }
 }

@@ -13,6 +13,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// truncate waits.
 pub const PENDING_TRUNCATES_MAX: usize = 8;
 
+/// The start of an etag that is a version which its store never gives to another object (R234).
+pub const UNIQUE_VERSION_ETAG_PREFIX: &str = "v:";
+
 /// Where the clean bytes of a file are in S3.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct BackingObject {

@@ -72,6 +72,8 @@ id!(/// A user in the user table.
     UserId(u32));
 id!(/// A volume in the user table, or a job. A job's id has the top bit, its owner and number.
     VolumeId(u64));
+id!(/// One of the cluster's buckets ([`crate::bucket_key`]).
+    BucketId(u64));
 id!(/// Version of the cluster map.
     MapVersion(u64));
 id!(/// Epoch of a placement group; one primary per epoch.

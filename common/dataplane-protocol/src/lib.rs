@@ -20,6 +20,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod auth;
+pub mod bucket_key;
 pub mod checksum;
 pub mod codec;
 pub mod control;

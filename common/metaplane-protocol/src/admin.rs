@@ -2,6 +2,7 @@
 
 use crate::attr::UnixNanos;
 use crate::bill::BillLine;
+use crate::buckets::{BucketCall, BucketStatus};
 use crate::check::{FsckProgress, Repair, StrayDirtyDataReport};
 use crate::dump::{DumpLoadStep, DumpPage, DumpRecord};
 use crate::history::ClusterLoadHistory;
@@ -228,6 +229,8 @@ pub enum AdminCall {
         /// Whether to skip sessions that were opened with a token. A user can choose any label.
         is_cluster_key_required: bool,
     },
+    /// Adds, removes or lists buckets. Reply [`AdminReply::Buckets`].
+    Bucket(BucketCall),
 }
 
 impl AdminCall {
@@ -482,6 +485,8 @@ impl ClusterStatus {
 pub struct ClusterStatus {
     /// The cluster map.
     pub map: ClusterMap,
+    /// The added buckets, without counts of dirty inodes.
+    pub added_buckets: Vec<BucketStatus>,
     /// The number of members that each placement group should have, unless its pool has a
     /// replication setting of its own.
     pub replicas: u8,
@@ -682,6 +687,8 @@ pub enum AdminReply {
     Users(Vec<User>),
     /// Volumes, in the order of their paths.
     Volumes(Vec<VolumeStatus>),
+    /// Buckets, in the order of their directories.
+    Buckets(Vec<BucketStatus>),
     /// The lines of the bill, sorted by user and path.
     Usage(Vec<BillLine>),
     /// The text of the user's new token, including its secret. Reply to [`AdminCall::Token`].

@@ -3,6 +3,7 @@
 
 use crate::admin::AutoscaleLimits;
 use crate::attr::{Attr, UnixNanos};
+use crate::buckets::BucketCommand;
 use crate::check::Repair;
 use crate::dump::{DumpLoadStep, DumpRecord};
 use crate::error::{FsError, FsResult};
@@ -382,6 +383,8 @@ pub enum Command {
     /// Removes entries from the list of S3 keys that can't be shown as paths (PROTOCOL R77). The
     /// leader has found that these keys' objects are no longer in the bucket.
     UnmappableGone(Vec<String>),
+    /// A step of the addition or the removal of a bucket.
+    Bucket(BucketCommand),
     /// Records that a flush has started this multipart upload in S3. A leader aborts only recorded
     /// uploads, so it never aborts the upload of another S3 writer (R97).
     UploadBegun(crate::flush::MultipartUploadRef),

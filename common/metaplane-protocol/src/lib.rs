@@ -33,6 +33,7 @@ pub mod admin;
 pub mod attr;
 pub mod batch;
 pub mod bill;
+pub mod buckets;
 pub mod check;
 pub mod command;
 pub mod dump;

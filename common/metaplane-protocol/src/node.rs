@@ -6,7 +6,9 @@ use ebb_dataplane_protocol::auth::{SessionListUpdate, SessionListVersion};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_dataplane_protocol::stats::S3Requests;
-use ebb_dataplane_protocol::{ClusterMap, ClusterMapUpdate, CoreId, MapVersion, NodeId, PgId};
+use ebb_dataplane_protocol::{
+    BucketId, ClusterMap, ClusterMapUpdate, CoreId, MapVersion, NodeId, PgId,
+};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// A request of a data node to the leader.
@@ -67,6 +69,9 @@ pub enum NodeCall {
         /// The version of the list of live sessions that the node has, if any.
         sessions: Option<SessionListVersion>,
     },
+    /// Asks how to reach the added buckets, mostly because a key names one that the node doesn't
+    /// know (R238). Reply `Buckets`.
+    Buckets,
 }
 
 /// Replies to data nodes.
@@ -97,4 +102,6 @@ pub enum NodeReply {
         /// current list.
         sessions: Option<SessionListUpdate>,
     },
+    /// Answers `Buckets`: the id of each added bucket, and its configuration as JSON.
+    Buckets(Vec<(BucketId, String)>),
 }

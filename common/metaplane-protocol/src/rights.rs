@@ -347,6 +347,7 @@ impl AdminCall {
             | Self::UnsyncedPgs(_)
             | Self::History
             | Self::Labels { .. }
+            | Self::Bucket(_)
             | Self::SetDesiredNodes { .. }
             | Self::EnableAutoSizing(_)
             | Self::Resize { .. }

@@ -11,6 +11,7 @@
 
 use crate::admin::{NodeAbandonReport, VoterStatus, WriteBackProblems};
 use crate::attr::{Attr, UnixNanos};
+use crate::buckets::{AddedBucket, BucketCall, BucketStatus};
 use crate::command::PrepareCrossShardRename;
 use crate::job::{JobTotals, RESERVED_DIR_NAME};
 use crate::lease::CacheLease;
@@ -253,6 +254,12 @@ pub enum ShardCall {
     /// Tells the metadata shard to save its billing records in the S3 bucket. They say how much
     /// storage each volume has used in each hour. Reply `Done`.
     StoreHours,
+    /// Has the metadata shard do its part of an operator's call about buckets, once its user table
+    /// has at least this version. Reply `Reserved` to an addition, and else `Buckets`.
+    Bucket(BucketCall, u64),
+    /// Tells the metadata shard to give its added buckets back, at the end of a shutdown. Reply
+    /// `Done`.
+    ReleaseBuckets,
     /// Checks that no file has hard links both inside and outside of the directory with this path,
     /// and fails otherwise. Reply `Done`.
     CheckNoHardLinksCross(String),
@@ -487,6 +494,8 @@ pub struct ShardStats {
     /// Counters of the S3 requests of the process that leads this metadata shard. The counters are
     /// per process, so they include requests for other shards that run there.
     pub s3_requests: ebb_dataplane_protocol::stats::S3Requests,
+    /// The added buckets of the metadata shard, without counts of dirty inodes.
+    pub added_buckets: Vec<BucketStatus>,
     /// Recent duration of a sync of the leader's log, in ms.
     pub recent_sync_latency_ms: u64,
     /// The time in ms within which the shard's leader sees another program's change in the bucket.
@@ -522,6 +531,10 @@ pub enum ShardReply {
     Hours(crate::bill::BillLinesByHour),
     /// The usage of each volume in the metadata shard.
     VolumeUsage(Vec<VolumeUsageInShard>),
+    /// The entry that the user table must get for a bucket whose directory is now reserved.
+    Reserved(AddedBucket),
+    /// The status of buckets in the metadata shard.
+    Buckets(Vec<BucketStatus>),
     /// The sessions that have ended.
     Sessions(EndedSessions),
     /// The reply to [`ShardCall::RecallOpenLeases`]: the files that a session may still have open

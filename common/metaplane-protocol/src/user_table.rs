@@ -1,14 +1,15 @@
-//! The user table: all users and volumes of a cluster, and the changes that operators make (R113,
-//! R119).
+//! The user table: all users, volumes and added buckets of a cluster, and the changes that
+//! operators make (R113, R119).
 //!
 //! The first metadata shard decides each change. The other shards keep a copy of the whole table.
 //! Another copy is saved in the S3 bucket.
 
+use crate::buckets::{ADDED_BUCKETS_MAX, AddedBucket};
 use crate::job::RESERVED_DIR_NAME;
 use crate::{FsError, FsResult};
 use ebb_dataplane_protocol::codec;
 use ebb_dataplane_protocol::token::{USER_NAME_BYTES_MAX, is_user_name, is_volume_path};
-use ebb_dataplane_protocol::{UserId, VolumeId};
+use ebb_dataplane_protocol::{BucketId, NAME_BYTES_MAX, UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -192,6 +193,9 @@ pub struct UserTable {
     pub users: Vec<User>,
     /// The volumes. No volume is below another.
     pub volumes: Vec<Volume>,
+    /// The added buckets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub buckets: Vec<AddedBucket>,
 }
 
 /// A change of the cluster's table of users and volumes. Each change is safe to repeat, but a
@@ -283,7 +287,7 @@ impl UserTable {
     /// the same if the change has no effect.
     pub fn with_change(&self, change: &UserTableChange, now_ms: u64) -> FsResult<Self> {
         let mut next = self.clone();
-        let version = now_ms.max(self.version.saturating_add(1));
+        let version = self.next_version(now_ms);
         next.apply(change, version)?;
         if next == *self {
             return Ok(next);
@@ -307,6 +311,59 @@ impl UserTable {
             }
         }
         next.check_invariants().map(|()| next)
+    }
+
+    /// Returns a copy of the user table in which `directory` has this bucket, or none.
+    pub fn with_bucket(
+        &self,
+        directory: &str,
+        bucket: Option<AddedBucket>,
+        now_ms: u64,
+    ) -> FsResult<Self> {
+        let mut next = self.clone();
+        next.buckets.retain(|other| other.directory != directory);
+        next.buckets.extend(bucket);
+        next.buckets.sort_by(|a, b| a.directory.cmp(&b.directory));
+        if next != *self {
+            next.version = self.next_version(now_ms);
+        }
+        next.check_invariants().map(|()| next)
+    }
+
+    /// Finds the added bucket with this id.
+    pub fn bucket_by_id(&self, id: BucketId) -> Option<&AddedBucket> {
+        self.buckets.iter().find(|bucket| bucket.id == id)
+    }
+
+    fn next_version(&self, now_ms: u64) -> u64 {
+        now_ms.max(self.version.saturating_add(1))
+    }
+
+    fn check_buckets(&self) -> FsResult<()> {
+        if self.buckets.len() > ADDED_BUCKETS_MAX {
+            return invalid_argument_error(format!(
+                "a cluster has at most {ADDED_BUCKETS_MAX} added buckets: remove one first"
+            ));
+        }
+        let (mut ids, mut directories) = (BTreeSet::from([BucketId::FIRST]), BTreeSet::new());
+        for AddedBucket { id, directory, .. } in &self.buckets {
+            if !is_volume_path(directory)
+                || directory.contains(['/', '\0'])
+                || directory.len() > NAME_BYTES_MAX
+                || directory.as_bytes() == RESERVED_DIR_NAME
+            {
+                return invalid_argument_error(format!(
+                    "{directory:?} can't have a bucket: use a directory right below the root, such \
+                     as /models"
+                ));
+            }
+            if !ids.insert(*id) || !directories.insert(directory) {
+                return invalid_argument_error(format!(
+                    "the bucket of /{directory} has a wrong number, or exists twice"
+                ));
+            }
+        }
+        Ok(())
     }
 
     fn apply(&mut self, change: &UserTableChange, version: u64) -> FsResult<()> {
@@ -389,6 +446,7 @@ impl UserTable {
     /// Checks the invariants that the other methods rely on. A table that was read from the bucket
     /// needs this check.
     pub fn check_invariants(&self) -> FsResult<()> {
+        self.check_buckets()?;
         let (mut names, mut logins) = (BTreeSet::new(), BTreeSet::new());
         for (at, user) in self.users.iter().enumerate() {
             if !is_user_name(&user.name) {

@@ -4,8 +4,8 @@
 //! A fetch takes this path:
 //!
 //! 1. The core emits an [`S3Request`], and its [`S3RequestSender`] puts the request into the queue.
-//! 2. [`run_s3_requests`] takes the request, and starts a task. GETs have limits of their own, so
-//!    no upload waits for them (R146).
+//! 2. [`run_s3_requests`] takes the request, and starts a task. `buckets.rs` finds the client of
+//!    the key's bucket. GETs have limits of their own, so no upload waits for them (R146).
 //! 3. `work.rs` calls S3, and translates the result for the core.
 //! 4. [`deliver_result`] puts the result into the core's mailbox, which wakes the core's thread.
 //!
@@ -16,53 +16,28 @@
 //! `Ambiguous`, never as success, because a file may count as clean only after S3 has confirmed its
 //! object (I3).
 
+mod buckets;
 mod work;
 
-use crate::clock;
+pub(crate) use buckets::NodeBuckets;
+
 use crate::core::{OpenGetHandle, S3Completion, S3FetchError, S3Operation, S3Request};
 use crate::mail::{CoreMailboxes, CoreMessage};
 use ebb_bucket::{Bucket, Etag, EtagForm, ObjectVersion};
 use ebb_dataplane_protocol::NodeId;
 use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_ring::{Buf, MailboxSendError};
-use ebb_rpc::LogLimiter;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::mpsc;
 
 /// Maximum number of S3 requests that wait in the queue, from all cores together.
 const QUEUED_S3_REQUESTS_MAX: usize = 1024;
-/// Maximum number of fetches on a node that are opening a GET. Further fetches wait for their turn,
-/// and that wait doesn't count toward their timeout.
-const S3_GETS_IN_FLIGHT_MAX: usize = 256;
 /// How long to wait before trying again to deliver a result to a core whose mailbox is full.
 const MAILBOX_FULL_RETRY_DELAY: Duration = Duration::from_millis(2);
 /// The pause after a probe of S3 has failed.
 const S3_PROBE_RETRY_DELAY: Duration = Duration::from_secs(5);
-
-/// The last request that S3 refused or did not answer. Heartbeats carry it to `ebb status`, which
-/// shows operators why files are not in S3.
-#[derive(Debug, Default)]
-pub(crate) struct LastS3Error {
-    error_and_time_ms: Mutex<Option<(String, u64)>>,
-    log_limiter: LogLimiter,
-}
-
-impl LastS3Error {
-    fn record_error(&self, error: String) {
-        if let Some(left_out) = self.log_limiter.try_log_and_take_omitted_count() {
-            tracing::warn!(error, left_out, "an S3 request failed");
-        }
-        *self.error_and_time_ms.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some((error, clock::now_ms()));
-    }
-
-    /// Returns the message of the last S3 error, and how many ms ago the error happened.
-    pub(crate) fn message_and_age_ms(&self) -> Option<(String, u64)> {
-        let last = self.error_and_time_ms.lock().unwrap_or_else(PoisonError::into_inner);
-        last.as_ref().map(|(what, at)| (what.clone(), clock::now_ms().saturating_sub(*at)))
-    }
-}
 
 /// A core's handle for queuing S3 requests, which tokio tasks then run.
 #[derive(Debug)]
@@ -108,40 +83,24 @@ pub(crate) async fn probe_if_match_etag_form(bucket: Bucket, node: NodeId) {
 /// threads, which fill the queue, have ended.
 pub(crate) async fn run_s3_requests(
     mut jobs: S3RequestReceiver,
-    bucket: watch::Receiver<Option<Bucket>>,
+    buckets: Arc<NodeBuckets>,
     mailboxes: CoreMailboxes,
-    s3_error: Arc<LastS3Error>,
 ) {
-    let slots = Arc::new(Semaphore::new(S3_GETS_IN_FLIGHT_MAX));
-    let mut bucket_for_gets = None;
     while let Some((core, job)) = jobs.recv().await {
-        let mut bucket = bucket.borrow().clone();
-        if let S3Operation::Fetch { .. } = job.operation {
-            bucket_for_gets =
-                bucket_for_gets.or_else(|| bucket.as_ref().map(Bucket::with_separate_limit));
-            bucket.clone_from(&bucket_for_gets);
-        }
-        let opens_get = matches!(job.operation, S3Operation::Fetch { open_get: None, .. });
-        let slot = opens_get.then(|| Arc::clone(&slots).acquire_owned());
-        let (mailboxes, s3_error) = (Arc::clone(&mailboxes), Arc::clone(&s3_error));
+        let (buckets, mailboxes) = (Arc::clone(&buckets), Arc::clone(&mailboxes));
         tokio::spawn(async move {
-            let slot = match slot {
-                Some(slot) => slot.await.ok(),
-                None => None,
-            };
-            let done = execute_s3_request(bucket, job, &s3_error).await;
-            drop(slot);
+            let done = execute_s3_request(&buckets, job).await;
             deliver_result(&mailboxes, core, done).await;
         });
     }
 }
 
-async fn execute_s3_request(
-    bucket: Option<Bucket>,
-    job: S3Request<Buf>,
-    s3_error: &LastS3Error,
-) -> S3Completion<Buf> {
+async fn execute_s3_request(buckets: &NodeBuckets, job: S3Request<Buf>) -> S3Completion<Buf> {
     let S3Request { completion_token: token, operation } = job;
+    let (S3Operation::Fetch { key, .. }
+    | S3Operation::Put { key, .. }
+    | S3Operation::UploadPart { key, .. }) = &operation;
+    let bucket = buckets.bucket_of(key).await;
     match (bucket, operation) {
         (
             Some(bucket),
@@ -150,10 +109,24 @@ async fn execute_s3_request(
             let etag = Etag::new(etag);
             let object = ObjectVersion { key: &key, etag: &etag, size };
             let open_get = open_get.and_then(|get| get.0.downcast().ok()).map(|get| *get);
-            let fetched = work::get_object_range(
-                &bucket, object, range, get_end, open_get, &mut buf, s3_error,
+            let has_new_bytes = AtomicBool::new(false);
+            let fetching = work::get_object_range(
+                &bucket,
+                object,
+                range,
+                get_end,
+                open_get,
+                &mut buf,
+                &has_new_bytes,
             );
-            let (result, open_get) = match fetched.await {
+            let fetched = tokio::select! {
+                biased;
+                () = buckets.wait_until_fetch_must_give_way(&bucket, &has_new_bytes) => {
+                    Err(S3FetchError::Unavailable)
+                }
+                fetched = fetching => fetched,
+            };
+            let (result, open_get) = match fetched {
                 Ok(get) => (Ok(()), get.map(|get| OpenGetHandle(Box::new(get)))),
                 Err(e) => (Err(e), None),
             };
@@ -164,11 +137,11 @@ async fn execute_s3_request(
             S3Completion::Fetched { token, buf, result, open_get: None }
         }
         (Some(bucket), work) => {
-            let outcome = work::upload_object_or_part(&bucket, work, s3_error).await;
+            let outcome = work::upload_object_or_part(&bucket, work).await;
             S3Completion::Stored { token, outcome }
         }
         (None, _) => {
-            let outcome = S3UploadOutcome::Failed("the bucket is not known yet".into());
+            let outcome = S3UploadOutcome::Failed("the data node doesn't know the bucket".into());
             S3Completion::Stored { token, outcome }
         }
     }

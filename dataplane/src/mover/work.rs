@@ -1,14 +1,16 @@
 //! Makes a data node's calls to S3 (ranged GETs, PUTs and part uploads), and translates S3's errors
 //! into the outcomes that a core understands.
 
-use super::LastS3Error;
+use super::buckets::NodeBucket;
 use crate::core::{PayloadSegment, S3FetchError, S3Operation};
 use bytes::Bytes;
-use ebb_bucket::{Bucket, ErrorKind, ObjectVersion, OpenGet, UploadBody, UploadId};
+use ebb_bucket::{ErrorKind, ObjectVersion, OpenGet, UploadBody, UploadId};
+use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_ring::Buf;
 use std::borrow::Borrow;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The timeout of a GET from S3, including its retries. It is limited because the GET holds a
@@ -50,20 +52,29 @@ fn upload_body_of(pieces: Vec<PayloadSegment<Buf>>) -> UploadBody {
 }
 
 /// Fetches a range of an object into the start of `buf`, as a piece of a GET that ends at the
-/// offset `get_end`. Returns that GET if it has further pieces.
+/// offset `get_end`. Returns that GET if it has further pieces. Sets `has_new_bytes` whenever
+/// bytes arrive.
 pub(super) async fn get_object_range(
-    bucket: &Bucket,
+    bucket: &NodeBucket,
     object: ObjectVersion<'_>,
     range: Range<u64>,
     get_end: u64,
     open_get: Option<OpenGet>,
     buf: &mut Buf,
-    s3_error: &LastS3Error,
+    has_new_bytes: &AtomicBool,
 ) -> Result<Option<OpenGet>, S3FetchError> {
+    let _permit = match open_get {
+        None => bucket.get_permits.acquire().await.ok(),
+        Some(_) => None,
+    };
     let ObjectVersion { key, etag, .. } = object;
     let wanted = range.end - range.start;
-    let take = |at: usize, bytes: &[u8]| buf[at..][..bytes.len()].copy_from_slice(bytes);
-    let fetching = bucket.read_verified_piece(object, range.clone(), get_end, open_get, take);
+    let take = |at: usize, bytes: &[u8]| {
+        buf[at..][..bytes.len()].copy_from_slice(bytes);
+        has_new_bytes.store(true, Ordering::Relaxed);
+    };
+    let fetching =
+        bucket.for_gets.read_verified_piece(object, range.clone(), get_end, open_get, take);
     let mut error = match tokio::time::timeout(FETCH_TIMEOUT, fetching).await {
         Ok(Ok((bytes, open_get))) if bytes == wanted => return Ok(open_get),
         // S3 returned fewer bytes than requested. So the object is shorter than the file's metadata
@@ -71,8 +82,9 @@ pub(super) async fn get_object_range(
         Ok(Ok(_)) => return Err(S3FetchError::Changed),
         Ok(Err(e)) => e,
         Err(_) => {
-            s3_error
-                .record_error(format!("S3 did not answer a read of '{key}' in {FETCH_TIMEOUT:?}"));
+            let key = object_key(key);
+            bucket
+                .report_error(&format!("S3 did not answer a read of '{key}' in {FETCH_TIMEOUT:?}"));
             return Err(S3FetchError::Unavailable);
         }
     };
@@ -83,7 +95,7 @@ pub(super) async fn get_object_range(
     // These errors may mean that the object was replaced: the new object may be too short for the
     // requested range, or the server may have ignored If-Match. Find out with a HEAD request.
     if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Integrity) {
-        match bucket.head(key).await {
+        match bucket.for_gets.head(key).await {
             Ok(info) if info.etag != *etag || info.size < range.end => {
                 return Err(S3FetchError::Changed);
             }
@@ -92,7 +104,7 @@ pub(super) async fn get_object_range(
             _ => {}
         }
     }
-    s3_error.record_error(error.to_string());
+    bucket.report_error(&error.to_string());
     Err(match error.kind {
         ErrorKind::Corrupt => S3FetchError::Damaged,
         ErrorKind::Archived => S3FetchError::Archived,
@@ -105,11 +117,11 @@ pub(super) async fn get_object_range(
 /// refuses is sent again, without these.) The outcome distinguishes success, failure and a lost
 /// reply. A lost reply never counts as success, because a file may become clean only after S3 has
 /// confirmed its object (I3).
-pub(crate) async fn upload_object_or_part(
-    bucket: &Bucket,
+pub(super) async fn upload_object_or_part(
+    target: &NodeBucket,
     work: S3Operation<Buf>,
-    s3_error: &LastS3Error,
 ) -> S3UploadOutcome {
+    let bucket = &target.for_uploads;
     let result = match work {
         S3Operation::Put { key, body, metadata, condition, expires_s } => {
             let bucket = bucket.with_signature_expiry(expires_s);
@@ -135,7 +147,7 @@ pub(crate) async fn upload_object_or_part(
         Err(e) => {
             let outcome = e.to_upload_outcome();
             if outcome != S3UploadOutcome::ConditionFailed && e.kind != ErrorKind::Late {
-                s3_error.record_error(e.to_string());
+                target.report_error(&e.to_string());
             }
             outcome
         }

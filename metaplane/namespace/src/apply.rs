@@ -276,6 +276,9 @@ impl CommandContext<'_> {
             Command::Revert { inodes, deletes } => {
                 command_reply_from_result(self.revert_unflushed_changes(inodes, deletes))
             }
+            Command::Bucket(command) => {
+                command_reply_from_result(self.apply_bucket_command(command))
+            }
             Command::UnmappableGone(keys) => {
                 self.forget_unmappable_s3_keys(keys);
                 CommandReply::Done
@@ -342,6 +345,7 @@ impl CommandContext<'_> {
             nodes: Vec::new(),
             default_pool_size: pg_count,
             pgs: vec![PgEntry::default(); usize::from(pg_count)],
-        })
+        })?;
+        self.sync_buckets_with_user_table()
     }
 }

@@ -24,8 +24,7 @@ use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::DirInodeState;
 use crate::state::tables::*;
-use crate::tree::directory::check_name;
-use ebb_dataplane_protocol::{BackingObject, ContentId, InodeId};
+use ebb_dataplane_protocol::{BackingObject, BucketId, ContentId, InodeId};
 use ebb_metaplane_protocol::attr::{HARD_LINKS_PER_INODE_MAX, Permissions};
 use ebb_metaplane_protocol::dump::{DumpLoadStep, DumpRecord, DumpedS3Object};
 use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
@@ -74,6 +73,10 @@ impl StateReader<'_> {
         let mut prefix: Option<(InodeId, String)> = None;
         for id in self.next_subtree_inodes(walk, limit)? {
             let n = self.find_inode(id)?.ok_or_else(|| corrupt_record_error("inode"))?;
+            // A new cluster lists an added bucket again.
+            if n.bucket_of_own_object() != BucketId::FIRST {
+                continue;
+            }
             let within = match prefix.take() {
                 Some((dir, prefix)) if dir == n.parent => prefix,
                 _ => self.s3_prefix_of_dir(n.parent)?,
@@ -154,7 +157,8 @@ impl StateReader<'_> {
             unstored,
             lost: n.is_data_lost,
             foreign: n.has_foreign_s3_metadata(),
-            listed: n.dir.as_ref().is_some_and(DirInodeState::is_fully_listed_from_s3),
+            listed: !n.is_bucket_dir()
+                && n.dir.as_ref().is_some_and(DirInodeState::is_fully_listed_from_s3),
             xattrs: xattr::encode_xattrs(&self.xattrs(n)?),
         })
     }
@@ -191,8 +195,9 @@ impl DumpLoader<'_, '_> {
             return Err(crate::retry_later_error("starting"));
         }
         // An empty namespace has the root directory, and also `.ebb` and `.ebb/jobs` if a job has
-        // ever run.
+        // ever run. The directories of added buckets come with the user table.
         let own = if r.entry(InodeId::ROOT, RESERVED_DIR_NAME)?.is_some() { 3 } else { 1 };
+        let own = own + r.bucket_records()?.len() as u64;
         let names = r.counter(StateCounter::Inodes)?.saturating_sub(own);
         if names > 0 {
             return Err(FsError::Invalid(format!(
@@ -225,7 +230,7 @@ impl DumpLoader<'_, '_> {
             // restarted.
             return Ok(());
         }
-        if let Err(e) = check_name(parent, name.as_bytes()) {
+        if let Err(e) = self.context.reader().check_name(parent, name.as_bytes()) {
             return invalid_dump_record_error(&d.path, &e.to_string());
         }
         if !self.context.reader().dir_inode(parent).is_ok_and(|p| p.is_dir()) {

@@ -53,8 +53,10 @@ mod state;
 mod tree;
 mod users;
 
+pub use bucket::added::BucketRecord;
 pub use bucket::dangling::UnsettledBackingObject;
 pub use bucket::evict::{EvictableFile, InodesByAge};
+pub use bucket::forget::{RECORDS_FORGOTTEN_PER_COMMAND_MAX, RemovalBlocker};
 pub use check::NamespaceChecker;
 pub use clients::session::SessionRecordCounts;
 pub use flush::revert::UnflushedInodeChange;

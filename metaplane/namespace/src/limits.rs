@@ -37,7 +37,7 @@ pub const SESSION_LABEL_BYTES_MAX: usize = 256;
 /// Maximum length of a symbolic link's target, in bytes.
 pub const SYMLINK_BYTES_MAX: usize = 4_095;
 /// S3's limit on the length of a key, in bytes. It includes the prefix below which the cluster
-/// keeps its objects in the bucket, so a path gets less (`StateReader::s3_key_bytes_max`).
+/// keeps its objects in the bucket, so a path gets less (`StateReader::fits_in_s3_key`).
 pub const S3_KEY_BYTES_MAX: usize = 1_024;
 /// Maximum number of deleted S3 keys that are remembered, so that an older listing doesn't bring
 /// their names back.

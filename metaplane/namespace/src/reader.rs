@@ -7,7 +7,7 @@ use crate::limits::SYMLINK_BYTES_MAX;
 use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{FileLayout, Generation, InodeId, Lineage, VolumeId};
+use ebb_dataplane_protocol::{BucketId, FileLayout, Generation, InodeId, Lineage, VolumeId};
 use ebb_metaplane_protocol::admin::AutoscaleLimits;
 use ebb_metaplane_protocol::flush::{AttrsFromS3Object, ListedS3Object};
 use ebb_metaplane_protocol::query::{AttrCompleteness, DIR_PAGE_ENTRIES_MAX, DirEntry};
@@ -192,8 +192,10 @@ impl StateReader<'_> {
         // But Ebbtide and s3fs write the marker object `dir/` for each directory in which they
         // create a symbolic link. So if this directory has no such marker, its objects are regular
         // files, and no HEAD request is needed to know that.
-        let has_no_s3_marker =
-            dir != InodeId::ROOT && d.has_loaded_s3_attrs && d.layout.backing_object.is_none();
+        let has_no_s3_marker = dir != InodeId::ROOT
+            && !d.is_bucket_dir()
+            && d.has_loaded_s3_attrs
+            && d.layout.backing_object.is_none();
         let limit = limit.clamp(1, DIR_PAGE_ENTRIES_MAX) as usize;
         let mut names = self.entries(dir, after, limit + 1)?;
         let is_last_page = names.len() <= limit;
@@ -286,7 +288,8 @@ impl StateReader<'_> {
         }))
     }
 
-    fn scan_dirty_queue(
+    /// Scans the dirty queues of all buckets as one.
+    fn scan_all_dirty_queues(
         &self,
         older_than: UnixNanos,
         after_entry: Option<(UnixNanos, InodeId)>,
@@ -294,19 +297,44 @@ impl StateReader<'_> {
         wanted: impl Fn(u8) -> bool,
     ) -> FsResult<Vec<DirtyInode>> {
         let mut found = Vec::new();
+        for (bucket, _) in self.oldest_dirty_time_of_each_bucket()? {
+            found.extend(self.scan_dirty_queue(bucket, older_than, after_entry, limit, &wanted)?);
+        }
+        found.sort_by_key(|dirty| (dirty.dirtied_at, dirty.inode));
+        found.truncate(limit);
+        Ok(found)
+    }
+
+    /// Returns the buckets that have dirty inodes, each with the time of its oldest one.
+    fn oldest_dirty_time_of_each_bucket(&self) -> FsResult<Vec<(BucketId, UnixNanos)>> {
+        let (mut found, mut from) = (Vec::new(), None);
+        while let Some((k, _)) = self.scan_prefix(&[DIRTY_QUEUE_TABLE], from.as_deref(), 1).pop() {
+            let (bucket, since, _) = decode_dirty_queue_key(&k)?;
+            found.push((bucket, since));
+            let Some(next) = bucket.0.checked_add(1) else { break };
+            from = Some(key(DIRTY_QUEUE_TABLE, &[&be_bytes(next)]));
+        }
+        Ok(found)
+    }
+
+    /// Returns up to `limit` inodes of one bucket's dirty queue whose encoded flush phase is
+    /// `wanted`. [`Self::inodes_due_for_flush`] explains the other arguments.
+    fn scan_dirty_queue(
+        &self,
+        bucket: BucketId,
+        older_than: UnixNanos,
+        after_entry: Option<(UnixNanos, InodeId)>,
+        limit: usize,
+        wanted: impl Fn(u8) -> bool,
+    ) -> FsResult<Vec<DirtyInode>> {
+        let mut found = Vec::new();
         let mut from = match after_entry {
-            Some((t, i)) => successor_key(&key(
-                DIRTY_QUEUE_TABLE,
-                &[&time_to_sortable_bytes(t), &be_bytes(i.0)],
-            )),
-            None => vec![DIRTY_QUEUE_TABLE],
+            Some((since, inode)) => successor_key(&dirty_queue_key(bucket, since, inode)),
+            None => key(DIRTY_QUEUE_TABLE, &[&be_bytes(bucket.0)]),
         };
         // End the scan at `older_than`: the rest of the queue may be long, and full of deleted
         // records that are slow to skip.
-        let end = match older_than.0.checked_add(1) {
-            Some(t) => key(DIRTY_QUEUE_TABLE, &[&time_to_sortable_bytes(UnixNanos(t))]),
-            None => prefix_upper_bound(&[DIRTY_QUEUE_TABLE]),
-        };
+        let end = successor_key(&dirty_queue_key(bucket, older_than, InodeId(u64::MAX)));
         while found.len() < limit {
             let page = self.0.scan(&from, &end, 1000, false);
             let Some((last, _)) = page.last() else { break };
@@ -316,7 +344,7 @@ impl StateReader<'_> {
                     return Ok(found);
                 }
                 if v.first().copied().is_some_and(&wanted)
-                    && let Some(d) = self.dirty_inode(InodeId(u64_at(&k, 9)?))?
+                    && let Some(d) = self.dirty_inode(decode_dirty_queue_key(&k)?.2)?
                 {
                     found.push(d);
                 }
@@ -336,7 +364,28 @@ impl StateReader<'_> {
         older_than: UnixNanos,
         after_entry: Option<(UnixNanos, InodeId)>,
     ) -> FsResult<Vec<DirtyInode>> {
-        self.scan_dirty_queue(older_than, after_entry, limit, |stage| stage == 0)
+        self.scan_all_dirty_queues(older_than, after_entry, limit, |stage| stage == 0)
+    }
+
+    /// Like [`Self::inodes_due_for_flush`], for the inodes whose objects belong into one bucket.
+    pub fn inodes_due_for_flush_to(
+        &self,
+        bucket: BucketId,
+        limit: usize,
+        older_than: UnixNanos,
+        after_entry: Option<(UnixNanos, InodeId)>,
+    ) -> FsResult<Vec<DirtyInode>> {
+        self.scan_dirty_queue(bucket, older_than, after_entry, limit, |stage| stage == 0)
+    }
+
+    /// Returns up to `limit` inodes that wait for a flush to one bucket, or are being flushed.
+    pub fn dirty_inodes_of_bucket(
+        &self,
+        bucket: BucketId,
+        limit: usize,
+        after_entry: Option<(UnixNanos, InodeId)>,
+    ) -> FsResult<Vec<DirtyInode>> {
+        self.scan_dirty_queue(bucket, UnixNanos(i64::MAX), after_entry, limit, |_| true)
     }
 
     /// Returns up to `limit` inodes whose flush to S3 has begun and not ended. A new leader uses
@@ -348,7 +397,7 @@ impl StateReader<'_> {
         limit: usize,
         after_entry: Option<(UnixNanos, InodeId)>,
     ) -> FsResult<Vec<DirtyInode>> {
-        self.scan_dirty_queue(UnixNanos(i64::MAX), after_entry, limit, |stage| stage != 0)
+        self.scan_all_dirty_queues(UnixNanos(i64::MAX), after_entry, limit, |stage| stage != 0)
     }
 
     /// Continues a traversal of a subtree by up to `limit` entries, and returns the dirty inodes
@@ -595,16 +644,13 @@ impl StateReader<'_> {
 
     /// Collects the counts and settings that `ebb status` shows.
     pub fn namespace_status(&self) -> FsResult<NamespaceStatus> {
-        let oldest = self.scan_prefix(&[DIRTY_QUEUE_TABLE], None, 1);
+        let oldest = self.oldest_dirty_time_of_each_bucket()?.into_iter();
         Ok(NamespaceStatus {
             inode_count: self.counter(StateCounter::Inodes)?,
             directory_count: self.counter(StateCounter::Directories)?,
             total_file_bytes: self.counter(StateCounter::UsedBytes)?,
             dirty_inode_count: self.counter(StateCounter::DirtyInodes)?,
-            oldest_dirtied_at: oldest
-                .first()
-                .map(|(k, _)| decode_sortable_time(k, 1))
-                .transpose()?,
+            oldest_dirtied_at: oldest.map(|(_, since)| since).min(),
             pending_s3_key_op_count: self.counter(StateCounter::PendingKeys)?,
             notifications_to_primaries_count: self.counter(StateCounter::Notices)?,
             pending_dir_rename_count: self.counter(StateCounter::Moves)?,

@@ -73,7 +73,7 @@ fn to_imported_attrs(a: &PosixAttributes, is_from_head_request: bool) -> AttrsFr
 
 /// Converts the reply to a HEAD into complete attributes. For a symbolic link or a special file,
 /// also fetches the object's content, such as the link's target.
-pub(crate) async fn attrs_from_head_reply(
+pub async fn attrs_from_head_reply(
     bucket: &Bucket,
     key: &str,
     info: &ObjectInfo,

@@ -246,8 +246,8 @@ impl BucketManager {
     /// pause before the next pass.
     async fn run_eviction_pass(&self, stop: &StopSignal) -> FsResult<Duration> {
         let tick = self.config.timings.idle_loop_interval();
-        if !self.s3_health.is_breaker_closed() {
-            // An evicted file can't be found while S3 is away.
+        if !self.open_buckets().iter().any(|bucket| bucket.breaker().is_closed()) {
+            // An evicted file can't be found while its bucket is away.
             return Ok(tick);
         }
         self.inode_evictor.has_no_backlog.store(false, Relaxed);
@@ -292,14 +292,15 @@ impl BucketManager {
                 let pinned_dirs = lock(&self.inode_evictor.pinned_dirs).clone();
                 let young_since = UnixNanos(now().0 - EVICTED_FILE_AGE_MIN.as_nanos() as i64);
                 for file in r.evictable_files(&inodes) {
+                    let bucket = self.bucket_in_state(r, r.bucket_of_inode(file.parent)?);
                     if pinned.contains(&file.attr.inode)
                         || pinned_dirs.contains(&file.parent)
                         || r.is_in_any_subtree(file.parent, &pinned)
-                        || self.would_listing_hide_attrs(r, &file)
+                        || self.would_listing_hide_attrs(r, &file, bucket.config())
                     {
                         continue;
                     }
-                    match file.loaded_at > young_since {
+                    match file.loaded_at > young_since || !bucket.breaker().is_closed() {
                         true => pass.has_deferred_files = true,
                         false => chosen.push(file.attr.inode),
                     }
@@ -315,8 +316,13 @@ impl BucketManager {
 
     /// Whether the file would return with another mode or owner, or without its extended
     /// attributes, because `stat` in its directory uses only S3's listing (R108).
-    fn would_listing_hide_attrs(&self, r: StateReader<'_>, file: &EvictableFile) -> bool {
-        let (attr, bucket) = (&file.attr, &self.config.bucket);
+    fn would_listing_hide_attrs(
+        &self,
+        r: StateReader<'_>,
+        file: &EvictableFile,
+        bucket: &ebb_bucket::BucketConfig,
+    ) -> bool {
+        let attr = &file.attr;
         let is_default =
             (attr.mode, attr.uid, attr.gid) == (bucket.file_mode, bucket.uid, bucket.gid);
         file.has_loaded_s3_attrs

@@ -77,7 +77,7 @@ impl BucketManager {
                     found => found,
                 }
             })
-            .buffer_unordered(self.s3_request_queue.permits_max())
+            .buffer_unordered(self.first_bucket.request_queue.permits_max())
             .try_collect()
             .await?;
         let mut attrs = Vec::new();
@@ -109,7 +109,7 @@ impl BucketManager {
         };
         let attrs = AttrsFromS3Object {
             mtime: attr.mtime,
-            ..attributes::default_attrs_for_prefix_dir(&self.config.bucket, true)
+            ..attributes::default_attrs_for_prefix_dir(self.bucket_of_object(dir).config(), true)
         };
         let command = Command::SetIngestAttrs(vec![(dir, String::new(), attrs)]);
         self.submit_server_command(command).await.map(drop)
@@ -127,8 +127,7 @@ impl BucketManager {
         // The inode was removed meanwhile, which the caller will notice.
         let Ok(Some((key, _))) = source()? else { return Ok(HeadOutcome::NotNeeded) };
         let permit = self
-            .s3_request_queue
-            .acquire_permit(Operation::Head, &key)
+            .acquire_request_permit(Operation::Head, &key)
             .await
             .map_err(|e| super::fs_error(&e))?;
         // Check again whether the HEAD is needed. While this task waited in the queue for S3
@@ -140,7 +139,8 @@ impl BucketManager {
         };
         match info.map_err(|e| super::fs_error(&e))? {
             Some(info) if etag.is_empty() || info.etag.as_str() == etag => {
-                let attrs = attributes::attrs_from_head_reply(&self.bucket, &key, &info).await?;
+                let attrs =
+                    attributes::attrs_from_head_reply(&self.bucket_of(&key), &key, &info).await?;
                 Ok(HeadOutcome::Attrs(inode, info.etag.as_str().to_owned(), attrs))
             }
             // The directory exists only as a prefix of other keys. No `dir/` object carries its
@@ -148,7 +148,7 @@ impl BucketManager {
             None if etag.is_empty() => Ok(HeadOutcome::Attrs(
                 inode,
                 String::new(),
-                attributes::default_attrs_for_prefix_dir(&self.config.bucket, true),
+                attributes::default_attrs_for_prefix_dir(self.bucket_of(&key).config(), true),
             )),
             changed => {
                 let attr_result = self
@@ -160,8 +160,12 @@ impl BucketManager {
                 let Ok((attr, true)) = attr_result else { return Ok(HeadOutcome::NotNeeded) };
                 let new_object = match changed {
                     Some(info) => Some(
-                        attributes::foreign_object_from_head_reply(&self.bucket, &key, &info)
-                            .await?,
+                        attributes::foreign_object_from_head_reply(
+                            &self.bucket_of(&key),
+                            &key,
+                            &info,
+                        )
+                        .await?,
                     ),
                     None => None,
                 };

@@ -12,6 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
 use ebb_bucket::PosixAttributes;
 use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_metaplane_protocol::flush::{HardLinkTag, HardLinkedFileVersion};
 use ring::digest::{SHA256, digest};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
@@ -32,7 +33,8 @@ pub(super) fn make_hard_link_signature(
         [version.inode_id, version.content_id, version.attr_version].map(u64::to_be_bytes);
     let seed = secret.sign(&[b"ebb-link", &numbers.concat()]);
     let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("a MAC is as long as a seed");
-    let bytes = [pair.public_key().as_ref(), pair.sign(key.as_bytes()).as_ref()].concat();
+    let bytes =
+        [pair.public_key().as_ref(), pair.sign(object_key(key).as_bytes()).as_ref()].concat();
     format!("{HARD_LINK_SIGNATURE_PREFIX}{}", BASE64.encode(bytes))
 }
 
@@ -55,7 +57,7 @@ pub(super) fn verify_hard_link_signature(
         .try_into()
         .ok()?;
     let (public, signature) = bytes.split_at(32);
-    UnparsedPublicKey::new(&ED25519, public).verify(key.as_bytes(), signature).ok()?;
+    UnparsedPublicKey::new(&ED25519, public).verify(object_key(key).as_bytes(), signature).ok()?;
     let access = [attrs.mode(), attrs.uid, attrs.gid].map(u32::to_be_bytes).concat();
     let hash = digest(&SHA256, &[public, &size.to_be_bytes(), &access].concat());
     hash.as_ref().try_into().ok().map(HardLinkTag)

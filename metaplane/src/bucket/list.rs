@@ -15,6 +15,7 @@ use super::{BucketManager, attributes, fair_queue};
 use crate::base::increment_counter;
 use ebb_bucket::{BucketConfig, ListPage, ListRequest, ListedObject, Operation, S3Error};
 use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_metaplane_protocol::command::S3ListingPageRange;
 use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, UnixNanos};
@@ -117,7 +118,7 @@ impl BucketManager {
         let Some(wanted) = self.read_state(|r| r.next_s3_listing_page(dir, goal))? else {
             return Ok(false);
         };
-        self.unless_s3_is_down(async {
+        self.unless_s3_is_down(dir, async {
             let _listing = lock.lock().await;
             // If an eviction has overtaken a slow LIST, it would overtake the next one, too (R206).
             let mut pin = PinOnRepeat::default();
@@ -143,21 +144,26 @@ impl BucketManager {
         let age_ms = setting.filter(|ms| *ms > 0).unwrap_or(self.config.timings.outside_ms);
         let age_ns = i64::try_from(age_ms).unwrap_or(i64::MAX).saturating_mul(1_000_000);
         let goal = ListingGoal::RecentEnd(after, UnixNanos(now().0.saturating_sub(age_ns)));
-        if self.s3_health.is_breaker_closed()
+        if self.bucket_of_entries(dir).breaker().is_closed()
             && let Err(e) = self.list_next_page(dir, goal).await
         {
             tracing::debug!(%dir, error = %e, "listing the end of a directory again failed");
         }
     }
 
-    async fn unless_s3_is_down(&self, listing: impl Future<Output = FsResult<()>>) -> FsResult<()> {
+    async fn unless_s3_is_down(
+        &self,
+        dir: InodeId,
+        listing: impl Future<Output = FsResult<()>>,
+    ) -> FsResult<()> {
+        let bucket = self.bucket_of_entries(dir);
         tokio::select! {
             listed = listing => listed,
-            error = self.wait_until_s3_ping_fails() => Err(super::fs_error(&error)),
+            error = self.wait_until_s3_ping_fails(&bucket) => Err(super::fs_error(&error)),
         }
     }
 
-    pub(super) fn read_state<T>(
+    pub(crate) fn read_state<T>(
         &self,
         read: impl FnOnce(StateReader<'_>) -> FsResult<T>,
     ) -> FsResult<T> {
@@ -185,10 +191,9 @@ impl BucketManager {
             ..
         } = early.unwrap_or_else(|| self.spawn_list_request(&prefix, &continuation, sequence));
         let page = page.await.map_err(|e| FsError::Io(format!("a listing ended early: {e}")))?;
-        let page = page
-            .and_then(|page| self.s3_health.record_result(page))
-            .map_err(|e| super::fs_error(&e))?;
-        let (entries, last) = dir_entries_from_listing_page(&self.config.bucket, &page, &prefix);
+        let page = page.and_then(|page| page).map_err(|e| super::fs_error(&e))?;
+        let (entries, last) =
+            dir_entries_from_listing_page(self.bucket_of(&prefix).config(), &page, &prefix);
         let next = page.next_continuation_token.is_some().then_some(last);
         if let Some(imports) = imports {
             let unknown = self.read_state(|r| {
@@ -199,7 +204,9 @@ impl BucketManager {
             imports.fetch_add(unknown as u64, Ordering::Relaxed);
         }
         if continuation.is_empty() {
-            match page.objects.iter().any(|object| object.key == prefix) {
+            // The marker of an added bucket's directory is in the first bucket.
+            let is_bucket_dir = !prefix.is_empty() && object_key(&prefix).is_empty();
+            match is_bucket_dir || page.objects.iter().any(|object| object.key == prefix) {
                 true => self.load_directory_attrs(dir).await?,
                 false => self.set_default_dir_attrs(dir).await?,
             }
@@ -241,9 +248,10 @@ impl BucketManager {
             continuation_token: None,
             max_keys: Some(LIST_PAGE_KEYS_MAX),
         };
-        let (bucket, fair_queue) = (self.bucket.clone(), Arc::clone(&self.s3_request_queue));
+        let bucket = self.bucket_of(prefix);
         let fetch_task = fair_queue::spawn_inheriting_s3_requester(async move {
-            let _permit = fair_queue.acquire_permit(Operation::List, &request.prefix).await?;
+            let _permit =
+                bucket.request_queue.acquire_permit(Operation::List, &request.prefix).await?;
             Ok(bucket.list(&request).await)
         });
         S3ListPageRequest {
@@ -285,7 +293,7 @@ impl BucketManager {
         imports: Option<&AtomicU64>,
     ) -> FsResult<()> {
         let lock = self.dir_listing_locks.mutex_for_key(dir);
-        self.unless_s3_is_down(async {
+        self.unless_s3_is_down(dir, async {
             // The lock is kept for all pages, or a reader could move the window away again.
             let _listing = lock.lock().await;
             while let Some(page) =

@@ -5,6 +5,8 @@ use super::BucketManager;
 use super::attributes;
 use super::fair_queue::S3Permit;
 use super::list::subdir_entry_from_prefix;
+use super::open::OpenBucket;
+use super::own_objects::BUCKET_OWNER_OBJECT_KEY;
 use crate::base::increment_counter;
 use ebb_bucket::{ErrorKind, ListPage, ListRequest, ObjectInfo, Operation, S3Error};
 use ebb_dataplane_protocol::InodeId;
@@ -23,13 +25,18 @@ pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 const S3_PING_INTERVAL: Duration = Duration::from_secs(3);
 
 impl BucketManager {
+    /// Waits for a turn in the queue that shares the requests to a key's bucket fairly among users.
+    pub(super) async fn acquire_request_permit(
+        &self,
+        op: Operation,
+        key: &str,
+    ) -> Result<S3Permit, S3Error> {
+        self.bucket_of(key).request_queue.acquire_permit(op, key).await
+    }
+
     /// Sends a HEAD for `key`. Returns `None` if there is no such object.
     pub(crate) async fn head_object(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
-        self.send_head_request(
-            self.s3_request_queue.acquire_permit(Operation::Head, key).await?,
-            key,
-        )
-        .await
+        self.send_head_request(self.acquire_request_permit(Operation::Head, key).await?, key).await
     }
 
     /// Sends a HEAD for `key`, for a caller that has already waited for its turn in the queue of S3
@@ -40,9 +47,14 @@ impl BucketManager {
         key: &str,
     ) -> Result<Option<ObjectInfo>, S3Error> {
         increment_counter(&self.event_counters.s3_head_requests);
-        let silent = || S3Error::new(ErrorKind::Timeout, Operation::Head, key, "no reply in time");
-        let found = awake::timeout_excluding_stalls(HEAD_TIMEOUT, self.bucket.head(key)).await;
-        match self.s3_health.record_result(found.unwrap_or_else(|_| Err(silent()))) {
+        let bucket = self.bucket_of(key);
+        let silent = |_| {
+            let error = S3Error::new(ErrorKind::Timeout, Operation::Head, key, "no reply in time");
+            bucket.breaker().record_failure(&error.to_string());
+            Err(error)
+        };
+        let found = awake::timeout_excluding_stalls(HEAD_TIMEOUT, bucket.head(key)).await;
+        match found.unwrap_or_else(silent) {
             Ok(info) => Ok(Some(info)),
             Err(e) if e.is_not_found() => Ok(None),
             Err(e) => Err(e),
@@ -56,11 +68,8 @@ impl BucketManager {
         &self,
         key: &str,
     ) -> Result<Option<ObjectInfo>, S3Error> {
-        self.send_head_confirming_404(
-            self.s3_request_queue.acquire_permit(Operation::Head, key).await?,
-            key,
-        )
-        .await
+        self.send_head_confirming_404(self.acquire_request_permit(Operation::Head, key).await?, key)
+            .await
     }
 
     /// Sends a HEAD for `key`, and confirms a 404 with a LIST before it reports the object as
@@ -87,15 +96,14 @@ impl BucketManager {
     /// Pings S3 periodically, and returns when a ping gets no reply. Callers run this concurrently
     /// with a LIST instead of giving the LIST a short timeout, because a LIST may be slow on a
     /// healthy server.
-    pub(super) async fn wait_until_s3_ping_fails(&self) -> S3Error {
+    pub(super) async fn wait_until_s3_ping_fails(&self, bucket: &OpenBucket) -> S3Error {
+        let key = bucket.id().qualify_key(BUCKET_OWNER_OBJECT_KEY);
         loop {
             tokio::time::sleep(S3_PING_INTERVAL).await;
-            if self.s3_health.has_answered_within(S3_PING_INTERVAL) {
+            if bucket.breaker().has_answered_within(S3_PING_INTERVAL) {
                 continue;
             }
-            if let Some(error) =
-                self.head_object(".ebb/owner").await.err().filter(S3Error::is_transient)
-            {
+            if let Some(error) = self.head_object(&key).await.err().filter(S3Error::is_transient) {
                 return error;
             }
         }
@@ -106,27 +114,24 @@ impl BucketManager {
         &self,
         request: &ListRequest,
     ) -> Result<ListPage, S3Error> {
-        let _permit =
-            self.s3_request_queue.acquire_permit(Operation::List, &request.prefix).await?;
-        self.s3_health.record_result(self.bucket.list(request).await)
+        let _permit = self.acquire_request_permit(Operation::List, &request.prefix).await?;
+        self.bucket_of(&request.prefix).list(request).await
     }
 
     /// Whether any key in the bucket begins with `prefix`. A key that equals `prefix` counts.
     async fn has_key_with_prefix(&self, prefix: &str) -> Result<bool, S3Error> {
-        self.send_prefix_probe(
-            self.s3_request_queue.acquire_permit(Operation::List, prefix).await?,
-            prefix,
-        )
-        .await
+        self.send_prefix_probe(self.acquire_request_permit(Operation::List, prefix).await?, prefix)
+            .await
     }
 
     async fn send_prefix_probe(&self, _permit: S3Permit, prefix: &str) -> Result<bool, S3Error> {
         increment_counter(&self.event_counters.s3_list_requests);
         let request =
             ListRequest { prefix: prefix.to_owned(), max_keys: Some(1), ..ListRequest::default() };
+        let bucket = self.bucket_of(prefix);
         let page = tokio::select! {
-            page = self.bucket.list(&request) => self.s3_health.record_result(page)?,
-            error = self.wait_until_s3_ping_fails() => return Err(error),
+            page = bucket.list(&request) => page?,
+            error = self.wait_until_s3_ping_fails(&bucket) => return Err(error),
         };
         Ok(!page.objects.is_empty())
     }
@@ -180,7 +185,7 @@ impl BucketManager {
             !is_answered.load(Relaxed)
         };
         let file = async {
-            let permit = self.s3_request_queue.acquire_permit(Operation::Head, file_key).await?;
+            let permit = self.acquire_request_permit(Operation::Head, file_key).await?;
             let file =
                 if is_unknown() { self.send_head_request(permit, file_key).await? } else { None };
             is_file.store(file.is_some(), Relaxed);
@@ -191,7 +196,7 @@ impl BucketManager {
             if self.read_state(|r| Ok(r.is_s3_prefix_in_use(dir_key))) == Ok(true) {
                 return Ok(false);
             }
-            let permit = self.s3_request_queue.acquire_permit(Operation::List, dir_key).await?;
+            let permit = self.acquire_request_permit(Operation::List, dir_key).await?;
             Ok(is_unknown()
                 && !is_file.load(Relaxed)
                 && self.send_prefix_probe(permit, dir_key).await?)
@@ -216,7 +221,12 @@ impl BucketManager {
                     etag: info.etag.as_str().to_owned(),
                     size: info.size,
                 }),
-                attrs: attributes::attrs_from_head_reply(&self.bucket, file_key, &info).await?,
+                attrs: attributes::attrs_from_head_reply(
+                    &self.bucket_of(file_key),
+                    file_key,
+                    &info,
+                )
+                .await?,
             },
             (None, true) => self.fetch_directory_entry(name, dir_key).await?,
             (None, false) => return Ok(false),
@@ -243,8 +253,9 @@ impl BucketManager {
         if !self.has_key_with_prefix(&dir_key).await.map_err(|e| super::fs_error(&e))? {
             return Ok(true);
         }
+        let bucket = self.bucket_of(&dir_key);
         let entry =
-            subdir_entry_from_prefix(&self.config.bucket, &String::from_utf8_lossy(name), dir_key);
+            subdir_entry_from_prefix(bucket.config(), &String::from_utf8_lossy(name), dir_key);
         self.import_entry_from_s3(dir, sequence_before_list, entry).await
     }
 
@@ -286,7 +297,8 @@ impl BucketManager {
         };
         if there.map_err(|e| super::fs_error(&e))? {
             let why = format!(
-                "'{key}' is in the bucket, but no path can show it: remove or rename it with an S3 tool first"
+                "'{}' is in the bucket, but no path can show it: remove or rename it with an S3 tool first",
+                self.key_text(key)
             );
             return Err(FsError::NotPermitted(why));
         }
@@ -299,7 +311,7 @@ impl BucketManager {
             // Import the directory with default attributes, so that the names in it stay visible.
             Err(FsError::S3Refused(_)) => {
                 return Ok(subdir_entry_from_prefix(
-                    &self.config.bucket,
+                    self.bucket_of(dir_key).config(),
                     &String::from_utf8_lossy(name),
                     dir_key.to_owned(),
                 ));
@@ -314,12 +326,16 @@ impl BucketManager {
                     etag: info.etag.as_str().to_owned(),
                     size: info.size,
                 }),
-                attrs: attributes::attrs_from_head_reply(&self.bucket, dir_key, &info).await?,
+                attrs: attributes::attrs_from_head_reply(&self.bucket_of(dir_key), dir_key, &info)
+                    .await?,
             },
             None => DirEntryFromS3 {
                 name: name.to_vec(),
                 s3_object: Some(ListedS3Object::for_dir_without_s3_marker(dir_key.to_owned())),
-                attrs: attributes::default_attrs_for_prefix_dir(&self.config.bucket, true),
+                attrs: attributes::default_attrs_for_prefix_dir(
+                    self.bucket_of(dir_key).config(),
+                    true,
+                ),
             },
         })
     }

@@ -13,14 +13,18 @@
 //! Other programs may change the bucket later, so what clients use is compared with it again:
 //!
 //! 1. `outside.rs` finds the range of keys (`keys.rs`) on which a reply depends.
-//! 2. `ranges/` records the use, and chooses the pages to list, within a budget. `tracker.rs` holds
-//!    that table.
+//! 2. `ranges/` records the use, and chooses the pages to list, within a budget. `tracker.rs`
+//!    remembers which inodes are fresh.
 //! 3. `scan.rs` lists and compares a page. `revalidate.rs` confirms a difference with a HEAD.
 //!
 //! `evict.rs` drops the inodes of unused files again, except those in `opened.rs`.
 //!
-//! `owner.rs`, `user_table.rs` and `sweep.rs` maintain the cluster's own objects below `.ebb/`.
+//! `owner.rs`, `user_table.rs` and `sweep.rs` maintain the cluster's own objects below `.ebb/`,
+//! with `own_objects.rs`.
+//!
+//! Each key names its bucket, which `open.rs` finds. `added.rs` tests and takes an added bucket.
 
+mod added;
 pub(crate) mod attributes;
 pub(crate) mod evict;
 pub(crate) mod fair_queue;
@@ -30,8 +34,10 @@ pub(crate) mod keys;
 pub(crate) mod link_mark;
 mod list;
 pub(crate) mod lookup;
+pub(crate) mod open;
 mod opened;
 pub(crate) mod outside;
+mod own_objects;
 pub(crate) mod owner;
 mod ranges;
 pub(crate) mod revalidate;
@@ -42,28 +48,27 @@ mod tracker;
 mod user_table;
 
 use crate::base::ShardContext;
-use crate::s3_health::S3Health;
 use ebb_bucket::{Bucket, ErrorKind, EtagForm, S3Capabilities, S3Error};
-use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::command::FsAccessSettings;
 use ebb_metaplane_protocol::{FsError, FsResult};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use open::OpenBucket;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 /// The error text for a remove or a rename, if the credentials may not delete objects.
 pub(crate) const DELETE_DENIED_MESSAGE: &str = "the credentials lack s3:DeleteObject: \
     files and directories that are in S3 can be overwritten, but not removed or renamed";
 
-/// The leader's access to the bucket: the S3 client, and the state of listings, scans and bucket
+/// The leader's access to the buckets: their clients, and the state of listings, scans and bucket
 /// ownership. This part of the server never calls a data node.
 pub(crate) struct BucketManager {
     shard_context: Arc<ShardContext>,
-    pub(crate) bucket: Bucket,
-    /// The conditional requests and other features that the S3 server supports. Set when the bucket
-    /// is probed.
-    pub(crate) s3_capabilities: OnceLock<S3Capabilities>,
-    pub(crate) s3_health: S3Health,
-    s3_request_queue: Arc<fair_queue::S3RequestFairQueue>,
+    pub(crate) first_bucket: Arc<OpenBucket>,
+    added_buckets: Mutex<BTreeMap<BucketId, Arc<OpenBucket>>>,
+    /// Whether the cluster has an added bucket, in any metadata shard.
+    pub(crate) has_added_buckets: AtomicBool,
     /// One lock for each directory that is being listed from S3.
     dir_listing_locks: list::ListingLocks<InodeId>,
     prefetched_listing_pages: list::PrefetchedPagesByPrefixAndCursor,
@@ -100,21 +105,17 @@ impl BucketManager {
         fair_queue: Arc<fair_queue::S3RequestFairQueue>,
     ) -> Self {
         let config = &shard_context.config;
-        let revalidation_tracker = tracker::S3RevalidationTracker::new(
-            std::time::Duration::from_millis(config.timings.outside_ms),
-            config.outside_lists_per_s,
-        );
+        let first_bucket = Arc::new(OpenBucket::new(bucket, None, fair_queue, config));
         Self {
             shard_context,
-            bucket,
-            s3_request_queue: fair_queue,
-            s3_capabilities: Default::default(),
-            s3_health: Default::default(),
+            first_bucket,
+            added_buckets: Default::default(),
+            has_added_buckets: Default::default(),
             dir_listing_locks: Default::default(),
             prefetched_listing_pages: Default::default(),
             name_lookups: Default::default(),
             attr_fetches: Default::default(),
-            revalidation_tracker,
+            revalidation_tracker: tracker::S3RevalidationTracker::new(),
             raft_term_of_bucket_ownership: Default::default(),
             raft_term_of_s3_request_recovery: Default::default(),
             ownership: Default::default(),
@@ -127,15 +128,9 @@ impl BucketManager {
     pub(crate) fn bucket_config_json_for_nodes(&self) -> FsResult<String> {
         let mut config = self.config.bucket.clone();
         if !config.read_only {
-            config.etag_form = self.bucket.if_match_etag_form().unwrap_or(EtagForm::Untested);
+            config.etag_form = self.first_bucket.if_match_etag_form().unwrap_or(EtagForm::Untested);
         }
         serde_json::to_string(&config).map_err(|e| FsError::Io(e.to_string()))
-    }
-
-    /// Returns which conditional requests the S3 server honours. Until the server has been probed,
-    /// reports none, which is the safe assumption.
-    pub(crate) fn probed_s3_capabilities(&self) -> S3Capabilities {
-        self.s3_capabilities.get().copied().unwrap_or_default()
     }
 
     /// Returns the settings with which a new state machine is formatted: the read-only flag, the
@@ -150,26 +145,10 @@ impl BucketManager {
         }
     }
 
-    /// Warnings about the features and rights that the S3 server or the credentials lack.
-    pub(crate) fn s3_capability_warnings(&self) -> Vec<String> {
-        if self.config.bucket.read_only {
-            return Vec::new();
-        }
-        // Return no warnings while the startup test of the S3 server's features hasn't finished.
-        let found = self.s3_capabilities.get();
-        found.map_or_else(Vec::new, |f| missing_s3_capability_warnings(f, &self.config.bucket))
-    }
-
+    /// Whether this leader owns the first bucket.
     pub(crate) fn is_bucket_owner(&self) -> bool {
         let term = self.raft_term_of_bucket_ownership.load(Ordering::Acquire);
         term != 0 && self.voter.leading_term() == Some(term)
-    }
-
-    /// Whether this leader may upload files to S3. It must own the bucket, and must have recorded
-    /// in the Raft log which S3 requests of the previous leader have an unknown outcome.
-    pub(crate) fn can_upload(&self) -> bool {
-        let settled = self.raft_term_of_s3_request_recovery.load(Ordering::Acquire);
-        self.is_bucket_owner() && self.voter.leading_term() == Some(settled)
     }
 }
 

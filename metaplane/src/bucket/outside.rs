@@ -9,15 +9,16 @@ use super::BucketManager;
 use super::fair_queue;
 use super::keys::{Keys, key_after, keys_below, only_key};
 use super::list::LIST_PAGE_KEYS_MAX;
+use super::open::OpenBucket;
 use super::ranges::{Access, Freshness, WAIT_MAX};
-use super::scan::dir_at_prefix;
 use crate::base::{fs_error, increment_counter};
-use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
+use ebb_dataplane_protocol::{BucketId, InodeId, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry};
 use ebb_metaplane_protocol::{FileKind, FsResult, UnixNanos};
 use ebb_namespace::{S3ListingState, StateReader};
 use ebb_voter::raft::clock::now;
 use futures::future::join_all;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The extended attribute `user.ebb.outside` sets the maximum age of metadata, in ms. These values
@@ -81,6 +82,7 @@ enum Scope {
 
 /// A reply's use of the bucket.
 pub(crate) struct Use {
+    bucket: Arc<OpenBucket>,
     scope: Scope,
     access: Access,
     /// The inode that may count as fresh for a while, if the scope is.
@@ -96,7 +98,8 @@ impl BucketManager {
 
     /// The time within which the leader sees another writer's change of metadata that is in use.
     pub(crate) fn outside_age_ms(&self) -> u64 {
-        self.revalidation_tracker.ranges().age_max(Instant::now()).as_millis() as u64
+        let age = |bucket: &Arc<OpenBucket>| bucket.ranges().age_max(Instant::now());
+        self.open_buckets().iter().map(age).max().unwrap_or_default().as_millis() as u64
     }
 
     /// Forgets which inodes were recently checked against S3. Called when a directory's maximum
@@ -180,7 +183,7 @@ impl BucketManager {
     ) -> FsResult<bool> {
         let Some(used) = self.use_unless_fresh(inode, false)? else { return Ok(false) };
         if is_open && used.is_checked_at_open {
-            let is_s3_up = self.s3_health.is_breaker_closed();
+            let is_s3_up = used.bucket.breaker().is_closed();
             if is_s3_up {
                 Box::pin(self.revalidate_file_within(inode, WAIT_MAX)).await?;
             }
@@ -209,7 +212,8 @@ impl BucketManager {
             let (key, mut has_waited) =
                 (format!("{prefix}{}", String::from_utf8_lossy(name)), false);
             for keys in [only_key(&key), only_key(&format!("{key}/"))] {
-                let used = Use { scope: Scope::Keys(keys), inode: None, ..used };
+                let (bucket, scope) = (Arc::clone(&used.bucket), Scope::Keys(keys));
+                let used = Use { bucket, scope, inode: None, ..used };
                 has_waited |= self.use_and_wait(&used).await;
             }
             return Ok(has_waited);
@@ -218,7 +222,7 @@ impl BucketManager {
             return Ok(false);
         }
         if name.is_none() {
-            self.ask_for_next_pages_of_walk(prefix, used.access);
+            self.ask_for_next_pages_of_walk(&used.bucket, prefix, used.access);
         }
         self.wait_for_pages(&used).await;
         Ok(true)
@@ -304,7 +308,7 @@ impl BucketManager {
                 && let Some((last, _)) = files().rev().find_map(keys_of)
                 && first.start < last.end
             {
-                self.revalidation_tracker.ranges().use_keys(&(first.start..last.end), access);
+                self.bucket_of(&first.start).ranges().use_keys(&(first.start..last.end), access);
             }
         }
         false
@@ -363,23 +367,27 @@ impl BucketManager {
         };
         let is_checked_at_open = policy == Some(REVALIDATION_INTERVAL_MS_OPEN);
         let inode = (!is_checked_at_open).then_some(inode);
-        Some(Use { scope, access, inode, is_checked_at_open })
+        let (Scope::Keys(Keys { start: key, .. })
+        | Scope::Dir { prefix: key, .. }
+        | Scope::Names { prefix: key, .. }) = &scope;
+        let bucket = self.bucket_in_state(r, BucketId::of_key(key));
+        Some(Use { bucket, scope, access, inode, is_checked_at_open })
     }
 
     /// If a file is in no range yet, and its directory is small, makes the whole directory a range.
     /// A client that opens one file mostly opens the others next, in any order.
     fn begin_range_at_small_dir(&self, r: StateReader<'_>, file: &Use) {
         let Scope::Keys(keys) = &file.scope else { return };
-        let is_in_range = self.revalidation_tracker.ranges().has_key(&keys.start);
+        let is_in_range = file.bucket.ranges().has_key(&keys.start);
         if !is_in_range
-            && let Some(dir) = dir_at_prefix(r, parent_prefix(&keys.start))
+            && let Some(dir) = r.dir_at_s3_prefix(parent_prefix(&keys.start))
             && let Some(used) = self.use_of_dir(r, dir)
             && matches!(used.scope, Scope::Dir { has_subdirs: false, .. })
             && !self.is_large_dir(r, dir)
         {
             // The range is due when the file is, however long ago the directory was listed.
             let keys = keys_below(parent_prefix(&keys.start));
-            self.revalidation_tracker.ranges().use_keys(&keys, file.access);
+            file.bucket.ranges().use_keys(&keys, file.access);
         }
     }
 
@@ -397,23 +405,22 @@ impl BucketManager {
     }
 
     fn report_use(&self, used: &Use, can_wait: bool) -> Freshness {
-        let tracker = &self.revalidation_tracker;
-        let access =
-            Access { can_wait: can_wait && self.s3_health.is_breaker_closed(), ..used.access };
+        let (tracker, bucket) = (&self.revalidation_tracker, &used.bucket);
+        let access = Access { can_wait: can_wait && bucket.breaker().is_closed(), ..used.access };
         let freshness = match &used.scope {
-            Scope::Keys(keys) => tracker.ranges().use_keys(keys, access),
+            Scope::Keys(keys) => bucket.ranges().use_keys(keys, access),
             Scope::Dir { prefix, has_subdirs } => {
-                tracker.ranges().use_dir(prefix, *has_subdirs, access)
+                bucket.ranges().use_dir(prefix, *has_subdirs, access)
             }
             Scope::Names { prefix, keys } => {
-                tracker.ranges().use_listing(Some(prefix.as_str()), keys, access)
+                bucket.ranges().use_listing(Some(prefix.as_str()), keys, access)
             }
         };
         match (freshness, used.inode) {
             (Freshness::FreshUntil(until), Some(inode)) => {
                 tracker.fresh_until.insert(inode, until.min(access.at + USE_REPORT_INTERVAL));
             }
-            (Freshness::Awaited, _) => tracker.page_due.notify_one(),
+            (Freshness::Awaited, _) => bucket.page_due.notify_one(),
             _ => {}
         }
         freshness
@@ -448,10 +455,10 @@ impl BucketManager {
     /// If a program walks a tree, asks for the pages that follow the directory at `prefix`, as far
     /// as they are below its parent. The known keys show where these pages begin. A listing counts
     /// as part of a walk if the parent was used just before.
-    fn ask_for_next_pages_of_walk(&self, prefix: &str, access: Access) {
+    fn ask_for_next_pages_of_walk(&self, bucket: &OpenBucket, prefix: &str, access: Access) {
         let (tracker, parent) = (&self.revalidation_tracker, parent_prefix(prefix));
         let starts = self.voter.read_local_state(|_, r| {
-            dir_at_prefix(r, parent)
+            r.dir_at_s3_prefix(parent)
                 .filter(|dir| *dir != InodeId::ROOT && tracker.is_fresh(*dir))?;
             let (end, mut starts) = (keys_below(parent).end, Vec::<String>::new());
             while starts.len() < WALK_AHEAD_PAGES {
@@ -464,8 +471,8 @@ impl BucketManager {
         });
         for start in starts.ok().flatten().unwrap_or_default() {
             let access = Access { known_at: None, can_wait: true, ..access };
-            tracker.ranges().use_keys(&only_key(&start), access);
+            bucket.ranges().use_keys(&only_key(&start), access);
         }
-        tracker.page_due.notify_one();
+        bucket.page_due.notify_one();
     }
 }

@@ -10,18 +10,18 @@
 //! - A read-only cluster owns nothing, and never reads the object (R105).
 
 use super::BucketManager;
+use super::open::OpenBucket;
+use super::own_objects::{BUCKET_OWNER_OBJECT_KEY, BucketOwnerObject};
 use crate::base::StopSignal;
 use crate::config::MetaConfig;
 use crate::error::{MetaError, endpoint_for_display};
-use bytes::Bytes;
-use ebb_bucket::{ErrorKind, Etag, Metadata, S3Capabilities, S3Error, WritePrecondition};
+use ebb_bucket::{ErrorKind, Etag, S3Error};
 use ebb_dataplane_protocol::Incarnation;
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_rpc::awake::Instant;
 use ebb_voter::VoterError;
 use ebb_voter::raft::clock::now;
-use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -29,39 +29,14 @@ use tokio::sync::Mutex;
 /// How often the leader checks that the S3 object `.ebb/owner` still names this cluster as the
 /// bucket's owner.
 const OWNERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The same interval for a bucket that gets no uploads until it answers again (R243).
+const SILENT_BUCKET_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// A check without a reply for this long counts as a failure, though the reply may still come.
+const NO_REPLY_FAILURE_THRESHOLD: Duration = Duration::from_secs(3);
 /// How often the S3 object `.ebb/owner`, which names the bucket's owning cluster, is rewritten
 /// although nothing has changed. This is rare because, in a versioned bucket, each PUT leaves an
 /// object version.
-const OWNER_OBJECT_REWRITE_INTERVAL: Duration = Duration::from_secs(600);
-/// The S3 key of the owner object, which records the cluster that owns the bucket.
-const BUCKET_OWNER_OBJECT_KEY: &str = ".ebb/owner";
-/// Maximum number of bytes to read from `.ebb/owner`, the S3 object that names the bucket's owning
-/// cluster.
-const BUCKET_OWNER_OBJECT_BYTES_MAX: u64 = 64 << 10;
-
-/// The JSON content of `.ebb/owner`, which records the cluster that owns the bucket.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct BucketOwnerObject {
-    cluster: String,
-    incarnation: u16,
-    /// A version counter, which each write of the S3 object `.ebb/owner` increments.
-    n: u64,
-    asleep: bool,
-    /// A random id of the process that wrote this version of `.ebb/owner`. If S3's reply to a write
-    /// is lost, the process reads the id back to learn whether its write succeeded.
-    writer: String,
-    /// When the owning cluster last wrote `.ebb/owner`, in ms since 1970.
-    renewed_ms: i64,
-    /// Identifies the Raft group of metadata servers that owns the bucket, by the data directory of
-    /// one of its founding voters. If the servers lose their state, they create a new Raft group
-    /// with the same cluster id. This value then differs, so the new group is refused.
-    #[serde(default)]
-    group: String,
-    /// The leader's host name and data directory. Only error messages use this field.
-    #[serde(default)]
-    place: String,
-}
-
+pub(super) const OWNER_OBJECT_REWRITE_INTERVAL: Duration = Duration::from_secs(600);
 /// Pause between two checks whether the probe of the S3 server's features has finished.
 const S3_CAPABILITY_PROBE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -126,7 +101,7 @@ enum OwnershipRenewalOutcome {
     NotReadYet,
 }
 
-fn now_ms() -> i64 {
+pub(super) fn now_ms() -> i64 {
     now().0 / 1_000_000
 }
 
@@ -141,54 +116,6 @@ fn cluster_incarnation_from_clock() -> Incarnation {
 }
 
 impl BucketManager {
-    /// Reads up to `bytes_max` bytes of an object below `.ebb/`. Returns the bytes and the etag, or
-    /// `None` if the object doesn't exist.
-    pub(crate) async fn read_internal_s3_object(
-        &self,
-        key: &str,
-        bytes_max: u64,
-    ) -> Result<Option<(Bytes, Etag)>, S3Error> {
-        let info = match self.bucket.head(key).await {
-            Ok(info) => info,
-            Err(e) if e.is_not_found() => return Ok(None),
-            Err(e) => return Err(e),
-        };
-        match self.bucket.get_bytes(key, Some(&info.etag), 0..info.size.clamp(1, bytes_max)).await {
-            Err(e) if e.is_not_found() => Ok(None),
-            bytes => Ok(Some((bytes?, info.etag))),
-        }
-    }
-
-    /// Writes an object below `.ebb/` by compare-and-swap: only if the object still has the etag
-    /// `expected_etag`, or, if that is `None`, still doesn't exist.
-    pub(super) async fn compare_and_swap_internal_object(
-        &self,
-        key: &str,
-        expected_etag: Option<&Etag>,
-        body: Vec<u8>,
-    ) -> Result<Etag, S3Error> {
-        let c: S3Capabilities = self.probed_s3_capabilities();
-        let condition = match expected_etag {
-            None if c.put_if_absent => WritePrecondition::IfAbsent,
-            Some(etag) if c.put_if_match => WritePrecondition::IfMatch(etag.clone()),
-            // The S3 server doesn't support this conditional PUT, so the etag is checked with a
-            // HEAD before the write. That isn't atomic, and `ebb status` warns of it.
-            _ => {
-                let found = match self.bucket.head(key).await {
-                    Ok(info) => Some(info.etag),
-                    Err(e) if e.is_not_found() => None,
-                    Err(e) => return Err(e),
-                };
-                if found.as_ref() != expected_etag {
-                    let (kind, put) = (ErrorKind::PreconditionFailed, ebb_bucket::Operation::Put);
-                    return Err(S3Error::new(kind, put, key, "another process has changed it"));
-                }
-                WritePrecondition::None
-            }
-        };
-        self.bucket.put(key, body, &Metadata::new(), &condition).await
-    }
-
     /// Replaces an object below `.ebb`. The write is conditional if the S3 server supports that, so
     /// that a request that S3 executes late can't overwrite a newer object.
     pub(crate) async fn replace_internal_s3_object(
@@ -198,64 +125,10 @@ impl BucketManager {
     ) -> FsResult<()> {
         let found = self.head_object(key).await.map_err(|e| super::fs_error(&e))?;
         let swapped = self
+            .first_bucket
             .compare_and_swap_internal_object(key, found.as_ref().map(|info| &info.etag), body)
             .await;
         swapped.map(drop).map_err(|e| super::fs_error(&e))
-    }
-
-    async fn read_owner_object(&self) -> Result<Option<(BucketOwnerObject, Etag)>, S3Error> {
-        let Some((bytes, etag)) = self
-            .read_internal_s3_object(BUCKET_OWNER_OBJECT_KEY, BUCKET_OWNER_OBJECT_BYTES_MAX)
-            .await?
-        else {
-            return Ok(None);
-        };
-        let owner = serde_json::from_slice(&bytes).map_err(|e| {
-            let text = format!("the owner object is unreadable: {e}");
-            S3Error::new(
-                ErrorKind::Invalid,
-                ebb_bucket::Operation::Get,
-                BUCKET_OWNER_OBJECT_KEY,
-                text,
-            )
-        })?;
-        Ok(Some((owner, etag)))
-    }
-
-    /// Replaces `.ebb/owner`, the S3 object that names the bucket's owning cluster, if it still has
-    /// the etag `expected_etag`. Returns `Ok(None)` if another process has changed the object.
-    async fn compare_and_swap_owner_object(
-        &self,
-        expected_etag: Option<&Etag>,
-        owner: BucketOwnerObject,
-    ) -> Result<Option<(BucketOwnerObject, Etag)>, S3Error> {
-        let body = serde_json::to_vec(&owner).unwrap_or_default();
-        match self
-            .compare_and_swap_internal_object(BUCKET_OWNER_OBJECT_KEY, expected_etag, body)
-            .await
-        {
-            Ok(etag) => Ok(Some((owner, etag))),
-            Err(e) if matches!(e.kind, ErrorKind::PreconditionFailed | ErrorKind::Conflict) => {
-                self.read_back_written_owner_object(&owner).await
-            }
-            // If the object was deleted, AWS answers 404 to a conditional PUT (If-Match). Treat
-            // that like a failed compare-and-swap.
-            Err(e) if e.is_not_found() => Ok(None),
-            Err(e) if e.is_ambiguous() => {
-                match self.read_back_written_owner_object(&owner).await? {
-                    Some(held) => Ok(Some(held)),
-                    None => Err(e),
-                }
-            }
-            Err(e) => Err(e),
-        }
-    }
-
-    async fn read_back_written_owner_object(
-        &self,
-        owner: &BucketOwnerObject,
-    ) -> Result<Option<(BucketOwnerObject, Etag)>, S3Error> {
-        Ok(self.read_owner_object().await?.filter(|(found, _)| found == owner))
     }
 
     /// Takes ownership of the bucket by writing `.ebb/owner`. Retries for up to
@@ -291,6 +164,21 @@ impl BucketManager {
         }
     }
 
+    /// Returns the first version of an owner object that names this cluster.
+    pub(super) fn new_owner_object(&self, incarnation: u16, writer: u128) -> BucketOwnerObject {
+        BucketOwnerObject {
+            cluster: self.cluster_id.to_string(),
+            incarnation,
+            n: 1,
+            asleep: false,
+            writer: format!("{writer:032x}"),
+            renewed_ms: now_ms(),
+            group: self.voter.raft_group_name(),
+            place: format!("{}:{}", ebb_rpc::host::current().name(), self.config.dir.display()),
+            added_as: None,
+        }
+    }
+
     async fn try_acquire_bucket_ownership(
         &self,
         term: u64,
@@ -298,21 +186,13 @@ impl BucketManager {
         writer: u128,
     ) -> Result<Result<Incarnation, MetaError>, S3Error> {
         let cluster = self.cluster_id.to_string();
-        let found = self.read_owner_object().await?;
-        let mut next = BucketOwnerObject {
-            cluster: cluster.clone(),
-            incarnation: ours.map_or(1, |i| i.0),
-            n: 1,
-            asleep: false,
-            writer: format!("{writer:032x}"),
-            renewed_ms: now_ms(),
-            group: self.voter.raft_group_name(),
-            place: format!("{}:{}", ebb_rpc::host::current().name(), self.config.dir.display()),
-        };
+        let found = self.first_bucket.read_owner_object().await?;
+        let mut next = self.new_owner_object(ours.map_or(1, |i| i.0), writer);
         let etag = match &found {
             None => None,
             Some((owner, etag)) => {
-                let same = owner.cluster == cluster;
+                // A cluster that has added this bucket is another one, even with the same key.
+                let same = owner.cluster == cluster && owner.added_as.is_none();
                 if !same && !owner.asleep && !self.config.steal_bucket {
                     let age = (now_ms() - owner.renewed_ms).max(0) / 1000;
                     return Ok(Err(MetaError::Owned {
@@ -363,7 +243,7 @@ impl BucketManager {
             }
         };
         let incarnation = Incarnation(next.incarnation);
-        match self.compare_and_swap_owner_object(etag, next).await? {
+        match self.first_bucket.compare_and_swap_owner_object(etag, next).await? {
             Some((content, etag)) => {
                 *self.ownership.cached_owner_object.lock().await =
                     Some(CachedBucketOwnerObject { raft_term: term, content, etag });
@@ -404,7 +284,7 @@ impl BucketManager {
         loop {
             // Waits until the S3 server has been probed: how the owner object is written depends on
             // the conditional requests that the server supports.
-            let pause = match self.s3_capabilities.get() {
+            let pause = match self.first_bucket.capabilities.get() {
                 None => S3_CAPABILITY_PROBE_POLL_INTERVAL,
                 Some(_) => match self.acquire_bucket_and_format_shard(false).await {
                     Ok(()) => return true,
@@ -439,19 +319,16 @@ impl BucketManager {
             // their next periodic check.
             self.loop_wakeups.command_applied.notify_one();
             self.loop_wakeups.flush_due.notify_one();
-            if stop
-                .is_stopped_after_wakeup(
-                    &self.loop_wakeups.bucket_ownership_check_due,
-                    OWNERSHIP_CHECK_INTERVAL,
-                )
-                .await
-            {
-                return;
+            let (bucket, wake) =
+                (&self.first_bucket, &self.loop_wakeups.bucket_ownership_check_due);
+            tokio::select! {
+                biased;
+                () = stop.0.cancelled() => return,
+                () = wake.notified() => {}
+                () = self.wait_for_next_ownership_check(bucket) => {}
             }
-            let renewed = self.s3_health.await_s3_call_recording_timeout(
-                "the renewal of .ebb/owner",
-                self.renew_bucket_ownership(BucketOwnershipUpdate::Renew),
-            );
+            let renewed = self.renew_bucket_ownership(BucketOwnershipUpdate::Renew);
+            let renewed = await_ownership_check(bucket, renewed);
             match renewed.await {
                 Ok(OwnershipRenewalOutcome::StillOwner) => {}
                 Ok(
@@ -465,9 +342,20 @@ impl BucketManager {
                         );
                     }
                 }
-                Err(e) => {
-                    let _ = self.s3_health.record_result::<()>(Err(e));
-                }
+                Err(error) => tracing::debug!(%error, "checking the bucket's owner failed"),
+            }
+        }
+    }
+
+    /// Sleeps until a bucket's owner object is to be read again.
+    pub(super) async fn wait_for_next_ownership_check(&self, bucket: &OpenBucket) {
+        let began = Instant::now();
+        loop {
+            tokio::time::sleep(SILENT_BUCKET_CHECK_INTERVAL).await;
+            if began.elapsed() + SILENT_BUCKET_CHECK_INTERVAL / 2 >= OWNERSHIP_CHECK_INTERVAL
+                || self.must_give_way(bucket)
+            {
+                return;
             }
         }
     }
@@ -498,7 +386,7 @@ impl BucketManager {
         if update == BucketOwnershipUpdate::Renew
             && age_ms < OWNER_OBJECT_REWRITE_INTERVAL.as_millis()
         {
-            match self.bucket.head(BUCKET_OWNER_OBJECT_KEY).await {
+            match self.first_bucket.head(BUCKET_OWNER_OBJECT_KEY).await {
                 Ok(info) if info.etag == held.etag => {
                     return Ok(OwnershipRenewalOutcome::StillOwner);
                 }
@@ -515,13 +403,15 @@ impl BucketManager {
         held.content.renewed_ms = 0;
         let mut expected_etag = Some(held.etag.clone());
         let found = loop {
-            if let Some((owner, etag)) =
-                self.compare_and_swap_owner_object(expected_etag.as_ref(), next.clone()).await?
+            if let Some((owner, etag)) = self
+                .first_bucket
+                .compare_and_swap_owner_object(expected_etag.as_ref(), next.clone())
+                .await?
             {
                 (held.content, held.etag) = (owner, etag);
                 return Ok(OwnershipRenewalOutcome::StillOwner);
             }
-            match self.read_owner_object().await? {
+            match self.first_bucket.read_owner_object().await? {
                 Some(found) => break found,
                 None if expected_etag.take().is_some() => {
                     tracing::warn!(
@@ -556,6 +446,7 @@ impl BucketManager {
             }
             (found, _)
                 if found.cluster == held.content.cluster
+                    && found.added_as.is_none()
                     && found.incarnation == held.content.incarnation =>
             {
                 *slot = None;
@@ -609,7 +500,7 @@ impl BucketManager {
         raft_term: u64,
         ours: Incarnation,
     ) -> Result<bool, S3Error> {
-        let found = self.read_owner_object().await?;
+        let found = self.first_bucket.read_owner_object().await?;
         let cluster = self.cluster_id.to_string();
         let asleep =
             |o: &BucketOwnerObject| o.asleep && o.cluster == cluster && o.incarnation == ours.0;
@@ -715,6 +606,25 @@ impl BucketManager {
         }
         self.spawn_delete_of_old_job_spills(incarnation);
         Ok(())
+    }
+}
+
+/// Awaits the periodic check of a bucket's owner object, however long it takes. Each time that the
+/// check has had no reply for [`NO_REPLY_FAILURE_THRESHOLD`], the circuit breaker counts a failure.
+pub(super) async fn await_ownership_check<T>(
+    bucket: &OpenBucket,
+    check: impl Future<Output = T>,
+) -> T {
+    let mut check = std::pin::pin!(check);
+    loop {
+        let timeout = NO_REPLY_FAILURE_THRESHOLD;
+        if let Ok(answer) = ebb_rpc::awake::timeout_excluding_stalls(timeout, &mut check).await {
+            return answer;
+        }
+        let (url, seconds) = (bucket.config().url(), timeout.as_secs());
+        bucket.breaker().record_failure(&format!(
+            "no answer to the renewal of .ebb/owner for {seconds} s in {url}"
+        ));
     }
 }
 

@@ -21,14 +21,15 @@ impl BucketManager {
         key: &str,
         timeout: Duration,
     ) -> FsResult<Option<S3Permit>> {
+        let bucket = self.bucket_of(key);
         let silence = async {
             tokio::time::sleep(timeout).await;
-            while self.s3_health.has_answered_within(timeout) {
+            while bucket.breaker().has_answered_within(timeout) {
                 tokio::time::sleep(timeout / 4).await;
             }
         };
         tokio::select! {
-            permit = self.s3_request_queue.acquire_permit(Operation::Head, key) => {
+            permit = bucket.request_queue.acquire_permit(Operation::Head, key) => {
                 permit.map(Some).map_err(|e| super::fs_error(&e))
             }
             () = silence => Ok(None),
@@ -64,7 +65,7 @@ impl BucketManager {
                 return Box::pin(self.revalidate_file_with_list(inode, known, timeout)).await;
             }
             Err(_) => {
-                self.s3_health.record_timeout("a HEAD took too long");
+                self.bucket_of(&known.s3_key).breaker().record_timeout("a HEAD took too long");
                 return Ok(false);
             }
         };
@@ -87,7 +88,12 @@ impl BucketManager {
         let object = match &info {
             None => None,
             Some(i) => Some(
-                attributes::foreign_object_from_head_reply(&self.bucket, &known.s3_key, i).await?,
+                attributes::foreign_object_from_head_reply(
+                    &self.bucket_of(&known.s3_key),
+                    &known.s3_key,
+                    i,
+                )
+                .await?,
             ),
         };
         if let Some(object) = object.as_ref().filter(|_| same.is_some()) {
@@ -135,7 +141,10 @@ impl BucketManager {
         let object = listed.map(|object| ForeignS3Object {
             etag: object.etag.as_str().to_owned(),
             size: object.size,
-            attrs: attributes::attrs_from_listed_object(&self.config.bucket, object),
+            attrs: attributes::attrs_from_listed_object(
+                self.bucket_of(&object.key).config(),
+                object,
+            ),
         });
         self.adopt_outside_change(inode, known, object).await.map(|()| true)
     }
@@ -156,7 +165,7 @@ impl BucketManager {
         object: Option<ForeignS3Object>,
     ) -> FsResult<()> {
         increment_counter(&self.event_counters.outside_changes_found_in_s3);
-        tracing::info!(key = known.s3_key, "another program changed the object");
+        tracing::info!(key = self.key_text(&known.s3_key), "another program changed the object");
         let adopt = OutsideChangeToS3Object {
             inode,
             object_lineage: known.object_lineage,

@@ -3,11 +3,12 @@
 
 use super::BucketManager;
 use super::keys::{key_after, keys_below, start_after_to_include_key};
+use super::open::OpenBucket;
 use super::ranges::{Page, Position};
 use super::{attributes, list};
 use crate::base::{StopSignal, fs_error, increment_counter};
 use ebb_bucket::{ListPage, ListRequest, ListedObject};
-use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult, UnixNanos};
 use ebb_namespace::StateReader;
@@ -32,19 +33,19 @@ enum ComparedFiles {
     ExceptNever,
 }
 
-/// Returns the known inode at the path of a directory's prefix.
-pub(super) fn dir_at_prefix(r: StateReader<'_>, prefix: &str) -> Option<InodeId> {
-    let mut names = prefix.split_terminator('/');
-    names.try_fold(InodeId::ROOT, |dir, name| r.lookup_raw_dir_entry(dir, name.as_bytes()).ok()?)
-}
-
 /// Returns the next known inodes that a page from `at` up to `end` should show, each with its key.
 /// In a listing with a delimiter, a subdirectory's key comes without its `/`.
-fn known_inodes(r: StateReader<'_>, at: &Position, end: &str) -> FsResult<Vec<(String, InodeId)>> {
+fn known_inodes(
+    r: StateReader<'_>,
+    bucket: BucketId,
+    at: &Position,
+    end: &str,
+) -> FsResult<Vec<(String, InodeId)>> {
     let Some(prefix) = &at.dir else {
-        return r.inodes_in_s3_key_range(&at.key, Some(end), KEYS_REVALIDATED_PER_BATCH);
+        let from = bucket.before_all_keys().max(at.key.clone());
+        return r.inodes_in_s3_key_range(&from, Some(end), KEYS_REVALIDATED_PER_BATCH);
     };
-    let Some(dir) = dir_at_prefix(r, prefix) else { return Ok(Vec::new()) };
+    let Some(dir) = r.dir_at_s3_prefix(prefix) else { return Ok(Vec::new()) };
     let after = start_after_to_include_key(at.key.strip_prefix(prefix).unwrap_or_default());
     let entries = r.raw_dir_entries(dir, after.as_bytes(), KEYS_REVALIDATED_PER_BATCH)?.into_iter();
     let known =
@@ -52,39 +53,46 @@ fn known_inodes(r: StateReader<'_>, at: &Position, end: &str) -> FsResult<Vec<(S
     Ok(known.take_while(|(key, _)| key.as_str() < end).collect())
 }
 
+/// Returns the prefix of the listing that has the position `at`.
+fn listed_prefix(bucket: &OpenBucket, at: &Position) -> String {
+    at.dir.clone().unwrap_or_else(|| bucket.id().key_root())
+}
+
 impl BucketManager {
-    /// The leader's loop that sends all LISTs with which ranges in use are compared.
-    pub(crate) async fn run_bucket_scans(self: &Arc<Self>, stop: StopSignal) {
-        let tracker = &self.revalidation_tracker;
+    /// The leader's loop that sends all LISTs with which a bucket's ranges in use are compared.
+    pub(crate) async fn run_bucket_scans(
+        self: &Arc<Self>,
+        bucket: &Arc<OpenBucket>,
+        stop: StopSignal,
+    ) {
         let tick_max = (self.default_revalidation_interval() / 8).max(Duration::from_millis(20));
         loop {
             // While the circuit breaker is open, it admits one page now and then.
-            while self.s3_health.admit_nonessential_s3_call() {
-                let Some(page) = tracker.ranges().next_page(Instant::now()) else { break };
+            while bucket.breaker().admit_optional_request() {
+                let Some(page) = bucket.ranges().next_page(Instant::now()) else { break };
                 let is_awaited = page.is_awaited;
-                let scan = Arc::clone(self).scan_page(page);
+                let scan = Arc::clone(self).scan_page(Arc::clone(bucket), page);
                 match is_awaited {
                     true => drop(tokio::spawn(scan)),
                     false => drop(self.background_runtime.spawn(scan)),
                 }
             }
-            let tick = if tracker.ranges().is_in_use() { BUSY_TICK } else { IDLE_TICK };
-            if stop.is_stopped_after_wakeup(&tracker.page_due, tick.min(tick_max)).await {
+            let tick = if bucket.ranges().is_in_use() { BUSY_TICK } else { IDLE_TICK };
+            if stop.is_stopped_after_wakeup(&bucket.page_due, tick.min(tick_max)).await {
                 return;
             }
         }
     }
 
-    async fn scan_page(self: Arc<Self>, page: Page) {
+    async fn scan_page(self: Arc<Self>, bucket: Arc<OpenBucket>, page: Page) {
         increment_counter(&self.event_counters.outside_pages);
-        let end = self.compare_page(&page.start, ComparedFiles::ExceptNever).await;
+        let end = self.compare_page(&bucket, &page.start, ComparedFiles::ExceptNever).await;
         let end = end.inspect_err(|error| {
             tracing::debug!(start = ?page.start, %error, "comparing a page of the bucket failed");
         });
-        let tracker = &self.revalidation_tracker;
-        tracker.ranges().finish_page(&page, end.ok(), Instant::now());
-        tracker.page_finished.notify_waiters();
-        tracker.page_due.notify_one();
+        bucket.ranges().finish_page(&page, end.ok(), Instant::now());
+        self.revalidation_tracker.page_finished.notify_waiters();
+        bucket.page_due.notify_one();
     }
 
     /// Compares the directories of the subtree at `root` with the bucket now, without a budget.
@@ -104,7 +112,9 @@ impl BucketManager {
                 let (mut at, end) =
                     (Position::new(Some(&prefix), &prefix), keys_below(&prefix).end);
                 while at.key < end {
-                    at.key = self.compare_page(&at, ComparedFiles::All).await?;
+                    at.key = self
+                        .compare_page(&self.bucket_of(&prefix), &at, ComparedFiles::All)
+                        .await?;
                 }
             }
             let step = self.voter.read_local_state_then_yield(|_, r| {
@@ -120,23 +130,29 @@ impl BucketManager {
     pub(crate) async fn import_new_directory(&self, path: &str) -> FsResult<()> {
         let sequence_before_list = self.read_state(|r| r.last_applied_command_sequence())?;
         increment_counter(&self.event_counters.s3_list_requests);
-        let request =
-            ListRequest { prefix: format!("{path}/"), max_keys: Some(1), ..ListRequest::default() };
+        let prefix = self.read_state(|r| r.key_of_path(&format!("{path}/")))?;
+        let bucket = self.bucket_of(&prefix);
+        let request = ListRequest { prefix, max_keys: Some(1), ..ListRequest::default() };
         let page = tokio::select! {
             page = self.list_through_fair_queue(&request) => page,
-            error = self.wait_until_s3_ping_fails() => Err(error),
+            error = self.wait_until_s3_ping_fails(&bucket) => Err(error),
         };
         let page = page.map_err(|e| super::fs_error(&e))?;
         // If an eviction has overtaken the LIST, a lookup of the name asks S3 again (R202).
-        self.import_new_names(sequence_before_list, &page).await.map(drop)
+        self.import_new_names(&bucket, sequence_before_list, &page).await.map(drop)
     }
 
     /// Lists one page from `start` on, and applies the changes that other writers made there.
     /// Returns the first key after those that were compared.
-    async fn compare_page(&self, start: &Position, files: ComparedFiles) -> FsResult<String> {
+    async fn compare_page(
+        &self,
+        bucket: &OpenBucket,
+        start: &Position,
+        files: ComparedFiles,
+    ) -> FsResult<String> {
         let mut pins = Vec::new();
         for _ in 0..list::LISTS_PER_PAGE_MAX {
-            let (end, outdated_dirs) = self.compare_page_once(start, files).await?;
+            let (end, outdated_dirs) = self.compare_page_once(bucket, start, files).await?;
             if outdated_dirs.is_empty() {
                 return Ok(end);
             }
@@ -150,6 +166,7 @@ impl BucketManager {
     /// names, because the page was too old to import (R200).
     async fn compare_page_once(
         &self,
+        bucket: &OpenBucket,
         start: &Position,
         files: ComparedFiles,
     ) -> FsResult<(String, Vec<InodeId>)> {
@@ -158,37 +175,37 @@ impl BucketManager {
             .read_local_state(|_, r| r.last_applied_command_sequence())
             .map_err(fs_error)??;
         let begun = now();
-        let page = self.list_page(start).await?;
+        let page = self.list_page(bucket, start).await?;
         let last = page.objects.last().map(|object| &object.key).max(page.prefixes.last());
         let end = match (&page.next_continuation_token, last) {
-            (None, _) => keys_below(start.dir.as_deref().unwrap_or_default()).end,
+            (None, _) => keys_below(&listed_prefix(bucket, start)).end,
             (Some(_), Some(last)) if *last >= start.key => key_after(last),
             (Some(_), _) => {
                 return Err(FsError::Io("S3 sent a page that ends before its start".into()));
             }
         };
-        let end = self.revalidate_changed_files(start, end, begun, &page, files).await?;
+        let end = self.revalidate_changed_files(bucket, start, end, begun, &page, files).await?;
         // Known files are compared on a full disk, too. New names wait until it has space.
         let outdated_dirs = match self.check_disk_has_space() {
-            Ok(()) => self.import_new_names(sequence_before_list, &page).await?,
+            Ok(()) => self.import_new_names(bucket, sequence_before_list, &page).await?,
             Err(_) => Vec::new(),
         };
         end.map(|end| (end, outdated_dirs))
             .ok_or_else(|| FsError::S3Unavailable("a HEAD of a changed object failed".into()))
     }
 
-    async fn list_page(&self, start: &Position) -> FsResult<ListPage> {
+    async fn list_page(&self, bucket: &OpenBucket, start: &Position) -> FsResult<ListPage> {
         let from = start.key.as_str();
         if start.dir.as_deref() == Some(from) {
-            return self.list_after(start, "").await;
+            return self.list_after(bucket, start, "").await;
         }
-        let page = self.list_after(start, &start_after_to_include_key(from)).await?;
+        let page = self.list_after(bucket, start, &start_after_to_include_key(from)).await?;
         let is_passed = page.next_continuation_token.is_none()
             || page.objects.iter().any(|o| o.key.as_str() > from);
         // Some S3 servers (SeaweedFS) sort folders differently, so a LIST that starts just before a
         // folder can miss its objects. A read-only cluster doesn't test the server's features, so
         // it must assume such a server.
-        let may_skip = self.probed_s3_capabilities().bare_markers || self.config.bucket.read_only;
+        let may_skip = bucket.probed_capabilities().bare_markers || bucket.config().read_only;
         if may_skip
             && from.ends_with('/')
             && is_passed
@@ -197,15 +214,20 @@ impl BucketManager {
             // The listing has no key in the folder `from`, but the folder may still have objects.
             // SeaweedFS sorts a folder by its name without the '/', and so may have skipped it.
             // List again, starting at the folder's own key.
-            return self.list_after(start, from).await;
+            return self.list_after(bucket, start, from).await;
         }
         Ok(page)
     }
 
-    async fn list_after(&self, start: &Position, key: &str) -> FsResult<ListPage> {
+    async fn list_after(
+        &self,
+        bucket: &OpenBucket,
+        start: &Position,
+        key: &str,
+    ) -> FsResult<ListPage> {
         increment_counter(&self.event_counters.s3_list_requests);
         let request = ListRequest {
-            prefix: start.dir.clone().unwrap_or_default(),
+            prefix: listed_prefix(bucket, start),
             delimiter: start.dir.as_ref().map(|_| "/".into()),
             start_after: (!key.is_empty()).then(|| key.to_owned()),
             continuation_token: None,
@@ -220,6 +242,7 @@ impl BucketManager {
     /// sent again (R189).
     async fn revalidate_changed_files(
         &self,
+        bucket: &OpenBucket,
         start: &Position,
         mut end: String,
         begun: UnixNanos,
@@ -251,7 +274,7 @@ impl BucketManager {
         let (mut at, mut changed) = (start.clone(), Vec::new());
         while at.key < end {
             let read = self.voter.read_local_state_then_yield(|_, r| -> FsResult<_> {
-                let mut known = known_inodes(r, &at, &end)?;
+                let mut known = known_inodes(r, bucket.id(), &at, &end)?;
                 changed.extend(known.iter().filter(|(key, id)| differs(r, key, *id)).map(|k| k.1));
                 Ok(known.pop())
             });
@@ -271,7 +294,7 @@ impl BucketManager {
         }
         let are_compared: Vec<bool> = futures::stream::iter(changed)
             .map(|inode| self.revalidate_file_now(inode))
-            .buffer_unordered(self.s3_request_queue.permits_max())
+            .buffer_unordered(bucket.request_queue.permits_max())
             .try_collect()
             .await?;
         Ok((!are_compared.contains(&false)).then_some(end))
@@ -282,6 +305,7 @@ impl BucketManager {
     /// Returns the directories for which the page was too old.
     async fn import_new_names(
         &self,
+        bucket: &OpenBucket,
         sequence_before_list: u64,
         page: &ListPage,
     ) -> FsResult<Vec<InodeId>> {
@@ -296,6 +320,7 @@ impl BucketManager {
                 for &(key, object) in step {
                     // Most keys belong to known files, and are skipped here.
                     if r.inode_backed_by_s3_key(key)?.is_none()
+                        && BucketId::of_key(key) == bucket.id()
                         && let Ok(Some((dir, end))) = r.first_missing_path_component(key)
                     {
                         unknown.push((dir, &key[..end], object.filter(|_| key.len() == end)));
@@ -309,8 +334,7 @@ impl BucketManager {
                 if std::mem::replace(&mut entered, name_and_kind) == name_and_kind {
                     continue;
                 }
-                let (config, name) =
-                    (&self.config.bucket, path.rsplit('/').next().unwrap_or_default());
+                let (config, name) = (bucket.config(), path.rsplit('/').next().unwrap_or_default());
                 let entry = match file {
                     Some(object) => list::file_entry_from_listed_object(config, name, object),
                     None => list::subdir_entry_from_prefix(config, name, format!("{path}/")),

@@ -20,7 +20,7 @@ impl BucketManager {
         if current_incarnation == Incarnation(1) {
             return;
         }
-        let bucket = self.bucket.clone();
+        let bucket = self.first_bucket.client.clone();
         self.background_runtime.spawn(async move {
             if let Err(error) = delete_old_job_spills(&bucket, current_incarnation).await {
                 tracing::warn!(%error, "objects of ended jobs stay until the next leader");

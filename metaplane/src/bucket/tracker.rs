@@ -1,12 +1,11 @@
-//! What the leader remembers about its comparisons with the bucket: the table of key ranges, and
-//! small caches by inode that save reads of the state machine.
+//! What the leader remembers about its comparisons with the buckets: small caches by inode
+//! that save reads of the state machine. Each bucket's table of key ranges is in `open.rs`.
 
-use super::ranges::RangeTable;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::UnixNanos;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio::sync::Notify;
 
 /// Maximum number of entries in each [`InodeMemo`]. A full one is cleared. That only costs some
@@ -45,9 +44,6 @@ impl<T: Copy> InodeMemo<T> {
 
 #[derive(Debug)]
 pub(super) struct S3RevalidationTracker {
-    ranges: Mutex<RangeTable>,
-    /// Wakes the loop that sends the pages.
-    pub(super) page_due: Notify,
     /// Wakes the calls that wait for a page.
     pub(super) page_finished: Notify,
     /// Until when a file, or the names of a directory, may be used without asking `ranges`.
@@ -61,19 +57,13 @@ pub(super) struct S3RevalidationTracker {
 }
 
 impl S3RevalidationTracker {
-    pub(super) fn new(default_age_max: Duration, pages_per_s: u32) -> Self {
+    pub(super) fn new() -> Self {
         Self {
-            ranges: Mutex::new(RangeTable::new(default_age_max, pages_per_s, Instant::now())),
-            page_due: Notify::new(),
             page_finished: Notify::new(),
             fresh_until: InodeMemo::new(),
             large_dirs: InodeMemo::new(),
             seen_last_modified: InodeMemo::new(),
         }
-    }
-
-    pub(super) fn ranges(&self) -> MutexGuard<'_, RangeTable> {
-        self.ranges.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn is_fresh(&self, inode: InodeId) -> bool {

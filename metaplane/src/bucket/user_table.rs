@@ -3,11 +3,16 @@
 //!
 //! A new cluster reads the copy before it serves requests. Without the copy, a cluster restarted
 //! with `ebb down` and `ebb up` would forget which tokens were revoked. A cluster that never had a
-//! user or a volume has no such object.
+//! user, a volume or an added bucket has no such object.
+//!
+//! A table with added buckets is signed with the cluster key. Otherwise a writer of the first bucket
+//! could have the servers send their credentials to his own endpoint, or share another user's
+//! bucket with himself (R244).
 
 use super::BucketManager;
 use crate::base::fs_error;
 use crate::error::MetaError;
+use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_metaplane_protocol::user_table::{USER_TABLE_BYTES_MAX, UserTable};
 use ebb_metaplane_protocol::{FsError, FsResult};
 
@@ -16,8 +21,33 @@ const USER_TABLE_KEY: &str = ".ebb/users";
 /// than the user table's binary record.
 const USER_TABLE_JSON_BYTES_MAX: u64 = 16 * USER_TABLE_BYTES_MAX as u64;
 
-fn parse_user_table(bytes: &[u8]) -> Result<UserTable, String> {
-    let table: UserTable = serde_json::from_slice(bytes).map_err(|e| e.to_string())?;
+/// The first part of each signed message, so that no other signature fits.
+const SIGNATURE_CONTEXT: &[u8] = b"ebb-user-table";
+
+/// The content of `.ebb/users`.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct StoredUserTable {
+    #[serde(flatten)]
+    table: UserTable,
+    /// A MAC of the table's compact JSON, in hexadecimal digits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    signature: Option<String>,
+}
+
+fn encode_user_table(table: &UserTable, key: &ClusterKey) -> serde_json::Result<Vec<u8>> {
+    let mac = key.sign(&[SIGNATURE_CONTEXT, &serde_json::to_vec(table)?]);
+    let signature = (!table.buckets.is_empty()).then(|| hex::encode(mac));
+    serde_json::to_vec_pretty(&StoredUserTable { table: table.clone(), signature })
+}
+
+fn parse_user_table(bytes: &[u8], key: &ClusterKey) -> Result<UserTable, String> {
+    let StoredUserTable { mut table, signature } =
+        serde_json::from_slice(bytes).map_err(|e| e.to_string())?;
+    let signed = serde_json::to_vec(&table).map_err(|e| e.to_string())?;
+    let mac = signature.and_then(|digits| hex::decode(digits).ok()?.try_into().ok());
+    if !mac.is_some_and(|mac| key.verify(&[SIGNATURE_CONTEXT, &signed], &mac)) {
+        table.buckets.iter_mut().for_each(|bucket| bucket.is_unverified = true);
+    }
     table.check_invariants().map(|()| table).map_err(|e| e.to_string())
 }
 
@@ -25,9 +55,12 @@ impl BucketManager {
     /// Reads the table of users and volumes from `.ebb/users`, where the cluster that last ran on
     /// this bucket has saved it.
     pub(super) async fn read_user_table(&self) -> Result<Option<UserTable>, MetaError> {
-        let found = self.read_internal_s3_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX).await;
+        let found = self
+            .first_bucket
+            .read_internal_s3_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX)
+            .await;
         let found = found.map_err(|e| super::owner::s3_down_error(&self.config, &e))?;
-        found.map(|(bytes, _)| parse_user_table(&bytes)).transpose().map_err(|why| {
+        found.map(|(bytes, _)| parse_user_table(&bytes, &self.cluster_key)).transpose().map_err(|why| {
             MetaError::Config(format!(
                 "{USER_TABLE_KEY} in the bucket is unreadable ({why}): restore it, or remove it to begin \
                  without users and volumes"
@@ -52,6 +85,7 @@ impl BucketManager {
             return Err(ebb_namespace::retry_later_error("this leader doesn't own the bucket"));
         }
         let found = self
+            .first_bucket
             .read_internal_s3_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX)
             .await
             .map_err(|e| super::fs_error(&e))?;
@@ -59,9 +93,11 @@ impl BucketManager {
         // leader then fails either this read or the compare-and-swap below, so it can't overwrite a
         // newer table.
         let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
-        let body = serde_json::to_vec_pretty(&table).map_err(|e| FsError::Io(e.to_string()))?;
+        let body =
+            encode_user_table(&table, &self.cluster_key).map_err(|e| FsError::Io(e.to_string()))?;
         if found.as_ref().is_none_or(|(bytes, _)| *bytes != body) {
             let swapped = self
+                .first_bucket
                 .compare_and_swap_internal_object(
                     USER_TABLE_KEY,
                     found.as_ref().map(|(_, etag)| etag),

@@ -6,6 +6,7 @@
 
 use super::Flusher;
 use super::flusher::{FLUSH_BATCH_INODES_MAX, FlushResult};
+use crate::bucket::open::OpenBucket;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsError;
 use futures::StreamExt;
@@ -45,13 +46,17 @@ impl AttrFetchQueue {
 
 impl Flusher {
     /// Fetches attributes in the background. A later pass of the flush loop flushes the inodes.
-    pub(super) fn spawn_attr_fetch(self: &Arc<Self>, inodes: Vec<InodeId>) {
+    pub(super) fn spawn_attr_fetch(
+        self: &Arc<Self>,
+        bucket: Arc<OpenBucket>,
+        inodes: Vec<InodeId>,
+    ) {
         self.flush_tracker.attr_fetches.lock_inodes().extend(&inodes);
         let flusher = Arc::clone(self);
         tokio::spawn(async move {
             let queue = &flusher.flush_tracker.attr_fetches;
             let _permit = queue.batch_permits.acquire().await;
-            if flusher.bucket_manager.can_upload() {
+            if flusher.bucket_manager.why_no_uploads_to(&bucket).is_none() {
                 flusher.fetch_missing_attrs_from_s3(inodes.clone()).await;
             }
             let mut queued = queue.lock_inodes();

@@ -34,7 +34,7 @@ impl Flusher {
                 return;
             }
         }
-        let bucket = &self.bucket_manager.bucket;
+        let bucket = self.bucket_of(key);
         if let Err(e) = bucket.put_checksums(key, &etag, plan.attr.size, sums).await {
             tracing::warn!(error = %e, "an object's checksums were not stored; reads of it are unchecked");
         }
@@ -67,7 +67,7 @@ impl Flusher {
                 return;
             }
         }
-        if let Err(e) = self.bucket_manager.bucket.delete_checksums(key).await {
+        if let Err(e) = self.bucket_of(key).delete_checksums(key).await {
             tracing::debug!(error = %e, "checksums of a deleted object were not deleted");
         }
     }

@@ -15,6 +15,7 @@ use super::keys::S3RequestOutcome;
 use super::store::is_precondition_enforced_by_s3;
 use crate::base::increment_counter;
 use crate::bucket::attributes;
+use crate::bucket::open::OpenBucket;
 use ebb_bucket::{ErrorKind, Etag, S3Error, fits_in_batch_delete};
 use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_metaplane_protocol::flush::{
@@ -65,8 +66,8 @@ impl DeleteOutcome {
 impl Flusher {
     /// Returns how many pending keys to read at once. All of their deletes begin at once, while the
     /// etags that were read are still current.
-    pub(super) fn pending_keys_per_pass(&self) -> usize {
-        match self.bucket_manager.probed_s3_capabilities().delete_many_if_match {
+    pub(super) fn pending_keys_per_pass(&self, bucket: &OpenBucket) -> usize {
+        match bucket.probed_capabilities().delete_many_if_match {
             true => DELETE_BATCHES_IN_FLIGHT_MAX * DELETES_PER_BATCH_MAX,
             false => DELETES_PER_BATCH_MAX,
         }
@@ -75,12 +76,12 @@ impl Flusher {
     /// Returns the time in ms within which S3 executes a delete, if it ever does. `None`: deletes
     /// have the usual signature. A delete's signature expires sooner than a PUT's, so a PUT's time
     /// leaves S3 enough for all keys of a batch.
-    pub(super) fn late_delete_delay_max_ms(&self) -> Option<u64> {
-        let is_short_lived = self.bucket_manager.probed_s3_capabilities().short_lived_requests;
+    pub(super) fn late_delete_delay_max_ms(&self, key: &str) -> Option<u64> {
+        let is_short_lived = self.capabilities_at(key).short_lived_requests;
         is_short_lived.then_some(LATE_PUT_EFFECT_DELAY_MAX_MS)
     }
 
-    /// Sends the deletes among `work`, and commits their outcomes.
+    /// Sends the deletes among `work`, which are of one bucket, and commits their outcomes.
     pub(super) async fn send_due_s3_deletes(&self, work: &[PendingS3KeyOp]) -> FsResult<()> {
         let mut due = work.to_vec();
         due.retain(|w| w.kind == PendingS3KeyOpKind::Delete);
@@ -126,7 +127,7 @@ impl Flusher {
             }
         }
         if objects.len() < DELETES_PER_BATCH_MIN
-            || !self.bucket_manager.probed_s3_capabilities().delete_many_if_match
+            || !self.capabilities_at(objects[0].0).delete_many_if_match
         {
             return HashMap::new();
         }
@@ -177,7 +178,11 @@ impl Flusher {
             request_nonce,
             result: s3_result,
             lost_reply_record: lost.then(|| {
-                self.make_lost_s3_reply_record(request_nonce, self.late_delete_delay_max_ms())
+                self.make_lost_s3_reply_record(
+                    &w.key,
+                    request_nonce,
+                    self.late_delete_delay_max_ms(&w.key),
+                )
             }),
         }
     }
@@ -194,11 +199,8 @@ impl Flusher {
             return DeleteOutcome::from_received_reply(S3MutationResult::Deleted);
         };
         let expected = Etag::new(etag);
-        let has_enforced_precondition = is_precondition_enforced_by_s3(
-            &self.bucket_manager.probed_s3_capabilities(),
-            None,
-            &w.precondition,
-        );
+        let has_enforced_precondition =
+            is_precondition_enforced_by_s3(&self.capabilities_at(&w.key), None, &w.precondition);
         let deleted = if let Some(reply) = batch_reply {
             reply
         } else {
@@ -231,7 +233,7 @@ impl Flusher {
                 }
             }
         };
-        let Err(e) = self.bucket_manager.s3_health.record_result(deleted) else {
+        let Err(e) = deleted else {
             return DeleteOutcome::from_received_reply(S3MutationResult::Deleted);
         };
         let result = match e.kind {
@@ -268,8 +270,7 @@ impl Flusher {
             return Ok(S3MutationResult::LateObject(found));
         }
         Ok(S3MutationResult::Foreign(
-            attributes::foreign_object_from_head_reply(&self.bucket_manager.bucket, key, &info)
-                .await?,
+            attributes::foreign_object_from_head_reply(&self.bucket_of(key), key, &info).await?,
         ))
     }
 }

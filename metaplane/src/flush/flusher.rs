@@ -22,16 +22,17 @@ use super::pace::UploadThrottle;
 use super::round::{DirtyQueueScan, FlushUrgency, InodesDueForFlush, VolumeOrTopLevelDir};
 use super::uploads::RunningMultipartUploads;
 use crate::base::StopSignal;
+use crate::bucket::open::OpenBucket;
 use crate::nodes::seal::{GenerationToSeal, SealedGenerationRanges};
-use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
+use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::admin::S3KeyConflict;
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, UnixNanos};
 use ebb_namespace::{DirtyInode, FlushStage, StateReader, UnflushedInodeChange};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random_u128;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -40,7 +41,7 @@ use tokio::sync::Semaphore;
 /// Maximum number of inodes in one flush batch. Applying each Raft command of a batch takes some
 /// milliseconds, during which other requests wait.
 pub(crate) const FLUSH_BATCH_INODES_MAX: usize = 200;
-/// Maximum number of flush batches that the background flush loop runs at once. A batch stops
+/// Maximum number of flush batches that one bucket's flush loop runs at once. A batch stops
 /// counting when its small uploads have ended, even if large uploads still run.
 pub(super) const CONCURRENT_FLUSH_BATCHES_MAX: usize = 4;
 /// While a data node is running out of space, dirty data is flushed once it is this many ms old, if
@@ -88,9 +89,6 @@ pub(crate) struct FlushTracker {
     pub(super) failed_change_by_inode: Mutex<HashMap<InodeId, UnflushedInodeChange>>,
     /// The failed deletes, and the S3 requests whose outcome is unknown, by S3 key.
     pub(crate) failures_by_s3_key: FailureTable<String>,
-    /// Whether pending deletes of S3 objects must run at once, because a caller waits for them.
-    /// Otherwise the background loop in `keys.rs` may delay them.
-    pub(super) are_s3_deletes_urgent: AtomicBool,
     pub(super) multipart_uploads: RunningMultipartUploads,
     /// Limits the memory, one permit per byte, for the upload parts that the leader downloads and
     /// uploads itself because the S3 server can't copy parts.
@@ -98,7 +96,6 @@ pub(crate) struct FlushTracker {
     /// The most recent conflicts with other writers of the bucket, each with its inode and the time
     /// when it was found.
     pub(super) recent_s3_write_conflicts: Mutex<VecDeque<(S3KeyConflict, InodeId, Instant)>>,
-    batch_permits: Arc<Semaphore>,
     pub(super) attr_fetches: AttrFetchQueue,
     /// The size of the largest PUT that gets a short-lived signature. It falls if the nodes' last
     /// uploads were so slow that the signature might expire during a PUT (`group.rs`).
@@ -118,13 +115,11 @@ impl FlushTracker {
             flush_failures: FailureTable::default(),
             failed_change_by_inode: Mutex::default(),
             failures_by_s3_key: FailureTable::default(),
-            are_s3_deletes_urgent: AtomicBool::new(false),
             multipart_uploads: RunningMultipartUploads::default(),
             leader_part_copy_memory_permits: Semaphore::new(
                 super::parts::LEADER_PART_COPY_MEMORY_BYTES_MAX,
             ),
             recent_s3_write_conflicts: Mutex::default(),
-            batch_permits: Arc::new(Semaphore::new(CONCURRENT_FLUSH_BATCHES_MAX)),
             attr_fetches: AttrFetchQueue::new(),
             short_lived_put_bytes_max: AtomicU64::new(u64::MAX),
             temporary_object_permits: Semaphore::new(super::parts::TEMPORARY_OBJECTS_MAX),
@@ -305,21 +300,28 @@ pub(crate) enum FlushResult {
 }
 
 impl Flusher {
-    /// The leader's loop that periodically flushes the dirty inodes that are due, until `stop`.
-    pub(crate) async fn run_flusher(self: &Arc<Self>, stop: StopSignal) {
+    /// The leader's loop that periodically flushes a bucket's due inodes, until `stop`.
+    pub(crate) async fn run_flusher(self: &Arc<Self>, bucket: &Arc<OpenBucket>, stop: StopSignal) {
+        let batch_permits = Arc::new(Semaphore::new(CONCURRENT_FLUSH_BATCHES_MAX));
         let tick = self.config.timings.idle_loop_interval();
         let mut reviewed = Instant::now();
-        while !stop.is_stopped_after_wakeup(&self.loop_wakeups.flush_due, tick).await {
-            if !self.bucket_manager.can_upload() {
+        while !stop.is_stopped_after_wakeup(&bucket.flush_due, tick).await {
+            // A bucket that must give way has its flushes fail at once, which shows in the status.
+            if !self.bucket_manager.can_upload_to(bucket)
+                && !self.bucket_manager.must_give_way(bucket)
+            {
                 continue;
             }
-            if reviewed.elapsed() >= STALE_FAILURE_PRUNE_INTERVAL
+            if bucket.id() == BucketId::FIRST
+                && reviewed.elapsed() >= STALE_FAILURE_PRUNE_INTERVAL
                 && self.prune_stale_flush_failures().await.is_ok()
             {
                 reviewed = Instant::now();
             }
             let mut scan = DirtyQueueScan::default();
-            if let Err(e) = self.spawn_flushes_of_due_inodes(&mut scan, &stop).await {
+            if let Err(e) =
+                self.spawn_flushes_of_due_inodes(bucket, &batch_permits, &mut scan, &stop).await
+            {
                 tracing::debug!(error = %e, "looking for inodes to flush failed; retrying");
             }
             if stop
@@ -335,6 +337,8 @@ impl Flusher {
 
     async fn spawn_flushes_of_due_inodes(
         self: &Arc<Self>,
+        bucket: &Arc<OpenBucket>,
+        batch_permits: &Arc<Semaphore>,
         scan: &mut DirtyQueueScan,
         stop: &StopSignal,
     ) -> FsResult<()> {
@@ -342,23 +346,23 @@ impl Flusher {
         loop {
             let before =
                 |age_ms: i64| UnixNanos(now().0.saturating_sub(age_ms.saturating_mul(1_000_000)));
-            let urgency = if self.flush_tracker.is_flushing_everything.load(Ordering::Acquire) {
+            let urgency = if self.flush_tracker.is_flushing_everything.load(Ordering::Acquire)
+                || bucket.is_draining.load(Ordering::Relaxed)
+            {
                 FlushUrgency::All
             } else if self.node_manager.liveness.has_space_pressure() {
                 FlushUrgency::UnderPressure(before(age.min(SPACE_PRESSURE_FLUSH_DELAY_MS)))
             } else {
                 FlushUrgency::Usual(before(age))
             };
-            let Ok(batch_permit) =
-                Arc::clone(&self.flush_tracker.batch_permits).acquire_owned().await
-            else {
+            let Ok(batch_permit) = Arc::clone(batch_permits).acquire_owned().await else {
                 return Ok(());
             };
             if stop.is_set() {
                 return Ok(());
             }
             let InodesDueForFlush { dirty_inodes: due, inodes_to_reupload: again } =
-                self.next_inodes_due_for_flush(scan, urgency).await?;
+                self.next_inodes_due_for_flush(bucket.id(), scan, urgency).await?;
             if due.is_empty() {
                 return Ok(());
             }
@@ -366,7 +370,10 @@ impl Flusher {
             let (lacking, ready): (Vec<_>, Vec<_>) =
                 due.iter().partition(|d| d.needs_attrs_from_s3);
             if !lacking.is_empty() {
-                self.spawn_attr_fetch(lacking.iter().map(|d| d.inode).collect());
+                self.spawn_attr_fetch(
+                    Arc::clone(bucket),
+                    lacking.iter().map(|d| d.inode).collect(),
+                );
             }
             if ready.is_empty() {
                 continue;
@@ -582,16 +589,19 @@ impl Flusher {
             results: inodes.into_iter().map(|inode| (inode, FlushResult::Skipped)).collect(),
         };
         let mut uploads = Vec::new();
-        if !self.bucket_manager.can_upload() {
-            small.fail_unfinished("the cluster doesn't own the bucket now");
-        } else if !small.flushing_inodes.1.is_empty() {
-            match self
-                .seal_inodes_and_plan_uploads(
-                    &small.flushing_inodes.1,
-                    via_temporary,
-                    &mut small.results,
-                )
-                .await
+        let mut ready = Vec::new();
+        for (bucket, inodes) in self.group_by_bucket(&small.flushing_inodes.1) {
+            match self.bucket_manager.why_no_uploads_to(&bucket) {
+                None => ready.extend(inodes),
+                Some(why) => {
+                    small
+                        .results
+                        .extend(inodes.iter().map(|id| (*id, FlushResult::Failed(why.clone()))));
+                }
+            }
+        }
+        if !ready.is_empty() {
+            match self.seal_inodes_and_plan_uploads(&ready, via_temporary, &mut small.results).await
             {
                 Ok(planned) => uploads = planned,
                 Err(e) => small.fail_unfinished(&e.to_string()),
@@ -601,6 +611,27 @@ impl Flusher {
             PlannedFlushBatch { small_uploads: small, large_upload_batches: Vec::new() };
         uploads.into_iter().for_each(|upload| planned.add(upload));
         planned
+    }
+
+    /// Sorts inodes by the buckets of their objects, and keeps their order otherwise.
+    pub(crate) fn group_by_bucket(
+        &self,
+        inodes: &[InodeId],
+    ) -> Vec<(Arc<OpenBucket>, Vec<InodeId>)> {
+        let mut groups = BTreeMap::<BucketId, Vec<InodeId>>::new();
+        let _ = self.voter.read_local_state(|_, r| {
+            for inode in inodes {
+                // The flush itself reports a damaged record.
+                groups
+                    .entry(r.bucket_of_own_object(*inode).unwrap_or_default())
+                    .or_default()
+                    .push(*inode);
+            }
+        });
+        groups
+            .into_iter()
+            .map(|(id, inodes)| (self.bucket_manager.bucket_by_id(id), inodes))
+            .collect()
     }
 
     async fn upload_planned_batch(
@@ -661,10 +692,14 @@ impl Flusher {
         // If a request gets no reply, a leader waits for one signature lifetime, starting at some
         // time after that record. With this order, the signature has certainly expired by then, and
         // S3 refuses the request.
-        let now_s = self.bucket_manager.bucket.server_time_s();
-        let expires_s =
-            now_s.filter(|_| self.bucket_manager.probed_s3_capabilities().short_lived_requests);
-        let expires_s = expires_s.map(|now_s| now_s + SHORT_LIVED_PUT_SIGNATURE_TTL_S);
+        let mut expires_s = HashMap::new();
+        for (bucket, inodes) in self.group_by_bucket(inodes) {
+            let is_supported = bucket.probed_capabilities().short_lived_requests;
+            if let Some(now_s) = bucket.server_time_s().filter(|_| is_supported) {
+                let end_s = now_s + SHORT_LIVED_PUT_SIGNATURE_TTL_S;
+                expires_s.extend(inodes.into_iter().map(|inode| (inode, end_s)));
+            }
+        }
         for t in &tickets {
             let found = match sealed.remove(&t.inode) {
                 Some(Err(why)) => {
@@ -682,6 +717,8 @@ impl Flusher {
                 written_end_offset: found.written_end_offset,
                 request_nonce: random_u128(),
                 put_signature_expires_at_unix_s: expires_s
+                    .get(&t.inode)
+                    .copied()
                     .filter(|_| self.flush_tracker.can_use_short_lived_signature(t.inode))
                     .filter(|_| !self.is_large_on_slow_link(t.inode, found.written_end_offset)),
             });

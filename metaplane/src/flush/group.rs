@@ -319,7 +319,7 @@ impl Flusher {
     /// as a quarter of that time has passed.
     fn is_put_signature_near_expiry(&self, plan: &ObjectUploadPlan) -> bool {
         let times =
-            plan.put_signature_expires_at_unix_s.zip(self.bucket_manager.bucket.server_time_s());
+            plan.put_signature_expires_at_unix_s.zip(self.bucket_of(&plan.key).server_time_s());
         times.is_some_and(|(expires_s, now_s)| {
             now_s + SHORT_LIVED_PUT_SIGNATURE_TTL_S * 3 / 4 > expires_s
         })
@@ -341,6 +341,7 @@ impl Flusher {
         while let Some((plan, outcome, result, may_land)) = resolved.next().await {
             if may_land {
                 lost_replies.push(self.make_lost_s3_reply_record(
+                    &plan.key,
                     plan.request_nonce,
                     plan.put_signature_expires_at_unix_s.map(|_| LATE_PUT_EFFECT_DELAY_MAX_MS),
                 ));

@@ -18,7 +18,9 @@ use super::failures::FailureCause;
 use super::pace::DeleteThrottle;
 use super::store::{UploadWithUnknownOutcome, is_precondition_enforced_by_s3};
 use crate::base::{StopSignal, fs_error};
+use crate::bucket::open::OpenBucket;
 use ebb_bucket::{Etag, SHORT_LIVED_SIGNATURE_TTL};
+use ebb_dataplane_protocol::BucketId;
 use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_metaplane_protocol::flush::{
     PendingS3KeyOp, PendingS3KeyOpKind, S3MutationResult, UnansweredS3RequestTtl, UploadMethod,
@@ -128,7 +130,7 @@ impl Flusher {
                             .map(|n| (n, UnansweredS3RequestTimer::start_with_lifetime_ms(ms))),
                     ),
                     None => new.extend(
-                        nonces.into_iter().map(|n| self.make_lost_s3_reply_record(n, None)),
+                        nonces.into_iter().map(|n| self.make_lost_s3_reply_record(&w.key, n, None)),
                     ),
                 }
             }
@@ -158,12 +160,18 @@ impl Flusher {
     /// `at_most_ms` if that is given and smaller.
     pub(crate) fn make_lost_s3_reply_record(
         &self,
+        key: &str,
         request_nonce: u128,
         at_most_ms: Option<u64>,
     ) -> UnansweredS3RequestTtl {
         let remaining_signature_ttl_ms =
-            self.config.request_valid_ms().min(at_most_ms.unwrap_or(u64::MAX));
+            self.request_valid_ms(key).min(at_most_ms.unwrap_or(u64::MAX));
         UnansweredS3RequestTtl { request_nonce, remaining_signature_ttl_ms }
+    }
+
+    /// For how long after it was sent the store that has `key` may execute a request.
+    fn request_valid_ms(&self, key: &str) -> u64 {
+        self.config.request_valid_ms(self.bucket_of(key).config().store)
     }
 
     /// Records in the Raft log which S3 requests got no reply, and may still take effect. Uses a
@@ -181,14 +189,17 @@ impl Flusher {
     /// Makes the leader send the pending S3 deletes at once, because a caller waits for them.
     /// Normally deletes are delayed while clients are removing files.
     pub(crate) fn trigger_s3_deletes_now(&self) {
-        self.flush_tracker.are_s3_deletes_urgent.store(true, Ordering::Release);
-        self.loop_wakeups.s3_key_ops_due.notify_one();
+        for bucket in self.bucket_manager.open_buckets() {
+            bucket.are_deletes_urgent.store(true, Ordering::Release);
+            bucket.key_ops_due.notify_one();
+        }
     }
 
-    /// The leader's loop that deletes S3 objects, and finds out whether S3 has executed the
+    /// The leader's loop that deletes a bucket's objects, and finds out whether S3 has executed the
     /// requests that got no reply. Runs until `stop`.
     pub(crate) async fn run_pending_s3_key_ops_loop(
         &self,
+        bucket: &OpenBucket,
         stop: StopSignal,
         mut unanswered: UnansweredRequestsByNonce,
     ) {
@@ -197,8 +208,8 @@ impl Flusher {
         // The previous leader may have left S3 deletes pending. Start them now, bypassing
         // `DeleteThrottle`, which normally postpones deletes while clients are removing files.
         self.trigger_s3_deletes_now();
-        while !stop.is_stopped_after_wakeup(&self.loop_wakeups.s3_key_ops_due, pause).await {
-            let is_awaited = self.flush_tracker.are_s3_deletes_urgent.swap(false, Ordering::AcqRel);
+        while !stop.is_stopped_after_wakeup(&bucket.key_ops_due, pause).await {
+            let is_awaited = bucket.are_deletes_urgent.swap(false, Ordering::AcqRel);
             let Ok(Ok(left)) = self.voter.read_local_state(|_, r| r.pending_work_counts()) else {
                 continue;
             };
@@ -208,10 +219,10 @@ impl Flusher {
                 Instant::now(),
             );
             pause = held.unwrap_or(tick);
-            if held.is_some() || !self.bucket_manager.is_bucket_owner() {
+            if held.is_some() || !self.bucket_manager.owns(bucket) {
                 continue;
             }
-            if let Err(e) = self.process_pending_s3_key_ops(&stop, &mut unanswered).await {
+            if let Err(e) = self.process_pending_s3_key_ops(bucket, &stop, &mut unanswered).await {
                 tracing::debug!(error = %e, "working on S3 keys failed; retrying");
             }
         }
@@ -219,6 +230,7 @@ impl Flusher {
 
     async fn process_pending_s3_key_ops(
         &self,
+        bucket: &OpenBucket,
         stop: &StopSignal,
         unanswered: &mut UnansweredRequestsByNonce,
     ) -> FsResult<()> {
@@ -230,18 +242,19 @@ impl Flusher {
             let mut work = self
                 .voter
                 .read_local_state_then_yield(|_, r| {
-                    r.pending_s3_key_ops(
+                    r.pending_s3_key_ops_of_bucket(
+                        bucket.id(),
                         from.as_deref(),
-                        self.pending_keys_per_pass(),
-                        false,
+                        self.pending_keys_per_pass(bucket),
                         ebb_voter::raft::clock::now(),
                     )
                 })
                 .await
                 .map_err(fs_error)??;
             let Some(last) = work.last() else {
-                failing.extend(self.report_deletes_blocked_by_puts()?);
-                failures.retain(|key| failing.contains(key));
+                failing.extend(self.report_deletes_blocked_by_puts(bucket.id())?);
+                failures
+                    .retain(|key| failing.contains(key) || BucketId::of_key(key) != bucket.id());
                 unanswered.retain(|nonce, _| unanswered_nonces.contains(nonce));
                 break;
             };
@@ -283,8 +296,10 @@ impl Flusher {
             .await;
         let mut work = work.map_err(fs_error)??;
         let failures = &self.flush_tracker.failures_by_s3_key;
+        let bucket = self.bucket_of(first);
+        work.retain(|w| BucketId::of_key(&w.key) == bucket.id());
         work.retain(|w| which(&w.key) && !failures.is_in_backoff(&w.key, Instant::now()));
-        if self.bucket_manager.is_bucket_owner() {
+        if self.bucket_manager.owns(&bucket) {
             self.send_due_s3_deletes(&work).await
         } else {
             Ok(())
@@ -296,11 +311,12 @@ impl Flusher {
     ///
     /// A delete is postponed while S3 may still apply an unanswered PUT to the same key, because
     /// that PUT would bring the object back (R33).
-    fn report_deletes_blocked_by_puts(&self) -> FsResult<Vec<String>> {
-        let delayed = self
+    fn report_deletes_blocked_by_puts(&self, bucket: BucketId) -> FsResult<Vec<String>> {
+        let mut delayed = self
             .voter
             .read_local_state(|_, r| r.s3_keys_with_delayed_delete(PENDING_S3_KEYS_PER_BATCH))
             .map_err(fs_error)??;
+        delayed.retain(|(key, _)| BucketId::of_key(key) == bucket);
         let now = ebb_voter::raft::clock::now();
         for (key, until) in &delayed {
             let seconds = until.0.saturating_sub(now.0).max(0) / 1_000_000_000 + 1;
@@ -430,9 +446,9 @@ impl Flusher {
             let wait = unanswered
                 .entry(request_nonce)
                 .or_insert_with(|| UnansweredS3RequestTimer::start_with_lifetime_ms(*logged_ms));
-            if self.must_wait_for_signature_expiry(*method, &w.precondition) {
+            if self.must_wait_for_signature_expiry(&w.key, *method, &w.precondition) {
                 wait.request_lifetime =
-                    wait.request_lifetime.min(self.s3_request_lifetime_max(*method));
+                    wait.request_lifetime.min(self.s3_request_lifetime_max(&w.key, *method));
                 let left = wait.time_left();
                 if left + SIGNATURE_TTL_PERSIST_INTERVAL <= Duration::from_millis(*logged_ms) {
                     let remaining_signature_ttl_ms = left.as_micros().div_ceil(1_000) as u64;
@@ -440,12 +456,12 @@ impl Flusher {
                         .push(UnansweredS3RequestTtl { request_nonce, remaining_signature_ttl_ms });
                 }
             } else if inode.is_none()
-                && self.late_delete_delay_max_ms().is_some_and(|ms| ms < *logged_ms)
+                && self.late_delete_delay_max_ms(&w.key).is_some_and(|ms| ms < *logged_ms)
             {
                 // This is a previous leader's delete. It was recorded with the usual time, because
                 // the takeover doesn't wait for the probe of S3.
-                let at_most_ms = self.late_delete_delay_max_ms();
-                shorter.push(self.make_lost_s3_reply_record(request_nonce, at_most_ms));
+                let at_most_ms = self.late_delete_delay_max_ms(&w.key);
+                shorter.push(self.make_lost_s3_reply_record(&w.key, request_nonce, at_most_ms));
             }
         }
         self.persist_lost_s3_replies(shorter).await
@@ -458,24 +474,21 @@ impl Flusher {
     /// - An abort, which is possible only for a multipart upload.
     fn must_wait_for_signature_expiry(
         &self,
+        key: &str,
         method: Option<UploadMethod>,
         condition: &PutPrecondition,
     ) -> bool {
-        !self.is_abortable_multipart_upload(method)
-            && !is_precondition_enforced_by_s3(
-                &self.bucket_manager.probed_s3_capabilities(),
-                method,
-                condition,
-            )
+        !self.is_abortable_multipart_upload(key, method)
+            && !is_precondition_enforced_by_s3(&self.capabilities_at(key), method, condition)
     }
 
     /// Whether `method` is a multipart upload, and an abort keeps its unanswered
     /// CompleteMultipartUpload from taking effect later (R97). That needs the right to abort, and a
     /// store whose abort is a fence (R235).
-    fn is_abortable_multipart_upload(&self, method: Option<UploadMethod>) -> bool {
+    fn is_abortable_multipart_upload(&self, key: &str, method: Option<UploadMethod>) -> bool {
         method == Some(UploadMethod::Multipart)
-            && self.config.bucket.store.is_abort_a_fence()
-            && !self.bucket_manager.probed_s3_capabilities().abort_denied
+            && self.bucket_of(key).config().store.is_abort_a_fence()
+            && !self.capabilities_at(key).abort_denied
     }
 
     /// Finds out whether S3 has applied the requests in `work` that got no reply, by sending a HEAD
@@ -495,14 +508,14 @@ impl Flusher {
             // `lands_for` is how much longer S3 may still apply the unanswered request. Compute it
             // before the HEAD that looks for the request's effect. If the time ran out only after
             // the HEAD was sent, S3 could have applied the request just after answering the HEAD.
-            let lands_for = if self.is_abortable_multipart_upload(*method) {
+            let lands_for = if self.is_abortable_multipart_upload(&w.key, *method) {
                 Some(if self.has_open_multipart_upload(&w.key)? {
                     MULTIPART_ABORT_TIME_ESTIMATE
                 } else {
                     Duration::ZERO
                 })
             } else {
-                self.must_wait_for_signature_expiry(*method, &w.precondition)
+                self.must_wait_for_signature_expiry(&w.key, *method, &w.precondition)
                     .then(|| wait.time_left())
             };
             due.push(self.resolve_unanswered_s3_request(
@@ -589,9 +602,9 @@ impl Flusher {
     ///
     /// The time follows from the lifetime of the request's signature. A COPY or a DELETE (`method`
     /// is `None`) gets a much shorter lifetime, if the S3 server supports that.
-    fn s3_request_lifetime_max(&self, method: Option<UploadMethod>) -> Duration {
-        let usual = Duration::from_millis(self.config.request_valid_ms());
-        let is_short_lived = self.bucket_manager.probed_s3_capabilities().short_lived_requests
+    fn s3_request_lifetime_max(&self, key: &str, method: Option<UploadMethod>) -> Duration {
+        let usual = Duration::from_millis(self.request_valid_ms(key));
+        let is_short_lived = self.capabilities_at(key).short_lived_requests
             && matches!(method, None | Some(UploadMethod::Copy));
         if is_short_lived {
             usual.min(SHORT_LIVED_SIGNATURE_TTL + GRACE_AFTER_SIGNATURE_EXPIRY)

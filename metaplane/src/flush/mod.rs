@@ -25,7 +25,7 @@ mod deletes;
 pub(crate) mod failures;
 pub(crate) mod flusher;
 mod group;
-mod keys;
+pub(crate) mod keys;
 mod landed;
 mod lanes;
 pub(crate) mod overdue;
@@ -39,6 +39,7 @@ mod uploads;
 
 use crate::base::ShardContext;
 use crate::bucket::BucketManager;
+use crate::bucket::open::OpenBucket;
 use crate::nodes::DataNodeManager;
 use flusher::FlushTracker;
 use std::sync::Arc;
@@ -70,5 +71,14 @@ impl Flusher {
         node_manager: Arc<DataNodeManager>,
     ) -> Self {
         Self { shard_context, bucket_manager, node_manager, flush_tracker: FlushTracker::new() }
+    }
+
+    fn bucket_of(&self, key: &str) -> Arc<OpenBucket> {
+        self.bucket_manager.bucket_of(key)
+    }
+
+    /// The probed features of the store that has `key`.
+    fn capabilities_at(&self, key: &str) -> ebb_bucket::S3Capabilities {
+        self.bucket_of(key).probed_capabilities()
     }
 }

@@ -129,8 +129,9 @@ impl Flusher {
         key: &str,
         lost_source_key: Option<String>,
     ) {
-        let path = self.path_text(inode);
-        if !path_has_conflict_suffix(inode, &path) || path[1..] == *key {
+        let (path, key) = (self.path_text(inode), self.key_text(key));
+        let lost_source_key = lost_source_key.map(|key| self.key_text(&key));
+        if !path_has_conflict_suffix(inode, &path) || path[1..] == key {
             return;
         }
         let is_lost = lost_source_key.is_some();
@@ -228,6 +229,7 @@ impl Flusher {
             named.insert(path);
         }
         for (key, failure) in named_keys {
+            let key = self.key_text(&key);
             if !named.contains(&format!("/{}", key.trim_end_matches('/'))) {
                 let (seconds, why) = (waited(&failure), failure.message_with_advice());
                 warnings.push(format!("the key '{key}' is overdue since {seconds} s: {why}"));

@@ -173,9 +173,10 @@ impl Flusher {
         upload: &OpenMultipartUpload<'_>,
     ) -> Result<(Vec<Part>, StripeChecksums), S3UploadOutcome> {
         let length = object_length_of(source.plan);
+        let bucket = self.bucket_of(upload.key());
         let is_one_copy =
-            self.config.bucket.store.copies_any_object_as_one_part() && source.is_unchanged();
-        let parts_max = if is_one_copy { 1 } else { self.config.bucket.parts_max };
+            bucket.config().store.copies_any_object_as_one_part() && source.is_unchanged();
+        let parts_max = if is_one_copy { 1 } else { bucket.config().parts_max };
         let parts = stripe_range_of_each_part(length, parts_max);
         let mut running = futures::stream::SelectAll::new();
         for (queue, limit) in source.part_queues(parts) {
@@ -245,6 +246,8 @@ impl Flusher {
         in_flight: usize,
     ) -> Result<(OpenMultipartUpload<'_>, StripeChecksums), S3UploadOutcome> {
         let key = format!("{TEMPORARY_OBJECT_PREFIX}{:032x}", ebb_voter::random_u128());
+        let bucket = self.bucket_of(&source.plan.key);
+        let key = bucket.id().qualify_key(&key);
         let upload = self.begin_multipart_upload(&key, &Metadata::new()).await?;
         let fill = async {
             let (parts, sums): (Vec<Part>, Vec<StripeChecksums>) =
@@ -256,13 +259,9 @@ impl Flusher {
                     .inspect_ok(|_| self.record_upload_progress(source.plan))
                     .try_collect()
                     .await?;
-            let bucket = &self.bucket_manager.bucket;
             let done =
                 bucket.complete_multipart(&key, &upload.id, &parts, &WritePrecondition::None).await;
-            self.bucket_manager
-                .s3_health
-                .record_result(done)
-                .map_err(|e| e.to_outcome_before_upload_sent())?;
+            done.map_err(|e| e.to_outcome_before_upload_sent())?;
             Ok(sums.into_iter().flatten().collect())
         };
         match fill.await {
@@ -282,11 +281,11 @@ impl Flusher {
         number: u32,
         from: CopySource<'_>,
     ) -> Result<Part, S3UploadOutcome> {
-        let (bucket, s3_capabilities) =
-            (&self.bucket_manager.bucket, self.bucket_manager.probed_s3_capabilities());
+        let bucket = self.bucket_of(upload.key());
+        let s3_capabilities = bucket.probed_capabilities();
         let is_whole = from.byte_range == (0..from.object_bytes);
         // The probe tries only a range.
-        let is_whole_copy = is_whole && self.config.bucket.store.copies_any_object_as_one_part();
+        let is_whole_copy = is_whole && bucket.config().store.copies_any_object_as_one_part();
         let is_copied_by_store = s3_capabilities.part_copy || is_whole_copy;
         let condition = from.etag.filter(|_| s3_capabilities.part_copy_if_match || is_whole_copy);
         let copy = || async {
@@ -296,9 +295,7 @@ impl Flusher {
             let range = (!is_whole).then(|| from.byte_range.clone());
             let (to, id) = (upload.key(), &upload.id);
             let copied = bucket.upload_part_copy(to, id, number, from.key, condition, range).await;
-            super::store::to_upload_outcome(
-                self.bucket_manager.s3_health.record_result(copied).map(|part| part.etag),
-            )
+            super::store::to_upload_outcome(copied.map(|part| part.etag))
         };
         let copied = send_part_with_retries(number, copy).await;
         // Verify with a HEAD that the source object still has the expected etag. That isn't needed
@@ -334,7 +331,7 @@ impl Flusher {
         }
         let _memory =
             self.flush_tracker.leader_part_copy_memory_permits.acquire_many(length as u32).await;
-        let (bucket, mut body) = (&self.bucket_manager.bucket, Vec::with_capacity(length));
+        let (bucket, mut body) = (self.bucket_of(upload.key()), Vec::with_capacity(length));
         let take = |at, piece: &[u8]| {
             body.truncate(at);
             body.extend_from_slice(piece);
@@ -346,7 +343,7 @@ impl Flusher {
             Some(from.object_bytes),
             take,
         );
-        match self.bucket_manager.s3_health.record_result(read.await) {
+        match read.await {
             Ok(bytes) if bytes == length as u64 => {}
             Ok(bytes) => {
                 return S3UploadOutcome::Failed(format!("S3 sent {bytes} of {length} bytes"));
@@ -357,9 +354,7 @@ impl Flusher {
             Err(e) => return e.to_upload_outcome(),
         }
         let sent = bucket.upload_part(upload.key(), &upload.id, number, body).await;
-        super::store::to_upload_outcome(
-            self.bucket_manager.s3_health.record_result(sent).map(|part| part.etag),
-        )
+        super::store::to_upload_outcome(sent.map(|part| part.etag))
     }
 
     /// Fills a part with a server-side copy of the given 16 MiB stripes from the file's existing S3
@@ -393,8 +388,7 @@ impl Flusher {
             let is_same = bytes.end == backing_object.length || start + STRIPE_BYTES <= bytes.end;
             sums.push(match is_same && backing_object.length > STRIPE_BYTES {
                 true => {
-                    self.bucket_manager
-                        .bucket
+                    self.bucket_of(&backing_object.key)
                         .part_checksums(&backing_object.key, &etag, backing_object.length, start)
                         .await
                 }
@@ -478,7 +472,7 @@ impl Flusher {
                     part_number: number,
                     stripe: stripe_index,
                     part_bytes,
-                    uses_crc32c: self.bucket_manager.probed_s3_capabilities().part_crc32c,
+                    uses_crc32c: self.capabilities_at(upload.key()).part_crc32c,
                 });
                 let (connections, begun) = (&self.node_manager.core_connections, Instant::now());
                 let reply = connections.send_transfer_rpc_with_keepalive(map, core, &request).await;
@@ -500,8 +494,8 @@ impl Flusher {
             None => return self.request_data_node_start(),
         };
         let sent =
-            self.bucket_manager.bucket.upload_part(upload.key(), &upload.id, number, body).await;
-        match self.bucket_manager.s3_health.record_result(sent) {
+            self.bucket_of(upload.key()).upload_part(upload.key(), &upload.id, number, body).await;
+        match sent {
             Ok(Part { etag, crcs, .. }) => S3UploadOutcome::Stored { etag: etag.to_string(), crcs },
             Err(e) => e.to_upload_outcome(),
         }

@@ -135,15 +135,14 @@ impl Flusher {
         let condition = self.precondition_for_rescue_object(plan, &key).await?;
         let metadata = attributes::s3_metadata_for_upload(self.cluster_id, &self.cluster_key, plan);
         let upload = self.begin_multipart_upload(&key, &metadata).await?;
+        let bucket = self.bucket_of(&key);
         let copy = async {
             let (from, mut parts) = (offset_in_temporary_object(stripes, range.start), Vec::new());
-            let step = match self.bucket_manager.probed_s3_capabilities().part_copy {
+            let step = match bucket.probed_capabilities().part_copy {
                 true => COPY_PART_BYTES,
                 // The S3 server can't copy parts, so each part goes through the leader's memory and
                 // must be small.
-                false => {
-                    STRIPE_BYTES.max(length.div_ceil(self.config.bucket.parts_max.max(1).into()))
-                }
+                false => STRIPE_BYTES.max(length.div_ceil(bucket.config().parts_max.max(1).into())),
             };
             let last = stripes.last().map_or(0, |stripe| stripe.start_offset());
             let staged_bytes =
@@ -154,12 +153,8 @@ impl Flusher {
                     CopySource { key: staged, etag: None, object_bytes: staged_bytes, byte_range };
                 parts.push(self.copy_part(&upload, number, part).await?);
             }
-            let done =
-                self.bucket_manager.bucket.complete_multipart(&key, &upload.id, &parts, &condition);
-            self.bucket_manager
-                .s3_health
-                .record_result(done.await)
-                .map_err(|e| e.to_outcome_before_upload_sent())
+            let done = bucket.complete_multipart(&key, &upload.id, &parts, &condition);
+            done.await.map_err(|e| e.to_outcome_before_upload_sent())
         };
         // After a failure the upload is aborted. If the object was completed and only S3's reply
         // was lost, the next attempt replaces the object.
@@ -182,7 +177,7 @@ impl Flusher {
         plan: &ObjectUploadPlan,
         key: &str,
     ) -> Result<WritePrecondition, S3UploadOutcome> {
-        let honoured = self.bucket_manager.probed_s3_capabilities();
+        let honoured = self.capabilities_at(key);
         let is_ours =
             |tag: ObjectWriterTag| (tag.cluster, tag.inode) == (self.cluster_id.0, plan.inode.0);
         match self

@@ -13,7 +13,7 @@ use super::flusher::{FLUSH_BATCH_INODES_MAX, is_ready_to_flush};
 use super::lanes::UploadSizeClass;
 use super::pace::DirtyFile;
 use crate::base::fs_error;
-use ebb_dataplane_protocol::{InodeId, VolumeId};
+use ebb_dataplane_protocol::{BucketId, InodeId, VolumeId};
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
 use ebb_namespace::{DirtyInode, StateReader};
 use ebb_voter::raft::clock::now;
@@ -122,10 +122,11 @@ impl DirtyQueueScan {
 }
 
 impl Flusher {
-    /// Returns the next batch of inodes to flush, continuing in the dirty queue where `scan` last
-    /// stopped. An empty batch means that this pass over the queue is finished.
+    /// Returns the next batch of inodes to flush, continuing in a bucket's dirty queue where `scan`
+    /// last stopped. An empty batch means that this pass over the queue is finished.
     pub(super) async fn next_inodes_due_for_flush(
         &self,
+        bucket: BucketId,
         scan: &mut DirtyQueueScan,
         urgency: FlushUrgency,
     ) -> FsResult<InodesDueForFlush> {
@@ -139,8 +140,12 @@ impl Flusher {
         {
             let is_at_end = self.voter.read_local_state_then_yield(|_, r| -> FsResult<bool> {
                 let begun = Instant::now();
-                let page =
-                    r.inodes_due_for_flush(FLUSH_BATCH_INODES_MAX, older_than, scan.queue_cursor)?;
+                let page = r.inodes_due_for_flush_to(
+                    bucket,
+                    FLUSH_BATCH_INODES_MAX,
+                    older_than,
+                    scan.queue_cursor,
+                )?;
                 let is_at_end = page.is_empty();
                 for dirty in page {
                     if due.dirty_inodes.len() == FLUSH_BATCH_INODES_MAX {

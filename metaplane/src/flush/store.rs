@@ -131,7 +131,7 @@ impl Flusher {
 
     fn is_upload_precondition_enforced(&self, plan: &ObjectUploadPlan) -> bool {
         is_precondition_enforced_by_s3(
-            &self.bucket_manager.probed_s3_capabilities(),
+            &self.capabilities_at(&plan.key),
             Some(plan.upload_method()),
             &plan.precondition,
         )
@@ -149,14 +149,11 @@ impl Flusher {
         key: &str,
         nonce: u128,
     ) -> Result<Bucket, String> {
-        if !self.bucket_manager.probed_s3_capabilities().short_lived_requests {
-            return Ok(self.bucket_manager.bucket.clone());
+        let bucket = self.bucket_of(key);
+        if !bucket.probed_capabilities().short_lived_requests {
+            return Ok(bucket.client.clone());
         }
-        let short_lived = self
-            .bucket_manager
-            .bucket
-            .with_short_lived_signatures()
-            .ok_or("S3 has not said its time")?;
+        let short_lived = bucket.with_short_lived_signatures().ok_or("S3 has not said its time")?;
         self.confirm_s3_request_still_in_flight(key, nonce).await.map(|()| short_lived)
     }
 
@@ -184,7 +181,7 @@ impl Flusher {
     ) -> Result<Option<ObjectInfo>, S3UploadOutcome> {
         let more = async {
             match plan.has_foreign_metadata {
-                true => self.bucket_manager.bucket.tags_and_acl_as_headers(&base.key).await,
+                true => self.bucket_of(&base.key).tags_and_acl_as_headers(&base.key).await,
                 false => Ok(Metadata::new()),
             }
         };
@@ -210,7 +207,7 @@ impl Flusher {
         else {
             return Ok(ours);
         };
-        let bytes_max = self.config.bucket.store.metadata_bytes_max();
+        let bytes_max = self.bucket_of(&plan.key).config().store.metadata_bytes_max();
         Ok(match self.read_backing_object_info(plan, base).await? {
             Some(info) => {
                 attributes::merge_with_foreign_s3_metadata(&info.metadata, ours, plan, bytes_max)
@@ -235,10 +232,10 @@ impl Flusher {
             Err(outcome) => return outcome,
         };
         let bucket =
-            self.bucket_manager.bucket.with_signature_expiry(plan.put_signature_expires_at_unix_s);
+            self.bucket_of(&plan.key).with_signature_expiry(plan.put_signature_expires_at_unix_s);
         let put =
             bucket.put(&plan.key, body, &metadata, &WritePrecondition::from(&precondition)).await;
-        to_upload_outcome(self.bucket_manager.s3_health.record_result(put))
+        to_upload_outcome(put)
     }
 
     /// Asks the data nodes to cache the small files that the leader is about to upload, so that
@@ -279,8 +276,7 @@ impl Flusher {
     }
 
     pub(crate) fn is_dir_marker_without_metadata(&self, plan: &ObjectUploadPlan) -> bool {
-        plan.attr.kind == FileKind::Directory
-            && self.bucket_manager.probed_s3_capabilities().bare_markers
+        plan.attr.kind == FileKind::Directory && self.capabilities_at(&plan.key).bare_markers
     }
 
     /// Creates the empty object `dir/` for a directory, on an S3 server that can't store metadata
@@ -294,14 +290,13 @@ impl Flusher {
             Ok(Some(found)) => to_upload_outcome(Ok(found.etag)),
             Ok(None) => {
                 let (bucket, none) = (
-                    self.bucket_manager
-                        .bucket
+                    self.bucket_of(&plan.key)
                         .with_signature_expiry(plan.put_signature_expires_at_unix_s),
                     Metadata::new(),
                 );
                 let put =
                     bucket.put(&plan.key, Vec::<u8>::new(), &none, &WritePrecondition::None).await;
-                to_upload_outcome(self.bucket_manager.s3_health.record_result(put))
+                to_upload_outcome(put)
             }
             Err(e) => e.to_outcome_before_upload_sent(),
         }
@@ -324,7 +319,7 @@ impl Flusher {
         let mut metadata =
             attributes::s3_metadata_for_upload(self.cluster_id, &self.cluster_key, plan);
         if plan.has_foreign_metadata {
-            let bytes_max = self.config.bucket.store.metadata_bytes_max();
+            let bytes_max = self.bucket_of(&plan.key).config().store.metadata_bytes_max();
             metadata = attributes::merge_with_foreign_s3_metadata(
                 &base.metadata,
                 metadata,
@@ -345,7 +340,7 @@ impl Flusher {
             Err(outcome) => return outcome,
         };
         let bucket = match self.is_upload_precondition_enforced(plan) {
-            true => self.bucket_manager.bucket.clone(),
+            true => self.bucket_of(&plan.key).client.clone(),
             false => {
                 match self.s3_client_with_short_signature_ttl(&plan.key, plan.request_nonce).await {
                     Ok(bucket) => bucket,
@@ -355,7 +350,7 @@ impl Flusher {
         };
         let copied =
             bucket.copy(&backing.key, Some(&etag), &plan.key, Some(&metadata), &precondition).await;
-        match self.bucket_manager.s3_health.record_result(copied) {
+        match copied {
             // S3 doesn't say whether the condition on the source or on the destination failed. A
             // HEAD of the source tells.
             Err(e) if matches!(e.to_upload_outcome(), S3UploadOutcome::ConditionFailed) => {
@@ -462,7 +457,7 @@ impl Flusher {
                 return outcome;
             }
         };
-        let bucket = &self.bucket_manager.bucket;
+        let bucket = self.bucket_of(&plan.key);
         let completed = {
             let request = bucket.complete_multipart(&plan.key, &upload.id, &parts, &precondition);
             let mut request = std::pin::pin!(request);
@@ -476,7 +471,7 @@ impl Flusher {
                 }
             }
         };
-        let outcome = to_upload_outcome(self.bucket_manager.s3_health.record_result(completed));
+        let outcome = to_upload_outcome(completed);
         let S3UploadOutcome::Stored { etag, .. } = &outcome else {
             // S3 hasn't confirmed the completion, so abort the multipart upload. After a successful
             // abort, a delayed CompleteMultipartUpload can't take effect any more.
@@ -604,7 +599,7 @@ impl Flusher {
                 Some(found) => UnexpectedS3KeyContent::LateObject(found),
                 None => UnexpectedS3KeyContent::Foreign(
                     attributes::foreign_object_from_head_reply(
-                        &self.bucket_manager.bucket,
+                        &self.bucket_of(&base.key),
                         &base.key,
                         &info,
                     )
@@ -612,7 +607,10 @@ impl Flusher {
                 ),
             },
         };
-        tracing::info!(key = base.key, "another program changed the base object of a dirty file");
+        tracing::info!(
+            key = self.key_text(&base.key),
+            "another program changed the base object of a dirty file"
+        );
         let (recorded_s3_key, recorded_etag) = (base.key.clone(), base.etag.clone());
         Ok(Some(BackingObjectChange { inode, recorded_s3_key, recorded_etag, found_in_s3: found }))
     }
@@ -658,7 +656,7 @@ impl Flusher {
             return Ok(S3MutationResult::LateObject(found));
         }
         let object = attributes::foreign_object_from_head_reply(
-            &self.bucket_manager.bucket,
+            &self.bucket_of(attempt.s3_key),
             attempt.s3_key,
             &info,
         )

@@ -9,8 +9,11 @@
 
 use super::Flusher;
 use crate::base::{StopSignal, fs_error};
+use crate::bucket::open::OpenBucket;
 use ebb_bucket::probe::ABANDONED_PROBE_UPLOAD_AGE;
 use ebb_bucket::{Metadata, S3Error, UploadId};
+use ebb_dataplane_protocol::BucketId;
+use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_metaplane_protocol::flush::MultipartUploadRef;
 use ebb_metaplane_protocol::{Command, FsResult};
@@ -67,12 +70,8 @@ impl Flusher {
         key: &str,
         metadata: &Metadata,
     ) -> Result<OpenMultipartUpload<'_>, S3UploadOutcome> {
-        let created = self.bucket_manager.bucket.create_multipart(key, metadata).await;
-        let id = self
-            .bucket_manager
-            .s3_health
-            .record_result(created)
-            .map_err(|e| e.to_outcome_before_upload_sent())?;
+        let created = self.bucket_of(key).create_multipart(key, metadata).await;
+        let id = created.map_err(|e| e.to_outcome_before_upload_sent())?;
         let logged = MultipartUploadRef { key: key.to_owned(), upload_id: id.as_str().to_owned() };
         self.flush_tracker.multipart_uploads.lock_uploads().insert(logged.clone());
         let begun = OpenMultipartUpload {
@@ -105,12 +104,12 @@ impl Flusher {
         upload: &MultipartUploadRef,
         is_complete: bool,
     ) -> bool {
-        let bucket = &self.bucket_manager.bucket;
+        let bucket = self.bucket_of(&upload.key);
         let remove = async {
             if !is_complete {
                 bucket.abort_multipart(&upload.key, &UploadId::new(&upload.upload_id)).await?;
             }
-            if upload.key.starts_with(TEMPORARY_OBJECT_PREFIX) {
+            if object_key(&upload.key).starts_with(TEMPORARY_OBJECT_PREFIX) {
                 bucket.delete(&upload.key, None).await?;
             }
             Ok::<_, S3Error>(())
@@ -126,7 +125,7 @@ impl Flusher {
         if let Err(error) = self.submit_server_command(Command::UploadEnded(upload.clone())).await {
             tracing::debug!(%error, "the next leader ends the upload again");
         }
-        removed.is_ok() && self.config.bucket.store.is_abort_a_fence()
+        removed.is_ok() && bucket.config().store.is_abort_a_fence()
     }
 
     /// Whether the Raft log records a multipart upload to `key` that has been neither completed nor
@@ -141,32 +140,32 @@ impl Flusher {
             || uploads.iter().any(|upload| upload.key == key))
     }
 
-    /// The leader's loop that aborts multipart uploads which no flush is using any more.
+    /// The leader's loop that aborts a bucket's multipart uploads which no flush is using any more.
     ///
     /// An abort can be slow, because S3 may first wait for parts that are still arriving. So aborts
     /// have their own loop, and don't hold up the deletes of objects.
-    pub(crate) async fn run_abandoned_upload_cleanup(&self, stop: StopSignal) {
+    pub(crate) async fn run_abandoned_upload_cleanup(&self, bucket: &OpenBucket, stop: StopSignal) {
         while !stop.is_stopped_after_sleep(self.config.timings.idle_loop_interval()).await {
-            if self.bucket_manager.is_bucket_owner()
-                && let Err(error) = self.abort_abandoned_uploads().await
+            if self.bucket_manager.owns(bucket)
+                && let Err(error) = self.abort_abandoned_uploads(bucket.id()).await
             {
                 tracing::debug!(%error, "looking for uploads to abort failed; retrying");
             }
         }
     }
 
-    /// The loop of the first shard's leader that removes the parts which no log knows, such as
-    /// those of killed S3 probes. It sleeps first, because a probe that was killed just before this
-    /// leader began is not old enough yet.
-    pub(crate) async fn run_probe_upload_cleanup(&self, stop: StopSignal) {
-        if self.config.shard != 0 || self.config.bucket.read_only {
+    /// The loop that removes a bucket's parts which no log knows, such as those of killed S3 probes.
+    /// For the first bucket only the first shard's leader runs it. It sleeps first, because a probe
+    /// that was killed just before this leader began is not old enough yet.
+    pub(crate) async fn run_probe_upload_cleanup(&self, bucket: &OpenBucket, stop: StopSignal) {
+        if self.config.shard != 0 && bucket.id() == BucketId::FIRST || bucket.config().read_only {
             return;
         }
         while !stop.is_stopped_after_sleep(ABANDONED_PROBE_UPLOAD_AGE).await {
-            if !self.bucket_manager.is_bucket_owner() {
+            if !self.bucket_manager.owns(bucket) {
                 continue;
             }
-            if let Err(error) = self.bucket_manager.bucket.remove_abandoned_parts().await {
+            if let Err(error) = bucket.remove_abandoned_parts().await {
                 tracing::debug!(%error, "the uploads of S3 probes were not cleaned up");
                 // The rights to list and to abort uploads are optional.
                 if error.is_permanent() {
@@ -177,11 +176,12 @@ impl Flusher {
     }
 
     /// Aborts the recorded multipart uploads that no flush of this process is using.
-    async fn abort_abandoned_uploads(&self) -> FsResult<()> {
+    async fn abort_abandoned_uploads(&self, bucket: BucketId) -> FsResult<()> {
         let mut left = self
             .voter
             .read_local_state(|_, r| r.unfinished_multipart_uploads(MULTIPART_CLEANUP_BATCH_MAX))
             .map_err(fs_error)??;
+        left.retain(|upload| BucketId::of_key(&upload.key) == bucket);
         left.retain(|upload| !self.flush_tracker.multipart_uploads.lock_uploads().contains(upload));
         let end = |upload| async move {
             self.clean_up_multipart_upload_by_ref(&upload, false).await;

@@ -265,7 +265,7 @@ impl MetadataShardService {
             ..ListRequest::default()
         };
         loop {
-            let page = self.bucket_manager.bucket.list(&request).await;
+            let page = self.bucket_manager.first_bucket.list(&request).await;
             let page = page.map_err(|e| crate::bucket::fs_error(&e))?;
             let keys = page.objects.into_iter().map(|object| object.key);
             let reads: Vec<_> = keys
@@ -285,8 +285,11 @@ impl MetadataShardService {
     }
 
     async fn read_billing_lines(&self, key: String) -> FsResult<Vec<BillLine>> {
-        let found =
-            self.bucket_manager.read_internal_s3_object(&key, BILLING_OBJECT_BYTES_MAX).await;
+        let found = self
+            .bucket_manager
+            .first_bucket
+            .read_internal_s3_object(&key, BILLING_OBJECT_BYTES_MAX)
+            .await;
         let Some((bytes, _)) = found.map_err(|e| crate::bucket::fs_error(&e))? else {
             return Ok(Vec::new());
         };

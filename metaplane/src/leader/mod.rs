@@ -23,6 +23,7 @@
 //! shutdown.
 
 mod bill;
+pub(crate) mod buckets;
 pub(crate) mod group_moves;
 mod history;
 pub(crate) mod open_leases;
@@ -205,9 +206,7 @@ fn spawn_leader_background_loops(
         task!(run_cluster_state_sync_loop);
         task!(run_session_end_propagation_loop);
     }
-    task!(bucket_manager.run_bucket_scans);
-    let s3_writer = Arc::clone(service);
-    service.background_runtime.spawn(async move { s3_writer.run_s3_write_loops(stop).await });
+    task!(run_bucket_loops);
 }
 
 /// How long `run_background_loop_waker` lets Raft commands accumulate before it checks which
@@ -229,7 +228,7 @@ impl MetadataShardService {
     /// Until then it tries to hand the leadership to a server that has probed S3.
     async fn hand_over_leadership_while_probing(&self, stop: StopSignal) {
         while !stop.is_stopped_after_sleep(PROBE_WAIT_BEFORE_HANDOVER).await
-            && self.bucket_manager.s3_capabilities.get().is_none()
+            && self.bucket_manager.first_bucket.capabilities.get().is_none()
         {
             for voter in self.voter.voters().into_iter().filter(can_take_over_leadership) {
                 if voter.role != VoterRole::Leader
@@ -321,30 +320,5 @@ impl MetadataShardService {
                 return;
             }
         }
-    }
-
-    /// Runs the loops that change the bucket: flushes, deletes, and aborts of abandoned uploads.
-    /// Before starting them, records in the Raft log which S3 requests of the previous leader have
-    /// an unknown outcome.
-    async fn run_s3_write_loops(self: &Arc<Self>, stop: StopSignal) {
-        let unanswered = loop {
-            match self.flusher.recover_from_previous_leader().await {
-                Ok(unanswered) => break unanswered,
-                Err(e) => tracing::debug!(error = %e, "taking over from the last leader"),
-            }
-            if stop.is_stopped_after_sleep(Duration::from_millis(200)).await {
-                return;
-            }
-        };
-        self.bucket_manager
-            .raft_term_of_s3_request_recovery
-            .store(self.voter.leading_term().unwrap_or(0), Ordering::Release);
-        futures::future::join4(
-            self.flusher.run_pending_s3_key_ops_loop(stop.clone(), unanswered),
-            self.flusher.run_abandoned_upload_cleanup(stop.clone()),
-            self.flusher.run_probe_upload_cleanup(stop.clone()),
-            self.flusher.run_flusher(stop.clone()),
-        )
-        .await;
     }
 }

@@ -204,6 +204,9 @@ impl MetadataShardService {
             AdminCall::Clear { inode } => {
                 self.clear_subtree_cache(inode).await.map(|()| AdminReply::Done)
             }
+            AdminCall::Bucket(call) => {
+                Box::pin(self.handle_bucket_call(call)).await.map(AdminReply::Buckets)
+            }
             AdminCall::Volumes => self.volume_statuses(None).await.map(AdminReply::Volumes),
             AdminCall::Token(user) => self.issue_token(&user).await.map(AdminReply::Token),
             AdminCall::StrayData => {

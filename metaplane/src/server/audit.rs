@@ -8,6 +8,7 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::{
     CHANGES_PER_BATCH_MAX, ChangeBatch, DelegatedChange, DelegatedChangeKind,
 };
+use ebb_metaplane_protocol::buckets::BucketCall;
 use ebb_metaplane_protocol::rights::RequiredRight;
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{
@@ -77,7 +78,7 @@ fn is_routine_admin_call(call: &AdminCall) -> bool {
             Resize { .. } | SetWarnings(_) | SetNodeState { .. } | MovePg { .. } | Labels { .. }
         )
         || matches!(call, Check(Some(_)) | Dump(Some(_)) | StrayData | StoreLost { .. } | History)
-        || matches!(call, PollStatus(..) | UnsyncedPgs(_))
+        || matches!(call, PollStatus(..) | UnsyncedPgs(_) | Bucket(BucketCall::List))
 }
 
 /// Whether an error counts as a refusal for the audit trail. Refusals are the errors that a caller
@@ -116,7 +117,10 @@ impl MetadataShardService {
             Request::Admin(call) => {
                 let has_users = || self.user_table().is_ok_and(|table| table.version > 0);
                 let is_quiet = is_routine_admin_call(call);
-                if !is_token && (is_quiet || !matches!(call, AdminCall::Change(_)) && !has_users())
+                if !is_token
+                    && (is_quiet
+                        || !matches!(call, AdminCall::Change(_) | AdminCall::Bucket(_))
+                            && !has_users())
                 {
                     return None;
                 }

@@ -230,11 +230,14 @@ impl MetadataShardService {
         let listing = |dir: &InodeId| {
             self.voter.read_local_state(|_, r| r.list_delegated_dir(session, *dir)).ok()?.ok()?
         };
+        // The client has one such flag. With it, the leader decides each removal by its bucket.
+        let is_s3_delete_denied = (self.bucket_manager.open_buckets().iter())
+            .any(|bucket| bucket.probed_capabilities().delete_denied);
         BatchReply {
             listings: outcome.delegated_dirs.iter().filter_map(listing).collect(),
             outcome,
             leader_time: ebb_voter::raft::clock::now(),
-            is_s3_delete_denied: self.bucket_manager.probed_s3_capabilities().delete_denied,
+            is_s3_delete_denied,
             is_memory_node_space_low: self.flusher.is_memory_node_space_low(),
             is_log_congested: self.voter.is_log_congested(),
         }

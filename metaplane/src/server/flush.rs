@@ -163,7 +163,7 @@ impl MetadataShardService {
                 Some(failure) => failure.message_with_advice(),
                 None => "removed or renamed here, but not yet deleted from the bucket".to_owned(),
             };
-            report.failed_paths_and_reasons.push((key, why));
+            report.failed_paths_and_reasons.push((self.key_text(&key), why));
         }
     }
 
@@ -260,12 +260,16 @@ impl MetadataShardService {
         let begun = Instant::now();
         while !waiting.is_empty() {
             self.check_still_leader(term)?;
-            if !self.bucket_manager.can_upload() && begun.elapsed() < BUCKET_OWNERSHIP_WAIT_MAX {
+            let ids: Vec<InodeId> = waiting.iter().copied().collect();
+            let can_upload = || {
+                let buckets = self.flusher.group_by_bucket(&ids);
+                buckets.iter().any(|(bucket, _)| self.bucket_manager.can_upload_to(bucket))
+            };
+            if begun.elapsed() < BUCKET_OWNERSHIP_WAIT_MAX && !can_upload() {
                 // A new leader first has to take ownership of the bucket.
                 tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
                 continue;
             }
-            let ids: Vec<InodeId> = waiting.iter().copied().collect();
             let states = self
                 .voter
                 .read_local_state(|_, r| -> FsResult<Vec<_>> {

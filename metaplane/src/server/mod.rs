@@ -24,6 +24,7 @@
 
 mod admin;
 mod audit;
+mod buckets;
 mod cache;
 mod check;
 mod delegations;

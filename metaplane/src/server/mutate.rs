@@ -10,7 +10,6 @@ use super::query::LoadedName;
 use crate::base::fs_error;
 use crate::bucket::DELETE_DENIED_MESSAGE;
 use crate::bucket::evict::EvictionPin;
-use crate::bucket::owner::BUCKET_LOST_MESSAGE;
 use crate::retry_timer::RetryTimer;
 use crate::service::{MetadataShardService, MutationRequestId};
 use ebb_dataplane_protocol::{
@@ -244,7 +243,7 @@ impl MetadataShardService {
             if self.config.bucket.read_only {
                 return Err(FsError::ReadOnly);
             }
-            if self.bucket_manager.probed_s3_capabilities().delete_denied {
+            if self.bucket_manager.first_bucket.probed_capabilities().delete_denied {
                 return Err(FsError::NotPermitted(DELETE_DENIED_MESSAGE.into()));
             }
             return Box::pin(self.rename_from_other_shard(source, call, op, absent_names)).await;
@@ -543,7 +542,8 @@ impl MetadataShardService {
             added_name_absent_at: added.absent_at,
         };
         let existing_inode = added.inode;
-        if self.bucket_manager.probed_s3_capabilities().delete_denied
+        if let Some(place) = touches.removed_name
+            && self.bucket_manager.bucket_of_entries(place.dir).probed_capabilities().delete_denied
             && self
                 .voter
                 .read_local_state(|_, r| r.would_op_delete_s3_object(&touches))
@@ -551,18 +551,7 @@ impl MetadataShardService {
         {
             return Err(FsError::NotPermitted(DELETE_DENIED_MESSAGE.into()));
         }
-        // If another cluster has become the bucket's owner, this cluster can't flush any more. So
-        // it refuses a create or an open if that operation would lead to a change in the bucket.
-        // Files that are already open keep working, so that their data can be copied out.
-        if self.bucket_manager.ownership.is_lost()
-            && (touches.needs_metadata_space || touches.needs_file_revalidation)
-            && self
-                .voter
-                .read_local_state(|_, r| r.would_op_modify_bucket(session, op))
-                .map_err(fs_error)??
-        {
-            return Err(FsError::NotPermitted(BUCKET_LOST_MESSAGE.into()));
-        }
+        self.check_buckets_take_new_changes(session, op)?;
         if touches.needs_metadata_space && existing_inode.is_none() || op.inline_data().is_some() {
             self.check_disk_has_space()?;
         }

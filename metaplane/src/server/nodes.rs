@@ -33,6 +33,12 @@ impl MetadataShardService {
                 let bucket_config = self.bucket_manager.bucket_config_json_for_nodes()?;
                 Ok(NodeReply::Registered { node, map, bucket_config })
             }
+            NodeCall::Buckets => {
+                let table = self.voter.read(|_, r| self.load_user_table_cached(r)).await;
+                let table = table.map_err(fs_error)??;
+                let verified = table.buckets.iter().filter(|bucket| !bucket.is_unverified);
+                Ok(NodeReply::Buckets(verified.map(|b| (b.id, b.config_json.clone())).collect()))
+            }
             NodeCall::Heartbeat {
                 node,
                 boot,

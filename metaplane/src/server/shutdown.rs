@@ -89,6 +89,8 @@ impl MetadataShardService {
                 self.bucket_manager.upload_user_table_if_outdated(true).await?;
                 self.upload_billing_lines(None).await?;
                 self.call_other_shard_leaders(&ShardCall::StoreHours).await?;
+                self.bucket_manager.release_added_buckets().await?;
+                self.call_other_shard_leaders(&ShardCall::ReleaseBuckets).await?;
                 self.bucket_manager.record_shutdown_in_bucket().await?;
                 self.flusher.flush_tracker.is_flushing_everything.store(false, Ordering::Release);
                 break FlushReport::default();
@@ -200,7 +202,7 @@ impl MetadataShardService {
             let why = format!(
                 "S3 may still apply a request whose reply was lost; its signature expires in {left} s"
             );
-            (key, why)
+            (self.key_text(&key), why)
         });
         Ok(dirty
             .iter()
@@ -208,7 +210,11 @@ impl MetadataShardService {
                 Some((self.path_text(d.inode), self.flusher.flush_failure_reason(d.inode)?))
             })
             .take(REPORTED_FLUSH_FAILURES_MAX)
-            .chain(refused.into_iter().map(|(key, failure)| (key, failure.message_with_advice())))
+            .chain(
+                refused
+                    .into_iter()
+                    .map(|(key, failure)| (self.key_text(&key), failure.message_with_advice())),
+            )
             .chain(jobs.take(REPORTED_FLUSH_FAILURES_MAX))
             .chain(waiting)
             .collect())

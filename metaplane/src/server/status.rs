@@ -130,15 +130,13 @@ impl MetadataShardService {
         }
         self.nodes.cluster_counters.update_cluster_totals(RequestTotals::from_core_stats(
             &[],
-            self.bucket_manager.bucket.request_counts(),
+            self.bucket_manager.first_bucket.request_counts(),
         ))
     }
 
     /// The warning with the latest error, if the last S3 request of some server has failed.
     fn s3_warning(&self, nodes: &[NodeStatus]) -> Option<String> {
-        let health = &self.bucket_manager.s3_health;
-        let is_failing = self.bucket_manager.bucket.is_failing() || !health.is_breaker_closed();
-        let own = health.last_error_with_age_ms().filter(|_| is_failing).map(|error| (error, None));
+        let own = self.bucket_manager.first_bucket.present_error().map(|error| (error, None));
         let failing = nodes.iter().filter(|n| self.nodes.liveness.is_s3_failing(n.node));
         let errors = failing.filter_map(|n| Some((n.s3_error.clone()?, Some(n.node)))).chain(own);
         let ((error, age_ms), node) = errors.min_by_key(|((_, age_ms), _)| *age_ms)?;
@@ -188,7 +186,15 @@ impl MetadataShardService {
         moves.sort_unstable();
         moves.dedup();
         warnings.extend(super::placement::too_few_pgs_warning(&map));
-        warnings.extend(self.bucket_manager.s3_capability_warnings());
+        warnings.extend(self.bucket_manager.first_bucket.capability_warnings());
+        let mut added_buckets = self.added_bucket_statuses()?;
+        added_buckets.extend(others.iter().flat_map(|other| other.added_buckets.clone()));
+        added_buckets.sort_by(|a, b| a.directory.cmp(&b.directory));
+        for bucket in &added_buckets {
+            let problems = bucket.error.iter().chain(&bucket.warnings);
+            warnings
+                .extend(problems.map(|why| format!("the bucket of /{}: {why}", bucket.directory)));
+        }
         let mut unstored = self.flusher.report_overdue_s3_changes();
         others.iter().for_each(|other| unstored.merge(other.write_back_problems.clone()));
         warnings.extend_from_slice(&unstored.overdue_flush_warnings);
@@ -302,6 +308,11 @@ impl MetadataShardService {
         counters.push(("meta_disk_full".into(), self.disk_space.is_nearly_full().into()));
         counters.push(("bucket_lost".into(), self.bucket_manager.ownership.is_lost().into()));
         counters.push(("shards_silent".into(), are_shards_silent.into()));
+        // With this time, `ebb flush --wait` names a clean cut (R237).
+        let of_added = added_buckets.iter().map(|bucket| bucket.versioned_time_ms);
+        let of_first = self.bucket_manager.first_bucket.server_time_ms_if_versioned();
+        let s3_time_ms = of_added.fold(of_first, Option::max);
+        counters.extend(s3_time_ms.map(|ms| ("versioned_s3_time_ms".to_owned(), ms)));
         let wake_wanted = self.nodes.should_start_nodes(&map) || is_wanted_elsewhere;
         let bucket = &self.config.bucket;
         let groups = PgStateCounts::from_cluster_map(&map, replicas);
@@ -343,10 +354,11 @@ impl MetadataShardService {
             sessions: sessions.into_iter().map(|s| format!("{} {}", s.0, s.1)).collect(),
             session_count,
             bucket: bucket.url(),
+            added_buckets,
             warnings,
             controller_warnings,
             unstored,
-            s3_error: self.bucket_manager.s3_health.last_error_with_age_ms(),
+            s3_error: self.bucket_manager.first_bucket.breaker().last_error_with_age_ms(),
             s3_failing,
             meta_sync_ms,
             outside_age_ms,

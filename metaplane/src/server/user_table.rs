@@ -10,7 +10,7 @@ use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::shards::{
     ShardCall, ShardReply, shard_of_s3_key, unexpected_shard_reply_error,
 };
-use ebb_metaplane_protocol::user_table::{UserTableChange, Volume, VolumeStatus};
+use ebb_metaplane_protocol::user_table::{UserTable, UserTableChange, Volume, VolumeStatus};
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use ebb_voter::raft::clock;
 use std::collections::HashMap;
@@ -33,10 +33,7 @@ impl MetadataShardService {
         self: &Arc<Self>,
         change: &UserTableChange,
     ) -> FsResult<()> {
-        if self.config.bucket.read_only || !self.shard.is_first_shard() {
-            let why = "this cluster takes its users from the bucket, and doesn't write there";
-            return Err(FsError::NotPermitted(why.into()));
-        }
+        self.check_user_table_can_change()?;
         if let UserTableChange::CreateVolume { path, .. } = change {
             match shard_of_s3_key(path, self.shard.shard_count) {
                 0 => self.check_path_can_become_volume(path).await?,
@@ -46,6 +43,22 @@ impl MetadataShardService {
                 ),
             }
         }
+        self.replace_user_table(|table, now_ms| table.with_change(change, now_ms)).await
+    }
+
+    pub(super) fn check_user_table_can_change(&self) -> FsResult<()> {
+        if self.config.bucket.read_only || !self.shard.is_first_shard() {
+            let why = "this cluster takes its users from the bucket, and doesn't write there";
+            return Err(FsError::NotPermitted(why.into()));
+        }
+        Ok(())
+    }
+
+    /// Commits and uploads the table that `change` makes of the present one, at a time in ms.
+    pub(super) async fn replace_user_table(
+        &self,
+        change: impl FnOnce(&UserTable, u64) -> FsResult<UserTable>,
+    ) -> FsResult<()> {
         {
             let _alone = self.user_table_change_lock.lock().await;
             if self
@@ -58,8 +71,7 @@ impl MetadataShardService {
                 return Err(FsError::ShuttingDown);
             }
             let before = self.user_table()?;
-            let table =
-                before.with_change(change, (clock::wall_clock().0 / 1_000_000).unsigned_abs())?;
+            let table = change(&before, (clock::wall_clock().0 / 1_000_000).unsigned_abs())?;
             if table.version != before.version {
                 let (table, after) = (Box::new(table), Some(before.version));
                 self.submit_server_command(Command::SetUserTable { user_table: table, after })
@@ -108,7 +120,10 @@ impl MetadataShardService {
         }
     }
 
-    async fn attr_at_path(self: &Arc<Self>, path: &str) -> FsResult<ebb_metaplane_protocol::Attr> {
+    pub(super) async fn attr_at_path(
+        self: &Arc<Self>,
+        path: &str,
+    ) -> FsResult<ebb_metaplane_protocol::Attr> {
         let names: Vec<_> = path.split('/').map(|name| name.as_bytes().to_vec()).collect();
         self.resolve_path(SessionId(0), InodeId::ROOT, &names).await
     }

@@ -282,7 +282,9 @@ impl MetadataShardService {
             rights.volume_containing_path(self.path_text(inode).trim_start_matches('/'))
             && report.dirty_inode_count == 0
         {
-            let keys = S3PathPrefix(volume.path.clone());
+            let prefix =
+                self.bucket_manager.read_state(|r| r.key_of_path(&format!("{}/", volume.path)))?;
+            let keys = S3PathPrefix(prefix.trim_end_matches('/').to_owned());
             self.move_unlinked_files_to_temp_keys(term, REQUESTED_FLUSH_STALL_TIMEOUT, |key| {
                 keys.contains_key(key)
             })
@@ -348,16 +350,18 @@ impl MetadataShardService {
                     .as_ref()
                     .map_or("S3 doesn't answer".into(), S3WriteFailure::message_with_advice)
             };
+            let still_there =
+                |key| format!("'{}' is still in S3: {}", self.key_text(key), reason());
             if failure
                 .as_ref()
                 .is_some_and(|f| f.cause != FailureCause::Transient && f.last_failed_at >= asked)
             {
-                return Err(FsError::S3Refused(format!("'{key}' is still in S3: {}", reason())));
+                return Err(FsError::S3Refused(still_there(&key)));
             }
             if key != waited_for {
                 (waited_for, progressed) = (key, Instant::now());
             } else if progressed.elapsed() >= REQUESTED_FLUSH_STALL_TIMEOUT {
-                return Err(FsError::Io(format!("'{key}' is still in S3: {}", reason())));
+                return Err(FsError::Io(still_there(&key)));
             } else {
                 tokio::time::sleep(DELETE_POLL_INTERVAL).await;
             }

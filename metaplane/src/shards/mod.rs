@@ -57,6 +57,12 @@ impl MetadataShardService {
             ShardCall::StoreHours => {
                 self.upload_billing_lines(None).await.map(|()| ShardReply::Done)?
             }
+            ShardCall::Bucket(call, table_version) => {
+                Box::pin(self.handle_bucket_call_in_shard(call, table_version)).await?
+            }
+            ShardCall::ReleaseBuckets => {
+                self.bucket_manager.release_added_buckets().await.map(|()| ShardReply::Done)?
+            }
             ShardCall::VolumeUsage => ShardReply::VolumeUsage(
                 self.voter.read(|_, r| r.usage_of_all_volumes()).await.map_err(fs_error)??,
             ),

@@ -10,7 +10,7 @@
 //! 6. `output.rs` prints the result as text or JSON.
 //! 7. `exit.rs` turns an error into a message and an exit code.
 //!
-//! `child.rs` helps commands that run another program, and `clock.rs` reads the wall clock.
+//! `child.rs` helps commands that run another program, and `clock.rs` reads and parses times.
 
 pub mod admin;
 pub mod child;

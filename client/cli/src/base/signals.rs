@@ -46,7 +46,7 @@ pub async fn close_sessions_on_signal(
 }
 
 /// Whether the process was started with this signal ignored, as by `nohup`.
-fn is_signal_ignored(number: i32) -> bool {
+pub fn is_signal_ignored(number: i32) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());

@@ -1,7 +1,9 @@
 //! The options of `ebb up` that say how the cluster uses its bucket (docs/run/BUCKETS.md). The
 //! cluster stores them, and a later `ebb up` changes only the options that it is given.
+//! `ebb bucket add` has the same options.
 
 use clap::Args;
+use ebb_bucket::BucketConfig;
 use ebb_cli::exit::CliError;
 use ebb_controller::layout::{ClusterConfig, ClusterDir};
 use ebb_controller::process;
@@ -14,7 +16,7 @@ const SSE_NONE: &str = "none";
 /// The last line of `ebb up --help`. It names the options that are hidden, so that the help fits on
 /// a screen.
 pub(crate) const HIDDEN_OPTIONS_HINT: &str = "docs/run/BUCKETS.md has --sse, --sse-kms-key-id, --storage-class, --uid, \
-    --gid, --file-mode, --dir-mode";
+    --gid, --file-mode, --dir-mode; docs/use/UNDO.md has --at TIME, for the bucket as it was";
 
 /// How the cluster uses its bucket.
 #[derive(Args, Debug)]
@@ -22,6 +24,10 @@ pub(crate) struct BucketOptions {
     /// Write nothing to the bucket; any number of such clusters can share it
     #[arg(long, conflicts_with = "steal_bucket")]
     read_only: bool,
+    /// Show the bucket, read-only, as it was at this time: 2026-12-28T09:00Z, 2026-12-28, "2h ago"
+    #[arg(long, hide = true, value_name = "TIME", conflicts_with = "steal_bucket")]
+    #[arg(value_parser = ebb_cli::clock::parse_time_ms)]
+    at: Option<i64>,
     /// Encryption of new objects: AES256 (SSE-S3), aws:kms, aws:kms:dsse, or none (use the bucket's
     /// default)
     #[arg(long, hide = true, value_name = "KIND")]
@@ -57,16 +63,37 @@ impl BucketOptions {
         if self.read_only && config.embedded_s3 {
             return Err(CliError::usage("--read-only needs a bucket to read: give --bucket"));
         }
-        config.read_only = self.read_only;
+        if self.at.is_some() && config.embedded_s3 {
+            return Err(CliError::usage("--at needs a bucket that keeps versions: give --bucket"));
+        }
+        config.read_only = self.read_only || self.at.is_some();
+        config.at_unix_ms = self.at;
         config.foreign_objects.uid = nix::unistd::geteuid().as_raw();
         config.foreign_objects.gid = nix::unistd::getegid().as_raw();
         self.apply(config)
+    }
+
+    /// Applies the options to a bucket that is added to a cluster.
+    pub(crate) fn apply_to_added_bucket(&self, config: BucketConfig) -> BucketConfig {
+        BucketConfig {
+            read_only: self.read_only || self.at.is_some(),
+            at_unix_ms: self.at,
+            sse: self.sse.clone().filter(|sse| sse != SSE_NONE),
+            sse_kms_key_id: self.sse_kms_key_id.clone(),
+            storage_class: self.storage_class.as_ref().map(|class| class.to_ascii_uppercase()),
+            uid: self.uid.unwrap_or(nix::unistd::geteuid().as_raw()),
+            gid: self.gid.unwrap_or(nix::unistd::getegid().as_raw()),
+            file_mode: self.file_mode.unwrap_or(config.file_mode),
+            dir_mode: self.dir_mode.unwrap_or(config.dir_mode),
+            ..config
+        }
     }
 
     /// Applies the options to an existing cluster's configuration. Fails for changes that the
     /// cluster could not put into effect:
     ///
     /// - `--read-only` for a cluster that writes to its bucket,
+    /// - another time than the one that the cluster shows,
     /// - other default owners or modes before `ebb down` has removed the cluster's metadata, which
     ///   has the old ones,
     /// - another encryption or storage class while servers are running.
@@ -86,6 +113,12 @@ impl BucketOptions {
             format!(
                 "the cluster in {} writes to its bucket: use another --dir for a read-only one",
                 cluster_dir.dir().display()
+            )
+        } else if self.at.is_some() && self.at != before.at_unix_ms {
+            format!(
+                "the cluster in {} shows its bucket at {}: leave out --at, or use another --dir",
+                cluster_dir.dir().display(),
+                before.at_unix_ms.map_or("present".to_owned(), ebb_bucket::format_unix_ms)
             )
         } else if config.foreign_objects != before.foreign_objects && cluster_dir.has_metadata() {
             "the cluster knows its files with other owners or modes: run `ebb down` first".into()

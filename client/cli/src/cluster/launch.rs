@@ -43,6 +43,7 @@ pub(crate) fn bucket_config(config: &ClusterConfig) -> Result<ebb_bucket::Bucket
     let ForeignObjectDefaultAttrs { uid, gid, file_mode, dir_mode } = config.foreign_objects;
     let bucket = ebb_bucket::BucketConfig {
         read_only: config.read_only,
+        at_unix_ms: config.at_unix_ms,
         sse,
         sse_kms_key_id,
         storage_class,
@@ -85,10 +86,11 @@ impl ServerLauncher for LocalServerLauncher {
             }
         };
         write_atomically(&file, text.as_bytes())?;
+        let credentials_dir = cluster_dir.credentials_dir().to_string_lossy().into_owned();
         Ok(CommandSpec {
             program: ebb_controller::program::OWN_EXECUTABLE_PATH.into(),
             args: vec!["serve".into(), subcommand.into(), "--config".into(), file.into()],
-            env: vec![],
+            env: vec![(ebb_bucket::CREDENTIALS_DIR_VARIABLE.into(), credentials_dir)],
         })
     }
 }

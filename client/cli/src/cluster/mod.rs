@@ -8,9 +8,10 @@
 //!
 //! While the cluster runs, `scale.rs` sets the number of data nodes, `node.rs` drains or abandons
 //! one, and `meta.rs` adds and removes metadata servers. `dump.rs` saves and loads the namespace.
-//! `down.rs` flushes all data, and stops the cluster.
+//! `buckets.rs` adds and removes further buckets. `down.rs` flushes all data, and stops the cluster.
 
 pub(crate) mod bucket_options;
+pub(crate) mod buckets;
 pub(crate) mod down;
 pub(crate) mod dump;
 pub(crate) mod launch;

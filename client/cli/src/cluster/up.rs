@@ -324,6 +324,7 @@ fn create_cluster_dir(
         replicas,
         steal_bucket: args.steal_bucket,
         read_only: false,
+        at_unix_ms: None,
         new_objects: Default::default(),
         foreign_objects: Default::default(),
         tuning,
@@ -581,6 +582,9 @@ fn print_startup_summary(
         if status.read_only { " (read-only)" } else { "" },
         cluster_dir.load_endpoints()?.meta.join(","),
     ))?;
+    if let Some(at) = config.at_unix_ms.map(ebb_bucket::format_unix_ms) {
+        output::print_line(&format!("it shows the bucket as it was at {at}"))?;
+    }
     page.map_or(Ok(()), |link| output::print_line(&format!("watch it: {link}")))?;
     if let Some(url) = crate::cluster::ports::metrics_url(config) {
         output::print_line(&format!("metrics: {url}"))?;

@@ -10,7 +10,7 @@ use ebb_cli::{find, output};
 use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::{FlushReport, S3KeyConflict};
-use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, FsError, Request, Response};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
@@ -23,6 +23,9 @@ const RECURSIVE_ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 /// How often `ebb flush --wait` polls the progress.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How far the leader's estimate of the bucket's clock may be behind, in ms. S3 tells its time in
+/// whole seconds, and its reply needs some time to arrive.
+const S3_CLOCK_LAG_MS_MAX: u64 = 1_250;
 
 /// The command-line arguments of `ebb flush`.
 #[derive(Args, Debug)]
@@ -30,7 +33,8 @@ pub(crate) struct FlushArgs {
     /// Flush only the files below this path
     #[arg(default_value = "/")]
     pub path: String,
-    /// Wait until all data written so far is in S3
+    /// Wait until all data written so far is in S3; if the bucket keeps versions, print the time
+    /// for `ebb restore --at`
     #[arg(long)]
     pub wait: bool,
     /// With --wait: give up after this many seconds without progress
@@ -51,16 +55,39 @@ pub(crate) async fn flush_command(cli: &GlobalOptions, args: &FlushArgs) -> Resu
     let meta = find::admin_meta_client(cli)?;
     let spinner = output::spinner("flushing to S3", cli.json || !args.wait);
     let timeout = Duration::from_secs(args.timeout);
-    let old_conflicts = fetch_s3_key_conflicts(&meta).await;
+    let old_conflicts = s3_key_conflicts(fetch_status(&meta).await);
     let report = tokio::select! {
         report = flush_subtrees(&meta, &subtrees, args.wait) => report,
         error = poll_flush_and_fail_on_stall(&meta, timeout, |text| spinner.set_message(text)) => Err(error),
     };
     spinner.finish_and_clear();
     let report = report?;
-    let mut new_conflicts = fetch_s3_key_conflicts(&meta).await;
+    let status = fetch_status(&meta).await;
+    let is_stored = args.wait && report.failed_paths_and_reasons.is_empty();
+    let cut = match status.as_ref().filter(|_| is_stored).and_then(versioned_s3_time_ms) {
+        Some(s3_time_ms) => {
+            let (cut_ms, wait) = clean_cut_ms_and_wait(s3_time_ms);
+            tokio::time::sleep(wait).await;
+            Some(ebb_bucket::format_unix_ms(cut_ms as i64))
+        }
+        None => None,
+    };
+    let mut new_conflicts = s3_key_conflicts(status);
     new_conflicts.retain(|conflict| !old_conflicts.contains(conflict));
-    print_flush_report(cli, args, &report, &new_conflicts)
+    print_flush_report(cli, args, &report, &new_conflicts, cut.as_deref())
+}
+
+/// The leader's estimate of the bucket's clock, if the cluster writes to a bucket with versions.
+fn versioned_s3_time_ms(status: &ClusterStatus) -> Option<u64> {
+    let (_, ms) = status.counters.iter().find(|(name, _)| name == "versioned_s3_time_ms")?;
+    (!status.read_only).then_some(*ms)
+}
+
+/// Returns a whole second that is not before the date of any stored object, and the wait until that
+/// second has ended. So the cut holds whether S3 rounds its dates up, down or not at all (R237).
+fn clean_cut_ms_and_wait(s3_time_ms: u64) -> (u64, Duration) {
+    let cut_ms = (s3_time_ms + S3_CLOCK_LAG_MS_MAX).next_multiple_of(1000);
+    (cut_ms, Duration::from_millis(cut_ms + 1000 - s3_time_ms))
 }
 
 /// Asks the metadata leader to flush the dirty files below each inode in `subtrees` to S3, and
@@ -83,12 +110,14 @@ pub(crate) async fn flush_subtrees(
     Ok(sum)
 }
 
-/// Returns the recent conflicts between this cluster and other writers of the S3 bucket, from the
-/// cluster's status.
-async fn fetch_s3_key_conflicts(meta: &MetaClient) -> Vec<S3KeyConflict> {
-    fetch_cluster_status_with_timeout(meta, STATUS_TIMEOUT)
-        .await
-        .map_or(Vec::new(), |s| s.unstored.key_conflicts)
+/// `None`: the leader doesn't answer, or the user's token may not read the status.
+async fn fetch_status(meta: &MetaClient) -> Option<ClusterStatus> {
+    fetch_cluster_status_with_timeout(meta, STATUS_TIMEOUT).await.ok()
+}
+
+/// Returns the recent conflicts between this cluster and other writers of the S3 bucket.
+fn s3_key_conflicts(status: Option<ClusterStatus>) -> Vec<S3KeyConflict> {
+    status.map_or(Vec::new(), |s| s.unstored.key_conflicts)
 }
 
 fn flush_report_from_reply(reply: Response) -> Result<FlushReport, CliError> {
@@ -157,6 +186,7 @@ fn print_flush_report(
     args: &FlushArgs,
     report: &FlushReport,
     conflicts: &[S3KeyConflict],
+    clean_cut: Option<&str>,
 ) -> Result<(), CliError> {
     let is_lost = conflicts.iter().any(|conflict| conflict.is_data_lost);
     let conflicts: Vec<&str> =
@@ -165,6 +195,7 @@ fn print_flush_report(
         output::print_json(&serde_json::json!({
             "flushed": report.flushed_inode_count, "bytes": report.uploaded_bytes,
             "remaining": report.dirty_inode_count, "failed": report.failed_paths_and_reasons, "conflicts": conflicts,
+            "clean_cut": clean_cut,
         }))?;
     } else {
         conflicts.iter().try_for_each(|conflict| output::print_line(conflict))?;
@@ -180,6 +211,9 @@ fn print_flush_report(
         ))?;
         for (path, why) in &report.failed_paths_and_reasons {
             output::print_line(&format!("  {path}: {why}"))?;
+        }
+        if let Some(time) = clean_cut {
+            output::print_line(&format!("clean cut: {time}"))?;
         }
     }
     if is_lost {
@@ -274,4 +308,21 @@ pub(crate) async fn send_admin_call_per_subtree(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clean_cut_is_between_earlier_and_later_objects_however_s3_rounds() {
+        for estimate_ms in [5_000_u64, 5_001, 5_750, 5_751, 5_999] {
+            let (cut_ms, wait) = clean_cut_ms_and_wait(estimate_ms);
+            for now_ms in estimate_ms..=estimate_ms + S3_CLOCK_LAG_MS_MAX {
+                let later_ms = now_ms + wait.as_millis() as u64;
+                assert!(now_ms.next_multiple_of(1000) <= cut_ms, "{estimate_ms}: {now_ms}");
+                assert!(later_ms - later_ms % 1000 > cut_ms, "{estimate_ms}: {now_ms}");
+            }
+        }
+    }
 }

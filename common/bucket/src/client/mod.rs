@@ -2,34 +2,39 @@
 //!
 //! A PUT takes this path:
 //!
-//! 1. `write.rs` computes the checksums, and the store's `driver` builds the request.
+//! 1. `write.rs` computes the checksums, `route.rs` checks that the key is of this bucket, and the
+//!    store's `driver` builds the request.
 //! 2. The `transport` waits until the link has capacity, and the rate limit allows a request.
 //! 3. The driver signs and sends. The transport counts the attempt.
 //! 4. The driver turns a failure into an error kind, which decides about a retry.
 //!
-//! `read.rs`, `pieces.rs` and `multipart.rs` have the other requests.
+//! `read.rs`, `pieces.rs`, `multipart.rs` and `versions.rs` have the other requests.
 
 mod body;
 mod multipart;
 mod pieces;
 mod read;
+mod route;
 mod sums;
+mod versions;
 mod write;
 
 use async_recursion::async_recursion as boxed;
-use ebb_dataplane_protocol::stats::S3Requests;
+use ebb_dataplane_protocol::{BucketId, stats::S3Requests};
 use std::sync::Arc;
 
 pub use body::GetBody;
-pub(crate) use multipart::PartChecksum;
+pub(crate) use multipart::PartChecksumKind;
 pub use pieces::{ObjectVersion, OpenGet};
+use route::LazyDriver;
 
 use crate::{
     HttpClient,
-    config::{BucketConfig, EtagForm, StoreKind},
-    driver::{Driver, azure::AzureDriver, google::GoogleDriver, pages, s3::S3Driver},
+    config::{BucketConfig, EtagForm},
+    driver::Driver,
     error::{ErrorKind, S3Error},
-    transport::Transport,
+    operation::Operation,
+    transport::{CircuitBreaker, Transport},
     types::{ListPage, ListRequest},
 };
 pub use crate::{
@@ -46,7 +51,8 @@ pub struct Bucket {
 }
 
 struct BucketState {
-    driver: Arc<dyn Driver>,
+    id: BucketId,
+    driver: Arc<LazyDriver>,
     crc_table_cache: sums::MultipartCrcTableCache,
     /// A separate S3 client, with its own request permits, that reads the stored checksums of
     /// multipart objects. A GET that needs those checksums already holds a permit of the transport.
@@ -77,22 +83,44 @@ impl Bucket {
     /// Like [`Bucket::connect`]. If `http_client` is given, it carries all requests to S3, and only
     /// `config` counts: neither the environment nor a file is read. Other stores ignore it.
     pub async fn connect_through(config: BucketConfig, http_client: Option<HttpClient>) -> Self {
-        let transport = Transport::new(config.clone());
-        let driver: Arc<dyn Driver> = match config.store {
-            StoreKind::S3 => Arc::new(
-                S3Driver::connect(&config, http_client, transport.server_clock().clone()).await,
-            ),
-            StoreKind::Google => Arc::new(GoogleDriver::new(&config)),
-            StoreKind::Azure => Arc::new(AzureDriver::new(&config)),
-        };
-        Self::with_new_cache(driver, transport)
+        let driver = Arc::new(LazyDriver::new(http_client, None));
+        let bucket = Self::with_new_cache(BucketId::FIRST, driver, Transport::new(config));
+        // Each request would report the same error.
+        let _ = bucket.route(Operation::HeadBucket, "").await;
+        bucket
+    }
+
+    /// Returns a client for the bucket `id` of the same cluster, which takes only keys with that
+    /// bucket's key root (R238). It has its own limits and its own circuit breaker, and shares the
+    /// request counters with this client. Reads no file until its first request.
+    pub fn open_other(&self, id: BucketId, config: BucketConfig) -> Self {
+        let driver = Arc::new(LazyDriver::new(self.inner.driver.http_client.clone(), None));
+        Self::with_new_cache(id, driver, self.transport.to_other_bucket(config))
+    }
+
+    /// Like [`Self::open_other`], for a bucket that must get no request. Each fails with `Invalid`,
+    /// and the text `why`.
+    pub fn refuse_other(&self, id: BucketId, config: BucketConfig, why: &str) -> Self {
+        let driver = Arc::new(LazyDriver::new(None, Some(why.to_owned())));
+        Self::with_new_cache(id, driver, self.transport.to_other_bucket(config))
+    }
+
+    /// Which of the cluster's buckets this is.
+    pub fn id(&self) -> BucketId {
+        self.inner.id
+    }
+
+    /// Returns a clone that takes keys without a key root, as the first bucket does.
+    pub(crate) fn without_key_root(&self) -> Self {
+        let (driver, transport) = (Arc::clone(&self.inner.driver), self.transport.clone());
+        Self::with_new_cache(BucketId::FIRST, driver, transport)
     }
 
     /// Returns a client for the same server with its own limit of `concurrency` requests. So
     /// neither client's requests wait for the other's.
     pub fn with_separate_limit(&self) -> Self {
         let transport = self.transport.with_separate_limit(self.config().concurrency);
-        Self::with_new_cache(Arc::clone(&self.inner.driver), transport)
+        Self::with_new_cache(self.inner.id, Arc::clone(&self.inner.driver), transport)
     }
 
     /// Makes this client and its clones send a read again if its reply is overdue (R233). Not for
@@ -101,10 +129,10 @@ impl Bucket {
         Self { transport: self.transport.with_hedged_reads(), ..self }
     }
 
-    fn with_new_cache(driver: Arc<dyn Driver>, transport: Transport) -> Self {
+    fn with_new_cache(id: BucketId, driver: Arc<LazyDriver>, transport: Transport) -> Self {
         let over = |transport, crc_table_fetch_client| {
             let (driver, crc_table_cache) = (Arc::clone(&driver), Default::default());
-            let inner = BucketState { driver, crc_table_cache, crc_table_fetch_client };
+            let inner = BucketState { id, driver, crc_table_cache, crc_table_fetch_client };
             Self { transport, inner: Arc::new(inner) }
         };
         let for_checksums = transport.with_separate_limit(CHECKSUM_GETS_IN_FLIGHT_MAX);
@@ -170,10 +198,9 @@ impl Bucket {
         self.transport.request_counts()
     }
 
-    /// Whether the last attempt of a request failed. `NotFound`, `PreconditionFailed` and
-    /// `Conflict` don't count as failures.
-    pub fn is_failing(&self) -> bool {
-        self.transport.is_failing()
+    /// The record of whether this bucket answers.
+    pub fn breaker(&self) -> &CircuitBreaker {
+        self.transport.breaker()
     }
 
     pub fn config(&self) -> &BucketConfig {
@@ -181,20 +208,24 @@ impl Bucket {
     }
 
     /// Checks that the bucket exists and the credentials may use it. Lists the prefix, because
-    /// HeadBucket needs the right to list the whole bucket.
+    /// HeadBucket needs the right to list the whole bucket. For a view, also checks its time.
     #[boxed]
     pub async fn check_access(&self) -> Result<(), S3Error> {
+        if let Some(at_unix_ms) = self.config().at_unix_ms {
+            return self.check_view(at_unix_ms).await;
+        }
         let (delimiter, max_keys) = (Some("/".to_owned()), Some(1));
         let request = ListRequest { delimiter, max_keys, ..Default::default() };
-        self.driver().list(&self.transport, &request).await?;
-        self.driver().check_kind_of_bucket(&self.transport).await
+        let driver = self.driver(Operation::List).await?;
+        self.record_outcome(driver.list(&self.transport, &request).await)?;
+        driver.check_kind_of_bucket(&self.transport).await
     }
 
     /// Lists one page of keys, in byte order on most servers (SeaweedFS sorts by the names between
     /// the slashes). The page is empty only if the listing has no more keys.
     #[boxed]
     pub async fn list(&self, request: &ListRequest) -> Result<ListPage, S3Error> {
-        pages::list_until_entry(self.driver(), &self.transport, request).await
+        self.list_below_key_root(request).await
     }
 
     /// Creates the bucket, unless it exists.
@@ -204,7 +235,7 @@ impl Bucket {
             Err(e) if e.kind == ErrorKind::NoSuchBucket => {}
             other => return other,
         }
-        match self.driver().create_bucket(&self.transport).await {
+        match self.driver(Operation::CreateBucket).await?.create_bucket(&self.transport).await {
             // Another client has created the bucket since the `check_access` above found it
             // missing.
             Err(e) if e.kind == ErrorKind::Conflict => self.check_access().await,
@@ -212,7 +243,8 @@ impl Bucket {
         }
     }
 
-    fn driver(&self) -> &dyn Driver {
-        &*self.inner.driver
+    /// Returns the driver for a request that names no key.
+    async fn driver(&self, op: Operation) -> Result<&dyn Driver, S3Error> {
+        Ok(self.route(op, &self.inner.id.key_root()).await?.0)
     }
 }

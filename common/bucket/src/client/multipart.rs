@@ -11,7 +11,7 @@ use aws_smithy_types::base64;
 
 use super::{Bucket, UploadBody};
 use crate::{
-    driver::{CopySource, PartDigest, PartTarget, ignore_not_found},
+    driver::{CopySource, PartChecksum, PartTarget, ignore_not_found},
     error::{ErrorKind, S3Error},
     operation::Operation,
     types::{
@@ -20,9 +20,9 @@ use crate::{
     },
 };
 
-/// The checksum with which S3 verifies an uploaded part.
+/// The kind of checksum with which S3 verifies an uploaded part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PartChecksum {
+pub(crate) enum PartChecksumKind {
     Md5,
     Crc32c,
     /// A CRC-32C that doesn't match the bytes. The probe tests with it that the server verifies.
@@ -36,7 +36,8 @@ impl Bucket {
         key: &str,
         metadata: &Metadata,
     ) -> Result<UploadId, S3Error> {
-        self.driver().create_multipart(&self.transport, key, metadata).await
+        let (driver, key) = self.route(Operation::CreateMultipart, key).await?;
+        self.record_outcome(driver.create_multipart(&self.transport, key, metadata).await)
     }
 
     pub async fn upload_part(
@@ -46,7 +47,7 @@ impl Bucket {
         number: u32,
         body: impl Into<UploadBody>,
     ) -> Result<Part, S3Error> {
-        self.send_part(key, upload, number, body.into(), PartChecksum::Md5).await
+        self.send_part(key, upload, number, body.into(), PartChecksumKind::Md5).await
     }
 
     /// Like [`Self::upload_part`], but sends a CRC-32C in place of the MD5, which takes far less
@@ -58,7 +59,7 @@ impl Bucket {
         number: u32,
         body: UploadBody,
     ) -> Result<Part, S3Error> {
-        self.send_part(key, upload, number, body, PartChecksum::Crc32c).await
+        self.send_part(key, upload, number, body, PartChecksumKind::Crc32c).await
     }
 
     #[boxed]
@@ -68,25 +69,27 @@ impl Bucket {
         upload: &UploadId,
         number: u32,
         body: UploadBody,
-        checksum: PartChecksum,
+        kind: PartChecksumKind,
     ) -> Result<Part, S3Error> {
-        let (digest, crcs) = match checksum {
-            _ if !self.config().content_md5 => (PartDigest::None, Vec::new()),
-            PartChecksum::Md5 => {
+        let (checksum, crcs) = match kind {
+            _ if !self.config().content_md5 => (PartChecksum::None, Vec::new()),
+            PartChecksumKind::Md5 => {
                 let checksums = body.checksums();
-                (PartDigest::Md5(checksums.content_md5()), checksums.into_crcs())
+                (PartChecksum::Md5(checksums.content_md5()), checksums.into_crcs())
             }
-            PartChecksum::Crc32c | PartChecksum::WrongCrc32c => {
+            PartChecksumKind::Crc32c | PartChecksumKind::WrongCrc32c => {
                 let (whole, crcs) = body.crcs();
-                let claimed = whole ^ u32::from(checksum == PartChecksum::WrongCrc32c);
-                (PartDigest::Crc32c(base64::encode(claimed.to_be_bytes())), crcs)
+                let claimed = whole ^ u32::from(kind == PartChecksumKind::WrongCrc32c);
+                (PartChecksum::Crc32c(base64::encode(claimed.to_be_bytes())), crcs)
             }
         };
+        let (driver, key) = self.route(Operation::UploadPart, key).await?;
         let number_sent = checked_part_number(Operation::UploadPart, key, number)?;
         let part = PartTarget { key, upload, number: number_sent };
         Ok(Part {
             number,
-            etag: self.driver().upload_part(&self.transport, part, body, digest).await?,
+            etag: self
+                .record_outcome(driver.upload_part(&self.transport, part, body, checksum).await)?,
             crcs,
         })
     }
@@ -104,13 +107,15 @@ impl Bucket {
         range: Option<Range<u64>>,
     ) -> Result<Part, S3Error> {
         let op = Operation::UploadPartCopy;
+        let (driver, key) = self.route(op, key).await?;
         if let Some(range) = range.as_ref().filter(|r| r.start >= r.end) {
             let text = format!("empty range {}..{}", range.start, range.end);
             return Err(S3Error::new(ErrorKind::Invalid, op, key, text));
         }
         let part = PartTarget { key, upload, number: checked_part_number(op, key, number)? };
-        let source = CopySource { key: source, etag: source_etag };
-        let etag = self.driver().upload_part_copy(&self.transport, part, source, range).await?;
+        let source = CopySource { key: self.object_key(op, source)?, etag: source_etag };
+        let etag = self
+            .record_outcome(driver.upload_part_copy(&self.transport, part, source, range).await)?;
         Ok(Part { number, etag, crcs: Vec::new() })
     }
 
@@ -125,19 +130,22 @@ impl Bucket {
         for part in parts {
             checked_part_number(Operation::CompleteMultipart, key, part.number)?;
         }
-        self.driver().complete_multipart(&self.transport, key, upload, parts, condition).await
+        let (driver, key) = self.route(Operation::CompleteMultipart, key).await?;
+        let complete = driver.complete_multipart(&self.transport, key, upload, parts, condition);
+        self.record_outcome(complete.await)
     }
 
     /// Aborts a multipart upload. Also succeeds if the upload no longer exists.
     #[boxed]
     pub async fn abort_multipart(&self, key: &str, upload: &UploadId) -> Result<(), S3Error> {
-        ignore_not_found(self.driver().abort_multipart(&self.transport, key, upload).await)
+        let (driver, key) = self.route(Operation::AbortMultipart, key).await?;
+        ignore_not_found(driver.abort_multipart(&self.transport, key, upload).await)
     }
 
     /// Removes the parts that no metadata server knows of, such as those of killed probes. Never
     /// touches another program's upload (I13).
     pub async fn remove_abandoned_parts(&self) -> Result<(), S3Error> {
-        self.driver().remove_abandoned_parts(&self.transport).await
+        self.driver(Operation::AbortMultipart).await?.remove_abandoned_parts(&self.transport).await
     }
 
     /// Lists the parts that a multipart upload has so far, in ascending order.
@@ -147,13 +155,15 @@ impl Bucket {
         key: &str,
         upload: &UploadId,
     ) -> Result<Vec<ListedPart>, S3Error> {
-        self.driver().list_parts(&self.transport, key, upload).await
+        let (driver, key) = self.route(Operation::ListParts, key).await?;
+        driver.list_parts(&self.transport, key, upload).await
     }
 
-    /// Uploads under `prefix` that are neither completed nor aborted.
+    /// Uploads under `prefix` that are neither completed nor aborted. Their keys have no key root.
     #[boxed]
     pub async fn list_multipart_uploads(&self, prefix: &str) -> Result<Vec<ListedUpload>, S3Error> {
-        self.driver().list_multipart_uploads(&self.transport, prefix).await
+        let (driver, prefix) = self.route(Operation::ListMultipartUploads, prefix).await?;
+        driver.list_multipart_uploads(&self.transport, prefix).await
     }
 }
 

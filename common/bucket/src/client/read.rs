@@ -37,12 +37,13 @@ impl Bucket {
         etag: Option<&Etag>,
         range: Option<Range<u64>>,
     ) -> Result<GetBody, S3Error> {
+        let (driver, key) = self.route(Operation::Get, key).await?;
         let fail = |kind, text: String| Err(S3Error::new(kind, Operation::Get, key, text));
         if let Some(r) = range.as_ref().filter(|r| r.start >= r.end) {
             return fail(ErrorKind::Invalid, format!("empty range {}..{}", r.start, r.end));
         }
         let GetReply { info, range: sent, md5, body, permit } =
-            self.driver().get(&self.transport, key, etag, range.clone()).await?;
+            self.record_outcome(driver.get(&self.transport, key, etag, range.clone()).await)?;
         if let Some(asked) = etag.filter(|asked| **asked != info.etag) {
             let text = format!("asked for etag {asked}, the reply is of {}", info.etag);
             return fail(ErrorKind::Integrity, text);
@@ -198,6 +199,7 @@ impl Bucket {
 
     #[boxed]
     pub async fn head(&self, key: &str) -> Result<ObjectInfo, S3Error> {
-        self.driver().head(&self.transport, key).await
+        let (driver, key) = self.route(Operation::Head, key).await?;
+        self.record_outcome(driver.head(&self.transport, key).await)
     }
 }

@@ -22,6 +22,7 @@ use std::{
 };
 
 use aws_smithy_types::base64;
+use ebb_dataplane_protocol::bucket_key::split_key;
 use futures::future::BoxFuture;
 use tokio::sync::OnceCell;
 
@@ -108,6 +109,12 @@ impl MultipartCrcTableCache {
     }
 }
 
+/// Returns the key of the checksum object for the object `key`. Both are in the same bucket.
+fn key_of_checksums(key: &str) -> String {
+    let (bucket, key) = split_key(key);
+    bucket.qualify_key(&format!("{CHECKSUM_KEY_PREFIX}{key}"))
+}
+
 fn encode_checksum_object(etag: &Etag, size: u64, parts: &[Vec<u32>]) -> String {
     let mut text = String::new();
     for (section, lines) in parts.chunks(PARTS_PER_CRC_TABLE_SECTION).enumerate() {
@@ -134,7 +141,7 @@ fn decode_crc_table_section(
     section_index: u64,
 ) -> Option<MultipartCrcTableSection> {
     let mut lines = text.trim_end_matches(' ').lines();
-    (lines.next()? == format!("1 {etag} {size}")).then_some(())?;
+    (lines.next()? == format!("1 {} {size}", etag.without_version_id())).then_some(())?;
     let first = section_index * DATA_BYTES_PER_CRC_TABLE_SECTION;
     let mut sums = Vec::new();
     for start in (first..size.min(first + DATA_BYTES_PER_CRC_TABLE_SECTION))
@@ -169,14 +176,14 @@ impl Bucket {
         parts: &[Vec<u32>],
     ) -> Result<(), S3Error> {
         let body = encode_checksum_object(etag, size, parts).into_bytes();
-        let key = format!("{CHECKSUM_KEY_PREFIX}{key}");
+        let key = key_of_checksums(key);
         self.put(&key, body, &Metadata::new(), &WritePrecondition::None).await.map(drop)
     }
 
     /// Deletes `.ebb/sums/KEY`, the object with the CRCs of the multipart object `key`. Call this
     /// after the multipart object was deleted, or replaced by a plain object.
     pub async fn delete_checksums(&self, key: &str) -> Result<(), S3Error> {
-        self.delete(&format!("{CHECKSUM_KEY_PREFIX}{key}"), None).await
+        self.delete(&key_of_checksums(key), None).await
     }
 
     /// Returns the stored CRCs around the offset `at`, if `object` is a multipart object. Other
@@ -214,7 +221,7 @@ impl Bucket {
             // in flight. The caller's GET already holds a permit of the main client, and could
             // deadlock waiting for a second.
             let nested = self.inner.crc_table_fetch_client.as_ref().unwrap_or(self);
-            let found = nested.get_bytes(&format!("{CHECKSUM_KEY_PREFIX}{key}"), None, range).await;
+            let found = nested.get_bytes(&key_of_checksums(key), None, range).await;
             let text = match found {
                 Ok(bytes) => String::from_utf8(bytes.into()).ok(),
                 Err(e) if e.is_not_found() || e.is_permanent() => None,
@@ -256,6 +263,8 @@ mod tests {
         assert_eq!((sums.len(), sums[63], sums[64], sums[133]), (134, Some(63), None, Some(105)));
         assert_eq!(decode_crc_table_section(&text, &Etag::new("abd-3"), size, 0), None);
         assert_eq!(decode_crc_table_section(&text, &etag, size + 1, 0), None);
+        let in_view = etag.clone().with_version_id(Some("1"));
+        assert!(decode_crc_table_section(&text, &in_view, size, 0).is_some());
         for cut in 0..text.len() - 1 {
             assert_eq!(
                 decode_crc_table_section(&text[..cut], &etag, size, 0),

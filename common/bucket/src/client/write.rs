@@ -11,6 +11,7 @@ use super::{Bucket, UploadBody};
 use crate::{
     driver::{CopySource, ignore_not_found},
     error::S3Error,
+    operation::Operation,
     types::{Etag, Metadata, WritePrecondition},
 };
 
@@ -30,9 +31,9 @@ impl Bucket {
         if let Some(checksums) = &checksums {
             checksums.write_to_metadata(&mut metadata);
         }
-        self.driver()
-            .put(&self.transport, key, body, checksums.as_ref(), &metadata, condition)
-            .await
+        let (driver, key) = self.route(Operation::Put, key).await?;
+        let put = driver.put(&self.transport, key, body, checksums.as_ref(), &metadata, condition);
+        self.record_outcome(put.await)
     }
 
     /// Copies an object of at most 5 GiB within the bucket; larger objects must be copied in parts.
@@ -48,14 +49,17 @@ impl Bucket {
         metadata: Option<&Metadata>,
         condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
-        let source = CopySource { key: source, etag: source_etag };
-        self.driver().copy(&self.transport, source, key, metadata, condition).await
+        let (driver, key) = self.route(Operation::Copy, key).await?;
+        let source =
+            CopySource { key: self.object_key(Operation::Copy, source)?, etag: source_etag };
+        self.record_outcome(driver.copy(&self.transport, source, key, metadata, condition).await)
     }
 
     /// Deletes an object. Also succeeds if the key doesn't exist, even with a condition.
     #[boxed]
     pub async fn delete(&self, key: &str, if_match: Option<&Etag>) -> Result<(), S3Error> {
-        ignore_not_found(self.driver().delete(&self.transport, key, if_match).await)
+        let (driver, key) = self.route(Operation::Delete, key).await?;
+        self.record_outcome(ignore_not_found(driver.delete(&self.transport, key, if_match).await))
     }
 
     /// Deletes up to 1,000 objects, given by key and expected etag. Returns a result for each, in
@@ -67,18 +71,24 @@ impl Bucket {
         &self,
         objects: &[(&str, Etag)],
     ) -> Result<Vec<Result<(), S3Error>>, S3Error> {
-        self.driver().delete_many(&self.transport, objects).await
+        let (op, mut in_bucket) = (Operation::DeleteMany, Vec::new());
+        for (key, etag) in objects {
+            in_bucket.push((self.object_key(op, key)?, etag.clone()));
+        }
+        self.record_outcome(self.driver(op).await?.delete_many(&self.transport, &in_bucket).await)
     }
 
     /// Fetches an object's tags and ACL, which HEAD doesn't return. Returns them as request
     /// headers, so that an upload that overwrites the object can preserve them. The result is empty
     /// if the server doesn't support or doesn't return tags and ACLs.
     pub async fn tags_and_acl_as_headers(&self, key: &str) -> Result<Metadata, S3Error> {
-        self.driver().tags_and_acl_as_headers(&self.transport, key).await
+        let (driver, key) = self.route(Operation::Get, key).await?;
+        driver.tags_and_acl_as_headers(&self.transport, key).await
     }
 
     /// Whether the credentials lack the right to read an object's tags.
     pub(crate) async fn are_tags_denied(&self, key: &str) -> Result<bool, S3Error> {
-        self.driver().are_tags_denied(&self.transport, key).await
+        let (driver, key) = self.route(Operation::Get, key).await?;
+        driver.are_tags_denied(&self.transport, key).await
     }
 }

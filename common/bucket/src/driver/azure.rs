@@ -9,10 +9,9 @@
 //! "List Blobs", "Naming and referencing containers, blobs, and metadata" and "Blob Storage error
 //! codes".
 
-use std::{ops::Range, time::Duration};
+use std::{collections::HashMap, ops::Range, time::Duration};
 
 use async_trait::async_trait;
-use aws_smithy_runtime_api::http::Headers;
 use aws_smithy_types::{base64, date_time::Format};
 use aws_smithy_xml::decode::{Document, ScopedDecoder, XmlDecodeError, try_data};
 use hyper::http::Method;
@@ -22,20 +21,22 @@ use reqsign_azure_storage::{
 use reqsign_core::time::Timestamp;
 
 use super::{
-    CopySource, Driver, GetReply, PartDigest, PartTarget, ascii_header_value,
+    CopySource, Driver, GetReply, PartChecksum, PartTarget,
+    azure_headers::{
+        ENCRYPTION_SCOPE_HEADER, FOLDER_METADATA_KEY, describe_blob, preserved_headers,
+        quoted_version, user_metadata,
+    },
     complete_time_allowance, copy_time_allowance, env_variable,
     login::{Login, RingCrypto},
     pages::start_after_param,
     percent_encode_except, range_header,
     rest::{
-        Connectors, PRESERVED_HEADERS, Reply, ReplyFormat, Request, RestClient, etag_of_version,
-        failed_before_change, first_xml_element, parse_time, random_hex, unreadable_reply,
-        version_of_etag,
+        Connectors, Reply, ReplyFormat, Request, RestClient, etag_of_version, failed_before_change,
+        first_xml_element, parse_time, random_hex, unreadable_reply,
     },
     url_decode_listed_key,
 };
 use crate::{
-    attributes::EBBTIDE_METADATA_KEYS,
     checksums::Checksums,
     config::BucketConfig,
     error::{ErrorKind, S3Error},
@@ -58,10 +59,6 @@ const BLOCK_ID_BYTES_MIN: usize = 10;
 const COPIED_BLOCK_BYTES: u64 = 1 << 30;
 /// How long the signature is valid with which Azure reads the source of a copy.
 const COPY_SOURCE_SIGNATURE_TTL: Duration = Duration::from_secs(3600);
-/// Other tools mark a folder `a` by an empty blob `a` with this metadata.
-const FOLDER_METADATA_KEY: &str = "hdi_isfolder";
-/// The start of a name of metadata that is written in hexadecimal digits.
-const ENCODED_NAME_PREFIX: &str = "ebbx";
 
 pub(crate) struct AzureDriver {
     /// The URL of the account, without a final `/`.
@@ -93,71 +90,28 @@ fn classify_reply(op: Operation, reply: &Reply) -> (ErrorKind, String) {
     (kind, format!("{code} {}", first_xml_element(&reply.body, "Message").unwrap_or_default()))
 }
 
-/// Returns Azure's name for an entry of the metadata of `key`. Such a name is a C# identifier. So
-/// Ebbtide's names get `_` for `-`. Another name is written in hexadecimal digits if it is no
-/// identifier, or would be read back as something else.
-fn encode_metadata_name(key: &str, name: &str) -> String {
-    if EBBTIDE_METADATA_KEYS.contains(&name) {
-        return name.replace('-', "_");
-    }
-    let is_identifier = !name.starts_with(|c: char| c.is_ascii_digit())
-        && name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_'));
-    let hides_file = name == FOLDER_METADATA_KEY && !key.ends_with('/');
-    match is_identifier && !hides_file && decode_metadata_name(name) == name {
-        true => name.to_owned(),
-        false => format!("{ENCODED_NAME_PREFIX}{}", hex::encode(name)),
-    }
-}
-
-/// The reverse of [`encode_metadata_name`].
-fn decode_metadata_name(name: &str) -> String {
-    let ours = EBBTIDE_METADATA_KEYS.into_iter().find(|ours| ours.replace('-', "_") == name);
-    let encoded = || {
-        let text = String::from_utf8(hex::decode(name.strip_prefix(ENCODED_NAME_PREFIX)?).ok()?);
-        text.ok().filter(|text| !text.starts_with(':'))
-    };
-    ours.map(str::to_owned).or_else(encoded).unwrap_or_else(|| name.to_owned())
-}
-
-fn user_metadata(headers: &Headers) -> Metadata {
-    let entry = |(name, value): (&str, &str)| {
-        Some((decode_metadata_name(name.strip_prefix("x-ms-meta-")?), value.to_owned()))
-    };
-    headers.iter().filter_map(entry).collect()
-}
-
-fn quoted_version(etag: &Etag) -> String {
-    format!("\"{}\"", version_of_etag(etag))
-}
-
-/// Adds the metadata and the condition to a request that makes a blob.
-fn describe_blob<'a>(
-    mut request: Request<'a>,
-    metadata: &Metadata,
-    condition: &WritePrecondition,
-) -> Request<'a> {
-    for (name, value) in metadata {
-        let name = match name.strip_prefix(':') {
-            Some(header) if PRESERVED_HEADERS.contains(&header) => format!("x-ms-blob-{header}"),
-            Some(_) => continue,
-            None => format!("x-ms-meta-{}", encode_metadata_name(request.key, name)),
-        };
-        request = request.header(&name, Some(ascii_header_value(value)));
-    }
-    match condition {
-        WritePrecondition::None => request,
-        WritePrecondition::IfAbsent => request.header("if-none-match", Some("*")),
-        WritePrecondition::IfMatch(etag) => request.header("if-match", Some(quoted_version(etag))),
-    }
-}
-
 fn etag_of_reply(op: Operation, key: &str, reply: &Reply, size: u64) -> Result<Etag, S3Error> {
     let version = reply.headers.get("etag").ok_or_else(|| unreadable_reply(op, key, "no etag"))?;
     Ok(etag_of_version(version, size))
 }
 
+/// An upload's id is `RANDOM` or `RANDOM.SCOPE`. Each block needs the blob's encryption scope, and
+/// the id is all that a data node knows of the upload.
+fn new_upload_id(random: String, metadata: &Metadata) -> UploadId {
+    let id = match metadata.get(&format!(":{ENCRYPTION_SCOPE_HEADER}")) {
+        Some(scope) => format!("{random}.{scope}"),
+        None => random,
+    };
+    UploadId::new(id).with_metadata(metadata)
+}
+
+fn encryption_scope_of(upload: &UploadId) -> Option<&str> {
+    upload.as_str().split_once('.').map(|(_, scope)| scope)
+}
+
 fn block_id(upload: &UploadId, number: u16) -> String {
-    let random = hex::decode(upload.as_str()).unwrap_or_default();
+    let random = upload.as_str().split('.').next().unwrap_or_default();
+    let random = hex::decode(random).unwrap_or_default();
     base64::encode([&random[..], &number.to_be_bytes()].concat())
 }
 
@@ -235,10 +189,25 @@ fn parse_listing(body: &[u8]) -> Result<(Vec<ListEntry>, Option<String>), XmlDec
     Ok((entries, next.filter(|token| !token.is_empty())))
 }
 
+/// Reads lines of the form `NAME=VALUE`, as a shell's file of variables has them.
+fn parse_variables(text: &str) -> HashMap<String, String> {
+    let variable = |line: &str| {
+        let (name, value) = line.trim().trim_start_matches("export ").split_once('=')?;
+        Some((name.to_owned(), value.trim_matches(['"', '\'']).to_owned()))
+    };
+    text.lines().filter_map(variable).collect()
+}
+
 impl AzureDriver {
     /// Takes a key or a shared access signature from `config`, or from the variables that `az`
-    /// reads. A connection string counts only if it names no other account.
-    pub(crate) fn new(config: &BucketConfig) -> Self {
+    /// reads. A connection string counts only if it names no other account. `named_credentials` is
+    /// the text of the configuration's file of credentials, whose variables replace the process's.
+    pub(crate) fn new(config: &BucketConfig, named_credentials: Option<&str>) -> Self {
+        let named = named_credentials.map(parse_variables);
+        let env_variable = |name: &str| match &named {
+            Some(named) => named.get(name).cloned(),
+            None => env_variable(name),
+        };
         let account = config.account.as_deref().unwrap_or_default();
         let connection = env_variable("AZURE_STORAGE_CONNECTION_STRING").unwrap_or_default();
         let field = |name: &str| {
@@ -259,7 +228,7 @@ impl AzureDriver {
             format!("https://{account}.blob.{suffix}")
         });
         let connectors = Connectors::new(config);
-        let login = Login::azure(&connectors, fixed, config.read_only);
+        let login = Login::azure(&connectors, fixed, named, config.read_only);
         let format = ReplyFormat {
             classify: classify_reply,
             version_header: "etag",
@@ -316,6 +285,7 @@ impl AzureDriver {
         part: PartTarget<'a>,
     ) -> Result<Request<'a>, S3Error> {
         let request = self.blob_request(transport, op, Method::PUT, part.key)?;
+        let request = request.header(ENCRYPTION_SCOPE_HEADER, encryption_scope_of(part.upload));
         let id = block_id(part.upload, part.number);
         Ok(request.query("comp", Some("block")).query("blockid", Some(id)))
     }
@@ -331,9 +301,7 @@ impl AzureDriver {
         let size = headers.get("content-length").and_then(|text| text.parse().ok());
         let size = size.ok_or_else(|| unreadable_reply(Operation::Head, key, "no length"))?;
         let mut info = self.client.object_info(&request, &headers, size)?;
-        for name in PRESERVED_HEADERS {
-            info.metadata.extend(headers.get(name).map(|value| (format!(":{name}"), value.into())));
-        }
+        info.metadata.extend(preserved_headers(&headers));
         let flag = headers.get(format!("x-ms-meta-{FOLDER_METADATA_KEY}"));
         let is_folder = is_folder_of_another_tool(key, size, flag);
         Ok((info, is_folder))
@@ -494,7 +462,8 @@ impl Driver for AzureDriver {
             {
                 let upload = self.create_multipart(transport, key, metadata).await?;
                 let part = PartTarget { key, upload: &upload, number: 1 };
-                let md5 = checksums.map_or(PartDigest::None, |c| PartDigest::Md5(c.content_md5()));
+                let md5 =
+                    checksums.map_or(PartChecksum::None, |c| PartChecksum::Md5(c.content_md5()));
                 let sent = self.upload_part(transport, part, body, md5).await;
                 let etag = sent.map_err(failed_before_change)?;
                 let parts = [Part { number: 1, etag, crcs: Vec::new() }];
@@ -567,7 +536,7 @@ impl Driver for AzureDriver {
                         other is safe: rename the file";
             return Err(S3Error::new(ErrorKind::Invalid, op, key, text));
         }
-        Ok(UploadId::new(random_hex(op, key, id_bytes - size_of::<u16>())?).with_metadata(metadata))
+        Ok(new_upload_id(random_hex(op, key, id_bytes - size_of::<u16>())?, metadata))
     }
 
     /// A part's etag is its size, because the reply to Put Block List doesn't have the blob's size.
@@ -576,13 +545,13 @@ impl Driver for AzureDriver {
         transport: &Transport,
         part: PartTarget<'_>,
         body: UploadBody,
-        digest: PartDigest,
+        checksum: PartChecksum,
     ) -> Result<Etag, S3Error> {
         let op = Operation::UploadPart;
-        let md5 = match digest {
-            PartDigest::None => None,
-            PartDigest::Md5(md5) => Some(md5),
-            PartDigest::Crc32c(_) => {
+        let md5 = match checksum {
+            PartChecksum::None => None,
+            PartChecksum::Md5(md5) => Some(md5),
+            PartChecksum::Crc32c(_) => {
                 return Err(S3Error::new(ErrorKind::Invalid, op, part.key, "Azure has no CRC-32C"));
             }
         };
@@ -677,12 +646,14 @@ impl Driver for AzureDriver {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use aws_smithy_runtime_api::http::Headers;
 
     #[test]
     fn a_listing_keeps_each_character_of_a_name() {
         let xml = "\u{feff}<?xml version=\"1.0\"?><EnumerationResults><Blobs>\
             <Blob><Name> a&amp;+%41 </Name><Properties><Etag>0x1</Etag>\
-            <Content-Length>3</Content-Length></Properties><Metadata><name>x</name></Metadata></Blob>\
+            <Content-Length>3</Content-Length></Properties>\
+            <Metadata><name>x</name></Metadata></Blob>\
             <BlobPrefix><Name Encoded=\"true\">%EF%BF%BF+/</Name></BlobPrefix>\
             </Blobs><NextMarker /></EnumerationResults>";
         let (entries, next) = parse_listing(xml.as_bytes()).unwrap();
@@ -692,13 +663,13 @@ mod tests {
     }
 
     #[test]
-    fn each_name_of_metadata_comes_back_as_it_was_and_none_becomes_ours() {
-        let others = ["plain", "a-b", "a.b", "1x", "ebb_xattrs", "hdi_isfolder", "ebbx656262"];
-        for name in others.into_iter().chain(EBBTIDE_METADATA_KEYS) {
-            let sent = encode_metadata_name("file", name);
-            assert!(!sent.contains(['-', '.']) && sent != FOLDER_METADATA_KEY, "{sent}");
-            assert_eq!(decode_metadata_name(&sent), name);
-        }
+    fn the_text_of_an_upload_id_has_the_encryption_scope_for_its_blocks() {
+        let metadata = Metadata::from([(format!(":{ENCRYPTION_SCOPE_HEADER}"), "team".to_owned())]);
+        let at_node = UploadId::new(new_upload_id("00ff".to_owned(), &metadata).as_str());
+        let plain = new_upload_id("00ff".to_owned(), &Metadata::new());
+        assert_eq!(encryption_scope_of(&at_node), Some("team"));
+        assert_eq!(encryption_scope_of(&plain), None);
+        assert_eq!([block_id(&at_node, 1), block_id(&plain, 1)], ["AP8AAQ==", "AP8AAQ=="]);
     }
 
     #[test]

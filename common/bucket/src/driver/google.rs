@@ -24,7 +24,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use super::{
-    CopySource, Driver, GetReply, PartDigest, PartTarget, env_variable, ignore_not_found,
+    CopySource, Driver, GetReply, PartChecksum, PartTarget, env_variable, ignore_not_found,
     login::Login,
     pages::{LIST_PAGES_MAX, list_until_entry, start_after_param},
     percent_encode_except,
@@ -62,6 +62,9 @@ const REWRITE_REQUESTS_MAX: usize = 100_000;
 /// The JSON API's names for [`PRESERVED_HEADERS`], in the same order.
 const HEADER_FIELDS: [&str; 5] =
     ["contentType", "contentEncoding", "cacheControl", "contentDisposition", "contentLanguage"];
+/// The names in [`Metadata`] of an object's KMS key and storage class, which stay too (R76).
+const KMS_KEY_HEADER: &str = ":x-goog-encryption-kms-key-name";
+const STORAGE_CLASS_HEADER: &str = ":x-goog-storage-class";
 
 pub(crate) struct GoogleDriver {
     endpoint: String,
@@ -107,11 +110,20 @@ impl ObjectResource {
         let headers = PRESERVED_HEADERS.iter().zip(HEADER_FIELDS).filter_map(|(header, field)| {
             text(format!(":{header}"), self.other_fields.get(field)?)
         });
+        let mut metadata: Metadata =
+            user.chain(headers.filter(|(_, value)| !value.is_empty())).collect();
+        let field = |name: &str| self.other_fields.get(name).and_then(Value::as_str);
+        // A reply names a version of the key, but a request must name the key itself.
+        let kms_key = field("kmsKeyName").and_then(|name| name.split("/cryptoKeyVersions/").next());
+        metadata.extend(kms_key.map(|name| (KMS_KEY_HEADER.to_owned(), name.to_owned())));
+        let class = field("storageClass");
+        let class = class.filter(|class| matches!(*class, "NEARLINE" | "COLDLINE" | "ARCHIVE"));
+        metadata.extend(class.map(|class| (STORAGE_CLASS_HEADER.to_owned(), class.to_owned())));
         Ok(ObjectInfo {
             etag: etag_of_version(&self.generation, size),
             size,
             last_modified: parse_time(&self.time_created, Format::DateTimeWithOffset),
-            metadata: user.chain(headers.filter(|(_, value)| !value.is_empty())).collect(),
+            metadata,
         })
     }
 }
@@ -124,6 +136,16 @@ fn resource_with(metadata: &Metadata) -> Value {
         if let Some(value) = metadata.get(&format!(":{header}")) {
             resource[field] = value.as_str().into();
         }
+    }
+    resource
+}
+
+/// Like [`resource_with`], with the storage class. Not for a compose, whose result has the class of
+/// its components.
+fn resource_with_class(metadata: &Metadata) -> Value {
+    let mut resource = resource_with(metadata);
+    if let Some(class) = metadata.get(STORAGE_CLASS_HEADER) {
+        resource["storageClass"] = class.as_str().into();
     }
     resource
 }
@@ -180,6 +202,12 @@ fn md5_of_object(headers: &Headers) -> Option<&str> {
     hashes.find_map(|hash| hash.trim().strip_prefix("md5="))
 }
 
+/// Whether an object is certainly older than `time`. [`parse_time`] gives the start of 1970 for an
+/// unreadable time, and such an object may be a part that an upload still needs.
+fn is_made_before(object: &ListedObject, time: SystemTime) -> bool {
+    object.last_modified != SystemTime::UNIX_EPOCH && object.last_modified < time
+}
+
 /// An object that a compose reads.
 #[derive(Clone)]
 struct Component {
@@ -210,10 +238,11 @@ impl GoogleDriver {
     pub(crate) fn new(config: &BucketConfig) -> Self {
         let connectors = Connectors::new(config);
         // Google's libraries send no login to the emulator that this variable names.
-        let emulator = env_variable("STORAGE_EMULATOR_HOST").filter(|_| config.endpoint.is_none());
+        let emulator = env_variable("STORAGE_EMULATOR_HOST")
+            .filter(|_| config.endpoint.is_none() && config.credentials_name.is_none());
         let login = match emulator {
             Some(_) => Login::none(),
-            None => Login::google(&connectors, config.read_only),
+            None => Login::google(&connectors, config),
         };
         let with_scheme = |host: String| match host.contains("://") {
             true => host,
@@ -266,6 +295,7 @@ impl GoogleDriver {
         let url = format!("{}/upload/storage/v1/b/{}/o", self.endpoint, transport.bucket_name());
         let request = Request::new(op, key, Method::POST, url)
             .query("uploadType", Some("multipart"))
+            .query("kmsKeyName", resource["kmsKeyName"].as_str())
             .query("ifGenerationMatch", generation_for(condition))
             .header("content-type", Some(format!("multipart/related; boundary={boundary}")));
         Ok(parse_object(op, key, &self.client.upload(transport, &request, &body).await?)?.etag)
@@ -284,8 +314,9 @@ impl GoogleDriver {
         let (from, to) =
             (self.object_url(transport, op, source.key)?, Self::object_path(transport, op, key)?);
         // With an empty description, the copy has the source's metadata.
-        let resource = metadata.map_or_else(|| json!({}), resource_with);
+        let resource = metadata.map_or_else(|| json!({}), resource_with_class);
         let first = Request::new(op, key, Method::POST, format!("{from}/rewriteTo/{to}"))
+            .query("destinationKmsKeyName", metadata.and_then(|all| all.get(KMS_KEY_HEADER)))
             .query("ifSourceGenerationMatch", source.etag.map(generation_of))
             .query("ifGenerationMatch", generation_for(condition))
             .body("application/json", resource.to_string());
@@ -327,6 +358,7 @@ impl GoogleDriver {
         });
         let url = format!("{}/compose", self.object_url(transport, op, key)?);
         let request = Request::new(op, key, Method::POST, url)
+            .query("kmsKeyName", metadata.get(KMS_KEY_HEADER))
             .query("ifGenerationMatch", generation_for(condition))
             .body("application/json", body.to_string());
         Ok(parse_object(op, key, &self.client.send(transport, &request).await?)?.etag)
@@ -358,7 +390,7 @@ impl GoogleDriver {
                 list_until_entry(self, transport, &request).await?;
             // The key is checked, too, because a server may ignore the listing's prefix (I13).
             objects.retain(|object| object.key.starts_with(&request.prefix));
-            objects.retain(|object| made_before.is_none_or(|time| object.last_modified < time));
+            objects.retain(|object| made_before.is_none_or(|time| is_made_before(object, time)));
             stream::iter(objects)
                 .map(|object| async move {
                     ignore_not_found(self.delete(transport, &object.key, None).await)
@@ -441,7 +473,10 @@ impl Driver for GoogleDriver {
         metadata: &Metadata,
         condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
-        let mut resource = resource_with(metadata);
+        let mut resource = resource_with_class(metadata);
+        if let Some(name) = metadata.get(KMS_KEY_HEADER) {
+            resource["kmsKeyName"] = name.as_str().into();
+        }
         if let Some(checksums) = checksums {
             resource["md5Hash"] = checksums.content_md5().into();
         }
@@ -486,13 +521,13 @@ impl Driver for GoogleDriver {
         transport: &Transport,
         part: PartTarget<'_>,
         body: UploadBody,
-        digest: PartDigest,
+        checksum: PartChecksum,
     ) -> Result<Etag, S3Error> {
         let (op, mut resource) = (Operation::UploadPart, resource_with(&Metadata::new()));
-        match digest {
-            PartDigest::None => {}
-            PartDigest::Md5(md5) => resource["md5Hash"] = md5.into(),
-            PartDigest::Crc32c(crc) => resource["crc32c"] = crc.into(),
+        match checksum {
+            PartChecksum::None => {}
+            PartChecksum::Md5(md5) => resource["md5Hash"] = md5.into(),
+            PartChecksum::Crc32c(crc) => resource["crc32c"] = crc.into(),
         }
         let key = Component::new_key(op, part.key, part.upload)?;
         let made =
@@ -572,6 +607,35 @@ mod tests {
             assert_eq!(generation_for(&WritePrecondition::IfMatch(Etag::new(text))), Some(1));
         }
         assert_eq!(generation_of(&Etag::new("v:17-p")), 17);
+    }
+
+    #[test]
+    fn an_object_keeps_its_kms_key_and_a_cold_storage_class() {
+        let kept = |class: &str| {
+            let object = json!({
+                "name": "a", "generation": "1", "size": "0", "storageClass": class,
+                "kmsKeyName": "keyRings/r/cryptoKeys/k/cryptoKeyVersions/7",
+            });
+            let object: ObjectResource = serde_json::from_value(object).unwrap();
+            object.info(Operation::Head, "a").unwrap().metadata
+        };
+        let cold = kept("COLDLINE");
+        assert_eq!(cold[KMS_KEY_HEADER], "keyRings/r/cryptoKeys/k");
+        assert_eq!(resource_with_class(&cold)["storageClass"], "COLDLINE");
+        assert!(resource_with(&cold)["storageClass"].is_null());
+        assert!(!kept("STANDARD").contains_key(STORAGE_CLASS_HEADER));
+    }
+
+    #[test]
+    fn a_part_with_an_unreadable_time_is_not_old() {
+        let time = |text: &str| parse_time(text, Format::DateTimeWithOffset);
+        let is_old = |made: &str| {
+            let (key, etag) = (String::new(), Etag::new("v:1"));
+            let part = ListedObject { key, size: 0, etag, last_modified: time(made) };
+            is_made_before(&part, time("2026-01-08T00:00:00Z"))
+        };
+        assert!(is_old("2026-01-07T23:59:59.500Z"));
+        assert!(!is_old("2026-01-08T00:00:01Z") && !is_old("") && !is_old("yesterday"));
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! Logins to Google Cloud Storage and Azure Blob Storage, with the library reqsign.
 //!
-//! reqsign finds credentials, renews tokens and signs requests. This file chooses where it looks,
-//! and gives it files, programs, HTTP and ring's cryptography.
+//! reqsign finds credentials, renews tokens and signs requests. `login_sources.rs` chooses where it
+//! looks. This file gives it files, programs, HTTP and ring's cryptography.
 
 use std::{
+    collections::HashMap,
     process::Stdio,
     sync::{Mutex, PoisonError},
     time::{Duration, Instant},
@@ -13,17 +14,22 @@ use bytes::Bytes;
 use hyper::http;
 use reqsign_azure_storage as azure;
 use reqsign_core::{
-    CommandExecute, CommandOutput, Context, Error, FileRead, HttpSend, OsEnv, ProvideCredential,
-    ProvideCredentialChain, Result, Signer, crypto::CryptoProvider,
+    CommandExecute, CommandOutput, Context, Error, FileRead, HttpSend, OsEnv, Result, Signer,
+    StaticEnv, crypto::CryptoProvider, time::Timestamp,
 };
 use reqsign_google as google;
 use ring::{digest, hmac, rand::SystemRandom, signature};
 use rustls::pki_types::{PrivateKeyDer, pem::PemObject};
 
 use super::{
+    azure_key::sign_with_account_key,
     env_variable,
+    login_sources::{
+        azure_sources, azure_sources_from_variables, describe_login_error, google_sources,
+    },
     rest::{Connectors, read_whole_body},
 };
+use crate::config::BucketConfig;
 
 /// The time for one request to a service that gives tokens, or one run of `gcloud` or `az`.
 const LOGIN_STEP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -66,33 +72,39 @@ impl Login {
         Self::new(CloudSigner::None, true)
     }
 
-    /// Uses the file in GOOGLE_APPLICATION_CREDENTIALS, if that is set. Otherwise tries gcloud's
-    /// application default credentials, the machine's or pod's identity, and gcloud's own account.
-    pub(super) fn google(connectors: &Connectors, is_read_only: bool) -> Self {
+    /// Uses the configuration's file of credentials, or that in GOOGLE_APPLICATION_CREDENTIALS.
+    /// Without one, tries gcloud's application default credentials, the machine's or pod's identity,
+    /// and gcloud's own account.
+    pub(super) fn google(connectors: &Connectors, config: &BucketConfig) -> Self {
         let (context, requests) = (context(connectors), google::RequestSigner::new("storage"));
+        let named = config.credentials_file().map(|path| path.to_string_lossy().into_owned());
         // A chain would pass over a broken file, and use another identity.
-        if env_variable("GOOGLE_APPLICATION_CREDENTIALS").is_some() {
-            let signer = Signer::new(context, google::EnvCredentialProvider::new(), requests);
+        if let Some(path) = named.or_else(|| env_variable("GOOGLE_APPLICATION_CREDENTIALS")) {
+            let signer = Signer::new(context, google::FileCredentialProvider::new(path), requests);
             return Self::new(CloudSigner::Google(signer), false);
         }
-        let chain = ProvideCredentialChain::new()
-            .push(google::DefaultCredentialProvider::new())
-            .push(GcloudAccount);
-        Self::new(CloudSigner::Google(Signer::new(context, chain, requests)), is_read_only)
+        let chain = google_sources();
+        Self::new(CloudSigner::Google(Signer::new(context, chain, requests)), config.read_only)
     }
 
     /// Uses `fixed`, if given. Otherwise tries `az`, a service principal, the pod's workload
-    /// identity, and the machine's managed identity.
+    /// identity, and the machine's managed identity. With `named_variables`, those replace the
+    /// environment, and only the sources that they set up are tried (R244).
     pub(super) fn azure(
         connectors: &Connectors,
         fixed: Option<azure::StaticCredentialProvider>,
+        named_variables: Option<HashMap<String, String>>,
         is_read_only: bool,
     ) -> Self {
         let (context, requests) = (context(connectors), azure::RequestSigner::new());
-        let may_be_anonymous = is_read_only && fixed.is_none();
-        let signer = match fixed {
-            Some(fixed) => Signer::new(context, fixed, requests),
-            None => Signer::new(context, azure::DefaultCredentialProvider::new(), requests),
+        let may_be_anonymous = is_read_only && fixed.is_none() && named_variables.is_none();
+        let signer = match (fixed, named_variables) {
+            (Some(fixed), _) => Signer::new(context, fixed, requests),
+            (None, Some(envs)) => {
+                let context = context.with_env(StaticEnv { home_dir: None, envs });
+                Signer::new(context, azure_sources_from_variables(), requests)
+            }
+            (None, None) => Signer::new(context, azure_sources(), requests),
         };
         Self::new(CloudSigner::Azure(signer), may_be_anonymous)
     }
@@ -109,7 +121,7 @@ impl Login {
         let (signed, advice) = match &self.signer {
             CloudSigner::None => return Ok(()),
             CloudSigner::Google(signer) => (signer.sign(request, None).await, GOOGLE_ADVICE),
-            CloudSigner::Azure(signer) => (signer.sign(request, None).await, AZURE_ADVICE),
+            CloudSigner::Azure(signer) => (sign_for_azure(signer, request).await, AZURE_ADVICE),
         };
         let mut state = state();
         *state = match (signed, *state) {
@@ -119,7 +131,10 @@ impl Login {
             {
                 LoginState::AnonymousSince(Instant::now())
             }
-            (Err(error), _) => return Err(format!("no login: {error}; {advice}")),
+            // The advice comes first, because a long text is cut.
+            (Err(error), _) => {
+                return Err(format!("no login ({advice}): {}", describe_login_error(&error)));
+            }
         };
         Ok(())
     }
@@ -131,6 +146,17 @@ impl Login {
     }
 }
 
+async fn sign_for_azure(
+    signer: &Signer<azure::Credential>,
+    request: &mut http::request::Parts,
+) -> Result<()> {
+    let credential = signer.credential_for(None).await?;
+    let azure::Credential::SharedKey { account_name, account_key } = &credential else {
+        return signer.sign_with_credential(request, &credential, None).await;
+    };
+    sign_with_account_key(request, account_name, account_key, &Timestamp::now().format_http_date())
+}
+
 fn context(connectors: &Connectors) -> Context {
     Context::new()
         .with_env(OsEnv)
@@ -138,26 +164,6 @@ fn context(connectors: &Connectors) -> Context {
         .with_command_execute(ThisMachine)
         .with_http_send(connectors.clone())
         .with_crypto(RingCrypto)
-}
-
-/// The account of `gcloud auth login`, which leaves no file that libraries read.
-#[derive(Debug)]
-struct GcloudAccount;
-
-impl ProvideCredential for GcloudAccount {
-    type Credential = google::Credential;
-
-    async fn provide_credential(&self, context: &Context) -> Result<Option<Self::Credential>> {
-        let arguments = ["config", "config-helper", "--format=json", "--min-expiry=10m"];
-        let output = context.command_execute("gcloud", &arguments).await?;
-        let said: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        let field = |name: &str| said["credential"][name].as_str();
-        let Some((token, expiry)) = field("access_token").zip(field("token_expiry")) else {
-            return Ok(None);
-        };
-        let token = google::Token { access_token: token.into(), expires_at: Some(expiry.parse()?) };
-        Ok(Some(google::Credential::with_token(token)))
-    }
 }
 
 #[derive(Debug)]

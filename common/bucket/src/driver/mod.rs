@@ -8,8 +8,11 @@
 //! document the arguments.
 
 pub(super) mod azure;
+mod azure_headers;
+mod azure_key;
 pub(super) mod google;
 mod login;
+mod login_sources;
 pub(super) mod pages;
 mod rest;
 pub(super) mod s3;
@@ -49,7 +52,7 @@ pub(super) struct GetReply {
 }
 
 /// The checksum with which the store verifies a part, in base64.
-pub(super) enum PartDigest {
+pub(super) enum PartChecksum {
     None,
     Md5(String),
     Crc32c(String),
@@ -133,7 +136,7 @@ pub(super) trait Driver: Send + Sync {
         transport: &Transport,
         part: PartTarget<'_>,
         body: UploadBody,
-        digest: PartDigest,
+        checksum: PartChecksum,
     ) -> Result<Etag, S3Error>;
 
     /// Like `upload_part`. `range` isn't empty.
@@ -171,6 +174,15 @@ pub(super) trait Driver: Send + Sync {
     /// Fails with `Invalid` if the bucket is of a kind with which Ebbtide can't work.
     async fn check_kind_of_bucket(&self, _: &Transport) -> Result<(), S3Error> {
         Ok(())
+    }
+
+    async fn keeps_versions(&self, _: &Transport) -> Result<bool, S3Error> {
+        Ok(false)
+    }
+
+    /// Whether a reply has shown that the bucket has versions.
+    fn has_shown_versions(&self) -> bool {
+        false
     }
 
     async fn delete_many(

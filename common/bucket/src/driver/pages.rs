@@ -9,6 +9,7 @@
 
 use super::Driver;
 use crate::{
+    config::StoreKind,
     error::{ErrorKind, S3Error},
     operation::Operation,
     transport::Transport,
@@ -30,14 +31,14 @@ pub(crate) async fn list_until_entry(
         return Ok(ListPage::default());
     }
     let fail = |text| S3Error::new(ErrorKind::Integrity, Operation::List, &request.prefix, text);
-    let mut request = request.clone();
+    let (store, mut request) = (transport.config().store, request.clone());
     for _ in 0..LIST_PAGES_MAX {
         let page = driver.list(transport, &request).await?;
-        if !is_in_order(&page) {
+        if !is_in_order(store, &page) {
             return Err(fail("the server doesn't list keys in order"));
         }
         if page.next_continuation_token.is_none()
-            || has_entry_after(&page, request.start_after.as_deref())
+            || has_entry_after(store, &page, request.start_after.as_deref())
         {
             return Ok(page);
         }
@@ -52,18 +53,18 @@ pub(crate) async fn list_until_entry(
 /// Whether a server may list `earlier` before `later`. SeaweedFS sorts by the names between the
 /// slashes, so it lists `a/b` before `a.txt`. Azure compares UTF-16, so it lists an emoji before
 /// U+FF21.
-fn is_valid_key_listing_order(earlier: &str, later: &str) -> bool {
+fn is_valid_key_listing_order(store: StoreKind, earlier: &str, later: &str) -> bool {
     earlier < later
         || earlier.split('/').lt(later.split('/'))
-        || earlier.encode_utf16().lt(later.encode_utf16())
+        || (store == StoreKind::Azure && earlier.encode_utf16().lt(later.encode_utf16()))
 }
 
 /// Whether a page's keys are sorted. Directory markers are ignored: a server with real folders may
 /// list a marker anywhere among its files.
-fn is_in_order(page: &ListPage) -> bool {
+fn is_in_order(store: StoreKind, page: &ListPage) -> bool {
     let keys = page.objects.iter().map(|object| object.key.as_str());
     keys.filter(|key| !key.ends_with('/'))
-        .is_sorted_by(|a, b| a == b || is_valid_key_listing_order(a, b))
+        .is_sorted_by(|a, b| a == b || is_valid_key_listing_order(store, a, b))
 }
 
 /// Joins the bucket's prefix and `key`, and cuts the result to the length of the longest key. The
@@ -79,13 +80,13 @@ pub(super) fn start_after_param(bucket_prefix: &str, key: &str) -> String {
 /// A common prefix equal to `start_after` doesn't count: some servers just repeat it. A common
 /// prefix that contains `start_after`, such as `a/` for `a/b`, does count, because it stands for
 /// later keys such as `a/c`.
-fn has_entry_after(page: &ListPage, start_after: Option<&str>) -> bool {
+fn has_entry_after(store: StoreKind, page: &ListPage, start_after: Option<&str>) -> bool {
     let Some(start) = start_after else {
         return !page.objects.is_empty() || !page.prefixes.is_empty();
     };
     let contains_start = |prefix: &String| start != prefix && start.starts_with(prefix);
     let mut entries = page.objects.iter().map(|object| &object.key).chain(&page.prefixes);
-    entries.any(|entry| is_valid_key_listing_order(start, entry))
+    entries.any(|entry| is_valid_key_listing_order(store, start, entry))
         || page.prefixes.iter().any(contains_start)
 }
 
@@ -106,9 +107,16 @@ mod tests {
 
     #[test]
     fn a_page_is_in_the_order_of_bytes_or_of_names() {
-        assert!(is_in_order(&page(&["a.txt", "a/b", "b"])));
-        assert!(is_in_order(&page(&["a/b", "a/", "a.txt", "b"])));
-        assert!(!is_in_order(&page(&["a/b", "b", "a.txt"])));
+        assert!(is_in_order(StoreKind::S3, &page(&["a.txt", "a/b", "b"])));
+        assert!(is_in_order(StoreKind::S3, &page(&["a/b", "a/", "a.txt", "b"])));
+        assert!(!is_in_order(StoreKind::S3, &page(&["a/b", "b", "a.txt"])));
+    }
+
+    #[test]
+    fn only_azure_may_list_in_the_order_of_utf_16() {
+        let listed = page(&["\u{1f600}", "\u{ff21}"]);
+        assert!(is_in_order(StoreKind::Azure, &listed));
+        assert!(!is_in_order(StoreKind::S3, &listed) && !is_in_order(StoreKind::Google, &listed));
     }
 
     #[test]
@@ -121,7 +129,9 @@ mod tests {
     #[test]
     fn a_page_that_repeats_the_start_key_has_no_entry() {
         let repeated = ListPage { prefixes: vec!["d/".into()], ..ListPage::default() };
-        assert!(!has_entry_after(&repeated, Some("d/")) && !has_entry_after(&page(&[]), None));
-        assert!(has_entry_after(&repeated, Some("c")) && has_entry_after(&repeated, None));
+        assert!(!has_entry_after(StoreKind::S3, &repeated, Some("d/")));
+        assert!(!has_entry_after(StoreKind::S3, &page(&[]), None));
+        assert!(has_entry_after(StoreKind::S3, &repeated, Some("c")));
+        assert!(has_entry_after(StoreKind::S3, &repeated, None));
     }
 }

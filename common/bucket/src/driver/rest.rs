@@ -23,6 +23,7 @@ use aws_smithy_types::{
     DateTime, base64, body::SdkBody, byte_stream::ByteStream, date_time::Format,
 };
 use bytes::Bytes;
+use ebb_dataplane_protocol::grant::UNIQUE_VERSION_ETAG_PREFIX;
 use hyper::http::{self, Method};
 
 use super::{GetReply, login::Login, percent_encode_except, range_and_size_of_reply, range_header};
@@ -35,9 +36,11 @@ use crate::{
     types::{Etag, Metadata, ObjectInfo},
 };
 
-/// Maximum size of a reply that isn't an object's bytes. The largest is Azure's list of the 100,000
-/// uncommitted blocks that a name may have.
-const REPLY_BYTES_MAX: usize = 32 << 20;
+/// Maximum size of a reply that is neither an object's bytes nor a listing.
+const REPLY_BYTES_MAX: usize = 256 << 10;
+/// Maximum size of a page of a listing. On Azure, each of its 1,000 blobs comes with its metadata,
+/// which may have 8 KiB.
+const LISTING_BYTES_MAX: usize = 16 << 20;
 
 /// The headers that stay when an object is overwritten (R76).
 pub(super) const PRESERVED_HEADERS: [&str; 5] = [
@@ -48,17 +51,17 @@ pub(super) const PRESERVED_HEADERS: [&str; 5] = [
     "content-language",
 ];
 
-/// Returns the etag of an object whose store calls its version `version` (R234). It begins with
-/// `v:`, which tells the state machine that it never recurs. It ends in `-p` if the object is
-/// larger than one part, so that [`Etag::is_multipart`] says where its checksums are.
+/// Returns the etag of an object whose store calls its version `version` (R234). Its prefix tells
+/// the state machine that it never recurs. It ends in `-p` if the object is larger than one part,
+/// so that [`Etag::is_multipart`] says where its checksums are.
 pub(super) fn etag_of_version(version: &str, size: u64) -> Etag {
     let suffix = if size > CHECKSUMMED_PART_BYTES { "-p" } else { "" };
-    Etag::new(format!("v:{}{suffix}", Etag::new(version)))
+    Etag::new(format!("{UNIQUE_VERSION_ETAG_PREFIX}{}{suffix}", Etag::new(version)))
 }
 
 /// The reverse of [`etag_of_version`].
 pub(super) fn version_of_etag(etag: &Etag) -> &str {
-    etag.as_str().trim_start_matches("v:").trim_end_matches("-p")
+    etag.as_str().trim_start_matches(UNIQUE_VERSION_ETAG_PREFIX).trim_end_matches("-p")
 }
 
 /// Returns `bytes` random bytes in hexadecimal digits.
@@ -86,15 +89,39 @@ pub(super) fn failed_before_change(error: S3Error) -> S3Error {
     if error.is_ambiguous() { S3Error { kind: ErrorKind::Server, ..error } } else { error }
 }
 
-pub(super) async fn read_whole_body(body: SdkBody) -> Result<Bytes, String> {
+/// Reads a body to its end, or until more than `bytes_max` have arrived.
+async fn read_start_of_body(body: SdkBody, bytes_max: usize) -> Result<Bytes, String> {
     let (mut stream, mut all) = (ByteStream::new(body), Vec::new());
     while let Some(piece) = stream.next().await {
         all.extend_from_slice(&piece.map_err(|e| format!("the reply broke off: {e}"))?);
-        if all.len() > REPLY_BYTES_MAX {
-            return Err(format!("the reply is longer than {REPLY_BYTES_MAX} bytes"));
+        if all.len() > bytes_max {
+            break;
         }
     }
     Ok(all.into())
+}
+
+async fn read_body_of_at_most(body: SdkBody, bytes_max: usize) -> Result<Bytes, String> {
+    let all = read_start_of_body(body, bytes_max).await?;
+    if all.len() > bytes_max {
+        return Err(format!("the reply is longer than {bytes_max} bytes"));
+    }
+    Ok(all)
+}
+
+/// Reads a short reply, such as an error or a token.
+pub(super) async fn read_whole_body(body: SdkBody) -> Result<Bytes, String> {
+    read_body_of_at_most(body, REPLY_BYTES_MAX).await
+}
+
+/// Reads as much of a successful reply as a driver needs.
+async fn read_body_for(op: Operation, body: SdkBody) -> Result<Bytes, String> {
+    match op {
+        Operation::List => read_body_of_at_most(body, LISTING_BYTES_MAX).await,
+        // Azure lists up to 100,000 uncommitted blocks, and its driver needs only the first.
+        Operation::ListParts => read_start_of_body(body, REPLY_BYTES_MAX).await,
+        _ => read_whole_body(body).await,
+    }
 }
 
 /// A pool of connections for each of HTTP and HTTPS.
@@ -178,7 +205,7 @@ impl<'a> Request<'a> {
     }
 }
 
-/// A reply with its whole body.
+/// A reply with its body.
 pub(super) struct Reply {
     pub(super) status: u16,
     pub(super) headers: Headers,
@@ -273,7 +300,7 @@ impl RestClient {
         body: SdkBody,
     ) -> Result<Reply, S3Error> {
         let mut reply = self.begin_exchange(transport, request, body).await?;
-        let body = read_whole_body(reply.take_body()).await;
+        let body = read_body_for(request.op, reply.take_body()).await;
         let body = body.map_err(|why| unreadable_reply(request.op, request.key, why))?;
         Ok(Reply { status: reply.status().as_u16(), headers: reply.headers().clone(), body })
     }
@@ -327,6 +354,16 @@ pub(super) fn first_xml_element<'a>(body: &'a [u8], name: &str) -> Option<&'a st
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn only_a_listing_of_keys_or_of_blocks_may_be_long() {
+        let body = |bytes: usize| SdkBody::from(vec![b' '; bytes]);
+        assert!(read_body_for(Operation::Head, body(REPLY_BYTES_MAX)).await.is_ok());
+        assert!(read_body_for(Operation::Head, body(REPLY_BYTES_MAX + 1)).await.is_err());
+        assert!(read_body_for(Operation::List, body(REPLY_BYTES_MAX + 1)).await.is_ok());
+        assert!(read_body_for(Operation::List, body(LISTING_BYTES_MAX + 1)).await.is_err());
+        assert!(read_body_for(Operation::ListParts, body(LISTING_BYTES_MAX + 1)).await.is_ok());
+    }
 
     #[test]
     fn an_etag_says_whether_its_object_is_larger_than_a_part() {

@@ -18,9 +18,6 @@ pub(super) struct RequestCounters(Mutex<RequestStats>);
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RequestStats {
     pub(super) requests: S3Requests,
-    /// Whether the last attempt of a request failed. `NotFound`, `PreconditionFailed` and
-    /// `Conflict` are normal answers, and don't count as failures.
-    pub(super) is_failing: bool,
     total_reply_wait: Duration,
 }
 
@@ -53,13 +50,15 @@ pub(super) struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    /// Records whether the attempt has failed.
-    pub(super) fn record_end(self, error: Option<&S3Error>) {
+    /// Records and returns whether the attempt has failed. `NotFound`, `PreconditionFailed` and
+    /// `Conflict` are normal answers.
+    pub(super) fn record_end(self, error: Option<&S3Error>) -> bool {
         use ErrorKind::{Conflict, NotFound, PreconditionFailed};
         let mut state = self.counters.0.lock().unwrap_or_else(PoisonError::into_inner);
-        state.is_failing =
+        let has_failed =
             error.is_some_and(|e| !matches!(e.kind, NotFound | PreconditionFailed | Conflict));
-        state.requests.errors += u64::from(state.is_failing);
+        state.requests.errors += u64::from(has_failed);
+        has_failed
     }
 }
 

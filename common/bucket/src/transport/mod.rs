@@ -13,6 +13,7 @@
 //! - To drop the future of a mutation is the same as to lose its reply.
 
 mod body;
+mod breaker;
 pub(crate) mod classify;
 mod counts;
 mod hedge;
@@ -31,6 +32,7 @@ use futures::FutureExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 pub use body::{SOCKET_BUFFER_BYTES_MIN, UploadBody};
+pub use breaker::CircuitBreaker;
 pub use short_lived::SHORT_LIVED_SIGNATURE_TTL;
 pub(crate) use short_lived::ServerClock;
 
@@ -85,7 +87,9 @@ struct SharedS3EndpointState {
     server_clock: short_lived::ServerClock,
     /// Held while a request asks S3 for its time, so that concurrent uploads share that request.
     server_clock_request: tokio::sync::Mutex<()>,
-    request_counters: counts::RequestCounters,
+    /// Shared by all buckets of a process.
+    request_counters: Arc<counts::RequestCounters>,
+    breaker: CircuitBreaker,
     /// The form of `If-Match` (quoted or bare) that the first probe of the server found to work.
     etag_form: OnceLock<EtagForm>,
 }
@@ -94,6 +98,15 @@ impl Transport {
     pub(crate) fn new(config: BucketConfig) -> Self {
         let requests_max = config.concurrency;
         Self::with_state(config, Arc::default(), requests_max)
+    }
+
+    /// Returns a transport to another bucket. It shares only the request counters with this one.
+    pub(crate) fn to_other_bucket(&self, config: BucketConfig) -> Self {
+        let request_counters = Arc::clone(&self.inner.endpoint_state.request_counters);
+        let state = SharedS3EndpointState { request_counters, ..Default::default() };
+        let requests_max = config.concurrency;
+        let other = Self::with_state(config, Arc::new(state), requests_max);
+        if self.hedger.is_some() { other.with_hedged_reads() } else { other }
     }
 
     /// Returns a transport to the same server, with its own limit of requests in flight.
@@ -153,8 +166,15 @@ impl Transport {
         self.inner.endpoint_state.request_counters.snapshot().requests
     }
 
-    pub(crate) fn is_failing(&self) -> bool {
-        self.inner.endpoint_state.request_counters.snapshot().is_failing
+    pub(crate) fn breaker(&self) -> &CircuitBreaker {
+        &self.inner.endpoint_state.breaker
+    }
+
+    /// Tells the circuit breaker how a request has ended. A probe's requests are meant to fail.
+    pub(crate) fn record_outcome(&self, error: Option<&S3Error>) {
+        if error.is_none() || !self.is_probing_s3_capabilities {
+            self.breaker().record_outcome(error);
+        }
     }
 
     /// The form of `If-Match` that the first probe of the server has found to work.
@@ -326,7 +346,8 @@ impl Transport {
             Ok(result) => result,
             Err(_) => Err(classify::no_reply_error(op, key)),
         };
-        attempt.record_end(result.as_ref().err().filter(|_| !self.is_probing_s3_capabilities));
+        let error = result.as_ref().err().filter(|_| !self.is_probing_s3_capabilities);
+        endpoint.breaker.record_attempt(attempt.record_end(error));
         let throttled = result.as_ref().is_err_and(|e| {
             e.kind == ErrorKind::Throttled && !classify::is_rate_limit_of_one_key(e)
         });
@@ -336,7 +357,10 @@ impl Transport {
 
     /// Adds advice to an error's message, such as the permission that a refused request needs.
     pub(crate) fn add_hint_to_error(&self, mut error: S3Error) -> S3Error {
-        if error.kind == ErrorKind::Denied {
+        if error.kind == ErrorKind::Denied && self.config().at_unix_ms.is_some() {
+            error.message += "; the past needs the rights s3:ListBucketVersions and \
+                              s3:GetObjectVersion";
+        } else if error.kind == ErrorKind::Denied {
             let (rights, bucket, prefix) = (
                 self.config().store.required_rights(error.op),
                 self.bucket_name(),

@@ -65,6 +65,11 @@ impl Transport {
         )
     }
 
+    pub(crate) fn server_time_ms(&self) -> Option<u64> {
+        let now = self.inner.endpoint_state.server_clock.now()?;
+        u64::try_from(now.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis()).ok()
+    }
+
     pub(crate) fn with_signature_expiry(&self, expires_s: Option<u64>) -> Self {
         let since_1970 = |s| Duration::from_secs(s).saturating_sub(SIGV4_SIGNATURE_VALIDITY);
         let backdated_signing_time =

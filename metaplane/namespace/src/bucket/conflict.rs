@@ -3,9 +3,9 @@
 //! the unflushed file is renamed to `name.conflict-<id>`. Both steps are one atomic command of the
 //! state machine. Nothing is lost or overwritten.
 
+use crate::state::inode::LoadedInode;
 use crate::state::tables::CommandContext;
-use crate::tree::directory::check_name;
-use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
+use ebb_dataplane_protocol::{BucketId, InodeId, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::flush::{
     AttrsFromS3Object, ForeignS3Object, ListedS3Object, OptionalObjectAttrs,
 };
@@ -64,10 +64,10 @@ impl CommandContext<'_> {
         name: &[u8],
         id: InodeId,
     ) -> FsResult<Vec<u8>> {
-        let before =
-            self.reader().s3_prefix_of_dir(dir)?.len() + RESCUED_RANGE_KEY_SUFFIX_BYTES_MAX;
-        let name_bytes_max =
-            self.reader().s3_key_bytes_max()?.saturating_sub(before).min(NAME_BYTES_MAX);
+        let left = self.reader().s3_key_bytes_left_after(&self.reader().s3_prefix_of_dir(dir)?)?;
+        let name_bytes_max = (left.max(0) as usize)
+            .saturating_sub(RESCUED_RANGE_KEY_SUFFIX_BYTES_MAX)
+            .min(NAME_BYTES_MAX);
         for salt in 0u32.. {
             let suffix = match salt {
                 0 => format!(".conflict-{:x}", id.0),
@@ -100,23 +100,29 @@ impl CommandContext<'_> {
         if self.reader().inode_backed_by_s3_key(s3_key)?.is_some() || s3_key.ends_with('/') {
             return Ok(());
         }
-        let mut names: Vec<&str> = s3_key.split('/').collect();
-        if self.reader().redirect_shard_for_name(InodeId::ROOT, names[0].as_bytes())?.is_some() {
+        let bucket = BucketId::of_key(s3_key);
+        let Some((mut parent, path)) = self.reader().top_dir_and_path_of_key(s3_key)? else {
+            return Ok(());
+        };
+        let mut names: Vec<&str> = path.split('/').collect();
+        if self.reader().redirect_shard_for_name(parent, names[0].as_bytes())?.is_some()
+            || self.reader().check_bucket_is_open(bucket).is_err()
+        {
             return Ok(());
         }
         let Some(name) = names.pop() else { return Ok(()) };
-        let mut parent = InodeId::ROOT;
+        let is_dir_in_bucket = |n: LoadedInode| n.is_dir() && n.bucket == bucket;
         for dir in names {
-            if check_name(parent, dir.as_bytes()).is_err() {
+            if self.reader().check_name(parent, dir.as_bytes()).is_err() {
                 return Ok(());
             }
             parent = match self.reader().entry(parent, dir.as_bytes())? {
-                Some(id) if self.reader().find_inode(id)?.is_some_and(|n| n.is_dir()) => id,
+                Some(id) if self.reader().find_inode(id)?.is_some_and(is_dir_in_bucket) => id,
                 Some(_) => return Ok(()),
                 None => self.recreate_directory(parent, dir.as_bytes(), object)?,
             };
         }
-        if check_name(parent, name.as_bytes()).is_err()
+        if self.reader().check_name(parent, name.as_bytes()).is_err()
             || self.reader().entry(parent, name.as_bytes())?.is_some()
         {
             return Ok(());

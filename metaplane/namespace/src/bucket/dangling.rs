@@ -110,7 +110,7 @@ fn is_multipart_etag(etag: &str) -> bool {
 
 /// Whether an etag is a version that its store never gives to another object (R234).
 fn is_unique_version(etag: &str) -> bool {
-    etag.starts_with("v:")
+    etag.starts_with(ebb_dataplane_protocol::grant::UNIQUE_VERSION_ETAG_PREFIX)
 }
 
 impl DanglingS3Requests {

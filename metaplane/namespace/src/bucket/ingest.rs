@@ -13,7 +13,6 @@ use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::DirInodeState;
 use crate::state::tables::*;
-use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{BackingObject, ContentId, InodeId, LayoutVersion, Lineage};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::S3ListingPageRange;
@@ -60,6 +59,7 @@ impl CommandContext<'_> {
         page: Option<&S3ListingPageRange>,
     ) -> FsResult<()> {
         self.reader().check_no_dump_is_loading()?;
+        self.reader().check_bucket_is_open(self.reader().bucket_of_inode(dir)?)?;
         if self.reader().is_s3_read_outdated(dir, listing_command_sequence)? {
             return Err(FsError::Invalid("the listing is too old: list again".into()));
         }
@@ -109,7 +109,7 @@ impl CommandContext<'_> {
         listing_command_sequence: u64,
         e: &DirEntryFromS3,
     ) -> FsResult<()> {
-        if check_name(dir, &e.name).is_err() {
+        if self.reader().check_name(dir, &e.name).is_err() {
             if let Some(o) = &e.s3_object {
                 self.record_unmappable_s3_key(dir, &e.name, &o.key);
             }
@@ -120,7 +120,7 @@ impl CommandContext<'_> {
         }
         let is_dir = e.attrs.kind == FileKind::Directory;
         let s3_key = self.reader().join_s3_key(prefix, &e.name, is_dir)?;
-        let fits = s3_key.len() <= self.reader().s3_key_bytes_max()?
+        let fits = self.reader().fits_in_s3_key(&s3_key, 0)?
             && e.s3_object.as_ref().map_or(is_dir, |o| o.key == s3_key);
         if !fits {
             return Ok(());

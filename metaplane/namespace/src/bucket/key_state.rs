@@ -21,7 +21,7 @@ use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::LoadedInode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::control::PutPrecondition;
-use ebb_dataplane_protocol::{Generation, InodeId, codec};
+use ebb_dataplane_protocol::{BucketId, Generation, InodeId, codec};
 use ebb_metaplane_protocol::flush::{
     LATE_PUT_EFFECT_DELAY_MAX_MS, NotificationToPrimary, PendingS3KeyOp, PendingS3KeyOpKind,
     S3MutationResult, UploadMethod,
@@ -214,6 +214,31 @@ impl StateReader<'_> {
         includes_in_flight_requests: bool,
         now: UnixNanos,
     ) -> FsResult<Vec<PendingS3KeyOp>> {
+        self.pending_s3_key_ops_below("", after_key, limit, includes_in_flight_requests, now)
+    }
+
+    /// Like [`Self::pending_s3_key_ops`], for the keys of one bucket, and without the requests that
+    /// are in flight.
+    pub fn pending_s3_key_ops_of_bucket(
+        &self,
+        bucket: BucketId,
+        after_key: Option<&str>,
+        limit: usize,
+        now: UnixNanos,
+    ) -> FsResult<Vec<PendingS3KeyOp>> {
+        let (root, start) = (bucket.key_root(), bucket.before_all_keys());
+        self.pending_s3_key_ops_below(&root, after_key.or(Some(&start)), limit, false, now)
+    }
+
+    fn pending_s3_key_ops_below(
+        &self,
+        prefix: &str,
+        after_key: Option<&str>,
+        limit: usize,
+        includes_in_flight_requests: bool,
+        now: UnixNanos,
+    ) -> FsResult<Vec<PendingS3KeyOp>> {
+        let below = key(S3_KEY_STATE_TABLE, &[prefix.as_bytes()]);
         let mut work = Vec::new();
         if !includes_in_flight_requests && self.counter(StateCounter::PendingKeys)? == 0 {
             // The counter says that no S3 key needs work, so skip the scan of `S3_KEY_STATE_TABLE`.
@@ -224,7 +249,7 @@ impl StateReader<'_> {
             successor_key(&key(S3_KEY_STATE_TABLE, &[k.as_bytes()]))
         });
         while work.len() < limit {
-            let page = self.scan_prefix(&[S3_KEY_STATE_TABLE], Some(&from), 1000);
+            let page = self.scan_prefix(&below, Some(&from), 1000);
             let Some((last, _)) = page.last() else { break };
             from = successor_key(last);
             for (k, v) in page {
@@ -437,7 +462,8 @@ impl CommandContext<'_> {
             }
             self.reevaluate_s3_object_delete(s3_key)?;
             let Some(mut state) = self.reader().stored_s3_key_state(s3_key)? else { continue };
-            let waits = state.do_dangling_requests_block_delete();
+            let waits = state.do_dangling_requests_block_delete()
+                || self.reader().is_bucket_being_forgotten(BucketId::of_key(s3_key))?;
             if !state.needs_delete || waits || self.s3_key_of_request_nonce(*nonce)?.is_some() {
                 continue;
             }
@@ -481,6 +507,10 @@ impl CommandContext<'_> {
         self.kv.put(&key(S3_REQUEST_NONCE_TABLE, &[&nonce.to_be_bytes()]), s3_key.as_bytes());
     }
 
+    pub(crate) fn unindex_s3_request(&mut self, nonce: u128) {
+        self.kv.delete(&key(S3_REQUEST_NONCE_TABLE, &[&nonce.to_be_bytes()]));
+    }
+
     /// Returns the S3 key of the request with this nonce, while the request's result is not
     /// recorded yet.
     pub(crate) fn s3_key_of_request_nonce(&self, nonce: u128) -> FsResult<Option<String>> {
@@ -510,7 +540,7 @@ impl CommandContext<'_> {
             // began the check has died. The check changes nothing in S3, so just forget it. The
             // next leader repeats it.
             state.in_flight_request = None;
-            self.kv.delete(&key(S3_REQUEST_NONCE_TABLE, &[&nonce.to_be_bytes()]));
+            self.unindex_s3_request(nonce);
             self.save_s3_key_state(&s3_key, &state)?;
             return self.reevaluate_s3_object_delete(&s3_key);
         }
@@ -541,7 +571,7 @@ impl CommandContext<'_> {
                 Some(InFlightS3Request { is_outcome_unknown: true, ..attempt });
             return self.save_s3_key_state(&s3_key, &state);
         }
-        self.kv.delete(&key(S3_REQUEST_NONCE_TABLE, &[&nonce.to_be_bytes()]));
+        self.unindex_s3_request(nonce);
         let is_uploaded = matches!(attempt.mutation, S3ObjectMutation::Store { .. })
             && matches!(result, S3MutationResult::Stored { .. });
         if attempt.signature_ttl_after_give_up_ns > 0 && !is_uploaded {
@@ -651,7 +681,8 @@ impl CommandContext<'_> {
             // The record of this delete is gone now. An S3 listing that began before the delete
             // could bring the deleted name back. So from now on, refuse every listing that began
             // before the delete.
-            self.kv.set_counter(StateCounter::OldestListing, sequence);
+            let oldest = self.reader().counter(StateCounter::OldestListing)?;
+            self.kv.set_counter(StateCounter::OldestListing, sequence.max(oldest));
             count -= 1;
         }
         self.kv.set_counter(StateCounter::Tombstones, count);

@@ -15,10 +15,16 @@
 //! - `dangling` tracks requests that were given up without a reply, while S3 may still execute
 //!   them.
 //! - `uploads` lists the unfinished multipart uploads.
+//!
+//! Other buckets than the first one:
+//!
+//! - `added` gives a top-level directory its own bucket, and `forget` takes it away again.
 
+pub(crate) mod added;
 pub(crate) mod conflict;
 pub(crate) mod dangling;
 pub(crate) mod evict;
+pub(crate) mod forget;
 pub(crate) mod ingest;
 pub(crate) mod key_state;
 pub(crate) mod lost_base;

@@ -17,7 +17,6 @@ use crate::state::tables::{
 };
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsResult;
-use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 
 /// Maximum number of unmappable keys (S3 keys that are no valid path) to read when checking whether
 /// a directory may be removed or renamed. Usually the first key already blocks the operation.
@@ -56,9 +55,9 @@ impl StateReader<'_> {
 impl CommandContext<'_> {
     /// Records an S3 key or prefix that the listing of `dir` returned, but that can't become an
     /// entry of `dir`. Either `name` is no valid file name, or a file and a directory would both
-    /// need that name. The name `RESERVED_DIR_NAME` in the root directory is not recorded.
+    /// need that name. The name `.ebb` at the top of a bucket is not recorded.
     pub(crate) fn record_unmappable_s3_key(&mut self, dir: InodeId, name: &[u8], s3_key: &str) {
-        if !(dir == InodeId::ROOT && name == RESERVED_DIR_NAME) {
+        if !self.reader().is_reserved_name(dir, name) {
             self.kv.put(&key(UNMAPPABLE_S3_KEY_TABLE, &[s3_key.as_bytes()]), &[]);
         }
     }

@@ -18,8 +18,7 @@ impl StateReader<'_> {
     pub(crate) fn missing_derived_records(&self, n: &Inode) -> FsResult<Vec<(Invariant, String)>> {
         let mut missing = Vec::new();
         if let Some((since, stage)) = n.dirty_queue_time_and_phase() {
-            let place =
-                key(DIRTY_QUEUE_TABLE, &[&time_to_sortable_bytes(since), &be_bytes(n.id.0)]);
+            let place = dirty_queue_key(n.bucket_of_own_object(), since, n.id);
             if self.0.get(&place).as_deref() != Some(&[stage]) {
                 missing.push((Invariant::Queue, "not at its place in the dirty queue".to_owned()));
             }
@@ -97,8 +96,9 @@ impl StateReader<'_> {
                 }
             }
             DIRTY_QUEUE_TABLE => {
-                let (since, id) = (decode_sortable_time(k, 1)?, InodeId(u64_at(k, 9)?));
-                let queued = self.find_inode(id)?.and_then(|n| n.dirty_queue_time_and_phase());
+                let (bucket, since, id) = decode_dirty_queue_key(k)?;
+                let n = self.find_inode(id)?.filter(|n| n.bucket_of_own_object() == bucket);
+                let queued = n.and_then(|n| n.dirty_queue_time_and_phase());
                 let says = v.first().map(|&stage| (since, stage));
                 if queued.is_none() || queued != says {
                     return wrong(

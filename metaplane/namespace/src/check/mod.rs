@@ -40,7 +40,7 @@ const RECORDS_PER_PAGE: usize = 1_000;
 const TRACKED_TRUNCATED_INODES_MAX: usize = 1 << 20;
 
 /// All tables of the store, in the order in which `ebb fsck` checks them.
-const TABLES_IN_CHECK_ORDER: [u8; 48] = [
+const TABLES_IN_CHECK_ORDER: [u8; 49] = [
     PG_PRIMARY_NOTIFICATION_TABLE,
     CLUSTER_MAP_TABLE,
     INODE_TABLE,
@@ -76,6 +76,7 @@ const TABLES_IN_CHECK_ORDER: [u8; 48] = [
     ABANDONED_NODE_BY_STORE_ID_TABLE,
     WRITE_DEDUP_WINDOW_TABLE,
     USER_TABLE,
+    ADDED_BUCKET_TABLE,
     VOLUME_PATH_TABLE,
     QUOTA_ACCOUNT_TABLE,
     BILL_LINE_TABLE,

@@ -75,10 +75,7 @@ impl Repairer<'_, '_> {
             return self.rebuild_derived_records(id);
         }
         if let Some((since, stage)) = n.dirty_queue_time_and_phase() {
-            self.put_if_different(
-                &key(DIRTY_QUEUE_TABLE, &[&time_to_sortable_bytes(since), &be_bytes(id.0)]),
-                &[stage],
-            );
+            self.put_if_different(&dirty_queue_key(n.bucket_of_own_object(), since, id), &[stage]);
         }
         for pg in self.context.reader().pgs_with_dirty_data(&n)? {
             if !self.context.reader().may_pg_have_dirty_data_as_of(pg, id, u64::MAX)? {
@@ -413,7 +410,7 @@ impl Repairer<'_, '_> {
             HARD_LINK_TABLE => self.repair_links(InodeId(u64_at(k, 1)?)),
             // A wrong entry was just deleted from the queue of inodes to flush. If the inode is
             // dirty, it may have no entry there now, so rebuild its entry.
-            DIRTY_QUEUE_TABLE => self.rebuild_derived_records(InodeId(u64_at(k, 9)?)),
+            DIRTY_QUEUE_TABLE => self.rebuild_derived_records(decode_dirty_queue_key(k)?.2),
             HANDLES_BY_SESSION_TABLE | CACHED_REPLY_TABLE => {
                 self.repair_session(SessionId(u64_at(k, 1)?))
             }

@@ -10,7 +10,7 @@ use crate::state::inode_parts::QuotaUsage;
 use crate::state::tables::*;
 use crate::users::quota::charged_quota_account_ids;
 use crate::users::volume::volume_path_table_records;
-use ebb_dataplane_protocol::VolumeId;
+use ebb_dataplane_protocol::{BucketId, VolumeId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::{Invariant, Repair};
 use ebb_metaplane_protocol::user_table::QuotaLimits;
@@ -57,6 +57,18 @@ pub(super) fn check_user_table(r: StateReader<'_>, found: FindingSink<'_>) -> Fs
     Ok(())
 }
 
+/// Whether an inode names the bucket of its directory, or is the directory in that bucket's record
+/// (R238). A file without a name needs a bucket that exists.
+fn has_right_bucket(r: StateReader<'_>, n: &Inode) -> FsResult<bool> {
+    let record = r.bucket_record(n.bucket)?;
+    Ok(match n.nlink {
+        0 => n.bucket == BucketId::FIRST || record.is_some(),
+        _ if n.is_bucket_dir() => record.is_some_and(|record| record.dir == n.id),
+        // A missing directory is reported elsewhere.
+        _ => r.find_inode(n.parent).ok().flatten().is_none_or(|dir| dir.bucket == n.bucket),
+    })
+}
+
 impl NamespaceChecker {
     /// Checks an inode's volume id against its path, and adds the inode to the recounted usage of
     /// its volume.
@@ -69,6 +81,10 @@ impl NamespaceChecker {
         let by = n.quota_charge().usage.field_deltas_since(QuotaUsage::default());
         charged_quota_account_ids(n.volume)
             .for_each(|id| self.recounted_volume_usage.entry(id).or_default().add_field_deltas(by));
+        if !has_right_bucket(r, n)? {
+            let what = format!("inode {} names another bucket than its directory has", n.id);
+            found(new_finding(Invariant::Volume, what, None));
+        }
         // Compare the inode's stored volume id with the volume that follows from its parent
         // directory. Skip an inode whose path can't be resolved: `check_inode_record` reports that
         // inode as an orphan.

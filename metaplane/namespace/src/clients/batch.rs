@@ -14,7 +14,6 @@ use crate::state::client_records::DelegationState;
 use crate::state::counters::StateCounter;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::CommandContext;
-use crate::tree::directory::check_name;
 use crate::users::quota::limiting_quota_account_id;
 use ebb_dataplane_protocol::{Incarnation, InlineData, InodeId, LayoutVersion, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
@@ -352,7 +351,7 @@ impl CommandContext<'_> {
                 .reserved_inodes
                 .try_consume_inode_number(id.with_pg_pool_and_shard_bits(0).0)
             || !is_valid_content(kind, inline_data)
-            || check_name(dir, name).is_err()
+            || self.reader().check_name(dir, name).is_err()
         {
             return Ok(false);
         }
@@ -365,7 +364,7 @@ impl CommandContext<'_> {
             pending.delegation_state.mark_recalled();
         }
         let length = name.len() + usize::from(is_dir);
-        if pending.s3_key_prefix.len() + length > self.reader().s3_key_bytes_max()? {
+        if !self.reader().fits_in_s3_key(&pending.s3_key_prefix, length)? {
             return Ok(false);
         }
         let mut n = Inode::new(id, kind, dir, &name, Permissions::default(), self.now);

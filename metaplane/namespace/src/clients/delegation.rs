@@ -198,10 +198,12 @@ impl StateReader<'_> {
     }
 
     /// Whether a client may go on creating files in this directory locally, under a delegation. It
-    /// may not if the leader would refuse a create there, because of a shutdown or a lack of space.
-    /// Nor may it if the directory is write-through, where each change must wait for S3.
+    /// may not if the leader would refuse a create there, because of a shutdown, a bucket's
+    /// removal or a lack of space. Nor may it if the directory is write-through, where each change
+    /// must wait for S3.
     pub(crate) fn may_stay_delegated(&self, dir: &Inode) -> FsResult<bool> {
         Ok(self.check_not_shutting_down().is_ok()
+            && (dir.is_in_job_dir() || self.check_bucket_takes_changes(dir.bucket).is_ok())
             && self.check_space_for_inline_data(1, dir).is_ok()
             && !self.is_volume_nearly_full(dir.volume)
             && !self.is_write_through(dir.id)?)
@@ -235,6 +237,7 @@ impl StateReader<'_> {
     pub(crate) fn is_dir_eligible_for_delegation(&self, dir: &Inode) -> FsResult<bool> {
         let shard = self.shard()?;
         Ok(dir.id != InodeId::ROOT
+            && !dir.is_bucket_dir()
             && dir.nlink > 0
             // An inode id encodes the inode's metadata shard and its pool of placement groups. A
             // client that creates an inode locally copies both from the directory's id. That is
@@ -244,7 +247,8 @@ impl StateReader<'_> {
             && self.replication_policy(dir)?.is_none()
             && dir.has_loaded_s3_attrs
             && dir.dir.as_ref().is_some_and(|d| d.is_counted())
-            && (dir.is_in_job_dir() || !self.is_cluster_read_only()?))
+            && (dir.is_in_job_dir() || !self.is_bucket_read_only(dir.bucket)?)
+            && !self.is_bucket_being_forgotten(dir.bucket)?)
     }
 
     /// Returns a directory's inode and the inodes of its entries, if the directory can be delegated
@@ -261,8 +265,7 @@ impl StateReader<'_> {
             && self.delegation_holder_except(&n, session)?.is_none()
             && self.check_job_dir_accepts_changes(&n).is_ok()
             && self.may_stay_delegated(&n)?
-            && self.s3_prefix_of_dir(dir)?.len() + DELEGATED_DIR_SPARE_KEY_BYTES
-                <= self.s3_key_bytes_max()?
+            && self.check_s3_key_length(dir, DELEGATED_DIR_SPARE_KEY_BYTES).is_ok()
             // The client that gets the delegation will decide locally about an rmdir of this
             // directory or its subdirectories. But only the leader knows two obstacles to an rmdir,
             // so delegate only if neither exists:

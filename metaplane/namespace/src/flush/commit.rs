@@ -9,6 +9,7 @@ use crate::bucket::key_state::{ExpectedObject, S3KeyState};
 use crate::state::dirtiness::{FlushPhase, RunningFlush};
 use crate::state::inode::LoadedInode;
 use crate::state::tables::CommandContext;
+use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::{BackingObject, InodeId, LayoutVersion};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::flush::{
@@ -68,7 +69,7 @@ impl CommandContext<'_> {
                 // cluster's temporary objects. And the marker object `dir/` belongs to the
                 // directory, even if another program wrote it.
                 let marker = s3_key.ends_with('/');
-                let overwrite = marker || s3_key.starts_with(".ebb/");
+                let overwrite = marker || object_key(s3_key).starts_with(".ebb/");
                 state.expected_s3_object = if overwrite {
                     ExpectedObject::Etag(object.etag.clone())
                 } else {

@@ -224,7 +224,7 @@ impl CommandContext<'_> {
     }
 
     /// Ends all handles of an inode, of all sessions.
-    fn close_all_handles(&mut self, inode: InodeId) -> FsResult<()> {
+    pub(crate) fn close_all_handles(&mut self, inode: InodeId) -> FsResult<()> {
         let prefix = key(HANDLES_BY_INODE_TABLE, &[&be_bytes(inode.0)]);
         loop {
             let page = self.reader().scan_prefix(&prefix, None, 1024);

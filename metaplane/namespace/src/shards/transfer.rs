@@ -26,7 +26,6 @@ use crate::shards::moved_inodes::CrossShardRenamePayload;
 use crate::state::counters::StateCounter;
 use crate::state::inode::Inode;
 use crate::state::tables::*;
-use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{InodeId, SessionId, codec};
 use ebb_metaplane_protocol::command::{OpOutcome, PrepareCrossShardRename};
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
@@ -351,7 +350,7 @@ impl CommandContext<'_> {
         }
         self.reader().refuse_name_in_or_above_volume(&parent, name)?;
         self.reader().check_not_delegated_to_other(&parent, session)?;
-        check_name(dir, name)?;
+        self.reader().check_name(dir, name)?;
         let target = match self.reader().lookup_raw_dir_entry(dir, name)? {
             Some(_) if flags & RENAME_NOREPLACE != 0 => return Err(FsError::Exists),
             Some(id) => Some(self.reader().inode(id)?),

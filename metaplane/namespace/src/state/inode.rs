@@ -112,6 +112,8 @@ pub(crate) struct Inode {
     pub(crate) kind_specific_data: Vec<u8>,
     /// The volume that the inode belongs to, as derived from its path ([`crate::users::volume`]).
     pub(crate) volume: VolumeId,
+    /// The bucket of a file's object, or of a directory's entries ([`crate::bucket::added`]).
+    pub(crate) bucket: BucketId,
     /// The additional state of a directory; `None` for all other kinds.
     pub(crate) dir: Option<DirInodeState>,
 }
@@ -162,6 +164,7 @@ impl Inode {
             is_data_lost: false,
             kind_specific_data: Vec::new(),
             volume: VolumeId::NONE,
+            bucket: BucketId::FIRST,
             dir: (kind == FileKind::Directory).then(|| DirInodeState::new_fully_listed(now)),
         }
     }
@@ -181,6 +184,14 @@ impl Inode {
     /// unlinked inodes, and the temporary files of jobs.
     pub(crate) fn has_s3_key(&self) -> bool {
         self.nlink > 0 && self.id != InodeId::ROOT && !self.is_in_job_dir()
+    }
+    /// Whether this is the directory of an added bucket.
+    pub(crate) fn is_bucket_dir(&self) -> bool {
+        self.is_dir() && self.parent == InodeId::ROOT && self.bucket != BucketId::FIRST
+    }
+    /// The bucket that has the inode's own object.
+    pub(crate) fn bucket_of_own_object(&self) -> BucketId {
+        if self.is_bucket_dir() { BucketId::FIRST } else { self.bucket }
     }
     pub(crate) fn is_dir(&self) -> bool {
         self.kind == FileKind::Directory
@@ -336,6 +347,7 @@ impl Inode {
 pub(crate) struct LoadedInode {
     inode: Inode,
     dirty_time_and_phase_at_load: Option<(UnixNanos, u8)>,
+    object_bucket_at_load: BucketId,
     used_bytes_at_load: u64,
     dirty_end_offset_at_load: Option<u64>,
     was_data_lost_at_load: bool,
@@ -356,6 +368,7 @@ impl LoadedInode {
             content_id_at_load: inode.layout.content_id,
             inode,
             dirty_time_and_phase_at_load: None,
+            object_bucket_at_load: BucketId::FIRST,
             used_bytes_at_load: 0,
             dirty_end_offset_at_load: None,
             was_data_lost_at_load: false,
@@ -402,6 +415,7 @@ impl StateReader<'_> {
         };
         Ok(Some(LoadedInode {
             dirty_time_and_phase_at_load: inode.dirty_queue_time_and_phase(),
+            object_bucket_at_load: inode.bucket_of_own_object(),
             used_bytes_at_load: inode.used_bytes(),
             dirty_end_offset_at_load: inode.dirty_end_offset(),
             was_data_lost_at_load: inode.is_data_lost,
@@ -496,6 +510,9 @@ impl CommandContext<'_> {
             n.command_sequences.last_object_sequence = self.command_sequence;
         }
         if n.parent_at_load != Some(n.parent) {
+            if n.nlink > 0 {
+                n.bucket = self.reader().find_inode(n.parent)?.map_or(n.bucket, |dir| dir.bucket);
+            }
             n.volume = self.reader().derive_volume_from_parent(&n)?;
             // The directory now belongs to another volume. No client operation can cause this, only
             // a repair by `ebb fsck`. Start the background pass that corrects the volume ids of the
@@ -507,6 +524,7 @@ impl CommandContext<'_> {
         let LoadedInode {
             inode,
             dirty_time_and_phase_at_load,
+            object_bucket_at_load,
             used_bytes_at_load,
             dirty_end_offset_at_load,
             was_data_lost_at_load,
@@ -518,15 +536,13 @@ impl CommandContext<'_> {
         debug_assert!(inode.write_generation >= inode.layout.last_flushed_generation);
         let id = be_bytes(inode.id.0);
         let now_queued = inode.dirty_queue_time_and_phase();
-        if dirty_time_and_phase_at_load != now_queued {
+        let bucket = inode.bucket_of_own_object();
+        if (dirty_time_and_phase_at_load, object_bucket_at_load) != (now_queued, bucket) {
             if let Some((since, _)) = dirty_time_and_phase_at_load {
-                self.kv.delete(&key(DIRTY_QUEUE_TABLE, &[&time_to_sortable_bytes(since), &id]));
+                self.kv.delete(&dirty_queue_key(object_bucket_at_load, since, inode.id));
             }
             if let Some((since, stage)) = now_queued {
-                self.kv.put_new(
-                    &key(DIRTY_QUEUE_TABLE, &[&time_to_sortable_bytes(since), &id]),
-                    &[stage],
-                );
+                self.kv.put_new(&dirty_queue_key(bucket, since, inode.id), &[stage]);
             }
             self.kv.add_to_counter(
                 StateCounter::DirtyInodes,
@@ -583,7 +599,7 @@ impl CommandContext<'_> {
     pub(crate) fn delete_inode_records(&mut self, mut n: LoadedInode) -> FsResult<()> {
         let id = be_bytes(n.id.0);
         if let Some((since, _)) = n.dirty_time_and_phase_at_load {
-            self.kv.delete(&key(DIRTY_QUEUE_TABLE, &[&time_to_sortable_bytes(since), &id]));
+            self.kv.delete(&dirty_queue_key(n.object_bucket_at_load, since, n.id));
             self.kv.add_to_counter(StateCounter::DirtyInodes, -1)?;
         }
         self.reindex_dirty_inode_by_pg(n.inode.id, n.dirty_end_offset_at_load, None)?;

@@ -11,7 +11,7 @@
 //! | `E` | directory, name | the file's inode id; for a hard link, also the link's own inode id |
 //! | `N` | file, inode of one of its hard links | – : see [`crate::tree::link`] |
 //! | `J` | hard link tag | the imported file, and its content id at the import: see [`crate::tree::link`] |
-//! | `D` | time when it became dirty, inode | the flush phase, as a byte |
+//! | `D` | bucket, time when it became dirty, inode | the flush phase, as a byte |
 //! | `S` | session | [`crate::state::client_records::Session`] |
 //! | `C` | client | session |
 //! | `e` | ended session | its delegation state: see [`crate::clients::late`] |
@@ -40,6 +40,7 @@
 //! | `G` | placement group (u16), inode | command sequence number since which the group may have dirty data of the inode: see [`crate::nodes::held`] |
 //! | `j` | job | [`crate::users::job::JobRecord`] |
 //! | `r` | – | the user table: users and volumes |
+//! | `a` | added bucket | [`crate::bucket::added::BucketRecord`] |
 //! | `v` | path, with a slash at its end | its volume: see [`crate::users::volume`] |
 //! | `Q` | volume | its quota, and how much is used: see [`crate::users::quota`] |
 //! | `b` | hour, volume | a billing line: see [`crate::users::bill`] |
@@ -60,6 +61,7 @@
 //! | `f` | shard | name of its Raft group; only in the first shard |
 
 use crate::state::kv::{Kv, KvRead};
+use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
 
 pub(crate) const COUNTER_TABLE: u8 = b'M';
@@ -98,6 +100,7 @@ pub(crate) const WRITE_DEDUP_WINDOW_TABLE: u8 = b'W';
 pub(crate) const PG_DIRTY_INODE_TABLE: u8 = b'G';
 pub(crate) const ABANDONED_NODE_BY_STORE_ID_TABLE: u8 = b'X';
 pub(crate) const USER_TABLE: u8 = b'r';
+pub(crate) const ADDED_BUCKET_TABLE: u8 = b'a';
 pub(crate) const VOLUME_PATH_TABLE: u8 = b'v';
 pub(crate) const QUOTA_ACCOUNT_TABLE: u8 = b'Q';
 pub(crate) const BILL_LINE_TABLE: u8 = b'b';
@@ -119,6 +122,19 @@ pub(crate) fn key(table: u8, parts: &[&[u8]]) -> Vec<u8> {
         k.extend_from_slice(p);
     }
     k
+}
+
+/// Builds the key of an inode's place in the dirty queue. Each bucket has a queue of its own.
+pub(crate) fn dirty_queue_key(bucket: BucketId, since: UnixNanos, inode: InodeId) -> Vec<u8> {
+    key(
+        DIRTY_QUEUE_TABLE,
+        &[&be_bytes(bucket.0), &time_to_sortable_bytes(since), &be_bytes(inode.0)],
+    )
+}
+
+/// The reverse of [`dirty_queue_key`].
+pub(crate) fn decode_dirty_queue_key(k: &[u8]) -> FsResult<(BucketId, UnixNanos, InodeId)> {
+    Ok((BucketId(u64_at(k, 1)?), decode_sortable_time(k, 9)?, InodeId(u64_at(k, 17)?)))
 }
 
 pub(crate) fn be_bytes(v: u64) -> [u8; 8] {

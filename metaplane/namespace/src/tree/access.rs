@@ -1,11 +1,11 @@
 //! Checks for operations that need a change of the S3 bucket which the cluster isn't allowed to
-//! make. A read-only cluster refuses all such changes (PROTOCOL R105). A cluster without permission
-//! to delete objects refuses operations that need a delete (R106).
+//! make. All changes of a read-only bucket are refused (PROTOCOL R105). A cluster without
+//! permission to delete objects refuses operations that need a delete (R106).
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
 use crate::state::tables::{INODE_BY_S3_KEY_TABLE, S3_KEY_STATE_TABLE, key};
-use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_dataplane_protocol::{BucketId, InodeId, SessionId};
 use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
 use ebb_metaplane_protocol::touches::OpEffects;
 use ebb_metaplane_protocol::{FsError, FsResult, Op};
@@ -17,43 +17,58 @@ impl StateReader<'_> {
         Ok(self.counter(StateCounter::ReadOnly)? != 0)
     }
 
-    /// Fails with EROFS if the cluster is read-only and the operation would change the bucket.
-    /// Changes of temporary files below `.ebb/jobs` are allowed.
+    /// Fails with EROFS if the operation would change a bucket that is read-only, or is being
+    /// removed. Changes of temporary files below `.ebb/jobs` are allowed. During a removal, a
+    /// session may also finish a file that it has open for writing (R242).
     pub(crate) fn check_writable(&self, session: SessionId, op: &Op) -> FsResult<()> {
-        if self.is_cluster_read_only()? && self.would_op_modify_bucket(session, op)? {
-            return Err(FsError::ReadOnly);
+        for (bucket, inode) in self.buckets_and_inodes_changed_by_op(session, op)? {
+            if let Err(refusal) = self.check_bucket_takes_changes(bucket)
+                && !(self.is_open_for_writing(inode)? && self.is_open_by_session(session, inode))
+            {
+                return Err(refusal);
+            }
         }
         Ok(())
     }
 
-    /// Whether an operation changes a file or directory that is stored in the bucket, as opposed to
-    /// the temporary files below `.ebb/jobs`.
-    pub fn would_op_modify_bucket(&self, session: SessionId, op: &Op) -> FsResult<bool> {
+    /// Returns the files and directories that an operation changes, each with the bucket in which
+    /// the change is stored. Leaves out the temporary files below `.ebb/jobs`.
+    pub fn buckets_and_inodes_changed_by_op(
+        &self,
+        session: SessionId,
+        op: &Op,
+    ) -> FsResult<Vec<(BucketId, InodeId)>> {
         let touches = op.effects();
-        let changed: Vec<InodeId> = match op {
-            Op::BeginJob { .. } => Vec::new(),
-            Op::CreateTmpfile { purpose: TmpfileTargetDirKind::Bucket, .. } => return Ok(true),
+        let (dirs, target): (Vec<InodeId>, Option<InodeId>) = match op {
+            Op::BeginJob { .. } => return Ok(Vec::new()),
+            Op::CreateTmpfile { purpose: TmpfileTargetDirKind::Bucket, dir, .. } => {
+                return Ok(vec![(self.bucket_of_inode(*dir)?, *dir)]);
+            }
             // A mkdir of an existing name must get EEXIST and not EROFS, as in Linux: `mkdir -p`
             // relies on that.
-            Op::Mkdir { parent, name, .. } if self.entry(*parent, name)?.is_some() => Vec::new(),
-            Op::Append { inode, .. } => vec![*inode],
+            Op::Mkdir { parent, name, .. } if self.entry(*parent, name)?.is_some() => {
+                return Ok(Vec::new());
+            }
+            Op::Append { inode, .. } => (Vec::new(), Some(*inode)),
             Op::Regrant { handle, write: true, .. } => {
-                Vec::from_iter(self.find_open_handle(session, *handle)?.map(|handle| handle.inode))
+                (Vec::new(), self.find_open_handle(session, *handle)?.map(|handle| handle.inode))
             }
-            _ => {
-                let inode = touches.target_inode.filter(|_| touches.may_change_attrs);
-                touches.affected_names().map(|place| place.dir).chain(inode).collect()
-            }
+            _ => (
+                touches.affected_names().map(|place| place.dir).collect(),
+                touches.target_inode.filter(|_| touches.may_change_attrs),
+            ),
         };
-        for inode in changed {
-            // Skip an inode that this metadata shard doesn't have. The operation must then fail
-            // with ESTALE or a redirect. Returning true here would make a read-only cluster answer
-            // EROFS instead.
-            if self.find_inode(inode)?.is_some_and(|n| !n.is_in_job_dir()) {
-                return Ok(true);
-            }
+        // Skip an inode that this metadata shard doesn't have. The operation must then fail with
+        // ESTALE or a redirect, and not with EROFS.
+        let stored = |id| Ok::<_, FsError>(self.find_inode(id)?.filter(|n| !n.is_in_job_dir()));
+        let mut changed = Vec::new();
+        for dir in dirs {
+            changed.extend(stored(dir)?.map(|n| (n.bucket, dir)));
         }
-        Ok(false)
+        if let Some(inode) = target {
+            changed.extend(stored(inode)?.map(|n| (n.bucket_of_own_object(), inode)));
+        }
+        Ok(changed)
     }
 
     /// Whether an operation would require a delete in S3: it removes or renames a name that has an

@@ -1,7 +1,8 @@
 //! Directories: entries, names, paths, and the S3 keys that follow from paths.
 //!
-//! A file's S3 key is its path. A directory is stored as an empty marker object, whose key is the
-//! path plus `/`. Each directory records whether all of its entries have been imported from S3
+//! A file's S3 key is its path. In an added bucket, the bucket's key root takes the place of the
+//! first name. A directory is stored as an empty marker object, whose key is the path plus `/`.
+//! Each directory records whether all of its entries have been imported from S3
 //! ([`S3ListingState`]). A directory made by mkdir has nothing to import.
 
 use crate::StateReader;
@@ -12,7 +13,8 @@ use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::{DirInodeState, S3ListingState};
 use crate::state::listing::ListingGoal;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX, SessionId};
+use ebb_dataplane_protocol::bucket_key::split_key;
+use ebb_dataplane_protocol::{BucketId, InodeId, NAME_BYTES_MAX, SessionId};
 use ebb_metaplane_protocol::job::{JOB_FILE_SPILL_S3_KEY_PREFIX, RESERVED_DIR_NAME};
 use ebb_metaplane_protocol::{Attr, FsError, FsResult, UnixNanos};
 
@@ -41,25 +43,25 @@ pub enum LookupWithoutS3Result {
     },
 }
 
-/// Checks that `name` is a valid file name, and isn't the reserved name `.ebb` in the root
-/// directory.
-pub(crate) fn check_name(dir: InodeId, name: &[u8]) -> FsResult<()> {
-    if name.len() > NAME_BYTES_MAX {
-        return Err(FsError::NameTooLong);
-    }
-    if name.is_empty() || name == b"." || name == b".." {
-        return Err(FsError::Invalid("not a name".into()));
-    }
-    if name.contains(&b'/') || name.contains(&0) || std::str::from_utf8(name).is_err() {
-        return Err(FsError::Invalid("names are UTF-8 without '/' and NUL".into()));
-    }
-    if dir == InodeId::ROOT && name == RESERVED_DIR_NAME {
-        return Err(crate::users::job::reserved_ebb_dir_error());
-    }
-    Ok(())
-}
-
 impl StateReader<'_> {
+    /// Checks that `name` is a valid file name, and isn't the reserved name `.ebb` at the top of
+    /// a bucket.
+    pub(crate) fn check_name(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
+        if name.len() > NAME_BYTES_MAX {
+            return Err(FsError::NameTooLong);
+        }
+        if name.is_empty() || name == b"." || name == b".." {
+            return Err(FsError::Invalid("not a name".into()));
+        }
+        if name.contains(&b'/') || name.contains(&0) || std::str::from_utf8(name).is_err() {
+            return Err(FsError::Invalid("names are UTF-8 without '/' and NUL".into()));
+        }
+        if self.is_reserved_name(dir, name) {
+            return Err(crate::users::job::reserved_ebb_dir_error());
+        }
+        Ok(())
+    }
+
     /// Returns a temporary S3 key below `.ebb/` for an unlinked file or a job's temporary file.
     /// These files have no regular key to be uploaded to. Each metadata shard uses a different key
     /// for the same inode.
@@ -72,7 +74,7 @@ impl StateReader<'_> {
                     n.id.0
                 )
             }
-            false => format!(".ebb/tmp/{:016x}", n.id.0),
+            false => n.bucket_of_own_object().qualify_key(&format!(".ebb/tmp/{:016x}", n.id.0)),
         };
         let shard = self.shard()?;
         Ok(if shard.is_first_shard() { key } else { format!("{key}.{}", shard.index) })
@@ -142,18 +144,23 @@ impl StateReader<'_> {
     /// Returns the components of an inode's path, from the root directory down. For an unlinked
     /// inode, returns its last path.
     pub fn path_of(&self, inode: InodeId) -> FsResult<Vec<Vec<u8>>> {
-        let mut path = Vec::new();
+        Ok(self.path_and_bucket_of(inode)?.0)
+    }
+
+    /// Like [`Self::path_of`]. Also returns the bucket of the path's first component.
+    fn path_and_bucket_of(&self, inode: InodeId) -> FsResult<(Vec<Vec<u8>>, BucketId)> {
+        let (mut path, mut bucket) = (Vec::new(), BucketId::FIRST);
         let mut at = inode;
         while at != InodeId::ROOT {
             let n = self.find_inode(at)?.ok_or_else(|| self.missing_inode_error(at))?;
             path.push(n.name.clone());
-            at = n.parent;
+            (at, bucket) = (n.parent, n.bucket);
             if path.len() > S3_KEY_BYTES_MAX {
                 return Err(corrupt_record_error("path: a cycle of directories"));
             }
         }
         path.reverse();
-        Ok(path)
+        Ok((path, bucket))
     }
 
     /// Returns the top-level directory (a child of the root directory) that is `dir` or contains
@@ -169,11 +176,12 @@ impl StateReader<'_> {
     }
 
     /// Returns the S3 key prefix of a directory: empty for the root directory, otherwise its path
-    /// with a trailing `/`.
+    /// with a trailing `/`. In an added bucket, the bucket's key root replaces the first name.
     pub fn s3_prefix_of_dir(&self, dir: InodeId) -> FsResult<String> {
-        let mut prefix = String::new();
-        for name in self.path_of(dir)? {
-            prefix.push_str(std::str::from_utf8(&name).map_err(|_| corrupt_record_error("name"))?);
+        let (path, bucket) = self.path_and_bucket_of(dir)?;
+        let mut prefix = bucket.key_root();
+        for name in &path[usize::from(bucket != BucketId::FIRST)..] {
+            prefix.push_str(std::str::from_utf8(name).map_err(|_| corrupt_record_error("name"))?);
             prefix.push('/');
         }
         Ok(prefix)
@@ -204,11 +212,11 @@ impl StateReader<'_> {
     /// Returns the inode at the path that corresponds to `s3_key`. For a hard link, returns the
     /// link's own internal inode, not the linked file.
     pub(crate) fn inode_at_key(&self, s3_key: &str) -> FsResult<Option<InodeId>> {
-        let (path, wants_dir) = match s3_key.strip_suffix('/') {
+        let Some((mut at, path)) = self.top_dir_and_path_of_key(s3_key)? else { return Ok(None) };
+        let (path, wants_dir) = match path.strip_suffix('/') {
             Some(p) => (p, true),
-            None => (s3_key, false),
+            None => (path, false),
         };
-        let mut at = InodeId::ROOT;
         for name in path.split('/') {
             match self.lookup_raw_dir_entry(at, name.as_bytes())? {
                 Some(next) => at = next,
@@ -216,7 +224,16 @@ impl StateReader<'_> {
             }
         }
         let Some(n) = self.find_inode(at)? else { return Ok(None) };
-        Ok((n.is_dir() == wants_dir).then_some(at))
+        let is_in_bucket = n.bucket_of_own_object() == BucketId::of_key(s3_key);
+        Ok((n.is_dir() == wants_dir && is_in_bucket).then_some(at))
+    }
+
+    /// Returns the known directory whose entries have the S3 key prefix `prefix`.
+    pub fn dir_at_s3_prefix(&self, prefix: &str) -> Option<InodeId> {
+        let (top, path) = self.top_dir_and_path_of_key(prefix).ok()??;
+        let lookup = |dir, name: &str| self.lookup_raw_dir_entry(dir, name.as_bytes()).ok()?;
+        let dir = path.split_terminator('/').try_fold(top, lookup)?;
+        (self.bucket_of_inode(dir) == Ok(BucketId::of_key(prefix))).then_some(dir)
     }
 
     /// Walks the path of `s3_key` from the root, and finds the first component that the namespace
@@ -228,16 +245,20 @@ impl StateReader<'_> {
     /// another metadata shard. Also returns `None` if the missing name is outside of what its
     /// directory's listing covers: the file may be evicted, and a lookup asks S3 by itself (R204).
     pub fn first_missing_path_component(&self, s3_key: &str) -> FsResult<Option<(InodeId, usize)>> {
-        let mut dir = InodeId::ROOT;
-        let mut begin = 0;
+        let Some((mut dir, path)) = self.top_dir_and_path_of_key(s3_key)? else { return Ok(None) };
+        let mut begin = s3_key.len() - path.len();
         while begin < s3_key.len() {
             let end = s3_key[begin..].find('/').map_or(s3_key.len(), |at| begin + at);
             let name = &s3_key.as_bytes()[begin..end];
-            let Some(n) = self.find_inode(dir)? else { return Ok(None) };
+            // The directory of an added bucket hides the first bucket's keys below its name (R239).
+            let n = self.find_inode(dir)?.filter(|n| n.bucket == BucketId::of_key(s3_key));
+            let Some(n) = n else { return Ok(None) };
             let Some(listing) = n.dir.as_ref().map(|d| &d.s3_listing_state) else {
                 return Ok(None);
             };
-            if check_name(dir, name).is_err() || self.check_name_in_this_shard(dir, name).is_err() {
+            if self.check_name(dir, name).is_err()
+                || self.check_name_in_this_shard(dir, name).is_err()
+            {
                 return Ok(None);
             }
             // A subdirectory's key is covered only together with that of a file of its name, which
@@ -264,23 +285,34 @@ impl StateReader<'_> {
         let Some(d) = &n.dir else { return Ok(false) };
         let is_bare = n.layout.backing_object.is_none()
             && n.flush_phase == FlushPhase::Clean
-            && id != InodeId::ROOT;
+            && id != InodeId::ROOT
+            && !n.is_bucket_dir();
         Ok(is_bare
             && d.is_fully_listed_from_s3()
             && self.delegation_holder(&n)?.is_none()
             && !self.has_entries(id))
     }
 
-    /// Returns the maximum length of the S3 key of a path: S3's limit, less the bucket's prefix.
-    pub(crate) fn s3_key_bytes_max(&self) -> FsResult<usize> {
-        let prefix_bytes = self.counter(StateCounter::BucketPrefixBytes)?;
-        Ok(S3_KEY_BYTES_MAX.saturating_sub(prefix_bytes as usize))
+    /// Returns how many bytes may follow `start` in a key. S3's limit counts the bucket's prefix,
+    /// but no key root. The result is negative if `start` is too long itself.
+    pub(crate) fn s3_key_bytes_left_after(&self, start: &str) -> FsResult<isize> {
+        let (bucket, start) = split_key(start);
+        let prefix_bytes = match self.bucket_record(bucket)? {
+            Some(record) => record.entry.prefix_bytes.into(),
+            None => self.counter(StateCounter::BucketPrefixBytes)?,
+        };
+        Ok(S3_KEY_BYTES_MAX as isize - prefix_bytes as isize - start.len() as isize)
+    }
+
+    /// Whether a key that consists of `start` and `more_bytes` further bytes is short enough.
+    pub(crate) fn fits_in_s3_key(&self, start: &str, more_bytes: usize) -> FsResult<bool> {
+        Ok(self.s3_key_bytes_left_after(start)? >= more_bytes as isize)
     }
 
     /// Fails with ENAMETOOLONG if the S3 key prefix of `dir`, plus `suffix_bytes` more bytes,
     /// exceeds S3's limit on key length.
     pub(crate) fn check_s3_key_length(&self, dir: InodeId, suffix_bytes: usize) -> FsResult<()> {
-        if self.s3_prefix_of_dir(dir)?.len() + suffix_bytes > self.s3_key_bytes_max()? {
+        if !self.fits_in_s3_key(&self.s3_prefix_of_dir(dir)?, suffix_bytes)? {
             return Err(FsError::NameTooLong);
         }
         Ok(())
@@ -304,6 +336,9 @@ impl StateReader<'_> {
     ) -> FsResult<Option<(String, String)>> {
         let (n, prefix) = (self.dir_inode(dir)?, self.s3_prefix_of_dir(dir)?);
         let start = n.dir.as_ref().and_then(|d| d.next_page_start(&prefix, goal));
+        if start.is_some() {
+            self.check_bucket_is_open(n.bucket)?;
+        }
         Ok(start.map(|start| (prefix, start)))
     }
 
@@ -327,7 +362,7 @@ impl StateReader<'_> {
 
     /// Returns the two S3 keys that a name in `parent` could have: as a file, and as a directory.
     pub fn file_and_dir_s3_keys(&self, parent: InodeId, name: &[u8]) -> FsResult<(String, String)> {
-        check_name(parent, name)?;
+        self.check_name(parent, name)?;
         let prefix = self.s3_prefix_of_dir(parent)?;
         Ok((self.join_s3_key(&prefix, name, false)?, self.join_s3_key(&prefix, name, true)?))
     }
@@ -382,18 +417,19 @@ impl StateReader<'_> {
             // `a.txt`.
             S3ListingState::Listing { .. } => false,
         });
-        if listed || check_name(parent, name).is_err() {
+        if listed || self.check_name(parent, name).is_err() {
             return Ok(LookupWithoutS3Result::Absent);
         }
         let (file_key, dir_key) = self.file_and_dir_s3_keys(parent, name)?;
         // S3 can't have such a key, and refuses a request for it.
-        if file_key.len() > self.s3_key_bytes_max()? {
+        if !self.fits_in_s3_key(&file_key, 0)? {
             return Ok(LookupWithoutS3Result::Absent);
         }
         if self.is_s3_key_in_use(&file_key)? {
             // The name was removed or renamed here, and S3 hasn't followed yet.
             return Ok(LookupWithoutS3Result::Absent);
         }
+        self.check_bucket_is_open(dir.bucket)?;
         Ok(LookupWithoutS3Result::AskS3 { file_key, dir_key })
     }
 

@@ -326,9 +326,9 @@ impl CommandContext<'_> {
         {
             return Ok(());
         }
-        // A read-only cluster doesn't restore hard links, so the imported objects stay separate
-        // files. Linking them can require an upload, which such a cluster must not make (R105).
-        if self.reader().is_cluster_read_only()? {
+        // In a read-only bucket the imported objects stay separate files, because linking them can
+        // require an upload (R105).
+        if self.reader().is_bucket_read_only(n.bucket)? {
             return Ok(());
         }
         let place = key(INODE_BY_HARD_LINK_TAG_TABLE, &[&tag.0]);
@@ -340,10 +340,11 @@ impl CommandContext<'_> {
         let can_link_to = |f: &LoadedInode| {
             f.is_file() && f.id != id && (1..HARD_LINKS_PER_INODE_MAX).contains(&f.nlink)
         };
-        // Never link files of different volumes, even if their S3 objects have the same hard link
-        // tag. The link would give access to another volume's file (R114).
+        // Never link files of different volumes or buckets, even if their S3 objects have the same
+        // hard link tag. The link would give access to another volume's file (R114, R239).
         if let Some(file) = &first
-            && self.reader().volume_of(file)? != self.reader().volume_of(&n)?
+            && (self.reader().volume_of(file)?, file.bucket)
+                != (self.reader().volume_of(&n)?, n.bucket)
         {
             return Ok(());
         }

@@ -8,7 +8,6 @@ use crate::state::counters::StateCounter;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::round_up_to_stripes;
 use crate::state::tables::{CommandContext, REDIRECT_SHARD_BY_HANDLE_TABLE, be_bytes, key};
-use crate::tree::directory::check_name;
 use crate::users::job::JobCommandHandler;
 use ebb_dataplane_protocol::{AccessGrantMode, HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::{Permissions, SetAttr, TimeChange};
@@ -89,7 +88,7 @@ impl StateReader<'_> {
         name: &[u8],
         is_dir: bool,
     ) -> FsResult<()> {
-        check_name(dir.id, name)?;
+        self.check_name(dir.id, name)?;
         if dir.nlink == 0 {
             return Err(FsError::NotFound);
         }

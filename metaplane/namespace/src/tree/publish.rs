@@ -11,7 +11,6 @@ use crate::state::client_records::OpenFileHandle;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::charged_inline_data_bytes;
 use crate::state::tables::CommandContext;
-use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{AccessGrantMode, HandleId, InlineData, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
@@ -113,7 +112,7 @@ impl CommandContext<'_> {
         let id = self.new_inode_id_in_pool(pool, InodeId::ROOT, FileKind::File)?;
         let mut n =
             Inode::new(id, FileKind::File, InodeId::ROOT, b"", Permissions::default(), self.now);
-        (n.nlink, n.volume) = (0, self.reader().volume_of(&dir)?);
+        (n.nlink, n.volume, n.bucket) = (0, self.reader().volume_of(&dir)?, dir.bucket);
         n.set_is_in_job_dir(purpose != TmpfileTargetDirKind::Bucket);
         n.prepare_for_write_grant(0, self.now)?;
         let grant = self.reader().make_file_access_grant(&n, session, AccessGrantMode::Write)?;
@@ -147,7 +146,7 @@ impl CommandContext<'_> {
             Err(FsError::Stale) if is_from_gateway => return Err(FsError::NotFound),
             dir => dir?,
         };
-        check_name(p.parent_dir, &p.name)?;
+        r.check_name(p.parent_dir, &p.name)?;
         r.check_job_dir_accepts_changes(&dir)?;
         let replaced = r.check_replace_condition(&dir, &p.name, p.replace_condition)?;
         let s3_key = replaced.as_ref().map(|old| r.s3_key_of_inode(old)).transpose()?.flatten();

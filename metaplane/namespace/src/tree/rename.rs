@@ -10,7 +10,6 @@ use crate::limits::DELEGATED_DIR_SPARE_KEY_BYTES;
 use crate::state::inode::Inode;
 use crate::state::inode_parts::S3ListingState;
 use crate::state::tables::CommandContext;
-use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::op::{RENAME_EXCHANGE, RENAME_NOREPLACE};
@@ -73,8 +72,7 @@ impl StateReader<'_> {
         // A client may have created files in a delegated directory without telling this server yet.
         // The rename could make the S3 keys of these files too long. So if the new keys come near
         // the length limit, recall the delegations first.
-        let is_long = self.s3_prefix_of_dir(to)?.len() + below + DELEGATED_DIR_SPARE_KEY_BYTES
-            > self.s3_key_bytes_max()?;
+        let is_long = self.check_s3_key_length(to, below + DELEGATED_DIR_SPARE_KEY_BYTES).is_err();
         match is_long && !self.delegation_holders_and_epochs(n.volume)?.is_empty() {
             true => Err(crate::retry_later_error(crate::why::RETRY_REASON_SUBTREE_DELEGATED)),
             false => Ok(()),
@@ -102,7 +100,7 @@ impl CommandContext<'_> {
             return Err(FsError::NotFound);
         }
         self.reader().check_same_volume(&source, &dir)?;
-        check_name(to.dir, to.name)?;
+        self.reader().check_name(to.dir, to.name)?;
         let target = match self.reader().lookup_raw_dir_entry(to.dir, to.name)? {
             Some(id) => Some(self.reader().inode(id)?),
             None => None,

@@ -16,7 +16,7 @@ use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::DirInodeState;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
-    FILE_BYTES_MAX, HandleId, Incarnation, InodeId, SessionId, VolumeId, codec,
+    BucketId, FILE_BYTES_MAX, HandleId, Incarnation, InodeId, SessionId, VolumeId, codec,
 };
 use ebb_metaplane_protocol::flush::NotificationToPrimary;
 use ebb_metaplane_protocol::user_table::{
@@ -148,17 +148,21 @@ impl StateReader<'_> {
             && self.inode(inode).err() == Some(FsError::Stale))
     }
 
-    /// Fails with EBUSY if this name is a volume's top directory, or an ancestor of one. Such a
-    /// name can't be removed, renamed or replaced.
+    /// Fails with EBUSY if this name is a volume's top directory, or an ancestor of one, or the
+    /// directory of an added bucket. Such a name can't be removed, renamed or replaced.
     pub(crate) fn check_not_volume_root_or_ancestor(
         &self,
         dir: &Inode,
         name: &[u8],
     ) -> FsResult<()> {
+        if self.is_name_of_bucket_dir(dir.id, name)? {
+            return Err(FsError::Busy);
+        }
         if !self.has_volumes()? || self.volume_of(dir)? != VolumeId::NONE {
             return Ok(());
         }
-        let prefix = [self.s3_prefix_of_dir(dir.id)?.as_bytes(), name, b"/"].concat();
+        let dir_path = self.path_of_key(&self.s3_prefix_of_dir(dir.id)?);
+        let prefix = [dir_path.as_bytes(), name, b"/"].concat();
         if self.has_key_with_prefix(&volume_path_table_key(&prefix)) {
             Err(FsError::Busy)
         } else {
@@ -166,24 +170,27 @@ impl StateReader<'_> {
         }
     }
 
-    /// Fails with EXDEV if the inode `n` and the directory `dir` are in different volumes. No
-    /// rename or link may cross a volume's border.
+    /// Fails with EXDEV if the inode `n` and the directory `dir` are in different volumes or
+    /// buckets. No rename or link may cross such a border (R114, R239).
     ///
-    /// The exception is a tmpfile that belongs to no volume, which may get a name anywhere. Its
-    /// target directory may have become a volume only after the tmpfile was created.
+    /// The exception is a tmpfile that belongs to no volume, which may get a name anywhere in its
+    /// bucket. Its target directory may have become a volume only after the tmpfile was created.
     pub(crate) fn check_same_volume(&self, n: &Inode, dir: &Inode) -> FsResult<()> {
+        if n.bucket != dir.bucket {
+            return Err(FsError::CrossDevice);
+        }
         let from = self.volume_of(n)?;
         let is_free = n.nlink == 0 && self.quota_account(from)?.is_none();
         if is_free || from == self.volume_of(dir)? { Ok(()) } else { Err(FsError::CrossDevice) }
     }
 
-    /// Checks that a name may take part in a rename between metadata shards. Volumes, the directory
-    /// trees with an owner and a quota, can't take part. Fails with EXDEV for a name inside a
-    /// volume, and with EBUSY for a volume's top directory or an ancestor of it.
+    /// Checks that a name may take part in a rename between metadata shards. Volumes and added
+    /// buckets can't take part. Fails with EXDEV for a name inside one of them, and with EBUSY for
+    /// its top directory or an ancestor of that.
     pub(crate) fn refuse_name_in_or_above_volume(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
         self.check_not_volume_root_or_ancestor(dir, name)?;
-        match self.volume_of(dir)? {
-            VolumeId::NONE => Ok(()),
+        match (self.volume_of(dir)?, dir.bucket) {
+            (VolumeId::NONE, BucketId::FIRST) => Ok(()),
             _ => Err(FsError::CrossDevice),
         }
     }
@@ -266,6 +273,7 @@ impl CommandContext<'_> {
             }
             self.kv.put(&[USER_TABLE], &codec::encode(user_table));
             self.sync_with_user_table()?;
+            self.sync_buckets_with_user_table()?;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@
 //! trail. The secrets that this machine knows are removed from each text, and so are all words that
 //! look like a secret.
 
-use super::DoctorCheckTargets;
+use super::{DoctorCheckTargets, Findings};
 use ebb_cli::find;
 use ebb_cli::target::GlobalOptions;
 use ebb_metaplane_protocol::ClusterStatus;
@@ -143,6 +143,14 @@ fn redact_secrets(text: &str, secrets: &[String]) -> String {
         }
     }
     clean
+}
+
+/// Removes the secrets from findings that a user may send to others.
+pub(super) fn redact_findings(findings: &mut Findings, targets: &DoctorCheckTargets) {
+    let secrets = collect_local_secrets(targets);
+    for finding in &mut findings.0 {
+        finding.found = redact_secrets(&finding.found, &secrets);
+    }
 }
 
 /// Reads the last [`LOG_TAIL_BYTES_MAX`] bytes of a log file, without a partial first line.

@@ -89,6 +89,9 @@ pub(super) async fn check_bucket(targets: &DoctorCheckTargets, findings: &mut Fi
                 return true;
             }
         }
+        if config.store == StoreKind::S3 {
+            findings.add_ok("versions", describe_versioning(&bucket).await);
+        }
         if config.read_only {
             return true;
         }
@@ -128,6 +131,16 @@ pub(super) async fn check_bucket(targets: &DoctorCheckTargets, findings: &mut Fi
         }
     }
     has_credentials
+}
+
+/// Says whether the bucket keeps versions. A bucket without them is no fault.
+async fn describe_versioning(bucket: &Bucket) -> &'static str {
+    match bucket.keeps_versions().await {
+        Ok(true) => "the bucket keeps versions: `ebb restore` can bring back earlier files",
+        Ok(false) => "the bucket keeps no versions: a removed file is gone (docs/use/UNDO.md)",
+        Err(e) if e.kind == ErrorKind::Denied => "unknown without the right s3:GetBucketVersioning",
+        Err(_) => "unknown: the server doesn't say whether the bucket keeps versions",
+    }
 }
 
 /// Returns a client of the metadata servers that `--cluster` names, or else that the servers'

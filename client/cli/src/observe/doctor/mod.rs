@@ -7,11 +7,15 @@
 //! [`Findings`]: `machine.rs` checks the kernel, limits, FUSE and disks; `cluster.rs` checks the
 //! bucket, and the running cluster. [`doctor_command`] prints the findings. With `--bundle`,
 //! `bundle.rs` also packs the findings, the status, the settings and the logs into an archive
-//! without secrets.
+//! without secrets. With `--thorough`, `thorough.rs` then works on the bucket through a
+//! throw-away cluster, in a prefix of its own.
 
 mod bundle;
 mod cluster;
 mod machine;
+mod scratch;
+mod thorough;
+mod workload;
 
 use clap::Args;
 use ebb_bucket::BucketConfig;
@@ -37,6 +41,10 @@ pub(crate) struct DoctorArgs {
     /// Check only that the bucket can be read
     #[arg(long, requires = "bucket")]
     read_only: bool,
+    /// Also run a throw-away cluster in a new prefix of the bucket, for a few minutes; the report
+    /// has no secrets
+    #[arg(long, requires = "bucket", conflicts_with = "read_only")]
+    pub thorough: bool,
     /// Configuration file of a server whose disk, ports and bucket to check; default:
     /// /etc/ebb/meta.toml and /etc/ebb/data.toml
     #[arg(long, value_name = "FILE")]
@@ -280,10 +288,22 @@ pub(crate) async fn doctor_command(cli: &GlobalOptions, args: &DoctorArgs) -> Re
     if status.is_none() {
         machine::check_ports_are_free(&targets, &mut findings);
     }
+    let is_bucket_usable = has_credentials && bucket_findings.count(Severity::Error) == 0;
     findings.0.extend(bucket_findings.0);
     let is_new = |new: &Finding| !findings.0.iter().any(|old| old.found == new.found);
     cluster_findings.0.retain(is_new);
     findings.0.extend(cluster_findings.0);
+    if let Some(bucket) = targets.bucket.as_ref().filter(|_| args.thorough) {
+        if is_bucket_usable {
+            let checked = thorough::check_bucket_thoroughly(bucket, &spinner, &mut findings);
+            if let Err(error) = Box::pin(checked).await {
+                findings.add_error("thorough", error, "correct that, and run it again");
+            }
+        } else {
+            findings.add_error("thorough", "not run", "first correct the findings of the bucket");
+        }
+        bundle::redact_findings(&mut findings, &targets);
+    }
     spinner.finish_and_clear();
     let mut bundle = None;
     if let Some(file) = &args.bundle {

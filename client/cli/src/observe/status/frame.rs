@@ -77,6 +77,11 @@ fn render_cluster_summary(text: &mut StyledText, status: &ClusterStatus) {
     let access = if status.read_only { " (read-only)" } else { "" };
     let health = if status.s3_failing { "; S3 fails" } else { "" };
     text.add_labelled_row("bucket", &format!("{}{access}{health}", status.bucket));
+    for added in &status.added_buckets {
+        let (url, directory, state) = (&added.url, &added.directory, added.state.name());
+        let access = if added.read_only { ", read-only" } else { "" };
+        text.add_labelled_row("", &format!("{url} at /{directory}{access}, {state}"));
+    }
     // A client's cache adds up to a second.
     let age = format_duration_ms(status.outside_age_ms.next_multiple_of(1_000) + 1_000);
     text.add_labelled_row("outside", &format!("changes by other tools show within {age}"));

@@ -98,7 +98,7 @@ pub(super) async fn build_sdk_client(config: &BucketConfig) -> Client {
             endpoint,
             s3_http_client: s3_http,
         };
-        let renewed = RenewingCredentialsProvider::new(settings, config.read_only);
+        let renewed = RenewingCredentialsProvider::new(settings, config);
         sdk = sdk.credentials_provider(renewed.clone()).interceptor(renewed);
     }
     Client::from_conf(sdk.build())
@@ -135,7 +135,7 @@ fn apply_bucket_config(
         .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
         .identity_cache(IdentityCache::no_cache())
         .interceptor(RequestRejectionInterceptor {
-            is_read_only: config.read_only,
+            is_read_only: config.read_only || config.at_unix_ms.is_some(),
             tls_config_error,
         })
         .interceptor(UnescapeKeyInterceptor);

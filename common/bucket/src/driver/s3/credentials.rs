@@ -17,9 +17,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use aws_config::{
-    default_provider::credentials::DefaultCredentialsChain, provider_config::ProviderConfig,
+    default_provider::credentials::DefaultCredentialsChain,
+    profile::ProfileFileCredentialsProvider, provider_config::ProviderConfig,
 };
 use aws_credential_types::provider::{self, ProvideCredentials, error::CredentialsError, future};
+use aws_runtime::env_config::file::{EnvConfigFileKind, EnvConfigFiles};
 use aws_sdk_s3::{
     config::{ConfigBag, Credentials, Intercept, RuntimeComponents},
     error::{BoxError, DisplayErrorContext},
@@ -30,7 +32,7 @@ use aws_smithy_runtime_api::client::interceptors::context::{
 
 use super::connect::AwsConnectionSettings;
 use super::web_identity::WebIdentity;
-use crate::driver::env_variable;
+use crate::{config::BucketConfig, driver::env_variable};
 
 /// Minimum time between two loads of credentials, unless a profile file has changed.
 const CREDENTIALS_RELOAD_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -56,6 +58,8 @@ struct CredentialsProviderState {
     /// Whether to send requests unsigned if no credentials are found, because the bucket may be
     /// public.
     allows_unsigned_requests: bool,
+    /// If set, the only source of credentials is the profile `default` of this file.
+    named_file: Option<PathBuf>,
     profile_files: Vec<PathBuf>,
     cached_credentials: Mutex<CachedCredentials>,
     /// Held while credentials are loaded, so that only one request loads them.
@@ -117,10 +121,7 @@ impl CachedCredentials {
 }
 
 impl RenewingCredentialsProvider {
-    pub(super) fn new(
-        connection_settings: AwsConnectionSettings,
-        allows_unsigned_requests: bool,
-    ) -> Self {
+    pub(super) fn new(connection_settings: AwsConnectionSettings, config: &BucketConfig) -> Self {
         let home = std::env::home_dir().unwrap_or_default();
         let file = |(name, default): (&str, &str)| {
             let path = env_variable(name).unwrap_or_else(|| default.to_owned());
@@ -130,11 +131,14 @@ impl RenewingCredentialsProvider {
             ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials"),
             ("AWS_CONFIG_FILE", "~/.aws/config"),
         ];
-        let (profile_files, cached_credentials, load_lock) =
-            (profile_files.map(file).into(), Mutex::default(), Default::default());
+        let named_file = config.credentials_file();
+        let profile_files =
+            named_file.clone().map_or_else(|| profile_files.map(file).into(), |path| vec![path]);
+        let (cached_credentials, load_lock) = (Mutex::default(), Default::default());
         Self(Arc::new(CredentialsProviderState {
             connection_settings,
-            allows_unsigned_requests,
+            allows_unsigned_requests: config.read_only && named_file.is_none(),
+            named_file,
             profile_files,
             cached_credentials,
             load_lock,
@@ -222,11 +226,19 @@ impl RenewingCredentialsProvider {
     /// Loads credentials from the first provider that has any, in the SDK's order of providers.
     async fn load(&self) -> provider::Result {
         let connectors = &self.0.connection_settings;
+        let config = ProviderConfig::without_region()
+            .with_http_client(connectors.general_http_client.clone());
+        if let Some(path) = &self.0.named_file {
+            let files = EnvConfigFiles::builder().with_file(EnvConfigFileKind::Credentials, path);
+            let profile = ProfileFileCredentialsProvider::builder()
+                .configure(&config.with_region(Some(connectors.region.clone())))
+                .profile_files(files.build())
+                .profile_name("default");
+            return profile.build().provide_credentials().await;
+        }
         if let Some(identity) = WebIdentity::find().await {
             return identity.credentials(connectors).await;
         }
-        let config = ProviderConfig::without_region()
-            .with_http_client(connectors.general_http_client.clone());
         let chain = DefaultCredentialsChain::builder().configure(config);
         chain.region(connectors.region.clone()).build().await.provide_credentials().await
     }

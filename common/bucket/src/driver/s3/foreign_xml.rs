@@ -2,7 +2,7 @@
 //!
 //! The Rust SDK checks this name, other SDKs do not, so some servers have it wrong: moto sends
 //! `CompleteMultipartUploadResponse`, rclone `InitiateMultipartUpload`. `<Error>` is kept, and
-//! nothing except the root's name changes.
+//! nothing except the root's name changes. Only a listing of versions gets another change.
 
 use std::{
     pin::Pin,
@@ -43,6 +43,12 @@ pub(super) const COMPLETE_MULTIPART_INTERCEPTOR: XmlReplyInterceptor = XmlReplyI
 pub(super) const LIST_PARTS_INTERCEPTOR: XmlReplyInterceptor = XmlReplyInterceptor {
     expected_root_name: "ListPartsResult",
     root_name_aliases: &["ListParts", "ListPartsResponse"],
+};
+/// The interceptor for replies to ListObjectVersions. It also applies
+/// [`delete_markers_as_versions`].
+pub(super) const LIST_VERSIONS_INTERCEPTOR: XmlReplyInterceptor = XmlReplyInterceptor {
+    expected_root_name: "ListVersionsResult",
+    root_name_aliases: &["ListObjectVersionsResult", "ListObjectVersionsResponse"],
 };
 /// The interceptor for replies to GetObjectTagging. It only limits the reply's length, as does
 /// `GET_ACL_INTERCEPTOR`. The limit is needed because a server that doesn't support tags or ACLs
@@ -105,7 +111,11 @@ impl Body for XmlReplyRewriter {
                 Some(Err(e)) => return Poll::Ready(Some(Err(e))),
                 None => {
                     self.is_fully_read = true;
-                    let reply = self.buffered_bytes.split().freeze();
+                    let mut reply = self.buffered_bytes.split().freeze();
+                    let root_name = self.interceptor.expected_root_name;
+                    if root_name == LIST_VERSIONS_INTERCEPTOR.expected_root_name {
+                        reply = delete_markers_as_versions(reply);
+                    }
                     return Poll::Ready(Some(Ok(Frame::data(
                         self.interceptor.rename_root_element(reply),
                     ))));
@@ -114,6 +124,15 @@ impl Body for XmlReplyRewriter {
         }
         Poll::Ready(None)
     }
+}
+
+/// Turns each delete marker of a listing into a version of size -1. The SDK would put them into two
+/// lists, and only their order tells which of two changes in the same second was the last.
+fn delete_markers_as_versions(reply: Bytes) -> Bytes {
+    let Ok(text) = std::str::from_utf8(&reply) else { return reply };
+    let opened = text.replace("<DeleteMarker>", "<Version>");
+    // If the marker has a size of its own, the SDK takes the last one.
+    opened.replace("</DeleteMarker>", "<Size>-1</Size></Version>").into()
 }
 
 impl XmlReplyInterceptor {
@@ -137,6 +156,13 @@ impl XmlReplyInterceptor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn delete_markers_keep_their_place_among_versions() {
+        let reply = Bytes::from_static(b"<DeleteMarker>a</DeleteMarker><Version>b</Version>");
+        let wanted = "<Version>a<Size>-1</Size></Version><Version>b</Version>";
+        assert_eq!(delete_markers_as_versions(reply), wanted);
+    }
 
     #[test]
     fn only_the_roots_name_changes() {

@@ -2,7 +2,7 @@
 //!
 //! `connect.rs` builds the SDK's client, which signs with keys from `credentials.rs`. `requests.rs`
 //! builds the requests, with headers from `headers.rs` and a signing time from `clocks.rs`. This
-//! file has what they share.
+//! file has what they share. `versions.rs` and `view.rs` are for buckets that keep versions.
 //!
 //! If the etag in a PUT's reply should be the MD5 of the bytes but isn't, a HEAD verifies it. With
 //! a wrong etag, Ebbtide would later mistake its own object for another writer's.
@@ -16,6 +16,8 @@ mod foreign_xml;
 mod headers;
 mod requests;
 mod self_signed;
+mod versions;
+mod view;
 mod web_identity;
 
 use std::time::{Duration, SystemTime};
@@ -46,6 +48,7 @@ use crate::{
 
 pub(crate) struct S3Driver {
     client: Client,
+    versions: versions::VersionDetector,
 }
 
 impl S3Driver {
@@ -59,7 +62,9 @@ impl S3Driver {
             Some(http_client) => connect::build_sdk_client_through(config, http_client),
             None => connect::build_sdk_client(config).await,
         };
-        Self { client: Client::from_conf(client.config().to_builder().interceptor(clock).build()) }
+        let versions = versions::VersionDetector::default();
+        let sdk = client.config().to_builder().interceptor(clock).interceptor(versions.clone());
+        Self { client: Client::from_conf(sdk.build()), versions }
     }
 
     /// [`Transport::upload`] for a request of the SDK.

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     checksums::Checksums,
     driver::{
-        CopySource, Driver, GetReply, PartDigest, PartTarget, complete_time_allowance,
+        CopySource, Driver, GetReply, PartChecksum, PartTarget, complete_time_allowance,
         copy_time_allowance, ignore_not_found,
         pages::{LIST_PAGES_MAX, start_after_param},
         range_and_size_of_reply, range_header, url_decode_listed_key,
@@ -43,13 +43,16 @@ impl Driver for S3Driver {
     ) -> Result<GetReply, S3Error> {
         let op = Operation::Get;
         let full = transport.escaped_prefixed_key(op, key)?;
+        let version_id = self.version_id_in_view(transport, op, key, etag).await?;
+        let if_match = etag.map(|etag| transport.if_match_header_value(&etag.without_version_id()));
         let (reply, permit) = transport
             .send_sdk_read(op, key, || {
                 self.client
                     .get_object()
                     .bucket(transport.bucket_name())
                     .key(&full)
-                    .set_if_match(etag.map(|etag| transport.if_match_header_value(etag)))
+                    .set_version_id(version_id.clone())
+                    .set_if_match(if_match.clone())
                     .set_range(range.as_ref().map(range_header))
                     // Asks for S3's own checksum only for a whole object, which the SDK then
                     // verifies. S3 has no checksums of ranges.
@@ -65,7 +68,7 @@ impl Driver for S3Driver {
         let (range, size) = range_and_size_of_reply(key, length, reply.content_range())?;
         let md5 = etag_may_be_md5(&reply).then(|| etag.clone());
         let info = ObjectInfo {
-            etag,
+            etag: etag.with_version_id(version_id.as_deref()),
             size,
             last_modified: to_system_time_or_epoch(reply.last_modified()),
             metadata: user_metadata_from_sdk_map(reply.metadata()),
@@ -76,7 +79,11 @@ impl Driver for S3Driver {
     async fn head(&self, transport: &Transport, key: &str) -> Result<ObjectInfo, S3Error> {
         let op = Operation::Head;
         let full = transport.escaped_prefixed_key(op, key)?;
-        let head = || self.client.head_object().bucket(transport.bucket_name()).key(&full).send();
+        let version_id = self.version_id_in_view(transport, op, key, None).await?;
+        let head = || {
+            let request = self.client.head_object().bucket(transport.bucket_name()).key(&full);
+            request.set_version_id(version_id.clone()).send()
+        };
         let (reply, _permit) = match transport.send_sdk_read(op, key, head).await {
             Err(e)
                 if e.kind == ErrorKind::Denied
@@ -103,7 +110,8 @@ impl Driver for S3Driver {
         let mut metadata = user_metadata_from_sdk_map(reply.metadata());
         metadata.extend(headers::preserved_headers_from_head(&reply));
         let last_modified = to_system_time_or_epoch(reply.last_modified());
-        Ok(ObjectInfo { etag: Etag::new(etag), size, last_modified, metadata })
+        let etag = Etag::new(etag).with_version_id(version_id.as_deref());
+        Ok(ObjectInfo { etag, size, last_modified, metadata })
     }
 
     async fn list(
@@ -111,12 +119,16 @@ impl Driver for S3Driver {
         transport: &Transport,
         request: &ListRequest,
     ) -> Result<ListPage, S3Error> {
+        if let Some(at_unix_ms) = transport.config().at_unix_ms {
+            let page = self.list_view(transport, request, at_unix_ms).await?;
+            return self.without_empty_prefixes(transport, page).await;
+        }
         let op = Operation::List;
         let prefix = format!("{}{}", transport.key_prefix(), request.prefix);
         let start_after =
             request.start_after.as_ref().map(|key| start_after_param(transport.key_prefix(), key));
         let max_keys = request.max_keys.map(|n| i32::try_from(n.min(1000)).unwrap_or(1000));
-        let (reply, _permit) = transport
+        let (reply, permit) = transport
             .send_sdk_read(op, &request.prefix, || {
                 self.client
                     .list_objects_v2()
@@ -132,6 +144,7 @@ impl Driver for S3Driver {
                     .send()
             })
             .await?;
+        drop(permit);
         let encoded = reply.encoding_type() == Some(&EncodingType::Url);
         let fail = |text: &str| Err(S3Error::new(ErrorKind::Integrity, op, &request.prefix, text));
         let mut page = ListPage::default();
@@ -163,7 +176,26 @@ impl Driver for S3Driver {
                 _ => return fail("a truncated listing lacks its continuation token"),
             }
         }
+        if self.versions.is_minio() && self.versions.has_versions() {
+            return self.without_empty_prefixes(transport, page).await;
+        }
         Ok(page)
+    }
+
+    async fn check_kind_of_bucket(&self, transport: &Transport) -> Result<(), S3Error> {
+        // A read-only cluster may list a folder before any reply has shown a version (R237).
+        if transport.config().read_only && self.versions.is_minio() {
+            let _ = self.is_versioning_enabled(transport).await;
+        }
+        Ok(())
+    }
+
+    async fn keeps_versions(&self, transport: &Transport) -> Result<bool, S3Error> {
+        self.is_versioning_enabled(transport).await
+    }
+
+    fn has_shown_versions(&self) -> bool {
+        self.versions.has_versions()
     }
 
     async fn put(
@@ -247,14 +279,14 @@ impl Driver for S3Driver {
         transport: &Transport,
         part: PartTarget<'_>,
         body: UploadBody,
-        digest: PartDigest,
+        checksum: PartChecksum,
     ) -> Result<Etag, S3Error> {
         let (op, PartTarget { key, upload, number }) = (Operation::UploadPart, part);
         let full = transport.escaped_prefixed_key(op, key)?;
-        let (md5, crc) = match digest {
-            PartDigest::None => (None, None),
-            PartDigest::Md5(md5) => (Some(md5), None),
-            PartDigest::Crc32c(crc) => (None, Some(crc)),
+        let (md5, crc) = match checksum {
+            PartChecksum::None => (None, None),
+            PartChecksum::Md5(md5) => (Some(md5), None),
+            PartChecksum::Crc32c(crc) => (None, Some(crc)),
         };
         let length = content_length(op, key, &body)?;
         let send = |stream| {

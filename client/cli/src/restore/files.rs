@@ -1,0 +1,345 @@
+//! Compares one file with its old version, and replaces it atomically.
+//!
+//! A file is replaced only if S3 has its present content. So a bucket with versions keeps all that
+//! a restore replaces.
+
+use super::s3_error;
+use ebb_bucket::{Bucket, ListedObject};
+use ebb_cli::exit::CliError;
+use ebb_client::{
+    Attr, ClientError, FileHandle, FileKind, FileOwner, FileReplaceCondition, FileSystem,
+    HEADERS_XATTR, InlineData, InodeId, PublishFileOptions, SetAttr, SetXattrCondition, TimeChange,
+    UnixNanos,
+};
+use ebb_metaplane_protocol::FsError;
+use ebb_metaplane_protocol::attr::parse_device_number;
+use ebb_metaplane_protocol::flush::AttrsFromS3Object;
+use ebb_metaplane_protocol::xattr::is_operator_only_xattr;
+use futures::{StreamExt, TryStreamExt, stream};
+use indicatif::ProgressBar;
+use nix::libc::{EMLINK, ENOENT, ESTALE, EXDEV};
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::{Mutex, Semaphore};
+
+/// Bytes of one GET.
+const PIECE_BYTES: u64 = 4 << 20;
+/// Maximum number of pieces in memory, of all large files together.
+const PIECES_IN_MEMORY_MAX: usize = 32;
+/// Number of pieces of one file that are copied at once.
+const PIECES_PER_FILE: usize = 8;
+/// Maximum number of files with several names that a restore remembers.
+pub(super) const HARD_LINKED_FILES_MAX: usize = 1_000_000;
+
+/// An object of the view, and the place of its file.
+pub(super) struct FileToRestore {
+    pub object: ListedObject,
+    /// The path at the target, without a slash at its start.
+    pub path: String,
+    /// The key of `path` in the present bucket.
+    pub present_key: String,
+    /// `None`: the file's directory doesn't exist.
+    pub dir: Option<Attr>,
+}
+
+impl FileToRestore {
+    pub(super) fn name(&self) -> &str {
+        self.path.rsplit('/').next().unwrap_or_default()
+    }
+}
+
+/// All that the files of one restore share.
+pub(super) struct Restorer {
+    pub fs: FileSystem,
+    pub view: Bucket,
+    /// The target's bucket, as it is now.
+    present: Bucket,
+    pub is_dry_run: bool,
+    pub bar: ProgressBar,
+    /// The files at the target that had several names at the check, and were clean. To replace one
+    /// of the names changes such a file, and may make it dirty.
+    pub linked_inodes: HashSet<InodeId>,
+    /// The file of the first name of each file that had hard links.
+    inodes_by_link_tag: Mutex<HashMap<[u8; 32], InodeId>>,
+    piece_permits: Semaphore,
+}
+
+/// Returns the name under which a link or a special file is made. If `old` has the file's name,
+/// that is a temporary one.
+fn first_name(file: &FileToRestore, old: Option<&Attr>) -> String {
+    static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
+    if old.is_none() {
+        return file.name().to_owned();
+    }
+    format!(".ebb-restore-{}-{}", std::process::id(), NEXT_NUMBER.fetch_add(1, Ordering::Relaxed))
+}
+
+impl Restorer {
+    pub(super) fn new(fs: FileSystem, view: Bucket, present: Bucket, is_dry_run: bool) -> Self {
+        Self {
+            fs,
+            view,
+            present,
+            is_dry_run,
+            bar: ProgressBar::hidden(),
+            linked_inodes: HashSet::new(),
+            inodes_by_link_tag: Mutex::new(HashMap::new()),
+            piece_permits: Semaphore::new(PIECES_IN_MEMORY_MAX),
+        }
+    }
+
+    /// Returns the attributes that a mount of the view would show.
+    pub(super) async fn read_attrs(&self, key: &str) -> Result<AttrsFromS3Object, CliError> {
+        let info = self.view.head(key).await.map_err(s3_error)?;
+        Ok(Box::pin(ebb_metaplane::attrs_from_head_reply(&self.view, key, &info)).await?)
+    }
+
+    /// `None`: the name doesn't exist, or the directory doesn't.
+    pub(super) async fn look_up(
+        &self,
+        dir: Option<&Attr>,
+        name: &str,
+    ) -> Result<Option<Attr>, CliError> {
+        let Some(dir) = dir else { return Ok(None) };
+        match Box::pin(self.fs.lookup(dir.inode, name.as_bytes())).await {
+            Err(e) if e.errno() == ENOENT => Ok(None),
+            found => Ok(Some(found?)),
+        }
+    }
+
+    /// Returns why no file may take the place of `old`.
+    pub(super) fn obstacle(&self, old: &Attr) -> Option<&'static str> {
+        if old.kind == FileKind::Directory {
+            return Some("it was a file, and is a directory now: rename it");
+        }
+        let is_dirty = old.is_dirty && !self.linked_inodes.contains(&old.inode);
+        is_dirty.then_some("S3 doesn't have its changes yet: run `ebb flush --wait` first")
+    }
+
+    /// Whether `old` has the mode, the owner and each extended attribute of `attrs`.
+    pub(super) async fn has_attrs(
+        &self,
+        old: &Attr,
+        attrs: &AttrsFromS3Object,
+    ) -> Result<bool, CliError> {
+        if (old.kind, old.mode, old.uid, old.gid) != (attrs.kind, attrs.mode, attrs.uid, attrs.gid)
+        {
+            return Ok(false);
+        }
+        let wanted = attrs.optional_attrs.xattrs();
+        if wanted.is_empty() {
+            return Ok(true);
+        }
+        let found = Box::pin(self.fs.xattrs(old.inode)).await?;
+        // The stored headers may name an etag, which is another one in a view.
+        Ok(wanted.iter().all(|xattr| xattr.0.as_slice() == HEADERS_XATTR || found.contains(xattr)))
+    }
+
+    /// Sets the mode, the owner and the extended attributes, and both times to `time`.
+    pub(super) async fn set_attrs(
+        &self,
+        inode: InodeId,
+        attrs: &AttrsFromS3Object,
+        time: Option<UnixNanos>,
+    ) -> Result<(), CliError> {
+        for (name, value) in attrs.optional_attrs.xattrs() {
+            match Box::pin(self.fs.set_xattr(inode, name, value, SetXattrCondition::Any)).await {
+                Ok(_) => {}
+                Err(ClientError::Fs(FsError::Denied(_))) if is_operator_only_xattr(name) => {}
+                Err(e) => return Err(e.into()),
+            }
+        }
+        let set = SetAttr {
+            mode: (attrs.kind != FileKind::Symlink).then_some(attrs.mode),
+            uid: Some(attrs.uid),
+            gid: Some(attrs.gid),
+            size: None,
+            atime: time.map(TimeChange::At),
+            mtime: time.map(TimeChange::At),
+        };
+        Box::pin(self.fs.setattr(inode, set)).await?;
+        Ok(())
+    }
+
+    /// Returns `false` if the file is unchanged.
+    pub(super) async fn restore_file(&self, file: &FileToRestore) -> Result<bool, CliError> {
+        let attrs = self.read_attrs(&file.object.key).await?;
+        let Some(tag) = attrs.optional_attrs.hard_link_tag() else {
+            return Ok(Box::pin(self.restore_as_copy(file, &attrs)).await?.0);
+        };
+        // The lock is held to the end, so that the other names wait for the first one.
+        let mut inodes = self.inodes_by_link_tag.lock().await;
+        if let Some(&inode) = inodes.get(&tag.0)
+            && let Some(is_restored) = Box::pin(self.restore_as_link(file, inode)).await?
+        {
+            return Ok(is_restored);
+        }
+        let (is_restored, inode) = Box::pin(self.restore_as_copy(file, &attrs)).await?;
+        if let Some(inode) = inode.filter(|_| inodes.len() < HARD_LINKED_FILES_MAX) {
+            inodes.insert(tag.0, inode);
+        }
+        Ok(is_restored)
+    }
+
+    /// Returns the file that has the name now. Fails if it must not be replaced.
+    async fn find_replaceable(&self, file: &FileToRestore) -> Result<Option<Attr>, CliError> {
+        let old = self.look_up(file.dir.as_ref(), file.name()).await?;
+        match old.as_ref().and_then(|old| self.obstacle(old)) {
+            Some(why) => Err(CliError::data_at_risk(why)),
+            None => Ok(old),
+        }
+    }
+
+    /// Makes the file a name of `inode`. Returns whether that was a change, or `None` if the file
+    /// must be a copy instead.
+    async fn restore_as_link(
+        &self,
+        file: &FileToRestore,
+        inode: InodeId,
+    ) -> Result<Option<bool>, CliError> {
+        let old = self.find_replaceable(file).await?;
+        if old.as_ref().is_some_and(|old| old.inode == inode) {
+            return Ok(Some(false));
+        }
+        let Some(dir) = file.dir.as_ref().filter(|_| !self.is_dry_run) else {
+            return Ok(Some(true));
+        };
+        let name = first_name(file, old.as_ref());
+        match self.fs.link(inode, dir.inode, name.as_bytes()).await {
+            Ok(_) => {}
+            Err(e) if [EXDEV, EMLINK, ESTALE].contains(&e.errno()) => return Ok(None),
+            Err(e) => return Err(e.into()),
+        }
+        self.rename_into_place(file, dir.inode, &name).await?;
+        Ok(Some(true))
+    }
+
+    /// Returns whether the file had to be restored, and its inode unless this is a dry run.
+    async fn restore_as_copy(
+        &self,
+        file: &FileToRestore,
+        attrs: &AttrsFromS3Object,
+    ) -> Result<(bool, Option<InodeId>), CliError> {
+        let old = self.find_replaceable(file).await?;
+        if let Some(old) = &old
+            && old.mtime == attrs.mtime
+            && self.has_attrs(old, attrs).await?
+            && self.has_same_bytes(file).await?
+        {
+            return Ok((false, Some(old.inode)));
+        }
+        let Some(dir) = file.dir.as_ref().filter(|_| !self.is_dry_run) else {
+            return Ok((true, None));
+        };
+        let owner = FileOwner { uid: attrs.uid, gid: attrs.gid };
+        let made = if attrs.kind == FileKind::File {
+            let replace_condition = match &old {
+                None => FileReplaceCondition::Nothing,
+                Some(old) if self.linked_inodes.contains(&old.inode) => FileReplaceCondition::Any,
+                // Another client may write to the file while the old bytes are copied.
+                Some(old) => FileReplaceCondition::Version(old.inode, old.ctime),
+            };
+            let new = PublishFileOptions { mode: attrs.mode, owner, replace_condition };
+            Box::pin(self.publish_file(file, dir, new)).await?
+        } else {
+            let name = first_name(file, old.as_ref());
+            let content = attrs.optional_attrs.symlink_target().unwrap_or_default();
+            let made = if attrs.kind == FileKind::Symlink {
+                self.fs.symlink(dir.inode, name.as_bytes(), content, owner).await?
+            } else {
+                let (kind, device) = (attrs.kind, parse_device_number(content).unwrap_or(0));
+                self.fs.mknod(dir.inode, name.as_bytes(), kind, device, attrs.mode, owner).await?
+            };
+            self.rename_into_place(file, dir.inode, &name).await?;
+            made
+        };
+        self.set_attrs(made.inode, attrs, Some(attrs.mtime)).await?;
+        Ok((true, Some(made.inode)))
+    }
+
+    /// Compares S3's etags, because files with the same size and mtime may still differ.
+    async fn has_same_bytes(&self, file: &FileToRestore) -> Result<bool, CliError> {
+        match self.present.head(&file.present_key).await {
+            Ok(info) => Ok(info.etag == file.object.etag.without_version_id()),
+            Err(e) if e.is_not_found() => Ok(false),
+            Err(e) => Err(s3_error(e)),
+        }
+    }
+
+    /// Gives the file that was made under `name` its own name.
+    async fn rename_into_place(
+        &self,
+        file: &FileToRestore,
+        dir: InodeId,
+        name: &str,
+    ) -> Result<(), CliError> {
+        if name == file.name() {
+            return Ok(());
+        }
+        let renamed = self.fs.rename(dir, name.as_bytes(), dir, file.name().as_bytes(), 0).await;
+        if renamed.is_err() {
+            let _ = self.fs.unlink(dir, name.as_bytes()).await;
+        }
+        Ok(renamed?)
+    }
+
+    /// Makes a regular file, which gets its name when it has all its bytes.
+    async fn publish_file(
+        &self,
+        file: &FileToRestore,
+        dir: &Attr,
+        new: PublishFileOptions,
+    ) -> Result<Attr, CliError> {
+        let (object, name) = (&file.object, file.name().as_bytes());
+        if object.size <= InlineData::BYTES_MAX as u64 {
+            let bytes = self.read_piece(object, 0).await?;
+            return Ok(self.fs.put_small_file(dir, name, bytes, new, false).await?);
+        }
+        let handle = Box::pin(self.fs.create_tmpfile_to_publish(dir, name)).await?.handle;
+        let published = async {
+            stream::iter((0..object.size).step_by(PIECE_BYTES as usize))
+                .map(|offset| self.copy_piece(object, offset, handle))
+                .buffer_unordered(PIECES_PER_FILE)
+                .try_collect::<()>()
+                .await?;
+            let named = Box::pin(self.fs.link_tmpfile_under_name(handle, dir.inode, name, new));
+            named.await.map_err(CliError::from)
+        }
+        .await;
+        let released = Box::pin(self.fs.release(handle)).await;
+        let attr = published?;
+        released?;
+        Ok(attr)
+    }
+
+    async fn copy_piece(
+        &self,
+        object: &ListedObject,
+        offset: u64,
+        handle: FileHandle,
+    ) -> Result<(), CliError> {
+        // The semaphore is never closed.
+        let _permit = self.piece_permits.acquire().await.ok();
+        let bytes = self.read_piece(object, offset).await?;
+        Ok(self.fs.write(handle, offset, &bytes).await?)
+    }
+
+    async fn read_piece(&self, object: &ListedObject, offset: u64) -> Result<Vec<u8>, CliError> {
+        let length = PIECE_BYTES.min(object.size - offset);
+        let mut bytes: Vec<u8> = Vec::with_capacity(length as usize);
+        if length == 0 {
+            return Ok(bytes);
+        }
+        let (range, etag, size) = (offset..offset + length, Some(&object.etag), Some(object.size));
+        let take = |at: usize, piece: &[u8]| {
+            bytes.truncate(at);
+            bytes.extend_from_slice(piece);
+        };
+        let read = Box::pin(self.view.read_verified_range(&object.key, etag, range, size, take));
+        if read.await.map_err(s3_error)? != length {
+            return Err(CliError::s3("the object is shorter than its listing says"));
+        }
+        self.bar.inc(length);
+        Ok(bytes)
+    }
+}

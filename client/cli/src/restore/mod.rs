@@ -1,0 +1,209 @@
+//! `ebb restore`: brings back files as they were at an earlier time (docs/use/UNDO.md).
+//!
+//! The command reads a view of the bucket (R237) in its own process, and writes through the client
+//! library. It removes nothing.
+//!
+//! 1. [`bucket_and_key_of_path`] finds the bucket, and the key of the path.
+//! 2. `walk.rs` lists the view a first time, and only looks for files that are in the way.
+//! 3. `walk.rs` lists the view again, and makes the directories. `files.rs` compares each file with
+//!    its old version, and replaces it.
+
+mod files;
+mod walk;
+
+use crate::cluster::launch::bucket_config;
+use crate::cluster::local::cluster_dir_if_local;
+use crate::files::session::{strip_ebb_prefix, with_session};
+use clap::Args;
+use ebb_bucket::{Bucket, BucketConfig, ErrorKind, ListedObject, S3Error, format_unix_ms};
+use ebb_cli::admin::STATUS_TIMEOUT;
+use ebb_cli::exit::CliError;
+use ebb_cli::target::GlobalOptions;
+use ebb_cli::{find, output};
+use ebb_controller::run::fetch_cluster_status_with_timeout;
+use files::Restorer;
+use walk::{Pass, Report, Source, walk_view};
+
+/// The command-line arguments of `ebb restore`.
+#[derive(Args, Debug)]
+pub(crate) struct RestoreArgs {
+    /// The file or directory to bring back
+    pub path: String,
+    /// The time, such as 2026-12-28T09:00Z, 2026-12-28 or "2h ago"
+    #[arg(long, value_name = "TIME", value_parser = ebb_cli::clock::parse_time_ms)]
+    pub at: i64,
+    /// Restore under this path, and leave the original as it is
+    #[arg(long, value_name = "PATH")]
+    pub to: Option<String>,
+    /// List the files that would be restored, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+/// Returns the bucket that has `path`, and the path's key below the bucket's prefix. Neither `path`
+/// nor the key has a slash at its start or its end.
+async fn bucket_and_key_of_path(
+    cli: &GlobalOptions,
+    path: &str,
+) -> Result<(BucketConfig, String), CliError> {
+    let meta = find::admin_meta_client(cli)?;
+    let status = fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await?;
+    let (top, rest) = path.split_once('/').unwrap_or((path, ""));
+    if let Some(added) = status.added_buckets.iter().find(|added| added.directory == top) {
+        let config: BucketConfig =
+            serde_json::from_str(&added.config_json).map_err(|e| CliError::new(e.to_string()))?;
+        // The servers' files of credentials are only at hand for a local cluster.
+        let config = match cluster_dir_if_local(cli) {
+            Some(dir) => BucketConfig { credentials_dir: Some(dir.credentials_dir()), ..config },
+            None => BucketConfig { credentials_name: None, ..config },
+        };
+        return Ok((config, rest.to_owned()));
+    }
+    let config = match cluster_dir_if_local(cli) {
+        Some(dir) => bucket_config(&dir.load_config()?).map_err(CliError::usage)?,
+        // The endpoint and the credentials come from the caller's environment.
+        None => {
+            let url = status.bucket;
+            let unknown = || CliError::new(format!("the cluster's bucket {url:?} has no URL"));
+            let (uid, gid) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
+            BucketConfig { uid, gid, ..BucketConfig::from_url(&url).ok_or_else(unknown)? }
+        }
+    };
+    Ok((config, path.to_owned()))
+}
+
+/// Returns the names of a path argument, with one slash between them.
+fn normalize_path(path: &str) -> Result<String, CliError> {
+    let names = ebb_client::path::components(strip_ebb_prefix(path))?;
+    Ok(String::from_utf8_lossy(&names.join(&b'/')).into_owned())
+}
+
+fn s3_error(e: S3Error) -> CliError {
+    CliError::s3(e.to_string())
+}
+
+/// Connects to the bucket as it was at `at_unix_ms`, and checks that it has such a past.
+async fn open_view(config: BucketConfig, at_unix_ms: i64) -> Result<Bucket, CliError> {
+    let is_gateway_key = |key: String| ebb_gateway::is_gateway_access_key(&key);
+    if config.credentials.is_none() && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(is_gateway_key)
+    {
+        return Err(CliError::usage(
+            "the AWS_ variables are those of `ebb env`, but a restore needs those of the bucket: \
+             use another shell",
+        ));
+    }
+    let config = BucketConfig { read_only: true, at_unix_ms: Some(at_unix_ms), ..config };
+    let view = Bucket::connect(config).await;
+    let checked = view.check_access().await;
+    checked.map_err(|e| match e.kind {
+        ErrorKind::Invalid => CliError::s3(e.message),
+        _ => CliError::s3(format!(
+            "{e}. A restore reads the bucket itself, so this shell needs its credentials, and \
+             AWS_ENDPOINT_URL if the bucket isn't on AWS"
+        )),
+    })?;
+    Ok(view)
+}
+
+/// Finds out whether `key` was a file. As in a mount, an object hides the keys below its name.
+async fn find_source(view: &Bucket, key: String) -> Result<Source, CliError> {
+    if key.is_empty() {
+        return Ok(Source::Prefix(key));
+    }
+    let found = view.head(&key).await;
+    match found {
+        Ok(info) => Ok(Source::File(ListedObject {
+            key,
+            size: info.size,
+            etag: info.etag,
+            last_modified: info.last_modified,
+        })),
+        Err(e) if e.is_not_found() => Ok(Source::Prefix(format!("{key}/"))),
+        Err(e) => Err(s3_error(e)),
+    }
+}
+
+/// Runs the command `ebb restore`.
+pub(crate) async fn restore_command(
+    cli: &GlobalOptions,
+    args: &RestoreArgs,
+) -> Result<(), CliError> {
+    let path = normalize_path(&args.path)?;
+    let target = normalize_path(args.to.as_deref().unwrap_or(&args.path))?;
+    let report = with_session(cli, async |fs| {
+        let (config, key) = bucket_and_key_of_path(cli, &path).await?;
+        let view = open_view(config, args.at).await?;
+        let source = find_source(&view, key).await?;
+        if target.is_empty() && matches!(source, Source::File(_)) {
+            return Err(CliError::usage(format!("/{path} was a file: give --to its new name")));
+        }
+        let (config, target_key) = bucket_and_key_of_path(cli, &target).await?;
+        let present = Bucket::connect(BucketConfig { read_only: true, ..config }).await;
+        let mut restorer = Restorer::new(fs.clone(), view, present, args.dry_run);
+
+        let spinner = output::spinner("looking for files that are in the way", cli.json);
+        let checked = walk_view(&restorer, &source, &target, &target_key, Pass::Check).await;
+        spinner.finish_and_clear();
+        let checked = checked?;
+        refuse_unless_restorable(&checked, &path, args.at)?;
+
+        restorer.linked_inodes = checked.linked_inodes;
+        restorer.bar = output::byte_progress_bar(checked.listed_bytes, cli.json || args.dry_run);
+        let pass = Pass::Restore { prints_paths: args.dry_run && !cli.json };
+        let report = walk_view(&restorer, &source, &target, &target_key, pass).await;
+        restorer.bar.finish_and_clear();
+        report
+    })
+    .await?;
+    print_report(cli, args, &report)
+}
+
+fn refuse_unless_restorable(checked: &Report, path: &str, at: i64) -> Result<(), CliError> {
+    if checked.listed_objects == 0 {
+        return Err(CliError::new(format!(
+            "the bucket had no /{path} at {}: check the path, which begins at the cluster's root, \
+             or give another time",
+            format_unix_ms(at)
+        )));
+    }
+    if checked.obstacle_count == 0 {
+        return Ok(());
+    }
+    Err(CliError::data_at_risk(format!(
+        "nothing was restored, because of {} in the way. With --to you can restore to another \
+         place.\n  {}",
+        output::format_count(checked.obstacle_count, "path"),
+        checked.first_obstacles.join("\n  ")
+    )))
+}
+
+fn print_report(cli: &GlobalOptions, args: &RestoreArgs, report: &Report) -> Result<(), CliError> {
+    let at = format_unix_ms(args.at);
+    if cli.json {
+        return output::print_json(&serde_json::json!({
+            "at": at, "dry_run": args.dry_run, "files": report.files, "bytes": report.bytes,
+            "directories": report.directories, "unchanged": report.unchanged_files,
+            "directories_with_defaults": report.directories_with_defaults,
+            "skipped_keys": report.skipped_keys,
+        }));
+    }
+    output::print_line(&format!(
+        "{} {}, {}, {} as of {at}; {} unchanged",
+        if args.dry_run { "would restore" } else { "restored" },
+        output::format_count(report.files, "file"),
+        output::format_count(report.directories, "directory"),
+        output::format_bytes(report.bytes),
+        output::format_count(report.unchanged_files, "file"),
+    ))?;
+    if report.directories_with_defaults > 0 {
+        output::print_line(&format!(
+            "{} with the default mode and owner: the bucket has no others for that time",
+            output::format_count(report.directories_with_defaults, "directory")
+        ))?;
+    }
+    if report.skipped_keys > 0 {
+        let keys = output::format_count(report.skipped_keys, "key");
+        output::print_line(&format!("skipped {keys} that no path can show"))?;
+    }
+    Ok(())
+}

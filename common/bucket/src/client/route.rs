@@ -1,0 +1,118 @@
+//! What each request passes on its way to the driver and back: the check that its key is of this
+//! bucket (R238), the driver's creation, and the circuit breaker.
+
+use ebb_dataplane_protocol::{BucketId, bucket_key::split_key};
+use tokio::sync::OnceCell;
+
+use super::Bucket;
+use crate::{
+    HttpClient,
+    config::StoreKind,
+    driver::{Driver, azure::AzureDriver, google::GoogleDriver, s3::S3Driver},
+    error::{ErrorKind, S3Error},
+    operation::Operation,
+    transport::Transport,
+    types::{ListPage, ListRequest},
+};
+
+/// A driver that is made at its first use, because that reads files.
+pub(super) struct LazyDriver {
+    driver: OnceCell<Box<dyn Driver>>,
+    pub(super) http_client: Option<HttpClient>,
+    /// If set, each request fails with this text.
+    refusal: Option<String>,
+}
+
+impl LazyDriver {
+    pub(super) fn new(http_client: Option<HttpClient>, refusal: Option<String>) -> Self {
+        Self { driver: OnceCell::new(), http_client, refusal }
+    }
+
+    /// Returns the driver, if a request has made it.
+    pub(super) fn get(&self) -> Option<&dyn Driver> {
+        self.driver.get().map(|driver| &**driver)
+    }
+
+    async fn connect(&self, transport: &Transport) -> Result<Box<dyn Driver>, (ErrorKind, String)> {
+        if let Some(why) = &self.refusal {
+            return Err((ErrorKind::Invalid, why.clone()));
+        }
+        let config = transport.config();
+        // Without the file, a driver must not fall back to this server's own identity (R244).
+        let credentials = match config.credentials_file() {
+            None => None,
+            Some(path) => Some(tokio::fs::read_to_string(&path).await.map_err(|e| {
+                let advice = "each metadata server and data node needs this file";
+                (ErrorKind::Credentials, format!("{}: {e}; {advice}", path.display()))
+            })?),
+        };
+        let (http_client, clock) = (self.http_client.clone(), transport.server_clock().clone());
+        Ok(match config.store {
+            StoreKind::S3 => Box::new(S3Driver::connect(config, http_client, clock).await),
+            StoreKind::Google => Box::new(GoogleDriver::new(config)),
+            StoreKind::Azure => Box::new(AzureDriver::new(config, credentials.as_deref())),
+        })
+    }
+}
+
+impl Bucket {
+    /// Returns the driver for a request, and the key that the object has in this bucket.
+    pub(super) async fn route<'a>(
+        &self,
+        op: Operation,
+        key: &'a str,
+    ) -> Result<(&dyn Driver, &'a str), S3Error> {
+        let (lazy, key) = (&self.inner.driver, self.object_key(op, key)?);
+        if let Some(driver) = lazy.get() {
+            return Ok((driver, key));
+        }
+        match lazy.driver.get_or_try_init(|| Box::pin(lazy.connect(&self.transport))).await {
+            Ok(driver) => Ok((&**driver, key)),
+            Err((kind, why)) => self.record_outcome(Err(S3Error::new(kind, op, key, why))),
+        }
+    }
+
+    /// Removes the key root, and fails if it is another bucket's.
+    pub(super) fn object_key<'a>(&self, op: Operation, key: &'a str) -> Result<&'a str, S3Error> {
+        match split_key(key) {
+            (bucket, key) if bucket == self.inner.id => Ok(key),
+            (_, key) => Err(S3Error::new(ErrorKind::Invalid, op, key, "it is in another bucket")),
+        }
+    }
+
+    /// Tells the circuit breaker how a request has ended. An added bucket's error gets its URL.
+    pub(super) fn record_outcome<T>(&self, mut result: Result<T, S3Error>) -> Result<T, S3Error> {
+        if let Err(error) = &mut result
+            && self.inner.id != BucketId::FIRST
+        {
+            error.message += &format!(" (in {})", self.config().url());
+        }
+        self.transport.record_outcome(result.as_ref().err());
+        result
+    }
+
+    /// Lists a page, with the key root removed from the request and added to the reply.
+    pub(super) async fn list_below_key_root(
+        &self,
+        request: &ListRequest,
+    ) -> Result<ListPage, S3Error> {
+        let (driver, prefix) = self.route(Operation::List, &request.prefix).await?;
+        let root = self.inner.id.key_root();
+        let start_after = match request.start_after.as_deref() {
+            None => None,
+            Some(key) => match key.strip_prefix(&root) {
+                Some(key) => Some(key.to_owned()).filter(|key| !key.is_empty()),
+                None if key < root.as_str() => None,
+                None => return Ok(ListPage::default()),
+            },
+        };
+        let request = ListRequest { prefix: prefix.to_owned(), start_after, ..request.clone() };
+        let page = crate::driver::pages::list_until_entry(driver, &self.transport, &request).await;
+        let mut page = self.record_outcome(page)?;
+        let keys = page.objects.iter_mut().map(|object| &mut object.key).chain(&mut page.prefixes);
+        for key in keys {
+            key.insert_str(0, &root);
+        }
+        Ok(page)
+    }
+}

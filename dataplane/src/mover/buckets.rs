@@ -1,0 +1,165 @@
+//! A data node's clients of the cluster's buckets (R238, R243).
+//!
+//! Each key names its bucket. The node gets the first bucket's configuration when it registers, and
+//! asks the metadata leader when a key names a bucket that it doesn't know.
+
+use ebb_bucket::{Bucket, BucketConfig};
+use ebb_dataplane_protocol::BucketId;
+use ebb_dataplane_protocol::stats::S3Requests;
+use ebb_metaplane_protocol::{NodeCall, NodeReply, Request, Response};
+use ebb_rpc::{LogLimiter, MetaClient};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::Semaphore;
+
+/// Maximum number of fetches from one bucket that are opening a GET. Further fetches wait for their
+/// turn, and that wait doesn't count toward their timeout.
+const S3_GETS_IN_FLIGHT_MAX: usize = 256;
+/// A bucket that sends nothing for this long, although a fetch waits, counts as silent.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// The timeout of the call that asks the metadata leader for the added buckets.
+const BUCKET_LIST_TIMEOUT: Duration = Duration::from_secs(5);
+/// While a bucket is silent, the node asks this often whether the cluster has another one.
+const BUCKET_LIST_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// The clients of one bucket.
+pub(super) struct NodeBucket {
+    pub(super) for_uploads: Bucket,
+    /// GETs have limits of their own, so that no upload waits for them (R146).
+    pub(super) for_gets: Bucket,
+    pub(super) get_permits: Semaphore,
+    /// The right to wait for this bucket while it is silent.
+    trial_permit: Semaphore,
+    log_limiter: LogLimiter,
+}
+
+impl NodeBucket {
+    fn new(client: Bucket) -> Arc<Self> {
+        Arc::new(Self {
+            for_gets: client.with_separate_limit(),
+            for_uploads: client,
+            get_permits: Semaphore::new(S3_GETS_IN_FLIGHT_MAX),
+            trial_permit: Semaphore::new(1),
+            log_limiter: LogLimiter::default(),
+        })
+    }
+
+    /// Logs a failed request. Heartbeats carry the last one to `ebb status`.
+    pub(super) fn report_error(&self, error: &str) {
+        if let Some(left_out) = self.log_limiter.try_log_and_take_omitted_count() {
+            tracing::warn!(error, left_out, "an S3 request failed");
+        }
+        self.for_uploads.breaker().record_error_of_object(error);
+    }
+}
+
+/// What a heartbeat says about all buckets together.
+#[derive(Default)]
+pub(crate) struct BucketReport {
+    /// The latest error, with its age in ms. That of a failing bucket goes first.
+    pub(crate) last_error: Option<(String, u64)>,
+    pub(crate) is_failing: bool,
+    pub(crate) requests: S3Requests,
+    pub(crate) upload_progress_count: u64,
+}
+
+/// The buckets that this node knows: the first one, and at most `ADDED_BUCKETS_MAX` others.
+pub(crate) struct NodeBuckets {
+    first: Arc<NodeBucket>,
+    added: Mutex<BTreeMap<BucketId, Arc<NodeBucket>>>,
+    meta: MetaClient,
+    /// When the last call for the added buckets began. Held during such a call.
+    asked_at: tokio::sync::Mutex<Option<Instant>>,
+}
+
+impl NodeBuckets {
+    pub(crate) fn new(first: Bucket, meta: MetaClient) -> Self {
+        let (added, asked_at) = Default::default();
+        Self { first: NodeBucket::new(first), added, meta, asked_at }
+    }
+
+    fn lock_added(&self) -> MutexGuard<'_, BTreeMap<BucketId, Arc<NodeBucket>>> {
+        self.added.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the bucket of a key. `None`: the cluster has no such bucket, or its leader is away.
+    pub(super) async fn bucket_of(&self, key: &str) -> Option<Arc<NodeBucket>> {
+        let id = BucketId::of_key(key);
+        if id == BucketId::FIRST {
+            return Some(Arc::clone(&self.first));
+        }
+        if !self.lock_added().contains_key(&id) {
+            self.ask_for_buckets(Duration::ZERO).await;
+        }
+        self.lock_added().get(&id).cloned()
+    }
+
+    /// Brings the table of added buckets up to date, unless another task has begun that at most
+    /// `age_max` before this call.
+    async fn ask_for_buckets(&self, age_max: Duration) {
+        let wanted_at = Instant::now();
+        let mut asked_at = self.asked_at.lock().await;
+        if asked_at.is_some_and(|at| at + age_max > wanted_at) {
+            return;
+        }
+        *asked_at = Some(Instant::now());
+        let reply = self.meta.call(&Request::Node(NodeCall::Buckets), BUCKET_LIST_TIMEOUT).await;
+        let Ok(Response::Node(Ok(NodeReply::Buckets(all)))) = reply else { return };
+        let (mut added, first) = (self.lock_added(), &self.first.for_uploads);
+        added.retain(|id, _| all.iter().any(|(listed, _)| listed == id));
+        for (id, json) in all {
+            match serde_json::from_str::<BucketConfig>(&json) {
+                Ok(config) => {
+                    let read_only = config.read_only || first.config().read_only;
+                    let open = || first.open_other(id, BucketConfig { read_only, ..config });
+                    added.entry(id).or_insert_with(|| NodeBucket::new(open()));
+                }
+                Err(error) => tracing::warn!(%error, "a bucket's configuration is unreadable"),
+            }
+        }
+    }
+
+    /// Returns when a fetch must fail, because its bucket is silent and its buffer is needed for
+    /// other buckets. One fetch of each bucket keeps waiting, and so notices the bucket's return.
+    /// The fetch sets `has_new_bytes` whenever bytes arrive.
+    pub(super) async fn wait_until_fetch_must_give_way(
+        &self,
+        bucket: &NodeBucket,
+        has_new_bytes: &AtomicBool,
+    ) {
+        let breaker = bucket.for_gets.breaker();
+        while breaker.is_closed() || self.lock_added().is_empty() {
+            tokio::time::sleep(SILENCE_MAX).await;
+            if has_new_bytes.swap(false, Ordering::Relaxed)
+                || breaker.has_answered_within(SILENCE_MAX)
+            {
+                continue;
+            }
+            self.ask_for_buckets(BUCKET_LIST_AGE_MAX).await;
+            if !self.lock_added().is_empty() {
+                let url = bucket.for_gets.config().url();
+                breaker.record_timeout(&format!("{url} has sent nothing for {SILENCE_MAX:?}"));
+            }
+        }
+        if let Ok(_trial) = bucket.trial_permit.try_acquire() {
+            std::future::pending().await
+        }
+    }
+
+    pub(crate) fn report(&self) -> BucketReport {
+        let added = self.lock_added();
+        let all = || [&self.first].into_iter().chain(added.values()).map(|b| &b.for_uploads);
+        let error_of = |bucket: &Bucket| {
+            let (text, age_ms) = bucket.breaker().last_error_with_age_ms()?;
+            Some((!bucket.breaker().is_failing(), age_ms, text))
+        };
+        BucketReport {
+            last_error: all().filter_map(error_of).min().map(|(_, age_ms, text)| (text, age_ms)),
+            is_failing: all().any(|bucket| bucket.breaker().is_failing()),
+            requests: self.first.for_uploads.request_counts(),
+            upload_progress_count: all().map(Bucket::upload_progress_count).sum(),
+        }
+    }
+}

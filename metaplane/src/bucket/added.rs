@@ -1,0 +1,319 @@
+//! Tests an added bucket, and takes, checks and gives back its owner object (PROTOCOL R240, R241).
+//!
+//! The owner object of an added bucket names the bucket's id. That id is in the user table of one
+//! first bucket, whose own owner object admits one cluster at a time. So a cluster that wakes on
+//! the first bucket finds its added buckets to be its own, even after a crash.
+
+use super::BucketManager;
+use super::open::{AddedBucketOwnership, OpenBucket, parse_bucket_config};
+use super::own_objects::BucketOwnerObject;
+use super::owner::{OWNER_OBJECT_REWRITE_INTERVAL, await_ownership_check, now_ms};
+use crate::base::fs_error;
+use crate::error::MetaError;
+use ebb_bucket::probe::probe_s3_capabilities;
+use ebb_bucket::{BucketConfig, ErrorKind, ListRequest, S3Capabilities, S3Error};
+use ebb_dataplane_protocol::BucketId;
+use ebb_metaplane_protocol::buckets::BucketPhase;
+use ebb_metaplane_protocol::user_table::UserTable;
+use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_rpc::awake::{Instant, timeout_excluding_stalls};
+use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// How long `ebb bucket add` waits for the bucket's first answer.
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a shutdown or a removal tries to give a bucket back.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after a failed attempt to probe or to take a bucket.
+const ACQUIRE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often a leader looks whether the cluster owns its first bucket yet.
+const FIRST_BUCKET_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a leader looks for keys of the first bucket that an added bucket's directory hides.
+const HIDDEN_KEY_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+
+impl BucketOwnerObject {
+    fn describe(&self) -> String {
+        let age_s = (now_ms() - self.renewed_ms).max(0) / 1000;
+        format!("the cluster {} (last seen {age_s} s ago at {:?})", self.cluster, self.place)
+    }
+}
+
+/// Whether two configurations name one bucket, perhaps with different prefixes and endpoints.
+fn has_same_name(a: &BucketConfig, b: &BucketConfig) -> bool {
+    (a.store, &a.account, &a.bucket) == (b.store, &b.account, &b.bucket)
+}
+
+/// The error of `ebb bucket add` for a request that has failed.
+fn error_of_new_bucket(e: &S3Error, config: &BucketConfig) -> FsError {
+    let is_write_denied = e.kind == ErrorKind::Denied && e.op.is_mutation();
+    FsError::Invalid(match MetaError::from_fatal_s3_error(e, config) {
+        _ if is_write_denied => format!("{e}. If these credentials may only read, use --read-only"),
+        Some(fatal) => fatal.to_string(),
+        None => format!("{} doesn't answer: {e}. Check --endpoint and --region", config.url()),
+    })
+}
+
+impl BucketManager {
+    /// Checks that a bucket can be added, and probes it. Changes nothing but test objects.
+    pub(crate) async fn test_new_bucket(
+        &self,
+        bucket: &OpenBucket,
+        table: &UserTable,
+        steals: bool,
+    ) -> FsResult<()> {
+        let (config, url) = (bucket.config(), bucket.config().url());
+        let failed = |e: S3Error| error_of_new_bucket(&e, config);
+        let mut others = vec![("/".to_owned(), self.config.bucket.clone())];
+        for other in table.buckets.iter().filter(|b| b.id != bucket.id() && !b.is_unverified) {
+            others
+                .push((format!("/{}", other.directory), parse_bucket_config(&other.config_json)?));
+        }
+        others.retain(|(_, other)| has_same_name(other, config));
+        let is_same = |other: &BucketConfig| {
+            (other.url(), &other.endpoint, other.at_unix_ms)
+                == (config.url(), &config.endpoint, config.at_unix_ms)
+        };
+        if let Some((path, _)) = others.iter().find(|(_, other)| is_same(other)) {
+            return Err(FsError::Invalid(format!("{url} is the bucket of {path} already")));
+        }
+        let silent = |_| FsError::Invalid(format!("{url} doesn't answer: check --endpoint"));
+        let access = timeout_excluding_stalls(FIRST_ANSWER_TIMEOUT, bucket.check_access()).await;
+        access.map_err(silent)?.map_err(failed)?;
+        if config.read_only {
+            return Ok(());
+        }
+        self.check_no_overlap_with_own_buckets(bucket, &others, table).await?;
+        if let Some((owner, _)) = bucket.read_owner_object().await.map_err(failed)?
+            && !(steals || owner.asleep || owner.added_as == Some(bucket.id()))
+        {
+            return Err(FsError::Invalid(format!(
+                "{url} belongs to {}: stop that one with `ebb down`, or use --read-only. If it is \
+                 gone for good, use --steal-bucket",
+                owner.describe()
+            )));
+        }
+        self.probe_added_bucket(bucket).await.map_err(failed)
+    }
+
+    /// Fails if this cluster writes to a prefix that contains the new bucket's, or is contained in
+    /// it. One object would then have two keys, and two requests in flight (R30). Endpoints have
+    /// aliases, so the owner objects decide whether two buckets of the same name are one.
+    async fn check_no_overlap_with_own_buckets(
+        &self,
+        bucket: &OpenBucket,
+        same_named: &[(String, BucketConfig)],
+        table: &UserTable,
+    ) -> FsResult<()> {
+        let config = bucket.config();
+        let whole = BucketConfig { prefix: String::new(), ..config.clone() };
+        let whole = self.new_open_bucket(self.first_bucket.open_other(bucket.id(), whole), None);
+        for (path, other) in same_named.iter().filter(|(_, other)| !other.read_only) {
+            let (ours, theirs) = (config.key_prefix(), other.key_prefix());
+            if !ours.starts_with(&theirs) && !theirs.starts_with(&ours) {
+                continue;
+            }
+            let is_this_cluster = |owner: &BucketOwnerObject| {
+                owner.cluster == self.cluster_id.to_string()
+                    && !owner.asleep
+                    && owner.added_as.is_none_or(|id| table.bucket_by_id(id).is_some())
+            };
+            let is_same_store = other.endpoint == config.endpoint
+                || match whole.read_owner_object_at(&theirs).await {
+                    Ok(found) => found.is_some_and(|(owner, _)| is_this_cluster(&owner)),
+                    // The credentials may be limited to their own prefix.
+                    Err(e) if e.is_permanent() => false,
+                    Err(e) => return Err(error_of_new_bucket(&e, config)),
+                };
+            if is_same_store {
+                return Err(FsError::Invalid(format!(
+                    "{} overlaps with {}, the bucket of {path}: use another prefix, or --read-only",
+                    config.url(),
+                    other.url()
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    async fn probe_added_bucket(&self, bucket: &OpenBucket) -> Result<(), S3Error> {
+        if bucket.capabilities.get().is_none() {
+            let who = format!("server-{}-{}", self.config.node_id, self.config.shard);
+            let found = match bucket.config().read_only {
+                true => bucket.check_access().await.map(|()| S3Capabilities::default()),
+                false => probe_s3_capabilities(bucket, &who).await,
+            };
+            let _ = bucket.capabilities.set(found?);
+        }
+        Ok(())
+    }
+
+    /// Makes the owner object of an added bucket name this cluster, unless another cluster has the
+    /// bucket and `steals` is false. Writes only if the object is missing, asleep or old.
+    pub(crate) async fn take_added_bucket(
+        &self,
+        bucket: &OpenBucket,
+        steals: bool,
+    ) -> FsResult<()> {
+        let _alone = bucket.owner_object_lock.lock().await;
+        let term = self.voter.leading_term();
+        let found = bucket.read_owner_object().await.map_err(|e| super::fs_error(&e))?;
+        let is_ours = |owner: &BucketOwnerObject| owner.added_as == Some(bucket.id());
+        let is_current = |owner: &BucketOwnerObject| {
+            u128::from(now_ms().abs_diff(owner.renewed_ms))
+                < OWNER_OBJECT_REWRITE_INTERVAL.as_millis()
+        };
+        match found.as_ref().map(|(owner, _)| owner).filter(|owner| !owner.asleep) {
+            Some(owner) if is_ours(owner) && is_current(owner) => {}
+            Some(owner) if !is_ours(owner) && !steals => {
+                let why = format!(
+                    "{} belongs to {}: stop that one with `ebb down`",
+                    bucket.config().url(),
+                    owner.describe()
+                );
+                *bucket.ownership() = AddedBucketOwnership::Lost(why.clone());
+                return Err(FsError::Invalid(why));
+            }
+            // The other cluster may still run, and will write its object again (R39).
+            None if found.is_none()
+                && matches!(*bucket.ownership(), AddedBucketOwnership::Lost(_)) =>
+            {
+                return Err(FsError::Invalid("another cluster had the bucket".into()));
+            }
+            _ => {
+                // This read comes after that of the object. So a leader that was replaced can't
+                // undo a later release, which always changes the object's etag.
+                let record = self.voter.read(|_, r| r.bucket_record(bucket.id())).await;
+                let is_wanted = record.map_err(fs_error)??.map(|record| record.phase);
+                if is_wanted.is_none_or(|phase| phase == BucketPhase::Forgotten)
+                    || !self.is_bucket_owner()
+                {
+                    return Err(ebb_namespace::retry_later_error("the bucket isn't ours to take"));
+                }
+                self.write_added_owner_object(bucket, found, false).await?;
+            }
+        }
+        *bucket.ownership() = term.map(AddedBucketOwnership::Owned).unwrap_or_default();
+        Ok(())
+    }
+
+    /// Marks the owner object of an added bucket as asleep, so that any cluster may take the bucket.
+    pub(crate) async fn release_added_bucket(&self, bucket: &OpenBucket) -> FsResult<()> {
+        if bucket.config().read_only {
+            return Ok(());
+        }
+        let release = async {
+            let _alone = bucket.owner_object_lock.lock().await;
+            *bucket.ownership() = AddedBucketOwnership::Unknown;
+            match bucket.read_owner_object().await.map_err(|e| super::fs_error(&e))? {
+                Some(found) if found.0.added_as == Some(bucket.id()) => {
+                    self.write_added_owner_object(bucket, Some(found), true).await
+                }
+                _ => Ok(()),
+            }
+        };
+        let silent = || FsError::S3Unavailable(format!("{} doesn't answer", bucket.config().url()));
+        timeout_excluding_stalls(RELEASE_TIMEOUT, release).await.unwrap_or_else(|_| Err(silent()))
+    }
+
+    async fn write_added_owner_object(
+        &self,
+        bucket: &OpenBucket,
+        found: Option<(BucketOwnerObject, ebb_bucket::Etag)>,
+        asleep: bool,
+    ) -> FsResult<()> {
+        let added_as = Some(bucket.id());
+        // A cluster that had the bucket as its first one must see that it has changed hands.
+        let (incarnation, n) = found.as_ref().map_or((1, 1), |(owner, _)| {
+            (owner.incarnation.saturating_add((owner.added_as != added_as).into()), owner.n + 1)
+        });
+        let first_version = self.new_owner_object(incarnation, ebb_voter::random_u128());
+        let next = BucketOwnerObject { n, asleep, added_as, ..first_version };
+        let expected = found.as_ref().map(|(_, etag)| etag);
+        let swapped = bucket.compare_and_swap_owner_object(expected, next).await;
+        match swapped.map_err(|e| super::fs_error(&e))? {
+            Some(_) => Ok(()),
+            None => Err(ebb_namespace::retry_later_error("the bucket's owner has just changed")),
+        }
+    }
+
+    /// The leader's loop that probes and takes an added bucket, and then checks its owner. A bucket
+    /// that is away, or has another owner, is tried again for ever.
+    pub(crate) async fn run_added_bucket_upkeep(&self, bucket: &OpenBucket, directory: &str) {
+        let mut hidden_key_checked_at: Option<Instant> = None;
+        loop {
+            while !self.is_bucket_owner() && !bucket.config().read_only {
+                tokio::time::sleep(FIRST_BUCKET_POLL_INTERVAL).await;
+            }
+            if let Err(error) = self.check_added_bucket(bucket).await {
+                tracing::debug!(directory, %error, "an added bucket isn't usable");
+                if !self.owns(bucket) {
+                    tokio::time::sleep(ACQUIRE_RETRY_DELAY).await;
+                    continue;
+                }
+            }
+            if hidden_key_checked_at.is_none_or(|at| at.elapsed() >= HIDDEN_KEY_CHECK_INTERVAL)
+                && self.first_bucket.breaker().is_closed()
+                && let Ok(found) = self.first_bucket_key_below(directory).await
+            {
+                *bucket.hidden_key.lock().unwrap_or_else(PoisonError::into_inner) = found;
+                hidden_key_checked_at = Some(Instant::now());
+            }
+            self.wait_for_next_ownership_check(bucket).await;
+        }
+    }
+
+    async fn check_added_bucket(&self, bucket: &OpenBucket) -> FsResult<()> {
+        if let Err(e) = self.probe_added_bucket(bucket).await {
+            bucket.breaker().record_failure(&format!("{e} (in {})", bucket.config().url()));
+            return Err(super::fs_error(&e));
+        }
+        if bucket.config().read_only {
+            // Nothing else may ask a bucket whose breaker is open.
+            return match bucket.breaker().is_closed() {
+                true => Ok(()),
+                false => bucket.check_access().await.map_err(|e| super::fs_error(&e)),
+            };
+        }
+        if bucket.is_released.load(Ordering::Acquire)
+            && self.read_state(|r| r.namespace_status())?.is_cluster_shutting_down
+        {
+            return Ok(());
+        }
+        bucket.is_released.store(false, Ordering::Release);
+        let was_owned = self.owns(bucket);
+        await_ownership_check(bucket, self.take_added_bucket(bucket, false)).await?;
+        if !was_owned {
+            bucket.flush_due.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Gives back this shard's added buckets at the end of a shutdown. A bucket that doesn't answer
+    /// has no unflushed change by now, and stays this cluster's.
+    pub(crate) async fn release_added_buckets(&self) -> FsResult<()> {
+        let records = self.read_state(|r| r.bucket_records())?;
+        let release = |id: BucketId| async move {
+            let bucket = self.bucket_by_id(id);
+            bucket.is_released.store(true, Ordering::Release);
+            if let Err(error) = self.release_added_bucket(&bucket).await {
+                tracing::warn!(%error, "another cluster will need --steal-bucket for this bucket");
+            }
+        };
+        let verified = records.iter().filter(|record| !record.entry.is_unverified);
+        futures::future::join_all(verified.map(|record| release(record.entry.id))).await;
+        Ok(())
+    }
+
+    /// Returns one key that the first bucket has below a top-level directory, except its marker.
+    pub(crate) async fn first_bucket_key_below(&self, directory: &str) -> FsResult<Option<String>> {
+        let prefix = format!("{directory}/");
+        let request = ListRequest { prefix, max_keys: Some(2), ..ListRequest::default() };
+        let page = tokio::select! {
+            page = self.list_through_fair_queue(&request) => page,
+            error = self.wait_until_s3_ping_fails(&self.first_bucket) => Err(error),
+        };
+        let mut keys = page.map_err(|e| super::fs_error(&e))?.objects.into_iter().map(|o| o.key);
+        Ok(keys.find(|key| *key != request.prefix))
+    }
+}

@@ -1,0 +1,254 @@
+//! What one metadata shard keeps in memory for each bucket, and which bucket a key belongs to
+//! (PROTOCOL R238, R243). No queue, limit or loop is shared by two buckets, so a bucket that
+//! doesn't answer delays only its own files.
+
+use super::BucketManager;
+use super::fair_queue::S3RequestFairQueue;
+use super::ranges::RangeTable;
+use crate::config::MetaConfig;
+use ebb_bucket::{Bucket, BucketConfig, S3Capabilities};
+use ebb_dataplane_protocol::{BucketId, InodeId};
+use ebb_metaplane_protocol::buckets::AddedBucket;
+use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_namespace::{BucketRecord, StateReader};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+/// Whether this cluster may write to an added bucket, as this leader has last seen.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum AddedBucketOwnership {
+    #[default]
+    Unknown,
+    /// The bucket's owner object named this cluster, in this Raft term.
+    Owned(u64),
+    /// Another cluster has the bucket. The text says which.
+    Lost(String),
+}
+
+/// The progress of an added bucket's removal, as far as it is only in the leader's memory.
+#[derive(Debug)]
+pub(crate) struct RemovalProgress {
+    /// When `ebb bucket remove` last called, or this leader began to wait for that.
+    pub(crate) last_call_at: ebb_rpc::awake::Instant,
+    /// Whether clients have sent their queued changes since the removal began.
+    pub(crate) has_queued_changes: bool,
+}
+
+/// A bucket's client, with all that the leader knows and schedules for that bucket.
+pub(crate) struct OpenBucket {
+    pub(crate) client: Bucket,
+    /// The entry from which the client was made. `None`: the first bucket, or a removed one.
+    entry: Option<AddedBucket>,
+    /// The conditional requests and other features that the store supports. Set when the bucket is
+    /// probed.
+    pub(crate) capabilities: OnceLock<S3Capabilities>,
+    pub(super) request_queue: Arc<S3RequestFairQueue>,
+    ranges: Mutex<RangeTable>,
+    /// Wakes the loop that compares pages of this bucket.
+    pub(super) page_due: Notify,
+    /// Wakes this bucket's flush loop.
+    pub(crate) flush_due: Notify,
+    /// Wakes this bucket's loop of deletes and lookups.
+    pub(crate) key_ops_due: Notify,
+    /// Whether pending deletes must run at once, because a caller waits for them. Otherwise the
+    /// loop may delay them.
+    pub(crate) are_deletes_urgent: AtomicBool,
+    /// While this is set, each dirty inode of the bucket is flushed, whatever its age.
+    pub(crate) is_draining: AtomicBool,
+    /// Set when a shutdown has given this added bucket back.
+    pub(super) is_released: AtomicBool,
+    pub(crate) removal: tokio::sync::Mutex<RemovalProgress>,
+    ownership: Mutex<AddedBucketOwnership>,
+    /// Held while an added bucket's owner object is read and then written.
+    pub(super) owner_object_lock: tokio::sync::Mutex<()>,
+    /// A key of the first bucket that this bucket's directory hides (R239).
+    pub(crate) hidden_key: Mutex<Option<String>>,
+}
+
+impl std::ops::Deref for OpenBucket {
+    type Target = Bucket;
+
+    fn deref(&self) -> &Bucket {
+        &self.client
+    }
+}
+
+impl OpenBucket {
+    pub(super) fn new(
+        client: Bucket,
+        entry: Option<AddedBucket>,
+        request_queue: Arc<S3RequestFairQueue>,
+        config: &MetaConfig,
+    ) -> Self {
+        let age_max = Duration::from_millis(config.timings.outside_ms);
+        let last_call_at = ebb_rpc::awake::Instant::now();
+        Self {
+            client,
+            entry,
+            capabilities: OnceLock::new(),
+            request_queue,
+            ranges: RangeTable::new(age_max, config.outside_lists_per_s, Instant::now()).into(),
+            page_due: Notify::new(),
+            flush_due: Notify::new(),
+            key_ops_due: Notify::new(),
+            are_deletes_urgent: AtomicBool::new(false),
+            is_draining: AtomicBool::new(false),
+            is_released: AtomicBool::new(false),
+            removal: RemovalProgress { last_call_at, has_queued_changes: false }.into(),
+            ownership: Mutex::default(),
+            owner_object_lock: Default::default(),
+            hidden_key: Mutex::default(),
+        }
+    }
+
+    /// Returns which conditional requests the store honours. Until the bucket has been probed,
+    /// reports none, which is the safe assumption.
+    pub(crate) fn probed_capabilities(&self) -> S3Capabilities {
+        self.capabilities.get().copied().unwrap_or_default()
+    }
+
+    pub(super) fn ranges(&self) -> MutexGuard<'_, RangeTable> {
+        self.ranges.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn ownership(&self) -> MutexGuard<'_, AddedBucketOwnership> {
+        self.ownership.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Warnings about the features and rights that the store or the credentials lack. There are
+    /// none until the probe has ended.
+    pub(crate) fn capability_warnings(&self) -> Vec<String> {
+        let found = self.capabilities.get().filter(|_| !self.config().read_only);
+        found.map_or_else(Vec::new, |f| super::missing_s3_capability_warnings(f, self.config()))
+    }
+
+    /// The last error, if the bucket's last requests have failed.
+    pub(crate) fn present_error(&self) -> Option<(String, u64)> {
+        self.breaker().last_error_with_age_ms().filter(|_| self.breaker().is_failing())
+    }
+}
+
+/// Parses the configuration of an added bucket.
+pub(crate) fn parse_bucket_config(json: &str) -> FsResult<BucketConfig> {
+    let config: BucketConfig = serde_json::from_str(json)
+        .map_err(|e| FsError::Invalid(format!("the bucket's configuration is unreadable: {e}")))?;
+    config.validate().map(|()| config).map_err(FsError::Invalid)
+}
+
+impl BucketManager {
+    /// Returns the bucket of a key or a key prefix. Must not be called during a read of the state.
+    pub(crate) fn bucket_of(&self, key: &str) -> Arc<OpenBucket> {
+        self.bucket_by_id(BucketId::of_key(key))
+    }
+
+    /// Returns the bucket that has an inode's own object.
+    pub(crate) fn bucket_of_object(&self, inode: InodeId) -> Arc<OpenBucket> {
+        let id = self.read_state(|r| r.bucket_of_own_object(inode));
+        self.bucket_by_id(id.unwrap_or(BucketId::FIRST))
+    }
+
+    /// Returns the bucket of a directory's entries.
+    pub(crate) fn bucket_of_entries(&self, dir: InodeId) -> Arc<OpenBucket> {
+        self.bucket_by_id(self.read_state(|r| r.bucket_of_inode(dir)).unwrap_or(BucketId::FIRST))
+    }
+
+    /// Returns a bucket of this metadata shard. If it was removed, each request to it fails.
+    pub(crate) fn bucket_by_id(&self, id: BucketId) -> Arc<OpenBucket> {
+        if id == BucketId::FIRST {
+            return Arc::clone(&self.first_bucket);
+        }
+        self.open_added_bucket(id, self.read_state(|r| r.bucket_record(id)).ok().flatten())
+    }
+
+    /// Like [`Self::bucket_by_id`], during a read of the state.
+    pub(crate) fn bucket_in_state(&self, r: StateReader<'_>, id: BucketId) -> Arc<OpenBucket> {
+        if id == BucketId::FIRST {
+            return Arc::clone(&self.first_bucket);
+        }
+        self.open_added_bucket(id, r.bucket_record(id).ok().flatten())
+    }
+
+    fn open_added_bucket(&self, id: BucketId, record: Option<BucketRecord>) -> Arc<OpenBucket> {
+        let Some(record) = record else {
+            let config = self.config.bucket.clone();
+            let client = self.first_bucket.refuse_other(id, config, "its bucket was removed");
+            return self.new_open_bucket(client, None);
+        };
+        let mut all = self.added_buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(open) = all.get(&id).filter(|open| open.entry.as_ref() == Some(&record.entry)) {
+            return Arc::clone(open);
+        }
+        let first = &self.first_bucket;
+        let client = match parse_bucket_config(&record.entry.config_json) {
+            Ok(config) if record.entry.is_unverified => {
+                first.refuse_other(id, config, &record.why_closed().unwrap_or_default())
+            }
+            Ok(config) => {
+                let read_only = config.read_only || first.config().read_only;
+                first.open_other(id, BucketConfig { read_only, ..config })
+            }
+            Err(e) => first.refuse_other(id, self.config.bucket.clone(), &e.to_string()),
+        };
+        let open = self.new_open_bucket(client, Some(record.entry));
+        all.insert(id, Arc::clone(&open));
+        open
+    }
+
+    pub(crate) fn new_open_bucket(
+        &self,
+        client: Bucket,
+        entry: Option<AddedBucket>,
+    ) -> Arc<OpenBucket> {
+        let queue = S3RequestFairQueue::new(client.config().concurrency);
+        Arc::new(OpenBucket::new(client, entry, queue, &self.config))
+    }
+
+    /// The first bucket, and the added ones that this process has used.
+    pub(crate) fn open_buckets(&self) -> Vec<Arc<OpenBucket>> {
+        let added = self.added_buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        [&self.first_bucket].into_iter().chain(added.values()).cloned().collect()
+    }
+
+    /// Frees the memory of the added buckets that aren't among `records`.
+    pub(crate) fn close_removed_buckets(&self, records: &[BucketRecord]) {
+        let mut added = self.added_buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        added.retain(|id, _| records.iter().any(|record| record.entry.id == *id));
+    }
+
+    /// Whether this leader may change objects of `bucket`. For an added bucket, the cluster must
+    /// own both that one and the first (R240).
+    pub(crate) fn owns(&self, bucket: &OpenBucket) -> bool {
+        let owned = self.voter.leading_term().map(AddedBucketOwnership::Owned);
+        self.is_bucket_owner()
+            && (bucket.id() == BucketId::FIRST || Some(&*bucket.ownership()) == owned.as_ref())
+    }
+
+    /// Whether this leader may upload files to `bucket`. It must own the bucket, and must have
+    /// recorded in the Raft log which S3 requests of the previous leader have an unknown outcome.
+    pub(crate) fn can_upload_to(&self, bucket: &OpenBucket) -> bool {
+        let settled = self.raft_term_of_s3_request_recovery.load(Ordering::Acquire);
+        self.owns(bucket) && self.voter.leading_term() == Some(settled)
+    }
+
+    /// Whether the bucket's circuit breaker is open, and the cluster has another bucket that needs
+    /// the data nodes, too. The bucket then gets no uploads (R243).
+    pub(crate) fn must_give_way(&self, bucket: &OpenBucket) -> bool {
+        self.has_added_buckets.load(Ordering::Relaxed) && !bucket.breaker().is_closed()
+    }
+
+    /// Returns why no upload to `bucket` may begin now.
+    pub(crate) fn why_no_uploads_to(&self, bucket: &OpenBucket) -> Option<String> {
+        if self.must_give_way(bucket) {
+            return bucket.breaker().last_error_with_age_ms().map(|(error, _)| error);
+        }
+        if self.can_upload_to(bucket) {
+            return None;
+        }
+        Some(match &*bucket.ownership() {
+            AddedBucketOwnership::Lost(why) => why.clone(),
+            _ => "the cluster doesn't own the bucket now".into(),
+        })
+    }
+}

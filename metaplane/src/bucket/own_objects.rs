@@ -1,0 +1,159 @@
+//! Reads and replaces the cluster's own objects below `.ebb/` of a bucket, such as the owner
+//! object. Keys here have no key root.
+
+use super::open::OpenBucket;
+use bytes::Bytes;
+use ebb_bucket::{ErrorKind, Etag, Metadata, S3Error, WritePrecondition};
+use ebb_dataplane_protocol::BucketId;
+use serde::{Deserialize, Serialize};
+
+/// The S3 key of the owner object, which records the cluster that owns the bucket.
+pub(super) const BUCKET_OWNER_OBJECT_KEY: &str = ".ebb/owner";
+/// Maximum number of bytes to read from `.ebb/owner`, the S3 object that names the bucket's owning
+/// cluster.
+const BUCKET_OWNER_OBJECT_BYTES_MAX: u64 = 64 << 10;
+
+/// The JSON content of `.ebb/owner`, which records the cluster that owns the bucket.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct BucketOwnerObject {
+    pub(super) cluster: String,
+    pub(super) incarnation: u16,
+    /// A version counter, which each write of the S3 object `.ebb/owner` increments.
+    pub(super) n: u64,
+    pub(super) asleep: bool,
+    /// A random id of the process that wrote this version of `.ebb/owner`. If S3's reply to a write
+    /// is lost, the process reads the id back to learn whether its write succeeded.
+    pub(super) writer: String,
+    /// When the owning cluster last wrote `.ebb/owner`, in ms since 1970.
+    pub(super) renewed_ms: i64,
+    /// Identifies the Raft group of metadata servers that owns the bucket, by the data directory of
+    /// one of its founding voters. If the servers lose their state, they create a new Raft group
+    /// with the same cluster id. This value then differs, so the new group is refused.
+    #[serde(default)]
+    pub(super) group: String,
+    /// The leader's host name and data directory. Only error messages use this field.
+    #[serde(default)]
+    pub(super) place: String,
+    /// If the cluster has added the bucket: the bucket's id there (R240).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) added_as: Option<BucketId>,
+}
+
+impl OpenBucket {
+    /// Reads up to `bytes_max` bytes of an object below `.ebb/`. Returns the bytes and the etag, or
+    /// `None` if the object doesn't exist.
+    pub(crate) async fn read_internal_s3_object(
+        &self,
+        key: &str,
+        bytes_max: u64,
+    ) -> Result<Option<(Bytes, Etag)>, S3Error> {
+        let key = &self.id().qualify_key(key);
+        let info = match self.head(key).await {
+            Ok(info) => info,
+            Err(e) if e.is_not_found() => return Ok(None),
+            Err(e) => return Err(e),
+        };
+        match self.get_bytes(key, Some(&info.etag), 0..info.size.clamp(1, bytes_max)).await {
+            Err(e) if e.is_not_found() => Ok(None),
+            bytes => Ok(Some((bytes?, info.etag))),
+        }
+    }
+
+    /// Writes an object below `.ebb/` by compare-and-swap: only if the object still has the etag
+    /// `expected_etag`, or, if that is `None`, still doesn't exist.
+    pub(super) async fn compare_and_swap_internal_object(
+        &self,
+        key: &str,
+        expected_etag: Option<&Etag>,
+        body: Vec<u8>,
+    ) -> Result<Etag, S3Error> {
+        let (key, c) = (&self.id().qualify_key(key), self.probed_capabilities());
+        let condition = match expected_etag {
+            None if c.put_if_absent => WritePrecondition::IfAbsent,
+            Some(etag) if c.put_if_match => WritePrecondition::IfMatch(etag.clone()),
+            // The S3 server doesn't support this conditional PUT, so the etag is checked with a
+            // HEAD before the write. That isn't atomic, and `ebb status` warns of it.
+            _ => {
+                let found = match self.head(key).await {
+                    Ok(info) => Some(info.etag),
+                    Err(e) if e.is_not_found() => None,
+                    Err(e) => return Err(e),
+                };
+                if found.as_ref() != expected_etag {
+                    let (kind, put) = (ErrorKind::PreconditionFailed, ebb_bucket::Operation::Put);
+                    return Err(S3Error::new(kind, put, key, "another process has changed it"));
+                }
+                WritePrecondition::None
+            }
+        };
+        self.put(key, body, &Metadata::new(), &condition).await
+    }
+
+    pub(super) async fn read_owner_object(
+        &self,
+    ) -> Result<Option<(BucketOwnerObject, Etag)>, S3Error> {
+        self.read_owner_object_at("").await
+    }
+
+    /// Reads the owner object of a cluster whose keys begin with `prefix`.
+    pub(super) async fn read_owner_object_at(
+        &self,
+        prefix: &str,
+    ) -> Result<Option<(BucketOwnerObject, Etag)>, S3Error> {
+        let Some((bytes, etag)) = self
+            .read_internal_s3_object(
+                &format!("{prefix}{BUCKET_OWNER_OBJECT_KEY}"),
+                BUCKET_OWNER_OBJECT_BYTES_MAX,
+            )
+            .await?
+        else {
+            return Ok(None);
+        };
+        let owner = serde_json::from_slice(&bytes).map_err(|e| {
+            let text = format!("the owner object is unreadable: {e}");
+            S3Error::new(
+                ErrorKind::Invalid,
+                ebb_bucket::Operation::Get,
+                BUCKET_OWNER_OBJECT_KEY,
+                text,
+            )
+        })?;
+        Ok(Some((owner, etag)))
+    }
+
+    /// Replaces `.ebb/owner`, the S3 object that names the bucket's owning cluster, if it still has
+    /// the etag `expected_etag`. Returns `Ok(None)` if another process has changed the object.
+    pub(super) async fn compare_and_swap_owner_object(
+        &self,
+        expected_etag: Option<&Etag>,
+        owner: BucketOwnerObject,
+    ) -> Result<Option<(BucketOwnerObject, Etag)>, S3Error> {
+        let body = serde_json::to_vec(&owner).unwrap_or_default();
+        match self
+            .compare_and_swap_internal_object(BUCKET_OWNER_OBJECT_KEY, expected_etag, body)
+            .await
+        {
+            Ok(etag) => Ok(Some((owner, etag))),
+            Err(e) if matches!(e.kind, ErrorKind::PreconditionFailed | ErrorKind::Conflict) => {
+                self.read_back_written_owner_object(&owner).await
+            }
+            // If the object was deleted, AWS answers 404 to a conditional PUT (If-Match). Treat
+            // that like a failed compare-and-swap.
+            Err(e) if e.is_not_found() => Ok(None),
+            Err(e) if e.is_ambiguous() => {
+                match self.read_back_written_owner_object(&owner).await? {
+                    Some(held) => Ok(Some(held)),
+                    None => Err(e),
+                }
+            }
+            Err(e) => Err(e),
+        }
+    }
+
+    async fn read_back_written_owner_object(
+        &self,
+        owner: &BucketOwnerObject,
+    ) -> Result<Option<(BucketOwnerObject, Etag)>, S3Error> {
+        Ok(self.read_owner_object().await?.filter(|(found, _)| found == owner))
+    }
+}

@@ -1,0 +1,463 @@
+//! Handles `ebb bucket add`, `remove` and `list` (PROTOCOL R241, R242).
+//!
+//! The first shard's leader gets the call. It has the shard of the bucket's directory do the work,
+//! and changes the user table last. A call that fails at any step may be repeated.
+
+use super::flush::{INODES_PER_TREE_WALK_STEP, REPORTED_FLUSH_FAILURES_MAX};
+use crate::base::fs_error;
+use crate::bucket::open::{AddedBucketOwnership, OpenBucket, parse_bucket_config};
+use crate::service::MetadataShardService;
+use ebb_bucket::BucketConfig;
+use ebb_dataplane_protocol::BucketId;
+use ebb_metaplane_protocol::buckets::*;
+use ebb_metaplane_protocol::shards::{
+    ShardCall, ShardReply, shard_of_root_dir_entry, unexpected_shard_reply_error,
+};
+use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
+use ebb_namespace::{BucketRecord, RECORDS_FORGOTTEN_PER_COMMAND_MAX, RemovalBlocker};
+use ebb_rpc::awake::Instant;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+/// One call works on a removal for this long, and then reports what it waits for.
+const REMOVAL_REPLY_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause before a removal, or an addition, looks again at what it waits for.
+const BUCKET_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long an addition waits for its bucket to become ready, before it reports another state.
+const READY_WAIT_MAX: Duration = Duration::from_secs(10);
+
+fn invalid<T>(why: String) -> FsResult<T> {
+    Err(FsError::Invalid(why))
+}
+
+/// Returns an entry of the user table. Refuses a configuration that has a secret (R244).
+fn new_entry(id: BucketId, directory: &str, config: &BucketConfig) -> FsResult<AddedBucket> {
+    if config.credentials.is_some() || config.endpoint.iter().any(|url| url.contains(['@', '?'])) {
+        return invalid("put the secret into a file on each server, and use --credentials".into());
+    }
+    Ok(AddedBucket {
+        id,
+        directory: directory.to_owned(),
+        config_json: serde_json::to_string(config).map_err(|e| FsError::Io(e.to_string()))?,
+        is_read_only: config.read_only,
+        prefix_bytes: config.key_prefix().len() as u32,
+        is_unverified: false,
+    })
+}
+
+impl MetadataShardService {
+    pub(super) async fn handle_bucket_call(
+        self: &Arc<Self>,
+        call: BucketCall,
+    ) -> FsResult<Vec<BucketStatus>> {
+        let (BucketCall::Add { directory, .. } | BucketCall::Remove { directory, .. }) = &call
+        else {
+            return self.list_all_buckets().await;
+        };
+        self.check_user_table_can_change()?;
+        let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
+        let entry = table.buckets.iter().find(|entry| entry.directory == *directory);
+        let shard = shard_of_root_dir_entry(directory.as_bytes(), self.shard.shard_count);
+        match self.send_bucket_call_to_shard(shard, call.clone(), table.version).await? {
+            ShardReply::Reserved(entry) => {
+                self.replace_user_table(|table, now_ms| {
+                    table.with_bucket(directory, Some(entry.clone()), now_ms)
+                })
+                .await?;
+                self.wait_until_bucket_has_started(shard, entry.id).await
+            }
+            ShardReply::Buckets(left) if left.is_empty() => {
+                // If the directory has got another bucket meanwhile, that one stays.
+                self.replace_user_table(|table, now_ms| {
+                    match entry.and_then(|entry| table.bucket_by_id(entry.id)) {
+                        Some(_) => table.with_bucket(directory, None, now_ms),
+                        None => Ok(table.clone()),
+                    }
+                })
+                .await?;
+                // The reply to this call shows that the shard has the new table.
+                let version = self.user_table()?.version;
+                self.send_bucket_call_to_shard(shard, BucketCall::List, version).await?;
+                Ok(left)
+            }
+            ShardReply::Buckets(left) => Ok(left),
+            other => unexpected_shard_reply_error(&other),
+        }
+    }
+
+    async fn send_bucket_call_to_shard(
+        self: &Arc<Self>,
+        shard: u8,
+        call: BucketCall,
+        table_version: u64,
+    ) -> FsResult<ShardReply> {
+        match shard == self.shard.index {
+            true => Box::pin(self.handle_bucket_call_in_shard(call, table_version)).await,
+            false => self.call_shard_leader(shard, ShardCall::Bucket(call, table_version)).await,
+        }
+    }
+
+    async fn list_buckets_of_shard(self: &Arc<Self>, shard: u8) -> FsResult<Vec<BucketStatus>> {
+        let version = self.user_table()?.version;
+        match self.send_bucket_call_to_shard(shard, BucketCall::List, version).await? {
+            ShardReply::Buckets(all) => Ok(all),
+            other => unexpected_shard_reply_error(&other),
+        }
+    }
+
+    async fn list_all_buckets(self: &Arc<Self>) -> FsResult<Vec<BucketStatus>> {
+        let mut all: Vec<BucketStatus> = Vec::new();
+        for shard in 0..self.shard.shard_count {
+            for status in self.list_buckets_of_shard(shard).await? {
+                match all.first_mut().filter(|_| status.id.is_none()) {
+                    Some(first) => {
+                        first.dirty_inodes += status.dirty_inodes;
+                        first.dirty_bytes += status.dirty_bytes;
+                    }
+                    None => all.push(status),
+                }
+            }
+        }
+        all.sort_by(|a, b| a.directory.cmp(&b.directory));
+        Ok(all)
+    }
+
+    async fn wait_until_bucket_has_started(
+        self: &Arc<Self>,
+        shard: u8,
+        id: BucketId,
+    ) -> FsResult<Vec<BucketStatus>> {
+        let until = Instant::now() + READY_WAIT_MAX;
+        loop {
+            let mut found = self.list_buckets_of_shard(shard).await?;
+            found.retain(|status| status.id == Some(id));
+            if found.iter().all(|s| s.state != BucketState::Starting) || Instant::now() >= until {
+                return Ok(found);
+            }
+            tokio::time::sleep(BUCKET_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Does the part of an operator's call that concerns this metadata shard.
+    pub(crate) async fn handle_bucket_call_in_shard(
+        self: &Arc<Self>,
+        call: BucketCall,
+        table_version: u64,
+    ) -> FsResult<ShardReply> {
+        let until = Instant::now() + READY_WAIT_MAX;
+        while self.voter.read(|_, r| r.user_table_version()).await.map_err(fs_error)??
+            < table_version
+        {
+            if Instant::now() >= until {
+                return Err(ebb_namespace::retry_later_error("a shard has an old user table"));
+            }
+            tokio::time::sleep(BUCKET_POLL_INTERVAL).await;
+        }
+        self.loop_wakeups.buckets_changed.notify_one();
+        match call {
+            BucketCall::Add { directory, config_json, steals } => {
+                let config = parse_bucket_config(&config_json)?;
+                self.reserve_bucket(&directory, config, steals).await.map(ShardReply::Reserved)
+            }
+            BucketCall::Remove { directory, gives_up_changes } => {
+                let left = self.advance_bucket_removal(&directory, gives_up_changes).await?;
+                Ok(ShardReply::Buckets(Vec::from_iter(left)))
+            }
+            BucketCall::List => {
+                let mut all = vec![self.bucket_status(&self.bucket_manager.first_bucket, None)];
+                all.extend(self.added_bucket_statuses()?);
+                for status in &mut all {
+                    self.count_dirty_inodes_of_bucket(status).await?;
+                }
+                Ok(ShardReply::Buckets(all))
+            }
+        }
+    }
+
+    async fn submit_bucket_command(&self, command: BucketCommand) -> FsResult<()> {
+        self.submit_server_command(Command::Bucket(command)).await?;
+        self.loop_wakeups.buckets_changed.notify_one();
+        Ok(())
+    }
+
+    /// Tests a bucket, reserves its directory, and takes the bucket. Returns its entry.
+    async fn reserve_bucket(
+        self: &Arc<Self>,
+        directory: &str,
+        config: BucketConfig,
+        steals: bool,
+    ) -> FsResult<AddedBucket> {
+        let (manager, table) = (&self.bucket_manager, self.user_table()?);
+        // The limits of requests are settings of the servers.
+        let BucketConfig { timeouts, concurrency, read_attempts, .. } = self.config.bucket;
+        let mut config = BucketConfig { timeouts, concurrency, read_attempts, ..config };
+        let known = manager.read_state(|r| r.bucket_record_of_directory(directory))?;
+        let random_id = || BucketId((ebb_voter::random_u128() as u64).max(1));
+        let id = known.as_ref().map_or_else(random_id, |record| record.entry.id);
+        table.with_bucket(directory, Some(new_entry(id, directory, &config)?), 0)?;
+        match &known {
+            None => self.check_dir_can_get_bucket(directory).await?,
+            Some(record) if !matches!(record.phase, BucketPhase::Adding | BucketPhase::Serving) => {
+                let advice = "finish that with `ebb bucket remove`";
+                return invalid(format!("the bucket of /{directory} is being removed: {advice}"));
+            }
+            Some(record) if record.entry.is_unverified => {}
+            Some(record) => {
+                let has = parse_bucket_config(&record.entry.config_json)?;
+                let as_asked = BucketConfig { timeouts, concurrency, read_attempts, ..has.clone() };
+                if as_asked != (BucketConfig { etag_form: has.etag_form, ..config.clone() }) {
+                    return invalid(format!(
+                        "/{directory} has {} already, with other options: use another directory, \
+                         or `ebb bucket remove /{directory}` first",
+                        has.url()
+                    ));
+                }
+                if record.phase == BucketPhase::Serving && !steals {
+                    return Ok(record.entry.clone());
+                }
+            }
+        }
+        let new =
+            manager.new_open_bucket(manager.first_bucket.open_other(id, config.clone()), None);
+        manager.test_new_bucket(&new, &table, steals).await?;
+        config.etag_form = new.if_match_etag_form().unwrap_or_default();
+        let entry = new_entry(id, directory, &config)?;
+        self.submit_bucket_command(BucketCommand::Reserve(entry.clone())).await?;
+        if let Some(found) = new.capabilities.get() {
+            let _ = manager.bucket_by_id(id).capabilities.set(*found);
+            manager.take_added_bucket(&new, steals).await?;
+        }
+        Ok(entry)
+    }
+
+    /// Checks that a top-level directory is missing or empty, in the first bucket too.
+    async fn check_dir_can_get_bucket(self: &Arc<Self>, directory: &str) -> FsResult<()> {
+        let manager = &self.bucket_manager;
+        match self.attr_at_path(directory).await {
+            Ok(attr) if attr.kind == FileKind::Directory => {
+                self.wait_for_queued_changes(attr.inode).await?;
+                manager.advance_dir_listing(attr.inode).await?;
+            }
+            Ok(_) | Err(FsError::NotFound) => {}
+            Err(e) => return Err(e),
+        }
+        let in_state = manager.read_state(|r| r.check_dir_can_get_bucket(directory));
+        if !matches!(in_state, Err(FsError::Invalid(_)))
+            && let Some(key) = manager.first_bucket_key_below(directory).await?
+        {
+            return invalid(format!(
+                "/{directory} isn't empty: the first bucket has '{key}'. If that was just removed, \
+                 run `ebb flush --wait`"
+            ));
+        }
+        in_state.map(drop)
+    }
+
+    /// Works on a removal for about [`REMOVAL_REPLY_INTERVAL`]. Returns `None` when the user table
+    /// may drop the bucket.
+    async fn advance_bucket_removal(
+        self: &Arc<Self>,
+        directory: &str,
+        gives_up_changes: bool,
+    ) -> FsResult<Option<BucketStatus>> {
+        let manager = &self.bucket_manager;
+        let Some(record) = manager.read_state(|r| r.bucket_record_of_directory(directory))? else {
+            return Ok(None);
+        };
+        let bucket = manager.bucket_by_id(record.entry.id);
+        let mut removal = bucket.removal.lock().await;
+        let step = async {
+            let phase = manager.read_state(|r| r.bucket_record(bucket.id()))?.map(|r| r.phase);
+            if matches!(phase, Some(BucketPhase::Adding | BucketPhase::Serving)) {
+                removal.has_queued_changes = false;
+                self.submit_bucket_command(BucketCommand::Drain(bucket.id())).await?;
+                self.flusher.flush_tracker.retry_all_failures_now();
+            }
+            if !removal.has_queued_changes {
+                self.wait_for_queued_changes(record.dir).await?;
+                removal.has_queued_changes = true;
+            }
+            self.drain_and_forget_bucket(&bucket, &record, gives_up_changes).await
+        };
+        let waits_for = step.await;
+        removal.last_call_at = Instant::now();
+        let Some(waits_for) = waits_for? else { return Ok(None) };
+        let mut status = self.bucket_status(&bucket, Some(&record));
+        self.count_dirty_inodes_of_bucket(&mut status).await?;
+        Ok(Some(BucketStatus { state: BucketState::Removing, waits_for, ..status }))
+    }
+
+    /// Returns what the removal waits for, or `None` if the shard is done with the bucket.
+    async fn drain_and_forget_bucket(
+        &self,
+        bucket: &OpenBucket,
+        record: &BucketRecord,
+        gives_up_changes: bool,
+    ) -> FsResult<Option<Vec<(String, String)>>> {
+        let (manager, id, began) = (&self.bucket_manager, bucket.id(), Instant::now());
+        let path = format!("/{}", record.entry.directory);
+        let needs_release = !bucket.config().read_only && !record.entry.is_unverified;
+        let mut waits_for = Vec::new();
+        while let Some(now) = manager.read_state(|r| r.bucket_record(id))?
+            && now.phase != BucketPhase::Forgotten
+        {
+            if began.elapsed() >= REMOVAL_REPLY_INTERVAL {
+                return Ok(Some(waits_for));
+            }
+            let (blockers, mut nameless_files) = manager.read_state(|r| {
+                r.removal_blockers_and_nameless_files(id, REPORTED_FLUSH_FAILURES_MAX)
+            })?;
+            waits_for = blockers.into_iter().map(|b| self.describe_blocker(b, &path)).collect();
+            // The bucket couldn't be given back, and its inodes would be gone already.
+            if needs_release && !bucket.breaker().is_closed() {
+                let error = bucket.breaker().last_error_with_age_ms();
+                waits_for.extend(error.map(|(why, _)| (path.clone(), why)));
+            }
+            if gives_up_changes || waits_for.is_empty() {
+                let inodes_before = manager.read_state(|r| r.inode_count())?;
+                nameless_files.truncate(RECORDS_FORGOTTEN_PER_COMMAND_MAX);
+                let forget = BucketCommand::Forget { bucket: id, nameless_files, gives_up_changes };
+                self.submit_bucket_command(forget).await?;
+                if manager.read_state(|r| r.inode_count())? < inodes_before {
+                    continue;
+                }
+            }
+            bucket.flush_due.notify_one();
+            self.flusher.trigger_s3_deletes_now();
+            tokio::time::sleep(BUCKET_POLL_INTERVAL).await;
+        }
+        if needs_release && let Err(error) = manager.release_added_bucket(bucket).await {
+            if !gives_up_changes {
+                return Ok(Some(vec![(path, error.to_string())]));
+            }
+            tracing::warn!(%error, "the next cluster will need --steal-bucket for this bucket");
+        }
+        Ok(None)
+    }
+
+    fn describe_blocker(&self, blocker: RemovalBlocker, bucket_path: &str) -> (String, String) {
+        let file = |inode, why: &str| (self.path_text(inode), why.to_owned());
+        match blocker {
+            RemovalBlocker::Dirty(inode) => {
+                let why = self.flusher.flush_failure_reason(inode);
+                file(inode, why.as_deref().unwrap_or("it is being flushed"))
+            }
+            RemovalBlocker::Writer(inode) => file(inode, "it is open for writing"),
+            RemovalBlocker::OpenAfterUnlink(inode) => file(inode, "it is removed, but still open"),
+            RemovalBlocker::Key(key) => {
+                let failure = self.flusher.flush_tracker.failures_by_s3_key.get(&key);
+                let why = failure.map(|failure| failure.message_with_advice());
+                let why = why.unwrap_or_else(|| "a request may still change its object".into());
+                (format!("/{}", self.key_text(&key)), why)
+            }
+            RemovalBlocker::DirRename => (bucket_path.into(), "a rename is under way".into()),
+        }
+    }
+
+    /// The status of this shard's added buckets, without counts of dirty inodes.
+    pub(crate) fn added_bucket_statuses(&self) -> FsResult<Vec<BucketStatus>> {
+        let records = self.bucket_manager.read_state(|r| r.bucket_records())?;
+        let status = |record: &BucketRecord| {
+            self.bucket_status(&self.bucket_manager.bucket_by_id(record.entry.id), Some(record))
+        };
+        Ok(records.iter().map(status).collect())
+    }
+
+    /// `record` is `None` for the first bucket.
+    fn bucket_status(&self, bucket: &OpenBucket, record: Option<&BucketRecord>) -> BucketStatus {
+        let (manager, config) = (&self.bucket_manager, bucket.config());
+        let (ownership, phase) = (bucket.ownership().clone(), record.map(|record| record.phase));
+        let closed = record.and_then(BucketRecord::why_closed);
+        let has_started = match config.read_only {
+            true => bucket.capabilities.get().is_some(),
+            false => manager.owns(bucket),
+        };
+        let (state, error) = match (phase, closed, ownership, bucket.present_error()) {
+            (Some(BucketPhase::Adding), why, ..) => (BucketState::Adding, why),
+            (Some(phase), why, ..) if phase != BucketPhase::Serving => (BucketState::Removing, why),
+            (_, Some(why), ..) | (_, _, AddedBucketOwnership::Lost(why), _) => {
+                (BucketState::Closed, Some(why))
+            }
+            _ if record.is_none() && manager.ownership.is_lost() => {
+                (BucketState::Closed, Some(crate::bucket::owner::BUCKET_LOST_MESSAGE.into()))
+            }
+            (.., Some((why, _))) => (BucketState::Failing, Some(why)),
+            _ if !has_started => (BucketState::Starting, None),
+            _ => (BucketState::Ready, None),
+        };
+        let mut warnings = bucket.capability_warnings();
+        let hidden = bucket.hidden_key.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        warnings.extend(hidden.map(|key| format!("it hides the first bucket's key '{key}'")));
+        let without_secret = BucketConfig { credentials: None, ..config.clone() };
+        BucketStatus {
+            id: record.map(|record| record.entry.id),
+            directory: record.map(|record| record.entry.directory.clone()).unwrap_or_default(),
+            url: config.url(),
+            config_json: serde_json::to_string(&without_secret).unwrap_or_default(),
+            read_only: config.read_only,
+            versioned_time_ms: bucket.server_time_ms_if_versioned().filter(|_| !config.read_only),
+            state,
+            error,
+            warnings,
+            ..BucketStatus::default()
+        }
+    }
+
+    async fn count_dirty_inodes_of_bucket(&self, status: &mut BucketStatus) -> FsResult<()> {
+        let (id, mut after) = (status.id.unwrap_or(BucketId::FIRST), None);
+        while status.dirty_inodes < BucketStatus::DIRTY_INODES_COUNTED_MAX as u64 {
+            let step = self.voter.read_local_state_then_yield(|_, r| -> FsResult<_> {
+                let page = r.dirty_inodes_of_bucket(id, INODES_PER_TREE_WALK_STEP, after)?;
+                for dirty in &page {
+                    let attr = r.attr_and_is_incomplete(dirty.inode);
+                    status.dirty_inodes += 1;
+                    status.dirty_bytes += attr.map_or(0, |(attr, _)| attr.size);
+                }
+                Ok(page.last().map(|dirty| (dirty.dirtied_at, dirty.inode)))
+            });
+            let Some(last) = step.await.map_err(fs_error)?? else { break };
+            after = Some(last);
+        }
+        Ok(())
+    }
+
+    /// Refuses an operation that would make new changes in a bucket which can't take them.
+    pub(super) fn check_buckets_take_new_changes(
+        &self,
+        session: ebb_dataplane_protocol::SessionId,
+        op: &ebb_metaplane_protocol::Op,
+    ) -> FsResult<()> {
+        let (manager, touches) = (&self.bucket_manager, op.effects());
+        let is_first_lost = manager.ownership.is_lost();
+        if !is_first_lost && !manager.has_added_buckets.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let is_create_or_open = touches.needs_metadata_space || touches.needs_file_revalidation;
+        let needs_grant = matches!(op, ebb_metaplane_protocol::Op::Regrant { .. });
+        for (id, _) in manager.read_state(|r| r.buckets_and_inodes_changed_by_op(session, op))? {
+            let bucket = manager.bucket_by_id(id);
+            // If another cluster has become the owner, this cluster can't flush any more. Files that
+            // are already open keep working, so that their data can be copied out.
+            let lost = match &*bucket.ownership() {
+                _ if is_first_lost => Some(crate::bucket::owner::BUCKET_LOST_MESSAGE.to_owned()),
+                AddedBucketOwnership::Lost(why) => Some(why.clone()),
+                _ => None,
+            };
+            if let Some(why) = lost.filter(|_| is_create_or_open) {
+                return Err(FsError::NotPermitted(why));
+            }
+            // The rest of the nodes' space is for the other buckets (R243).
+            if (is_create_or_open || needs_grant)
+                && self.nodes.liveness.has_space_pressure()
+                && manager.must_give_way(&bucket)
+            {
+                return Err(FsError::S3Unavailable(format!(
+                    "{} doesn't answer, and the data nodes are half full",
+                    bucket.config().url()
+                )));
+            }
+        }
+        Ok(())
+    }
+}

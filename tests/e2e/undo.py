@@ -1,0 +1,288 @@
+"""Views of a bucket's past, and `ebb restore` (R237).
+
+MinIO keeps no versions of folder markers. So the test of removed directories' own attributes uses
+moto, which also dates objects in whole seconds, as AWS does.
+"""
+
+import json
+import os
+import random
+import shutil
+import subprocess
+
+from buckets import BUCKET
+from foreign_s3 import moto
+from harness import Skipped, check, cluster, digest, make_tree, same, slow
+
+ENABLED = {"Bucket": BUCKET, "VersioningConfiguration": {"Status": "Enabled"}}
+
+
+def keep_versions(c):
+    c.s3.boto.put_bucket_versioning(**ENABLED)
+
+
+def clean_cut(c):
+    said = json.loads(c.ebb("--json", "flush", "--wait").stdout)
+    check(said["clean_cut"], f"a flush names a time: {said}")
+    return said["clean_cut"]
+
+
+def restore(c, path, at, *more):
+    return json.loads(c.ebb("--json", "restore", path, "--at", at, *more).stdout)
+
+
+def refused(said, code, *words):
+    is_clear = said.returncode == code and all(word in said.stderr for word in words)
+    check(is_clear, f"exit {code} with {words}, not {said.returncode}: {said.stderr}")
+
+
+def date_of(c, key):
+    """The time of a key's newest version, to the millisecond."""
+    found = c.s3.boto.list_object_versions(Bucket=BUCKET, Prefix=key, MaxKeys=1)
+    return found["Versions"][0]["LastModified"].isoformat()
+
+
+def source_tree(c, m, files):
+    """Makes /t, with each kind of file, a hard link, extended attributes and an empty directory."""
+    c.ebb("cp", "-r", make_tree(c.dir.parent / "source", files, seed=55), "ebb:/t")
+    t = m / "t"
+    (t / "empty").mkdir(0o700)
+    (t / "first").write_bytes(random.Random(1).randbytes(200_000))
+    os.link(t / "first", t / "second")
+    os.chown(t / "first", 12, 34)
+    for name in "first", "empty":
+        os.setxattr(t / name, "user.color", b"blue")
+    return t
+
+
+def check_links_and_xattrs(t, *names):
+    check(os.path.samefile(t / "first", t / "second"), "the two names are one file again")
+    for name in names:
+        check(os.getxattr(t / name, "user.color") == b"blue", f"the attribute of {name}")
+
+
+def without_directories(found):
+    return {path: what for path, what in found.items() if what[0] != "dir"}
+
+
+def test_a_removed_tree_is_restored():
+    with cluster(start=False, s3="minio") as c:
+        keep_versions(c)
+        c.s3.put("gone/below/file")
+        c.s3.boto.delete_object(Bucket=BUCKET, Key="gone/below/file")
+        c.up()
+        m = c.mount()
+        check(os.listdir(m) == [], f"a folder with only old versions is hidden: {os.listdir(m)}")
+        t = source_tree(c, m, 20)
+        at = clean_cut(c)
+        before = digest(t)
+        restore(c, "/t", at, "--to", "/copy")
+        same(before, digest(m / "copy"), "a copy of the past")
+        check_links_and_xattrs(m / "copy", "first", "empty")
+        shutil.rmtree(t)
+        c.ebb("flush", "--wait")
+        files = len(without_directories(before))
+        check(restore(c, "/t", at, "--dry-run")["files"] == files, "a dry run counts each file")
+        check(not t.exists(), "a dry run changes nothing")
+        check(restore(c, "/t", at)["files"] == files, "each file is restored")
+        same(without_directories(before), without_directories(digest(t)), "after rm -rf")
+        check_links_and_xattrs(t, "first")
+
+
+@slow
+def test_removed_directories_are_restored_if_their_markers_have_versions():
+    import boto3
+
+    with moto() as url, cluster(start=False, bucket="s3://ebb/some/prefix") as c:
+        key = {"aws_access_key_id": "a", "aws_secret_access_key": "b"}
+        c.extra_env = {name.upper(): value for name, value in key.items()}
+        c.extra_env |= {"AWS_REGION": "us-east-1", "AWS_ENDPOINT_URL": url}
+        s3 = boto3.client("s3", endpoint_url=url, region_name="us-east-1", **key)
+        s3.create_bucket(Bucket=BUCKET)
+        s3.put_bucket_versioning(**ENABLED)
+        c.up()
+        t = source_tree(c, c.mount(), 60)
+        before = digest(t)
+        at = clean_cut(c)
+        s3.put_object(Bucket=BUCKET, Key="some/prefix/late", Body=b"after the cut")
+        refused(c.ebb("restore", "/late", "--at", at, ok=False), 1, "had no /late")
+        shutil.rmtree(t)
+        c.ebb("flush", "--wait")
+        restore(c, "/t", at)
+        same(before, digest(t), "after rm -rf")
+        check_links_and_xattrs(t, "first", "empty")
+
+
+@slow
+def test_a_restore_replaces_changed_files_and_removes_nothing():
+    with cluster(start=False, s3="minio") as c:
+        keep_versions(c)
+        c.up()
+        m = c.mount()
+        d = m / "d"
+        d.mkdir()
+        large = random.Random(2).randbytes(40 << 20)
+        for name in "same", "disguised", "mode", "now-a-link":
+            (d / name).write_text("old")
+        (d / "large").write_bytes(large)
+        (d / "link").symlink_to("same")
+        (m / "outside").write_text("outside")
+        at = clean_cut(c)
+        before, inode, st = digest(d), (d / "same").stat().st_ino, (d / "disguised").stat()
+        (d / "disguised").write_text("new")
+        os.utime(d / "disguised", ns=(st.st_atime_ns, st.st_mtime_ns))
+        (d / "mode").chmod(0o400)
+        (d / "large").write_text("short")
+        for name in "link", "now-a-link":
+            (d / name).unlink()
+            (d / name).symlink_to("../outside")
+        (d / "younger").write_text("stays")
+        c.ebb("flush", "--wait")
+        before["younger"] = digest(d)["younger"]
+        listed = c.ebb("restore", "/d", "--at", at, "--dry-run").stdout.splitlines()[:-1]
+        changed = ["/d/disguised", "/d/large", "/d/link", "/d/mode", "/d/now-a-link"]
+        check(sorted(listed) == changed, f"a dry run names the changed files: {listed}")
+        said = restore(c, "/d", at)
+        check((said["files"], said["unchanged"]) == (5, 1), f"one file is skipped: {said}")
+        same(before, digest(d), "after the restore")
+        check((d / "same").stat().st_ino == inode, "an unchanged file stays")
+        check((m / "outside").read_text() == "outside", "no link is followed")
+        c.ebb("flush", "--wait")
+        check(restore(c, "/d", at)["files"] == 0, "a second restore has nothing to do")
+        c.extra_env["AWS_ENDPOINT_URL"] = c.s3.url
+        address = json.loads(c.ebb("--json", "up", "--detach").stdout)["meta"][0]
+        restore(c, "/d/same", at, "--to", "/new/place", "--cluster", address)
+        check((m / "new/place").read_text() == "old", "one file, through the cluster's address")
+
+
+@slow
+def test_a_view_finds_one_of_3000_versions_with_few_requests():
+    with cluster(start=False, s3="minio") as c:
+        keep_versions(c)
+        for key in "d/a", "d/z", "removed/file":
+            c.s3.put(key, b"old")
+        c.s3.boto.delete_object(Bucket=BUCKET, Key="removed/file")
+        times = {}
+        for n in range(3000):
+            c.s3.put("d/many", str(n).encode())
+            if n in (0, 1500):
+                times[n] = date_of(c, "d/many")
+        c.s3.put("d/later")
+        c.s3.put("younger/file")
+        c.up()
+        for n, at in times.items():
+            c.s3.front.forget()
+            check(restore(c, "/d", at, "--to", f"/at-{n}")["files"] == 3, "each key once")
+            check(c.ebb("cat", f"/at-{n}/many").stdout == str(n), f"version {n}")
+            lists = [r for r in c.s3.front.requests if "versions" in r.query]
+            check(len(lists) <= 40, f"{len(lists)} listings of versions")
+        c.up_options["at"] = times[1500]
+        c.forget_all_but_the_bucket()
+        m = c.mount()
+        check(os.listdir(m) == ["d"], f"folders without keys are hidden: {os.listdir(m)}")
+        found = {path.name: path.read_text() for path in (m / "d").iterdir()}
+        check(found == {"a": "old", "many": "1500", "z": "old"}, f"the view: {found}")
+
+
+@slow
+def test_a_view_is_read_only_and_carries_an_overlay():
+    with cluster(start=False, s3="minio") as c:
+        c.s3.put("set/before-versions", b"null")
+        keep_versions(c)
+        c.up()
+        m = c.mount()
+        large = random.Random(3).randbytes(40 << 20)
+        (m / "set/large").write_bytes(large)
+        (m / "set/labels").write_text("old")
+        at = clean_cut(c)
+        before = digest(m / "set")
+        for path in (m / "set").iterdir():
+            path.write_text("new")
+        c.up_options["at"] = at
+        c.forget_all_but_the_bucket()
+        c.s3.front.forget()
+        m = c.mount()
+        same(before, digest(m / "set"), "the view")
+        check(c.s3.front.seen("GET", under=".ebb/sums/"), "the stored checksums are read")
+        check(c.ebb("rm", "/set/labels", ok=False).returncode != 0, "a view is read-only")
+        said = c.up(ok=False, at="1s ago")
+        check(said.returncode == 2 and "--dir" in said.stderr, f"its time is fixed: {said.stderr}")
+        top, branch = c.dir.parent / "top", c.dir.parent / "branch"
+        top.mkdir()
+        branch.mkdir()
+        if subprocess.call(["mount", "-t", "tmpfs", "tmpfs", top]) != 0:
+            raise Skipped("it needs the right to mount")
+        try:
+            (top / "upper").mkdir()
+            (top / "work").mkdir()
+            layers = f"lowerdir={m}/set,upperdir={top}/upper,workdir={top}/work"
+            if subprocess.call(["mount", "-t", "overlay", "-o", layers, "overlay", branch]) != 0:
+                raise Skipped("this kernel has no overlayfs")
+            with open(branch / "labels", "a") as labels:
+                labels.write(" and more")
+            (branch / "before-versions").unlink()
+            check((branch / "labels").read_text() == "old and more", "the branch has its change")
+            check((branch / "large").read_bytes() == large, "and the view's other files")
+        finally:
+            subprocess.call(["umount", branch])
+            subprocess.call(["umount", top])
+        same(before, digest(m / "set"), "the view below the branch")
+        check(not [r for r in c.s3.front.requests if r.changes], "nothing is written")
+
+
+@slow
+def test_a_view_of_no_past_is_refused():
+    with cluster(start=False, s3="minio") as c:
+        c.s3.put("a")
+        refused(c.ebb("up", "--at", "1h ago", ok=False), 2, "--bucket")
+        refused(c.up(ok=False, at="1h ago", bucket="gs://bucket"), 2, "only S3")
+        refused(c.up(ok=False, at="yesterday"), 2, "2h ago")
+        refused(c.up(ok=False, at="1s ago"), 4, "keeps no versions")
+        keep_versions(c)
+        refused(c.up(ok=False, at="2200-01-01"), 4, "in the future", "earlier time")
+        refused(c.up(ok=False, at="2001-01-01"), 4, "had no object", "later time")
+        check(not [r for r in c.s3.front.requests if r.changes], "nothing is written")
+
+
+@slow
+def test_a_refused_restore_changes_nothing():
+    def versions_finding():
+        said = json.loads(c.ebb("--json", "doctor", ok=False).stdout)
+        return next(f["found"] for f in said["findings"] if f["check"] == "versions")
+
+    def attempt(at, path="/d"):
+        return c.ebb("restore", path, "--at", at, ok=False)
+
+    with cluster(s3="minio") as c:
+        said = json.loads(c.ebb("--json", "flush", "--wait").stdout)
+        check(said["clean_cut"] is None, f"no cut without versions: {said}")
+        check(not [r for r in c.s3.front.requests if "versioning" in r.query], "and no request")
+        refused(attempt("1s ago"), 4, "keeps no versions")
+        check("keeps no versions" in versions_finding(), "the doctor says so")
+        keep_versions(c)
+        check("keeps versions" in versions_finding(), "the doctor sees the change")
+        c.forget_all_but_the_bucket()
+        m = c.mount()
+        d = m / "d"
+        (d / "sub").mkdir(parents=True)
+        (m / "elsewhere").mkdir()
+        for name in "a-removed", "sub/file", "z":
+            (d / name).write_text("old")
+        at = clean_cut(c)
+        refused(attempt("2200-01-01"), 4, "in the future")
+        refused(attempt("2001-01-01"), 4, "had no object")
+        refused(attempt(at, "/no-such"), 1, "had no /no-such")
+        (d / "a-removed").unlink()
+        (d / "z").write_text("dirty")
+        refused(attempt(at), 5, "/d/z", "ebb flush --wait", "--to")
+        check((d / "z").read_text() == "dirty", "the dirty file stays")
+        (d / "z").unlink()
+        (d / "z").mkdir()
+        refused(attempt(at), 5, "/d/z", "is a directory now")
+        check(not (d / "a-removed").exists(), "not even the first file is restored")
+        (m / "other").mkdir()
+        (m / "other/sub").symlink_to("../elsewhere")
+        said = c.ebb("restore", "/d", "--at", at, "--to", "/other", ok=False)
+        refused(said, 5, "/other/sub", "was a directory")
+        check(os.listdir(m / "other") == ["sub"], "nothing is restored beside the link")
+        check(os.listdir(m / "elsewhere") == [], "and nothing through it")
