@@ -17,6 +17,7 @@ use crate::base::increment_counter;
 use crate::bucket::attributes;
 use crate::bucket::open::OpenBucket;
 use ebb_bucket::{ErrorKind, Etag, S3Error, fits_in_batch_delete};
+use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_metaplane_protocol::flush::{
     LATE_PUT_EFFECT_DELAY_MAX_MS, PendingS3KeyOp, PendingS3KeyOpKind, S3MutationResult,
@@ -121,7 +122,7 @@ impl Flusher {
         let mut objects = Vec::new();
         for (w, _) in deletes {
             if let PutPrecondition::IfMatch(etag) = &w.precondition
-                && fits_in_batch_delete(&w.key)
+                && fits_in_batch_delete(object_key(&w.key))
             {
                 objects.push((w.key.as_str(), Etag::new(etag)));
             }

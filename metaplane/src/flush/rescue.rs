@@ -189,7 +189,8 @@ impl Flusher {
             None if honoured.complete_if_absent => Ok(WritePrecondition::IfAbsent),
             Some(info) if !ObjectWriterTag::from_metadata(&info.metadata).is_some_and(is_ours) => {
                 Err(S3UploadOutcome::Failed(format!(
-                    "another program's object has the key '{key}'"
+                    "another program's object has the key '{}'",
+                    self.key_text(key)
                 )))
             }
             Some(info) if honoured.complete_if_match => Ok(WritePrecondition::IfMatch(info.etag)),
