@@ -347,6 +347,17 @@ impl BucketManager {
         }
     }
 
+    /// The loop of the other shards' leaders, which don't read the first bucket's owner object.
+    /// While that bucket gets no uploads, nothing else may notice that it answers again (R243).
+    pub(crate) async fn run_first_bucket_pings(&self, stop: StopSignal) {
+        while !stop.is_stopped_after_sleep(SILENT_BUCKET_CHECK_INTERVAL).await {
+            if self.must_give_way(&self.first_bucket) {
+                // The circuit breaker records the outcome.
+                let _ = self.head_object(BUCKET_OWNER_OBJECT_KEY).await;
+            }
+        }
+    }
+
     /// Sleeps until a bucket's owner object is to be read again.
     pub(super) async fn wait_for_next_ownership_check(&self, bucket: &OpenBucket) {
         let began = Instant::now();

@@ -205,6 +205,7 @@ fn spawn_leader_background_loops(
     } else {
         task!(run_cluster_state_sync_loop);
         task!(run_session_end_propagation_loop);
+        task!(bucket_manager.run_first_bucket_pings);
     }
     task!(run_bucket_loops);
 }
