@@ -9,7 +9,6 @@ use ebb_dataplane_protocol::stats::S3Requests;
 use ebb_metaplane_protocol::{NodeCall, NodeReply, Request, Response};
 use ebb_rpc::{LogLimiter, MetaClient};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
@@ -123,18 +122,11 @@ impl NodeBuckets {
 
     /// Returns when a fetch must fail, because its bucket is silent and its buffer is needed for
     /// other buckets. One fetch of each bucket keeps waiting, and so notices the bucket's return.
-    /// The fetch sets `has_new_bytes` whenever bytes arrive.
-    pub(super) async fn wait_until_fetch_must_give_way(
-        &self,
-        bucket: &NodeBucket,
-        has_new_bytes: &AtomicBool,
-    ) {
+    pub(super) async fn wait_until_fetch_must_give_way(&self, bucket: &NodeBucket) {
         let breaker = bucket.for_gets.breaker();
         while breaker.is_closed() || self.lock_added().is_empty() {
             tokio::time::sleep(SILENCE_MAX).await;
-            if has_new_bytes.swap(false, Ordering::Relaxed)
-                || breaker.has_answered_within(SILENCE_MAX)
-            {
+            if breaker.has_answered_within(SILENCE_MAX) {
                 continue;
             }
             self.ask_for_buckets(BUCKET_LIST_AGE_MAX).await;

@@ -28,7 +28,6 @@ use ebb_dataplane_protocol::NodeId;
 use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_ring::{Buf, MailboxSendError};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -109,19 +108,11 @@ async fn execute_s3_request(buckets: &NodeBuckets, job: S3Request<Buf>) -> S3Com
             let etag = Etag::new(etag);
             let object = ObjectVersion { key: &key, etag: &etag, size };
             let open_get = open_get.and_then(|get| get.0.downcast().ok()).map(|get| *get);
-            let has_new_bytes = AtomicBool::new(false);
-            let fetching = work::get_object_range(
-                &bucket,
-                object,
-                range,
-                get_end,
-                open_get,
-                &mut buf,
-                &has_new_bytes,
-            );
+            let fetching =
+                work::get_object_range(&bucket, object, range, get_end, open_get, &mut buf);
             let fetched = tokio::select! {
                 biased;
-                () = buckets.wait_until_fetch_must_give_way(&bucket, &has_new_bytes) => {
+                () = buckets.wait_until_fetch_must_give_way(&bucket) => {
                     Err(S3FetchError::Unavailable)
                 }
                 fetched = fetching => fetched,

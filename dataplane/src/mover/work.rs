@@ -10,7 +10,6 @@ use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_ring::Buf;
 use std::borrow::Borrow;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The timeout of a GET from S3, including its retries. It is limited because the GET holds a
@@ -52,8 +51,7 @@ fn upload_body_of(pieces: Vec<PayloadSegment<Buf>>) -> UploadBody {
 }
 
 /// Fetches a range of an object into the start of `buf`, as a piece of a GET that ends at the
-/// offset `get_end`. Returns that GET if it has further pieces. Sets `has_new_bytes` whenever
-/// bytes arrive.
+/// offset `get_end`. Returns that GET if it has further pieces.
 pub(super) async fn get_object_range(
     bucket: &NodeBucket,
     object: ObjectVersion<'_>,
@@ -61,7 +59,6 @@ pub(super) async fn get_object_range(
     get_end: u64,
     open_get: Option<OpenGet>,
     buf: &mut Buf,
-    has_new_bytes: &AtomicBool,
 ) -> Result<Option<OpenGet>, S3FetchError> {
     let _permit = match open_get {
         None => bucket.get_permits.acquire().await.ok(),
@@ -71,7 +68,8 @@ pub(super) async fn get_object_range(
     let wanted = range.end - range.start;
     let take = |at: usize, bytes: &[u8]| {
         buf[at..][..bytes.len()].copy_from_slice(bytes);
-        has_new_bytes.store(true, Ordering::Relaxed);
+        // On a slow link, other fetches wait behind this one. The bucket isn't silent for that.
+        bucket.for_gets.breaker().record_reply();
     };
     let fetching =
         bucket.for_gets.read_verified_piece(object, range.clone(), get_end, open_get, take);

@@ -101,7 +101,8 @@ impl CircuitBreaker {
         self.state().last_error = Some((why.to_owned(), Instant::now()));
     }
 
-    fn record_reply(&self) {
+    /// Records that the store has answered, or has sent more bytes of an answer.
+    pub fn record_reply(&self) {
         let mut s = self.state();
         if s.open_until.take().is_some() {
             tracing::info!("S3 is available again");
