@@ -122,6 +122,9 @@ pub struct BucketStatus {
     pub dirty_inodes: u64,
     /// The sum of these files' sizes.
     pub dirty_bytes: u64,
+    /// During a removal: whether a file that nobody writes is being uploaded, without a failure.
+    #[serde(skip)]
+    pub is_uploading: bool,
     /// Why the bucket isn't ready, and what to do.
     pub error: Option<String>,
     /// What the store or the credentials lack, and keys that the directory hides.

@@ -285,7 +285,23 @@ impl MetadataShardService {
         let Some(waits_for) = waits_for? else { return Ok(None) };
         let mut status = self.bucket_status(&bucket, Some(&record));
         self.count_dirty_inodes_of_bucket(&mut status).await?;
+        status.is_uploading = self.is_uploading_closed_file(&bucket)?;
         Ok(Some(BucketStatus { state: BucketState::Removing, waits_for, ..status }))
+    }
+
+    /// See [`BucketStatus::is_uploading`].
+    fn is_uploading_closed_file(&self, bucket: &OpenBucket) -> FsResult<bool> {
+        let (manager, flusher) = (&self.bucket_manager, &self.flusher);
+        let oldest = manager.read_state(|r| {
+            r.dirty_inodes_of_bucket(bucket.id(), INODES_PER_TREE_WALK_STEP, None)
+        })?;
+        let is_uploading = |inode| {
+            flusher.flush_tracker.is_inode_being_flushed(inode)
+                && flusher.flush_failure_reason(inode).is_none()
+                && manager.read_state(|r| r.is_open_for_writing(inode)) == Ok(false)
+        };
+        Ok(manager.why_no_uploads_to(bucket).is_none()
+            && oldest.iter().any(|dirty| is_uploading(dirty.inode)))
     }
 
     /// Returns what the removal waits for, or `None` if the shard is done with the bucket.

@@ -12,6 +12,7 @@ use ebb_metaplane_protocol::buckets::{BucketCall, BucketState, BucketStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
+use std::collections::HashSet;
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -126,6 +127,20 @@ async fn add_bucket(
     print_buckets(cli, &added?)
 }
 
+/// The paths that a removal has waited for, each with the number of dirty inodes at that time.
+#[derive(Default)]
+struct RemovalHistory(HashSet<(String, u64)>);
+
+impl RemovalHistory {
+    /// A state that returns is no progress: a file that stays open is flushed again and again.
+    fn record_and_find_progress(&mut self, status: &BucketStatus) -> bool {
+        let known = self.0.len();
+        let paths = status.waits_for.iter().map(|(path, _)| path.clone());
+        self.0.extend(paths.map(|path| (path, status.dirty_inodes)));
+        self.0.len() > known || status.waits_for.is_empty() || status.is_uploading
+    }
+}
+
 async fn remove_bucket(
     cli: &GlobalOptions,
     meta: &MetaClient,
@@ -135,7 +150,8 @@ async fn remove_bucket(
     let was_added = call(meta, BucketCall::List).await?.iter().any(|b| b.directory == *directory);
     let spinner = output::spinner("flushing to the bucket", cli.json);
     let patience = if args.give_up { GIVE_UP_AFTER } else { Duration::from_secs(args.timeout) };
-    let (mut gives_up_changes, mut last, mut progressed_at) = (false, None, Instant::now());
+    let (mut history, mut progressed_at) = (RemovalHistory::default(), Instant::now());
+    let (mut has_consent, mut gives_up_changes) = (false, false);
     // The call is also sent for a directory that isn't listed, in case only the user table has it.
     while let Some(status) =
         call(meta, BucketCall::Remove { directory: directory.clone(), gives_up_changes })
@@ -146,14 +162,16 @@ async fn remove_bucket(
             spinner
                 .set_message(output::replace_control_chars(&format!("waiting for {path}: {why}")));
         }
-        let paths = Vec::from_iter(status.waits_for.iter().map(|(path, _)| path.clone()));
-        let progress = Some((status.dirty_inodes, paths));
-        if progress != last || status.waits_for.is_empty() {
-            (last, progressed_at) = (progress, Instant::now());
+        // While the user thinks, the leader undoes the removal, and takes new changes. So consent
+        // counts only if one more call finds nothing new.
+        if history.record_and_find_progress(&status) {
+            (has_consent, progressed_at) = (false, Instant::now());
+        } else if has_consent {
+            gives_up_changes = true;
         } else if progressed_at.elapsed() >= patience && !gives_up_changes {
             spinner.finish_and_clear();
             confirm_giving_up(args, &status)?;
-            gives_up_changes = true;
+            has_consent = true;
         }
         tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
     }
@@ -234,4 +252,24 @@ fn print_buckets(cli: &GlobalOptions, all: &[BucketStatus]) -> Result<(), CliErr
             .try_for_each(|why| output::print_line(&format!("  {why}")))?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_upload_is_progress_and_a_file_that_stays_open_is_none() {
+        let mut history = RemovalHistory::default();
+        let mut is_progress = |path: &str, dirty_inodes, is_uploading| {
+            let waits_for = vec![(path.to_owned(), String::new())];
+            let status =
+                BucketStatus { dirty_inodes, is_uploading, waits_for, ..BucketStatus::default() };
+            history.record_and_find_progress(&status)
+        };
+        let log = [1, 0, 1, 0].map(|dirty_inodes| is_progress("/a/log", dirty_inodes, false));
+        assert_eq!(log, [true, true, false, false]);
+        let large = [true, true, false].map(|is_uploading| is_progress("/a/big", 1, is_uploading));
+        assert_eq!(large, [true, true, false]);
+    }
 }
