@@ -6,7 +6,7 @@ use crate::flush::NO_DATA_NODE_ERROR;
 use crate::flush::failures::FailureCause;
 use crate::flush::flusher::{FlushResult, is_ready_to_flush};
 use crate::service::MetadataShardService;
-use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_namespace::FlushStage;
@@ -58,18 +58,20 @@ impl FileFlushFailure {
 
 impl MetadataShardService {
     /// Flushes everything in a subtree that is dirty now. Also waits until this metadata shard has
-    /// deleted the old S3 objects of all earlier renames and removals. The returned report counts
-    /// the uploads and deletes that couldn't be completed.
+    /// deleted the old objects of all earlier renames and removals in the subtree's buckets. The
+    /// returned report counts the uploads and deletes that couldn't be completed.
     pub(crate) async fn sync_subtree(self: &Arc<Self>, root: InodeId) -> FsResult<FlushReport> {
         let mut report = FlushReport::default();
         let term = self.voter.leading_term();
         self.wait_for_queued_changes(root).await?;
+        let bucket = self.bucket_manager.read_state(|r| r.bucket_of_inode(root))?;
+        let is_awaited = move |key: &str| root == InodeId::ROOT || BucketId::of_key(key) == bucket;
         self.flush_subtree(term, root, &mut report).await?;
         let open = self
-            .move_unlinked_files_to_temp_keys(term, REQUESTED_FLUSH_STALL_TIMEOUT, |_| true)
+            .move_unlinked_files_to_temp_keys(term, REQUESTED_FLUSH_STALL_TIMEOUT, is_awaited)
             .await?;
         self.add_undeleted_objects_to_report(&mut report, open);
-        self.wait_for_all_object_deletes(term, &mut report).await?;
+        self.wait_for_all_object_deletes(term, is_awaited, &mut report).await?;
         Ok(report)
     }
 
@@ -167,12 +169,13 @@ impl MetadataShardService {
         }
     }
 
-    /// Waits for the pending deletes of S3 objects, and adds those that fail to `report`. This
-    /// includes the old objects of files that were renamed into this metadata shard from another
-    /// shard.
+    /// Waits for the pending deletes of the keys that `is_awaited` chooses, and adds those that
+    /// fail to `report`. Also waits for the old objects of files that were renamed into this
+    /// metadata shard from another shard.
     async fn wait_for_all_object_deletes(
         &self,
         term: Option<u64>,
+        is_awaited: impl Fn(&str) -> bool,
         report: &mut FlushReport,
     ) -> FsResult<()> {
         let (failures, asked) =
@@ -194,6 +197,7 @@ impl MetadataShardService {
             let mut due = due.map_err(fs_error)??;
             let Some(last) = due.last() else { break };
             after = Some(last.clone());
+            due.retain(|key| is_awaited(key));
             let mut progressed = Instant::now();
             while !due.is_empty() {
                 self.check_still_leader(term)?;
