@@ -175,9 +175,7 @@ impl BucketManager {
                 return Err(FsError::Invalid(why));
             }
             // The other cluster may still run, and will write its object again (R39).
-            None if found.is_none()
-                && matches!(*bucket.ownership(), AddedBucketOwnership::Lost(_)) =>
-            {
+            None if found.is_none() && bucket.is_lost() => {
                 return Err(FsError::Invalid("another cluster had the bucket".into()));
             }
             _ => {

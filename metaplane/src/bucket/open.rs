@@ -117,6 +117,11 @@ impl OpenBucket {
         self.ownership.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether this is an added bucket that another cluster has taken.
+    pub(crate) fn is_lost(&self) -> bool {
+        matches!(*self.ownership(), AddedBucketOwnership::Lost(_))
+    }
+
     /// Warnings about the features and rights that the store or the credentials lack. There are
     /// none until the probe has ended.
     pub(crate) fn capability_warnings(&self) -> Vec<String> {

@@ -306,9 +306,10 @@ impl Flusher {
         let tick = self.config.timings.idle_loop_interval();
         let mut reviewed = Instant::now();
         while !stop.is_stopped_after_wakeup(&bucket.flush_due, tick).await {
-            // A bucket that must give way has its flushes fail at once, which shows in the status.
+            // If the bucket is silent or lost, its flushes fail at once, which shows in the status.
             if !self.bucket_manager.can_upload_to(bucket)
                 && !self.bucket_manager.must_give_way(bucket)
+                && !bucket.is_lost()
             {
                 continue;
             }
