@@ -221,6 +221,10 @@ impl DumpLoader<'_, '_> {
             return object
                 .map_or(Ok(()), |o| self.context.load_s3_object_of_remote_inode(&o.key, &o.etag));
         }
+        // The dump is older than the bucket at `top`, which hides the first bucket's files (R239).
+        if self.context.reader().is_name_of_bucket_dir(InodeId::ROOT, top.as_bytes())? {
+            return Ok(());
+        }
         let (above, name) = d.path.rsplit_once('/').unwrap_or(("", &d.path));
         let Some(parent) = self.context.reader().resolve_path(above)? else {
             return invalid_dump_record_error(&d.path, "its directory is not before it");

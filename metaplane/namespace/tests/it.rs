@@ -2,6 +2,7 @@
 
 mod attributes;
 mod batches;
+mod bucket_borders;
 mod check;
 #[path = "clients/main.rs"]
 mod clients;
