@@ -6,6 +6,7 @@ use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::buckets::{AddedBucket, BucketCommand};
 use ebb_metaplane_protocol::command::Command;
 use ebb_metaplane_protocol::dump::DumpLoadStep;
+use ebb_metaplane_protocol::flush::MultipartUploadRef;
 
 const BUCKET: BucketId = BucketId(5);
 
@@ -38,4 +39,21 @@ fn an_older_dump_puts_no_file_into_an_added_bucket() {
     new.done(Command::Load(DumpLoadStep::End, Vec::new()));
     assert!(new.tree_below(models, "").is_empty());
     assert!(new.tree().iter().any(|(_, path)| path == "other/below/"));
+}
+
+#[test]
+fn no_upload_outlives_its_bucket() {
+    let (mut w, _) = world_with_reserved_bucket();
+    let upload = MultipartUploadRef { key: BUCKET.qualify_key("big"), upload_id: "1".into() };
+    let count = |w: &World| w.read().unfinished_multipart_uploads(9).expect("readable").len();
+    w.done(Command::UploadBegun(upload.clone()));
+    assert_eq!(count(&w), 1);
+    w.done(Command::Bucket(BucketCommand::Drain(BUCKET)));
+    w.done(Command::Bucket(BucketCommand::Forget {
+        bucket: BUCKET,
+        nameless_files: Vec::new(),
+        gives_up_changes: true,
+    }));
+    w.done(Command::UploadBegun(upload));
+    assert_eq!((count(&w), w.read().bucket_record(BUCKET)), (0, Ok(None)));
 }

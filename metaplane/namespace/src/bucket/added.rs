@@ -145,6 +145,12 @@ impl StateReader<'_> {
             }))
     }
 
+    /// Whether a removal has dropped all of the bucket's inodes and keys.
+    pub(crate) fn is_bucket_forgotten(&self, bucket: BucketId) -> FsResult<bool> {
+        let is_forgotten = |record: BucketRecord| record.phase == BucketPhase::Forgotten;
+        Ok(bucket != BucketId::FIRST && self.bucket_record(bucket)?.is_none_or(is_forgotten))
+    }
+
     /// Whether `name` is `.ebb` at the top of a bucket, where the cluster keeps its own objects.
     pub(crate) fn is_reserved_name(&self, dir: InodeId, name: &[u8]) -> bool {
         name == RESERVED_DIR_NAME

@@ -7,7 +7,7 @@
 
 use crate::StateReader;
 use crate::state::tables::{CommandContext, UPLOAD_TABLE, corrupt_record_error, key};
-use ebb_dataplane_protocol::codec;
+use ebb_dataplane_protocol::{BucketId, codec};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::flush::MultipartUploadRef;
 
@@ -29,6 +29,11 @@ impl StateReader<'_> {
 
 impl CommandContext<'_> {
     pub(crate) fn record_multipart_upload_start(&mut self, upload: &MultipartUploadRef) {
+        // A flush may outlive a bucket that was given up. No loop would ever end the record, and a
+        // shutdown would wait for it (R242).
+        if self.reader().is_bucket_forgotten(BucketId::of_key(&upload.key)) == Ok(true) {
+            return;
+        }
         self.kv.put(&upload_record_key(upload), &codec::encode(upload));
     }
 
