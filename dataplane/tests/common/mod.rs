@@ -123,6 +123,7 @@ impl RpcRequestHandler for FakeMeta {
                         s.silent,
                     )
                 }
+                Request::Node(NodeCall::Buckets) => (NodeReply::Buckets(Vec::new()), s.silent),
                 other => panic!("the fake metadata plane does not support {other:?}"),
             }
         };
