@@ -3,6 +3,8 @@
 //! which an operator changes something, except routine calls such as the controller's (PROTOCOL
 //! R125). The program `ebb` writes the events to files.
 
+use super::buckets::has_secret;
+use crate::bucket::open::parse_bucket_config;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::{
@@ -127,6 +129,12 @@ impl MetadataShardService {
                 let detail = match call {
                     AdminCall::Load(step, _) => format!("Load({step:?})"),
                     AdminCall::Repair(repairs) => format!("Repair({} repairs)", repairs.len()),
+                    // Such a call is refused, but is recorded all the same (R244).
+                    AdminCall::Bucket(BucketCall::Add { directory, config_json, .. })
+                        if parse_bucket_config(config_json).ok().is_none_or(|c| has_secret(&c)) =>
+                    {
+                        format!("Bucket(Add {{ directory: {directory:?}, .. }})")
+                    }
                     call => format!("{call:?}"),
                 };
                 let path = call.inode().map(|inode| self.path_text(inode));

@@ -31,9 +31,14 @@ fn invalid<T>(why: String) -> FsResult<T> {
     Err(FsError::Invalid(why))
 }
 
+/// Whether a configuration has an access key, or an endpoint with a password or a signature.
+pub(super) fn has_secret(config: &BucketConfig) -> bool {
+    config.credentials.is_some() || config.endpoint.iter().any(|url| url.contains(['@', '?']))
+}
+
 /// Returns an entry of the user table. Refuses a configuration that has a secret (R244).
 fn new_entry(id: BucketId, directory: &str, config: &BucketConfig) -> FsResult<AddedBucket> {
-    if config.credentials.is_some() || config.endpoint.iter().any(|url| url.contains(['@', '?'])) {
+    if has_secret(config) {
         return invalid("put the secret into a file on each server, and use --credentials".into());
     }
     Ok(AddedBucket {
