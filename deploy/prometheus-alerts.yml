@@ -10,6 +10,13 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: requests to S3 fail"
           description: "New data is only on the nodes. `ebb status` has S3's answer."
+      - alert: EbbAddedBucketFailing
+        expr: max by (job, bucket) (ebb_bucket_state{state=~"failing|closed"}) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.job }}: the added bucket {{ $labels.bucket }} can't be used"
+          description: "`ebb bucket list` names its directory, and says why."
       - alert: EbbFlushOverdue
         expr: max by (job) (ebb_flush_overdue) == 1
         for: 1m

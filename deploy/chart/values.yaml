@@ -1,16 +1,36 @@
 # Only `bucket` has to be set. docs/run/KUBERNETES.md is the guide.
 
-# s3://BUCKET or s3://BUCKET/PREFIX
+# s3://BUCKET, gs://BUCKET or az://ACCOUNT/CONTAINER, each with a /PREFIX if you like.
 bucket: ""
+# These values are for Google and Azure, too.
 s3:
-  # The URL of the S3 server. Empty for AWS.
+  # The URL of the bucket's server. Empty for AWS, Google and Azure themselves.
   endpoint: ""
   region: ""
-  # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Without it the servers use the role
-  # of their service account, or of their machine.
+  # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or with AZURE_STORAGE_KEY. Without
+  # it the servers use the role of their service account, or of their machine.
   secret: ""
   # Annotations of the servers' service account, such as eks.amazonaws.com/role-arn.
   annotations: {}
+
+# Further buckets, each shown as a top-level directory. After each install and upgrade, a hook runs
+# `ebb bucket add` for each entry. It removes no bucket. Only `path` and `url` are required:
+#   - path: /models
+#     url: s3://open-models
+#     endpoint: ""          # not taken from s3.endpoint
+#     region: ""
+#     credentials: ""       # an entry of credentials.secret; default: the servers' own identity
+#     readOnly: false
+#     uid: 0                # the owner of files whose objects record none
+#     gid: 0
+#     options: []           # further options of `ebb bucket add`, such as --sse=AES256
+buckets: []
+credentials:
+  # A Secret with a file for each login, in its cloud's own format: an AWS profile `[default]`,
+  # Google's JSON, or lines with Azure's variables. Metadata servers and data nodes mount it.
+  secret: ""
+  # The entry for `bucket`, such as a key of Google's. Default: as the values of `s3` say.
+  name: ""
 
 # The image that `scripts/image` or the Dockerfile has made.
 image: ebbtide:0.1.0

@@ -53,7 +53,7 @@ pub enum MetaError {
     },
     /// S3 refuses this server's credentials.
     #[error(
-        "S3 at {endpoint} refuses access to the bucket '{bucket}': {why}; check {} and the \
+        "the store at {endpoint} refuses access to the bucket '{bucket}': {why}; check {} and the \
          bucket's policy. A public bucket needs no key with `ebb up --read-only`",
         store.sources_of_credentials()
     )]
@@ -71,7 +71,7 @@ pub enum MetaError {
     #[error(transparent)]
     Metrics(#[from] ebb_http::metrics::ListenError),
     /// S3 refuses a request that the server needs in order to start, and a retry wouldn't help.
-    #[error("S3 at {endpoint} can't be used for the bucket '{bucket}': {why}")]
+    #[error("the store at {endpoint} can't be used for the bucket '{bucket}': {why}")]
     Refused {
         /// The name of the bucket.
         bucket: String,
@@ -81,7 +81,7 @@ pub enum MetaError {
         why: String,
     },
     /// S3 was unavailable for too long.
-    #[error("S3 at {endpoint} does not answer ({why}); tried for {seconds} s")]
+    #[error("the store at {endpoint} does not answer ({why}); tried for {seconds} s")]
     S3Down {
         /// The S3 endpoint that didn't answer.
         endpoint: String,
@@ -160,7 +160,7 @@ impl MetaError {
             ErrorKind::Denied | ErrorKind::Credentials => {
                 Some(Self::Denied { bucket, endpoint, why: e.to_string(), store })
             }
-            ErrorKind::Tls => Some(Self::Config(format!("S3 at {endpoint}: {}", e.message))),
+            ErrorKind::Tls => Some(Self::Config(format!("the store at {endpoint}: {}", e.message))),
             _ => None,
         }
     }

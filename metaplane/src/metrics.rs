@@ -103,7 +103,9 @@ impl MetricsSource for ServerMetrics {
             let first = &self.shards[0];
             first.voter.serving_term_or_leader_hint().ok()?;
             let status = first.status().await.ok()?;
-            Some(ClusterStats { status, voters: first.voter.voters() })
+            let buckets =
+                ebb_http::metrics::fetch_bucket_statuses(&self.leader_clients[0], &status).await;
+            Some(ClusterStats { status, voters: first.voter.voters(), buckets })
         })
     }
 }

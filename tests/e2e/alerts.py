@@ -16,7 +16,7 @@ import urllib.parse
 from pathlib import Path
 
 import harness
-from front import refuse
+from front import Front, refuse
 from full import filled, small_disk
 from harness import (
     Skipped,
@@ -28,7 +28,7 @@ from harness import (
     slow,
     wait_for,
 )
-from metrics import MIB, ROOT, address_of, fetch, targets
+from metrics import MIB, ROOT, add_bucket, address_of, fetch, targets
 
 RULES = (ROOT / "deploy/prometheus-alerts.yml").read_text()
 # Without their `for`, these alerts also fire if a process is some seconds late.
@@ -185,6 +185,7 @@ def test_each_query_of_the_dashboard_returns_data():
     with cluster(nodes=1, flush_after_ms=100) as c:
         mount = f"127.0.0.1:{free_port()}"
         m = c.mount("mnt", "-o", f"metrics={mount}")
+        add_bucket(c, "/more", "s3://ebb/other", "--read-only")
 
         def work():
             (m / "f").write_bytes(os.urandom(10_000))
@@ -241,10 +242,19 @@ def test_alerts_fire_when_s3_refuses_or_bytes_are_damaged():
             c.ebb("cp", "ebb:/sound", c.dir.parent / "copy")
             check((c.dir.parent / "copy").read_bytes() == block * 256, "S3 has the right bytes")
 
+        @contextlib.contextmanager
+        def refusing_added_bucket():
+            front = Front(c.s3.front.server_port, 0)
+            add_bucket(c, "/more", "s3://ebb/other", "--read-only", endpoint=front.url)
+            front.rule = lambda r: refuse(403, "AccessDenied")
+            c.ebb("ls", "/more/new", ok=False)
+            yield
+            front.rule = None
+
         writers = []
         with prometheus(c, discover=own) as p:
             write()
-            with p.fires("EbbS3Failing", refusing(lambda r: True, write), "S3 fails"):
+            with p.fires("EbbS3Failing", refusing(lambda r: True, write), "bucket fails"):
                 check(c.status()["s3_failing"] and c.status()["totals"]["s3"]["errors"], "status")
             p.check_fires("EbbFlushOverdue", refusing(lambda r: r.key == "small", write), "overdue")
             p.check_fires("EbbChecksumErrors", after(damage), ends=False)
@@ -253,6 +263,7 @@ def test_alerts_fire_when_s3_refuses_or_bytes_are_damaged():
             p.check_fires("EbbNodeFull", fault, "is full of data")
             check(writers[0].wait(120) == 0, "the writer goes on")
             p.check_fires("EbbProcessDown", paused_process(c.pid("gateway")))
+            p.check_fires("EbbAddedBucketFailing", refusing_added_bucket(), "the bucket of /more")
 
 
 @slow

@@ -86,7 +86,7 @@ def test_a_sound_cluster_has_no_error_and_its_bundle_no_secret():
         c.down("--keep")
         with socket.create_server(("127.0.0.1", int(port))):
             names(c, "error", f"{port} is taken")
-        names(c, "warning", "may have files that S3 lacks")
+        names(c, "warning", "may have unflushed files")
         # The error of the parser quotes the line.
         settings, secret = (c.dir / "cluster.toml").read_text(), keys[1]["AWS_SECRET_ACCESS_KEY"]
         (c.dir / "cluster.toml").write_text(settings.replace(f'{secret}"', secret))
@@ -106,7 +106,7 @@ def test_a_refusing_bucket_a_wrong_clock_and_a_dead_node_are_named():
         )
         if library := glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1"):
             ahead = [f"LD_PRELOAD={library[0]}", "FAKETIME=+300", "FAKETIME_DONT_FAKE_MONOTONIC=1"]
-            names(c, "warning", "ahead of S3's", inside=["env", *ahead])
+            names(c, "warning", "ahead of the bucket's", inside=["env", *ahead])
         c.ebb("cp", __file__, "ebb:/dirty")
         with harness.paused_process(c.pid("controller")):
             os.kill(c.pid("node-1"), signal.SIGKILL)
@@ -119,7 +119,7 @@ def test_a_file_that_s3_refuses_and_a_lost_bucket_are_errors_until_they_end():
         c.s3.front.rule = lambda r: front.refuse(403, "AccessDenied") if r.key == "clock" else None
         c.ebb("cp", __file__, "ebb:/clock")
         names(c, "warning", "/clock is overdue")
-        names(c, "error", "don't reach S3")
+        names(c, "error", "don't reach the bucket")
         found = findings(c)
         check(all(f["level"] == "ok" for f in found if f["check"] == "clocks"), str(found))
         c.s3.front.rule = None
@@ -169,7 +169,7 @@ def test_the_data_is_not_called_safe_while_a_metadata_shard_is_silent():
         wait_for("a server for each shard", lambda: seats(c)[0] == {0: {1}, 1: {2}})
         with harness.paused_process(c.pid("controller")):
             c.kill9("meta-2")
-            names(c, "error", "It is not known whether S3 has their files")
+            names(c, "error", "It is not known whether the bucket has their files")
             wait_for("`ebb top`", lambda: "It is not known" in c.ebb("top", ok=False).stdout)
 
 

@@ -213,7 +213,7 @@ def test_a_silent_s3_is_named_by_commands_and_by_the_status():
         c.ebb("flush")
         for command in ("cat", "ls"):
             p = c.ebb(command, "/cold/f", ok=False)
-            check(p.returncode == 4 and "S3 is unavailable" in p.stderr, p.stderr)
+            check(p.returncode == 4 and "bucket is unavailable" in p.stderr, p.stderr)
         wait_for("a warning", lambda: overdue(c, "/f"), 10)
         over.set()
         c.ebb("flush", "--wait")

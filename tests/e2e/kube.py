@@ -188,9 +188,9 @@ def away(program):
         yield
 
 
-def s3(*arguments):
+def s3(*arguments, endpoint=ENDPOINT, key=KEY):
     inside = ["nsenter", "--net", "--target", (STATE / "control.pid").read_text().strip()]
-    env = {"PATH": os.environ["PATH"], "S3_ENDPOINT_URL": ENDPOINT} | KEY
+    env = {"PATH": os.environ["PATH"], "S3_ENDPOINT_URL": endpoint} | key
     return run(*inside, "s5cmd", *arguments, env=env, ok=None)
 
 
@@ -280,11 +280,17 @@ def up():
     script("import", image)
     add_python()
     shutil.copy(shutil.which("minio"), STATE / "shared/bin")
-    (STATE / "control/s3/my-bucket").mkdir(parents=True)
-    user = f"MINIO_ROOT_USER={KEY['AWS_ACCESS_KEY_ID']} MINIO_ROOT_PASSWORD={KEY['AWS_SECRET_ACCESS_KEY']}"
-    server = f"HOME=/tmp MINIO_BROWSER=off {user} setsid --fork minio server /s3"
-    script("on", "control", "sh", "-c", f"{server} </dev/null >/var/log/minio.log 2>&1")
-    wait_for("MinIO", lambda: "my-bucket" in s3("ls"), pause=0.5)
+    start_minio("my-bucket", ENDPOINT, KEY)
+
+
+def start_minio(bucket, endpoint, key):
+    """Starts an S3 server with one bucket and one key, on the machine `control`."""
+    port = endpoint.rpartition(":")[2]
+    (STATE / f"control/s3-{port}" / bucket).mkdir(parents=True)
+    user = f"MINIO_ROOT_USER={key['AWS_ACCESS_KEY_ID']} MINIO_ROOT_PASSWORD={key['AWS_SECRET_ACCESS_KEY']}"
+    server = f"HOME=/tmp MINIO_BROWSER=off {user} setsid --fork minio server --address :{port} /s3-{port}"
+    script("on", "control", "sh", "-c", f"{server} </dev/null >/var/log/minio-{port}.log 2>&1")
+    wait_for("MinIO", lambda: bucket in s3("ls", endpoint=endpoint, key=key), pause=0.5)
 
 
 def report():

@@ -19,6 +19,7 @@ import statistics
 import subprocess
 import sys
 import time
+import tomllib
 from pathlib import Path
 
 import harness
@@ -29,6 +30,11 @@ from kube import DRIVER, STATE, apply, claim, described, ebb, get, kubectl, of_k
 
 PAGE = "docs/run/KUBERNETES.md"
 SET = ("-n", "ebb", "statefulset", "ebb-data")
+# The server of an added bucket. It doesn't take the servers' own key.
+SECOND = {
+    "endpoint": "http://10.200.0.1:9002",
+    "key": {"AWS_ACCESS_KEY_ID": "second-user", "AWS_SECRET_ACCESS_KEY": "second-password"},
+}
 
 
 def follows_the_load(writer):
@@ -82,7 +88,7 @@ def uninstalls_only_with_all_in_the_bucket():
     kubectl("delete", "pod", "writer", "reader")
     ebb("job", "begin", "--label", "pod.left")
     with kube.away("minio"):
-        check("not in S3" in kube.helm("uninstall", ok=False), "the bucket is away")
+        check("not in the bucket" in kube.helm("uninstall", ok=False), "the bucket is away")
     check(len(get("pvc", "-n", "ebb")) >= 4, "the servers have their volumes")
     kube.helm("uninstall", None, "--wait")
     check(kube.s3("cat", f"s3://my-bucket/{path}/last") == "last\n", "the bucket has the last file")
@@ -176,6 +182,9 @@ def test_a_wrong_release_says_why():
     with kube.cluster():
         for values, text in (
             ({"bucket": "tide"}, "bucket"),
+            ({"bucket": "az://account"}, "bucket"),
+            ({"buckets[0].path": "/a/b", "buckets[0].url": "s3://c"}, "path"),
+            ({"credentials.name": "key"}, "credentials.secret"),
             ({"data.node": 3}, "node"),
             ({"meta.voters": 2}, "voters"),
             ({"meta.shards": 65}, "shards"),
@@ -189,6 +198,12 @@ def test_a_wrong_release_says_why():
             "template", {"bucket": "s3://b"}, "--api-versions=monitoring.coreos.com/v1"
         )
         check("kind: ServiceMonitor" in said, "a ServiceMonitor where that kind exists")
+        for url, settings in (
+            ("gs://b", {"store": "google", "bucket": "b", "prefix": ""}),
+            ("az://a/c/p/q", {"store": "azure", "account": "a", "bucket": "c", "prefix": "p/q"}),
+        ):
+            text = re.search(r"meta\.toml: (.*)", kube.helm("template", {"bucket": url}))[1]
+            check(tomllib.loads(json.loads(text))["bucket"] == settings, text)
 
         def again(values, part):
             kube.helm("upgrade", values, "--reuse-values")
@@ -228,9 +243,36 @@ def test_a_wrong_release_says_why():
         described("SignatureDoesNotMatch", *SET)
 
 
+def make_second_bucket():
+    """Starts a second S3 server, and returns the values that add its bucket as /more."""
+    kube.start_minio("second", **SECOND)
+    kube.s3("cp", __file__, "s3://second/team/theirs", **SECOND)
+    profile = "".join(f"{name.lower()} = {value}\n" for name, value in SECOND["key"].items())
+    kubectl("create", "namespace", "ebb")
+    apply(of_kind("Secret", "logins", "ebb", stringData={"second": f"[default]\n{profile}"}))
+    entry = {"path": "/more", "url": "s3://second", "endpoint": SECOND["endpoint"]}
+    entry |= {"credentials": "second", "uid": 1000}
+    return {"credentials.secret": "logins"} | {f"buckets[0].{k}": v for k, v in entry.items()}
+
+
+def an_added_bucket_is_a_volume():
+    """Data nodes read the other tool's file, and upload the large one, with the bucket's key."""
+    start(
+        *volume("more", "more", path="/more", namespaces="default"), pod("more", {"more": "more"})
+    )
+    check(sh("more", "cat /more/team/theirs") == Path(__file__).read_text(), "it reads")
+    sh("more", "seq 200000 > /more/team/ours")
+    ebb("flush", "/", "--wait")
+    stored = kube.s3("cat", "s3://second/team/ours", **SECOND)
+    check(stored.split() == [str(n + 1) for n in range(200000)], f"it has {stored[:200]}")
+    check("ours" not in kube.s3("ls", "s3://my-bucket/*"), "the first bucket has the file")
+
+
 def test_claims_spread_over_metadata_shards():
+    """The release also has an added bucket, which saves another cluster's start."""
     with kube.cluster():
-        kube.install({"meta.shards": 3, "data.nodes": 2})
+        kube.install({"meta.shards": 3, "data.nodes": 2} | make_second_bucket())
+        an_added_bucket_is_a_volume()
         names = [f"c{n}" for n in range(16)]
         start(*map(claim, names), pod("all", {name: name for name in names}))
         sh("all", "for c in /c[0-9]*; do echo $c > $c/name; done")
@@ -245,6 +287,11 @@ def test_claims_spread_over_metadata_shards():
         for values in {"meta.shards": 2}, {"data.groups": 64}:
             said = kube.helm("upgrade", values, "--reuse-values", ok=False)
             check("can't be changed" in said, said)
+        # The hook runs again, and changes nothing.
+        buckets = lambda: [(b["id"], b["url"]) for b in json.loads(ebb("--json", "bucket", "list"))]  # noqa: E731
+        before = buckets()
+        kube.upgrade({})
+        check(len(before) == 2 and buckets() == before, f"{before} have become {buckets()}")
 
 
 def the_least_memory_is_enough():

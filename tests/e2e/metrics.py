@@ -64,6 +64,17 @@ def is_ready(address):
     return fetch(address, "/readyz")[0] == 200
 
 
+def add_bucket(c, directory, url, *options, endpoint=None):
+    """Adds a bucket of the cluster's own S3 server, with a file of credentials."""
+    env = c.extra_env | json.loads(c.ebb("env", "--json", "--bucket").stdout)
+    names = "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"
+    (c.dir / "credentials").mkdir(exist_ok=True)
+    profile = "[default]\n" + "".join(f"{name.lower()} = {env[name]}\n" for name in names)
+    (c.dir / "credentials/login").write_text(profile)
+    options = ["--endpoint", endpoint or env["AWS_ENDPOINT_URL"], *options]
+    c.ebb("bucket", "add", directory, url, "--credentials", "login", *options)
+
+
 def test_each_process_answers_and_the_page_has_every_metric():
     with cluster(nodes=1) as c:
         port, secret = free_port(), "a-secret-name"
@@ -72,6 +83,7 @@ def test_each_process_answers_and_the_page_has_every_metric():
         (m / secret / secret).write_text("data")
         c.ebb("user", "add", secret)
         c.ebb("volume", "create", f"/{secret}", "--owner", secret)
+        add_bucket(c, f"/{secret}-too", f"s3://ebb/{secret}", "--read-only")
         own = address_of(c)
         check(f"http://{own}/metrics" in c.up().stdout, "`ebb up` prints the address")
         ports = targets(own) | {"mount": f"127.0.0.1:{port}"}
@@ -81,6 +93,10 @@ def test_each_process_answers_and_the_page_has_every_metric():
         for name, address in ports.items():
             check(fetch(address, "/livez") == (200, "ok\n"), f"{name} is live")
             wait_for(f"{name} to be ready", lambda address=address: is_ready(address))
+            if name in ("controller", "meta"):
+                # A scrape goes on without these if the leader is slow.
+                counts = 'ebb_bucket_dirty_files{bucket="first"}'
+                wait_for(f"{counts} of {name}", lambda: counts in scrape(address))
             check(fetch(address, "/metrics", "POST")[0] == 405, f"{name} takes only GET")
             check(fetch(address, "/../key")[0] == 404, f"{name} serves no files")
             text = fetch(address, "/metrics")[1]

@@ -84,7 +84,7 @@ def test_each_button_does_its_work():
         put(c, "/dir/a")
         put(c, "/dir/b", 20 * MIB)
         b.open(link)
-        b.sees("#headline", "way to S3")
+        b.sees("#headline", "way to the bucket")
         check("token" not in b.js("location.href"), "the token stays in the address")
         b.click("#entries a")
         shows_file(b, "a", "dirty")
@@ -94,18 +94,18 @@ def test_each_button_does_its_work():
         b.click("#directory-actions [data-act=flush]")
         shows_file(b, "b", "cached")
         b.click("[aria-label='Evict b']")
-        shows_file(b, "b", "only in S3")
+        shows_file(b, "b", "only in the bucket")
         shows_file(b, "a", "cached")
         b.click("[aria-label='Warm b']")
         shows_file(b, "b", "cached")
         b.click("#directory-actions [data-act=evict]")
-        shows_file(b, "a", "only in S3")
+        shows_file(b, "a", "only in the bucket")
         put(c, "/dir/c")
         b.click("#reload")
         shows_file(b, "c", "dirty")
-        b.sees("#headline", "way to S3")
+        b.sees("#headline", "way to the bucket")
         b.click("#flush-all")
-        b.sees("#headline", "Everything is in S3")
+        b.sees("#headline", "Everything is in the bucket")
         check(len(c.bucket_sizes()) == 3, f"the bucket has {c.bucket_sizes()}")
 
         b.click("#more")
@@ -117,7 +117,7 @@ def test_each_button_does_its_work():
         b.click("#fewer")
         b.click("#scale-go")
         b.sees("#tanks", "Low tide")
-        shows_file(b, "c", "only in S3")
+        shows_file(b, "c", "only in the bucket")
         b.click("#directory-actions [data-act=warm]")
         b.sees("#decisions", "0 → 2 nodes A client needs a node")
         for name in "abc":
@@ -143,7 +143,7 @@ def test_each_button_does_its_work():
         b.sees("#sign-in")
         b.type("#token", link)
         b.click("#sign-in-go")
-        b.sees("#headline", "Everything is in S3")
+        b.sees("#headline", "Everything is in the bucket")
         foreign = [u for u in b.requests if not u.startswith((link.partition("#")[0], "about:"))]
         check(not foreign, f"requests to other hosts: {foreign}")
         check(c.ebb("user", "list").stdout == "", "the link has made a user")
@@ -335,18 +335,18 @@ def test_status_and_top_show_the_same_frame():
     with cluster(nodes=1) as c:
         put(c, "/a\x1b]0;title\x07b")
         wait_for("the load", lambda: re.search(r"peak [\d.]+ [KM]iB/s", c.ebb("top").stdout))
-        summary = ("way to S3", "the cluster is new", "node   1", "hit rate", "cost")
+        summary = ("way to the bucket", "the cluster is new", "node   1", "hit rate", "cost")
         details = ("heartbeat", "voter 1", "inodes known", " PUT", "Sessions")
         for command in ("status", "top"):
             text, verbose = c.ebb(command).stdout, c.ebb(command, "--verbose").stdout
-            check("way to S3" in text.splitlines()[0], f"the headline is first: {text}")
+            check("way to the bucket" in text.splitlines()[0], f"the headline is first: {text}")
             check("\x1b" not in text + verbose, f"escapes without a terminal: {verbose}")
             check(all(part in text and part in verbose for part in summary), text + verbose)
             check(all(part not in text and part in verbose for part in details), text + verbose)
         top = Screen(c)
-        top.sees("way to S3")
+        top.sees("way to the bucket")
         c.ebb("flush", "--wait")
-        top.sees("Everything is in S3")
+        top.sees("Everything is in the bucket")
         c.ebb("scale", 2)
         top.sees("1 → 2 +an operator")
         for size, shown in (((1, 1), r"\A\Z"), ((5, 60), "don't fit"), ((50, 100), "The tide")):
@@ -355,7 +355,7 @@ def test_status_and_top_show_the_same_frame():
         check(b"\x07" not in top.bytes, "a name has sent a command to the terminal")
         top.ends_at(signal.SIGINT)
         top = Screen(c)
-        top.sees("Everything is in S3")
+        top.sees("Everything is in the bucket")
         top.ends_at(signal.SIGTERM)
 
 
@@ -366,7 +366,7 @@ def test_watching_starts_no_node_and_sends_nothing_to_s3():
         put(c, "/f")
         c.ebb("scale", 0, "--wait")
         b.open(link_of(c))
-        shows_file(b, "f", "only in S3")
+        shows_file(b, "f", "only in the bucket")
 
         def has_polled():
             b.js("0")
@@ -443,9 +443,9 @@ def test_the_page_says_when_the_leader_changes_or_the_cluster_is_away_and_comes_
         b.sees("#notice", "The page's server doesn't answer")
         c.up()
         b.sees("#live", "Live")
-        b.sees("#headline", "Everything is in S3")
+        b.sees("#headline", "Everything is in the bucket")
         b.click("#reload")
-        shows_file(b, "f", "only in S3")
+        shows_file(b, "f", "only in the bucket")
 
 
 @slow
@@ -510,21 +510,21 @@ def test_a_gateway_with_a_certificate_serves_the_page_over_tls():
 def test_the_page_names_a_refusal_of_s3_and_a_dead_node():
     with cluster(s3="any", nodes=1, flush_after_ms=500) as c, browser() as b:
         b.open(link_of(c))
-        b.sees("#headline", "Everything is in S3")
+        b.sees("#headline", "Everything is in the bucket")
         c.s3.front.rule = lambda r: refuse(403, "AccessDenied") if r.key == HTML else None
         put(c, f"/{HTML}")
-        b.sees("#headline", "don't reach S3")
+        b.sees("#headline", "don't reach the bucket")
         b.sees("#warnings", "AccessDenied")
         b.sees("#warnings", "<img src=x")
         check(b.js("document.images.length") == 1, "an error has become an element")
         b.click("#flush-all")
-        b.sees("#toast", "S3 lacks 1 change")
+        b.sees("#toast", "bucket lacks 1 change")
         with harness.paused_process(c.pid("node-1")):
             b.sees("#headline", "Node 1 is away")
             b.sees("#tanks", "cut off")
         c.s3.front.rule = None
         b.click("#flush-all")
-        b.sees("#headline", "Everything is in S3")
+        b.sees("#headline", "Everything is in the bucket")
 
 
 @slow

@@ -102,7 +102,7 @@ def main(out):
         take("zero")
         c.s3.front.rule = lambda r: refuse(503, "ServiceUnavailable")
         (m / "users/ada/checkpoint-0.pt").write_bytes(os.urandom(20 * MIB))
-        b.sees("#headline", "don't reach S3")
+        b.sees("#headline", "don't reach the bucket")
         time.sleep(15)  # So that the chart shows the outage.
         take("s3-away")
         c.s3.front.rule = None

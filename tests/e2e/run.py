@@ -108,6 +108,7 @@ MODULES = [
     "packages",
     "metrics",
     "alerts",
+    "bucket_tools",
     "foreign_s3",
     "benches",
     "many_files",

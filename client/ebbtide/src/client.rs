@@ -445,8 +445,9 @@ impl Client {
 
     /// Renames a file or directory. Replaces a file at `to`, and creates missing directories.
     ///
-    /// A rename into or out of a temporary directory from [`Self::begin_job`] fails with
-    /// [`ErrorKind::Other`] (`EXDEV`). Use [`Self::copy`] or [`crate::Job::keep`] instead.
+    /// A rename into or out of a volume, an added bucket, or a temporary directory from
+    /// [`Self::begin_job`] fails with [`ErrorKind::CrossDevice`]. Use [`Self::copy`] or
+    /// [`crate::Job::keep`] instead.
     pub async fn rename(&self, from: &str, to: &str) -> Result<()> {
         self.rename_with(from, to, false).await
     }

@@ -48,6 +48,11 @@ pub enum ErrorKind {
     /// The connection was lost during a change. Check whether the change happened before you repeat
     /// it.
     MayHaveHappened,
+    /// The path's bucket is read-only, or is being removed.
+    ReadOnly,
+    /// A rename can't be done in one step, for example between two buckets or volumes. Copy and
+    /// delete instead.
+    CrossDevice,
     /// Any other failure. The error's message has the details.
     Other,
 }
@@ -67,6 +72,8 @@ impl Error {
             ErrorKind::NoCluster => nix::libc::ENOTCONN,
             ErrorKind::Unavailable => nix::libc::ETIMEDOUT,
             ErrorKind::TooManyClients => nix::libc::EUSERS,
+            ErrorKind::ReadOnly => nix::libc::EROFS,
+            ErrorKind::CrossDevice => nix::libc::EXDEV,
             ErrorKind::MayHaveHappened | ErrorKind::Other => nix::libc::EIO,
         };
         Self { kind, errno, message: text.into() }
@@ -102,6 +109,8 @@ impl Error {
                     nix::libc::EINVAL | nix::libc::ENAMETOOLONG | nix::libc::EFBIG => {
                         ErrorKind::Invalid
                     }
+                    nix::libc::EROFS => ErrorKind::ReadOnly,
+                    nix::libc::EXDEV => ErrorKind::CrossDevice,
                     _ => ErrorKind::Other,
                 },
             };

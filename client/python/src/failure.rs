@@ -50,7 +50,7 @@ impl From<CallError> for PyErr {
             ErrorKind::NoCluster if e.errno() == libc::ENOTCONN => (libc::ECONNREFUSED, ""),
             ErrorKind::Unavailable => (libc::ETIMEDOUT, "; see `ebb status`, then repeat the call"),
             ErrorKind::Denied => (libc::EACCES, "; `ebb token create` makes a token"),
-            _ if e.errno() == libc::EXDEV => (libc::EXDEV, "; use copy(), or keep() of a job"),
+            ErrorKind::CrossDevice => (libc::EXDEV, "; use copy(), or keep() of a job"),
             _ => (e.errno(), ""),
         };
         PyOSError::new_err((errno, format!("{e}{advice}")))

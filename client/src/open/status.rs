@@ -71,7 +71,7 @@ pub(crate) fn retry_action_for_status(
         ReplyStatus::NoSpace => RetryAction::WaitForSpace(retry_delay(retry_after_ms.max(100))),
         ReplyStatus::BackingChanged => RetryAction::BackingChanged,
         ReplyStatus::S3Refused => RetryAction::Refused(
-            "S3 refuses to read the file's object; `ebb status` has its answer",
+            "the bucket refuses to read the file's object; `ebb status` has its answer",
         ),
         ReplyStatus::Archived => {
             RetryAction::Refused("the file's object is archived: restore it with an S3 tool")

@@ -17,6 +17,12 @@ const CONCURRENCY_DEFAULT: usize = 64;
 pub const CREDENTIALS_DIR_VARIABLE: &str = "EBB_CREDENTIALS_DIR";
 const CREDENTIALS_DIR_DEFAULT: &str = "/etc/ebb/credentials";
 
+/// The directory in which this process looks for [`BucketConfig::credentials_name`]'s file.
+pub fn credentials_dir_of_process() -> PathBuf {
+    let dir = std::env::var_os(CREDENTIALS_DIR_VARIABLE).filter(|dir| !dir.is_empty());
+    dir.map_or_else(|| PathBuf::from(CREDENTIALS_DIR_DEFAULT), PathBuf::from)
+}
+
 /// The forms of a bucket's URL, for messages.
 pub const BUCKET_URL_FORMS: &str =
     "s3://BUCKET[/PREFIX], gs://BUCKET[/PREFIX] or az://ACCOUNT/CONTAINER[/PREFIX]";
@@ -450,9 +456,7 @@ impl BucketConfig {
     /// The file that [`Self::credentials_name`] names for this process.
     pub(crate) fn credentials_file(&self) -> Option<PathBuf> {
         let name = self.credentials_name.as_ref()?;
-        let dir = std::env::var_os(CREDENTIALS_DIR_VARIABLE).filter(|dir| !dir.is_empty());
-        let dir = self.credentials_dir.clone().or(dir.map(PathBuf::from));
-        Some(dir.unwrap_or_else(|| CREDENTIALS_DIR_DEFAULT.into()).join(name))
+        Some(self.credentials_dir.clone().unwrap_or_else(credentials_dir_of_process).join(name))
     }
 
     /// The prefix as it is added before keys: empty, or with one `/` at its end.

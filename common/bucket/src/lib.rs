@@ -44,7 +44,7 @@ pub use client::{
 };
 pub use config::{
     BUCKET_URL_FORMS, BucketConfig, CREDENTIALS_DIR_VARIABLE, EtagForm, StaticCredentials,
-    StoreKind, Timeouts,
+    StoreKind, Timeouts, credentials_dir_of_process,
 };
 pub use content_type::content_type;
 pub use error::{ErrorKind, RetryAdvice, S3Error};

@@ -100,7 +100,7 @@ pub enum BucketCall {
 )]
 pub struct BucketStatus {
     /// The bucket's id. `None`: the first bucket.
-    #[serde(skip)]
+    #[serde(serialize_with = "serialize_id")]
     pub id: Option<BucketId>,
     /// The name of the top-level directory; empty for the first bucket.
     pub directory: String,
@@ -136,6 +136,24 @@ pub struct BucketStatus {
 impl BucketStatus {
     /// See [`Self::dirty_inodes`].
     pub const DIRTY_INODES_COUNTED_MAX: usize = 100_000;
+
+    /// The id as `ebb bucket list --json` and the metrics show it. Metrics have no paths.
+    pub fn id_text(&self) -> String {
+        format_id(self.id)
+    }
+
+    /// The beginning of each warning about this added bucket in the cluster's status.
+    pub fn warning_prefix(&self) -> String {
+        format!("the bucket of /{}: ", self.directory)
+    }
+}
+
+fn format_id(id: Option<BucketId>) -> String {
+    id.map_or_else(|| "first".to_owned(), |id| format!("{:016x}", id.0))
+}
+
+fn serialize_id<S: serde::Serializer>(id: &Option<BucketId>, to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_str(&format_id(*id))
 }
 
 /// The state of a bucket, as users see it.

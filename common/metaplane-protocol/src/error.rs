@@ -73,7 +73,7 @@ pub enum FsError {
     NotLeader(Option<String>),
     /// S3 does not answer now. The client library retries. The application sees a delay, and EIO if
     /// the library gives up.
-    #[error("S3 is unavailable: {0}")]
+    #[error("the bucket is unavailable: {0}")]
     S3Unavailable(String),
     /// The cluster is being taken down.
     #[error("the cluster is shutting down")]
@@ -115,8 +115,9 @@ pub enum FsError {
     /// value is the job's number.
     #[error("job {0} has ended, or never existed")]
     NoJob(u64),
-    /// EROFS: the cluster is read-only, so only the temporary files of jobs can be changed.
-    #[error("the cluster is read-only: only files of jobs can be changed")]
+    /// EROFS: the file's bucket is read-only, or is being removed. The temporary files of jobs can
+    /// always be changed.
+    #[error("the bucket is read-only, or is being removed: see `ebb bucket list`")]
     ReadOnly,
     /// EACCES: S3 refuses the request. Retries won't help until an operator fixes the cause, which
     /// the text gives.

@@ -112,9 +112,13 @@ topologySpreadConstraints:
 
 {{/* The pod of `ebb serve PART`. Takes (list $ PART SECCOMP-PROFILE). */}}
 {{- define "ebbtide.server" -}}
-{{- $ := first . }}{{ $part := index . 1 }}{{ $values := get $.Values $part -}}
+{{- $ := first . }}{{ $part := index . 1 }}{{ $values := get $.Values $part }}
+{{- $usesBuckets := ne $part "gateway" -}}
 metadata:
   labels: {{- include "ebbtide.labels" (list $ $part) | nindent 4 }}
+    {{- if and $usesBuckets (hasKey $.Values.s3.annotations "azure.workload.identity/client-id") }}
+    azure.workload.identity/use: "true"
+    {{- end }}
   annotations:
     ebbtide.dev/config: {{ include (print "ebbtide." $part ".toml") $ | sha256sum }}
 spec:
@@ -129,7 +133,7 @@ spec:
     {{- include "ebbtide.container" $.Values.image | nindent 4 }}
     command: [ebb, serve, {{ $part }}, --config, /config/{{ $part }}.toml]
     env: {{- include "ebbtide.env" $ | nindent 4 }}
-    {{- if and $.Values.s3.secret (ne $part "gateway") }}
+    {{- if and $usesBuckets $.Values.s3.secret }}
     envFrom: [{secretRef: {name: {{ quote $.Values.s3.secret }}}}]
     {{- end }}
     resources: {{ toJson $values.pod.resources }}
@@ -139,12 +143,18 @@ spec:
     volumeMounts:
     - {name: secret, mountPath: /secret}
     - {name: config, mountPath: /config}
+    {{- if and $usesBuckets $.Values.credentials.secret }}
+    - {name: credentials, mountPath: /etc/ebb/credentials}
+    {{- end }}
     {{- if $values.size }}
     - {name: state, mountPath: /state}
     {{- end }}
   volumes:
   {{- include "ebbtide.keyVolume" $ | nindent 2 }}
   - {name: config, configMap: {name: {{ $.Release.Name }}-config, defaultMode: 0440}}
+  {{- if and $usesBuckets $.Values.credentials.secret }}
+  - {name: credentials, secret: {secretName: {{ quote $.Values.credentials.secret }}, defaultMode: 0440}}
+  {{- end }}
 {{- end }}
 
 {{/* The StatefulSet's part for `meta` or `data`. Takes (list $ PART). */}}

@@ -1,6 +1,14 @@
 {{- define "ebbtide.meta.toml" -}}
-{{- $place := splitn "/" 2 (trimPrefix "s3://" .Values.bucket) }}
-{{- $bucket := dict "bucket" $place._0 "prefix" (trimAll "/" ($place._1 | default "")) }}
+{{- $url := splitn "://" 2 .Values.bucket }}
+{{- $names := splitList "/" $url._1 }}
+{{- $bucket := dict }}
+{{- if eq $url._0 "gs" }}{{ $bucket = dict "store" "google" }}
+{{- else if eq $url._0 "az" }}
+{{- $bucket = dict "store" "azure" "account" (first $names) }}{{ $names = rest $names }}
+{{- end }}
+{{- $_ := set $bucket "bucket" (first $names) }}
+{{- $_ = set $bucket "prefix" (rest $names | join "/" | trimAll "/") }}
+{{- with .Values.credentials.name }}{{ $_ = set $bucket "credentials_name" . }}{{ end }}
 {{- range $name, $value := pick .Values.s3 "endpoint" "region" }}
 {{- if $value }}{{ $_ := set $bucket $name $value }}{{ end }}
 {{- end }}
@@ -51,6 +59,11 @@
 {{- if and $volume (ne $volume (include "ebbtide.volume" (get $.Values $part))) }}
 {{- fail (print $part ".size and .storageClass can't be changed: uninstall, which flushes, and install again") }}
 {{- end }}
+{{- end }}
+{{- $named := .Values.credentials.name }}
+{{- range .Values.buckets }}{{ $named = $named | default .credentials }}{{ end }}
+{{- if and $named (not .Values.credentials.secret) }}
+{{- fail (printf "the credentials %q need credentials.secret, a Secret with that entry" $named) }}
 {{- end }}
 {{- $most := ternary .Values.data.max .Values.data.nodes (eq (toString .Values.data.nodes) "auto") }}
 {{- if gt (int .Values.data.min) (int .Values.data.max) }}

@@ -267,10 +267,10 @@ impl BucketManager {
             return Err(super::fs_error(&e));
         }
         if bucket.config().read_only {
-            // Nothing else may ask a bucket whose breaker is open.
-            return match bucket.breaker().is_closed() {
-                true => Ok(()),
-                false => bucket.check_access().await.map_err(|e| super::fs_error(&e)),
+            // Perhaps nothing else asks the bucket, which would then count as failing for ever.
+            return match bucket.breaker().is_failing() {
+                false => Ok(()),
+                true => bucket.check_access().await.map_err(|e| super::fs_error(&e)),
             };
         }
         if bucket.is_released.load(Ordering::Acquire)

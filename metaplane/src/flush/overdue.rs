@@ -194,7 +194,9 @@ impl Flusher {
         drop((progress, active));
         (silent >= FLUSH_STALL_WARNING_DELAY).then(|| {
             let (path, seconds) = (self.path_text(inode), silent.as_secs());
-            format!("{path} is overdue: S3 has taken nothing of {files} files for {seconds} s")
+            format!(
+                "{path} is overdue: the bucket has taken nothing of {files} files for {seconds} s"
+            )
         })
     }
 
@@ -225,7 +227,7 @@ impl Flusher {
         for (inode, failure) in named_files {
             let Some(why) = self.flush_failure_reason(inode) else { continue };
             let (path, seconds) = (self.path_text(inode), waited(&failure));
-            warnings.push(format!("{path} is overdue: not in S3 after {seconds} s: {why}"));
+            warnings.push(format!("{path} is overdue: not in the bucket after {seconds} s: {why}"));
             named.insert(path);
         }
         for (key, failure) in named_keys {

@@ -76,7 +76,7 @@ fn format_clock_skew_warning(whose: &str, ahead_ms: i64) -> Option<String> {
     (ahead_ms.abs() > CLOCK_SKEW_WARNING_MS).then(|| {
         format!(
             "the clock of {whose} is {seconds} s {way} that of the leading metadata server: times of \
-             files will be wrong, and S3 refuses requests that are 15 minutes off"
+             files will be wrong, and the bucket refuses requests that are 15 minutes off"
         )
     })
 }
@@ -87,7 +87,7 @@ fn format_single_voter_warning(copies: u8, voters: usize) -> Option<String> {
     (copies > 1 && voters == 1).then(|| {
         format!(
             "there is only one metadata server, but data has {copies} copies: if that server's \
-             disk is lost, so is each change that S3 lacks. Add two more with `ebb meta add`"
+             disk is lost, so is each unflushed change. Add two more with `ebb meta add`"
         )
     })
 }
@@ -99,12 +99,12 @@ fn format_node_lease_expiry_warning(c: &UnreachableNode, groups: usize) -> Strin
     match c.waiting.len() {
         0 if groups == 0 => format!("node {node} has been cut off for {since} s; it holds nothing"),
         0 => format!(
-            "node {node} has been cut off for {since} s. S3 or other nodes have all its data; its {groups} groups move to other nodes"
+            "node {node} has been cut off for {since} s. The bucket or other nodes have all its data; its {groups} groups move to other nodes"
         ),
         waiting => format!(
             "node {node} has been cut off for {since} s. {waiting} of its {groups} groups may have data that \
-             S3 lacks, and wait for the node. Start it again with its directory. If that is lost, \
-             `ebb node abandon {node}` lists the files that would lose data"
+             the bucket lacks, and wait for the node. Start it again with its directory. If that is \
+             lost, `ebb node abandon {node}` lists the files that would lose data"
         ),
     }
 }
@@ -141,7 +141,7 @@ impl MetadataShardService {
         let errors = failing.filter_map(|n| Some((n.s3_error.clone()?, Some(n.node)))).chain(own);
         let ((error, age_ms), node) = errors.min_by_key(|((_, age_ms), _)| *age_ms)?;
         let who = node.map_or("the metadata server".into(), |node| format!("node {node}"));
-        (age_ms < S3_FAILURE_WARNING_TTL_MS).then(|| format!("S3 fails for {who}: {error}"))
+        (age_ms < S3_FAILURE_WARNING_TTL_MS).then(|| format!("the bucket fails for {who}: {error}"))
     }
 
     pub(crate) async fn status(&self) -> FsResult<ClusterStatus> {
@@ -192,8 +192,7 @@ impl MetadataShardService {
         added_buckets.sort_by(|a, b| a.directory.cmp(&b.directory));
         for bucket in &added_buckets {
             let problems = bucket.error.iter().chain(&bucket.warnings);
-            warnings
-                .extend(problems.map(|why| format!("the bucket of /{}: {why}", bucket.directory)));
+            warnings.extend(problems.map(|why| format!("{}{why}", bucket.warning_prefix())));
         }
         let mut unstored = self.flusher.report_overdue_s3_changes();
         others.iter().for_each(|other| unstored.merge(other.write_back_problems.clone()));
@@ -266,16 +265,16 @@ impl MetadataShardService {
                 .extend(format_clock_skew_warning(&format!("node {}", n.node), n.clock_ahead_ms));
             if n.cores.iter().any(|c| c.pressure_permille >= SPACE_PRESSURE_WARNING_PERMILLE) {
                 warnings.push(format!(
-                    "node {} is full of data that S3 doesn't have: writers wait, and get ENOSPC if \
-                     S3 takes nothing",
+                    "node {} is full of data that the bucket lacks: writers wait, and get ENOSPC \
+                     if the bucket takes nothing",
                     n.node
                 ));
             }
             let damaged: u64 = n.cores.iter().map(|c| c.damaged_blocks).sum();
             if damaged > 0 {
                 warnings.push(format!(
-                    "node {}: {damaged} blocks of 4 KiB are damaged and not in S3; its log names the \
-                     files. Reading these blocks fails until they are written again",
+                    "node {}: {damaged} blocks of 4 KiB are damaged and not in the bucket; its log \
+                     names the files. Reading these blocks fails until they are written again",
                     n.node
                 ));
             }
@@ -318,7 +317,7 @@ impl MetadataShardService {
         let groups = PgStateCounts::from_cluster_map(&map, replicas);
         if groups.degraded > 0 && self.nodes.liveness.total_dirty_bytes_on_nodes() > 0 {
             warnings.push(format!(
-                "{} groups have too few complete copies of data that S3 doesn't have yet",
+                "{} groups have too few complete copies of data that the bucket lacks",
                 groups.degraded
             ));
         }

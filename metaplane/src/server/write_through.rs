@@ -33,7 +33,9 @@ const DELETE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 fn flush_failure_text(report: FlushReport) -> String {
     let first = report.failed_paths_and_reasons.into_iter().next();
-    first.map_or("S3 takes nothing".into(), |(path, why)| format!("{path} is not in S3: {why}"))
+    first.map_or("the bucket takes nothing".into(), |(path, why)| {
+        format!("{path} is not in the bucket: {why}")
+    })
 }
 
 /// A path in the bucket, without a trailing slash. It matches the S3 key `path` of a file, and the
@@ -348,10 +350,10 @@ impl MetadataShardService {
             let reason = || {
                 failure
                     .as_ref()
-                    .map_or("S3 doesn't answer".into(), S3WriteFailure::message_with_advice)
+                    .map_or("the bucket doesn't answer".into(), S3WriteFailure::message_with_advice)
             };
             let still_there =
-                |key| format!("'{}' is still in S3: {}", self.key_text(key), reason());
+                |key| format!("'{}' is still in the bucket: {}", self.key_text(key), reason());
             if failure
                 .as_ref()
                 .is_some_and(|f| f.cause != FailureCause::Transient && f.last_failed_at >= asked)

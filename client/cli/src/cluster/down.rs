@@ -199,7 +199,7 @@ async fn block_writes_and_flush(
         }
         std::process::exit(130);
     });
-    let spinner = output::spinner("flushing to S3", cli.json);
+    let spinner = output::spinner("flushing to the bucket", cli.json);
     let flushed = flush_until_clean(&meta, args, &interrupted, |m| spinner.set_message(m)).await;
     spinner.finish_and_clear();
     // `down_file` has no content, so that it can be created even on a full disk.
@@ -228,7 +228,7 @@ async fn describe_s3_errors(meta: &MetaClient) -> String {
         status.s3_error.into_iter().chain(nodes).map(|(error, _)| error).collect();
     errors.sort();
     errors.dedup();
-    errors.iter().map(|error| format!("S3: {error}\n")).collect()
+    errors.iter().map(|error| format!("bucket error: {error}\n")).collect()
 }
 
 /// Repeats the shutdown call until nothing is dirty. Fails if `--timeout` passes without progress,
@@ -264,7 +264,7 @@ async fn flush_until_clean(
             Err(e) => {
                 return Err(CliError::data_at_risk(format!(
                     "the cluster did not shut down within {} s: {}\n{}`ebb down --keep` stops it \
-                     without S3. It then still owns the bucket, so another cluster needs \
+                     without a flush. It then still owns the bucket, so another cluster needs \
                      --steal-bucket",
                     args.timeout,
                     first_error.unwrap_or(e),
@@ -283,7 +283,7 @@ async fn flush_until_clean(
         }
         // The count is unknown while no call has succeeded.
         if report.dirty_inode_count != u64::MAX {
-            progress(format!("flushing to S3: {} left", report.dirty_inode_count));
+            progress(format!("flushing to the bucket: {} left", report.dirty_inode_count));
         }
         if report.dirty_inode_count < fewest_remaining
             || report.flushed_inode_count > 0
@@ -302,9 +302,9 @@ async fn flush_until_clean(
                 "the bucket is not up to date: {} left, and no progress for {} s; the cluster \
                  still runs.\n{}{}\n\
                  `ebb down --keep` stops it and keeps this work for the next `ebb up`; \
-                 `ebb down --abandon` drops it, with all data that is not in S3.",
+                 `ebb down --abandon` drops it, with all data that is not in the bucket.",
                 // Not each of them is a file: a request that S3 may still apply counts, too.
-                output::format_count(report.dirty_inode_count, "S3 operation"),
+                output::format_count(report.dirty_inode_count, "bucket operation"),
                 args.timeout,
                 describe_s3_errors(meta).await,
                 failed.join("\n")

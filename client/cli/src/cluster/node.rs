@@ -167,7 +167,7 @@ async fn drain_node(cli: &GlobalOptions, name: &str, wait: bool) -> Result<(), C
             break;
         }
         let (groups, dirty) = (row.groups, output::format_bytes(row.dirty_bytes));
-        let s3 = if status.s3_failing { "; S3 fails, see `ebb status`" } else { "" };
+        let s3 = if status.s3_failing { "; the bucket fails, see `ebb status`" } else { "" };
         spinner.set_message(format!("node {name} still has {groups} groups, {dirty} dirty{s3}"));
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         status = fetch_cluster_status_with_timeout(&meta, NODE_CALL_TIMEOUT).await?;

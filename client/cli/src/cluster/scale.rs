@@ -167,7 +167,7 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
             ));
         }
         spinner.set_message(format!(
-            "{active} nodes, {placed} of {} groups held, {} moving, {} files not in S3",
+            "{active} nodes, {placed} of {} groups held, {} moving, {} files not in the bucket",
             s.map.pgs_in_use().count(),
             s.moves.len(),
             s.dirty_inodes
@@ -183,9 +183,10 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
                 admin_call_with_timeout(&meta, AdminCall::EnableAutoSizing(sizing), STATUS_TIMEOUT)
                     .await?;
             }
-            let why = s.s3_error.map(|(e, _)| format!("; S3 says: {e}")).unwrap_or_default();
+            let why =
+                s.s3_error.map(|(e, _)| format!("; the bucket says: {e}")).unwrap_or_default();
             return Err(CliError::data_at_risk(format!(
-                "not done after {} s: {} files are not in S3{why}; the wanted size is {} nodes again, and no data was dropped",
+                "not done after {} s: {} files are not in the bucket{why}; the wanted size is {} nodes again, and no data was dropped",
                 args.deadline, s.dirty_inodes, before.desired_nodes
             )));
         }

@@ -150,7 +150,7 @@ pub(crate) async fn up_command(cli: &GlobalOptions, args: &UpArgs) -> Result<(),
     }
     if !cli.json {
         output::print_line(
-            "running in the foreground: Ctrl-C flushes everything to S3 and stops the cluster; with --detach it keeps running",
+            "running in the foreground: Ctrl-C flushes everything to the bucket and stops the cluster; with --detach it keeps running",
         )?;
     }
     tokio::signal::ctrl_c()

@@ -242,7 +242,7 @@ pub(crate) async fn stat_command(cli: &GlobalOptions, args: &PathArgs) -> Result
                 attr.inode.0,
                 attr.write_generation,
                 attr.content_id,
-                if attr.is_dirty { "not in S3" } else { "in S3" },
+                if attr.is_dirty { "not in the bucket" } else { "in the bucket" },
                 if is_write_through { ", write-through" } else { "" }
             ))?;
         }

@@ -53,7 +53,7 @@ pub(crate) struct SinglePathArg {
 pub(crate) async fn flush_command(cli: &GlobalOptions, args: &FlushArgs) -> Result<(), CliError> {
     let subtrees = resolve_subtree_roots(cli, &args.path).await?;
     let meta = find::admin_meta_client(cli)?;
-    let spinner = output::spinner("flushing to S3", cli.json || !args.wait);
+    let spinner = output::spinner("flushing to the bucket", cli.json || !args.wait);
     let timeout = Duration::from_secs(args.timeout);
     let old_conflicts = s3_key_conflicts(fetch_status(&meta).await);
     let report = tokio::select! {
@@ -160,7 +160,7 @@ async fn poll_flush_and_fail_on_stall(
             format!("{} files and {} keys left", status.dirty_inodes, status.pending_keys);
         let overdue = status.unstored.overdue_flush_warnings.first();
         show(format!(
-            "flushing to S3: {remaining}{}",
+            "flushing to the bucket: {remaining}{}",
             overdue.map_or(String::new(), |w| format!("; {w}"))
         ));
         if last_progress.elapsed() >= timeout {
@@ -173,7 +173,7 @@ async fn poll_flush_and_fail_on_stall(
                 .into_iter()
                 .chain(recent.map(|(text, _)| text));
             return CliError::s3(format!(
-                "S3 has taken nothing for {} s; {remaining}. The cluster keeps trying.{}",
+                "the bucket has taken nothing for {} s; {remaining}. The cluster keeps trying.{}",
                 timeout.as_secs(),
                 reasons.map(|reason| format!("\n  {reason}")).collect::<String>()
             ));
@@ -200,7 +200,7 @@ fn print_flush_report(
     } else {
         conflicts.iter().try_for_each(|conflict| output::print_line(conflict))?;
         output::print_line(&format!(
-            "{}, {} to S3{}",
+            "{}, {} to the bucket{}",
             output::format_count(report.flushed_inode_count, "file"),
             output::format_bytes(report.uploaded_bytes),
             if report.dirty_inode_count > 0 {
@@ -221,7 +221,7 @@ fn print_flush_report(
     }
     if args.wait && !report.failed_paths_and_reasons.is_empty() {
         return Err(CliError::s3(format!(
-            "{} changes are not in S3; the cluster keeps them",
+            "{} changes are not in the bucket; the cluster keeps them",
             report.dirty_inode_count
         )));
     }
@@ -244,8 +244,8 @@ pub(crate) async fn retry_changes_refused_by_s3(meta: &MetaClient) -> Result<(),
     let failed =
         report.failed_paths_and_reasons.iter().map(|(path, why)| format!("  {path}: {why}\n"));
     Err(CliError::data_at_risk(format!(
-        "{} changes are not in S3; the cluster still runs.\n{}`ebb down --keep` stops it and keeps \
-         them for the next `ebb up`; `ebb down --abandon` drops them.",
+        "{} changes are not in the bucket; the cluster still runs.\n{}`ebb down --keep` stops it \
+         and keeps them for the next `ebb up`; `ebb down --abandon` drops them.",
         report.dirty_inode_count,
         failed.collect::<String>()
     )))

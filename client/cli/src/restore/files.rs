@@ -113,7 +113,7 @@ impl Restorer {
             return Some("it was a file, and is a directory now: rename it");
         }
         let is_dirty = old.is_dirty && !self.linked_inodes.contains(&old.inode);
-        is_dirty.then_some("S3 doesn't have its changes yet: run `ebb flush --wait` first")
+        is_dirty.then_some("the bucket lacks its changes: run `ebb flush --wait` first")
     }
 
     /// Whether `old` has the mode, the owner and each extended attribute of `attrs`.

@@ -100,7 +100,9 @@ impl MetricsSource for ControllerMetrics {
                 ebb_http::metrics::fetch_cluster_status(&leader),
                 ebb_http::metrics::fetch_voter_statuses(&leader)
             );
-            replies.ok().map(|(status, voters)| ClusterStats { status, voters })
+            let (status, voters) = replies.ok()?;
+            let buckets = ebb_http::metrics::fetch_bucket_statuses(&leader, &status).await;
+            Some(ClusterStats { status, voters, buckets })
         })
     }
 

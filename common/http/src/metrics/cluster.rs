@@ -6,6 +6,7 @@ use ebb_dataplane_protocol::NodeState;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{NodeStatus, VoterStatus};
+use ebb_metaplane_protocol::buckets::BucketStatus;
 use std::collections::BTreeMap;
 
 /// Time in ms without an acknowledgement to the leader, after which the metrics show a voter as
@@ -19,11 +20,14 @@ pub struct ClusterStats {
     pub status: ClusterStatus,
     /// The voters of the first metadata shard.
     pub voters: Vec<VoterStatus>,
+    /// The result of [`super::fetch_bucket_statuses`].
+    pub buckets: Vec<BucketStatus>,
 }
 
 impl ClusterStats {
     pub(crate) fn write(&self, metrics: &mut MetricSet) {
         self.write_durability_metrics(metrics);
+        self.write_bucket_metrics(metrics);
         self.write_request_metrics(metrics);
         self.write_cluster_size_metrics(metrics);
         self.write_metadata_metrics(metrics);
@@ -67,6 +71,20 @@ impl ClusterStats {
             .gauge("ebb_lost_files", "Files that lost their data with a node.")
             .set_value(s.lost_files);
         metrics.gauge("ebb_warnings", "Warnings in `ebb status`.").set_value(s.warnings.len());
+    }
+
+    fn write_bucket_metrics(&self, metrics: &mut MetricSet) {
+        let states = metrics.gauge("ebb_bucket_state", "1 for the state of an added bucket.");
+        for bucket in &self.status.added_buckets {
+            let id = bucket.id_text();
+            states.add_series(&[("bucket", id.as_str()), ("state", bucket.state.name())], true);
+        }
+        metrics
+            .gauge("ebb_bucket_dirty_files", "Files with changes that the bucket lacks.")
+            .set_by_label("bucket", self.buckets.iter().map(|b| (b.id_text(), b.dirty_inodes)));
+        metrics
+            .gauge("ebb_bucket_dirty_bytes", "The sum of these files' sizes.")
+            .set_by_label("bucket", self.buckets.iter().map(|b| (b.id_text(), b.dirty_bytes)));
     }
 
     fn write_request_metrics(&self, metrics: &mut MetricSet) {

@@ -23,8 +23,8 @@ pub use cluster::{ClusterStats, write_node_core_metrics};
 pub use futures::future::BoxFuture;
 pub use metric_set::{MetricFamily, MetricSet, MetricValue};
 pub use monitor::{
-    ListenError, MetricsServer, MetricsSource, NO_LEADER_ERROR_MESSAGE, fetch_cluster_status,
-    fetch_unsynced_pg_count, fetch_voter_statuses,
+    ListenError, MetricsServer, MetricsSource, NO_LEADER_ERROR_MESSAGE, fetch_bucket_statuses,
+    fetch_cluster_status, fetch_unsynced_pg_count, fetch_voter_statuses,
 };
 pub use process::{
     cgroup_memory_limit_bytes, current_and_peak_rss_bytes, process_cpu_time, usable_memory_bytes,

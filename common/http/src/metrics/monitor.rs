@@ -16,6 +16,7 @@ use super::metric_set::MetricSet;
 use crate::access::OnAuthenticated;
 use crate::port::{self, HttpListenerConfig};
 use ebb_metaplane_protocol::admin::VoterStatus;
+use ebb_metaplane_protocol::buckets::{BucketCall, BucketStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
 use ebb_rpc::LeaderClient;
 use futures::future::BoxFuture;
@@ -36,6 +37,8 @@ const REPLY_CACHE_TTL: Duration = Duration::from_millis(200);
 /// How long a request for `/metrics` or `/readyz` waits for the metadata leader to report the
 /// cluster's status.
 const LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a scrape waits for the buckets' counts of dirty files. It then goes on without them.
+const BUCKET_LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 const OPEN_METRICS_CONTENT_TYPE: &str =
     "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -81,6 +84,22 @@ pub async fn fetch_cluster_status(leader: &LeaderClient) -> Result<ClusterStatus
     match call_leader(leader, AdminCall::Status).await {
         Some(AdminReply::Status(status)) => Ok(*status),
         _ => Err(NO_LEADER_ERROR_MESSAGE.into()),
+    }
+}
+
+/// Asks the metadata leader for all buckets, with the counts of dirty files that `status` lacks.
+/// Returns none if the cluster has only one bucket, or if the leader doesn't answer in time.
+pub async fn fetch_bucket_statuses(
+    leader: &LeaderClient,
+    status: &ClusterStatus,
+) -> Vec<BucketStatus> {
+    if status.added_buckets.is_empty() {
+        return Vec::new();
+    }
+    let list = call_leader(leader, AdminCall::Bucket(BucketCall::List));
+    match tokio::time::timeout(BUCKET_LIST_TIMEOUT, list).await {
+        Ok(Some(AdminReply::Buckets(all))) => all,
+        _ => Vec::new(),
     }
 }
 

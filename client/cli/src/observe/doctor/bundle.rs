@@ -1,8 +1,8 @@
 //! `ebb doctor --bundle`: an archive for a bug report, without secrets.
 //!
-//! The archive has only findings, status, settings and the ends of logs: no key file, and no audit
-//! trail. The secrets that this machine knows are removed from each text, and so are all words that
-//! look like a secret.
+//! The archive has only findings, status, settings and the ends of logs: no key file, no file with
+//! credentials, and no audit trail. The secrets that this machine knows are removed from each text,
+//! and so are all words that look like a secret.
 
 use super::{DoctorCheckTargets, Findings};
 use ebb_cli::find;
@@ -20,7 +20,7 @@ const LOG_TAIL_BYTES_MAX: u64 = 2 << 20;
 const LOG_FILES_MAX: usize = 64;
 const REDACTION_PLACEHOLDER: &str = "[removed]";
 /// A setting or an environment variable is treated as a secret if its name contains one of these
-/// words, and doesn't end in "file".
+/// words, and doesn't end in "file" or "_name".
 const SECRET_NAME_KEYWORDS: [&str; 10] = [
     "secret",
     "token",
@@ -46,7 +46,9 @@ const SYSTEMD_ENVIRONMENT_FILE: &str = "/etc/ebb/environment";
 
 fn is_name_of_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    SECRET_NAME_KEYWORDS.iter().any(|part| name.contains(part)) && !name.ends_with("file")
+    SECRET_NAME_KEYWORDS.iter().any(|part| name.contains(part))
+        && !name.ends_with("file")
+        && !name.ends_with("_name")
 }
 
 /// Replaces each secret value in a table of settings by a placeholder, and adds the value to
@@ -88,7 +90,7 @@ fn find_secret_value_ranges(text: &str) -> Vec<Range<usize>> {
 }
 
 /// Collects the secrets to redact: those in this process's environment, in the AWS credential
-/// files, and in the servers' settings.
+/// files, in the credentials of added buckets, and in the servers' settings.
 fn collect_local_secrets(targets: &DoctorCheckTargets) -> Vec<String> {
     let variables =
         std::env::vars_os().filter(|(name, _)| is_name_of_secret(&name.to_string_lossy()));
@@ -98,7 +100,9 @@ fn collect_local_secrets(targets: &DoctorCheckTargets) -> Vec<String> {
     let default_files =
         [home.join(".aws/credentials"), home.join(".aws/config"), SYSTEMD_ENVIRONMENT_FILE.into()];
     let files = named.into_iter().flatten().map(PathBuf::from).chain(default_files);
-    for file in files.chain(targets.config_files.iter().cloned()) {
+    let dirs = targets.credentials_dirs.iter().filter_map(|dir| std::fs::read_dir(dir).ok());
+    let of_buckets = dirs.flatten().flatten().map(|entry| entry.path());
+    for file in files.chain(of_buckets).chain(targets.config_files.iter().cloned()) {
         let text = std::fs::read_to_string(file).unwrap_or_default();
         secrets.extend(find_secret_value_ranges(&text).into_iter().map(|at| text[at].to_owned()));
     }

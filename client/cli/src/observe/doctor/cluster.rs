@@ -14,6 +14,7 @@ use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::{ClusterMap, NodeState};
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::UnreachableNode;
+use ebb_metaplane_protocol::buckets::BucketState;
 use ebb_rpc::{CallerIdentity, MetaClient};
 use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
@@ -30,16 +31,18 @@ const ADD_META_SERVERS_ADVICE: &str =
     "docs/run/OPERATIONS.md says how to add metadata servers on other machines";
 const BUCKET_REQUIREMENTS_ADVICE: &str =
     "docs/run/BUCKETS.md has the policy, and what each S3 server supports";
+const ADDED_BUCKET_ADVICE: &str =
+    "check that bucket's server and owner, and the file with its credentials on each server";
 
 /// Classifies the warnings in the cluster's status. Each row has the prefix of a warning's text,
 /// and the check name, severity and advice to report. Only the prefix is compared, because the rest
 /// of a warning may contain any file name.
 const ADVICE_BY_WARNING_PREFIX: [(&str, &str, Severity, &str); 7] = [
     (
-        "S3 fails",
+        "the bucket fails",
         "bucket",
         Severity::Error,
-        "check the S3 server, and the rights of the servers' key",
+        "check the bucket's server, and the rights of the servers' key",
     ),
     ("the S3 server lacks", "bucket", Severity::Warning, BUCKET_REQUIREMENTS_ADVICE),
     ("the credentials lack", "bucket", Severity::Warning, BUCKET_REQUIREMENTS_ADVICE),
@@ -109,7 +112,7 @@ pub(super) async fn check_bucket(targets: &DoctorCheckTargets, findings: &mut Fi
         true
     };
     let Ok(has_credentials) = timeout(BUCKET_CHECKS_TIMEOUT, checks).await else {
-        let found = format!("S3 gave no answer for {name} within {BUCKET_CHECKS_TIMEOUT:?}");
+        let found = format!("the bucket {name} gave no answer within {BUCKET_CHECKS_TIMEOUT:?}");
         findings.add_error(
             "bucket",
             found,
@@ -122,12 +125,12 @@ pub(super) async fn check_bucket(targets: &DoctorCheckTargets, findings: &mut Fi
         let (off, side) =
             (now.abs_diff(s3_time), if now > s3_time { "ahead of" } else { "behind" });
         let found = format!(
-            "this machine's clock is {} {side} S3's",
+            "this machine's clock is {} {side} the bucket's",
             output::format_duration_ms(off * 1000)
         );
         match off > CLOCK_SKEW_S_MAX {
             true => findings.add_warning("clocks", found, CLOCK_SKEW_ADVICE),
-            false => findings.add_ok("clocks", "this machine and S3 agree"),
+            false => findings.add_ok("clocks", "this machine and the bucket agree"),
         }
     }
     has_credentials
@@ -175,7 +178,7 @@ pub(super) async fn check_cluster(
     findings: &mut Findings,
 ) -> Option<ClusterStatus> {
     if let Some(dir) = targets.stopped_cluster_dir.as_ref().map(|dir| dir.display()) {
-        let found = format!("the cluster in {dir} has stopped, and may have files that S3 lacks");
+        let found = format!("the cluster in {dir} has stopped, and may have unflushed files");
         let advice = format!("`ebb up --dir {dir}` stores them. Don't delete that directory");
         findings.add_warning("cluster", found, &advice);
         return None;
@@ -234,8 +237,19 @@ async fn check_cluster_status(
         }
         _ => findings.add_ok("data", verdict),
     }
+    for added in status.added_buckets.iter().filter(|added| added.state == BucketState::Ready) {
+        findings.add_ok("bucket", format!("{} at /{} is ready", added.url, added.directory));
+    }
     for warning in safety.warnings.iter().chain(&safety.notes) {
-        match ADVICE_BY_WARNING_PREFIX.iter().find(|(begins, ..)| warning.starts_with(begins)) {
+        let (added, text) = watch::split_bucket_warning(&status, warning);
+        if let Some(added) = added
+            && matches!(added.state, BucketState::Failing | BucketState::Closed)
+            && added.error.as_deref() == Some(text)
+        {
+            findings.add_error("bucket", warning, ADDED_BUCKET_ADVICE);
+            continue;
+        }
+        match ADVICE_BY_WARNING_PREFIX.iter().find(|(begins, ..)| text.starts_with(begins)) {
             Some((_, check, level, advice)) => findings.add(*level, check, warning, advice),
             None => findings.add_warning("cluster", warning, TROUBLESHOOTING_DOC_ADVICE),
         }

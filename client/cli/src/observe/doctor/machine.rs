@@ -170,7 +170,7 @@ fn check_disk(dir: &Path, findings: &mut Findings) {
         }
     }
     if statfs(dir).is_ok_and(|fs| fs.filesystem_type() == TMPFS_MAGIC) {
-        let found = format!("{name} is in memory: a reboot loses all that is not in S3 yet");
+        let found = format!("{name} is in memory: a reboot loses all that is not flushed yet");
         findings.add_warning("disk", found, "use a directory on a disk");
     }
     let owned_path = dir.to_owned();

@@ -125,6 +125,8 @@ struct DoctorCheckTargets {
     config_files: Vec<PathBuf>,
     /// Files with the cluster's key.
     cluster_key_files: Vec<PathBuf>,
+    /// The directories in which servers on this machine find the credentials of added buckets.
+    credentials_dirs: Vec<PathBuf>,
     /// The addresses of the metadata servers, from the servers' configuration files.
     meta_addresses: Vec<String>,
     /// Whether a cluster is expected to answer.
@@ -147,6 +149,8 @@ impl DoctorCheckTargets {
         };
         found.cluster_key_files.extend(cli.key_file.clone());
         let cluster_dir = find::local_cluster_dir(cli)?;
+        found.credentials_dirs =
+            vec![cluster_dir.credentials_dir(), ebb_bucket::credentials_dir_of_process()];
         let is_local =
             cli.cluster.is_none() && args.config.is_empty() && cluster_dir.has_cluster_config();
         let mut dirs = vec![cluster_dir.dir().to_owned()];

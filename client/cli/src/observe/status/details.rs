@@ -102,7 +102,7 @@ fn render_s3_section(text: &mut StyledText, cluster: &OperatorOverview) {
         format!("{}; {errors} failed", Vec::from_iter(kinds).join(", "))
     }
     let OperatorOverview { status, traffic, .. } = cluster;
-    text.add_heading("S3 requests", "");
+    text.add_heading("Bucket requests", "");
     let recent = format_s3_request_counts(
         traffic.s3.iter().map(|r| (r.kind, r.requests)),
         traffic.s3_errors,

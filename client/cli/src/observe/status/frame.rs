@@ -9,6 +9,7 @@ use crate::observe::watch::{
 };
 use ebb_cli::output::{format_bytes, format_count, format_duration_ms};
 use ebb_metaplane_protocol::ClusterStatus;
+use ebb_metaplane_protocol::buckets::BucketState;
 
 /// Number of terminal columns that the text in a data node's line takes. The usage bar gets the
 /// rest.
@@ -35,7 +36,7 @@ impl StatusScreen {
         };
         render_safety_verdict(text, &cluster.safety);
         text.add_empty_line();
-        render_cluster_summary(text, &cluster.status);
+        render_cluster_summary(text, cluster);
         render_hit_rate_and_s3_cost(text, &cluster.traffic);
         if let Some(url) = &self.metrics_url {
             text.add_labelled_row("metrics", url);
@@ -66,16 +67,22 @@ fn render_safety_verdict(text: &mut StyledText, safety: &DataSafetyReport) {
     for error in &safety.s3_errors {
         let line =
             format!("{}, {} ago: {}", error.server, format_duration_ms(error.age_ms), error.error);
-        text.add_paragraph("  S3 error: ", &line, Style::Dim);
+        text.add_paragraph("  bucket error: ", &line, Style::Dim);
     }
     for note in &safety.notes {
         text.add_paragraph("  note: ", note, Style::Dim);
     }
 }
 
-fn render_cluster_summary(text: &mut StyledText, status: &ClusterStatus) {
+fn render_cluster_summary(text: &mut StyledText, cluster: &OperatorOverview) {
+    let status = &cluster.status;
+    // A data node's failure may concern any bucket.
+    let is_first_failing = cluster
+        .buckets
+        .first()
+        .map_or(status.s3_failing, |first| first.state == BucketState::Failing);
     let access = if status.read_only { " (read-only)" } else { "" };
-    let health = if status.s3_failing { "; S3 fails" } else { "" };
+    let health = if is_first_failing { "; it fails" } else { "" };
     text.add_labelled_row("bucket", &format!("{}{access}{health}", status.bucket));
     for added in &status.added_buckets {
         let (url, directory, state) = (&added.url, &added.directory, added.state.name());
@@ -109,8 +116,8 @@ fn describe_dirty_data(status: &ClusterStatus) -> String {
         _ => format!(" (oldest {})", format_duration_ms(status.dirty_oldest_ms)),
     };
     let (files, keys) =
-        (format_count(status.dirty_inodes, "file"), format_count(status.pending_keys, "S3 key"));
-    format!("{files} not in S3 yet{oldest}, {on_nodes} on the nodes, {keys} to update")
+        (format_count(status.dirty_inodes, "file"), format_count(status.pending_keys, "key"));
+    format!("{files} not in the bucket yet{oldest}, {on_nodes} on the nodes, {keys} to update")
 }
 
 fn describe_placement_groups(status: &ClusterStatus) -> String {
@@ -169,7 +176,7 @@ fn render_hit_rate_and_s3_cost(text: &mut StyledText, traffic: &TrafficSummary) 
     if let Some(month) = traffic.usd_per_month {
         cost += &format!("; {} a month at this pace", format_usd(month));
     }
-    text.add_labelled_row("S3 cost", &cost);
+    text.add_labelled_row("cost", &cost);
 }
 
 /// Writes a line for each data node, with a bar that shows the node's dirty, cached and free space.

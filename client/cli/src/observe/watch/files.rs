@@ -61,9 +61,9 @@ impl FileBrowserEntry {
             _ if self.is_directory() => ("none", String::new()),
             _ if attr.is_in_job_dir => ("job", "in a job".into()),
             _ if attr.is_dirty => ("dirty", "dirty".into()),
-            _ if attr.size == 0 || attr.kind != FileKind::File => ("s3", "in S3".into()),
-            None => ("unknown", "in S3; a node is silent".into()),
-            Some(0) => ("s3", "only in S3".into()),
+            _ if attr.size == 0 || attr.kind != FileKind::File => ("s3", "in the bucket".into()),
+            None => ("unknown", "stored; a node is silent".into()),
+            Some(0) => ("s3", "only in the bucket".into()),
             Some(bytes) if bytes == attr.size => ("cached", "cached".into()),
             Some(bytes) => {
                 let percent = (u128::from(bytes) * 100 / u128::from(attr.size)).max(1);
@@ -226,7 +226,7 @@ impl ClusterWatcher {
                         inode,
                     })
                     .await?;
-                    Ok(format!("The nodes fetch {path} from S3 now."))
+                    Ok(format!("The nodes fetch {path} from the bucket now."))
                 }
                 CacheOperation::Evict => {
                     send_admin_call_per_subtree(&meta, &subtrees, |inode| AdminCall::Evict {
@@ -248,7 +248,7 @@ impl ClusterWatcher {
                         ));
                     };
                     Err(CliError::s3(format!(
-                        "S3 lacks {}; the cluster keeps trying. {file}: {why}",
+                        "the bucket lacks {}; the cluster keeps trying. {file}: {why}",
                         format_count(report.dirty_inode_count, "change")
                     )))
                 }

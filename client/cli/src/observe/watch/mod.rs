@@ -27,7 +27,7 @@ pub(crate) use overview::{
     ChartPoint, ClusterOverview, OperatorOverview, TrafficSummary, TruncatedJsonList,
     node_state_label,
 };
-pub(crate) use safety::{DataSafetyLevel, DataSafetyReport};
+pub(crate) use safety::{DataSafetyLevel, DataSafetyReport, split_bucket_warning};
 
 use crate::cluster::local::check_machine_capacity_if_local;
 use crate::cluster::scale::admin_call_for_node_count;

@@ -5,11 +5,12 @@ use super::safety::DataSafetyReport;
 use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, query_meta_leader};
 use crate::users::user::user_json;
 use crate::users::volume::volume_json;
-use ebb_cli::admin::unexpected_reply_error;
+use ebb_cli::admin::{send_admin_call_with_timeout, unexpected_reply_error};
 use ebb_cli::exit::CliError;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState, StorageMedium};
 use ebb_metaplane_protocol::admin::{AutoscaleLimits, RequestTotals, VoterRole, VoterStatus};
+use ebb_metaplane_protocol::buckets::{BucketCall, BucketStatus};
 use ebb_metaplane_protocol::history::{AutoscaleDecision, ClusterLoadHistory, ClusterLoadSample};
 use ebb_metaplane_protocol::job::JobInfo;
 use ebb_metaplane_protocol::user_table::{User, VolumeStatus};
@@ -18,6 +19,7 @@ use serde::Serialize;
 use serde_json::Value;
 use std::cmp::Reverse;
 use std::collections::HashMap;
+use std::time::Duration;
 
 /// Maximum number of rows in each of the overview's lists of jobs, users and volumes. Commands such
 /// as `ebb job list` show all rows.
@@ -25,6 +27,8 @@ const LIST_ROWS_MAX: usize = 50;
 /// The monthly cost is estimated only from a history of at least this length.
 const COST_ESTIMATE_WINDOW_MS_MIN: u64 = 300_000;
 const MONTH_MS: f64 = 30.0 * 86_400_000.0;
+/// How long the overview waits for the list of buckets, which needs all metadata shards.
+const BUCKET_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the price in US dollars of a million S3 requests of this kind, for AWS S3 Standard in
 /// us-east-1.
@@ -152,6 +156,9 @@ impl TrafficSummary {
 #[derive(Debug, Serialize)]
 pub(crate) struct OperatorOverview {
     pub(crate) bucket: String,
+    /// All buckets, the first one first. Empty if the cluster has only one, or if a metadata shard
+    /// doesn't answer.
+    pub(crate) buckets: Vec<BucketStatus>,
     /// The current time on the metadata leader's clock, in milliseconds. The times in `points` and
     /// `decisions` come from the same clock.
     pub(crate) now_ms: u64,
@@ -179,6 +186,7 @@ impl OperatorOverview {
         status: ClusterStatus,
         voters: Vec<VoterStatus>,
         history: ClusterLoadHistory,
+        buckets: Vec<BucketStatus>,
     ) -> Self {
         let samples = &history.samples;
         let before = samples.iter().take(1).chain(samples);
@@ -202,6 +210,7 @@ impl OperatorOverview {
                 .collect(),
             sizing: status.sizing.clone(),
             bucket: status.bucket.clone(),
+            buckets,
             status,
             voter_statuses: voters,
         }
@@ -274,16 +283,30 @@ impl ClusterWatcher {
             self.send_admin_call(AdminCall::History),
             self.send_admin_call(AdminCall::Users),
         )?;
+        let buckets = self.fetch_buckets_if_several(&status).await;
         match (voters, history, users) {
             (
                 AdminReply::Voters(voters),
                 AdminReply::History(history),
                 AdminReply::Users(users),
             ) => Ok((
-                Some(OperatorOverview::from_status_and_history(status, voters, history)),
+                Some(OperatorOverview::from_status_and_history(status, voters, history, buckets)),
                 users,
             )),
             other => Err(unexpected_reply_error(&other)),
+        }
+    }
+
+    /// Fetches the buckets with their counts of dirty files. The status has no such counts, because
+    /// the controller polls it several times a second.
+    async fn fetch_buckets_if_several(&self, status: &ClusterStatus) -> Vec<BucketStatus> {
+        if status.added_buckets.is_empty() {
+            return Vec::new();
+        }
+        let list = AdminCall::Bucket(BucketCall::List);
+        match send_admin_call_with_timeout(&self.meta_client, list, BUCKET_LIST_TIMEOUT).await {
+            Ok(AdminReply::Buckets(all)) => all,
+            _ => Vec::new(),
         }
     }
 

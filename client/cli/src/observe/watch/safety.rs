@@ -6,6 +6,7 @@ use ebb_cli::output::{self, format_count};
 use ebb_controller::ClusterDir;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
+use ebb_metaplane_protocol::buckets::BucketStatus;
 use serde::Serialize;
 
 /// A metadata server causes a warning if the Raft leader has not heard from it for this many
@@ -57,6 +58,20 @@ pub(crate) struct DataSafetyReport {
     pub(crate) notes: Vec<String>,
 }
 
+/// Returns the added bucket that a warning of the status is about, if any, and the warning's text
+/// without that bucket's directory.
+pub(crate) fn split_bucket_warning<'a>(
+    status: &'a ClusterStatus,
+    warning: &'a str,
+) -> (Option<&'a BucketStatus>, &'a str) {
+    for bucket in &status.added_buckets {
+        if let Some(text) = warning.strip_prefix(&bucket.warning_prefix()) {
+            return (Some(bucket), text);
+        }
+    }
+    (None, warning)
+}
+
 /// Judges how safe the data is. Returns the severity, a headline, and a sentence of detail.
 fn assess_data_safety(s: &ClusterStatus, dirty_bytes: u64) -> (DataSafetyLevel, String, String) {
     let changes = s.dirty_inodes.max(s.pending_keys);
@@ -76,31 +91,31 @@ fn assess_data_safety(s: &ClusterStatus, dirty_bytes: u64) -> (DataSafetyLevel, 
         let detail = "This cluster stores nothing any more.";
         verdict(DataSafetyLevel::Danger, "Another cluster has taken the bucket", detail)
     } else if is_set("shards_silent") {
-        let detail = "It is not known whether S3 has their files.";
+        let detail = "It is not known whether the bucket has their files.";
         verdict(DataSafetyLevel::Danger, "Some metadata shards don't answer", detail)
     } else if let Some(outage) = s.cut_off.iter().find(|outage| !outage.waiting.is_empty()) {
-        let headline = format!("Node {} is away, with data that S3 may lack", outage.node);
+        let headline = format!("Node {} is away, with data that the bucket may lack", outage.node);
         verdict(DataSafetyLevel::Danger, &headline, "Its files wait until the node is back.")
     } else if is_stuck && changes > 0 {
         let detail = "They stay on the cluster's disks, and the cluster keeps trying.";
-        verdict(DataSafetyLevel::Danger, "Your changes don't reach S3", detail)
+        verdict(DataSafetyLevel::Danger, "Your changes don't reach the bucket", detail)
     } else if is_stuck {
         let detail = "Cached files can be read. New writes wait on the cluster's disks.";
-        verdict(DataSafetyLevel::Warning, "S3 fails, but it has all your data", detail)
+        verdict(DataSafetyLevel::Warning, "The bucket fails, but it has all your data", detail)
     } else if changes > 0 {
         let are = if changes == 1 { "is on its" } else { "are on their" };
-        let headline = format!("{} {are} way to S3", format_count(changes, "change"));
+        let headline = format!("{} {are} way to the bucket", format_count(changes, "change"));
         let detail = "Until then, synced data is on the nodes, and small new files are on the \
                       metadata servers.";
         verdict(DataSafetyLevel::Flushing, &headline, detail)
     } else if s.jobs.jobs > 0 && dirty_bytes > 0 {
         let bytes = output::format_bytes(dirty_bytes);
         let detail = format!("Apart from the files of jobs ({bytes}), which end with their job.");
-        verdict(DataSafetyLevel::Safe, "Everything is in S3", &detail)
+        verdict(DataSafetyLevel::Safe, "Everything is in the bucket", &detail)
     } else if s.read_only {
-        verdict(DataSafetyLevel::Safe, "Everything is in S3", "This cluster only reads the bucket.")
+        verdict(DataSafetyLevel::Safe, "Everything is in the bucket", "This cluster only reads it.")
     } else {
-        verdict(DataSafetyLevel::Safe, "Everything is in S3", "The nodes hold only copies.")
+        verdict(DataSafetyLevel::Safe, "Everything is in the bucket", "The nodes hold only copies.")
     }
 }
 
@@ -130,7 +145,8 @@ impl DataSafetyReport {
     pub(crate) fn from_status(s: &ClusterStatus, voters: &[VoterStatus]) -> Self {
         let dirty_bytes = s.nodes.iter().flat_map(|n| &n.cores).map(|c| c.dirty_bytes).sum();
         let (level, headline, detail) = assess_data_safety(s, dirty_bytes);
-        let is_permanent = |text: &String| text.starts_with("the S3 server lacks");
+        let is_permanent =
+            |text: &String| split_bucket_warning(s, text).1.starts_with("the S3 server lacks");
         let (notes, mut warnings): (Vec<_>, Vec<_>) =
             s.warnings.iter().cloned().partition(is_permanent);
         let is_silent = |v: &&VoterStatus| {

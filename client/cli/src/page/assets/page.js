@@ -63,7 +63,7 @@ function showSafety({ safety: s, traffic }) {
     stat("Dirty", bytes(s.dirty_bytes), count(s.dirty_inodes, "file")),
     stat("Oldest", s.dirty_inodes ? age(s.dirty_oldest_ms) : "–", "dirty file"),
     stat(
-      "S3",
+      "Bucket",
       s.s3_failing ? "fails" : "answers",
       traffic.s3_errors ? count(traffic.s3_errors, "error") : "no errors",
       s.s3_failing ? "bad" : "",
@@ -75,7 +75,9 @@ function showSafety({ safety: s, traffic }) {
   show(
     $("warnings"),
     s.warnings.map((text) => item("warning", text)),
-    errors.map((e) => item("note", `S3 error of ${e.server}, ${age(e.age_ms)} ago: ${e.error}`)),
+    errors.map((e) =>
+      item("note", `Bucket error of ${e.server}, ${age(e.age_ms)} ago: ${e.error}`),
+    ),
     s.notes.map((text) => item("note", text)),
   );
 }
@@ -156,7 +158,7 @@ function showTraffic({ traffic: t }) {
       count(reads, "read"),
     ),
     stat(
-      "S3 requests",
+      "Bucket requests",
       number(all),
       `${number(Math.round((all * 60000) / (t.span_ms || 1)))} a minute`,
     ),
@@ -187,6 +189,27 @@ function showTraffic({ traffic: t }) {
 
 const line = (name, value, ...rest) =>
   h("li", {}, h("div", { class: "line" }, name, h("span", { class: "number" }, value)), rest);
+
+// The list is empty if the cluster has only one bucket. The warnings say why a bucket isn't ready.
+function showBuckets(buckets) {
+  const row = ({ directory, url, state, read_only, dirty_inodes, dirty_bytes }) =>
+    line(
+      h(
+        "span",
+        {},
+        h("a", { href: files.linkTo(`/${directory}`) }, h("bdi", {}, `/${directory}`)),
+        h("span", { class: `tag ${["failing", "closed"].includes(state) ? "bad" : ""}` }, state),
+      ),
+      read_only
+        ? "read-only"
+        : dirty_inodes
+          ? `${count(dirty_inodes, "change")} of ${bytes(dirty_bytes)} to flush`
+          : "all flushed",
+      h("p", { class: "small quiet mono" }, h("bdi", {}, url)),
+    );
+  $("buckets").hidden = !buckets.length;
+  show($("bucket-list"), buckets.map(row));
+}
 
 const further = (list, noun) =>
   list.count > list.rows.length &&
@@ -317,7 +340,7 @@ function showAll(top) {
       "user",
       `Signed in as ${user}`,
       "Your volumes",
-      "A dirty file is on the cluster's disks, and on its way to S3. A flush sends it now.",
+      "A dirty file is on the cluster's disks, and on its way to the bucket. A flush sends it now.",
     );
     show(
       $("stats"),
@@ -329,6 +352,7 @@ function showAll(top) {
     );
     show($("warnings"));
   }
+  showBuckets(cluster?.buckets ?? []);
   showJobs(top);
   showUsers(top);
 }

@@ -198,7 +198,7 @@ function drawChart(shown, held) {
           WATER.level - 50,
           "middle",
         ),
-      lastOutage && label("S3 fails", x(lastOutage.at_ms) - 4, WATER.top - 3, "end alarm"),
+      lastOutage && label("Bucket fails", x(lastOutage.at_ms) - 4, WATER.top - 3, "end alarm"),
     ),
     svg(
       "g",

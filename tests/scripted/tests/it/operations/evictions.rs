@@ -131,7 +131,8 @@ fn while_s3_is_away_an_evicted_name_is_an_error_and_never_missing() {
             async { check(errno(m.try_names("d").await), 0) },
             async { check(errno(m.try_create_new("d/gone").await), libc::EEXIST) },
             async {
-                wait_for("the warning", MINUTE, async || rig.has_warning("S3 fails").await).await;
+                wait_for("the warning", MINUTE, async || rig.has_warning("bucket fails").await)
+                    .await;
                 let attr = m.fs.getattr(m.fs.inode_of(held).expect("an open file")).await;
                 assert_eq!(attr.expect("the open file needs no S3").size, 6);
                 rig.serve_all();
