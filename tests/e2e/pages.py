@@ -66,6 +66,14 @@ duckdb.sql("SELECT 1").write_parquet("s3://ebb/table/1.parquet")
 print(duckdb.sql(sys.argv[2]))' "$@"
 }
 """
+# The buckets of a team and of a user, and that user's credentials.
+MORE_BUCKETS = """
+python3 -c 'import boto3
+for name in "team-results", "ada-data": boto3.client("s3").create_bucket(Bucket=name)'
+echo "[default]
+aws_access_key_id = $AWS_ACCESS_KEY_ID
+aws_secret_access_key = $AWS_SECRET_ACCESS_KEY" > ada.credentials
+"""
 
 
 def users_pages():
@@ -176,6 +184,11 @@ def test_the_guide():
 @slow
 def test_the_page_of_buckets():
     return run("docs/run/BUCKETS.md", EACH_UP_ANEW, s3="minio")
+
+
+@slow
+def test_the_page_of_more_buckets():
+    return run("docs/run/MORE-BUCKETS.md", MORE_BUCKETS, s3="any")
 
 
 @slow

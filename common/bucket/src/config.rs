@@ -13,7 +13,7 @@ use crate::operation::Operation;
 /// The default of [`BucketConfig::concurrency`].
 const CONCURRENCY_DEFAULT: usize = 64;
 
-/// The environment variable that names the directory with [`BucketConfig::credentials_name`]'s file.
+/// The environment variable that names the directory of [`BucketConfig::credentials_name`].
 pub const CREDENTIALS_DIR_VARIABLE: &str = "EBB_CREDENTIALS_DIR";
 const CREDENTIALS_DIR_DEFAULT: &str = "/etc/ebb/credentials";
 

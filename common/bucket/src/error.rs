@@ -4,7 +4,7 @@
 //! or may not have changed, so the caller must check it. No code turns such an error into success,
 //! because a file is clean only when S3 has confirmed its object (I3).
 //!
-//! `client::classify` chooses the kind; callers match on `kind`, never on the text.
+//! `transport::classify` chooses the kind; callers match on `kind`, never on the text.
 //! [`ErrorKind::retry_advice`] is the one place that sorts the kinds into "try again" and "never".
 
 use ebb_dataplane_protocol::bucket_key::object_key;

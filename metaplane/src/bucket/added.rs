@@ -195,7 +195,7 @@ impl BucketManager {
         Ok(())
     }
 
-    /// Marks the owner object of an added bucket as asleep, so that any cluster may take the bucket.
+    /// Marks the owner object of an added bucket as asleep, so that any cluster may take it.
     pub(crate) async fn release_added_bucket(&self, bucket: &OpenBucket) -> FsResult<()> {
         if bucket.config().read_only {
             return Ok(());

@@ -1,6 +1,6 @@
 //! What one metadata shard keeps in memory for each bucket, and which bucket a key belongs to
-//! (PROTOCOL R238, R243). No queue, limit or loop is shared by two buckets, so a bucket that
-//! doesn't answer delays only its own files.
+//! (PROTOCOL R238, R243). Each bucket has its own queue of requests, table of ranges and loops, so
+//! that a bucket which doesn't answer holds up no other.
 
 use super::BucketManager;
 use super::fair_queue::S3RequestFairQueue;

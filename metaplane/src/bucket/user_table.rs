@@ -5,9 +5,9 @@
 //! with `ebb down` and `ebb up` would forget which tokens were revoked. A cluster that never had a
 //! user, a volume or an added bucket has no such object.
 //!
-//! A table with added buckets is signed with the cluster key. Otherwise a writer of the first bucket
-//! could have the servers send their credentials to his own endpoint, or share another user's
-//! bucket with himself (R244).
+//! A table with added buckets is signed with the cluster key. Otherwise a writer of the first
+//! bucket could have the servers send their credentials to his own endpoint, or share another
+//! user's bucket with himself (R244).
 
 use super::BucketManager;
 use crate::base::fs_error;

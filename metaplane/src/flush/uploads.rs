@@ -154,9 +154,9 @@ impl Flusher {
         }
     }
 
-    /// The loop that removes a bucket's parts which no log knows, such as those of killed S3 probes.
-    /// For the first bucket only the first shard's leader runs it. It sleeps first, because a probe
-    /// that was killed just before this leader began is not old enough yet.
+    /// The loop that removes a bucket's parts which no log knows, such as those of killed S3
+    /// probes. For the first bucket only the first shard's leader runs it. It sleeps first, because
+    /// a probe that was killed just before this leader began is not old enough yet.
     pub(crate) async fn run_probe_upload_cleanup(&self, bucket: &OpenBucket, stop: StopSignal) {
         if self.config.shard != 0 && bucket.id() == BucketId::FIRST || bucket.config().read_only {
             return;

@@ -19,8 +19,8 @@
 //! 4. `walks.rs` removes the temporary files of the client's jobs, a step at a time.
 //!
 //! `group_moves.rs` and `planner.rs` manage the data nodes, `users.rs` and `bill.rs` the users'
-//! limits and usage. `history.rs` samples the status, and `shutdown.rs` undoes an abandoned
-//! shutdown.
+//! limits and usage. `buckets.rs` starts the loops of each bucket. `history.rs` samples the status,
+//! and `shutdown.rs` undoes an abandoned shutdown.
 
 mod bill;
 pub(crate) mod buckets;

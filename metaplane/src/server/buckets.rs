@@ -458,8 +458,8 @@ impl MetadataShardService {
         let needs_grant = matches!(op, ebb_metaplane_protocol::Op::Regrant { .. });
         for (id, _) in manager.read_state(|r| r.buckets_and_inodes_changed_by_op(session, op))? {
             let bucket = manager.bucket_by_id(id);
-            // If another cluster has become the owner, this cluster can't flush any more. Files that
-            // are already open keep working, so that their data can be copied out.
+            // If another cluster has become the owner, this cluster can't flush any more. Files
+            // that are already open keep working, so that their data can be copied out.
             let lost = match &*bucket.ownership() {
                 _ if is_first_lost => Some(crate::bucket::owner::BUCKET_LOST_MESSAGE.to_owned()),
                 AddedBucketOwnership::Lost(why) => Some(why.clone()),

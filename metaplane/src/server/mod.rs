@@ -13,7 +13,8 @@
 //! 5. `audit.rs` logs the request with its result.
 //!
 //! Data nodes call `nodes.rs`. Operators call `admin.rs`, which uses `status.rs`, `placement.rs`,
-//! `user_table.rs`, `flush.rs`, `cache.rs`, `warm.rs`, `shutdown.rs`, `check.rs` and `dump.rs`.
+//! `user_table.rs`, `buckets.rs`, `flush.rs`, `cache.rs`, `warm.rs`, `shutdown.rs`, `check.rs` and
+//! `dump.rs`.
 //!
 //! Reads are linearizable and mutations are done exactly once, both by Raft and the state machine.
 //! Everything that a peer sends is checked before use: an invalid request is refused and counted,

@@ -8,7 +8,7 @@
 //!
 //! While the cluster runs, `scale.rs` sets the number of data nodes, `node.rs` drains or abandons
 //! one, and `meta.rs` adds and removes metadata servers. `dump.rs` saves and loads the namespace.
-//! `buckets.rs` adds and removes further buckets. `down.rs` flushes all data, and stops the cluster.
+//! `buckets.rs` adds and removes buckets. `down.rs` flushes all data, and stops the cluster.
 
 pub(crate) mod bucket_options;
 pub(crate) mod buckets;

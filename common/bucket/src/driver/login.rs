@@ -73,8 +73,8 @@ impl Login {
     }
 
     /// Uses the configuration's file of credentials, or that in GOOGLE_APPLICATION_CREDENTIALS.
-    /// Without one, tries gcloud's application default credentials, the machine's or pod's identity,
-    /// and gcloud's own account.
+    /// Without one, tries gcloud's application default credentials, the machine's or pod's
+    /// identity, and gcloud's own account.
     pub(super) fn google(connectors: &Connectors, config: &BucketConfig) -> Self {
         let (context, requests) = (context(connectors), google::RequestSigner::new("storage"));
         let named = config.credentials_file().map(|path| path.to_string_lossy().into_owned());

@@ -39,7 +39,7 @@
 //! | `n` | data node | boot id |
 //! | `G` | placement group (u16), inode | command sequence number since which the group may have dirty data of the inode: see [`crate::nodes::held`] |
 //! | `j` | job | [`crate::users::job::JobRecord`] |
-//! | `r` | – | the user table: users and volumes |
+//! | `r` | – | the user table: users, volumes and added buckets |
 //! | `a` | added bucket | [`crate::bucket::added::BucketRecord`] |
 //! | `v` | path, with a slash at its end | its volume: see [`crate::users::volume`] |
 //! | `Q` | volume | its quota, and how much is used: see [`crate::users::quota`] |
