@@ -4,6 +4,7 @@
         c.s3.put("a", b"text")               # as another program; `c.s3.boto` can do the rest
         c.s3.front.rule = ...                # faults
         c.s3.front.seen("HEAD")              # the cluster's requests
+        data = c.s3.another_bucket("data")   # with the same methods, and a front of its own
 
     with cluster(start=False, s3="minio") as c:
         c.extra_env |= c.s3.key_with(policy)
@@ -14,6 +15,7 @@ policies. A test whose server isn't installed is skipped.
 """
 
 import contextlib
+import copy
 import functools
 import http.client
 import json
@@ -46,7 +48,7 @@ def drop_expect(request):
 
 
 class S3:
-    """An S3 server with one bucket. The caller ends `process`."""
+    """An S3 server, and one of its buckets. The caller ends `process`."""
 
     def __init__(self, kind, directory, env, ms=25, certificates=None):
         """With a folder of `certificates`, MinIO speaks TLS, and only `url` works."""
@@ -72,7 +74,7 @@ class S3:
                 stderr=log,
                 stdin=subprocess.DEVNULL,
             )
-        self.front = Front(port, ms)
+        self.bucket, self.front = BUCKET, Front(port, ms)
         # For the cluster. Other tools don't pass the front.
         self.env = {
             "AWS_ACCESS_KEY_ID": KEY,
@@ -159,16 +161,28 @@ class S3:
         client.meta.events.register("before-send.s3", lambda request, **_: drop_expect(request))
         return client
 
+    @property
+    def options(self):
+        """The options of `ebb up` for this bucket."""
+        return {"bucket": f"s3://{self.bucket}", "s3_endpoint": self.front.url}
+
+    def another_bucket(self, name):
+        self.boto.create_bucket(Bucket=name)
+        other = copy.copy(self)
+        other.bucket, other.front = name, Front(self.front.server_port, self.front.ms)
+        return other
+
     def put(self, key, body=b"x", **more):
-        return self.boto.put_object(Bucket=BUCKET, Key=key, Body=body, **more)
+        return self.boto.put_object(Bucket=self.bucket, Key=key, Body=body, **more)
 
     def get(self, key):
         """The bytes of an object, or None."""
         with contextlib.suppress(self.boto.exceptions.NoSuchKey):
-            return self.boto.get_object(Bucket=BUCKET, Key=key)["Body"].read()
+            return self.boto.get_object(Bucket=self.bucket, Key=key)["Body"].read()
 
     def keys(self, prefix=""):
-        pages = self.boto.get_paginator("list_objects_v2").paginate(Bucket=BUCKET, Prefix=prefix)
+        listing = self.boto.get_paginator("list_objects_v2")
+        pages = listing.paginate(Bucket=self.bucket, Prefix=prefix)
         return [found["Key"] for page in pages for found in page.get("Contents", [])]
 
     def key_with(self, policy):

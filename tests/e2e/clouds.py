@@ -20,7 +20,7 @@ from emulators import (
 )
 from front import LOSE_REPLY, LOSE_REQUEST, reply
 from harness import Skipped, check, cluster, digest, same, slow, wait_for
-from suites import check_fsx, check_pjdfstest, open_to_all
+from suites import check_both_suites
 
 MIB = 1 << 20
 NAMES = ["a b", " ", "a+b%2F&c=d?#", "é😀", "éＡ", "<x>'\""]
@@ -322,6 +322,59 @@ def test_a_late_complete_brings_no_removed_file_back_on_azure():
     check_a_late_complete_brings_no_file_back(Azure)
 
 
+def check_a_late_part_joins_no_later_upload(kind):
+    """R236. A part of the file's first content arrives again, just before the Complete of the
+    second content."""
+    with cloud_cluster(kind, nodes=1) as (c, store):
+        m, parts, statuses = c.mount(), [], []
+
+        def keep_part(request):
+            if len(request.body) > 8 * MIB:
+                parts.append((method_and_path(request)[0], request.message))
+
+        store.fault = keep_part
+        (m / "file").write_bytes(bytes(17 * MIB))
+        c.ebb("flush", "--wait")
+        wait_for("the parts to be deleted", lambda: not store.keys(".ebb/parts/"))
+        once(store, "file", lambda: statuses.append(store.front.pass_on(*parts[0])[0]))
+        (m / "file").write_bytes(data := random.randbytes(17 * MIB))
+        c.ebb("flush", "--wait")
+        check(statuses and statuses[0] < 300, f"the late part doesn't land: {statuses}")
+        check(store.get("file") == data, "the object has a part of the earlier upload")
+
+
+@slow
+def test_a_late_part_joins_no_later_upload_on_google():
+    check_a_late_part_joins_no_later_upload(Google)
+
+
+@slow
+def test_a_late_part_joins_no_later_upload_on_azure():
+    check_a_late_part_joins_no_later_upload(Azure)
+
+
+@slow
+def test_googles_rate_limit_of_one_name_delays_only_that_file():
+    with cloud_cluster(Google, nodes=1) as (c, store):
+        m = c.mount()
+        text = "The object ebb/hot exceeded the rate limit for object mutation operations"
+        refusal = json_reply({"error": {"message": text}}, 429)
+        store.fault = lambda request: refusal if store.is_commit(request, "hot") else None
+        (m / "hot").write_text("ours")
+        c.ebb("flush", "/hot")
+        # As many failures would open the circuit breaker.
+        wait_for("three refusals", lambda: sum(r.status == 429 for r in store.front.seen()) >= 3)
+        (m / "others").mkdir()
+        for number in range(20):
+            (m / f"others/{number}").write_text("ours")
+        c.ebb("flush", "--wait", "/others")
+        is_stored = all(store.get(f"others/{number}") == b"ours" for number in range(20))
+        check(is_stored and not store.keys("hot"), f"the bucket has {store.keys()}")
+        store.fault = None
+        c.ebb("flush", "--wait")
+        check(store.get("hot") == b"ours" and store.keys("hot") == ["hot"], store.keys("hot"))
+
+
 @slow
 def test_only_parts_that_are_a_week_old_are_swept_on_google():
     """The leader sweeps each ten minutes, so its clocks jump."""
@@ -356,15 +409,7 @@ def test_only_parts_that_are_a_week_old_are_swept_on_google():
 
 def check_suites(kind):
     with cloud_cluster(kind, nodes=1, flush_after_ms=1000) as (c, _):
-        open_to_all(c)
-        m = c.mount()
-        m.chmod(0o755)
-        for name in "pjdfstest", "fsx":
-            (m / name).mkdir()
-            (m / name).chmod(0o755)
-        said = check_pjdfstest(c, m / "pjdfstest")
-        check_fsx(c, m / "fsx")
-        return said
+        return check_both_suites(c, c.mount())
 
 
 @slow

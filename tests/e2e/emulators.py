@@ -332,13 +332,23 @@ def pose_as(store, host):
 
 
 @contextlib.contextmanager
+def cluster_with_emulators(*kinds, **up):
+    """A cluster that isn't started yet, and then a new emulator of each kind. The cluster has their
+    logins."""
+    with contextlib.ExitStack() as after_the_cluster, harness.cluster(start=False, **up) as c:
+        stores = []
+        for kind in kinds:
+            stores.append(store := kind(c.dir.parent / kind.__name__.lower()))
+            after_the_cluster.callback(store.process.kill)
+            c.extra_env |= store.env
+        yield c, *stores
+
+
+@contextlib.contextmanager
 def cloud_cluster(kind, start=True, **up):
     """A cluster whose bucket is in a new emulator of this kind, and that emulator."""
-    with contextlib.ExitStack() as after_the_cluster, harness.cluster(start=False, **up) as c:
-        store = kind(c.dir.parent / "emulator")
-        after_the_cluster.callback(store.process.kill)
+    with cluster_with_emulators(kind, **up) as (c, store):
         c.up_options = store.options | c.up_options
-        c.extra_env |= store.env
         if start:
             c.up()
         yield c, store

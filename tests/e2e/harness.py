@@ -318,7 +318,7 @@ class Cluster:
         its_own = {name: v for name, v in self.extra_env.items() if name.startswith("MINIO_")}
         self.s3 = buckets.S3(kind, self.dir.parent / "far-s3", os.environ | its_own, **more)
         self.extra_env |= self.s3.env
-        self.up_options = {"bucket": "s3://ebb", "s3_endpoint": self.s3.front.url} | self.up_options
+        self.up_options = self.s3.options | self.up_options
 
     def up(self, inside=(), ok=True, **more):
         shards = (

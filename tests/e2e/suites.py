@@ -198,6 +198,18 @@ def check_fsx(c, folder):
     same(before, digest(folder), "the content after it came back from S3")
 
 
+def check_both_suites(c, top):
+    """Runs pjdfstest and fsx, each in a new folder of `top`. Returns pjdfstest's summary."""
+    open_to_all(c)
+    top.chmod(0o755)
+    for name in "pjdfstest", "fsx":
+        (top / name).mkdir()
+        (top / name).chmod(0o755)
+    said = check_pjdfstest(c, top / "pjdfstest")
+    check_fsx(c, top / "fsx")
+    return said
+
+
 @slow
 def test_fsx():
     with cluster() as c:

@@ -1,5 +1,6 @@
 //! Tests of the state machine. One binary, because each further one takes half a minute to build.
 
+mod added_buckets;
 mod attributes;
 mod batches;
 mod bucket_borders;

@@ -110,3 +110,87 @@ impl BucketManager {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ebb_dataplane_protocol::BucketId;
+    use ebb_metaplane_protocol::buckets::AddedBucket;
+    use ebb_metaplane_protocol::user_table::UserTableChange;
+    use serde_json::{Value, json};
+
+    fn key(byte: u8) -> ClusterKey {
+        ClusterKey::new([byte; 32])
+    }
+
+    fn table_with_user() -> UserTable {
+        let name = "ada".into();
+        let add =
+            UserTableChange::AddUser { name, is_admin: None, logins: vec![], job_limits: None };
+        UserTable::default().with_change(&add, 1).expect("a valid name")
+    }
+
+    fn table_with_bucket() -> UserTable {
+        let bucket = AddedBucket {
+            id: BucketId(u64::MAX),
+            directory: "data".into(),
+            config_json: r#"{"bucket":"ours"}"#.into(),
+            is_read_only: true,
+            prefix_bytes: 0,
+            is_unverified: false,
+        };
+        table_with_user().with_bucket("data", Some(bucket), 2).expect("a valid directory")
+    }
+
+    fn stored_json(table: &UserTable) -> Value {
+        serde_json::from_slice(&encode_user_table(table, &key(1)).expect("encoded")).expect("JSON")
+    }
+
+    fn parse(stored: &Value, key: &ClusterKey) -> UserTable {
+        parse_user_table(stored.to_string().as_bytes(), key).expect("a valid table")
+    }
+
+    #[test]
+    fn only_the_key_that_signed_a_table_opens_its_buckets() {
+        let table = table_with_bucket();
+        assert_eq!(parse(&stored_json(&table), &key(1)), table);
+        let closed = parse(&stored_json(&table), &key(2));
+        assert!(closed.buckets[0].is_unverified);
+        assert_eq!(closed.users, table.users);
+    }
+
+    #[test]
+    fn each_change_of_a_signed_table_closes_its_buckets() {
+        for (field, forged) in [
+            ("/buckets/0/config_json", json!(r#"{"bucket":"theirs"}"#)),
+            ("/buckets/0/directory", json!("other")),
+            ("/buckets/0/is_read_only", json!(false)),
+            ("/users/0/is_admin", json!(true)),
+            ("/version", json!(3)),
+            ("/signature", json!("00".repeat(32))),
+            ("/signature", json!("00")),
+            ("/signature", json!("no digits")),
+            ("/signature", Value::Null),
+        ] {
+            let mut stored = stored_json(&table_with_bucket());
+            *stored.pointer_mut(field).expect("the table has the field") = forged;
+            assert!(parse(&stored, &key(1)).buckets[0].is_unverified, "{stored}");
+        }
+    }
+
+    #[test]
+    fn a_new_signature_opens_no_closed_bucket() {
+        let closed = parse(&stored_json(&table_with_bucket()), &key(2));
+        let mut stored = stored_json(&closed);
+        assert_eq!(parse(&stored, &key(1)), closed);
+        stored["buckets"][0]["is_unverified"] = json!(false);
+        assert_eq!(parse(&stored, &key(1)), closed);
+    }
+
+    #[test]
+    fn a_table_without_buckets_needs_no_signature() {
+        let stored = stored_json(&table_with_user());
+        assert!(stored.get("signature").is_none() && stored.get("buckets").is_none(), "{stored}");
+        assert_eq!(parse(&stored, &key(2)), table_with_user());
+    }
+}
