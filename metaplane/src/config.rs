@@ -180,6 +180,9 @@ pub struct MetaServerTimings {
     /// How long S3 accepts a signed request (Signature Version 4: 15 minutes). A request whose
     /// reply was lost may be applied until then.
     pub request_valid_ms: u64,
+    /// The same for Google and Azure, whose requests expire only with their tokens (R235). The
+    /// larger of the two times counts.
+    pub token_valid_ms: u64,
     /// Pause before each step of a rename between metadata shards. 0, except in tests that stop a
     /// server at each step.
     pub rename_rest_ms: u64,
@@ -196,12 +199,21 @@ impl Default for MetaServerTimings {
             tick_ms: 500,
             resolve_after_ms: 1_000,
             request_valid_ms: 15 * 60 * 1_000,
+            token_valid_ms: 60 * 60 * 1_000,
             rename_rest_ms: 0,
         }
     }
 }
 
 impl MetaServerTimings {
+    /// How long a store may still carry out a request that got no reply, in ms (R32, R235).
+    pub fn request_valid_ms_at(&self, store: ebb_bucket::StoreKind) -> u64 {
+        match store {
+            ebb_bucket::StoreKind::S3 => self.request_valid_ms,
+            _ => self.request_valid_ms.max(self.token_valid_ms),
+        }
+    }
+
     /// Returns how long the leader's background loops sleep when nothing wakes them.
     pub fn idle_loop_interval(&self) -> Duration {
         Duration::from_millis(self.tick_ms.max(10))
@@ -388,11 +400,6 @@ impl MetaConfig {
         let failed = |why: String| MetaError::Key { path: self.key_file.clone(), why };
         let text = std::fs::read_to_string(&self.key_file).map_err(|e| failed(e.to_string()))?;
         ClusterKey::from_hex(&text).map_err(|e| failed(e.to_string()))
-    }
-
-    /// How long the store may still carry out a request that got no reply, in ms (R32, R235).
-    pub(crate) fn request_valid_ms(&self, store: ebb_bucket::StoreKind) -> u64 {
-        self.timings.request_valid_ms.max(store.token_lifetime().as_millis() as u64)
     }
 
     /// Checks the ranges of the settings and their consistency, which deserialization doesn't

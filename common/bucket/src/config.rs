@@ -88,12 +88,6 @@ impl StoreKind {
     pub fn copies_any_object_as_one_part(self) -> bool {
         self == Self::Google
     }
-
-    /// How long the store accepts a request with a bearer token (R235). Zero for S3, whose requests
-    /// expire with their signatures.
-    pub fn token_lifetime(self) -> Duration {
-        if self.is_s3() { Duration::ZERO } else { Duration::from_secs(3600) }
-    }
 }
 
 /// A bucket (and a prefix in it), and how to reach it.

@@ -36,7 +36,7 @@ mod transport;
 pub mod types;
 
 pub use attributes::{FileKind, ObjectWriterTag, PosixAttributes, TimestampNanos};
-pub use aws_sdk_s3::config::SharedHttpClient as HttpClient;
+pub use aws_smithy_runtime_api::client::http::SharedHttpConnector as HttpClient;
 pub use checksums::Checksums;
 pub use client::{
     Bucket, CHECKSUMMED_PART_BYTES, GetBody, ObjectVersion, OpenGet, SHORT_LIVED_SIGNATURE_TTL,

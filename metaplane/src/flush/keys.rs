@@ -171,7 +171,7 @@ impl Flusher {
 
     /// For how long after it was sent the store that has `key` may execute a request.
     fn request_valid_ms(&self, key: &str) -> u64 {
-        self.config.request_valid_ms(self.bucket_of(key).config().store)
+        self.config.timings.request_valid_ms_at(self.bucket_of(key).config().store)
     }
 
     /// Records in the Raft log which S3 requests got no reply, and may still take effect. Uses a

@@ -1,12 +1,18 @@
 //! The general run, which one seed decides: a cluster, a workload, faults, recovery and oracles.
 
-use crate::cluster::{ClusterPlan, Limits, SimCluster};
+use crate::cluster::{ClusterPlan, Limits, SecondBucketPlan, SimCluster};
 use crate::faults::{FaultKind, FaultPlan};
 use crate::oracles::{require, status};
-use crate::os::rng;
+use crate::os::{pick, rng, with_separate_rng};
+use crate::s3::S3Features;
 use crate::workload::{Surge, Workload, WorkloadPlan};
 use clap::ValueEnum;
+use ebb_bucket::StoreKind;
 use rand::Rng;
+
+/// The values of `--stores`.
+const STORE_NAMES: [(&str, StoreKind); 3] =
+    [("s3", StoreKind::S3), ("google", StoreKind::Google), ("azure", StoreKind::Azure)];
 
 /// What a run takes from its caller in place of drawing it.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -20,6 +26,20 @@ pub struct Scenario {
     /// These kinds of faults, in place of those that the seed draws. Without a value: none.
     #[arg(long, value_name = "KINDS", value_delimiter = ',', num_args = 0..)]
     pub faults: Option<Vec<FaultKind>>,
+    /// A second bucket in each run, and not only in a third of them.
+    #[arg(long)]
+    pub second_bucket: bool,
+    /// A second bucket in no run.
+    #[arg(long, conflicts_with = "second_bucket")]
+    pub no_second_bucket: bool,
+    /// Each bucket's store is of one of these kinds: s3, google, azure.
+    #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = parse_store)]
+    pub stores: Vec<StoreKind>,
+}
+
+fn parse_store(text: &str) -> Result<StoreKind, &'static str> {
+    let found = STORE_NAMES.into_iter().find(|(name, _)| *name == text);
+    found.map(|(_, store)| store).ok_or("expected s3, google or azure")
 }
 
 impl Scenario {
@@ -30,16 +50,44 @@ impl Scenario {
             [] => "--faults".to_owned(),
             _ => format!("--faults={}", Vec::from_iter(kinds.iter().filter_map(name)).join(",")),
         });
-        let flags = [(self.no_nodes, "--no-nodes"), (self.only_gateways, "--only-gateways")];
+        let stores = self.stores.iter().filter_map(|store| {
+            let (name, _) = STORE_NAMES.into_iter().find(|(_, named)| named == store)?;
+            Some(format!("--stores={name}"))
+        });
+        let flags = [
+            (self.no_nodes, "--no-nodes"),
+            (self.only_gateways, "--only-gateways"),
+            (self.second_bucket, "--second-bucket"),
+            (self.no_second_bucket, "--no-second-bucket"),
+        ];
         let flags =
             flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag.to_owned());
-        flags.chain(faults).collect()
+        flags.chain(stores).chain(faults).collect()
+    }
+
+    fn draw_store(&self, usual: &[StoreKind]) -> StoreKind {
+        pick(if self.stores.is_empty() { usual } else { self.stores.as_slice() })
+    }
+
+    /// Draws the kind of the first bucket's store, and perhaps a second bucket.
+    fn draw_buckets(&self, cluster: &mut ClusterPlan) {
+        use StoreKind::{Azure, Google, S3};
+        let is_drawn = rng().random_ratio(1, 3);
+        let request_lifetime = cluster.s3_features.request_lifetime;
+        let features = S3Features { request_lifetime, ..S3Features::draw() };
+        let shard = rng().random_range(0..cluster.shards);
+        let first = self.draw_store(&[S3, S3, S3, S3, S3, S3, Google, Azure]);
+        cluster.s3_features = cluster.s3_features.clone().with_store(first);
+        let features = features.with_store(self.draw_store(&[S3, S3, Google, Azure]));
+        let has_second = self.second_bucket || is_drawn && !self.no_second_bucket;
+        cluster.second_bucket = has_second.then_some(SecondBucketPlan { features, shard });
     }
 
     /// Draws the plans, and runs them.
     pub async fn run(self) {
         let drawn = ClusterPlan::draw();
         let mut cluster = if self.no_nodes { drawn.without_nodes() } else { drawn };
+        with_separate_rng(|| self.draw_buckets(&mut cluster));
         let is_mild = rng().random_ratio(1, 5);
         let surge = Surge::draw(&cluster, is_mild).filter(|_| !self.only_gateways);
         if let Some(surge) = surge {
@@ -78,7 +126,8 @@ fn slowdown(surge: Surge) -> FaultKind {
 /// Runs a workload under faults. Then ends the faults, and checks all that the cluster promises.
 pub async fn run_plans(cluster: ClusterPlan, workload: WorkloadPlan, faults: FaultPlan) {
     let cluster = SimCluster::start(cluster).await;
-    let workload = Workload::start(&cluster, workload).await;
+    let may_remove_bucket = faults.kinds.contains(&FaultKind::RemoveBucket);
+    let workload = Workload::start(&cluster, WorkloadPlan { may_remove_bucket, ..workload }).await;
     faults.inject(&cluster).await;
     if cluster.has_only_mild_faults() {
         // Calls must end, and followers must catch up, although these faults go on.

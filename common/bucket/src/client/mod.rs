@@ -80,8 +80,9 @@ impl Bucket {
         Self::connect_through(config, None).await
     }
 
-    /// Like [`Bucket::connect`]. If `http_client` is given, it carries all requests to S3, and only
-    /// `config` counts: neither the environment nor a file is read. Other stores ignore it.
+    /// Like [`Bucket::connect`]. If `http_client` is given, it carries all requests, also those of
+    /// [`Self::open_other`]. Then only the configuration counts: neither the environment nor a file
+    /// is read, and without an access key there is no login.
     pub async fn connect_through(config: BucketConfig, http_client: Option<HttpClient>) -> Self {
         let driver = Arc::new(LazyDriver::new(http_client, None));
         let bucket = Self::with_new_cache(BucketId::FIRST, driver, Transport::new(config));

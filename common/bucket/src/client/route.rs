@@ -15,6 +15,10 @@ use crate::{
     types::{ListPage, ListRequest},
 };
 
+/// The access key of a driver that has no login, but must sign its requests. It is valid base64, as
+/// Azure's keys are.
+const PLACEHOLDER_KEY: &str = "none";
+
 /// A driver that is made at its first use, because that reads files.
 pub(super) struct LazyDriver {
     driver: OnceCell<Box<dyn Driver>>,
@@ -37,20 +41,27 @@ impl LazyDriver {
         if let Some(why) = &self.refusal {
             return Err((ErrorKind::Invalid, why.clone()));
         }
-        let config = transport.config();
+        let (mut config, http_client) = (transport.config().clone(), self.http_client.clone());
+        if http_client.is_some() && config.credentials.is_none() {
+            config = config.with_credentials(PLACEHOLDER_KEY, PLACEHOLDER_KEY);
+        }
         // Without the file, a driver must not fall back to this server's own identity (R244).
         let credentials = match config.credentials_file() {
+            // An empty text keeps a driver from reading the environment.
+            _ if http_client.is_some() => Some(String::new()),
             None => None,
             Some(path) => Some(tokio::fs::read_to_string(&path).await.map_err(|e| {
                 let advice = "each metadata server and data node needs this file";
                 (ErrorKind::Credentials, format!("{}: {e}; {advice}", path.display()))
             })?),
         };
-        let (http_client, clock) = (self.http_client.clone(), transport.server_clock().clone());
+        let (config, clock) = (&config, transport.server_clock().clone());
         Ok(match config.store {
             StoreKind::S3 => Box::new(S3Driver::connect(config, http_client, clock).await),
-            StoreKind::Google => Box::new(GoogleDriver::new(config)),
-            StoreKind::Azure => Box::new(AzureDriver::new(config, credentials.as_deref())),
+            StoreKind::Google => Box::new(GoogleDriver::new(config, http_client)),
+            StoreKind::Azure => {
+                Box::new(AzureDriver::new(config, http_client, credentials.as_deref()))
+            }
         })
     }
 }

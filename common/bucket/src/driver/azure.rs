@@ -37,6 +37,7 @@ use super::{
     url_decode_listed_key,
 };
 use crate::{
+    HttpClient,
     checksums::Checksums,
     config::BucketConfig,
     error::{ErrorKind, S3Error},
@@ -202,7 +203,11 @@ impl AzureDriver {
     /// Takes a key or a shared access signature from `config`, or from the variables that `az`
     /// reads. A connection string counts only if it names no other account. `named_credentials` is
     /// the text of the configuration's file of credentials, whose variables replace the process's.
-    pub(crate) fn new(config: &BucketConfig, named_credentials: Option<&str>) -> Self {
+    pub(crate) fn new(
+        config: &BucketConfig,
+        http_client: Option<HttpClient>,
+        named_credentials: Option<&str>,
+    ) -> Self {
         let named = named_credentials.map(parse_variables);
         let env_variable = |name: &str| match &named {
             Some(named) => named.get(name).cloned(),
@@ -227,7 +232,7 @@ impl AzureDriver {
             let suffix = field("EndpointSuffix").unwrap_or_else(|| "core.windows.net".into());
             format!("https://{account}.blob.{suffix}")
         });
-        let connectors = Connectors::new(config);
+        let connectors = Connectors::new(config, http_client);
         let login = Login::azure(&connectors, fixed, named, config.read_only);
         let format = ReplyFormat {
             classify: classify_reply,

@@ -35,6 +35,7 @@ use super::{
     },
 };
 use crate::{
+    HttpClient,
     checksums::Checksums,
     config::BucketConfig,
     error::{ErrorKind, S3Error},
@@ -235,14 +236,18 @@ impl Component {
 }
 
 impl GoogleDriver {
-    pub(crate) fn new(config: &BucketConfig) -> Self {
-        let connectors = Connectors::new(config);
+    /// For `http_client`, see [`crate::Bucket::connect_through`].
+    pub(crate) fn new(config: &BucketConfig, http_client: Option<HttpClient>) -> Self {
+        let uses_environment = http_client.is_none();
+        let connectors = Connectors::new(config, http_client);
         // Google's libraries send no login to the emulator that this variable names.
-        let emulator = env_variable("STORAGE_EMULATOR_HOST")
+        let emulator = uses_environment
+            .then(|| env_variable("STORAGE_EMULATOR_HOST"))
+            .flatten()
             .filter(|_| config.endpoint.is_none() && config.credentials_name.is_none());
-        let login = match emulator {
-            Some(_) => Login::none(),
-            None => Login::google(&connectors, config),
+        let login = match uses_environment && emulator.is_none() {
+            true => Login::google(&connectors, config),
+            false => Login::none(),
         };
         let with_scheme = |host: String| match host.contains("://") {
             true => host,

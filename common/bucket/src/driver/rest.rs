@@ -14,7 +14,7 @@ use aws_smithy_http_client::{
 use aws_smithy_runtime_api::{
     client::{
         http::{HttpConnector, HttpConnectorSettings},
-        orchestrator::HttpResponse,
+        orchestrator::{HttpRequest, HttpResponse},
         result::ConnectorError,
     },
     http::Headers,
@@ -28,6 +28,7 @@ use hyper::http::{self, Method};
 
 use super::{GetReply, login::Login, percent_encode_except, range_and_size_of_reply, range_header};
 use crate::{
+    HttpClient,
     checksums::CHECKSUMMED_PART_BYTES,
     config::BucketConfig,
     error::{ErrorKind, S3Error},
@@ -132,28 +133,36 @@ pub(super) struct Connectors {
     plain: Arc<OnceLock<Connector>>,
     /// Made at its first use, because it needs the machine's root certificates.
     tls: Arc<OnceLock<Connector>>,
+    /// If set, it carries all requests in place of the two pools.
+    http_client: Option<HttpClient>,
 }
 
 impl Connectors {
-    pub(super) fn new(config: &BucketConfig) -> Self {
+    pub(super) fn new(config: &BucketConfig, http_client: Option<HttpClient>) -> Self {
         let timeout = config.timeouts.connect_timeout();
         let settings = HttpConnectorSettings::builder().connect_timeout(timeout).build();
-        Self { settings, plain: Arc::default(), tls: Arc::default() }
+        Self { settings, plain: Arc::default(), tls: Arc::default(), http_client }
     }
 
     pub(super) async fn call(
         &self,
         request: http::Request<SdkBody>,
     ) -> Result<HttpResponse, ConnectorError> {
+        let is_plain = request.uri().scheme_str() == Some("http");
+        let request =
+            HttpRequest::try_from(request).map_err(|e| ConnectorError::user(Box::new(e)))?;
+        if let Some(http_client) = &self.http_client {
+            return http_client.call(request).await;
+        }
         let builder = || Connector::builder().connector_settings(self.settings.clone());
-        let connector = match request.uri().scheme_str() {
-            Some("http") => self.plain.get_or_init(|| builder().build_http()),
-            _ => self.tls.get_or_init(|| {
+        let connector = match is_plain {
+            true => self.plain.get_or_init(|| builder().build_http()),
+            false => self.tls.get_or_init(|| {
                 let tls = Provider::Rustls(CryptoMode::Ring);
                 builder().proxy_config(ProxyConfig::from_env()).tls_provider(tls).build()
             }),
         };
-        connector.call(request.try_into().map_err(|e| ConnectorError::user(Box::new(e)))?).await
+        connector.call(request).await
     }
 }
 

@@ -4,18 +4,24 @@
 //! 2. [`SimCluster::start`] gives each a machine. `server.rs` supervises its process, which runs
 //!    what `program.rs` says.
 //! 3. `controller.rs` starts and stops data nodes.
-//! 4. After the faults, `recovery.rs` repairs the machines, and checks that the cluster recovers.
+//! 4. If the plan has a second bucket, an operator adds and removes it (`second_bucket.rs`).
+//!    `buckets.rs` finds a path's object in either bucket.
+//! 5. After the faults, `recovery.rs` repairs the machines, and checks that the cluster recovers.
 
+mod buckets;
 mod controller;
 mod log_reads;
 mod plan;
 mod program;
 mod recovery;
+mod second_bucket;
 mod server;
 
+pub use buckets::Buckets;
 pub use log_reads::LogReadWatch;
-pub use plan::{ClusterPlan, Edit, Limits};
+pub use plan::{ClusterPlan, Edit, Limits, SecondBucketPlan};
 pub use program::MetaDisk;
+pub use second_bucket::SecondBucket;
 pub use server::{Server, Severity};
 
 use crate::node::{NodeDevices, node_config};
@@ -51,6 +57,7 @@ pub struct SimCluster(Rc<ClusterState>);
 struct ClusterState {
     plan: ClusterPlan,
     site: Rc<Site>,
+    second_bucket: Option<SecondBucket>,
     meta_addresses: Vec<String>,
     /// Only the operator's process calls through this client.
     meta: MetaClient,
@@ -78,6 +85,11 @@ impl SimCluster {
     pub async fn start_on(plan: ClusterPlan, s3: S3Server) -> Self {
         tracing::info!("starting {plan:?}");
         let (key, operator) = (ClusterKey::new(rng().random()), Process::current());
+        let second_bucket = plan.second_bucket.as_ref().map(|second| {
+            let store = s3.start_other("s3-second", "second");
+            store.set_features(second.features.clone());
+            SecondBucket::new(store, plan.top_level_name("s", second.shard))
+        });
         let (healed_at, worst_fault) = Default::default();
         let site = Rc::new(Site { key, s3, operator, healed_at, worst_fault });
         let machines =
@@ -98,6 +110,7 @@ impl SimCluster {
             meta: new_meta_client(&meta_addresses, &site.key),
             plan,
             site,
+            second_bucket,
             meta_addresses,
             nodes: RefCell::default(),
             started_node_count: Cell::new(0),
@@ -122,6 +135,7 @@ impl SimCluster {
         &self.0.plan
     }
 
+    /// Returns the store of the first bucket.
     pub fn s3(&self) -> &S3Server {
         &self.0.site.s3
     }

@@ -8,11 +8,16 @@ use crate::os::{pick, rng};
 use crate::s3::S3Features;
 use ebb_dataplane::NodeConfig;
 use ebb_metaplane::{MetaConfig, MetaServerTimings};
+use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use ebb_voter::raft::environment::RaftTuning;
 use rand::Rng;
 use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
+
+/// Nothing keeps a paused process from sending its request to Google or Azure much later. So the
+/// leader must also wait out the longest fault, and TCP's pause after it (R235).
+const SENDER_DELAY_MS_MAX: u64 = 120_000;
 
 /// What [`SimCluster::start`](super::SimCluster::start) builds.
 #[derive(Clone, Debug)]
@@ -38,11 +43,22 @@ pub struct ClusterPlan {
     pub core_limits: TinyCoreLimits,
     pub timings: MetaServerTimings,
     pub raft_tuning: RaftTuning,
+    /// Of the first bucket's store.
     pub s3_features: S3Features,
+    /// A bucket that an operator may add. Only its store is started with the cluster.
+    pub second_bucket: Option<SecondBucketPlan>,
     /// Changes each metadata server's configuration, after all settings above.
     pub edit_meta_config: Edit<MetaConfig>,
     /// Changes each data node's configuration, after all settings above.
     pub edit_node_config: Edit<NodeConfig>,
+}
+
+/// A bucket on a store of its own.
+#[derive(Clone, Debug, Default)]
+pub struct SecondBucketPlan {
+    pub features: S3Features,
+    /// The metadata shard that has the bucket's directory.
+    pub shard: u8,
 }
 
 /// Settings of [`MetaConfig`] and [`NodeConfig`], under their names there.
@@ -147,6 +163,7 @@ impl Default for ClusterPlan {
             timings: MetaServerTimings::default(),
             raft_tuning: RaftTuning { log_segment_bytes: 1 << 20, ..RaftTuning::default() },
             s3_features: S3Features::default(),
+            second_bucket: None,
             edit_meta_config: Edit::new(|_| ()),
             edit_node_config: Edit::new(|_| ()),
         }
@@ -187,6 +204,7 @@ impl ClusterPlan {
                 usage_scan_ms: pick(&[5_000, usual.timings.usage_scan_ms]),
                 rename_rest_ms: pick(&[0, 0, 100]),
                 request_valid_ms,
+                token_valid_ms: request_valid_ms + SENDER_DELAY_MS_MAX,
                 ..usual.timings
             },
             raft_tuning: RaftTuning {
@@ -204,6 +222,27 @@ impl ClusterPlan {
     #[must_use]
     pub fn without_nodes(self) -> Self {
         Self { nodes: 0, replicas: 1, min_in_sync: 1, ..self }
+    }
+
+    /// Returns the features of each bucket's store.
+    pub fn stores(&self) -> impl Iterator<Item = &S3Features> {
+        let second = self.second_bucket.as_ref().map(|second| &second.features);
+        [&self.s3_features].into_iter().chain(second)
+    }
+
+    /// Returns for how long the leader may wait for a request that got no reply.
+    pub fn request_valid_time(&self) -> Duration {
+        let times_ms = self.stores().map(|s3| self.timings.request_valid_ms_at(s3.store));
+        Duration::from_millis(times_ms.max().unwrap_or_default())
+    }
+
+    /// Returns a name that begins with `stem`, for a top-level directory in this metadata shard.
+    pub fn top_level_name(&self, stem: &str, shard: u8) -> String {
+        assert!(shard < self.shards, "there is no shard {shard}");
+        let mut names = (0..).map(|number| format!("{stem}{number}"));
+        let found =
+            names.find(|name| shard_of_root_dir_entry(name.as_bytes(), self.shards) == shard);
+        found.expect("names without end")
     }
 
     /// Puts the plan's settings into the configuration of the server at `addresses[index]`.

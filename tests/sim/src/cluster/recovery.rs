@@ -73,7 +73,9 @@ impl SimCluster {
             machines.iter().for_each(|peer| machine.set_unreachable(*peer, false));
             machine.processes().into_iter().for_each(Process::resume);
         }
-        self.s3().set_faults(S3Faults::default());
+        for store in self.buckets().stores() {
+            store.set_faults(S3Faults::default());
+        }
         for server in self.servers_and_nodes() {
             server.set_disk_latency_max(None);
             server.set_free_disk_bytes(None);
@@ -90,6 +92,10 @@ impl SimCluster {
             self.check_nodes(&status)
         })
         .await;
+        if let Some(second) = self.second_bucket() {
+            self.wait_until("got its second bucket", async || second.check_operator_is_done())
+                .await;
+        }
         self.0.site.healed_at.set(Some(os::now()));
     }
 

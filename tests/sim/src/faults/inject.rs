@@ -3,9 +3,9 @@
 //! Faults may overlap. If two hit the same thing, the first repair ends both.
 
 use super::FaultKind;
-use crate::cluster::{Limits, Server, SimCluster};
+use crate::cluster::{Limits, Server, Severity, SimCluster};
 use crate::os::{Link, Machine, Process, ROUND_TIME_DEFAULT, count, pick, rng};
-use crate::s3::{FaultScope, S3Faults};
+use crate::s3::{FaultScope, S3Faults, S3Server};
 use ebb_bucket::Operation;
 use ebb_metaplane_protocol::AdminCall;
 use rand::Rng;
@@ -55,6 +55,7 @@ pub(super) async fn inject(cluster: &SimCluster, kind: FaultKind, length: Durati
         FaultKind::MildSlowUploads => fault.s3(slow_s3(FaultScope::LargeUploads, 50_000)).await,
         FaultKind::MildSlowReads => fault.s3(draw_slow_reads(cluster)).await,
         FaultKind::Resize => fault.resize().await,
+        FaultKind::RemoveBucket => fault.remove_bucket(),
     }
 }
 
@@ -110,9 +111,16 @@ impl Fault<'_> {
         }
     }
 
+    /// Returns the store of a bucket. Mild faults hit only the first, which the surges use.
+    fn some_store(&self) -> &S3Server {
+        let second = self.cluster.second_bucket();
+        let second = second.filter(|_| self.kind.severity() == Severity::Severe && rng().random());
+        second.map_or(self.cluster.s3(), |second| &second.store)
+    }
+
     async fn some_machine_or_s3(&self) -> Machine {
         match rng().random_ratio(1, 6) {
-            true => self.cluster.s3().machine(),
+            true => self.some_store().machine(),
             false => self.some_machine().await,
         }
     }
@@ -215,6 +223,13 @@ impl Fault<'_> {
         let _ = timeout(CALL_TIMEOUT, call).await;
         sleep(self.length).await;
     }
+
+    fn remove_bucket(&self) {
+        if let Some(second) = self.cluster.second_bucket().filter(|second| second.is_serving()) {
+            self.report(format_args!("the operator removes /{}", second.directory));
+            self.cluster.begin_removing_second_bucket(self.length);
+        }
+    }
 }
 
 /// Faults of disks, processors and clocks.
@@ -304,7 +319,7 @@ impl Fault<'_> {
             true => self.machines(),
             false => vec![self.some_server().await.machine()],
         };
-        self.cut(&side, &[self.cluster.s3().machine()]).await;
+        self.cut(&side, &[self.some_store().machine()]).await;
     }
 
     /// Drops all packets between two sets of machines, in one direction or in both.
@@ -357,7 +372,8 @@ impl Fault<'_> {
     }
 
     async fn s3(&self, faults: S3Faults) {
-        let (s3, what) = (self.cluster.s3(), format!("S3 has {faults:?}"));
+        let s3 = self.some_store();
+        let what = format!("{} has {faults:?}", s3.machine().name());
         s3.set_faults(faults);
         self.last_or_stay(format_args!("{what}"), || s3.set_faults(S3Faults::default())).await;
     }

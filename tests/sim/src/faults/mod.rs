@@ -39,7 +39,7 @@ pub enum FaultKind {
     LostOnlyCopy,
     /// Some machines don't reach some others, in one direction or in both.
     Partition,
-    /// Some machines don't reach S3, or don't get its replies.
+    /// Some machines don't reach a bucket's store, or don't get its replies.
     S3Partition,
     /// A machine's link has little bandwidth.
     SlowLink,
@@ -61,7 +61,7 @@ pub enum FaultKind {
     FullDisk,
     /// A machine's wall clock is wrong.
     WrongClock,
-    /// S3 is slow, refuses requests, loses replies or acts late.
+    /// A bucket's store is slow, refuses requests, loses replies or acts late.
     S3,
     /// S3 takes long for large uploads, but carries out each.
     MildSlowUploads,
@@ -69,6 +69,8 @@ pub enum FaultKind {
     MildSlowReads,
     /// The operator asks for another number of data nodes, which may be zero.
     Resize,
+    /// The operator removes the second bucket, and adds it again.
+    RemoveBucket,
 }
 
 impl FaultKind {
@@ -83,6 +85,7 @@ impl FaultKind {
     fn applies_to(self, cluster: &ClusterPlan) -> bool {
         match self {
             Self::Resize | Self::DeviceError | Self::LostOnlyCopy => cluster.nodes > 0,
+            Self::RemoveBucket => cluster.second_bucket.is_some(),
             Self::LostDisk => cluster.replicas > 1 || cluster.servers >= 3 && cluster.voters == 0,
             _ => true,
         }

@@ -66,6 +66,14 @@ pub struct Circumstances {
     pub has_few_sessions: bool,
     /// Whether a node's `connections_max` is.
     pub has_few_connections: bool,
+    /// Whether an operator has begun to remove the second bucket meanwhile.
+    pub has_removal_begun: bool,
+}
+
+/// Whether a call may fail in this way on a bucket that is being added or removed, or is gone.
+pub fn is_error_of_absent_bucket(error: &ClientError) -> bool {
+    use FsError::{Io, NotFound, ReadOnly, Stale};
+    matches!(error, ClientError::Stale | ClientError::Fs(Io(_) | NotFound | ReadOnly | Stale))
 }
 
 /// Whether SEMANTICS.md allows a call to fail in this way. Errors that describe the tree, such as
@@ -74,6 +82,7 @@ pub fn is_error_allowed(error: &ClientError, around: Circumstances) -> bool {
     use ClientError::{ChangesLost, Fs, NoSpace, OutcomeLost, Stale, UnsyncedLost, WriteLost};
     match error {
         NoSpace(_) => around.took >= NO_SPACE_WAIT_MIN,
+        _ if around.has_removal_begun && is_error_of_absent_bucket(error) => true,
         Fs(FsError::Io(_)) if around.has_lost_data => true,
         Stale | Fs(FsError::Stale) => around.has_session_ended || around.has_lost_data,
         Fs(FsError::TooManyClients(_)) => around.has_few_sessions || around.has_few_connections,

@@ -34,7 +34,8 @@ impl HeapBound {
         let caches = (plan.limits.cache_bytes + plan.raft_tuning.log_cache_bytes) as u64;
         // Changes that aren't in the state store, large commands, and the pieces of an append.
         let queues = (64 + 32 + 32) * MIB;
-        let copied_parts = if plan.s3_features.capabilities.part_copy { 0 } else { 128 * MIB };
+        let copies_parts = plan.stores().all(|s3| s3.capabilities.part_copy);
+        let copied_parts = if copies_parts { 0 } else { 128 * MIB };
         Self {
             fixed_bytes: PROCESS_BYTES + HISTOGRAM_BYTES + u64::from(plan.shards) * SHARD_BYTES,
             data_bytes: u64::from(plan.shards) * (caches + queues + copied_parts),

@@ -8,7 +8,7 @@
 //! 2. When the call has returned, `receipt.rs` notes what was promised. Otherwise `calls.rs` says
 //!    whether the error is allowed.
 //! 3. The reader gives what it has seen to the ledger, which compares it with the promises.
-//! 4. At the end, `bucket.rs` compares the bucket with the ledger, and with the tree.
+//! 4. At the end, `bucket.rs` compares the buckets with the ledger, and with the tree.
 //!
 //! `history.rs` checks calls on contended names, `objects.rs` requests to gateways, `exclusion.rs`
 //! locks and appends, and `status.rs` what the cluster says about itself. `heap.rs` and

@@ -4,6 +4,7 @@ use crate::cluster::{ClusterPlan, SimCluster};
 use crate::os;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_metaplane_protocol::admin::VoterStatus;
+use ebb_metaplane_protocol::buckets::BucketState;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -143,15 +144,19 @@ pub fn unfinished_work(status: &ClusterStatus, cluster: &SimCluster) -> Vec<Stri
     // An upload stays if the reply to its start is lost, and then has no part (R97). Those of
     // a test of S3's features stay until a sweep finds them old enough. A new leader sweeps later.
     let swept_after = 3 * ebb_bucket::probe::ABANDONED_PROBE_UPLOAD_AGE;
-    let mut uploads = cluster.s3().open_uploads_with_parts();
+    let stores = cluster.buckets().stores();
+    let mut uploads = Vec::from_iter(stores.iter().flat_map(|s3| s3.open_uploads_with_parts()));
     uploads.retain(|(key, age)| !key.starts_with(".ebb/probe/") || *age > swept_after);
+    let has_pending_effects = stores.iter().any(|s3| s3.has_pending_effects());
+    let unready = status.added_buckets.iter().filter(|bucket| bucket.state != BucketState::Ready);
     let counts = [
         ("dirty inodes", status.dirty_inodes),
         ("keys to delete or move", status.pending_keys),
         ("jobs", status.jobs.jobs.into()),
         ("pinned files", pins),
         ("open multipart uploads", uploads.len() as u64),
-        ("requests that S3 may carry out late", cluster.s3().has_pending_effects().into()),
+        ("requests that S3 may carry out late", has_pending_effects.into()),
+        ("added buckets that aren't ready", unready.count() as u64),
     ];
     let counters = [
         "shard_sessions",

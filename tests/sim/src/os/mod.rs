@@ -25,6 +25,8 @@ mod trace;
 pub use heap::{begin_uncharged, end_uncharged, uncharged};
 pub use machine::{Link, Machine, ROUND_TIME_DEFAULT, Traffic};
 pub use process::Process;
-pub use scheduler::{Outcome, RunOptions, SeededRng, fail, now, pick, rng, run, sleep};
+pub use scheduler::{
+    Outcome, RunOptions, SeededRng, fail, now, pick, rng, run, sleep, with_separate_rng,
+};
 pub use tcp::transfer;
 pub use trace::{count, note};

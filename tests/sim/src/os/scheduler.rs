@@ -161,6 +161,16 @@ pub fn rng() -> SeededRng {
     SeededRng(())
 }
 
+/// Runs `draw` with a stream of random numbers of its own, which also follows from the seed. Later
+/// draws are the same as without this call, so a new choice leaves the seeds' other plans alone.
+pub fn with_separate_rng<T>(draw: impl FnOnce() -> T) -> T {
+    let state = RNG_STATE.get();
+    RNG_STATE.set(rng().next_u64());
+    let drawn = draw();
+    RNG_STATE.set(state);
+    drawn
+}
+
 /// Returns a random one of `choices`, which must not be empty.
 pub fn pick<T: Clone>(choices: &[T]) -> T {
     choices[rand::Rng::random_range(&mut rng(), 0..choices.len())].clone()

@@ -1,60 +1,43 @@
-//! The caller's side of a request: the SDK's HTTP client. It runs in the caller's process, so it
-//! stops sending when that process is paused or killed, or drops the request.
+//! The caller's side of a request: the drivers' HTTP client. It runs in the caller's process, so
+//! it stops sending when that process is paused or killed, or drops the request.
 
 use super::S3Server;
 use super::exchange::Exchange;
 use super::faults::happens;
 use super::request::Request;
 use crate::os::{self, Machine};
-use aws_smithy_runtime_api::client::http::{
-    HttpClient, HttpConnector, HttpConnectorFuture, HttpConnectorSettings, SharedHttpConnector,
-};
+use aws_smithy_runtime_api::client::http::{HttpConnector, HttpConnectorFuture};
 use aws_smithy_runtime_api::client::orchestrator::{HttpRequest, HttpResponse};
 use aws_smithy_runtime_api::client::result::ConnectorError;
-use aws_smithy_runtime_api::client::runtime_components::RuntimeComponents;
 use aws_smithy_types::byte_stream::ByteStream;
+use ebb_bucket::Timeouts;
 use futures::future::{Ready, ready};
 use hyper::Uri;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use std::io::{self, ErrorKind};
 use std::task::{Context, Poll};
-use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-impl HttpClient for S3Server {
-    fn http_connector(
-        &self,
-        settings: &HttpConnectorSettings,
-        _: &RuntimeComponents,
-    ) -> SharedHttpConnector {
-        let connect_timeout = settings.connect_timeout().expect("a timeout for connecting");
-        SharedHttpConnector::new(Connector { s3: self.clone(), connect_timeout })
-    }
-}
-
-#[derive(Clone, Debug)]
-struct Connector {
-    s3: S3Server,
-    connect_timeout: Duration,
-}
-
-impl HttpConnector for Connector {
+impl HttpConnector for S3Server {
     fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
-        HttpConnectorFuture::new(self.clone().send(request))
+        let is_target = |s3: &&Self| request.uri().starts_with(&format!("{}/", s3.endpoint()));
+        let other = self.state().others.iter().find(is_target).cloned();
+        HttpConnectorFuture::new(other.unwrap_or_else(|| self.clone()).send(request))
     }
 }
 
-impl Connector {
+impl S3Server {
     async fn send(self, mut http: HttpRequest) -> Result<HttpResponse, ConnectorError> {
         if let Err(kind) = self.connect().await {
             return Err(never_connected_error(kind).await);
         }
-        let request = Request::parse(&mut http);
+        let store = self.state().features.store;
+        let request = Request::parse(&mut http, store, self.bucket);
         // The channel is the socket's buffer: S3 gets its piece even if the caller dies.
         let (piece_sender, pieces) = mpsc::channel(1);
         let (response_sender, mut response) = oneshot::channel();
-        Exchange::start(self.s3, request, pieces, response_sender);
+        Exchange::start(self, request, pieces, response_sender);
         let mut body = ByteStream::new(http.take_body());
         let send_body = async move {
             while let Some(piece) = body.next().await {
@@ -78,16 +61,16 @@ impl Connector {
     }
 
     async fn connect(&self) -> Result<(), ErrorKind> {
-        let (caller, s3) = (Machine::current(), self.s3.machine());
+        let (caller, s3) = (Machine::current(), self.machine());
         let is_cut_off = || !caller.reaches(s3) || !s3.reaches(caller);
         // In a partition, half of the requests find an open connection, and are sent into it.
         if is_cut_off() && happens(0.5) {
-            os::sleep(self.connect_timeout).await;
+            os::sleep(Timeouts::default().connect_timeout()).await;
             if is_cut_off() {
                 return Err(ErrorKind::TimedOut);
             }
         }
-        let is_away = self.s3.state().faults.is_away;
+        let is_away = self.state().faults.is_away;
         if is_away {
             os::sleep(2 * (caller.link().latency + s3.link().latency)).await;
             return Err(ErrorKind::ConnectionRefused);

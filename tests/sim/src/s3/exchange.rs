@@ -5,14 +5,16 @@
 //! assumes (R32): until shortly after its signature has expired, or its body was sent (R219).
 
 use super::faults::{Fault, happens};
-use super::reply::{INTERNAL_ERROR, REQUEST_TIMEOUT, Refusal, Reply, format_time, quoted};
+use super::reply::{
+    INTERNAL_ERROR, REQUEST_TIMEOUT, Refusal, Reply, SLOW_DOWN, format_time, quoted,
+};
 use super::request::Request;
-use super::{FaultKind, RequestRecord, S3Server};
+use super::{FaultKind, RequestRecord, S3Server, azure, google};
 use crate::os::{self, Machine, rng};
 use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
 use aws_smithy_types::{body::SdkBody, date_time::Format};
 use bytes::Bytes;
-use ebb_bucket::Operation;
+use ebb_bucket::{Operation, StoreKind};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use rand::Rng;
@@ -60,7 +62,11 @@ impl Exchange {
         );
     }
 
-    async fn run(self, pieces: mpsc::Receiver<Bytes>, mut response: oneshot::Sender<HttpResponse>) {
+    async fn run(
+        mut self,
+        pieces: mpsc::Receiver<Bytes>,
+        mut response: oneshot::Sender<HttpResponse>,
+    ) {
         let body = tokio::select! {
             biased;
             body = self.receive(pieces) => body,
@@ -68,6 +74,12 @@ impl Exchange {
                 response.closed().await;
                 tokio::time::sleep(CLOSED_SOCKET_LIFETIME).await;
             } => Err(REQUEST_TIMEOUT),
+        };
+        let body = match body {
+            Ok(body) if self.request.store == StoreKind::Google => {
+                self.s3.state().read_google_body(&mut self.request, body)
+            }
+            other => other,
         };
         if let Some(kind) = self.s3.ordered_fault(&self.request, body.as_ref().ok()).await {
             return self.run_with_ordered_fault(kind, body, response).await;
@@ -85,7 +97,7 @@ impl Exchange {
         // A delay ends in time for the request to take effect.
         let delay = |time: Duration| os::sleep(time.min(self.deadline().saturating_sub(os::now())));
         let reply = match fault {
-            Some(Fault::Throttled) => self.finish(Err(Refusal(503, "SlowDown"))),
+            Some(Fault::Throttled) => self.finish(Err(SLOW_DOWN)),
             Some(Fault::Error) => self.finish(Err(INTERNAL_ERROR)),
             Some(Fault::ErrorAfterEffect) => {
                 self.finish(body);
@@ -141,7 +153,7 @@ impl Exchange {
         let mut reply = self.finish(match kind {
             FaultKind::LostRequest => Err(REQUEST_TIMEOUT),
             FaultKind::InternalError => Err(INTERNAL_ERROR),
-            FaultKind::SlowDown => Err(Refusal(503, "SlowDown")),
+            FaultKind::SlowDown => Err(SLOW_DOWN),
             FaultKind::Denied => Err(Refusal(403, "AccessDenied")),
             FaultKind::Refuse(status, code) => Err(Refusal(status, code)),
             FaultKind::Pretend { .. } => Err(Refusal(200, "Pretended")),
@@ -172,9 +184,9 @@ impl Exchange {
         os::transfer(caller, s3, HEAD_BYTES).await;
         {
             let state = self.s3.state();
-            let is_skewed =
-                (state.clock_s() - self.request.signed_at_s()).abs() > SIGNATURE_VALIDITY_S;
-            if is_skewed && state.features.capabilities.short_lived_requests {
+            if state.features.capabilities.short_lived_requests
+                && (state.clock_s() - self.request.signed_at_s()).abs() > SIGNATURE_VALIDITY_S
+            {
                 return Err(Refusal(403, "RequestTimeTooSkewed"));
             }
         }
@@ -220,7 +232,11 @@ impl Exchange {
         let (request, mut state) = (&self.request, self.s3.state());
         let result = body.and_then(|body| state.execute(request, body));
         let code = result.as_ref().err().map_or("", |refusal| refusal.1);
-        let reply = result.unwrap_or_else(Reply::from);
+        let reply = result.unwrap_or_else(|refusal| match request.store {
+            StoreKind::S3 => refusal.into(),
+            StoreKind::Google => google::error_reply(refusal),
+            StoreKind::Azure => azure::error_reply(refusal),
+        });
         let (operation, key, status) = (request.operation, request.key_or_prefix(), reply.status);
         if operation.is_mutation() && !key.starts_with(".ebb/") {
             tracing::info!("{request}: {status} {code}");
@@ -238,7 +254,8 @@ impl Exchange {
     /// Returns an InternalError. For a slow operation, S3 may have sent the status 200 already.
     fn internal_error(&self) -> Reply {
         use Operation::{CompleteMultipart, Copy, UploadPartCopy};
-        let is_slow = matches!(self.request.operation, Copy | UploadPartCopy | CompleteMultipart);
+        let is_slow = self.request.store == StoreKind::S3
+            && matches!(self.request.operation, Copy | UploadPartCopy | CompleteMultipart);
         Reply { status: if is_slow && happens(0.5) { 200 } else { 500 }, ..INTERNAL_ERROR.into() }
     }
 
@@ -250,7 +267,7 @@ impl Exchange {
         let length = reply.body.len();
         let Reply { status, headers, mut body } =
             reply.with_header("date", date).with_header("content-length", length);
-        if self.request.operation == Operation::Head {
+        if self.request.method == "HEAD" {
             body.clear();
         }
         let mut http = HttpResponse::new(status.try_into().expect("a status"), SdkBody::empty());

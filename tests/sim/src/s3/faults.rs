@@ -2,7 +2,7 @@
 
 use super::request::Request;
 use crate::os::rng;
-use ebb_bucket::{Operation, SMALL_PUT_BYTES_MAX};
+use ebb_bucket::{Operation, SMALL_PUT_BYTES_MAX, StoreKind};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use std::time::Duration;
@@ -14,7 +14,8 @@ pub enum FaultScope {
     All,
     Reads,
     Mutations,
-    /// PUTs of more than 1 MiB, and the parts of multipart uploads.
+    /// PUTs of more than 1 MiB, and the parts of S3's multipart uploads. On Azure even the copy of
+    /// a small object has a part.
     LargeUploads,
     Only(Operation),
 }
@@ -27,7 +28,9 @@ impl FaultScope {
             Self::Reads => !operation.is_mutation(),
             Self::Mutations => operation.is_mutation(),
             Self::LargeUploads => {
-                matches!(operation, Operation::UploadPart | Operation::UploadPartCopy)
+                let is_part =
+                    matches!(operation, Operation::UploadPart | Operation::UploadPartCopy);
+                is_part && request.store == StoreKind::S3
                     || request.body_bytes as u64 > SMALL_PUT_BYTES_MAX
             }
             Self::Only(only) => operation == only,

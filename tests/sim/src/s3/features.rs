@@ -1,14 +1,16 @@
-//! What kind of S3 server a run has. The features stay the same during a run.
+//! What kind of store a bucket has. The features stay the same during a run.
 
 use super::faults::one_of;
 use crate::os::rng;
-use ebb_bucket::S3Capabilities;
+use ebb_bucket::{S3Capabilities, StoreKind};
 use rand::Rng;
 use std::time::Duration;
 
 /// The properties of an S3 server. The default is AWS S3.
 #[derive(Clone, Debug)]
 pub struct S3Features {
+    /// The protocol that the server speaks. Set it with [`Self::with_store`].
+    pub store: StoreKind,
     /// What a probe of the server should find. The server ignores each condition that is `false`
     /// here. `bare_markers` isn't simulated, and of the missing permissions only `abort_denied`.
     pub capabilities: S3Capabilities,
@@ -32,6 +34,7 @@ pub struct S3Features {
 impl Default for S3Features {
     fn default() -> Self {
         Self {
+            store: StoreKind::S3,
             capabilities: S3Capabilities::FULL_SUPPORT,
             encrypts_with_kms: false,
             lists_deleted_keys_as_prefixes: false,
@@ -81,8 +84,7 @@ impl S3Features {
             }
         };
         let encrypts_with_kms = rng().random_bool(0.1);
-        // To the leader, such a server is like Google's and Azure's: no etag recurs, and no abort
-        // keeps a lost Complete from taking effect (R235).
+        // Then no abort keeps a lost Complete from taking effect (R97).
         let abort_denied = encrypts_with_kms && maybe();
         Self {
             capabilities: S3Capabilities { abort_denied, ..capabilities },
@@ -92,6 +94,31 @@ impl S3Features {
             empty_page_share: if rng().random_ratio(1, 8) { 0.3 } else { 0.0 },
             latency: Duration::from_millis(one_of(&[1, 20, 20, 100])),
             ..Self::default()
+        }
+    }
+
+    /// Returns a store of this kind, with the same pages and times. Only S3 servers differ in what
+    /// they can do.
+    #[must_use]
+    pub fn with_store(self, store: StoreKind) -> Self {
+        let common = S3Capabilities {
+            delete_many_if_match: false,
+            short_lived_requests: false,
+            ..S3Capabilities::FULL_SUPPORT
+        };
+        let capabilities = match store {
+            StoreKind::S3 => return self,
+            StoreKind::Google => {
+                S3Capabilities { part_copy: false, part_copy_if_match: false, ..common }
+            }
+            StoreKind::Azure => S3Capabilities { part_crc32c: false, ..common },
+        };
+        Self {
+            store,
+            capabilities,
+            encrypts_with_kms: false,
+            lists_deleted_keys_as_prefixes: false,
+            ..self
         }
     }
 

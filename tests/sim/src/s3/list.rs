@@ -1,4 +1,4 @@
-//! Lists objects, multipart uploads and parts, one page at a time. Keys are always URL-encoded.
+//! Lists objects, multipart uploads and parts, one page at a time. S3's keys are URL-encoded.
 
 use super::faults::happens;
 use super::reply::{Refusal, Reply, element, format_time, parent, quoted};
@@ -12,6 +12,19 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 fn key_element(name: &str, key: &str) -> String {
     element(name, form_urlencoded::byte_serialize(key.as_bytes()).collect::<String>())
+}
+
+/// A key with its object, or a common prefix.
+type Entry<'a> = (&'a str, Option<&'a Object>);
+
+/// Returns the continuation token of a page: a unique number, and the last entry that was listed.
+fn token_after(id: u64, page: &[Entry<'_>], after: &str) -> String {
+    format!("{id}-{}", hex::encode(page.last().map_or(after, |(name, _)| *name)))
+}
+
+fn last_entry_in(token: &str) -> String {
+    let last = token.split_once('-').and_then(|(_, last)| hex::decode(last).ok());
+    last.and_then(|last| String::from_utf8(last).ok()).expect("a token from a reply")
 }
 
 impl State {
@@ -28,15 +41,16 @@ impl State {
         (page, is_truncated)
     }
 
-    /// Returns the keys with their objects, and the common prefixes, that are greater than `after`.
+    /// Returns the entries for the keys from `start` on, as far as they are greater than `after`.
     /// So a common prefix that contains `after` is left out, as AWS documents.
     fn entries<'a>(
         &'a self,
         prefix: &'a str,
         delimiter: Option<&'a str>,
-        after: &'a str,
-    ) -> impl Iterator<Item = (&'a str, Option<&'a Object>)> {
-        let mut next = Included(prefix.max(after).to_owned());
+        start: &'a str,
+        after: String,
+    ) -> impl Iterator<Item = Entry<'a>> {
+        let mut next = Included(prefix.max(start).max(after.as_str()).to_owned());
         let all = std::iter::from_fn(move || {
             let first = self.objects.range::<String, _>((next.as_ref(), Unbounded)).next();
             let (key, object) = first.filter(|(key, _)| key.starts_with(prefix))?;
@@ -51,7 +65,40 @@ impl State {
             next = Excluded(common.to_owned() + &char::MAX.to_string().repeat(256));
             Some((common, None))
         });
-        all.filter(move |(name, _)| *name > after)
+        all.filter(move |(name, _)| *name > after.as_str())
+    }
+
+    /// Returns a page of a listing, which may be empty, and whether more entries follow.
+    fn page_of_keys<'a>(
+        &'a self,
+        request: &'a Request,
+        start: &'a str,
+        after: &str,
+        asked: Option<usize>,
+    ) -> (Vec<Entry<'a>>, bool) {
+        if happens(self.faults.empty_page_share.max(self.features.empty_page_share)) {
+            tracing::info!("{request} gets an empty page");
+            os::count("S3 empty pages", 1);
+            return (Vec::new(), true);
+        }
+        let delimiter = request.parameter("delimiter").filter(|text| !text.is_empty());
+        self.page(self.entries(request.key_or_prefix(), delimiter, start, after.to_owned()), asked)
+    }
+
+    /// Returns a page as Google and Azure list it, and the token of the next one. The key `start`
+    /// is listed, and so is a common prefix that contains it.
+    pub(super) fn page_from<'a>(
+        &'a mut self,
+        request: &'a Request,
+        start: Option<&'a str>,
+        token: Option<&str>,
+        asked: Option<usize>,
+    ) -> (Vec<Entry<'a>>, Option<String>) {
+        let (token_id, after) = (self.next_id(), token.map(last_entry_in).unwrap_or_default());
+        let (page, is_truncated) =
+            self.page_of_keys(request, start.unwrap_or_default(), &after, asked);
+        let next = is_truncated.then(|| token_after(token_id, &page, &after));
+        (page, next)
     }
 
     /// Returns the false prefixes of a listing with a delimiter: see
@@ -69,25 +116,14 @@ impl State {
     }
 
     pub(super) fn list(&mut self, request: &Request) -> Reply {
-        // A token is a unique number, and the last entry that was listed.
         let token_id = self.next_id();
         let after = match request.parameter("continuation-token") {
-            Some(token) => {
-                let last = token.split_once('-').and_then(|(_, last)| hex::decode(last).ok());
-                last.and_then(|last| String::from_utf8(last).ok()).expect("a token from a reply")
-            }
+            Some(token) => last_entry_in(token),
             None => request.parameter("start-after").unwrap_or_default().to_owned(),
         };
         let delimiter = request.parameter("delimiter").filter(|text| !text.is_empty());
-        let entries = self.entries(request.key_or_prefix(), delimiter, &after);
-        let empty_share = self.faults.empty_page_share.max(self.features.empty_page_share);
-        let (mut page, is_truncated) = if happens(empty_share) {
-            tracing::info!("{request} gets an empty page");
-            os::count("S3 empty pages", 1);
-            (Vec::new(), true)
-        } else {
-            self.page(entries, request.number("max-keys"))
-        };
+        let (mut page, is_truncated) =
+            self.page_of_keys(request, "", &after, request.number("max-keys"));
         let false_prefixes = self.prefixes_of_deleted_keys(request, &after);
         if self.features.lists_deleted_keys_as_prefixes && delimiter.is_some() && !is_truncated {
             os::count("S3 false prefixes", false_prefixes.len() as u64);
@@ -97,8 +133,7 @@ impl State {
         }
         let mut xml = element("EncodingType", "url") + &element("IsTruncated", is_truncated);
         if is_truncated {
-            let last = hex::encode(page.last().map_or(after.as_str(), |(name, _)| *name));
-            xml += &element("NextContinuationToken", format!("{token_id}-{last}"));
+            xml += &element("NextContinuationToken", token_after(token_id, &page, &after));
         }
         for (name, object) in page {
             xml += &match object {

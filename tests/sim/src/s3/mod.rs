@@ -1,22 +1,26 @@
 //! A simulated S3 with one bucket, which the real SDK calls. It follows AWS's documentation, and
-//! shares no code with Ebbtide's own S3 server.
+//! shares no code with Ebbtide's own S3 server. It can also be a store of Google or Azure, which
+//! the product's real drivers call.
 //!
 //! A request takes this path:
 //!
-//! 1. `connector.rs` is the SDK's HTTP client. In the caller's process, it has `request.rs` parse
-//!    the request's head, and hands the body over piece by piece.
+//! 1. `connector.rs` is the drivers' HTTP client. In the caller's process, it has `request.rs`
+//!    parse the request's head, and hands the body over piece by piece.
 //! 2. `exchange.rs` goes on in S3's own process, so a request outlives its caller. It carries the
 //!    bytes over the simulated network, checks the signature's time, and applies `faults.rs`
 //!    and `rules.rs`.
 //! 3. `objects.rs`, `multipart.rs` or `list.rs` carries the request out in one step, as far as the
-//!    server's `features.rs` allow. `reply.rs` has the result.
+//!    server's `features.rs` allow. `reply.rs` has the result. For the other two kinds of store,
+//!    `google.rs` and `azure.rs` take this step.
 //!
 //! Signatures aren't verified, and there are no permissions, versions or connection pools.
 
+mod azure;
 mod connector;
 mod exchange;
 mod faults;
 mod features;
+mod google;
 mod list;
 mod multipart;
 mod objects;
@@ -31,18 +35,16 @@ pub use rules::{ArrivedRequest, FaultKind, FaultRule};
 
 use crate::os::{self, Machine, Process};
 use bytes::Bytes;
-use ebb_bucket::{BucketConfig, HttpClient, Operation};
+use ebb_bucket::{BucketConfig, HttpClient, Operation, StoreKind};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
-
-const BUCKET_NAME: &str = "bucket";
 
 /// An object in the bucket.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Object {
     pub body: Bytes,
-    /// Without quotes.
+    /// Without quotes. On Google and Azure, a version that never recurs.
     pub etag: String,
     /// The user metadata, by names without `x-amz-meta-`.
     pub metadata: BTreeMap<String, String>,
@@ -93,6 +95,10 @@ struct State {
     objects: BTreeMap<String, Object>,
     /// By key and upload id.
     uploads: BTreeMap<(String, String), multipart::Upload>,
+    /// Only on Azure. By key and block id.
+    uncommitted_blocks: BTreeMap<String, BTreeMap<String, Bytes>>,
+    /// The further stores that this one's HTTP client reaches.
+    others: Vec<S3Server>,
     /// Makes upload ids and continuation tokens unique.
     last_id: u64,
     /// The number of mutations that were sent, and may still take effect.
@@ -117,6 +123,7 @@ impl State {
 #[derive(Clone)]
 pub struct S3Server {
     process: Process,
+    bucket: &'static str,
     state: Arc<Mutex<State>>,
 }
 
@@ -130,9 +137,21 @@ impl S3Server {
     /// Starts S3 on a new machine, with an empty bucket, all features and no faults. S3's clock
     /// agrees with the caller's.
     pub fn start() -> Self {
+        Self::start_named("s3", "bucket")
+    }
+
+    /// Starts a further store, which this one's [`Self::http_client`] reaches, too.
+    pub fn start_other(&self, host: &str, bucket: &'static str) -> Self {
+        let other = Self::start_named(host, bucket);
+        self.state().others.push(other.clone());
+        other
+    }
+
+    fn start_named(host: &str, bucket: &'static str) -> Self {
         let since_1970 = SystemTime::UNIX_EPOCH.elapsed().expect("a time after 1970");
         let state = State { clock_at_start: since_1970 - os::now(), ..State::default() };
-        Self { process: Machine::new("s3").start_process("s3"), state: Arc::new(Mutex::new(state)) }
+        let process = Machine::new(host).start_process(host);
+        Self { process, bucket, state: Arc::new(Mutex::new(state)) }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -144,11 +163,20 @@ impl S3Server {
         self.process.machine()
     }
 
-    pub fn bucket_config(&self) -> BucketConfig {
-        BucketConfig::new(BUCKET_NAME).with_endpoint("http://s3").with_credentials("id", "secret")
+    fn endpoint(&self) -> String {
+        format!("http://{}", self.machine().name())
     }
 
-    /// Returns an HTTP client for the SDK. Each request comes from the machine that sends it.
+    /// Returns the bucket's configuration, for the kind of store that the features name now. It has
+    /// no secret, so the bucket can also be added to a cluster (R244).
+    pub fn bucket_config(&self) -> BucketConfig {
+        let store = self.state().features.store;
+        let account = (store == StoreKind::Azure).then(|| "account".to_owned());
+        BucketConfig { store, account, ..BucketConfig::new(self.bucket) }
+            .with_endpoint(self.endpoint())
+    }
+
+    /// Returns an HTTP client for the drivers. Each request comes from the machine that sends it.
     pub fn http_client(&self) -> HttpClient {
         HttpClient::new(self.clone())
     }

@@ -61,7 +61,7 @@ impl State {
         }
         let if_match = request.etag("x-amz-copy-source-if-match");
         let if_match = if_match.filter(|_| obeys.part_copy_if_match);
-        let source = &self.find(&request.copy_source_key(), if_match)?.body;
+        let source = &self.find(request.copy_source_key(), if_match)?.body;
         let body = match request.range("x-amz-copy-source-range") {
             Some(range) if *range.end() < source.len() => source.slice(range),
             Some(_) => return Err(Refusal(400, "InvalidArgument")),

@@ -10,7 +10,7 @@ use super::{Change, Object, State};
 use crate::os::{self, Machine, rng};
 use aws_smithy_types::{base64, date_time::Format};
 use bytes::Bytes;
-use ebb_bucket::{KEY_BYTES_MAX, METADATA_BYTES_MAX, Operation};
+use ebb_bucket::{KEY_BYTES_MAX, METADATA_BYTES_MAX, Operation, StoreKind};
 use md5::{Digest, Md5};
 use rand::Rng;
 
@@ -27,7 +27,29 @@ const STORED_HEADERS: [&str; 8] = [
     "x-amz-storage-class",
     TAGGING_HEADER,
 ];
-const BAD_DIGEST: Refusal = Refusal(400, "BadDigest");
+pub(super) const BAD_DIGEST: Refusal = Refusal(400, "BadDigest");
+
+/// Returns what the reply to a GET has on each kind of store: the wanted bytes, the object's time,
+/// and its user metadata, in headers with this prefix.
+pub(super) fn reply_with_bytes(
+    request: &Request,
+    object: &Object,
+    metadata_prefix: &str,
+) -> Result<Reply, Refusal> {
+    let (mut reply, size) = (Reply::empty(200), object.body.len());
+    reply.body = object.body.clone();
+    if let Some(range) = request.range("range") {
+        if *range.start() >= size {
+            return Err(Refusal(416, "InvalidRange"));
+        }
+        let (first, last) = (*range.start(), (size - 1).min(*range.end()));
+        (reply.status, reply.body) = (206, object.body.slice(first..=last));
+        reply = reply.with_header("content-range", format!("bytes {first}-{last}/{size}"));
+    }
+    let metadata = object.metadata.iter();
+    reply.headers.extend(metadata.map(|(k, v)| (format!("{metadata_prefix}{k}"), v.clone())));
+    Ok(reply.with_header("last-modified", format_time(object.last_modified_s, Format::HttpDate)))
+}
 
 impl State {
     /// Carries out a request whose whole body has arrived.
@@ -35,6 +57,14 @@ impl State {
         if request.key.len() > KEY_BYTES_MAX {
             return Err(Refusal(400, "KeyTooLongError"));
         }
+        match request.store {
+            StoreKind::S3 => self.execute_as_s3(request, body),
+            StoreKind::Google => self.execute_as_google(request, body),
+            StoreKind::Azure => self.execute_as_azure(request, body),
+        }
+    }
+
+    fn execute_as_s3(&mut self, request: &Request, body: Bytes) -> Result<Reply, Refusal> {
         let xml = || std::str::from_utf8(&body).expect("XML in UTF-8");
         let reply = match request.operation {
             Operation::Get | Operation::Head => self.get(request),
@@ -67,6 +97,7 @@ impl State {
             None => self.objects.remove(key),
         };
         if before.is_some() || after.is_some() {
+            self.uncommitted_blocks.remove(key);
             self.changes.push(Change { time: os::now(), key: key.to_owned(), by, before, after });
         }
     }
@@ -80,9 +111,11 @@ impl State {
 
     /// Returns the etag for bytes with this MD5.
     pub(super) fn etag_for(&self, md5: &[u8]) -> String {
-        match self.features.encrypts_with_kms {
-            true => hex::encode(rng().random::<[u8; 16]>()),
-            false => hex::encode(md5),
+        match (self.features.store, self.features.encrypts_with_kms) {
+            (StoreKind::S3, true) => hex::encode(rng().random::<[u8; 16]>()),
+            (StoreKind::S3, false) => hex::encode(md5),
+            (StoreKind::Google, _) => rng().random_range(2..i64::MAX).to_string(),
+            (StoreKind::Azure, _) => format!("0x{:016X}", rng().random::<u64>()),
         }
     }
 
@@ -160,23 +193,9 @@ impl State {
                 &parent("Owner", &element("ID", "owner")),
             ));
         }
-        let (mut reply, size) = (Reply::empty(200), object.body.len());
-        reply.body = object.body.clone();
-        if let Some(range) = request.range("range") {
-            if *range.start() >= size {
-                return Err(Refusal(416, "InvalidRange"));
-            }
-            let (first, last) = (*range.start(), (size - 1).min(*range.end()));
-            (reply.status, reply.body) = (206, object.body.slice(first..=last));
-            reply = reply.with_header("content-range", format!("bytes {first}-{last}/{size}"));
-        }
-        let metadata = object.metadata.iter();
-        reply.headers.extend(metadata.map(|(k, v)| (format!("{METADATA_PREFIX}{k}"), v.clone())));
+        let mut reply = reply_with_bytes(request, object, METADATA_PREFIX)?;
         reply.headers.extend(object.headers.clone().into_iter().filter(|h| h.0 != TAGGING_HEADER));
-        let last_modified = format_time(object.last_modified_s, Format::HttpDate);
-        Ok(reply
-            .with_header("etag", quoted(&object.etag))
-            .with_header("last-modified", last_modified))
+        Ok(reply.with_header("etag", quoted(&object.etag)))
     }
 
     fn put(&mut self, request: &Request, body: Bytes) -> Result<Reply, Refusal> {
@@ -193,7 +212,7 @@ impl State {
         let source_key = request.copy_source_key();
         let is_obeyed = self.features.capabilities.copy_source_if_match;
         let if_match = request.etag("x-amz-copy-source-if-match").filter(|_| is_obeyed);
-        let source = self.find(&source_key, if_match)?;
+        let source = self.find(source_key, if_match)?;
         let mut copy = match request.header("x-amz-metadata-directive") {
             Some("REPLACE") => self.object_with_headers_of(request)?,
             _ if source_key == request.key => return Err(Refusal(400, "InvalidRequest")),

@@ -11,6 +11,7 @@ pub(super) struct Refusal(pub(super) u16, pub(super) &'static str);
 pub(super) const NO_SUCH_KEY: Refusal = Refusal(404, "NoSuchKey");
 pub(super) const PRECONDITION_FAILED: Refusal = Refusal(412, "PreconditionFailed");
 pub(super) const REQUEST_TIMEOUT: Refusal = Refusal(400, "RequestTimeout");
+pub(super) const SLOW_DOWN: Refusal = Refusal(503, "SlowDown");
 pub(super) const INTERNAL_ERROR: Refusal = Refusal(500, "InternalError");
 
 pub(super) struct Reply {

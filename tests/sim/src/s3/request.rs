@@ -1,11 +1,12 @@
-//! Parses the requests that the SDK sends. A request of another form is a panic.
+//! Parses the requests that the drivers send. A request of another form is a panic.
 
-use super::BUCKET_NAME;
+use super::{azure, google};
 use crate::os::{self, Machine};
 use aws_smithy_runtime_api::client::orchestrator::HttpRequest;
 use aws_smithy_runtime_api::http::Headers;
 use aws_smithy_types::{DateTime, date_time::Format};
-use ebb_bucket::Operation;
+use ebb_bucket::{Operation, StoreKind};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -14,44 +15,104 @@ use std::time::Duration;
 pub(super) struct Request {
     pub(super) caller: Machine,
     pub(super) sent_at: Duration,
+    pub(super) store: StoreKind,
+    pub(super) method: String,
     pub(super) operation: Operation,
     /// Empty for a request on the whole bucket.
     pub(super) key: String,
+    /// The object that a copy reads.
+    source_key: Option<String>,
     pub(super) body_bytes: usize,
     pub(super) headers: Headers,
     pub(super) query: BTreeMap<String, String>,
+    /// Only on Google: the JSON in the body, once that has arrived.
+    pub(super) json: Value,
+}
+
+/// What says which operation a request is.
+pub(super) struct Head<'a> {
+    /// The name of the store's only bucket.
+    pub(super) bucket: &'a str,
+    pub(super) method: &'a str,
+    /// Percent-encoded.
+    pub(super) path: &'a str,
+    pub(super) query: &'a BTreeMap<String, String>,
+    pub(super) headers: &'a Headers,
+}
+
+/// The operation of a request, in S3's words, and the objects that it names.
+pub(super) struct Target {
+    pub(super) operation: Operation,
+    pub(super) key: String,
+    pub(super) source_key: Option<String>,
+}
+
+impl Head<'_> {
+    /// Returns the key in a percent-encoded path, if that begins with the bucket's name.
+    pub(super) fn key_of_path(&self, path: &str) -> Option<String> {
+        let rest = path.trim_start_matches('/').strip_prefix(self.bucket)?;
+        Some(decode_key(rest.strip_prefix('/').unwrap_or(rest)))
+    }
+}
+
+fn parse_s3_target(head: &Head<'_>) -> Option<Target> {
+    let (key, query) = (head.key_of_path(head.path)?, head.query);
+    let source_key = match head.headers.get("x-amz-copy-source") {
+        Some(path) => Some(head.key_of_path(path)?),
+        None => None,
+    };
+    let (has_upload_id, is_copy) = (query.contains_key("uploadId"), source_key.is_some());
+    let operation = match (head.method, key.is_empty()) {
+        ("GET", true) if query.contains_key("uploads") => Operation::ListMultipartUploads,
+        ("GET", true) if query.contains_key("list-type") => Operation::List,
+        ("POST", true) if query.contains_key("delete") => Operation::DeleteMany,
+        ("HEAD", false) => Operation::Head,
+        ("GET", false) if has_upload_id => Operation::ListParts,
+        ("GET", false) => Operation::Get,
+        ("PUT", false) if has_upload_id && is_copy => Operation::UploadPartCopy,
+        ("PUT", false) if has_upload_id => Operation::UploadPart,
+        ("PUT", false) if is_copy => Operation::Copy,
+        ("PUT", false) => Operation::Put,
+        ("POST", false) if has_upload_id => Operation::CompleteMultipart,
+        ("POST", false) if query.contains_key("uploads") => Operation::CreateMultipart,
+        ("DELETE", false) if has_upload_id => Operation::AbortMultipart,
+        ("DELETE", false) => Operation::Delete,
+        _ => return None,
+    };
+    Some(Target { operation, key, source_key })
 }
 
 impl Request {
-    /// Parses a request that the current process sends now.
-    pub(super) fn parse(http: &mut HttpRequest) -> Self {
-        let headers = std::mem::take(http.headers_mut());
+    /// Parses a request that the current process sends now, to a store with this bucket.
+    pub(super) fn parse(http: &mut HttpRequest, store: StoreKind, bucket: &str) -> Self {
+        let (headers, method) = (std::mem::take(http.headers_mut()), http.method().to_owned());
         let body_bytes = http.body().content_length().expect("a body of known length") as usize;
         let uri = http.uri_mut();
-        let key = key_of_path(uri.path());
         let query = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
         let query: BTreeMap<String, String> = query.into_owned().collect();
-        let (has_upload_id, is_copy) =
-            (query.contains_key("uploadId"), headers.contains_key("x-amz-copy-source"));
-        let operation = match (http.method(), key.is_empty()) {
-            ("GET", true) if query.contains_key("uploads") => Operation::ListMultipartUploads,
-            ("GET", true) if query.contains_key("list-type") => Operation::List,
-            ("POST", true) if query.contains_key("delete") => Operation::DeleteMany,
-            ("HEAD", false) => Operation::Head,
-            ("GET", false) if has_upload_id => Operation::ListParts,
-            ("GET", false) => Operation::Get,
-            ("PUT", false) if has_upload_id && is_copy => Operation::UploadPartCopy,
-            ("PUT", false) if has_upload_id => Operation::UploadPart,
-            ("PUT", false) if is_copy => Operation::Copy,
-            ("PUT", false) => Operation::Put,
-            ("POST", false) if has_upload_id => Operation::CompleteMultipart,
-            ("POST", false) if query.contains_key("uploads") => Operation::CreateMultipart,
-            ("DELETE", false) if has_upload_id => Operation::AbortMultipart,
-            ("DELETE", false) => Operation::Delete,
-            (method, _) => panic!("S3 doesn't simulate {method} {}", http.uri()),
+        let head =
+            Head { bucket, method: &method, path: uri.path(), query: &query, headers: &headers };
+        let target = match store {
+            StoreKind::S3 => parse_s3_target(&head),
+            StoreKind::Google => google::parse_target(&head),
+            StoreKind::Azure => azure::parse_target(&head),
         };
-        let (caller, sent_at) = (Machine::current(), os::now());
-        Self { caller, sent_at, operation, key, body_bytes, headers, query }
+        let Some(Target { operation, key, source_key }) = target else {
+            panic!("{store:?} with the bucket {bucket} doesn't simulate {method} {}", http.uri());
+        };
+        Self {
+            caller: Machine::current(),
+            sent_at: os::now(),
+            store,
+            method,
+            operation,
+            key,
+            source_key,
+            body_bytes,
+            headers,
+            query,
+            json: Value::Null,
+        }
     }
 
     pub(super) fn header(&self, name: &str) -> Option<&str> {
@@ -83,8 +144,8 @@ impl Request {
         Some(first.parse().expect("an offset")..=last.parse().expect("an offset"))
     }
 
-    pub(super) fn copy_source_key(&self) -> String {
-        key_of_path(self.header("x-amz-copy-source").expect("a copy"))
+    pub(super) fn copy_source_key(&self) -> &str {
+        self.source_key.as_deref().expect("a copy")
     }
 
     /// Returns the signature's time, in seconds since 1970.
@@ -102,8 +163,11 @@ impl std::fmt::Display for Request {
         if self.body_bytes > 0 {
             write!(f, ", {} bytes", self.body_bytes)?;
         }
-        for name in ["x-amz-copy-source", "range", "if-match", "if-none-match"] {
-            if let Some(value) = self.header(name) {
+        if let Some(source) = &self.source_key {
+            write!(f, ", a copy of {source:?}")?;
+        }
+        for name in ["range", "if-match", "if-none-match", "ifGenerationMatch"] {
+            if let Some(value) = self.parameter(name).or_else(|| self.header(name)) {
                 write!(f, ", {name} {value}")?;
             }
         }
@@ -111,10 +175,8 @@ impl std::fmt::Display for Request {
     }
 }
 
-/// Returns the key in a percent-encoded path that begins with the bucket's name.
-fn key_of_path(path: &str) -> String {
-    let rest = path.trim_start_matches('/').strip_prefix(BUCKET_NAME).expect("the only bucket");
-    ebb_bucket::client::url_decode_listed_key(rest.strip_prefix('/').unwrap_or(rest), true)
+pub(super) fn decode_key(percent_encoded: &str) -> String {
+    ebb_bucket::client::url_decode_listed_key(percent_encoded, true)
 }
 
 /// Returns the contents of all elements `name` in a request's XML. They have no attributes.

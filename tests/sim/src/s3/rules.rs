@@ -2,7 +2,7 @@
 
 use super::request::Request;
 use super::{Object, S3Server};
-use crate::os;
+use crate::os::{self, Machine};
 use bytes::Bytes;
 use ebb_bucket::Operation;
 use std::cell::RefCell;
@@ -16,8 +16,8 @@ const HOLD_INTERVAL: Duration = Duration::from_millis(20);
 type ChooseFault = Rc<dyn Fn(&ArrivedRequest) -> Option<FaultKind>>;
 
 thread_local! {
-    /// It isn't in the server's state, because the SDK needs that to be `Send`.
-    static CHOOSE_FAULT: RefCell<Option<ChooseFault>> = RefCell::default();
+    /// By the server's machine. It isn't in the server's state, because that must be `Send`.
+    static CHOOSE_FAULT: RefCell<BTreeMap<Machine, ChooseFault>> = RefCell::default();
 }
 
 /// A request whose whole body has arrived at S3.
@@ -123,7 +123,8 @@ impl S3Server {
         &self,
         choose: impl Fn(&ArrivedRequest) -> Option<FaultKind> + 'static,
     ) {
-        CHOOSE_FAULT.set(Some(Rc::new(choose)));
+        let choose: ChooseFault = Rc::new(choose);
+        CHOOSE_FAULT.with_borrow_mut(|all| all.insert(self.machine(), choose));
     }
 
     /// Returns the fault that a script has ordered for `request`, when it holds it no longer.
@@ -137,7 +138,8 @@ impl S3Server {
         loop {
             let by_rule = self.state().rules.take_fault_for(request);
             let fault = by_rule.or_else(|| {
-                CHOOSE_FAULT.with_borrow(Clone::clone)?(&ArrivedRequest {
+                let choose = CHOOSE_FAULT.with_borrow(|all| all.get(&self.machine()).cloned())?;
+                choose(&ArrivedRequest {
                     time,
                     operation: request.operation,
                     key: request.key_or_prefix().to_owned(),

@@ -206,6 +206,7 @@ impl Client {
 
     /// Returns what has happened since `began`, when the client had `session`.
     pub(super) fn circumstances(&self, began: Duration, session: SessionId) -> Circumstances {
+        let second = self.shared.cluster.second_bucket();
         Circumstances {
             took: os::now() - began,
             had_faults: !self.shared.was_mild_since(began),
@@ -214,6 +215,7 @@ impl Client {
             has_token: self.plan.user.is_some(),
             has_few_sessions: self.shared.cluster.plan().limits.clients_max < 100,
             has_few_connections: self.shared.cluster.plan().limits.has_few_connections(),
+            has_removal_begun: second.is_some_and(|second| second.has_removal_begun_since(began)),
         }
     }
 

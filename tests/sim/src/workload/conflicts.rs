@@ -20,13 +20,24 @@ pub(super) struct Conflict {
     is_durable: Cell<bool>,
 }
 
-pub(super) fn prefix(shared: &Shared) -> String {
-    format!("{}/conflicts/", shared.tops.common)
+/// Returns the folder of the conflicts in a top-level directory.
+pub(super) fn prefix(top: &str) -> String {
+    format!("{top}/conflicts/")
+}
+
+/// Returns the folders of conflicts whose store can't protect the other writer's objects.
+pub(super) fn unprotected_prefixes(shared: &Shared) -> Vec<String> {
+    let buckets = shared.cluster.buckets();
+    let second = buckets.second.map(|second| prefix(&second.directory));
+    let mut all = Vec::from_iter([prefix(&shared.tops.common)].into_iter().chain(second));
+    all.retain(|folder| !buckets.locate(folder).0.features().obeys_all_conditions());
+    all
 }
 
 pub(super) async fn round(client: &Rc<Client>) -> Result<()> {
     let shared = Rc::clone(&client.shared);
-    let key = format!("{}{}", prefix(&shared), shared.new_number());
+    let second = shared.second_top().filter(|_| client.plan.user.is_none() && rng().random());
+    let key = format!("{}{}", prefix(second.unwrap_or(&shared.tops.common)), shared.new_number());
     let bytes = |most| shared.ledger.new_content().bytes(0..8 + draw_length(most));
     let own = bytes(if shared.has_data_nodes() { 200_000 } else { 2_000 });
     let (own_bytes, foreign) = (own.clone().into(), bytes(5_000));
@@ -38,7 +49,7 @@ pub(super) async fn round(client: &Rc<Client>) -> Result<()> {
     client.operator.spawn_detached(async move {
         os::sleep(Duration::from_millis(delay_ms)).await;
         tracing::info!("another writer puts {key}");
-        shared.cluster.s3().put(&key, foreign.into());
+        shared.cluster.buckets().put(&key, foreign.into());
         drop(open);
     });
     match client.put(&conflict.key, own, FileReplaceCondition::Nothing).await {
@@ -52,18 +63,18 @@ pub(super) async fn round(client: &Rc<Client>) -> Result<()> {
 
 /// Checks that each durable file has reached its key, or is kept under a name of its own.
 pub(super) fn check(shared: &Shared) -> std::result::Result<(), String> {
-    let (s3, conflicts) = (shared.cluster.s3(), shared.conflicts.borrow());
-    let changes = s3.changes();
+    let (buckets, conflicts) = (shared.cluster.buckets(), shared.conflicts.borrow());
+    let changes = buckets.changes();
     for Conflict { key, own_bytes, .. } in
         conflicts.iter().filter(|c| c.is_durable.get()).map(Rc::as_ref)
     {
         let was_stored = changes.iter().any(|change| change.key == *key && change.by.is_some());
         let is_kept = |other: &String| {
             other.starts_with(&format!("{key}.conflict-"))
-                && s3.get(other).is_some_and(|object| object.body == *own_bytes)
+                && buckets.get(other).is_some_and(|object| object.body == *own_bytes)
         };
-        if !was_stored && !s3.keys().iter().any(is_kept) {
-            return Err(format!("{key} is lost in a conflict.{}", changes_of(s3, key)));
+        if !was_stored && !buckets.paths().iter().any(is_kept) {
+            return Err(format!("{key} is lost in a conflict.{}", changes_of(buckets, key)));
         }
     }
     Ok(())

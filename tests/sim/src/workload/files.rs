@@ -286,15 +286,23 @@ async fn truncate(client: &Rc<Client>, path: &str, file: &FileModel, bytes_max: 
     Ok(())
 }
 
-/// Notes the result of a call that gets EXDEV between metadata shards in some cases.
+/// Notes the result of a call that gets EXDEV between buckets (R239), and in some cases between
+/// metadata shards.
 fn settle_unless_cross_device(
     client: &Rc<Client>,
+    (path, new_path): (&str, &str),
     receipt: &Receipt,
     result: Result<()>,
 ) -> Result<()> {
+    let (buckets, shards) = (client.shared.cluster.buckets(), client.shared.cluster.plan().shards);
+    let crosses_buckets = buckets.is_in_second(path) != buckets.is_in_second(new_path);
     match result {
-        Err(ClientError::Fs(FsError::CrossDevice)) if client.shared.cluster.plan().shards > 1 => {
+        Err(ClientError::Fs(FsError::CrossDevice)) if crosses_buckets || shards > 1 => {
+            os::count("refused moves between buckets", crosses_buckets.into());
             receipt.set(Promise::NoEffect);
+        }
+        Ok(()) if crosses_buckets => {
+            os::fail(format!("{path} has got the name {new_path}, in another bucket"));
         }
         result => receipt.set(result.map(|()| client.promise())?),
     }
@@ -320,7 +328,7 @@ pub(super) async fn rename_all(
     }
     let renamed = client.fs.rename(dir.inode, &name, new_dir.inode, &new_name, 0);
     let renamed = client.call(format!("rename {path} to {new_path}"), renamed).await;
-    settle_unless_cross_device(client, &receipt, renamed)?;
+    settle_unless_cross_device(client, (path, new_path), &receipt, renamed)?;
     files.iter().for_each(|(rest, _)| ledger.set_rule(&format!("{path}{rest}"), None));
     Ok(())
 }
@@ -335,12 +343,19 @@ async fn rename(
 }
 
 async fn link(client: &Rc<Client>, path: &str, new_path: &str, file: &Rc<FileModel>) -> Result<()> {
+    let buckets = client.shared.cluster.buckets();
+    let is_within_second = buckets.is_in_second(path) && buckets.is_in_second(new_path);
+    if is_within_second && client.shared.plan.may_remove_bucket {
+        return Ok(());
+    }
     let ((dir, name), receipt) = (client.parent(new_path).await?, Receipt::begin());
     client.shared.ledger.record(new_path, Some(file), &receipt);
     let link = async |inode| client.fs.link(inode, dir.inode, &name).await;
     match call_on_inode(client, path, format!("link {path} as {new_path}"), link).await.transpose()
     {
-        Some(linked) => settle_unless_cross_device(client, &receipt, linked.map(drop)),
+        Some(linked) => {
+            settle_unless_cross_device(client, (path, new_path), &receipt, linked.map(drop))
+        }
         None => Ok(()),
     }
 }

@@ -3,7 +3,7 @@
 use super::client::Client;
 use super::plan::ClientPlan;
 use super::shared::Shared;
-use super::{conflicts, gateway, names, outside};
+use super::{conflicts, gateway, names, outside, second_bucket};
 use crate::oracles::{bucket, status};
 use crate::os::{self, Process};
 use ebb_client::{ClientError, FileKind, InodeId};
@@ -34,7 +34,7 @@ async fn with_new_client(
 }
 
 pub(super) async fn run(shared: &Rc<Shared>) -> Verdict {
-    let (cluster, s3) = (&shared.cluster, shared.cluster.s3());
+    let (cluster, buckets) = (&shared.cluster, shared.cluster.buckets());
     let has_lost_data = cluster.may_have_lost_data();
     if !has_lost_data {
         wait_until_flushed(shared).await?;
@@ -46,21 +46,25 @@ pub(super) async fn run(shared: &Rc<Shared>) -> Verdict {
         with_new_client(shared, remove_lost_files).await?;
         wait_until_flushed(shared).await?;
     }
-    let changed_at = s3.changes().iter().rfind(|change| change.by.is_none()).map(|c| c.time);
+    let changed_at = buckets.changes().iter().rfind(|change| change.by.is_none()).map(|c| c.time);
     let seen_at = changed_at.max(shared.calm_since.get()).unwrap_or_default() + OUTSIDE_AGE;
     os::sleep(seen_at.saturating_sub(os::now())).await;
 
-    let is_in_home = |key: &str| key.contains("/client-") && !key.starts_with(".ebb/");
-    bucket::check_against_ledger(s3, &shared.ledger, is_in_home, shared.window(os::now()))?;
+    let is_in_home = |key: &str| key.contains("/client-") && !key.contains(".ebb/");
+    bucket::check_against_ledger(buckets, &shared.ledger, is_in_home, shared.window(os::now()))?;
     gateway::check(shared)?;
-    let is_protected = s3.features().obeys_all_conditions();
-    let unprotected = (!is_protected).then(|| conflicts::prefix(shared));
-    bucket::check_other_writers_objects(s3, unprotected.as_deref())?;
+    bucket::check_other_writers_objects(buckets, &conflicts::unprotected_prefixes(shared))?;
+    bucket::check_separation(buckets, &second_bucket::KEY_PREFIXES)?;
     if !has_lost_data {
         conflicts::check(shared)?;
     }
     with_new_client(shared, compare_tree_with_bucket).await?;
-    status::fsck(cluster).await
+    status::fsck(cluster).await?;
+    if cluster.second_bucket().is_some() {
+        with_new_client(shared, second_bucket::check_removal).await?;
+        status::fsck(cluster).await?;
+    }
+    Ok(())
 }
 
 /// Waits until the cluster has no work left.
@@ -69,8 +73,8 @@ pub(super) async fn wait_until_flushed(shared: &Shared) -> Verdict {
     let is_requested = !shared.plan.waits_for_background_flush;
     // A key may wait for an unanswered request, and then for one of the next leader.
     let pause_ms = if is_requested { 0 } else { timings.flush_after_max_ms };
-    let waits_ms = 2 * timings.request_valid_ms + pause_ms;
-    let (began, limit) = (os::now(), FLUSH_TIME_MAX + Duration::from_millis(waits_ms));
+    let waits = 2 * cluster.plan().request_valid_time() + Duration::from_millis(pause_ms);
+    let (began, limit) = (os::now(), FLUSH_TIME_MAX + waits);
     loop {
         let mut report = None;
         if is_requested {
@@ -117,7 +121,7 @@ async fn remove_lost_files(client: &Rc<Client>) -> Verdict {
 }
 
 async fn compare_tree_with_bucket(client: &Rc<Client>) -> Verdict {
-    let (shared, s3) = (&client.shared, client.shared.cluster.s3());
+    let (shared, buckets) = (&client.shared, client.shared.cluster.buckets());
     if shared.compares_slowly() {
         // The time for seeing another writer's change counts from the first call.
         bucket::read_tree(&client.fs).await.map_err(failed)?;
@@ -125,7 +129,7 @@ async fn compare_tree_with_bucket(client: &Rc<Client>) -> Verdict {
         os::sleep(Duration::from_millis(shared.cluster.status().await.outside_age_ms)).await;
     }
     let tree = bucket::read_tree(&client.fs).await.map_err(failed)?;
-    bucket::check_against_tree(s3, &tree)?;
+    bucket::check_against_tree(buckets, &tree)?;
     // Only data nodes read from the bucket. Cold files would take long, and can't differ.
     let has_bytes = |(key, attr): &(&String, &ebb_client::Attr)| {
         shared.has_data_nodes()
@@ -137,7 +141,7 @@ async fn compare_tree_with_bucket(client: &Rc<Client>) -> Verdict {
     let paths = Vec::from_iter(keys.iter().map(|key| key.as_bytes()));
     for (key, read) in keys.iter().zip(client.fs.read_files(&paths).await) {
         let read = read.map_err(|error| format!("{key}: {}", failed(error)))?;
-        bucket::check_bytes(s3, key, &read)?;
+        bucket::check_bytes(buckets, key, &read)?;
     }
     os::count("files in the bucket", keys.len() as u64);
     Ok(())

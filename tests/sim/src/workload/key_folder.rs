@@ -118,7 +118,7 @@ impl Folder {
                 let found = Answer::Found(body.map(|body| body.len() as u64));
                 history.end(history.begin(Request::Read(Condition::None)), Some(found));
             }
-            history.check(name).map_err(|why| why + &changes_of(cluster.s3(), name))
+            history.check(name).map_err(|why| why + &changes_of(cluster.buckets(), name))
         })
     }
 }

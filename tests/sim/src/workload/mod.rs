@@ -11,7 +11,8 @@
 //!    rounds, in which no call may fail.
 //! 5. `finish.rs` waits for the flush, and checks the final state.
 //!
-//! Beside these clients, a run may have S3 callers, which use `gateway/`.
+//! Beside these clients, a run may have S3 callers, which use `gateway/`. It may also have a second
+//! bucket, whose directory the activities use while the cluster has it (`second_bucket.rs`).
 
 mod client;
 mod conflicts;
@@ -24,6 +25,7 @@ mod outside;
 mod plan;
 mod process;
 mod reads;
+mod second_bucket;
 mod setup;
 mod shared;
 mod sharing;
@@ -77,6 +79,7 @@ impl Workload {
             client.fs.close().await.map(|()| tokens)
         };
         let tokens = tokens.await.expect("without faults, calls succeed");
+        second_bucket::start(&shared);
         let start_client = |(index, plan): (usize, &ClientPlan)| {
             let machine = cluster.new_client_machine(&name_of(index));
             if let Some(token) = plan.user.map(|user| tokens[user].clone()) {

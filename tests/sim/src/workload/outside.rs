@@ -26,7 +26,7 @@ pub(super) const COLD: &str = "cold";
 
 fn put(shared: &Shared, key: &str, size: u64, promise: Promise) {
     let (content, receipt) = (shared.ledger.new_content(), Receipt::begin());
-    shared.cluster.s3().put(key, content.bytes(0..size).into());
+    shared.cluster.buckets().put(key, content.bytes(0..size).into());
     shared.ledger.record(key, Some(&FileModel::new(content, size)), &receipt);
     receipt.set(promise);
 }
@@ -45,15 +45,17 @@ pub(super) fn put_cold_objects(shared: &Shared) {
     }
 }
 
-/// Makes, replaces or deletes an object.
+/// Makes, replaces or deletes an object. It doesn't matter whether the cluster has its bucket now.
 pub(super) fn other_writer_round(shared: &Shared) {
-    let (top, name) = (&shared.tops.common, pick(&["0", "1", "2", "sub/0", "sub/1"]));
+    let second = shared.cluster.second_bucket().filter(|_| rng().random());
+    let top = second.map_or(&shared.tops.common, |second| &second.directory);
+    let name = pick(&["0", "1", "2", "sub/0", "sub/1"]);
     let key = format!("{top}/outside/{name}");
     let promise = Promise::Outside((!shared.compares_slowly()).then(os::now));
     if matches!(shared.ledger.state(&key), PathState::Present(_)) && rng().random_ratio(1, 3) {
         tracing::info!("another writer deletes {key}");
         let receipt = Receipt::begin();
-        shared.cluster.s3().delete(&key);
+        shared.cluster.buckets().delete(&key);
         shared.ledger.record(&key, None, &receipt);
         receipt.set(promise);
     } else {

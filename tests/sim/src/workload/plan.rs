@@ -142,6 +142,9 @@ pub struct WorkloadPlan {
     pub has_late_tokens: bool,
     /// Whether the final flush is left to the background, in place of `ebb flush --wait`.
     pub waits_for_background_flush: bool,
+    /// Whether the faults may remove the second bucket. It then gets no hard links, because their
+    /// names are separate files for a while after a bucket was added (SEMANTICS.md).
+    pub may_remove_bucket: bool,
 }
 
 impl WorkloadPlan {
@@ -206,6 +209,7 @@ impl WorkloadPlan {
             strikes_max: pick(&[0, 1, 1, 1]),
             has_late_tokens: rng().random(),
             waits_for_background_flush: rng().random_ratio(1, 3),
+            may_remove_bucket: false,
         }
     }
 

@@ -1,6 +1,7 @@
 //! Readers: a client reads, stats and lists the files of the ledger, whoever writes them.
 
 use super::client::{Client, WRITE, is_not_found, is_stale};
+use crate::oracles::calls::is_error_of_absent_bucket;
 use crate::oracles::file::Seen;
 use crate::oracles::receipt::{Promise, Window};
 use crate::oracles::require;
@@ -50,9 +51,17 @@ pub(super) async fn round(client: &Rc<Client>) -> Result<()> {
     Ok(())
 }
 
+/// Whether a call on `path` may have failed because the cluster hadn't the path's bucket.
+fn lacked_bucket(client: &Client, path: &str, began: Duration, error: &ClientError) -> bool {
+    client.shared.was_bucket_absent(path, began) && is_error_of_absent_bucket(error)
+}
+
 /// Judges the error of a call on `path`. Returns the errors that say nothing about the path.
 fn check_error(client: &Client, path: &str, began: Duration, error: ClientError) -> Result<()> {
     let (ledger, window) = (&client.shared.ledger, client.shared.window(began));
+    if lacked_bucket(client, path, began, &error) {
+        return Ok(());
+    }
     if is_not_found(&error) {
         require(ledger.check(path, &[], window));
     } else if !is_stale(&error) || ledger.candidates(path, window).len() == 1 {
@@ -82,6 +91,7 @@ async fn list(client: &Client, dir: &str) -> Result<()> {
     let (shared, began) = (&client.shared, os::now());
     let listed = async { client.fs.list(client.fs.resolve(dir.as_bytes()).await?.inode).await };
     let entries = match client.call(format!("list {dir}"), listed).await {
+        Err(error) if lacked_bucket(client, dir, began, &error) => return Ok(()),
         // A directory that is gone has no files.
         Err(error) if is_not_found(&error) || is_stale(&error) => Vec::new(),
         listed => listed?,
@@ -138,6 +148,7 @@ async fn read(client: &Client, path: &str) -> Result<()> {
         Ok(())
     };
     match client.close(handle, reads.await).await {
+        Err(error) if lacked_bucket(client, path, began, &error) => Ok(()),
         // An open file outlives its name, unless another writer has replaced its object.
         Err(error) if path.contains("/outside/") => check_error(client, path, began, error),
         result => result,

@@ -30,11 +30,14 @@ pub(super) async fn run(client: &Rc<Client>) -> Result<BTreeMap<&'static str, To
     if plan.has(Activity::Names) {
         dirs.extend([&tops.first, &tops.last, &tops.common].map(|top| format!("{top}/names")));
     }
-    dirs.extend(plan.has(Activity::Conflicts).then(|| conflicts::prefix(shared)));
+    dirs.extend(plan.has(Activity::Conflicts).then(|| conflicts::prefix(&tops.common)));
     dirs.extend(plan.has_user("bob").then(|| tops.hoard.clone()));
     for (index, other) in plan.clients.iter().enumerate() {
         dirs.extend(shared.tops_of(other).iter().map(|top| format!("{top}/{}", name_of(index))));
     }
+    // A bucket may be added on a directory that is empty, or missing.
+    let second = shared.cluster.second_bucket().filter(|_| os::pick(&[false, true]));
+    dirs.extend(second.map(|second| second.directory.clone()));
     for dir in dirs {
         client.mkdir(&dir).await?;
     }

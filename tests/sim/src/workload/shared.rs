@@ -3,7 +3,7 @@
 use super::conflicts::Conflict;
 use super::key_folder::GatewayRecords;
 use super::plan::{ClientPlan, WorkloadPlan};
-use crate::cluster::SimCluster;
+use crate::cluster::{ClusterPlan, SimCluster};
 use crate::oracles::calls::OpenCalls;
 use crate::oracles::exclusion::Exclusion;
 use crate::oracles::history::TreeHistory;
@@ -11,7 +11,6 @@ use crate::oracles::ledger::Ledger;
 use crate::oracles::receipt::Window;
 use crate::os::{self, rng};
 use ebb_dataplane_protocol::InlineData;
-use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use rand::Rng;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -49,14 +48,9 @@ pub(super) struct Tops {
 }
 
 impl Tops {
-    fn new(shards: u8) -> Self {
-        let name_in = |stem: &str, shard: u8| {
-            let mut names = (0..).map(|number| format!("{stem}{number}"));
-            let found =
-                names.find(|name| shard_of_root_dir_entry(name.as_bytes(), shards) == shard);
-            found.expect("names without end")
-        };
-        let (first, last) = (name_in("a", 0), name_in("b", shards - 1));
+    fn new(cluster: &ClusterPlan) -> Self {
+        let name_in = |stem: &str, shard: u8| cluster.top_level_name(stem, shard);
+        let (first, last) = (name_in("a", 0), name_in("b", cluster.shards - 1));
         Self { first, last, common: name_in("v", 0), hoard: name_in("h", 0) }
     }
 }
@@ -87,7 +81,7 @@ impl Shared {
         Self {
             cluster: cluster.clone(),
             plan,
-            tops: Tops::new(cluster.plan().shards),
+            tops: Tops::new(cluster.plan()),
             phase: watch::Sender::new(Phase::Running),
             calm_since: Cell::default(),
             strike_counts: Default::default(),
@@ -109,11 +103,26 @@ impl Shared {
         self.last_number.replace(self.last_number.get() + 1)
     }
 
-    /// Returns the top-level directories in which a client may write.
+    /// Returns the directory of the second bucket, while the cluster has that bucket.
+    pub(super) fn second_top(&self) -> Option<&str> {
+        let second = self.cluster.second_bucket().filter(|second| second.is_serving());
+        second.map(|second| second.directory.as_str())
+    }
+
+    /// Whether `path` is in the second bucket, and the cluster may have lacked that since `began`.
+    pub(super) fn was_bucket_absent(&self, path: &str, began: Duration) -> bool {
+        let buckets = self.cluster.buckets();
+        buckets.is_in_second(path) && buckets.second.is_some_and(|s| s.was_absent_since(began))
+    }
+
+    /// Returns the top-level directories in which a client may write now.
     pub(super) fn tops_of(&self, client: &ClientPlan) -> Vec<&str> {
         let tops = &self.tops;
         match client.user {
-            None => vec![&tops.first, &tops.last],
+            None => {
+                let of_first = [tops.first.as_str(), tops.last.as_str()];
+                of_first.into_iter().chain(self.second_top()).collect()
+            }
             Some("ada") => vec![&tops.common],
             Some(_) => vec![&tops.hoard],
         }
@@ -133,8 +142,7 @@ impl Shared {
     pub(super) fn compares_slowly(&self) -> bool {
         let plan = self.cluster.plan();
         plan.limits.outside_lists_per_s < 10
-            || plan.s3_features.page_entries_max < 1_000
-            || plan.s3_features.empty_page_share > 0.0
+            || plan.stores().any(|s3| s3.page_entries_max < 1_000 || s3.empty_page_share > 0.0)
     }
 
     /// Returns the size of a file that a put can store. Without data nodes it must be inline data

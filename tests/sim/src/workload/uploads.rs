@@ -29,7 +29,9 @@ pub(super) async fn round(client: &Rc<Client>) -> Result<()> {
     client.call("sync", client.fs.sync_queued_changes()).await?;
     let due = os::now() + Duration::from_millis(timings.flush_after_ms);
     // An upload may need reads, and no time is promised if these are slow.
-    while shared.cluster.has_only_mild_faults() && !s3.has_slow_reads() && s3.get(&small).is_none()
+    while shared.cluster.has_only_mild_faults()
+        && !s3.has_slow_reads()
+        && shared.cluster.buckets().get(&small).is_none()
     {
         if os::now() > due + SMALL_FILE_DELAY_MAX {
             os::fail(format!("under mild faults, {small} of {began:.3?} is not in the bucket"));

@@ -8,3 +8,4 @@ mod oracles;
 mod os;
 mod s3;
 mod seeds;
+mod stores;

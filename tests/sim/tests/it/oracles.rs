@@ -8,7 +8,7 @@ use ebb_history::history::{Answer, Failure, Kind, Name, Operation};
 use ebb_metaplane_protocol::check::Repair;
 use ebb_metaplane_protocol::{AdminCall, FsError};
 use ebb_sim::cluster::LogReadWatch;
-use ebb_sim::cluster::{ClusterPlan, SimCluster};
+use ebb_sim::cluster::{ClusterPlan, SecondBucketPlan, SimCluster};
 use ebb_sim::oracles::calls::{Circumstances, OpenCalls, is_error_allowed};
 use ebb_sim::oracles::exclusion::Exclusion;
 use ebb_sim::oracles::file::{FileModel, Seen};
@@ -231,11 +231,39 @@ fn a_follower_that_stays_behind_is_found() {
 }
 
 #[test]
+fn an_object_in_the_wrong_bucket_is_found_even_after_its_delete() {
+    let wrong_keys = [
+        (0, "home/a"),
+        (0, "s0/a"),
+        (0, "\0id/a"),
+        (1, "a0/a"),
+        (1, "s0/home/a"),
+        (1, ".ebb/users"),
+    ];
+    for (index, key) in wrong_keys {
+        ebb_sim::test(move || async move {
+            let second_bucket = Some(SecondBucketPlan::default());
+            let plan = ClusterPlan { second_bucket, ..ClusterPlan::default().without_nodes() };
+            let cluster = SimCluster::start(plan).await;
+            let buckets = cluster.buckets();
+            for path in ["a0/a", "s0/", "s0/home/a", "s0/.ebb/owner"] {
+                buckets.put(path, Bytes::new());
+            }
+            bucket::check_separation(buckets, &["home/"]).expect("each in its bucket");
+            let store = buckets.stores()[index];
+            store.put(key, Bytes::new());
+            store.delete(key);
+            expect_failure(bucket::check_separation(buckets, &["home/"]), "has got the key");
+        });
+    }
+}
+
+#[test]
 fn the_checks_of_the_final_state_find_each_damage() {
     ebb_sim::test(|| async {
         let cluster = SimCluster::start(ClusterPlan::default()).await;
-        let (fs, s3) = (connect(&cluster).await, cluster.s3());
-        s3.put("theirs", Bytes::from_static(b"theirs"));
+        let (fs, buckets) = (connect(&cluster).await, cluster.buckets());
+        buckets.put("theirs", Bytes::from_static(b"theirs"));
         fs.write_file(b"/theirs", b"ours", 0o644, FileOwner::default()).await.expect("written");
         let mut status = cluster.status().await;
         let work = status::unfinished_work(&status, &cluster);
@@ -245,14 +273,17 @@ fn the_checks_of_the_final_state_find_each_damage() {
         expect_failure(status::check_bounds(&status, cluster.plan()), "sessions");
 
         let tree = bucket::read_tree(&fs).await.expect("a tree");
-        expect_failure(bucket::check_against_tree(s3, &tree), "has 4 bytes, but 6 in the bucket");
-        expect_failure(bucket::check_bytes(s3, "theirs", b"thens"), "at offset 3");
-        bucket::check_other_writers_objects(s3, None).expect("not flushed yet");
+        expect_failure(
+            bucket::check_against_tree(buckets, &tree),
+            "has 4 bytes, but 6 in the bucket",
+        );
+        expect_failure(bucket::check_bytes(buckets, "theirs", b"thens"), "at offset 3");
+        bucket::check_other_writers_objects(buckets, &[]).expect("not flushed yet");
         cluster
             .admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true })
             .await
             .expect("flushed");
-        expect_failure(bucket::check_other_writers_objects(s3, None), "theirs is damaged");
+        expect_failure(bucket::check_other_writers_objects(buckets, &[]), "theirs is damaged");
 
         status::fsck(&cluster).await.expect("sound");
         let wrong_inode_count = Repair::Count { counter: 8, by: 5, repairs: 0 };

@@ -25,13 +25,14 @@ use aws_smithy_http_client::{
     tls::{Provider, TlsContext, TrustStore, rustls_provider::CryptoMode},
 };
 use aws_smithy_runtime_api::client::{
-    interceptors::context::BeforeSerializationInterceptorContextRef, orchestrator::Metadata,
+    http::http_client_fn, interceptors::context::BeforeSerializationInterceptorContextRef,
+    orchestrator::Metadata,
 };
 use aws_smithy_types::{retry::RetryConfig, timeout::TimeoutConfig};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 use super::{blank::UnescapeKeyInterceptor, credentials::RenewingCredentialsProvider, self_signed};
-use crate::{config::BucketConfig, driver::env_variable};
+use crate::{HttpClient, config::BucketConfig, driver::env_variable};
 
 const REGION_DEFAULT: &str = "us-east-1";
 
@@ -105,14 +106,11 @@ pub(super) async fn build_sdk_client(config: &BucketConfig) -> Client {
 }
 
 /// Builds the SDK's client from `config` alone. `http_client` carries its requests.
-pub(super) fn build_sdk_client_through(
-    config: &BucketConfig,
-    http_client: SharedHttpClient,
-) -> Client {
+pub(super) fn build_sdk_client_through(config: &BucketConfig, http_client: HttpClient) -> Client {
     let sdk = aws_sdk_s3::config::Builder::new()
         .behavior_version(BehaviorVersion::latest())
         .region(Region::new(config.region.as_deref().unwrap_or(REGION_DEFAULT).to_owned()))
-        .http_client(http_client)
+        .http_client(http_client_fn(move |_, _| http_client.clone()))
         .force_path_style(true);
     Client::from_conf(apply_bucket_config(sdk, config, None).build())
 }

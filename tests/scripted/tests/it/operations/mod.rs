@@ -7,6 +7,7 @@
 //! 3. It checks the bucket, the requests that S3 has got, and the status.
 //! 4. At the end the rig does what `ebb fsck` does.
 
+mod buckets;
 mod client;
 mod costs;
 mod evictions;
@@ -17,4 +18,5 @@ mod other_servers;
 mod outside;
 mod rig;
 mod slow_uploads;
+mod stores;
 mod transfers;

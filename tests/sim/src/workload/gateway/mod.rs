@@ -13,9 +13,8 @@ mod requests;
 use super::shared::{Phase, Shared};
 use crate::cluster::SimCluster;
 use crate::os::{self, Machine, rng};
-use aws_smithy_runtime_api::client::http::{SharedHttpConnector, http_client_fn};
 use balancer::{Balancer, HOST_NAME};
-use ebb_bucket::{Bucket, BucketConfig};
+use ebb_bucket::{Bucket, BucketConfig, HttpClient};
 use ebb_gateway::{GatewayConfig, GatewayEnvironment, GatewayServer, S3Credentials};
 use rand::Rng;
 use requests::Caller;
@@ -78,11 +77,11 @@ pub async fn start_gateway(cluster: &SimCluster) -> GatewayServer {
 /// Returns the operator's S3 client, which sends each request to one of these machines' gateways.
 pub async fn connect_to_gateways(cluster: &SimCluster, gateways: Vec<Machine>) -> Bucket {
     let key = S3Credentials::for_operator(&cluster.key());
-    let config = BucketConfig { read_attempts: 1, ..cluster.s3().bucket_config() }
+    let name = cluster.s3().bucket_config().bucket;
+    let config = BucketConfig { read_attempts: 1, ..BucketConfig::new(name) }
         .with_endpoint(format!("http://{HOST_NAME}"))
         .with_credentials(key.access_key_id, key.secret_access_key);
-    let http = http_client_fn(move |_, _| SharedHttpConnector::new(Balancer(gateways.clone())));
-    Bucket::connect_through(config, Some(http)).await
+    Bucket::connect_through(config, Some(HttpClient::new(Balancer(gateways)))).await
 }
 
 /// Checks the history of each key, when all is flushed.

@@ -1,0 +1,205 @@
+//! A second bucket: its addition and removal, and its independence from the first (R241 to R243).
+
+use super::client::errno;
+use super::rig::{MINUTE, Rig, plan, plan_with_flushes_after, random_bytes, run, wait_for};
+use crate::common::SECOND;
+use ebb_bucket::Operation;
+use ebb_metaplane_protocol::admin::UNCONFIRMED_SHUTDOWN_TIMEOUT;
+use ebb_sim::cluster::{ClusterPlan, SecondBucket, SecondBucketPlan};
+use ebb_sim::s3::{FaultKind, FaultRule, S3Server};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// Starts the cluster, and the store of a bucket for its last shard.
+async fn start_with_second_store(rig: &Rig, plan: ClusterPlan) -> &SecondBucket {
+    let second = SecondBucketPlan { shard: plan.shards - 1, ..SecondBucketPlan::default() };
+    rig.start(ClusterPlan { second_bucket: Some(second), ..plan }).await;
+    rig.cluster().second_bucket().expect("a second bucket")
+}
+
+async fn add(rig: &Rig) {
+    Box::pin(rig.cluster().add_second_bucket(2 * MINUTE)).await.expect("the bucket is added");
+}
+
+async fn remove(rig: &Rig) {
+    Box::pin(rig.cluster().remove_second_bucket(2 * MINUTE)).await.expect("the bucket is removed");
+}
+
+fn text_of(store: &S3Server, key: &str) -> String {
+    String::from_utf8_lossy(&store.get(key).expect("an object").body).into_owned()
+}
+
+/// The first bucket may have the marker of the second one's directory.
+fn expect_no_file_in_first_bucket(rig: &Rig, dir: &str) {
+    let (keys, marker) = (rig.keys(""), format!("{dir}/"));
+    assert!(keys.iter().all(|key| *key == marker), "{keys:?}");
+}
+
+#[test]
+fn an_unconfirmed_removal_is_undone() {
+    run(async |rig| {
+        let second = start_with_second_store(rig, plan()).await;
+        add(rig).await;
+        let client = rig.library().await;
+        let [open, new] = ["open", "new"].map(|name| format!("{}/{name}", second.directory));
+        let file = client.create(&open).await;
+        client.write_at(file, 0, b"before").await;
+        client.fsync(file).await;
+        let waits = rig.cluster().remove_second_bucket(Duration::ZERO).await;
+        assert!(waits.expect_err("a file is open").contains("open for writing"));
+
+        sleep(UNCONFIRMED_SHUTDOWN_TIMEOUT - 2 * SECOND).await;
+        assert_eq!(errno(client.try_create_new(&new).await), libc::EROFS);
+        wait_for("changes", 5 * SECOND, async || client.try_create_new(&new).await.is_ok()).await;
+        client.write_at(file, 6, b", after").await;
+        client.close(file).await;
+        rig.flush().await;
+        assert_eq!(text_of(&second.store, "open"), "before, after");
+        assert_eq!(text_of(&second.store, "new"), "");
+    });
+}
+
+/// The silence outlasts the timeout of a request. More files wait for the silent bucket than the
+/// flush loop has batches.
+fn flush_beside_silent_bucket(is_first_silent: bool) {
+    run(async move |rig| {
+        let second = start_with_second_store(rig, plan_with_flushes_after(5_000)).await;
+        add(rig).await;
+        let (client, buckets) = (rig.library().await, rig.cluster().buckets());
+        let mut dirs = ["dir".to_owned(), format!("{}/dir", second.directory)];
+        if !is_first_silent {
+            dirs.reverse();
+        }
+        let [silent_dir, other_dir] = &dirs;
+        client.mkdir(silent_dir).await;
+        client.mkdir(other_dir).await;
+        let (silent, _) = buckets.locate(silent_dir);
+        let data = random_bytes(200_000);
+        let waiting = Vec::from_iter((0..6).map(|number| format!("{silent_dir}/{number}")));
+        for path in &waiting {
+            client.write(path, &data).await;
+            // Each file gets into a batch of its own.
+            sleep(rig.cluster().plan().timings.idle_loop_interval()).await;
+        }
+        silent.choose_faults_with(|_| Some(FaultKind::Hold));
+
+        for number in 0..8 {
+            sleep(5 * SECOND).await;
+            let path = format!("{other_dir}/{number}");
+            client.write(&path, &data).await;
+            wait_for(&path, 8 * SECOND, async || buckets.get(&path).is_some()).await;
+        }
+        assert!(waiting.iter().all(|path| buckets.get(path).is_none()), "the store wasn't silent");
+        silent.choose_faults_with(|_| None);
+        let is_stored = |path: &String| buckets.get(path).is_some_and(|o| o.body == data);
+        wait_for("the files that waited", 4 * MINUTE, async || waiting.iter().all(is_stored)).await;
+    });
+}
+
+#[test]
+fn a_silent_second_bucket_does_not_hold_up_the_flushes_of_the_first() {
+    flush_beside_silent_bucket(false);
+}
+
+#[test]
+fn a_silent_first_bucket_does_not_hold_up_the_flushes_of_the_second() {
+    flush_beside_silent_bucket(true);
+}
+
+/// The PUT that ends a step of an addition or a removal: in which bucket, and a part of its key.
+/// The steps' commands in the Raft log are between these PUTs.
+#[derive(Clone, Copy)]
+enum Step {
+    InFirst(&'static str),
+    InSecond(&'static str),
+}
+
+/// A PUT takes effect just before its leader is killed, or when the next leader is at work.
+const FATES: [FaultKind; 2] =
+    [FaultKind::DelayReply { ms: 5_000 }, FaultKind::Delay { ms: LATE_PUT_MS }];
+const LATE_PUT_MS: u64 = 15_000;
+
+/// Returns a plan whose second bucket is in another shard than the user table.
+fn plan_for_crashes() -> ClusterPlan {
+    let mut plan = ClusterPlan { shards: 2, ..plan() };
+    (plan.timings.request_valid_ms, plan.s3_features.request_lifetime) = (20_000, 20 * SECOND);
+    plan
+}
+
+/// Kills the leader while `work` is at `step`. Returns when the step's PUT has met its `fate`.
+async fn crash_during(rig: &Rig, step: Step, fate: FaultKind, work: impl Future<Output = ()>) {
+    let stores = rig.cluster().buckets().stores();
+    let (store, key) = match step {
+        Step::InFirst(key) => (stores[0], key),
+        Step::InSecond(key) => (stores[1], key),
+    };
+    store.add_rule(FaultRule::for_next_requests(Operation::Put, 1, fate).with_key_containing(key));
+    let crash = async {
+        wait_for(key, MINUTE, async || store.remaining_rules().is_empty()).await;
+        let server = &rig.cluster().servers()[0];
+        server.kill();
+        sleep(SECOND).await;
+        server.start();
+        sleep(Duration::from_millis(LATE_PUT_MS)).await;
+    };
+    tokio::join!(work, crash);
+}
+
+fn crash_during_addition(step: Step) {
+    for fate in FATES {
+        run(async move |rig| {
+            let second = start_with_second_store(rig, plan_for_crashes()).await;
+            second.store.put("theirs", "theirs".into());
+            crash_during(rig, step, fate, add(rig)).await;
+
+            assert!(text_of(&rig.s3, ".ebb/users").contains(second.store.machine().name()));
+            let (client, dir) = (rig.library().await, &second.directory);
+            client.expect(&format!("{dir}/theirs"), "theirs").await;
+            client.write(&format!("{dir}/ours"), "ours").await;
+            rig.flush().await;
+            assert_eq!(text_of(&second.store, "ours"), "ours");
+            expect_no_file_in_first_bucket(rig, dir);
+        });
+    }
+}
+
+fn crash_during_removal(step: Step) {
+    for fate in FATES {
+        run(async move |rig| {
+            let second = start_with_second_store(rig, plan_for_crashes()).await;
+            second.store.put("theirs", "theirs".into());
+            add(rig).await;
+            let (client, dir) = (rig.library().await, &second.directory);
+            client.expect(&format!("{dir}/theirs"), "theirs").await;
+            client.write(&format!("{dir}/ours"), "ours").await;
+            client.disconnect().await;
+            crash_during(rig, step, fate, remove(rig)).await;
+
+            assert!(!text_of(&rig.s3, ".ebb/users").contains(second.store.machine().name()));
+            assert!(text_of(&second.store, ".ebb/owner").contains(r#""asleep":true"#));
+            let client = rig.library().await;
+            assert!(!client.exists(&format!("{dir}/ours")).await);
+            add(rig).await;
+            for name in ["ours", "theirs"] {
+                client.expect(&format!("{dir}/{name}"), name).await;
+            }
+            expect_no_file_in_first_bucket(rig, dir);
+        });
+    }
+}
+
+#[test]
+fn an_addition_survives_a_crash_of_the_leader_at_each_step() {
+    use Step::{InFirst, InSecond};
+    for step in [InSecond(".ebb/probe/"), InSecond(".ebb/owner"), InFirst(".ebb/users")] {
+        crash_during_addition(step);
+    }
+}
+
+#[test]
+fn a_removal_survives_a_crash_of_the_leader_at_each_step() {
+    use Step::{InFirst, InSecond};
+    for step in [InSecond("ours"), InSecond(".ebb/owner"), InFirst(".ebb/users")] {
+        crash_during_removal(step);
+    }
+}
