@@ -243,6 +243,7 @@ impl ProcessResources {
             rights_cache: Default::default(),
             user_limiter: Default::default(),
             user_table_change_lock: Default::default(),
+            bucket_addition_lock: Default::default(),
             command_permits: tokio::sync::Semaphore::new(
                 crate::server::CLIENT_COMMANDS_IN_FLIGHT_MAX,
             ),

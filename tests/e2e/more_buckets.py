@@ -131,8 +131,12 @@ def test_each_file_is_an_object_in_the_bucket_of_its_directory():
         (m / "data").mkdir()
         check(os.listdir(m / "data") == [] and not (m / "models").exists(), os.listdir(m))
         add(c, "/data", data, prefix="team")
-        add(c, "/models", models, "--read-only")
+        add(c, "/models", models, "--read-only", "--uid", 1234, "--dir-mode", 775)
+        # A repetition keeps the owner, whoever runs it.
+        add(c, "/models", models, "--read-only", "--dir-mode", 775)
         wait_for_names(m, "data", "models")
+        top = (m / "models").stat()
+        check((top.st_uid, top.st_mode & 0o777) == (1234, 0o775), f"the new directory has {top}")
         wait_for_names(m / "data", "gone", "old")
 
         check((m / "models/llm/weights").read_bytes() == b"weights", "an object is a file")
@@ -248,6 +252,7 @@ def test_a_users_own_bucket_is_her_volume_and_her_key_stays_in_its_file():
         check_objects(hers, files | {"notes": b"from her bucket"})
         for command in ["list"], ["remove", "/ada"]:
             refused(ada.ebb("bucket", *command, ok=False), DENIED)
+        refused(c.ebb("bucket", "remove", "/ada", ok=False), 1, "ebb volume remove", ": /ada")
         signatures = [r.headers["authorization"] for r in list(hers.front.requests)]
         check(all(key["AWS_ACCESS_KEY_ID"] in s for s in signatures), "another key is used")
 
@@ -403,6 +408,30 @@ def test_the_past_of_an_added_bucket_is_shown_and_restored():
         check(restore(c, "/data/set", at)["files"] == 2, "two files are restored")
         (m / "data/set/later").unlink()
         same(before, digest(m / "data/set"), "after the restore")
+
+
+@slow
+def test_a_view_of_the_first_bucket_shows_no_added_bucket_as_it_is_now():
+    with cluster(s3="minio", nodes=1) as c:
+        data, plain = c.s3.another_bucket("data"), c.s3.another_bucket("plain")
+        for store in c.s3, data:
+            on = {"Status": "Enabled"}
+            store.boto.put_bucket_versioning(Bucket=store.bucket, VersioningConfiguration=on)
+        data.put("file", old := random.randbytes(ON_NODES_BYTES))
+        plain.put("file")
+        add(c, "/data", data)
+        add(c, "/plain", plain)
+        at = clean_cut(c)
+        data.put("file", b"new")
+        with another_cluster(c, c.s3) as view:
+            view.dir.mkdir(0o700)
+            shutil.copy(c.dir / "key", view.dir)
+            view.up(at=at)
+            m = view.mount()
+            check((m / "data/file").read_bytes() == old, "the file is that of the view's time")
+            expect(errno.EIO, lambda: os.listdir(m / "plain"), "a bucket without versions")
+            error = wait_for_state(view, "plain", "closed")["error"]
+            check("keeps no versions" in error, error)
 
 
 def check_suites_in_added_bucket(c, store):

@@ -252,6 +252,12 @@ def test_a_bucket_that_is_away_is_removed_only_with_consent():
         check_objects(data, {"theirs": b"x"})
         check_objects(c.s3, {})
 
+        data.front.rule = lambda r: refuse(403, "AccessDenied") if r.changes else None
+        refused(remove("--timeout", 1), 5, "gives EIO", "run it again")
+        data.front.rule = None
+        c.ebb("bucket", "remove", "/data")
+        check(is_given_back(data), "the repeated removal gives the bucket back")
+
 
 def kill_leader_at_put(c, command, store, key, is_carried_out):
     """Runs a command until it causes a PUT of a key that begins with `key`. Kills the leader before

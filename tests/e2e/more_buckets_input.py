@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shutil
 import subprocess
 
 from access import allow
@@ -12,6 +13,7 @@ from more_buckets import (
     add,
     another_cluster,
     check_objects,
+    is_given_back,
     listed,
     wait_for_names,
     wait_for_state,
@@ -62,6 +64,7 @@ def test_a_wrong_url_key_or_region_adds_no_bucket():
         ]:
             said = c.ebb("bucket", "add", *arguments, ok=False)
             refused(said, code, *words)
+            check("ebb up" not in said.stderr, f"the advice is for another command: {said.stderr}")
             check("old-key" not in said.stderr, f"the error has the secret: {said.stderr}")
         data.front.rule = play_region
         in_wrong_region = add(c, "/data", data, ok=False)
@@ -142,6 +145,7 @@ def test_a_bucket_of_another_cluster_is_only_read():
             other.up()
             c.up()
             check("belongs to" in wait_for_state(c, "data", "closed")["error"], listed(c))
+            refused(add(c, "/data", data, ok=False), 1, "isn't ready", "belongs to")
             d = c.mount() / "data"
             check((d / "file").read_bytes() == b"x", "its files are read")
             expect(errno.EPERM, (d / "new").touch, "a new file in the other cluster's bucket")
@@ -150,6 +154,34 @@ def test_a_bucket_of_another_cluster_is_only_read():
         (d / "new").write_bytes(b"ours")
         c.ebb("flush", "--wait")
         check_objects(data, {"file": b"x", "new": b"ours"})
+
+
+@slow
+def test_a_cluster_on_a_copy_of_the_first_bucket_must_steal_the_added_ones():
+    with cluster(s3="minio", nodes=1) as c:
+        data, copy = c.s3.another_bucket("data"), c.s3.another_bucket("copy")
+        add(c, "/data", data)
+        d = c.mount() / "data"
+        (d / "delegated").mkdir()
+        copy.put(".ebb/users", c.s3.get(".ebb/users"))
+        with another_cluster(c, copy) as other:
+            other.dir.mkdir(0o700)
+            shutil.copy(c.dir / "key", other.dir)
+            other.up()
+            check("belongs to" in wait_for_state(other, "data", "closed")["error"], listed(other))
+            check(listed(c)["data"]["state"] == "ready", listed(c))
+            add(other, "/data", data, "--steal-bucket")
+            wait_for_state(c, "data", "closed")
+
+            def is_create_refused():
+                try:
+                    (d / "delegated" / os.urandom(8).hex()).touch()
+                except PermissionError:
+                    return True
+
+            wait_for("the delegation to end", is_create_refused)
+            c.ebb("bucket", "remove", "/data", "--give-up", "--yes")
+            check(not is_given_back(data), "the former owner has released the bucket")
 
 
 def test_no_rename_or_link_crosses_buckets_and_their_directories_stay():

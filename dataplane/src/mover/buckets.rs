@@ -111,9 +111,9 @@ impl NodeBuckets {
         for (id, json) in all {
             match serde_json::from_str::<BucketConfig>(&json) {
                 Ok(config) => {
-                    let read_only = config.read_only || first.config().read_only;
-                    let open = || first.open_other(id, BucketConfig { read_only, ..config });
-                    added.entry(id).or_insert_with(|| NodeBucket::new(open()));
+                    added
+                        .entry(id)
+                        .or_insert_with(|| NodeBucket::new(first.open_other(id, config)));
                 }
                 Err(error) => tracing::warn!(%error, "a bucket's configuration is unreadable"),
             }

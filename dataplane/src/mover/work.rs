@@ -80,9 +80,8 @@ pub(super) async fn get_object_range(
         Ok(Ok(_)) => return Err(S3FetchError::Changed),
         Ok(Err(e)) => e,
         Err(_) => {
-            let key = object_key(key);
-            bucket
-                .report_error(&format!("S3 did not answer a read of '{key}' in {FETCH_TIMEOUT:?}"));
+            let (url, key) = (bucket.for_gets.config().url(), object_key(key));
+            bucket.report_error(&format!("a read of {url}{key} got no reply in {FETCH_TIMEOUT:?}"));
             return Err(S3FetchError::Unavailable);
         }
     };

@@ -127,10 +127,13 @@ fn a_removal_waits_for_writers_and_flushes_and_deletes_no_object() {
     w.close(ours).expect("closed");
     w.done(forget(false));
     assert_eq!(phase(&w), Some(BucketPhase::Draining));
+    w.mkdir(s, ROOT, "other").expect("made");
     w.settle_all();
     let stored = objects_of_added_bucket(&w);
     assert_eq!(stored[&DATA.qualify_key("ours")].body, b"ours");
 
+    w.rename(s, (ROOT, "other"), (ROOT, "renamed")).expect("renamed in the first bucket");
+    assert_eq!(w.read().pending_dir_rename_count(), Ok(1));
     w.done(forget(false));
     assert_eq!(phase(&w), Some(BucketPhase::Forgotten));
     assert!(w.read().attr_and_is_incomplete(inode).is_err());

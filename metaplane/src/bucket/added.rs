@@ -1,21 +1,22 @@
 //! Tests an added bucket, and takes, checks and gives back its owner object (PROTOCOL R240, R241).
 //!
-//! The owner object of an added bucket names the bucket's id. That id is in the user table of one
-//! first bucket, whose own owner object admits one cluster at a time. So a cluster that wakes on
-//! the first bucket finds its added buckets to be its own, even after a crash.
+//! The owner object of an added bucket names the bucket's id, and the first bucket whose user table
+//! has that id. The first bucket's own owner object admits one cluster at a time. So a cluster that
+//! wakes there finds the added buckets to be its own, even after a crash. One on a copy doesn't.
 
 use super::BucketManager;
 use super::open::{AddedBucketOwnership, OpenBucket, parse_bucket_config};
 use super::own_objects::BucketOwnerObject;
 use super::owner::{OWNER_OBJECT_REWRITE_INTERVAL, await_ownership_check, now_ms};
 use crate::base::fs_error;
-use crate::error::MetaError;
+use crate::error::endpoint_for_display;
 use ebb_bucket::probe::probe_s3_capabilities;
 use ebb_bucket::{BucketConfig, ErrorKind, ListRequest, S3Capabilities, S3Error};
-use ebb_dataplane_protocol::BucketId;
+use ebb_dataplane_protocol::{BucketId, crc32c_append};
 use ebb_metaplane_protocol::buckets::BucketPhase;
 use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_namespace::BucketRecord;
 use ebb_rpc::awake::{Instant, timeout_excluding_stalls};
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -25,7 +26,7 @@ use std::time::Duration;
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a shutdown or a removal tries to give a bucket back.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause after a failed attempt to probe or to take a bucket.
+/// The pause after an attempt to probe or to take a bucket has failed for a transient reason.
 const ACQUIRE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often a leader looks whether the cluster owns its first bucket yet.
 const FIRST_BUCKET_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -39,6 +40,25 @@ impl BucketOwnerObject {
     }
 }
 
+impl OpenBucket {
+    /// Fails if this is an added view of a past that the bucket doesn't have. Without versions, its
+    /// listings would lack each file that was changed since. Asks only until it has succeeded once.
+    pub(super) async fn check_added_view(&self) -> Result<(), S3Error> {
+        let is_added_view = self.id() != BucketId::FIRST && self.config().at_unix_ms.is_some();
+        if !is_added_view || self.capabilities.get().is_some() {
+            return Ok(());
+        }
+        if let Err(e) = self.check_access().await {
+            if e.kind == ErrorKind::Invalid {
+                let _ = self.why_no_view.set(e.message.clone());
+            }
+            return Err(e);
+        }
+        let _ = self.capabilities.set(S3Capabilities::default());
+        Ok(())
+    }
+}
+
 /// Whether two configurations name one bucket, perhaps with different prefixes and endpoints.
 fn has_same_name(a: &BucketConfig, b: &BucketConfig) -> bool {
     (a.store, &a.account, &a.bucket) == (b.store, &b.account, &b.bucket)
@@ -46,15 +66,53 @@ fn has_same_name(a: &BucketConfig, b: &BucketConfig) -> bool {
 
 /// The error of `ebb bucket add` for a request that has failed.
 fn error_of_new_bucket(e: &S3Error, config: &BucketConfig) -> FsError {
-    let is_write_denied = e.kind == ErrorKind::Denied && e.op.is_mutation();
-    FsError::Invalid(match MetaError::from_fatal_s3_error(e, config) {
-        _ if is_write_denied => format!("{e}. If these credentials may only read, use --read-only"),
-        Some(fatal) => fatal.to_string(),
-        None => format!("{} doesn't answer: {e}. Check --endpoint and --region", config.url()),
+    let (url, endpoint) = (config.url(), endpoint_for_display(config));
+    let credentials = match &config.credentials_name {
+        Some(name) => format!("the servers' file of credentials {name:?}"),
+        None => "the servers' own credentials, or give others with --credentials".to_owned(),
+    };
+    FsError::Invalid(match e.kind {
+        ErrorKind::NoSuchBucket => {
+            format!("{url} does not exist at {endpoint}: create it, or check --endpoint")
+        }
+        ErrorKind::Denied if e.op.is_mutation() => {
+            format!("{e}. If these credentials may only read, use --read-only")
+        }
+        ErrorKind::Denied | ErrorKind::Credentials => format!(
+            "the store at {endpoint} refuses access to the bucket: {e}; check the bucket's policy \
+             and {credentials}"
+        ),
+        ErrorKind::Invalid if e.op.is_mutation() => {
+            format!("{e}. Check --sse, --sse-kms-key-id and --storage-class")
+        }
+        // S3 answers a request for another region with 301 or 400.
+        ErrorKind::Invalid if e.message.starts_with("HTTP ") => {
+            format!("{e}. Check --region and --endpoint")
+        }
+        _ if e.is_permanent() => e.to_string(),
+        _ => format!("{url} doesn't answer: {e}. Check --endpoint and --region"),
     })
 }
 
 impl BucketManager {
+    /// See [`BucketOwnerObject::added_to`].
+    fn first_bucket_url_and_endpoint_crc(&self) -> (String, u32) {
+        let first = &self.config.bucket;
+        let endpoint = first.endpoint.clone().or_else(|| std::env::var("AWS_ENDPOINT_URL").ok());
+        (first.url(), crc32c_append(0, endpoint.unwrap_or_default().as_bytes()))
+    }
+
+    /// Whether the owner object of an added bucket names this cluster. The id isn't enough, because
+    /// a copy of the first bucket has it, too. The voters of one Raft group may reach the first
+    /// bucket through different endpoints.
+    fn is_named_as_owner(&self, owner: &BucketOwnerObject, bucket: &OpenBucket) -> bool {
+        let (our_url, our_crc) = self.first_bucket_url_and_endpoint_crc();
+        owner.added_as == Some(bucket.id())
+            && owner.added_to.as_ref().is_some_and(|(url, crc)| {
+                *url == our_url && (*crc == our_crc || owner.group == self.voter.raft_group_name())
+            })
+    }
+
     /// Checks that a bucket can be added, and probes it. Changes nothing but test objects.
     pub(crate) async fn test_new_bucket(
         &self,
@@ -85,7 +143,7 @@ impl BucketManager {
         }
         self.check_no_overlap_with_own_buckets(bucket, &others, table).await?;
         if let Some((owner, _)) = bucket.read_owner_object().await.map_err(failed)?
-            && !(steals || owner.asleep || owner.added_as == Some(bucket.id()))
+            && !(steals || owner.asleep || self.is_named_as_owner(&owner, bucket))
         {
             return Err(FsError::Invalid(format!(
                 "{url} belongs to {}: stop that one with `ebb down`, or use --read-only. If it is \
@@ -137,6 +195,7 @@ impl BucketManager {
     }
 
     async fn probe_added_bucket(&self, bucket: &OpenBucket) -> Result<(), S3Error> {
+        bucket.check_added_view().await?;
         if bucket.capabilities.get().is_none() {
             let who = format!("server-{}-{}", self.config.node_id, self.config.shard);
             let found = match bucket.config().read_only {
@@ -148,20 +207,35 @@ impl BucketManager {
         Ok(())
     }
 
-    /// Makes the owner object of an added bucket name this cluster, unless another cluster has the
-    /// bucket and `steals` is false. Writes only if the object is missing, asleep or old.
-    pub(crate) async fn take_added_bucket(
+    /// Takes a bucket for `ebb bucket add`, through the client that has tested it.
+    pub(crate) async fn take_tested_bucket(
         &self,
-        bucket: &OpenBucket,
+        tested: &OpenBucket,
         steals: bool,
     ) -> FsResult<()> {
+        self.take_added_bucket(tested, steals).await?;
+        // A bucket that was lost needn't wait for its next check.
+        let bucket = self.bucket_by_id(tested.id());
+        let _alone = bucket.owner_object_lock.lock().await;
+        if bucket.is_lost() {
+            let ownership = tested.ownership().clone();
+            *bucket.ownership() = ownership;
+            bucket.flush_due.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Makes the owner object of an added bucket name this cluster, unless another cluster has the
+    /// bucket and `steals` is false. Writes only if the object is missing, asleep or old.
+    async fn take_added_bucket(&self, bucket: &OpenBucket, steals: bool) -> FsResult<()> {
         let _alone = bucket.owner_object_lock.lock().await;
         let term = self.voter.leading_term();
         let found = bucket.read_owner_object().await.map_err(|e| super::fs_error(&e))?;
-        let is_ours = |owner: &BucketOwnerObject| owner.added_as == Some(bucket.id());
+        let is_ours = |owner: &BucketOwnerObject| self.is_named_as_owner(owner, bucket);
         let is_current = |owner: &BucketOwnerObject| {
             u128::from(now_ms().abs_diff(owner.renewed_ms))
                 < OWNER_OBJECT_REWRITE_INTERVAL.as_millis()
+                && owner.group == self.voter.raft_group_name()
         };
         match found.as_ref().map(|(owner, _)| owner).filter(|owner| !owner.asleep) {
             Some(owner) if is_ours(owner) && is_current(owner) => {}
@@ -204,7 +278,7 @@ impl BucketManager {
             let _alone = bucket.owner_object_lock.lock().await;
             *bucket.ownership() = AddedBucketOwnership::Unknown;
             match bucket.read_owner_object().await.map_err(|e| super::fs_error(&e))? {
-                Some(found) if found.0.added_as == Some(bucket.id()) => {
+                Some(found) if self.is_named_as_owner(&found.0, bucket) => {
                     self.write_added_owner_object(bucket, Some(found), true).await
                 }
                 _ => Ok(()),
@@ -223,10 +297,12 @@ impl BucketManager {
         let added_as = Some(bucket.id());
         // A cluster that had the bucket as its first one must see that it has changed hands.
         let (incarnation, n) = found.as_ref().map_or((1, 1), |(owner, _)| {
-            (owner.incarnation.saturating_add((owner.added_as != added_as).into()), owner.n + 1)
+            let changes_hands = !self.is_named_as_owner(owner, bucket);
+            (owner.incarnation.saturating_add(changes_hands.into()), owner.n + 1)
         });
+        let added_to = Some(self.first_bucket_url_and_endpoint_crc());
         let first_version = self.new_owner_object(incarnation, ebb_voter::random_u128());
-        let next = BucketOwnerObject { n, asleep, added_as, ..first_version };
+        let next = BucketOwnerObject { n, asleep, added_as, added_to, ..first_version };
         let expected = found.as_ref().map(|(_, etag)| etag);
         let swapped = bucket.compare_and_swap_owner_object(expected, next).await;
         match swapped.map_err(|e| super::fs_error(&e))? {
@@ -237,7 +313,8 @@ impl BucketManager {
 
     /// The leader's loop that probes and takes an added bucket, and then checks its owner. A bucket
     /// that is away, or has another owner, is tried again for ever.
-    pub(crate) async fn run_added_bucket_upkeep(&self, bucket: &OpenBucket, directory: &str) {
+    pub(crate) async fn run_added_bucket_upkeep(&self, bucket: &OpenBucket, record: &BucketRecord) {
+        let directory = record.entry.directory.as_str();
         let mut hidden_key_checked_at: Option<Instant> = None;
         loop {
             while !self.is_bucket_owner() && !bucket.config().read_only {
@@ -245,7 +322,8 @@ impl BucketManager {
             }
             if let Err(error) = self.check_added_bucket(bucket).await {
                 tracing::debug!(directory, %error, "an added bucket isn't usable");
-                if !self.owns(bucket) {
+                let is_transient = !bucket.is_lost() && !matches!(error, FsError::S3Refused(_));
+                if is_transient && !self.owns(bucket) {
                     tokio::time::sleep(ACQUIRE_RETRY_DELAY).await;
                     continue;
                 }
@@ -256,6 +334,8 @@ impl BucketManager {
             {
                 *bucket.hidden_key.lock().unwrap_or_else(PoisonError::into_inner) = found;
                 hidden_key_checked_at = Some(Instant::now());
+                // Where listings are enough for `stat`, nothing else gives the directory its owner.
+                let _ = self.load_directory_attrs(record.dir).await;
             }
             self.wait_for_next_ownership_check(bucket).await;
         }

@@ -144,11 +144,14 @@ impl BucketManager {
                 Ok(HeadOutcome::Attrs(inode, info.etag.as_str().to_owned(), attrs))
             }
             // The directory exists only as a prefix of other keys. No `dir/` object carries its
-            // attributes, so it gets the defaults.
+            // attributes, so it gets the defaults. An added bucket's directory gets that bucket's.
             None if etag.is_empty() => Ok(HeadOutcome::Attrs(
                 inode,
                 String::new(),
-                attributes::default_attrs_for_prefix_dir(self.bucket_of(&key).config(), true),
+                attributes::default_attrs_for_prefix_dir(
+                    self.bucket_of_entries(inode).config(),
+                    true,
+                ),
             )),
             changed => {
                 let attr_result = self

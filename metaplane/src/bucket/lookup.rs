@@ -31,7 +31,9 @@ impl BucketManager {
         op: Operation,
         key: &str,
     ) -> Result<S3Permit, S3Error> {
-        self.bucket_of(key).request_queue.acquire_permit(op, key).await
+        let bucket = self.bucket_of(key);
+        bucket.check_added_view().await?;
+        bucket.request_queue.acquire_permit(op, key).await
     }
 
     /// Sends a HEAD for `key`. Returns `None` if there is no such object.

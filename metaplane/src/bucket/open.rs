@@ -44,6 +44,9 @@ pub(crate) struct OpenBucket {
     /// The conditional requests and other features that the store supports. Set when the bucket is
     /// probed.
     pub(crate) capabilities: OnceLock<S3Capabilities>,
+    /// Why the first check of an added view has found no such past. Counts while `capabilities`
+    /// is unset.
+    pub(crate) why_no_view: OnceLock<String>,
     pub(super) request_queue: Arc<S3RequestFairQueue>,
     ranges: Mutex<RangeTable>,
     /// Wakes the loop that compares pages of this bucket.
@@ -88,6 +91,7 @@ impl OpenBucket {
             client,
             entry,
             capabilities: OnceLock::new(),
+            why_no_view: OnceLock::new(),
             request_queue,
             ranges: RangeTable::new(age_max, config.outside_lists_per_s, Instant::now()).into(),
             page_due: Notify::new(),
@@ -175,6 +179,14 @@ impl BucketManager {
         self.open_added_bucket(id, r.bucket_record(id).ok().flatten())
     }
 
+    /// Returns the configuration with which this cluster uses an added bucket. A read-only cluster
+    /// only reads it, and a view shows it at the view's time, too (R237).
+    pub(crate) fn config_of_added_bucket(&self, entry: &AddedBucket) -> FsResult<BucketConfig> {
+        let (config, first) = (parse_bucket_config(&entry.config_json)?, &self.config.bucket);
+        let read_only = config.read_only || first.read_only;
+        Ok(BucketConfig { read_only, at_unix_ms: config.at_unix_ms.or(first.at_unix_ms), ..config })
+    }
+
     fn open_added_bucket(&self, id: BucketId, record: Option<BucketRecord>) -> Arc<OpenBucket> {
         let Some(record) = record else {
             let config = self.config.bucket.clone();
@@ -186,14 +198,15 @@ impl BucketManager {
             return Arc::clone(open);
         }
         let first = &self.first_bucket;
-        let client = match parse_bucket_config(&record.entry.config_json) {
+        let client = match self.config_of_added_bucket(&record.entry) {
             Ok(config) if record.entry.is_unverified => {
                 first.refuse_other(id, config, &record.why_closed().unwrap_or_default())
             }
-            Ok(config) => {
-                let read_only = config.read_only || first.config().read_only;
-                first.open_other(id, BucketConfig { read_only, ..config })
-            }
+            // Not each store has views.
+            Ok(config) => match config.validate() {
+                Ok(()) => first.open_other(id, config),
+                Err(why) => first.refuse_other(id, config, &why),
+            },
             Err(e) => first.refuse_other(id, self.config.bucket.clone(), &e.to_string()),
         };
         let open = self.new_open_bucket(client, Some(record.entry));

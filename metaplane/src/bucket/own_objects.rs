@@ -37,6 +37,10 @@ pub(crate) struct BucketOwnerObject {
     /// If the cluster has added the bucket: the bucket's id there (R240).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) added_as: Option<BucketId>,
+    /// With `added_as`: the URL of that cluster's first bucket, and a CRC of its endpoint, which
+    /// may have a secret.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) added_to: Option<(String, u32)>,
 }
 
 impl OpenBucket {

@@ -176,6 +176,7 @@ impl BucketManager {
             group: self.voter.raft_group_name(),
             place: format!("{}:{}", ebb_rpc::host::current().name(), self.config.dir.display()),
             added_as: None,
+            added_to: None,
         }
     }
 

@@ -312,11 +312,12 @@ impl Flusher {
     /// A delete is postponed while S3 may still apply an unanswered PUT to the same key, because
     /// that PUT would bring the object back (R33).
     fn report_deletes_blocked_by_puts(&self, bucket: BucketId) -> FsResult<Vec<String>> {
-        let mut delayed = self
+        let delayed = self
             .voter
-            .read_local_state(|_, r| r.s3_keys_with_delayed_delete(PENDING_S3_KEYS_PER_BATCH))
+            .read_local_state(|_, r| {
+                r.s3_keys_with_delayed_delete(bucket, PENDING_S3_KEYS_PER_BATCH)
+            })
             .map_err(fs_error)??;
-        delayed.retain(|(key, _)| BucketId::of_key(key) == bucket);
         let now = ebb_voter::raft::clock::now();
         for (key, until) in &delayed {
             let seconds = until.0.saturating_sub(now.0).max(0) / 1_000_000_000 + 1;

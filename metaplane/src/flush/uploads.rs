@@ -8,7 +8,7 @@
 //! found by a listing of `.ebb/probe/`.
 
 use super::Flusher;
-use crate::base::{StopSignal, fs_error};
+use crate::base::StopSignal;
 use crate::bucket::open::OpenBucket;
 use ebb_bucket::probe::ABANDONED_PROBE_UPLOAD_AGE;
 use ebb_bucket::{Metadata, S3Error, UploadId};
@@ -24,9 +24,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// The key prefix of temporary objects, which exist only until S3 has copied their bytes into the
 /// final object.
 pub(super) const TEMPORARY_OBJECT_PREFIX: &str = ".ebb/stage/";
-/// Maximum number of unfinished multipart uploads that the periodic cleanup reads from the state
-/// machine at once. The limit is higher than the number of uploads that can be running. So running
-/// uploads can't fill the whole batch and hide the abandoned ones.
+/// Maximum number of abandoned multipart uploads that one round of a bucket's cleanup aborts.
 const MULTIPART_CLEANUP_BATCH_MAX: usize = 4_096;
 /// Maximum number of abandoned multipart uploads that are aborted concurrently.
 const MULTIPART_ABORTS_IN_FLIGHT_MAX: usize = 16;
@@ -131,13 +129,9 @@ impl Flusher {
     /// Whether the Raft log records a multipart upload to `key` that has been neither completed nor
     /// aborted.
     pub(super) fn has_open_multipart_upload(&self, key: &str) -> FsResult<bool> {
-        let uploads = self
-            .voter
-            .read_local_state(|_, r| r.unfinished_multipart_uploads(MULTIPART_CLEANUP_BATCH_MAX))
-            .map_err(fs_error)??;
-        // A full batch may hide the upload.
-        Ok(uploads.len() == MULTIPART_CLEANUP_BATCH_MAX
-            || uploads.iter().any(|upload| upload.key == key))
+        let uploads =
+            self.bucket_manager.read_state(|r| r.unfinished_multipart_uploads(usize::MAX))?;
+        Ok(uploads.iter().any(|upload| upload.key == key))
     }
 
     /// The leader's loop that aborts a bucket's multipart uploads which no flush is using any more.
@@ -177,12 +171,11 @@ impl Flusher {
 
     /// Aborts the recorded multipart uploads that no flush of this process is using.
     async fn abort_abandoned_uploads(&self, bucket: BucketId) -> FsResult<()> {
-        let mut left = self
-            .voter
-            .read_local_state(|_, r| r.unfinished_multipart_uploads(MULTIPART_CLEANUP_BATCH_MAX))
-            .map_err(fs_error)??;
+        let mut left =
+            self.bucket_manager.read_state(|r| r.unfinished_multipart_uploads(usize::MAX))?;
         left.retain(|upload| BucketId::of_key(&upload.key) == bucket);
         left.retain(|upload| !self.flush_tracker.multipart_uploads.lock_uploads().contains(upload));
+        left.truncate(MULTIPART_CLEANUP_BATCH_MAX);
         let end = |upload| async move {
             self.clean_up_multipart_upload_by_ref(&upload, false).await;
         };

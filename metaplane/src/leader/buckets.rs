@@ -154,11 +154,9 @@ impl MetadataShardService {
         if !record.entry.is_unverified {
             self.spawn_loops_of_bucket(bucket, recovery, &stop);
             let (manager, bucket) = (Arc::clone(&self.bucket_manager), Arc::clone(bucket));
-            let (directory, stop) = (record.entry.directory.clone(), stop.clone());
+            let (record, stop) = (record.clone(), stop.clone());
             tokio::spawn(async move {
-                stop.0
-                    .run_until_cancelled(manager.run_added_bucket_upkeep(&bucket, &directory))
-                    .await
+                stop.0.run_until_cancelled(manager.run_added_bucket_upkeep(&bucket, &record)).await
             });
         }
         stop.0.drop_guard()

@@ -13,6 +13,7 @@ use ebb_metaplane_protocol::buckets::*;
 use ebb_metaplane_protocol::shards::{
     ShardCall, ShardReply, shard_of_root_dir_entry, unexpected_shard_reply_error,
 };
+use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use ebb_namespace::{BucketRecord, RECORDS_FORGOTTEN_PER_COMMAND_MAX, RemovalBlocker};
 use ebb_rpc::awake::Instant;
@@ -51,6 +52,20 @@ fn new_entry(id: BucketId, directory: &str, config: &BucketConfig) -> FsResult<A
     })
 }
 
+/// Refuses to remove a bucket that has a volume, whose next files would go to the first bucket.
+fn check_no_volume_in_bucket(table: &UserTable, directory: &str) -> FsResult<()> {
+    let inside = table.volumes.iter().filter(|v| v.path.split('/').next() == Some(directory));
+    let paths = Vec::from_iter(inside.map(|volume| format!("/{}", volume.path)));
+    if paths.is_empty() {
+        return Ok(());
+    }
+    invalid(format!(
+        "the bucket of /{directory} has volumes, whose next files would go to the first bucket. \
+         Run `ebb volume remove` for each, and try again: {}",
+        paths.join(", ")
+    ))
+}
+
 impl MetadataShardService {
     pub(super) async fn handle_bucket_call(
         self: &Arc<Self>,
@@ -61,22 +76,33 @@ impl MetadataShardService {
             return self.list_all_buckets().await;
         };
         self.check_user_table_can_change()?;
+        let is_addition = matches!(call, BucketCall::Add { .. });
+        let alone = if is_addition { Some(self.bucket_addition_lock.lock().await) } else { None };
         let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
         let entry = table.buckets.iter().find(|entry| entry.directory == *directory);
+        if !is_addition && entry.is_some() {
+            check_no_volume_in_bucket(&table, directory)?;
+        }
         let shard = shard_of_root_dir_entry(directory.as_bytes(), self.shard.shard_count);
         match self.send_bucket_call_to_shard(shard, call.clone(), table.version).await? {
             ShardReply::Reserved(entry) => {
-                self.replace_user_table(|table, now_ms| {
-                    table.with_bucket(directory, Some(entry.clone()), now_ms)
+                self.replace_user_table(|latest, now_ms| {
+                    // Another leader may have added a bucket, which the test hasn't seen.
+                    if latest.buckets.iter().any(|other| !table.buckets.contains(other)) {
+                        return Err(ebb_namespace::retry_later_error("another bucket was added"));
+                    }
+                    latest.with_bucket(directory, Some(entry.clone()), now_ms)
                 })
                 .await?;
-                self.wait_until_bucket_has_started(shard, entry.id).await
+                drop(alone);
+                self.wait_until_bucket_is_ready(shard, entry.id).await
             }
             ShardReply::Buckets(left) if left.is_empty() => {
                 // If the directory has got another bucket meanwhile, that one stays.
                 self.replace_user_table(|table, now_ms| {
                     match entry.and_then(|entry| table.bucket_by_id(entry.id)) {
-                        Some(_) => table.with_bucket(directory, None, now_ms),
+                        Some(_) => check_no_volume_in_bucket(table, directory)
+                            .and_then(|()| table.with_bucket(directory, None, now_ms)),
                         None => Ok(table.clone()),
                     }
                 })
@@ -128,7 +154,7 @@ impl MetadataShardService {
         Ok(all)
     }
 
-    async fn wait_until_bucket_has_started(
+    async fn wait_until_bucket_is_ready(
         self: &Arc<Self>,
         shard: u8,
         id: BucketId,
@@ -137,7 +163,7 @@ impl MetadataShardService {
         loop {
             let mut found = self.list_buckets_of_shard(shard).await?;
             found.retain(|status| status.id == Some(id));
-            if found.iter().all(|s| s.state != BucketState::Starting) || Instant::now() >= until {
+            if found.iter().all(|s| s.state == BucketState::Ready) || Instant::now() >= until {
                 return Ok(found);
             }
             tokio::time::sleep(BUCKET_POLL_INTERVAL).await;
@@ -198,6 +224,15 @@ impl MetadataShardService {
         let BucketConfig { timeouts, concurrency, read_attempts, .. } = self.config.bucket;
         let mut config = BucketConfig { timeouts, concurrency, read_attempts, ..config };
         let known = manager.read_state(|r| r.bucket_record_of_directory(directory))?;
+        // Without --uid or --gid, a repeated addition keeps the owner, and a new one gets that of
+        // the first bucket's objects.
+        let former = known.as_ref().filter(|record| !record.entry.is_unverified);
+        let former = former.map(|record| parse_bucket_config(&record.entry.config_json));
+        let former = former.transpose()?;
+        let defaults = former.as_ref().unwrap_or(&self.config.bucket);
+        let or_default = |id: u32, default: u32| if id == u32::MAX { default } else { id };
+        config.uid = or_default(config.uid, defaults.uid);
+        config.gid = or_default(config.gid, defaults.gid);
         let random_id = || BucketId((ebb_voter::random_u128() as u64).max(1));
         let id = known.as_ref().map_or_else(random_id, |record| record.entry.id);
         table.with_bucket(directory, Some(new_entry(id, directory, &config)?), 0)?;
@@ -231,7 +266,7 @@ impl MetadataShardService {
         self.submit_bucket_command(BucketCommand::Reserve(entry.clone())).await?;
         if let Some(found) = new.capabilities.get() {
             let _ = manager.bucket_by_id(id).capabilities.set(*found);
-            manager.take_added_bucket(&new, steals).await?;
+            manager.take_tested_bucket(&new, steals).await?;
         }
         Ok(entry)
     }
@@ -288,6 +323,8 @@ impl MetadataShardService {
         let waits_for = step.await;
         removal.last_call_at = Instant::now();
         let Some(waits_for) = waits_for? else { return Ok(None) };
+        // The status has an error from the phase on in which the removal is final.
+        let record = manager.read_state(|r| r.bucket_record(bucket.id()))?.unwrap_or(record);
         let mut status = self.bucket_status(&bucket, Some(&record));
         self.count_dirty_inodes_of_bucket(&mut status).await?;
         status.is_uploading = self.is_uploading_closed_file(&bucket)?;
@@ -389,7 +426,8 @@ impl MetadataShardService {
     fn bucket_status(&self, bucket: &OpenBucket, record: Option<&BucketRecord>) -> BucketStatus {
         let (manager, config) = (&self.bucket_manager, bucket.config());
         let (ownership, phase) = (bucket.ownership().clone(), record.map(|record| record.phase));
-        let closed = record.and_then(BucketRecord::why_closed);
+        let no_view = bucket.why_no_view.get().filter(|_| bucket.capabilities.get().is_none());
+        let closed = record.and_then(BucketRecord::why_closed).or(no_view.cloned());
         let has_started = match config.read_only {
             true => bucket.capabilities.get().is_some(),
             false => manager.owns(bucket),
@@ -450,34 +488,37 @@ impl MetadataShardService {
         op: &ebb_metaplane_protocol::Op,
     ) -> FsResult<()> {
         let (manager, touches) = (&self.bucket_manager, op.effects());
-        let is_first_lost = manager.ownership.is_lost();
-        if !is_first_lost && !manager.has_added_buckets.load(Ordering::Relaxed) {
+        if !manager.ownership.is_lost() && !manager.has_added_buckets.load(Ordering::Relaxed) {
             return Ok(());
         }
         let is_create_or_open = touches.needs_metadata_space || touches.needs_file_revalidation;
         let needs_grant = matches!(op, ebb_metaplane_protocol::Op::Regrant { .. });
         for (id, _) in manager.read_state(|r| r.buckets_and_inodes_changed_by_op(session, op))? {
-            let bucket = manager.bucket_by_id(id);
-            // If another cluster has become the owner, this cluster can't flush any more. Files
-            // that are already open keep working, so that their data can be copied out.
-            let lost = match &*bucket.ownership() {
-                _ if is_first_lost => Some(crate::bucket::owner::BUCKET_LOST_MESSAGE.to_owned()),
-                AddedBucketOwnership::Lost(why) => Some(why.clone()),
-                _ => None,
-            };
-            if let Some(why) = lost.filter(|_| is_create_or_open) {
-                return Err(FsError::NotPermitted(why));
+            match self.check_bucket_takes_new_changes(&manager.bucket_by_id(id)) {
+                // Files that are already open keep working, so that their data can be copied out.
+                Err(FsError::NotPermitted(_)) if !is_create_or_open => {}
+                Err(refusal) if is_create_or_open || needs_grant => return Err(refusal),
+                _ => {}
             }
-            // The rest of the nodes' space is for the other buckets (R243).
-            if (is_create_or_open || needs_grant)
-                && self.nodes.liveness.has_space_pressure()
-                && manager.must_give_way(&bucket)
-            {
-                return Err(FsError::S3Unavailable(format!(
-                    "{} doesn't answer, and the data nodes are half full",
-                    bucket.config().url()
-                )));
-            }
+        }
+        Ok(())
+    }
+
+    /// Fails with `NotPermitted` if another cluster has taken the bucket, so that this one can't
+    /// flush any more. Otherwise fails if the rest of the nodes' space is for other buckets (R243).
+    pub(super) fn check_bucket_takes_new_changes(&self, bucket: &OpenBucket) -> FsResult<()> {
+        let manager = &self.bucket_manager;
+        if manager.ownership.is_lost() {
+            return Err(FsError::NotPermitted(crate::bucket::owner::BUCKET_LOST_MESSAGE.into()));
+        }
+        if let AddedBucketOwnership::Lost(why) = &*bucket.ownership() {
+            return Err(FsError::NotPermitted(why.clone()));
+        }
+        if manager.must_give_way(bucket) && self.nodes.liveness.has_space_pressure() {
+            return Err(FsError::S3Unavailable(format!(
+                "{} doesn't answer, and the data nodes are half full",
+                bucket.config().url()
+            )));
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use ebb_metaplane_protocol::batch::{
 };
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Op};
-use ebb_namespace::LookupWithoutS3Result;
+use ebb_namespace::{LookupWithoutS3Result, StateReader};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -53,8 +53,22 @@ impl MetadataShardService {
         batch: &mut ChangeBatch,
     ) -> FsResult<()> {
         self.begin_kernel_cache_grace_periods(session, batch)?;
-        batch.must_recall_all_delegations =
-            self.check_disk_has_space().is_err() || self.bucket_manager.ownership.is_lost();
+        // A batch is never refused. So a bucket that takes no new changes has no delegations, and
+        // the leader gets each create there (R240, R243).
+        let mut refusing = self.bucket_manager.open_buckets();
+        refusing.retain(|bucket| self.check_bucket_takes_new_changes(bucket).is_err());
+        let is_refused = |r: StateReader<'_>, dir: InodeId| {
+            refusing.iter().any(|bucket| r.bucket_of_inode(dir) == Ok(bucket.id()))
+                && r.attr_and_is_incomplete(dir).is_ok_and(|(attr, _)| !attr.is_in_job_dir)
+        };
+        let has_refused_change = |r: StateReader<'_>| {
+            batch.changes.iter().any(|c| !c.is_delegation_return() && is_refused(r, c.dir))
+        };
+        let must_recall = self.check_disk_has_space().is_err()
+            || self.bucket_manager.ownership.is_lost()
+            || !refusing.is_empty()
+                && self.voter.read_local_state(|_, r| has_refused_change(r)).map_err(fs_error)?;
+        batch.must_recall_all_delegations = must_recall;
         let may_change = match batch.is_from_ended_session(session) {
             true => self.recall_dirs_for_ended_session(session, batch)?,
             false => !matches!(
@@ -110,7 +124,8 @@ impl MetadataShardService {
             let _ = self.bucket_manager.revalidate_dir_if_due(first, None).await;
         }
         let chosen = self.voter.read_local_state(|_, r| {
-            r.choose_delegations(session, &batch.delegation_request, is_free)
+            let is_allowed = |dir| is_free(dir) && !is_refused(r, dir);
+            r.choose_delegations(session, &batch.delegation_request, is_allowed)
         });
         let is_fresh = |dir: &InodeId| match *dir == first {
             true => self.bucket_manager.is_default_revalidation_enough(first),
@@ -356,8 +371,7 @@ impl MetadataShardService {
         &self,
         inode: InodeId,
     ) -> FsResult<Vec<(SessionId, u64)>> {
-        let volume =
-            |r: ebb_namespace::StateReader<'_>| r.volume_of_inode(inode).unwrap_or(VolumeId::NONE);
+        let volume = |r: StateReader<'_>| r.volume_of_inode(inode).unwrap_or(VolumeId::NONE);
         self.recall_delegations_in_volume(
             self.voter.read_local_state(|_, r| volume(r)).map_err(fs_error)?,
         )

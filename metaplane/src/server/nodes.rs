@@ -37,7 +37,12 @@ impl MetadataShardService {
                 let table = self.voter.read(|_, r| self.load_user_table_cached(r)).await;
                 let table = table.map_err(fs_error)??;
                 let verified = table.buckets.iter().filter(|bucket| !bucket.is_unverified);
-                Ok(NodeReply::Buckets(verified.map(|b| (b.id, b.config_json.clone())).collect()))
+                let usable = verified.filter_map(|entry| {
+                    let config = self.bucket_manager.config_of_added_bucket(entry).ok()?;
+                    config.validate().ok()?;
+                    Some((entry.id, serde_json::to_string(&config).ok()?))
+                });
+                Ok(NodeReply::Buckets(usable.collect()))
             }
             NodeCall::Heartbeat {
                 node,

@@ -76,6 +76,8 @@ pub(crate) struct MetadataShardService {
     pub(crate) user_limiter: users::PerUserLimiter,
     /// Locked during a change of the user table.
     pub(crate) user_table_change_lock: tokio::sync::Mutex<()>,
+    /// Locked while a bucket is added, so that each addition is tested against the earlier ones.
+    pub(crate) bucket_addition_lock: tokio::sync::Mutex<()>,
     pub(crate) rpc_counters: Arc<ebb_rpc::server::RpcServerCounters>,
     pub(crate) delegation_backoff: delegations::DelegationBackoff,
     pub(crate) warm_runs: warm::WarmRuns,

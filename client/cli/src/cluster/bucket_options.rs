@@ -38,10 +38,12 @@ pub(crate) struct BucketOptions {
     /// Storage class of new objects, such as INTELLIGENT_TIERING
     #[arg(long, hide = true, value_name = "CLASS")]
     storage_class: Option<String>,
-    /// User ID for files whose S3 objects record no owner; default: yours
+    /// User ID for files whose S3 objects record no owner; default: yours, or for an added
+    /// bucket that of the first one
     #[arg(long, hide = true, value_name = "N")]
     uid: Option<u32>,
-    /// Group ID for files whose S3 objects record no group; default: yours
+    /// Group ID for files whose S3 objects record no group; default: yours, or for an added
+    /// bucket that of the first one
     #[arg(long, hide = true, value_name = "N")]
     gid: Option<u32>,
     /// Permissions (octal) for files whose S3 objects record none; default: 644
@@ -73,7 +75,8 @@ impl BucketOptions {
         self.apply(config)
     }
 
-    /// Applies the options to a bucket that is added to a cluster.
+    /// Applies the options to a bucket that is added to a cluster. As in `chown`, the id -1 stands
+    /// for none. The leader then chooses it.
     pub(crate) fn apply_to_added_bucket(&self, config: BucketConfig) -> BucketConfig {
         BucketConfig {
             read_only: self.read_only || self.at.is_some(),
@@ -81,8 +84,8 @@ impl BucketOptions {
             sse: self.sse.clone().filter(|sse| sse != SSE_NONE),
             sse_kms_key_id: self.sse_kms_key_id.clone(),
             storage_class: self.storage_class.as_ref().map(|class| class.to_ascii_uppercase()),
-            uid: self.uid.unwrap_or(nix::unistd::geteuid().as_raw()),
-            gid: self.gid.unwrap_or(nix::unistd::getegid().as_raw()),
+            uid: self.uid.unwrap_or(u32::MAX),
+            gid: self.gid.unwrap_or(u32::MAX),
             file_mode: self.file_mode.unwrap_or(config.file_mode),
             dir_mode: self.dir_mode.unwrap_or(config.dir_mode),
             ..config

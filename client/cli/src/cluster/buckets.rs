@@ -97,7 +97,10 @@ pub(crate) async fn bucket_command(
     }
 }
 
-async fn call(meta: &MetaClient, call: BucketCall) -> Result<Vec<BucketStatus>, CliError> {
+pub(super) async fn call(
+    meta: &MetaClient,
+    call: BucketCall,
+) -> Result<Vec<BucketStatus>, CliError> {
     match send_admin_call_with_timeout(meta, AdminCall::Bucket(call), BUCKET_CALL_TIMEOUT).await? {
         AdminReply::Buckets(all) => Ok(all),
         other => Err(unexpected_reply_error(&other)),
@@ -124,7 +127,16 @@ async fn add_bucket(
     let spinner = output::spinner("testing the bucket", cli.json);
     let added = call(meta, BucketCall::Add { directory, config_json, steals }).await;
     spinner.finish_and_clear();
-    print_buckets(cli, &added?)
+    let added = added?;
+    print_buckets(cli, &added)?;
+    match added.iter().find(|bucket| bucket.state != BucketState::Ready) {
+        None => Ok(()),
+        Some(BucketStatus { directory, state, error, .. }) => Err(CliError::new(format!(
+            "the cluster has the bucket of /{directory}, but it isn't ready ({}): {}",
+            state.name(),
+            error.as_deref().unwrap_or("`ebb bucket list` shows when it is")
+        ))),
+    }
 }
 
 /// The paths that a removal has waited for, each with the number of dirty inodes at that time.
@@ -200,6 +212,14 @@ fn confirm_giving_up(args: &RemoveArgs, status: &BucketStatus) -> Result<(), Cli
         output::format_count(status.dirty_inodes, "unflushed change"),
         output::format_bytes(status.dirty_bytes)
     );
+    // During a removal, a bucket has an error only if its directory can't be used.
+    if !args.give_up && status.error.is_some() {
+        return Err(CliError::data_at_risk(format!(
+            "the removal can't be undone any more, and /{directory} gives EIO until it has ended. \
+             Mend the cause and run it again. Or end it with --give-up: that drops {changes}, and \
+             the next cluster may need --steal-bucket. The removal has waited for:{waits}"
+        )));
+    }
     if !args.give_up {
         return Err(CliError::data_at_risk(format!(
             "the bucket of /{directory} stays, with {changes}. Mend the cause and try again, or \

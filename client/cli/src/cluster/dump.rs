@@ -7,6 +7,7 @@ use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_dataplane_protocol::crc32c_append;
+use ebb_metaplane_protocol::buckets::BucketCall;
 use ebb_metaplane_protocol::dump::{
     DUMP_RECORD_BYTES_MAX, DUMP_RECORDS_PER_PAGE_MAX, DUMP_VERSION, DumpHeader, DumpLoadStep,
     DumpPage, DumpRecord, DumpTrailer,
@@ -125,10 +126,18 @@ pub(crate) async fn meta_dump_command(
     };
     let to_stdout = matches!(target, DumpDestination::Stdout);
     target.sync_and_rename()?;
+    // The dump is complete, even if this call fails.
+    let mut added = super::buckets::call(&meta, BucketCall::List).await.unwrap_or_default();
+    added.retain(|bucket| bucket.id.is_some());
+    let left_out: u64 = added.iter().map(|bucket| bucket.dirty_inodes).sum();
     match (to_stdout, cli.json) {
         (true, _) => Ok(()),
         (_, true) => {
-            output::print_json(&json!({ "records": trailer.end, "unstored": trailer.unstored }))
+            let mut counts = json!({ "records": trailer.end, "unstored": trailer.unstored });
+            if !added.is_empty() {
+                counts["unflushed_in_added_buckets"] = json!(left_out);
+            }
+            output::print_json(&counts)
         }
         (_, false) => {
             output::print_line(&format!("{} names to {}", trailer.end, to.file.display()))?;
@@ -136,6 +145,12 @@ pub(crate) async fn meta_dump_command(
                 output::print_line(&format!(
                     "{} files have data that is not in S3, and so not in the dump: run `ebb flush / --wait` first, and dump again",
                     trailer.unstored
+                ))?;
+            }
+            if !added.is_empty() {
+                output::print_line(&format!(
+                    "the dump and its counts leave out the added buckets, which have {}",
+                    output::format_count(left_out, "unflushed change")
                 ))?;
             }
             Ok(())

@@ -190,6 +190,42 @@ fn parse_listing(body: &[u8]) -> Result<(Vec<ListEntry>, Option<String>), XmlDec
     Ok((entries, next.filter(|token| !token.is_empty())))
 }
 
+/// The variables of a file of credentials. `None`: those of the process count.
+type NamedVariables<'a> = Option<&'a HashMap<String, String>>;
+
+fn variable(named: NamedVariables<'_>, name: &str) -> Option<String> {
+    named.map_or_else(|| env_variable(name), |named| named.get(name).cloned())
+}
+
+fn connection_field(
+    config: &BucketConfig,
+    named: NamedVariables<'_>,
+    name: &str,
+) -> Option<String> {
+    let connection = variable(named, "AZURE_STORAGE_CONNECTION_STRING")?;
+    let field = |name: &str| {
+        let mut fields = connection.split(';').filter_map(|field| field.split_once('='));
+        fields.find(|field| field.0.trim() == name).map(|field| field.1.to_owned())
+    };
+    let account = config.account.as_deref().unwrap_or_default();
+    let is_ours = field("AccountName").is_none_or(|name| name == account);
+    field(name).filter(|_| is_ours)
+}
+
+fn key_or_signature(
+    config: &BucketConfig,
+    named: NamedVariables<'_>,
+) -> Option<StaticCredentialProvider> {
+    let account = config.account.as_deref().unwrap_or_default();
+    let field = |name: &str| connection_field(config, named, name);
+    let key = config.credentials.as_ref().map(|keys| keys.secret_key.clone());
+    let key = key.or(variable(named, "AZURE_STORAGE_KEY")).or(field("AccountKey"));
+    let key = key.or(variable(named, "AZURE_STORAGE_ACCOUNT_KEY"));
+    let signature = variable(named, "AZURE_STORAGE_SAS_TOKEN").or(field("SharedAccessSignature"));
+    key.map(|key| StaticCredentialProvider::new_shared_key(account, &key))
+        .or(signature.map(|token| StaticCredentialProvider::new_sas_token(&token)))
+}
+
 /// Reads lines of the form `NAME=VALUE`, as a shell's file of variables has them.
 fn parse_variables(text: &str) -> HashMap<String, String> {
     let variable = |line: &str| {
@@ -209,25 +245,9 @@ impl AzureDriver {
         named_credentials: Option<&str>,
     ) -> Self {
         let named = named_credentials.map(parse_variables);
-        let env_variable = |name: &str| match &named {
-            Some(named) => named.get(name).cloned(),
-            None => env_variable(name),
-        };
         let account = config.account.as_deref().unwrap_or_default();
-        let connection = env_variable("AZURE_STORAGE_CONNECTION_STRING").unwrap_or_default();
-        let field = |name: &str| {
-            let mut fields = connection.split(';').filter_map(|field| field.split_once('='));
-            fields.find(|field| field.0.trim() == name).map(|field| field.1.to_owned())
-        };
-        let is_ours = field("AccountName").is_none_or(|name| name == account);
-        let field = |name: &str| field(name).filter(|_| is_ours);
-        let key = config.credentials.as_ref().map(|keys| keys.secret_key.clone());
-        let key = key.or(env_variable("AZURE_STORAGE_KEY")).or(field("AccountKey"));
-        let key = key.or(env_variable("AZURE_STORAGE_ACCOUNT_KEY"));
-        let signature = env_variable("AZURE_STORAGE_SAS_TOKEN").or(field("SharedAccessSignature"));
-        let fixed = key
-            .map(|key| StaticCredentialProvider::new_shared_key(account, &key))
-            .or(signature.map(|token| StaticCredentialProvider::new_sas_token(&token)));
+        let field = |name: &str| connection_field(config, named.as_ref(), name);
+        let fixed = key_or_signature(config, named.as_ref());
         let endpoint = config.endpoint.clone().or(field("BlobEndpoint")).unwrap_or_else(|| {
             let suffix = field("EndpointSuffix").unwrap_or_else(|| "core.windows.net".into());
             format!("https://{account}.blob.{suffix}")
@@ -241,6 +261,12 @@ impl AzureDriver {
             md5: |headers| headers.get("content-md5"),
         };
         let endpoint = endpoint.trim_end_matches('/').to_owned();
+        let (own_config, own_connectors) = (config.clone(), connectors.clone());
+        let login = login.following_named_file(config, move |text: &str| {
+            let named = Some(parse_variables(text));
+            let fixed = key_or_signature(&own_config, named.as_ref());
+            Login::azure(&own_connectors, fixed, named, own_config.read_only)
+        });
         Self { endpoint, client: RestClient { connectors, login, format } }
     }
 

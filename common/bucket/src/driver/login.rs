@@ -5,8 +5,9 @@
 
 use std::{
     collections::HashMap,
+    path::PathBuf,
     process::Stdio,
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -36,16 +37,30 @@ const LOGIN_STEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// If a read-only client finds no credentials, it sends unsigned requests for this time before it
 /// searches again. A search may take seconds.
 const ANONYMOUS_PERIOD: Duration = Duration::from_secs(10 * 60);
+/// How often a named file of credentials is read again, while there are requests.
+const NAMED_FILE_READ_INTERVAL: Duration = Duration::from_secs(10);
 
+const NAMED_FILE_ADVICE: &str = "check the bucket's file of credentials";
 const GOOGLE_ADVICE: &str = "run `gcloud auth login`, or set GOOGLE_APPLICATION_CREDENTIALS";
 const AZURE_ADVICE: &str = "run `az login`, or set AZURE_STORAGE_KEY or AZURE_STORAGE_SAS_TOKEN";
 
 /// Signs requests to one store.
 pub(super) struct Login {
-    signer: CloudSigner,
+    signer: Mutex<Arc<CloudSigner>>,
+    named_file: Option<NamedFile>,
     /// Whether requests may go unsigned if there are no credentials: a public bucket needs none.
     may_be_anonymous: bool,
     state: Mutex<LoginState>,
+}
+
+/// Makes a login from the text of a file of credentials.
+type LoginFromText = Box<dyn Fn(&str) -> Login + Send + Sync>;
+
+/// A file of credentials whose changes a login follows (R244).
+struct NamedFile {
+    path: PathBuf,
+    log_in: LoginFromText,
+    read_at_and_text: tokio::sync::Mutex<(Instant, String)>,
 }
 
 enum CloudSigner {
@@ -65,7 +80,40 @@ enum LoginState {
 
 impl Login {
     fn new(signer: CloudSigner, may_be_anonymous: bool) -> Self {
-        Self { signer, may_be_anonymous, state: Mutex::new(LoginState::Untried) }
+        let (signer, state) = (Mutex::new(Arc::new(signer)), Mutex::new(LoginState::Untried));
+        Self { signer, named_file: None, may_be_anonymous, state }
+    }
+
+    /// If `config` names a file of credentials, `log_in` replaces this login after each change.
+    pub(super) fn following_named_file(
+        self,
+        config: &BucketConfig,
+        log_in: impl Fn(&str) -> Self + Send + Sync + 'static,
+    ) -> Self {
+        let Some(path) = config.credentials_file() else { return self };
+        let read_at_and_text = tokio::sync::Mutex::new((Instant::now(), String::new()));
+        let named_file = Some(NamedFile { path, log_in: Box::new(log_in), read_at_and_text });
+        Self { named_file, ..self }
+    }
+
+    /// While the named file can't be read, the last signer stays.
+    async fn current_signer(&self) -> Arc<CloudSigner> {
+        if let Some(file) = &self.named_file
+            && let Ok(mut last) = file.read_at_and_text.try_lock()
+            && last.0.elapsed() >= NAMED_FILE_READ_INTERVAL
+        {
+            let text = tokio::fs::read_to_string(&file.path).await;
+            last.0 = Instant::now();
+            if let Ok(text) = text
+                && text != last.1
+            {
+                let new = (file.log_in)(&text).signer.into_inner();
+                *self.signer.lock().unwrap_or_else(PoisonError::into_inner) =
+                    new.unwrap_or_else(PoisonError::into_inner);
+                last.1 = text;
+            }
+        }
+        Arc::clone(&self.signer.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     pub(super) fn none() -> Self {
@@ -76,14 +124,18 @@ impl Login {
     /// Without one, tries gcloud's application default credentials, the machine's or pod's
     /// identity, and gcloud's own account.
     pub(super) fn google(connectors: &Connectors, config: &BucketConfig) -> Self {
-        let (context, requests) = (context(connectors), google::RequestSigner::new("storage"));
+        let context = context(connectors);
         let named = config.credentials_file().map(|path| path.to_string_lossy().into_owned());
         // A chain would pass over a broken file, and use another identity.
         if let Some(path) = named.or_else(|| env_variable("GOOGLE_APPLICATION_CREDENTIALS")) {
-            let signer = Signer::new(context, google::FileCredentialProvider::new(path), requests);
-            return Self::new(CloudSigner::Google(signer), false);
+            let log_in = move |_: &str| {
+                let file = google::FileCredentialProvider::new(path.clone());
+                let requests = google::RequestSigner::new("storage");
+                Self::new(CloudSigner::Google(Signer::new(context.clone(), file, requests)), false)
+            };
+            return log_in("").following_named_file(config, log_in);
         }
-        let chain = google_sources();
+        let (chain, requests) = (google_sources(), google::RequestSigner::new("storage"));
         Self::new(CloudSigner::Google(Signer::new(context, chain, requests)), config.read_only)
     }
 
@@ -118,11 +170,13 @@ impl Login {
         if matches!(*state(), LoginState::AnonymousSince(at) if at.elapsed() < ANONYMOUS_PERIOD) {
             return Ok(());
         }
-        let (signed, advice) = match &self.signer {
+        let signer = self.current_signer().await;
+        let (signed, advice) = match &*signer {
             CloudSigner::None => return Ok(()),
             CloudSigner::Google(signer) => (signer.sign(request, None).await, GOOGLE_ADVICE),
             CloudSigner::Azure(signer) => (sign_for_azure(signer, request).await, AZURE_ADVICE),
         };
+        let advice = if self.named_file.is_some() { NAMED_FILE_ADVICE } else { advice };
         let mut state = state();
         *state = match (signed, *state) {
             (Ok(()), _) => LoginState::SignedIn,
@@ -141,7 +195,8 @@ impl Login {
 
     /// The current credential, if this is a login to Azure and has one.
     pub(super) async fn azure_credential(&self) -> Option<azure::Credential> {
-        let CloudSigner::Azure(signer) = &self.signer else { return None };
+        let signer = self.current_signer().await;
+        let CloudSigner::Azure(signer) = &*signer else { return None };
         signer.credential_for(None).await.ok()
     }
 }

@@ -41,7 +41,8 @@ impl BucketRecord {
             _ if self.entry.is_unverified => format!(
                 "the bucket of /{directory} stays closed, because `.ebb/users` in the first bucket \
                  wasn't signed with this cluster's key: check `ebb user list` and `ebb volume \
-                 list`, and run `ebb bucket add /{directory}` again"
+                 list`, and run `ebb bucket add /{directory}` again. A read-only cluster can't do \
+                 that: start a new one with the writing cluster's key, or on that bucket itself"
             ),
             _ => return None,
         })

@@ -31,7 +31,9 @@ use crate::state::inode::Inode;
 use crate::state::tables::{
     CommandContext, S3_KEY_STATE_TABLE, corrupt_record_error, successor_key,
 };
-use ebb_dataplane_protocol::{BackingObject, InodeId, LayoutVersion, STRIPE_BYTES, codec};
+use ebb_dataplane_protocol::{
+    BackingObject, BucketId, InodeId, LayoutVersion, STRIPE_BYTES, codec,
+};
 use ebb_metaplane_protocol::flush::LateWrittenS3Object;
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -357,17 +359,23 @@ impl StateReader<'_> {
         &self,
         limit: usize,
     ) -> FsResult<Vec<(String, UnixNanos)>> {
-        self.keys_with_dangling_requests_where(limit, |_| true)
+        self.keys_with_dangling_requests_where(limit, |_, _| true)
     }
 
-    /// Returns up to `limit` S3 keys whose object can't be deleted yet. The reason is an earlier
-    /// request for the key that never got a reply, and that S3 may still execute. Each key comes
-    /// with the time after which S3 can no longer do so.
-    pub fn s3_keys_with_delayed_delete(&self, limit: usize) -> FsResult<Vec<(String, UnixNanos)>> {
+    /// Returns up to `limit` keys of a bucket whose object can't be deleted yet. The reason is an
+    /// earlier request for the key that never got a reply, and that S3 may still execute. Each key
+    /// comes with the time after which S3 can no longer do so.
+    pub fn s3_keys_with_delayed_delete(
+        &self,
+        bucket: BucketId,
+        limit: usize,
+    ) -> FsResult<Vec<(String, UnixNanos)>> {
         match self.counter(StateCounter::PendingKeys)? {
             0 => Ok(Vec::new()),
-            _ => self.keys_with_dangling_requests_where(limit, |state| {
-                state.needs_delete && state.do_dangling_requests_block_delete()
+            _ => self.keys_with_dangling_requests_where(limit, |key, state| {
+                BucketId::of_key(key) == bucket
+                    && state.needs_delete
+                    && state.do_dangling_requests_block_delete()
             }),
         }
     }
@@ -375,7 +383,7 @@ impl StateReader<'_> {
     fn keys_with_dangling_requests_where(
         &self,
         limit: usize,
-        is_wanted: impl Fn(&S3KeyState) -> bool,
+        is_wanted: impl Fn(&str, &S3KeyState) -> bool,
     ) -> FsResult<Vec<(String, UnixNanos)>> {
         let mut found = Vec::new();
         let mut from = vec![S3_KEY_STATE_TABLE];
@@ -386,13 +394,12 @@ impl StateReader<'_> {
             for (k, v) in page {
                 let state: S3KeyState =
                     codec::decode(&v).map_err(|_| corrupt_record_error("key state"))?;
-                let Some(until) = state.dangling_requests_expire_at().filter(|_| is_wanted(&state))
-                else {
-                    continue;
-                };
+                let Some(until) = state.dangling_requests_expire_at() else { continue };
                 let key =
                     String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt_record_error("key"))?;
-                found.push((key, until));
+                if is_wanted(&key, &state) {
+                    found.push((key, until));
+                }
             }
         }
         found.truncate(limit);

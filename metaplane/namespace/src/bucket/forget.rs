@@ -89,7 +89,7 @@ impl StateReader<'_> {
         let uploads = self.unfinished_multipart_uploads(usize::MAX)?.into_iter();
         keys.extend(uploads.map(|upload| upload.key).filter(|key| BucketId::of_key(key) == bucket));
         blockers.extend(keys.into_iter().take(limit).map(RemovalBlocker::Key));
-        if sends_deletes && self.counter(StateCounter::Moves)? > 0 {
+        if sends_deletes && self.has_pending_dir_rename_in(bucket)? {
             blockers.push(RemovalBlocker::DirRename);
         }
         Ok(blockers)

@@ -6,7 +6,7 @@
 use crate::StateReader;
 use crate::state::counters::StateCounter;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{InodeId, codec};
+use ebb_dataplane_protocol::{BucketId, InodeId, codec};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -87,6 +87,18 @@ impl StateReader<'_> {
             Some((oldest, _)) => Ok(u64_at(&oldest, 1)? > last_rename_id),
             None => Ok(true),
         }
+    }
+
+    /// Whether the background walk of a renamed directory in this bucket hasn't finished.
+    pub(crate) fn has_pending_dir_rename_in(&self, bucket: BucketId) -> FsResult<bool> {
+        for (_, v) in self.scan_prefix(&[DIR_RENAME_TABLE], None, usize::MAX) {
+            let rename: PendingDirRename =
+                codec::decode(&v).map_err(|_| corrupt_record_error("move"))?;
+            if BucketId::of_key(&rename.old_prefix) == bucket {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the number of renamed directories whose subtrees the background walk has not

@@ -96,6 +96,10 @@ fn assess_data_safety(s: &ClusterStatus, dirty_bytes: u64) -> (DataSafetyLevel, 
     } else if let Some(outage) = s.cut_off.iter().find(|outage| !outage.waiting.is_empty()) {
         let headline = format!("Node {} is away, with data that the bucket may lack", outage.node);
         verdict(DataSafetyLevel::Danger, &headline, "Its files wait until the node is back.")
+    } else if is_stuck && changes > 0 && !s.added_buckets.is_empty() {
+        let detail = "The warnings name it. Its changes stay on the cluster's disks, and the \
+                      cluster keeps trying.";
+        verdict(DataSafetyLevel::Danger, "A bucket fails, or doesn't get its changes", detail)
     } else if is_stuck && changes > 0 {
         let detail = "They stay on the cluster's disks, and the cluster keeps trying.";
         verdict(DataSafetyLevel::Danger, "Your changes don't reach the bucket", detail)
