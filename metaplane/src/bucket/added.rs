@@ -237,9 +237,15 @@ impl BucketManager {
                 < OWNER_OBJECT_REWRITE_INTERVAL.as_millis()
                 && owner.group == self.voter.raft_group_name()
         };
+        // Without conditional writes, a late write for a bucket that was removed may land here.
+        let table = self.read_state(|r| r.user_table())?;
+        let is_left_over = |owner: &BucketOwnerObject| {
+            owner.group == self.voter.raft_group_name()
+                && owner.added_as.is_some_and(|id| table.bucket_by_id(id).is_none())
+        };
         match found.as_ref().map(|(owner, _)| owner).filter(|owner| !owner.asleep) {
             Some(owner) if is_ours(owner) && is_current(owner) => {}
-            Some(owner) if !is_ours(owner) && !steals => {
+            Some(owner) if !is_ours(owner) && !is_left_over(owner) && !steals => {
                 let why = format!(
                     "{} belongs to {}: stop that one with `ebb down`",
                     bucket.config().url(),

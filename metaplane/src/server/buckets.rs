@@ -192,6 +192,10 @@ impl MetadataShardService {
                 self.reserve_bucket(&directory, config, steals).await.map(ShardReply::Reserved)
             }
             BucketCall::Remove { directory, gives_up_changes } => {
+                // The call may be late, and meant for an earlier bucket of this directory.
+                if self.user_table()?.version != table_version {
+                    return Err(ebb_namespace::retry_later_error("the user table has changed"));
+                }
                 let left = self.advance_bucket_removal(&directory, gives_up_changes).await?;
                 Ok(ShardReply::Buckets(Vec::from_iter(left)))
             }
