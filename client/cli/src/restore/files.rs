@@ -56,6 +56,8 @@ pub(super) struct Restorer {
     present: Bucket,
     pub is_dry_run: bool,
     pub bar: ProgressBar,
+    /// The names directly below the target that belong to other buckets (R239).
+    pub added_directories: Vec<String>,
     /// The files at the target that had several names at the check, and were clean. To replace one
     /// of the names changes such a file, and may make it dirty.
     pub linked_inodes: HashSet<InodeId>,
@@ -82,6 +84,7 @@ impl Restorer {
             present,
             is_dry_run,
             bar: ProgressBar::hidden(),
+            added_directories: Vec::new(),
             linked_inodes: HashSet::new(),
             inodes_by_link_tag: Mutex::new(HashMap::new()),
             piece_permits: Semaphore::new(PIECES_IN_MEMORY_MAX),

@@ -21,6 +21,7 @@ use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_controller::run::fetch_cluster_status_with_timeout;
+use ebb_metaplane_protocol::ClusterStatus;
 use files::Restorer;
 use walk::{Pass, Report, Source, walk_view};
 
@@ -42,12 +43,11 @@ pub(crate) struct RestoreArgs {
 
 /// Returns the bucket that has `path`, and the path's key below the bucket's prefix. Neither `path`
 /// nor the key has a slash at its start or its end.
-async fn bucket_and_key_of_path(
+fn bucket_and_key_of_path(
     cli: &GlobalOptions,
+    status: &ClusterStatus,
     path: &str,
 ) -> Result<(BucketConfig, String), CliError> {
-    let meta = find::admin_meta_client(cli)?;
-    let status = fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await?;
     let (top, rest) = path.split_once('/').unwrap_or((path, ""));
     if let Some(added) = status.added_buckets.iter().find(|added| added.directory == top) {
         let config: BucketConfig =
@@ -63,10 +63,10 @@ async fn bucket_and_key_of_path(
         Some(dir) => bucket_config(&dir.load_config()?).map_err(CliError::usage)?,
         // The endpoint and the credentials come from the caller's environment.
         None => {
-            let url = status.bucket;
+            let url = &status.bucket;
             let unknown = || CliError::new(format!("the cluster's bucket {url:?} has no URL"));
             let (uid, gid) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
-            BucketConfig { uid, gid, ..BucketConfig::from_url(&url).ok_or_else(unknown)? }
+            BucketConfig { uid, gid, ..BucketConfig::from_url(url).ok_or_else(unknown)? }
         }
     };
     Ok((config, path.to_owned()))
@@ -131,15 +131,21 @@ pub(crate) async fn restore_command(
     let path = normalize_path(&args.path)?;
     let target = normalize_path(args.to.as_deref().unwrap_or(&args.path))?;
     let report = with_session(cli, async |fs| {
-        let (config, key) = bucket_and_key_of_path(cli, &path).await?;
+        let meta = find::admin_meta_client(cli)?;
+        let status = fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await?;
+        let (config, key) = bucket_and_key_of_path(cli, &status, &path)?;
         let view = open_view(config, args.at).await?;
         let source = find_source(&view, key).await?;
         if target.is_empty() && matches!(source, Source::File(_)) {
             return Err(CliError::usage(format!("/{path} was a file: give --to its new name")));
         }
-        let (config, target_key) = bucket_and_key_of_path(cli, &target).await?;
+        let (config, target_key) = bucket_and_key_of_path(cli, &status, &target)?;
         let present = Bucket::connect(BucketConfig { read_only: true, ..config }).await;
         let mut restorer = Restorer::new(fs.clone(), view, present, args.dry_run);
+        if target.is_empty() {
+            restorer.added_directories =
+                status.added_buckets.into_iter().map(|added| added.directory).collect();
+        }
 
         let spinner = output::spinner("looking for files that are in the way", cli.json);
         let checked = walk_view(&restorer, &source, &target, &target_key, Pass::Check).await;

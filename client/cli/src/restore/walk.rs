@@ -181,7 +181,11 @@ impl Walk<'_> {
         self.enclosing_keys.retain(|file| key.starts_with(file.as_str()));
         let is_hidden = self.enclosing_keys.iter().any(|file| key[file.len()..].starts_with('/'));
         let below = key.get(self.source_key_bytes..);
-        if is_hidden || !below.is_some_and(|below| below.split_terminator('/').all(is_valid_name)) {
+        let top = below.and_then(|below| below.split('/').next());
+        let is_in_other_bucket =
+            self.restorer.added_directories.iter().any(|added| Some(added.as_str()) == top);
+        let is_path = below.is_some_and(|below| below.split_terminator('/').all(is_valid_name));
+        if is_hidden || is_in_other_bucket || !is_path {
             self.report.skipped_keys += 1;
             return false;
         }
