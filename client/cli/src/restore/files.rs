@@ -54,6 +54,7 @@ pub(super) struct Restorer {
     pub view: Bucket,
     /// The target's bucket, as it is now.
     present: Bucket,
+    target_keeps_versions: bool,
     pub is_dry_run: bool,
     pub bar: ProgressBar,
     /// The names directly below the target that belong to other buckets (R239).
@@ -82,6 +83,7 @@ impl Restorer {
             fs,
             view,
             present,
+            target_keeps_versions: false,
             is_dry_run,
             bar: ProgressBar::hidden(),
             added_directories: Vec::new(),
@@ -89,6 +91,14 @@ impl Restorer {
             inodes_by_link_tag: Mutex::new(HashMap::new()),
             piece_permits: Semaphore::new(PIECES_IN_MEMORY_MAX),
         }
+    }
+
+    /// With `--to`, the target may be in another bucket than the view.
+    pub(super) async fn ask_whether_target_keeps_versions(&mut self) {
+        let (source, target) = (self.view.config(), self.present.config());
+        let is_same_bucket = source.url() == target.url() && source.endpoint == target.endpoint;
+        self.target_keeps_versions =
+            is_same_bucket || self.present.keeps_versions().await.unwrap_or(false);
     }
 
     /// Returns the attributes that a mount of the view would show.
@@ -110,8 +120,22 @@ impl Restorer {
         }
     }
 
+    /// Returns the file that has the name now, and why it must not be replaced.
+    pub(super) async fn find_old_and_obstacle(
+        &self,
+        file: &FileToRestore,
+    ) -> Result<(Option<Attr>, Option<&'static str>), CliError> {
+        let old = self.look_up(file.dir.as_ref(), file.name()).await?;
+        let mut why = old.as_ref().and_then(|old| self.obstacle(old));
+        let loses_old = old.is_some() && why.is_none() && !self.target_keeps_versions;
+        if loses_old && !Box::pin(self.has_same_bytes(file)).await? {
+            why = Some("its bucket may keep no version of it: rename or remove it");
+        }
+        Ok((old, why))
+    }
+
     /// Returns why no file may take the place of `old`.
-    pub(super) fn obstacle(&self, old: &Attr) -> Option<&'static str> {
+    fn obstacle(&self, old: &Attr) -> Option<&'static str> {
         if old.kind == FileKind::Directory {
             return Some("it was a file, and is a directory now: rename it");
         }
@@ -186,8 +210,8 @@ impl Restorer {
 
     /// Returns the file that has the name now. Fails if it must not be replaced.
     async fn find_replaceable(&self, file: &FileToRestore) -> Result<Option<Attr>, CliError> {
-        let old = self.look_up(file.dir.as_ref(), file.name()).await?;
-        match old.as_ref().and_then(|old| self.obstacle(old)) {
+        let (old, why) = self.find_old_and_obstacle(file).await?;
+        match why {
             Some(why) => Err(CliError::data_at_risk(why)),
             None => Ok(old),
         }

@@ -142,6 +142,7 @@ pub(crate) async fn restore_command(
         let (config, target_key) = bucket_and_key_of_path(cli, &status, &target)?;
         let present = Bucket::connect(BucketConfig { read_only: true, ..config }).await;
         let mut restorer = Restorer::new(fs.clone(), view, present, args.dry_run);
+        restorer.ask_whether_target_keeps_versions().await;
         if target.is_empty() {
             restorer.added_directories =
                 status.added_buckets.into_iter().map(|added| added.directory).collect();

@@ -269,12 +269,12 @@ impl Walk<'_> {
     async fn check_files(&mut self, files: &[FileToRestore]) -> Result<(), CliError> {
         let restorer = self.restorer;
         let lookups: Vec<_> =
-            files.iter().map(|file| restorer.look_up(file.dir.as_ref(), file.name())).collect();
-        let found: Vec<Option<Attr>> =
+            files.iter().map(|file| restorer.find_old_and_obstacle(file)).collect();
+        let found: Vec<(Option<Attr>, Option<&str>)> =
             stream::iter(lookups).buffered(FILES_AT_ONCE).try_collect().await?;
-        for (file, old) in files.iter().zip(found) {
+        for (file, (old, why)) in files.iter().zip(found) {
             let Some(old) = old else { continue };
-            if let Some(why) = restorer.obstacle(&old) {
+            if let Some(why) = why {
                 self.add_obstacle(&file.path, why)?;
             } else if old.nlink > 1 && self.report.linked_inodes.len() < HARD_LINKED_FILES_MAX {
                 self.report.linked_inodes.insert(old.inode);
