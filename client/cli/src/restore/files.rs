@@ -18,7 +18,7 @@ use ebb_metaplane_protocol::xattr::is_operator_only_xattr;
 use futures::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use nix::libc::{EMLINK, ENOENT, ESTALE, EXDEV};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Mutex, Semaphore};
 
@@ -60,8 +60,8 @@ pub(super) struct Restorer {
     /// The names directly below the target that belong to other buckets (R239).
     pub added_directories: Vec<String>,
     /// The files at the target that had several names at the check, and were clean. To replace one
-    /// of the names changes such a file, and may make it dirty.
-    pub linked_inodes: HashSet<InodeId>,
+    /// of the names changes such a file, and may make it dirty. Only a writer changes its mtime.
+    pub linked_inodes: HashMap<InodeId, UnixNanos>,
     /// The file of the first name of each file that had hard links.
     inodes_by_link_tag: Mutex<HashMap<[u8; 32], InodeId>>,
     piece_permits: Semaphore,
@@ -87,7 +87,7 @@ impl Restorer {
             is_dry_run,
             bar: ProgressBar::hidden(),
             added_directories: Vec::new(),
-            linked_inodes: HashSet::new(),
+            linked_inodes: HashMap::new(),
             inodes_by_link_tag: Mutex::new(HashMap::new()),
             piece_permits: Semaphore::new(PIECES_IN_MEMORY_MAX),
         }
@@ -139,7 +139,7 @@ impl Restorer {
         if old.kind == FileKind::Directory {
             return Some("it was a file, and is a directory now: rename it");
         }
-        let is_dirty = old.is_dirty && !self.linked_inodes.contains(&old.inode);
+        let is_dirty = old.is_dirty && self.linked_inodes.get(&old.inode) != Some(&old.mtime);
         is_dirty.then_some("the bucket lacks its changes: run `ebb flush --wait` first")
     }
 
@@ -262,7 +262,9 @@ impl Restorer {
         let made = if attrs.kind == FileKind::File {
             let replace_condition = match &old {
                 None => FileReplaceCondition::Nothing,
-                Some(old) if self.linked_inodes.contains(&old.inode) => FileReplaceCondition::Any,
+                Some(old) if self.linked_inodes.contains_key(&old.inode) => {
+                    FileReplaceCondition::Any
+                }
                 // Another client may write to the file while the old bytes are copied.
                 Some(old) => FileReplaceCondition::Version(old.inode, old.ctime),
             };

@@ -14,7 +14,7 @@ use ebb_dataplane_protocol::NAME_BYTES_MAX;
 use ebb_metaplane_protocol::flush::AttrsFromS3Object;
 use futures::future::LocalBoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
-use std::collections::HashSet;
+use std::collections::HashMap;
 
 /// Number of files that are compared or restored at once.
 const FILES_AT_ONCE: usize = 32;
@@ -47,8 +47,8 @@ pub(super) struct Report {
     /// Number of paths whose restore would lose data.
     pub obstacle_count: u64,
     pub first_obstacles: Vec<String>,
-    /// The files at the target that have several names.
-    pub linked_inodes: HashSet<InodeId>,
+    /// The files at the target that have several names, with their mtimes.
+    pub linked_inodes: HashMap<InodeId, UnixNanos>,
     pub files: u64,
     pub bytes: u64,
     pub unchanged_files: u64,
@@ -277,7 +277,7 @@ impl Walk<'_> {
             if let Some(why) = why {
                 self.add_obstacle(&file.path, why)?;
             } else if old.nlink > 1 && self.report.linked_inodes.len() < HARD_LINKED_FILES_MAX {
-                self.report.linked_inodes.insert(old.inode);
+                self.report.linked_inodes.insert(old.inode, old.mtime);
             }
         }
         Ok(())
