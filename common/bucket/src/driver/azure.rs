@@ -60,6 +60,8 @@ const BLOCK_ID_BYTES_MIN: usize = 10;
 const COPIED_BLOCK_BYTES: u64 = 1 << 30;
 /// How long the signature is valid with which Azure reads the source of a copy.
 const COPY_SOURCE_SIGNATURE_TTL: Duration = Duration::from_secs(3600);
+/// Azure refuses a request whose date is further from its own clock.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(15 * 60);
 
 pub(crate) struct AzureDriver {
     /// The URL of the account, without a final `/`.
@@ -88,7 +90,19 @@ fn classify_reply(op: Operation, reply: &Reply) -> (ErrorKind, String) {
         (_, 409 | 412) => ErrorKind::Invalid,
         (_, status) => classify::kind_of_status(op, status),
     };
-    (kind, format!("{code} {}", first_xml_element(&reply.body, "Message").unwrap_or_default()))
+    let message = match kind == ErrorKind::Credentials && is_own_clock_far_off(reply) {
+        true => "this machine's clock is over 15 minutes off Azure's: set the clock",
+        false => first_xml_element(&reply.body, "Message").unwrap_or_default(),
+    };
+    (kind, format!("{code} {message}"))
+}
+
+/// Azure's own message for a wrong clock is the same as for a wrong key.
+fn is_own_clock_far_off(reply: &Reply) -> bool {
+    reply.headers.get("date").is_some_and(|date| {
+        let age = parse_time(date, Format::HttpDate).elapsed();
+        age.unwrap_or_else(|ahead| ahead.duration()) > CLOCK_SKEW_MAX
+    })
 }
 
 fn etag_of_reply(op: Operation, key: &str, reply: &Reply, size: u64) -> Result<Etag, S3Error> {
