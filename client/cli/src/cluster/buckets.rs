@@ -43,7 +43,8 @@ pub(crate) struct AddArgs {
     directory: String,
     /// s3://BUCKET[/PREFIX], gs://BUCKET[/PREFIX] or az://ACCOUNT/CONTAINER[/PREFIX]
     url: String,
-    /// The bucket's server; default: that of the servers' environment, else the cloud's own
+    /// The bucket's server; default: that of the servers' environment, else the cloud's own. The
+    /// --s3-endpoint of `ebb up` is not inherited
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
     /// The bucket's region on S3; default: that of the servers' environment
@@ -79,7 +80,9 @@ pub(crate) struct RemoveArgs {
 fn parse_directory(text: &str) -> Result<String, String> {
     let name = text.strip_prefix("ebb:").unwrap_or(text).trim_matches('/');
     match name.is_empty() || name.contains('/') {
-        true => Err("a bucket has a directory right below the root, such as /models".into()),
+        true => Err("give a directory right below the root, such as /models: not the bucket's \
+                     URL, and not a path through a mount"
+            .into()),
         false => Ok(name.to_owned()),
     }
 }

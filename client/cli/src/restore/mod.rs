@@ -28,12 +28,12 @@ use walk::{Pass, Report, Source, walk_view};
 /// The command-line arguments of `ebb restore`.
 #[derive(Args, Debug)]
 pub(crate) struct RestoreArgs {
-    /// The file or directory to bring back
+    /// The file or directory to bring back, from the cluster's root: /a for ~/tide/a
     pub path: String,
     /// The time, such as 2026-12-28T09:00Z, 2026-12-28 or "2h ago"
     #[arg(long, value_name = "TIME", value_parser = ebb_cli::clock::parse_time_ms)]
     pub at: i64,
-    /// Restore under this path, and leave the original as it is
+    /// Restore under this path in the cluster, and leave the original as it is
     #[arg(long, value_name = "PATH")]
     pub to: Option<String>,
     /// List the files that would be restored, and change nothing
