@@ -429,7 +429,7 @@ def test_a_view_of_the_first_bucket_shows_no_added_bucket_as_it_is_now():
             view.up(at=at)
             m = view.mount()
             check((m / "data/file").read_bytes() == old, "the file is that of the view's time")
-            expect(errno.EIO, lambda: os.listdir(m / "plain"), "a bucket without versions")
+            expect(errno.EACCES, lambda: os.listdir(m / "plain"), "a bucket without versions")
             error = wait_for_state(view, "plain", "closed")["error"]
             check("keeps no versions" in error, error)
 

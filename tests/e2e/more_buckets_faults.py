@@ -385,7 +385,7 @@ def write_under_kills(c, m, acked, check_after_kill):
 @slow
 def test_three_clouds_in_one_cluster_lose_nothing_under_kills_and_a_resize_to_zero():
     with cluster_with_emulators(Google, Azure, s3="minio", **FLUSH_SOON) as (c, google, azure):
-        added = {"minio": c.s3.another_bucket("minio"), "google": google, "azure": azure}
+        added = {"minio": c.s3.another_bucket("second"), "google": google, "azure": azure}
         models, weights = c.s3.another_bucket("models"), random.randbytes(ON_NODES_BYTES)
         for n in range(10):
             models.put(str(n), weights)

@@ -5,6 +5,7 @@ import errno
 import json
 import os
 import subprocess
+import tempfile
 
 import harness
 from harness import Failure, check, cluster, digest, same, slow
@@ -118,8 +119,11 @@ def check_pjdfstest(c, folder):
     """Runs all of pjdfstest that needs no remount. Returns its summary."""
     config = c.dir.parent / "pjdfstest.toml"
     config.write_text(PJDFSTEST.replace("allow_remount = true", "allow_remount = false"))
-    command = ["pjdfstest", "-c", str(config), "-p", str(folder), "--secondary-fs", "/dev/shm"]
-    said = summary(suite(command, c.dir.parent))
+    # The path of a socket has at most 107 bytes, so the folder gets a short second path.
+    with tempfile.TemporaryDirectory(dir="/tmp") as short:
+        script = f"mount --bind {folder} {short} && exec pjdfstest -c {config} -p {short}"
+        command = ["unshare", "-m", "sh", "-c", f"{script} --secondary-fs /dev/shm"]
+        said = summary(suite(command, c.dir.parent))
     check(said.startswith("0 failed") and f"{len(EXPECTED)} expected failures" in said, said)
     return said
 

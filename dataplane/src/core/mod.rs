@@ -90,7 +90,7 @@ use placement::{ClusterMapView, RequestRefusal};
 pub use scrub::{SCRUB_BYTES_PER_S, SCRUB_PAUSE_BETWEEN_PASSES_S};
 use std::collections::{BTreeMap, VecDeque};
 pub(crate) use upload::SMALL_PUT_RESERVED_MEMORY_BYTES;
-use upload::{PutObjectsTask, Upload, UploadQueue};
+use upload::{PutObjectsTask, Upload, UploadQueues};
 use warm::{CacheWarmTask, CacheWarmTaskId};
 use write::WriteTask;
 
@@ -117,8 +117,8 @@ pub struct CoreLimits {
     /// `SMALL_PUT_RESERVED_MEMORY_BYTES` of their own on top of this. One upload is always allowed,
     /// whatever its size.
     pub upload_buffer_bytes_max: u64,
-    /// Maximum number of small PUTs in progress. Large PUTs and part uploads together have a
-    /// separate limit of the same number.
+    /// Maximum number of small PUTs in progress to one bucket. Large PUTs and part uploads together
+    /// have a separate limit of the same number.
     pub uploads_in_flight_max: usize,
     /// Maximum number of signed access grants (clients' permissions to read or write a file) that
     /// the core caches.
@@ -211,7 +211,7 @@ pub struct Core<B> {
     cluster_map_waiters: VecDeque<control::ClusterMapWaiter>,
     put_tasks_by_id: HashMap<u64, PutObjectsTask>,
     uploads: HashMap<UploadId, Upload<B>>,
-    upload_queue: UploadQueue,
+    upload_queues: UploadQueues,
     cache_warm_tasks: HashMap<CacheWarmTaskId, CacheWarmTask>,
     journal: journal::JournalIoState,
     scrub_state: scrub::ScrubState,
@@ -261,7 +261,7 @@ impl<B: Buffer> Core<B> {
             cluster_map_waiters: VecDeque::new(),
             put_tasks_by_id: HashMap::default(),
             uploads: HashMap::default(),
-            upload_queue: UploadQueue::default(),
+            upload_queues: UploadQueues::default(),
             cache_warm_tasks: HashMap::default(),
             journal: journal::JournalIoState::default(),
             scrub_state: scrub::ScrubState::default(),

@@ -11,7 +11,7 @@
 //! decides whether to retry, to look the object up, or to give up.
 //!
 //! Small PUTs have their own concurrency limit and memory, so they never wait for a large upload
-//! (R146).
+//! (R146). Each bucket has its own queue, so that one which doesn't answer stops no other (R243).
 
 use super::assembly::{BlockRangeData, BlockRangeRequest, BlockRangeRequester};
 use super::pending::{PendingIo, ReplyTo, UploadId};
@@ -25,7 +25,7 @@ use ebb_dataplane_protocol::control::{
     ControlReply, PutObject, PutPrecondition, S3UploadOutcome, UploadPart,
 };
 use ebb_dataplane_protocol::{
-    CHUNK_BYTES, ChunkIndex, Generation, InodeId, ReplyStatus, STRIPE_BYTES, SignedGrant,
+    BucketId, CHUNK_BYTES, ChunkIndex, Generation, InodeId, ReplyStatus, STRIPE_BYTES, SignedGrant,
     StripeIndex,
 };
 use ebb_store::BLOCK_SIZE;
@@ -35,6 +35,9 @@ use std::collections::VecDeque;
 /// for large uploads. This is on top of `CoreLimits::upload_buffer_bytes_max`, the memory that all
 /// uploads share.
 pub(crate) const SMALL_PUT_RESERVED_MEMORY_BYTES: u64 = 2 << 20;
+/// A bucket may run one large upload, and its small PUTs, although other buckets use all shared
+/// memory. It may not once the others are this many bytes above the shared memory.
+const UPLOAD_BYTES_FOR_FURTHER_BUCKETS: u64 = 3 * STRIPE_BYTES;
 
 /// A request from the metadata leader to upload several files to S3, with one PUT each. It collects
 /// the outcomes, and is answered when all PUTs have ended.
@@ -97,6 +100,11 @@ impl<B> Upload<B> {
     fn is_small_put(&self) -> bool {
         matches!(self.kind, UploadKind::Put { .. }) && self.body_bytes <= SMALL_PUT_BYTES_MAX
     }
+
+    fn bucket(&self) -> BucketId {
+        let (UploadKind::Put { key, .. } | UploadKind::Part { key, .. }) = &self.kind;
+        BucketId::of_key(key)
+    }
 }
 
 /// An upload that has not started.
@@ -113,9 +121,42 @@ struct ActiveUploads {
     total_body_bytes: u64,
 }
 
-/// Decides which upload starts next.
+/// The queue of each bucket that has uploads, in the order of their next turns.
 #[derive(Debug, Default)]
-pub(crate) struct UploadQueue {
+pub(crate) struct UploadQueues(VecDeque<(BucketId, UploadQueue)>);
+
+impl UploadQueues {
+    fn of_bucket(&mut self, bucket: BucketId) -> &mut UploadQueue {
+        let at = self.0.iter().position(|(id, _)| *id == bucket).unwrap_or_else(|| {
+            self.0.push_back((bucket, UploadQueue::default()));
+            self.0.len() - 1
+        });
+        &mut self.0[at].1
+    }
+
+    /// Takes the next upload that may start. Its bucket then has the last turn.
+    fn pop_within_limits(&mut self, limits: &CoreLimits) -> Option<UploadId> {
+        self.0.retain(|(_, queue)| !queue.is_idle());
+        let bytes_of_all: u64 = self.0.iter().map(|(_, queue)| queue.active_bytes()).sum();
+        let shared_bytes = limits.upload_buffer_bytes_max;
+        let (at, id) = self.0.iter_mut().enumerate().find_map(|(at, (_, queue))| {
+            let bytes_of_others = bytes_of_all - queue.active_bytes();
+            if bytes_of_others >= shared_bytes.saturating_add(UPLOAD_BYTES_FOR_FURTHER_BUCKETS) {
+                return None;
+            }
+            let upload_buffer_bytes_max = shared_bytes.saturating_sub(bytes_of_others);
+            let left = CoreLimits { upload_buffer_bytes_max, ..*limits };
+            let small = queue.pop_small_put_within_limits(&left);
+            Some((at, small.or_else(|| queue.pop_large_upload_within_limits(&left))?))
+        })?;
+        self.0.rotate_left(at + 1);
+        Some(id)
+    }
+}
+
+/// Decides which upload to one bucket starts next.
+#[derive(Debug, Default)]
+struct UploadQueue {
     small_puts: VecDeque<QueuedUpload>,
     /// The queue of large PUTs, and the queue of multipart parts. The two take turns, because a PUT
     /// completes a whole file, and would otherwise wait behind the parts of many files.
@@ -135,6 +176,16 @@ impl UploadQueue {
             UploadKind::Part { .. } => &mut self.large_put_and_part_queues[1],
         };
         queue.push_back(QueuedUpload { id, body_bytes: upload.body_bytes });
+    }
+
+    fn is_idle(&self) -> bool {
+        self.active_small_puts.count + self.active_large_puts_and_parts.count == 0
+            && self.small_puts.is_empty()
+            && self.large_put_and_part_queues.iter().all(VecDeque::is_empty)
+    }
+
+    fn active_bytes(&self) -> u64 {
+        self.active_small_puts.total_body_bytes + self.active_large_puts_and_parts.total_body_bytes
     }
 
     fn active_uploads_in_size_class<B>(&mut self, upload: &Upload<B>) -> &mut ActiveUploads {
@@ -254,17 +305,14 @@ impl<B: Buffer> Core<B> {
 
     fn queue_upload(&mut self, upload: Upload<B>) {
         let id = UploadId(self.io.next_task_or_io_id());
-        self.upload_queue.push(id, &upload);
+        self.upload_queues.of_bucket(upload.bucket()).push(id, &upload);
         self.uploads.insert(id, upload);
         self.start_uploads();
     }
 
     /// Starts queued uploads to S3, as far as the limits on their number and memory allow.
     pub(crate) fn start_uploads(&mut self) {
-        while let Some(id) = self.upload_queue.pop_small_put_within_limits(&self.limits) {
-            self.start_upload(id);
-        }
-        while let Some(id) = self.upload_queue.pop_large_upload_within_limits(&self.limits) {
+        while let Some(id) = self.upload_queues.pop_within_limits(&self.limits) {
             self.start_upload(id);
         }
     }
@@ -272,7 +320,8 @@ impl<B: Buffer> Core<B> {
     fn start_upload(&mut self, id: UploadId) {
         let Some(upload) = self.uploads.get_mut(&id) else { return };
         upload.has_started = true;
-        let load = self.upload_queue.active_uploads_in_size_class(upload);
+        let load =
+            self.upload_queues.of_bucket(upload.bucket()).active_uploads_in_size_class(upload);
         load.count += 1;
         load.total_body_bytes += upload.body_bytes;
         let signed = upload.grant.clone();
@@ -390,7 +439,8 @@ impl<B: Buffer> Core<B> {
     fn end_upload(&mut self, id: UploadId, outcome: S3UploadOutcome) {
         let Some(upload) = self.uploads.remove(&id) else { return };
         debug_assert!(upload.has_started);
-        let load = self.upload_queue.active_uploads_in_size_class(&upload);
+        let load =
+            self.upload_queues.of_bucket(upload.bucket()).active_uploads_in_size_class(&upload);
         load.count -= 1;
         load.total_body_bytes -= upload.body_bytes;
         self.report_upload_outcome(upload.requester, outcome);

@@ -8,7 +8,7 @@
 //!    requests (`shared.rs`).
 //! 2. `attributes.rs` converts the object's metadata, with `headers.rs` and `link_mark.rs`.
 //! 3. Meanwhile `list.rs` lists the directory, so that later lookups need no request. `hydrate.rs`
-//!    fetches the attributes that a listing lacks.
+//!    fetches the attributes that a listing lacks, and `attr_fetch_queue.rs` bounds those of flushes.
 //!
 //! Other programs may change the bucket later, so what clients use is compared with it again:
 //!
@@ -25,6 +25,7 @@
 //! Each key names its bucket, which `open.rs` finds. `added.rs` tests and takes an added bucket.
 
 mod added;
+mod attr_fetch_queue;
 pub(crate) mod attributes;
 pub(crate) mod evict;
 pub(crate) mod fair_queue;

@@ -3,6 +3,7 @@
 //! that a bucket which doesn't answer holds up no other.
 
 use super::BucketManager;
+use super::attr_fetch_queue::AttrFetchQueue;
 use super::fair_queue::S3RequestFairQueue;
 use super::ranges::RangeTable;
 use crate::config::MetaConfig;
@@ -48,6 +49,7 @@ pub(crate) struct OpenBucket {
     /// is unset.
     pub(crate) why_no_view: OnceLock<String>,
     pub(super) request_queue: Arc<S3RequestFairQueue>,
+    pub(crate) attr_fetches: AttrFetchQueue,
     ranges: Mutex<RangeTable>,
     /// Wakes the loop that compares pages of this bucket.
     pub(super) page_due: Notify,
@@ -93,6 +95,7 @@ impl OpenBucket {
             capabilities: OnceLock::new(),
             why_no_view: OnceLock::new(),
             request_queue,
+            attr_fetches: AttrFetchQueue::new(),
             ranges: RangeTable::new(age_max, config.outside_lists_per_s, Instant::now()).into(),
             page_due: Notify::new(),
             flush_due: Notify::new(),

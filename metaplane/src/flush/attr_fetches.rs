@@ -10,39 +10,7 @@ use crate::bucket::open::OpenBucket;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsError;
 use futures::StreamExt;
-use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::sync::Semaphore;
-
-/// Maximum number of inodes whose attributes the flush loop has asked for, and not yet got. One
-/// more batch may be added when the queue is nearly full.
-const QUEUED_ATTR_FETCHES_MAX: usize = 4_000;
-/// With two batches, the HEADs of one go on while the attributes of the other are committed.
-const CONCURRENT_ATTR_FETCH_BATCHES_MAX: usize = 2;
-
-/// The inodes whose attributes are being fetched for the flush loop.
-#[derive(Debug)]
-pub(super) struct AttrFetchQueue {
-    inodes: Mutex<HashSet<InodeId>>,
-    batch_permits: Semaphore,
-}
-
-impl AttrFetchQueue {
-    pub(super) fn new() -> Self {
-        let batch_permits = Semaphore::new(CONCURRENT_ATTR_FETCH_BATCHES_MAX);
-        Self { inodes: Mutex::default(), batch_permits }
-    }
-
-    fn lock_inodes(&self) -> MutexGuard<'_, HashSet<InodeId>> {
-        self.inodes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Whether the queue has room for `inode`, and doesn't have it yet.
-    pub(super) fn accepts(&self, inode: InodeId) -> bool {
-        let inodes = self.lock_inodes();
-        inodes.len() < QUEUED_ATTR_FETCHES_MAX && !inodes.contains(&inode)
-    }
-}
+use std::sync::Arc;
 
 impl Flusher {
     /// Fetches attributes in the background. A later pass of the flush loop flushes the inodes.
@@ -51,10 +19,10 @@ impl Flusher {
         bucket: Arc<OpenBucket>,
         inodes: Vec<InodeId>,
     ) {
-        self.flush_tracker.attr_fetches.lock_inodes().extend(&inodes);
+        bucket.attr_fetches.lock_inodes().extend(&inodes);
         let flusher = Arc::clone(self);
         tokio::spawn(async move {
-            let queue = &flusher.flush_tracker.attr_fetches;
+            let queue = &bucket.attr_fetches;
             let _permit = queue.batch_permits.acquire().await;
             if flusher.bucket_manager.why_no_uploads_to(&bucket).is_none() {
                 flusher.fetch_missing_attrs_from_s3(inodes.clone()).await;
@@ -64,7 +32,7 @@ impl Flusher {
                 queued.remove(inode);
             }
             if inodes.len() == FLUSH_BATCH_INODES_MAX {
-                flusher.loop_wakeups.flush_due.notify_one();
+                bucket.flush_due.notify_one();
             }
         });
     }

@@ -14,7 +14,6 @@
 //! After a failure, an inode waits before its next attempt (`failures.rs`).
 
 use super::Flusher;
-use super::attr_fetches::AttrFetchQueue;
 use super::failures::{FailureCause, FailureTable};
 use super::group::{PlannedUpload, SIGNATURE_EXPIRED_ERROR_SUFFIX, UploadBatch};
 use super::lanes::{FlushBatchPermit, UploadSizeClass};
@@ -67,6 +66,8 @@ const S3_KEY_DEPENDENCY_CHAIN_MAX: usize = 16;
 pub(super) struct ActiveInodeFlush {
     pub(super) started_at: Instant,
     size_class: UploadSizeClass,
+    /// Each bucket has its own limits on large uploads (R243).
+    bucket: BucketId,
     /// The volume or top-level directory that contains the inode. The number of concurrent large
     /// uploads is limited, and each of these subtrees gets a fair share of that limit. `None` if
     /// the upload is expected to be small, and so doesn't count.
@@ -96,7 +97,6 @@ pub(crate) struct FlushTracker {
     /// The most recent conflicts with other writers of the bucket, each with its inode and the time
     /// when it was found.
     pub(super) recent_s3_write_conflicts: Mutex<VecDeque<(S3KeyConflict, InodeId, Instant)>>,
-    pub(super) attr_fetches: AttrFetchQueue,
     /// The size of the largest PUT that gets a short-lived signature. It falls if the nodes' last
     /// uploads were so slow that the signature might expire during a PUT (`group.rs`).
     pub(super) short_lived_put_bytes_max: AtomicU64,
@@ -120,7 +120,6 @@ impl FlushTracker {
                 super::parts::LEADER_PART_COPY_MEMORY_BYTES_MAX,
             ),
             recent_s3_write_conflicts: Mutex::default(),
-            attr_fetches: AttrFetchQueue::new(),
             short_lived_put_bytes_max: AtomicU64::new(u64::MAX),
             temporary_object_permits: Semaphore::new(super::parts::TEMPORARY_OBJECTS_MAX),
             is_flushing_everything: AtomicBool::new(false),
@@ -163,18 +162,18 @@ impl FlushTracker {
         limit_for_nodes: Option<usize>,
     ) -> FlushingInodesGuard<'_> {
         let mut active = self.lock_active_flushes();
-        let mut in_lane: HashMap<UploadSizeClass, usize> = HashMap::new();
+        let mut in_lane: HashMap<(UploadSizeClass, BucketId), usize> = HashMap::new();
         let mut of_tree: HashMap<(UploadSizeClass, Option<VolumeOrTopLevelDir>), usize> =
             HashMap::new();
         for flush in active.values().filter(|flush| flush.size_class != UploadSizeClass::Small) {
-            *in_lane.entry(flush.size_class).or_default() += 1;
+            *in_lane.entry((flush.size_class, flush.bucket)).or_default() += 1;
             *of_tree.entry((flush.size_class, flush.volume_or_top_level_dir)).or_default() += 1;
         }
         let mut claimed = Vec::new();
         for (inode, flush) in inodes {
             let (uploads_max, all) = (
                 flush.size_class.concurrent_uploads_max(limit_for_nodes.unwrap_or(0)),
-                in_lane.entry(flush.size_class).or_default(),
+                in_lane.entry((flush.size_class, flush.bucket)).or_default(),
             );
             let own = of_tree.entry((flush.size_class, flush.volume_or_top_level_dir)).or_default();
             let fits =
@@ -363,7 +362,7 @@ impl Flusher {
                 return Ok(());
             }
             let InodesDueForFlush { dirty_inodes: due, inodes_to_reupload: again } =
-                self.next_inodes_due_for_flush(bucket.id(), scan, urgency).await?;
+                self.next_inodes_due_for_flush(bucket, scan, urgency).await?;
             if due.is_empty() {
                 return Ok(());
             }
@@ -568,15 +567,18 @@ impl Flusher {
             } else {
                 r.begin_dirty_subtree_walk(inode)?.1
             };
-            Ok((size_class, dirty.map(|dirty| VolumeOrTopLevelDir::containing_inode(r, &dirty))))
+            let tree = dirty.map(|dirty| VolumeOrTopLevelDir::containing_inode(r, &dirty));
+            Ok((size_class, r.bucket_of_own_object(inode)?, tree))
         };
         let flush_of = |inode| {
             let expected =
                 self.voter.read_local_state(|_, r| expect(r, inode)).ok().and_then(Result::ok);
-            let (size_class, tree) = expected.unwrap_or((UploadSizeClass::Small, None));
+            let (size_class, bucket, tree) =
+                expected.unwrap_or((UploadSizeClass::Small, BucketId::FIRST, None));
             ActiveInodeFlush {
                 started_at: Instant::now(),
                 size_class,
+                bucket,
                 volume_or_top_level_dir: tree,
             }
         };

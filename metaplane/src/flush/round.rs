@@ -13,7 +13,8 @@ use super::flusher::{FLUSH_BATCH_INODES_MAX, is_ready_to_flush};
 use super::lanes::UploadSizeClass;
 use super::pace::DirtyFile;
 use crate::base::fs_error;
-use ebb_dataplane_protocol::{BucketId, InodeId, VolumeId};
+use crate::bucket::open::OpenBucket;
+use ebb_dataplane_protocol::{InodeId, VolumeId};
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
 use ebb_namespace::{DirtyInode, StateReader};
 use ebb_voter::raft::clock::now;
@@ -126,7 +127,7 @@ impl Flusher {
     /// last stopped. An empty batch means that this pass over the queue is finished.
     pub(super) async fn next_inodes_due_for_flush(
         &self,
-        bucket: BucketId,
+        bucket: &OpenBucket,
         scan: &mut DirtyQueueScan,
         urgency: FlushUrgency,
     ) -> FsResult<InodesDueForFlush> {
@@ -141,7 +142,7 @@ impl Flusher {
             let is_at_end = self.voter.read_local_state_then_yield(|_, r| -> FsResult<bool> {
                 let begun = Instant::now();
                 let page = r.inodes_due_for_flush_to(
-                    bucket,
+                    bucket.id(),
                     FLUSH_BATCH_INODES_MAX,
                     older_than,
                     scan.queue_cursor,
@@ -152,7 +153,7 @@ impl Flusher {
                         break;
                     }
                     scan.queue_cursor = Some((dirty.dirtied_at, dirty.inode));
-                    self.add_inode_to_batch_if_due(&r, scan, urgency, dirty, &mut due);
+                    self.add_inode_to_batch_if_due(&r, bucket, scan, urgency, dirty, &mut due);
                 }
                 scan.time_spent_reading_queue += begun.elapsed();
                 Ok(is_at_end)
@@ -173,6 +174,7 @@ impl Flusher {
     fn add_inode_to_batch_if_due(
         &self,
         r: &StateReader<'_>,
+        bucket: &OpenBucket,
         scan: &mut DirtyQueueScan,
         urgency: FlushUrgency,
         dirty: DirtyInode,
@@ -180,7 +182,7 @@ impl Flusher {
     ) {
         let DirtyInode { inode, dirtied_at, .. } = dirty;
         let has_work = match dirty.needs_attrs_from_s3 {
-            true => self.flush_tracker.attr_fetches.accepts(inode),
+            true => bucket.attr_fetches.accepts(inode),
             false => is_ready_to_flush(&dirty),
         };
         if !has_work

@@ -198,9 +198,9 @@ async fn remove_bucket(
     }
     match cli.json {
         true => output::print_json(&serde_json::json!({ "removed": format!("/{directory}") })),
-        false => {
-            output::print_line(&format!("/{directory} has no bucket any more; its objects stay"))
-        }
+        false => output::print_line(&format!(
+            "/{directory} has no bucket any more; its objects stay. New files there go to the first bucket"
+        )),
     }
 }
 

@@ -449,21 +449,21 @@ async fn copy_file_into_cluster(
     keep_owner: bool,
 ) -> Result<u64, CliError> {
     use tokio::io::AsyncReadExt;
-    let with_path = |e: &dyn std::fmt::Display| CliError::new(format!("{}: {e}", source.display()));
-    let mut local = tokio::fs::File::open(source).await.map_err(|e| with_path(&e))?;
+    let unreadable = |e: std::io::Error| CliError::new(format!("{}: {e}", source.display()));
+    let with_path = |e: ebb_client::ClientError| CliError::from(e).context(source.display());
+    let mut local = tokio::fs::File::open(source).await.map_err(unreadable)?;
     let owner = FileOwner { uid: meta.uid(), gid: meta.gid() };
     let mode = meta.mode() & 0o7777;
-    let (file, replaces) =
-        open_target(fs, parent, name, meta, owner).await.map_err(|e| with_path(&e))?;
+    let (file, replaces) = open_target(fs, parent, name, meta, owner).await.map_err(with_path)?;
     let result: Result<u64, CliError> = async {
         let mut buffer = vec![0u8; COPY_BUFFER_BYTES.min(meta.len().max(1) as usize)];
         let mut at = 0u64;
         loop {
-            let n = local.read(&mut buffer).await.map_err(|e| with_path(&e))?;
+            let n = local.read(&mut buffer).await.map_err(unreadable)?;
             if n == 0 {
                 break;
             }
-            fs.write(file.handle, at, &buffer[..n]).await.map_err(|e| with_path(&e))?;
+            fs.write(file.handle, at, &buffer[..n]).await.map_err(with_path)?;
             at += n as u64;
             bar.inc(n as u64);
         }
@@ -475,16 +475,16 @@ async fn copy_file_into_cluster(
                 replace_condition: FileReplaceCondition::Any,
             };
             let named = fs.link_tmpfile_under_name(file.handle, parent, name, new);
-            inode = named.await.map_err(|e| with_path(&e))?.inode;
+            inode = named.await.map_err(with_path)?.inode;
         }
         // Set the attributes after writing the data, because writes would change the times.
         // `fs.flush` then sends the size and the attributes in one metadata update.
-        fs.setattr(inode, attributes_to_copy(meta, keep_owner)).await.map_err(|e| with_path(&e))?;
-        fs.flush(file.handle).await.map_err(|e| with_path(&e))?;
+        fs.setattr(inode, attributes_to_copy(meta, keep_owner)).await.map_err(with_path)?;
+        fs.flush(file.handle).await.map_err(with_path)?;
         Ok(at)
     }
     .await;
-    let released = fs.release(file.handle).await.map_err(|e| with_path(&e));
+    let released = fs.release(file.handle).await.map_err(with_path);
     let bytes = result?;
     released?;
     Ok(bytes)

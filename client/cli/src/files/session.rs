@@ -59,6 +59,22 @@ pub(crate) fn error_with_path(path: &str) -> impl Fn(ClientError) -> CliError + 
     }
 }
 
+/// Parses a path argument of a command that creates the path. Refuses one that seems to be local,
+/// because the command would make a stray directory in the cluster.
+pub(crate) fn parse_cluster_path(text: &str) -> Result<String, String> {
+    let rule = "paths begin at the cluster's root";
+    match path_relative_to_mount(text.as_ref()) {
+        Some(below) => Err(format!(
+            "{rule}, not at a mount: write /{}. If the cluster has this very path, write ebb:{text}",
+            below.display()
+        )),
+        None if matches!(text.split('/').next(), Some("." | ".." | "~")) => {
+            Err(format!("{rule}, such as /train"))
+        }
+        None => Ok(text.to_owned()),
+    }
+}
+
 /// Returns the root inodes of the directory trees that `path` names. Usually that is just the
 /// path's own inode.
 ///

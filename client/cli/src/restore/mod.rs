@@ -13,7 +13,7 @@ mod walk;
 
 use crate::cluster::launch::bucket_config;
 use crate::cluster::local::cluster_dir_if_local;
-use crate::files::session::{strip_ebb_prefix, with_session};
+use crate::files::session::{parse_cluster_path, strip_ebb_prefix, with_session};
 use clap::Args;
 use ebb_bucket::{Bucket, BucketConfig, ErrorKind, ListedObject, S3Error, format_unix_ms};
 use ebb_cli::admin::STATUS_TIMEOUT;
@@ -29,12 +29,13 @@ use walk::{Pass, Report, Source, walk_view};
 #[derive(Args, Debug)]
 pub(crate) struct RestoreArgs {
     /// The file or directory to bring back, from the cluster's root: /a for ~/tide/a
+    #[arg(value_parser = parse_cluster_path)]
     pub path: String,
     /// The time, such as 2026-12-28T09:00Z, 2026-12-28 or "2h ago"
     #[arg(long, value_name = "TIME", value_parser = ebb_cli::clock::parse_time_ms)]
     pub at: i64,
     /// Restore under this path in the cluster, and leave the original as it is
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", value_parser = parse_cluster_path)]
     pub to: Option<String>,
     /// List the files that would be restored, and change nothing
     #[arg(long)]
@@ -140,6 +141,10 @@ pub(crate) async fn restore_command(
             return Err(CliError::usage(format!("/{path} was a file: give --to its new name")));
         }
         let (config, target_key) = bucket_and_key_of_path(cli, &status, &target)?;
+        if config.read_only {
+            let why = format!("the bucket of /{target} is read-only: give --to another place");
+            return Err(CliError::usage(why));
+        }
         let present = Bucket::connect(BucketConfig { read_only: true, ..config }).await;
         let mut restorer = Restorer::new(fs.clone(), view, present, args.dry_run);
         restorer.ask_whether_target_keeps_versions().await;

@@ -1,7 +1,7 @@
 //! `ebb volume`: directories with an owner and a quota (docs/run/USERS.md).
 
 use super::limit::{none_if_unlimited, parse_byte_limit, parse_count_limit};
-use crate::files::session::{error_with_path, with_session};
+use crate::files::session::{error_with_path, parse_cluster_path, with_session};
 use clap::{Args, Subcommand};
 use ebb_cli::admin::{send_admin_call, unexpected_reply_error};
 use ebb_cli::exit::CliError;
@@ -24,7 +24,7 @@ pub(crate) enum VolumeCommand {
     /// Make a directory a volume, creating it if necessary
     Create {
         /// The directory, such as /teams/vision
-        #[arg(value_parser = parse_volume_path)]
+        #[arg(value_parser = |text: &str| parse_volume_path(&parse_cluster_path(text)?))]
         path: String,
         /// User who owns the volume, may write to it, and is billed for it; default: no owner (for
         /// operators only)
