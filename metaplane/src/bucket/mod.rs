@@ -8,7 +8,7 @@
 //!    requests (`shared.rs`).
 //! 2. `attributes.rs` converts the object's metadata, with `headers.rs` and `link_mark.rs`.
 //! 3. Meanwhile `list.rs` lists the directory, so that later lookups need no request. `hydrate.rs`
-//!    fetches the attributes that a listing lacks, and `attr_fetch_queue.rs` bounds those of flushes.
+//!    fetches the attributes that a listing lacks; `attr_fetch_queue.rs` bounds that for flushes.
 //!
 //! Other programs may change the bucket later, so what clients use is compared with it again:
 //!
