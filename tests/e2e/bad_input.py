@@ -61,7 +61,7 @@ def test_wrong_s3_is_told_in_words():
         }
         url = f"http://127.0.0.1:{free_port()}"
         refused(
-            c.ebb("up", "--detach", "--bucket", "s3://b", "--s3-endpoint", url, ok=False), 4, "s3"
+            c.ebb("up", "--detach", "--bucket", "s3://b", "--s3-endpoint", url, ok=False), 4, url
         )
     with cluster() as c:
         url = c.s3_env()["AWS_ENDPOINT_URL"]

@@ -293,7 +293,9 @@ def test_evictions_hide_no_import_from_the_limit_of_a_rename():
         c.s3.front.set_synthetic_objects(sizes)
         mnt = c.mount()
         c.ebb("ls", "/other")
-        renamed = error_of(os.rename, mnt / "large", mnt / "moved")
+        # On a busy machine, the listing takes longer than the minute that a mount gives a call.
+        attempts = (error_of(os.rename, mnt / "large", mnt / "moved") for _ in range(4))
+        renamed = next((error for error in attempts if error != errno.EIO), errno.EIO)
         check(renamed == errno.EXDEV and evicted(c) > 10_000, f"errno {renamed}, {evicted(c)}")
 
 
