@@ -17,7 +17,7 @@ import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import python
-from harness import check, cluster, large, paused_process, server_of, slow, wait_for
+from harness import alone, check, cluster, large, paused_process, server_of, slow, wait_for
 from voters import leader
 
 OBJECTS = int(os.environ.get("EBB_E2E_OBJECTS", 3_000_000))
@@ -284,8 +284,10 @@ def test_a_half_evicted_tree_moves_whole_to_another_metadata_shard():
 
 
 @slow
+@alone
 def test_evictions_hide_no_import_from_the_limit_of_a_rename():
-    """The rename lists 100,000 names, while the files of another folder make room for them."""
+    """The rename lists 100,000 names, while the files of another folder make room for them.
+    Beside other tests, that takes longer than the minute that a mount gives a call."""
     sizes = {f"large/{n:06}": 1 for n in range(110_000)}
     sizes |= {f"other/{n:05}": 1 for n in range(20_000)}
     with cluster(s3="any", nodes=1, listing_is_enough=True, inodes_max=21_000) as c:
@@ -293,9 +295,7 @@ def test_evictions_hide_no_import_from_the_limit_of_a_rename():
         c.s3.front.set_synthetic_objects(sizes)
         mnt = c.mount()
         c.ebb("ls", "/other")
-        # On a busy machine, the listing takes longer than the minute that a mount gives a call.
-        attempts = (error_of(os.rename, mnt / "large", mnt / "moved") for _ in range(4))
-        renamed = next((error for error in attempts if error != errno.EIO), errno.EIO)
+        renamed = error_of(os.rename, mnt / "large", mnt / "moved")
         check(renamed == errno.EXDEV and evicted(c) > 10_000, f"errno {renamed}, {evicted(c)}")
 
 
