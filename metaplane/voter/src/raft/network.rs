@@ -25,7 +25,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::RPCOption;
+use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -49,6 +49,10 @@ const ASSUMED_SNAPSHOT_INSTALL_BYTES_PER_S: u64 = 8 << 20;
 /// `fetch_peer_identity`. That function is used when a server chooses its voter id, when a Raft
 /// group is created, and when a voter is added. Raft's own messages have other timeouts.
 const IDENTITY_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause before the next call to a follower that is unreachable.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The same pause while a purge of the log waits.
+const RETRY_DELAY_BEFORE_PURGE: Duration = Duration::from_millis(10);
 
 type RaftRpcError = RPCError<TypeConfig>;
 
@@ -446,6 +450,16 @@ impl PeerClient {
 
 impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotFile;
+
+    /// A purge waits until a call with the follower's entries has failed. openraft may make other
+    /// calls first, and pauses before each, while the log grows (R145).
+    fn backoff(&self) -> Option<Backoff> {
+        let log = self.client_factory.log.clone();
+        Some(Backoff::new(std::iter::repeat_with(move || match log.is_purge_waiting() {
+            true => RETRY_DELAY_BEFORE_PURGE,
+            false => RETRY_DELAY,
+        })))
+    }
 
     async fn append_entries(
         &mut self,

@@ -216,9 +216,18 @@ fn a_follower_that_is_slow_or_away_does_not_make_the_log_grow() {
                 true => world.crash(behind),
                 false => drop(world.net.faults().narrow.insert(behind, SLOW.bytes_per_ms)),
             }
+            let mut appended_at_checks = Vec::new();
             let log_is_bounded = async || {
                 let bytes = leader.voter.log.size_between(0, u64::MAX).bytes;
-                assert!(bytes < 4 * INTERVAL, "the log has {bytes} bytes");
+                if !is_away {
+                    return assert!(bytes < 4 * INTERVAL, "the log has {bytes} bytes");
+                }
+                // openraft purges nothing while it waits 200 ms to call an unreachable follower
+                // again (R145). So what was appended since the fifth last check comes on top.
+                let appended = leader.voter.log.bytes_appended_since_open();
+                let recent = appended - appended_at_checks.iter().nth_back(4).unwrap_or(&0);
+                appended_at_checks.push(appended);
+                assert!(bytes < 3 * INTERVAL + recent, "{bytes} bytes of log, {recent} are recent");
             };
             beside(load(&leader, 0..4, 75), log_is_bounded).await;
             world.start(behind);

@@ -316,6 +316,11 @@ impl LogStore {
         let _ = self.first_kept_index.subscribe().wait_until(|from| index < *from).await;
     }
 
+    /// Whether [`Self::set_first_kept_index`] has announced a purge that hasn't happened yet.
+    pub(crate) fn is_purge_waiting(&self) -> bool {
+        self.index().last_purged().map_or(0, |purged| purged.index + 1) < self.first_kept_index()
+    }
+
     /// Whether a Raft vote is saved on disk: this voter has voted, or has followed a leader.
     pub fn has_voted(&self) -> bool {
         self.vote.lock().unwrap_or_else(PoisonError::into_inner).is_some()
