@@ -257,8 +257,8 @@ def test_a_users_own_bucket_is_her_volume_and_her_key_stays_in_its_file():
         check(all(key["AWS_ACCESS_KEY_ID"] in s for s in signatures), "another key is used")
 
         # Errors must have no secret either.
-        stranger = c.s3.another_bucket("stranger")
-        refused(add(c, "/stranger", stranger, "--credentials", "ada", ok=False), 1, "refuses")
+        foreign = c.s3.another_bucket("foreign")
+        refused(add(c, "/foreign", foreign, "--credentials", "ada", ok=False), 1, "refuses")
         c.ebb("meta", "dump", c.dir / "dump")
         texts = bundled(c) | {".ebb/users": c.s3.get(".ebb/users").decode()}
         texts |= {"list": str(listed(c)), "status": str(c.status())}

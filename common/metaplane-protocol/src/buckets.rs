@@ -64,7 +64,7 @@ pub enum BucketCommand {
         /// The bucket that is being removed.
         bucket: BucketId,
         /// Files of the bucket that have no name, and so aren't found from its directory.
-        nameless_files: Vec<InodeId>,
+        unlinked_files: Vec<InodeId>,
         /// Whether to drop changes that the bucket doesn't have. Otherwise they stop the command.
         gives_up_changes: bool,
     },

@@ -29,8 +29,8 @@ fn reserve(directory: &str) -> Command {
 }
 
 fn forget(gives_up_changes: bool) -> Command {
-    let nameless_files = Vec::new();
-    Command::Bucket(BucketCommand::Forget { bucket: DATA, nameless_files, gives_up_changes })
+    let unlinked_files = Vec::new();
+    Command::Bucket(BucketCommand::Forget { bucket: DATA, unlinked_files, gives_up_changes })
 }
 
 /// Takes the last step of an addition or a removal of `/data`.

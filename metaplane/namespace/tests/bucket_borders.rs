@@ -51,7 +51,7 @@ fn no_upload_outlives_its_bucket() {
     w.done(Command::Bucket(BucketCommand::Drain(BUCKET)));
     w.done(Command::Bucket(BucketCommand::Forget {
         bucket: BUCKET,
-        nameless_files: Vec::new(),
+        unlinked_files: Vec::new(),
         gives_up_changes: true,
     }));
     w.done(Command::UploadBegun(upload));

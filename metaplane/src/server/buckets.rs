@@ -367,8 +367,8 @@ impl MetadataShardService {
             if began.elapsed() >= REMOVAL_REPLY_INTERVAL {
                 return Ok(Some(waits_for));
             }
-            let (blockers, mut nameless_files) = manager.read_state(|r| {
-                r.removal_blockers_and_nameless_files(id, REPORTED_FLUSH_FAILURES_MAX)
+            let (blockers, mut unlinked_files) = manager.read_state(|r| {
+                r.removal_blockers_and_unlinked_files(id, REPORTED_FLUSH_FAILURES_MAX)
             })?;
             waits_for = blockers.into_iter().map(|b| self.describe_blocker(b, &path)).collect();
             // The bucket couldn't be given back, and its inodes would be gone already.
@@ -378,8 +378,8 @@ impl MetadataShardService {
             }
             if gives_up_changes || waits_for.is_empty() {
                 let inodes_before = manager.read_state(|r| r.inode_count())?;
-                nameless_files.truncate(RECORDS_FORGOTTEN_PER_COMMAND_MAX);
-                let forget = BucketCommand::Forget { bucket: id, nameless_files, gives_up_changes };
+                unlinked_files.truncate(RECORDS_FORGOTTEN_PER_COMMAND_MAX);
+                let forget = BucketCommand::Forget { bucket: id, unlinked_files, gives_up_changes };
                 self.submit_bucket_command(forget).await?;
                 if manager.read_state(|r| r.inode_count())? < inodes_before {
                     continue;

@@ -164,7 +164,7 @@ async fn remove_bucket(
     let directory = &args.directory;
     let was_added = call(meta, BucketCall::List).await?.iter().any(|b| b.directory == *directory);
     let spinner = output::spinner("flushing to the bucket", cli.json);
-    let patience = if args.give_up { GIVE_UP_AFTER } else { Duration::from_secs(args.timeout) };
+    let timeout = if args.give_up { GIVE_UP_AFTER } else { Duration::from_secs(args.timeout) };
     let (mut history, mut progressed_at) = (RemovalHistory::default(), Instant::now());
     let (mut has_consent, mut gives_up_changes) = (false, false);
     // The call is also sent for a directory that isn't listed, in case only the user table has it.
@@ -183,7 +183,7 @@ async fn remove_bucket(
             (has_consent, progressed_at) = (false, Instant::now());
         } else if has_consent {
             gives_up_changes = true;
-        } else if progressed_at.elapsed() >= patience && !gives_up_changes {
+        } else if progressed_at.elapsed() >= timeout && !gives_up_changes {
             spinner.finish_and_clear();
             confirm_giving_up(args, &status)?;
             has_consent = true;
@@ -219,13 +219,13 @@ fn confirm_giving_up(args: &RemoveArgs, status: &BucketStatus) -> Result<(), Cli
     if !args.give_up && status.error.is_some() {
         return Err(CliError::data_at_risk(format!(
             "the removal can't be undone any more, and /{directory} gives EIO until it has ended. \
-             Mend the cause and run it again. Or end it with --give-up: that drops {changes}, and \
+             Fix the cause and run it again. Or end it with --give-up: that drops {changes}, and \
              the next cluster may need --steal-bucket. The removal has waited for:{waits}"
         )));
     }
     if !args.give_up {
         return Err(CliError::data_at_risk(format!(
-            "the bucket of /{directory} stays, with {changes}. Mend the cause and try again, or \
+            "the bucket of /{directory} stays, with {changes}. Fix the cause and try again, or \
              drop the changes with --give-up. The removal has waited for:{waits}"
         )));
     }

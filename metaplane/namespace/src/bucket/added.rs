@@ -211,8 +211,8 @@ impl CommandContext<'_> {
                 let is_added = self.reader().user_table()?.bucket_by_id(*bucket).is_some();
                 self.change_phase(*bucket, &[Draining], if is_added { Serving } else { Adding })
             }
-            BucketCommand::Forget { bucket, nameless_files, gives_up_changes } => {
-                self.forget_part_of_bucket(*bucket, nameless_files, *gives_up_changes)
+            BucketCommand::Forget { bucket, unlinked_files, gives_up_changes } => {
+                self.forget_part_of_bucket(*bucket, unlinked_files, *gives_up_changes)
             }
         }
     }

@@ -38,13 +38,13 @@ impl S3KeyState {
 impl StateReader<'_> {
     /// Returns up to `limit` reasons of each kind for which a bucket can't be removed yet. Also
     /// returns the bucket's files that have no name. Reads the record of every open file.
-    pub fn removal_blockers_and_nameless_files(
+    pub fn removal_blockers_and_unlinked_files(
         &self,
         bucket: BucketId,
         limit: usize,
     ) -> FsResult<(Vec<RemovalBlocker>, Vec<InodeId>)> {
         let mut blockers = self.removal_blockers_except_open_files(bucket, limit)?;
-        let (mut open, mut nameless) = (BTreeSet::new(), Vec::new());
+        let (mut open, mut unlinked) = (BTreeSet::new(), Vec::new());
         for table in [HANDLES_BY_INODE_TABLE, UNLINKED_OPEN_INODE_TABLE] {
             for (k, _) in self.scan_prefix(&[table], None, usize::MAX) {
                 open.insert(InodeId(u64_at(&k, 1)?));
@@ -59,9 +59,9 @@ impl StateReader<'_> {
                 blockers.push(RemovalBlocker::OpenAfterUnlink(id));
             }
             blockers.truncate(blockers_max);
-            nameless.extend((n.nlink == 0).then_some(id));
+            unlinked.extend((n.nlink == 0).then_some(id));
         }
-        Ok((blockers, nameless))
+        Ok((blockers, unlinked))
     }
 
     fn removal_blockers_except_open_files(
@@ -101,7 +101,7 @@ impl CommandContext<'_> {
     pub(super) fn forget_part_of_bucket(
         &mut self,
         bucket: BucketId,
-        nameless_files: &[InodeId],
+        unlinked_files: &[InodeId],
         gives_up_changes: bool,
     ) -> FsResult<()> {
         use BucketPhase::{Draining, Forgetting, Forgotten};
@@ -116,16 +116,16 @@ impl CommandContext<'_> {
             return Ok(());
         }
         self.change_phase(bucket, &[Draining], Forgetting)?;
-        for &id in nameless_files {
+        for &id in unlinked_files {
             if let Some(n) = self.reader().find_inode(id)?
                 && (n.bucket, n.nlink) == (bucket, 0)
             {
                 self.forget_inode(id)?;
             }
         }
-        // A last step has no nameless files, so that none is left beyond the limit of a command.
+        // A last step has no unlinked files, so that none is left beyond the limit of a command.
         if self.forget_tree(record.dir, gives_up_changes)?
-            && nameless_files.is_empty()
+            && unlinked_files.is_empty()
             && self.forget_keys(bucket)?
         {
             self.change_phase(bucket, &[Forgetting], Forgotten)?;
@@ -177,7 +177,7 @@ impl CommandContext<'_> {
     /// Drops an inode and its handles, so that open files get ESTALE.
     fn forget_inode(&mut self, id: InodeId) -> FsResult<()> {
         self.close_all_handles(id)?;
-        // A nameless file has gone with its last handle.
+        // An unlinked file has gone with its last handle.
         let Some(n) = self.reader().find_inode(id)? else { return Ok(()) };
         if let Some(object) = &n.layout.backing_object {
             self.clear_s3_key_owner(&object.key, id)?;
