@@ -1,7 +1,7 @@
 """Views of a bucket's past, and `ebb restore` (R237).
 
-MinIO keeps no versions of folder markers. So the test of removed directories' own attributes uses
-moto, which also dates objects in whole seconds, as AWS does.
+MinIO keeps no versions of directory markers, so Ebbtide does (R245). One test uses moto, which
+keeps them, and dates objects in whole seconds, as AWS does.
 """
 
 import json
@@ -12,7 +12,7 @@ import subprocess
 
 from buckets import BUCKET
 from foreign_s3 import moto
-from harness import Skipped, check, cluster, digest, make_tree, same, slow
+from harness import Skipped, check, cluster, digest, make_tree, same, slow, wait_for
 
 ENABLED = {"Bucket": BUCKET, "VersioningConfiguration": {"Status": "Enabled"}}
 
@@ -85,8 +85,51 @@ def test_a_removed_tree_is_restored():
         check(restore(c, "/t", at, "--dry-run")["files"] == files, "a dry run counts each file")
         check(not t.exists(), "a dry run changes nothing")
         check(restore(c, "/t", at)["files"] == files, "each file is restored")
-        same(without_directories(before), without_directories(digest(t)), "after rm -rf")
-        check_links_and_xattrs(t, "first")
+        same(before, digest(t), "after rm -rf")
+        check_links_and_xattrs(t, "first", "empty")
+
+
+def directory_modes(top):
+    found = (path for path in top.rglob("*") if path.is_dir())
+    return {str(path.relative_to(top)): oct(path.stat().st_mode & 0o7777) for path in found}
+
+
+@slow
+def test_directories_have_a_past_on_minio():
+    """R245. Each state is restored, and shown by a view of a prefix, after all later changes."""
+    history = " .ebb-directory"
+    with cluster(start=False, s3="minio", nodes=1) as c:
+        keep_versions(c)
+        c.up()
+        m, states = c.mount(), []
+        for script in [
+            "mkdir -m 700 t t/busy t/private t/private/empty t/moved t/again",
+            "touch t/busy/a; chmod 750 t/private; rmdir t/again; mkdir -m 711 t/younger",
+            "touch t/busy/b; chmod 770 t/private; mkdir -m 701 t/again; mv t/moved t/there",
+            "touch t/busy/c; rm -r t/private t/again t/there t/younger",
+        ]:
+            subprocess.run(["sh", "-ec", script], cwd=m, check=True)
+            states.append((clean_cut(c), directory_modes(m / "t")))
+        check(not [key for key in c.s3.keys() if history in key], f"tools see {c.s3.keys()}")
+        check(not c.s3.front.seen("PUT", under=f"t/busy/{history}"), "new files make versions")
+        for n, (at, modes) in enumerate(states):
+            said = restore(c, "/t", at, "--to", f"/restored-{n}")
+            same(modes, directory_modes(m / f"restored-{n}"), f"the restore of state {n}")
+            check(said["directories_with_defaults"] == 0, said)
+            view = f"/view-{n}", f"s3://{BUCKET}/t", "--endpoint", c.s3.front.url
+            c.ebb("bucket", "add", *view, "--at", at)
+            wait_for("the view", (m / f"view-{n}/busy").exists)
+            same(modes, directory_modes(m / f"view-{n}"), f"the view of state {n}")
+
+        # As after a server's death between the PUT and the DELETE.
+        c.s3.put(f"left/{history}", b"")
+        c.s3.put("left/file")
+        (m / "t" / history).write_text("a user's")
+        said = c.ebb("flush", "--wait", ok=False)
+        check(said.returncode == 4 and "reserves this name" in said.stdout, said)
+        (m / "t" / history).unlink()
+        wait_for("the directory", (m / "left/file").exists)
+        check(os.listdir(m / "left") == ["file"], os.listdir(m / "left"))
 
 
 @slow

@@ -12,8 +12,9 @@ use aws_sdk_s3::types::{
 
 use super::{
     S3Driver, content_length, etag_may_be_md5, etag_of_reply, foreign_xml, headers,
-    is_kms_encrypted, to_system_time_or_epoch, user_metadata_from_sdk_map,
-    user_metadata_to_sdk_map,
+    is_kms_encrypted,
+    marker_history::{SINCE_METADATA_KEY, is_marker, marker_of_history_key, refuse_history_key},
+    to_system_time_or_epoch, user_metadata_from_sdk_map, user_metadata_to_sdk_map,
 };
 use crate::{
     checksums::Checksums,
@@ -78,40 +79,17 @@ impl Driver for S3Driver {
 
     async fn head(&self, transport: &Transport, key: &str) -> Result<ObjectInfo, S3Error> {
         let op = Operation::Head;
-        let full = transport.escaped_prefixed_key(op, key)?;
-        let version_id = self.version_id_in_view(transport, op, key, None).await?;
-        let head = || {
-            let request = self.client.head_object().bucket(transport.bucket_name()).key(&full);
-            request.set_version_id(version_id.clone()).send()
-        };
-        let (reply, _permit) = match transport.send_sdk_read(op, key, head).await {
-            Err(e)
-                if e.kind == ErrorKind::Denied
-                    && self.is_missing_from_listing(transport, key).await =>
-            {
-                return Err(S3Error::new(ErrorKind::NotFound, op, key, "no listing has it"));
+        let mut info = match self.version_id_in_view(transport, op, key, None).await {
+            Err(e) if e.is_not_found() && is_marker(key) && self.versions.is_minio() => {
+                let Some(at_unix_ms) = transport.config().at_unix_ms else { return Err(e) };
+                Box::pin(self.marker_in_view(transport, key, at_unix_ms)).await?.ok_or(e)?
             }
-            Err(e) if classify::is_refusal_without_reason(&e) => {
-                return Err(self.explain_refused_head(transport, e).await);
-            }
-            reply => reply?,
+            version_id => self.head_version(transport, key, version_id?).await?,
         };
-        let (Some(etag), Some(Ok(size))) =
-            (reply.e_tag(), reply.content_length().map(u64::try_from))
-        else {
-            let text = "reply without etag or length";
-            return Err(S3Error::new(ErrorKind::Integrity, op, key, text));
-        };
-        // SeaweedFS answers a HEAD for every folder, even without a marker object. The etag then
-        // ends in `-0`, and the key counts as missing.
-        if key.ends_with('/') && Etag::new(etag).as_str().trim_matches('"').ends_with("-0") {
-            return Err(S3Error::new(ErrorKind::NotFound, op, key, "a folder without a marker"));
+        if is_marker(key) {
+            info.metadata.remove(SINCE_METADATA_KEY);
         }
-        let mut metadata = user_metadata_from_sdk_map(reply.metadata());
-        metadata.extend(headers::preserved_headers_from_head(&reply));
-        let last_modified = to_system_time_or_epoch(reply.last_modified());
-        let etag = Etag::new(etag).with_version_id(version_id.as_deref());
-        Ok(ObjectInfo { etag, size, last_modified, metadata })
+        Ok(info)
     }
 
     async fn list(
@@ -161,6 +139,7 @@ impl Driver for S3Driver {
                 last_modified: to_system_time_or_epoch(object.last_modified()),
             });
         }
+        page.objects.retain(|object| marker_of_history_key(&object.key).is_none());
         for prefix in reply.common_prefixes() {
             if let Some(prefix) = prefix.prefix() {
                 page.prefixes.push(
@@ -207,6 +186,12 @@ impl Driver for S3Driver {
         metadata: &Metadata,
         condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
+        refuse_history_key(Operation::Put, key)?;
+        let amended = match condition {
+            WritePrecondition::IfAbsent => None,
+            _ => self.keep_marker_history(transport, key, Some(metadata)).await?,
+        };
+        let metadata = amended.as_ref().unwrap_or(metadata);
         let put = self
             .send_put_request(transport, key, body.clone(), checksums, metadata, condition)
             .await;
@@ -227,6 +212,8 @@ impl Driver for S3Driver {
         metadata: Option<&Metadata>,
         condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
+        refuse_history_key(Operation::Copy, key)?;
+        self.keep_marker_history(transport, key, None).await?;
         let copied = self.send_copy_request(transport, source, key, metadata, condition).await;
         let refused = copied.as_ref().err().zip(metadata);
         match refused
@@ -245,16 +232,8 @@ impl Driver for S3Driver {
         key: &str,
         if_match: Option<&Etag>,
     ) -> Result<(), S3Error> {
-        let op = Operation::Delete;
-        let full = transport.escaped_prefixed_key(op, key)?;
-        let request = self
-            .client
-            .delete_object()
-            .bucket(transport.bucket_name())
-            .key(full)
-            .set_if_match(if_match.map(|etag| transport.if_match_header_value(etag)));
-        let delete = || transport.backdate_signature(request.clone().customize()).send();
-        transport.send_sdk_request(op, key, Duration::ZERO, delete).await.map(drop)
+        self.keep_marker_history(transport, key, None).await?;
+        self.send_delete_request(transport, key, if_match).await
     }
 
     async fn create_multipart(
@@ -263,6 +242,7 @@ impl Driver for S3Driver {
         key: &str,
         metadata: &Metadata,
     ) -> Result<UploadId, S3Error> {
+        refuse_history_key(Operation::CreateMultipart, key)?;
         let created = self.send_create_multipart_request(transport, key, metadata).await;
         match created
             .as_ref()
@@ -549,7 +529,68 @@ impl Driver for S3Driver {
 }
 
 impl S3Driver {
-    async fn send_put_request(
+    /// Without a `version_id`, returns the present object, also in a view.
+    pub(super) async fn head_version(
+        &self,
+        transport: &Transport,
+        key: &str,
+        version_id: Option<String>,
+    ) -> Result<ObjectInfo, S3Error> {
+        let op = Operation::Head;
+        let full = transport.escaped_prefixed_key(op, key)?;
+        let head = || {
+            let request = self.client.head_object().bucket(transport.bucket_name()).key(&full);
+            request.set_version_id(version_id.clone()).send()
+        };
+        let (reply, _permit) = match transport.send_sdk_read(op, key, head).await {
+            Err(e)
+                if e.kind == ErrorKind::Denied
+                    && self.is_missing_from_listing(transport, key).await =>
+            {
+                return Err(S3Error::new(ErrorKind::NotFound, op, key, "no listing has it"));
+            }
+            Err(e) if classify::is_refusal_without_reason(&e) => {
+                return Err(self.explain_refused_head(transport, e).await);
+            }
+            reply => reply?,
+        };
+        let (Some(etag), Some(Ok(size))) =
+            (reply.e_tag(), reply.content_length().map(u64::try_from))
+        else {
+            let text = "reply without etag or length";
+            return Err(S3Error::new(ErrorKind::Integrity, op, key, text));
+        };
+        // SeaweedFS answers a HEAD for every folder, even without a marker object. The etag then
+        // ends in `-0`, and the key counts as missing.
+        if key.ends_with('/') && Etag::new(etag).as_str().trim_matches('"').ends_with("-0") {
+            return Err(S3Error::new(ErrorKind::NotFound, op, key, "a folder without a marker"));
+        }
+        let mut metadata = user_metadata_from_sdk_map(reply.metadata());
+        metadata.extend(headers::preserved_headers_from_head(&reply));
+        let last_modified = to_system_time_or_epoch(reply.last_modified());
+        let etag = Etag::new(etag).with_version_id(version_id.as_deref());
+        Ok(ObjectInfo { etag, size, last_modified, metadata })
+    }
+
+    pub(super) async fn send_delete_request(
+        &self,
+        transport: &Transport,
+        key: &str,
+        if_match: Option<&Etag>,
+    ) -> Result<(), S3Error> {
+        let op = Operation::Delete;
+        let full = transport.escaped_prefixed_key(op, key)?;
+        let request = self
+            .client
+            .delete_object()
+            .bucket(transport.bucket_name())
+            .key(full)
+            .set_if_match(if_match.map(|etag| transport.if_match_header_value(etag)));
+        let delete = || transport.backdate_signature(request.clone().customize()).send();
+        transport.send_sdk_request(op, key, Duration::ZERO, delete).await.map(drop)
+    }
+
+    pub(super) async fn send_put_request(
         &self,
         transport: &Transport,
         key: &str,

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Number of common prefixes of one page that are examined at once.
-const PREFIXES_EXAMINED_AT_ONCE: usize = 16;
+pub(super) const PREFIXES_EXAMINED_AT_ONCE: usize = 16;
 /// Maximum number of LISTs that look for a key below one prefix. Beyond it, the prefix is shown.
 const LISTS_PER_PREFIX_MAX: usize = 4;
 
