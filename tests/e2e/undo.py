@@ -315,6 +315,10 @@ def test_a_refused_restore_changes_nothing():
         refused(attempt("2200-01-01"), 4, "in the future")
         refused(attempt("2001-01-01"), 4, "had no object")
         refused(attempt(at, "/no-such"), 1, "had no /no-such")
+        refused(attempt(at, d), 2, "not at a mount: write /d")
+        (d / "sub").chmod(0o700)
+        refused(attempt(at), 5, "/d/sub", "ebb flush --wait")
+        c.ebb("flush", "--wait")
         (d / "a-removed").unlink()
         (d / "z").write_text("dirty")
         refused(attempt(at), 5, "/d/z", "ebb flush --wait", "--to")
@@ -329,3 +333,36 @@ def test_a_refused_restore_changes_nothing():
         refused(said, 5, "/other/sub", "was a directory")
         check(os.listdir(m / "other") == ["sub"], "nothing is restored beside the link")
         check(os.listdir(m / "elsewhere") == [], "and nothing through it")
+
+
+@slow
+def test_a_restore_replaces_no_file_that_is_opened_for_writing_meanwhile():
+    """The open comes while the restore reads the old version, and changes no time of the file."""
+    with cluster(start=False, s3="minio", nodes=1) as c:
+        keep_versions(c)
+        c.up()
+        m, names = c.mount(), ("small", "large", "linked", "symlink")
+        for name in "small", "linked":
+            (m / name).write_text("old")
+        (m / "large").write_bytes(bytes(300_000))
+        (m / "symlink").symlink_to("small")
+        at = clean_cut(c)
+        for name in names:
+            (m / name).unlink()
+            (m / name).write_text("new")
+        os.link(m / "linked", m / "second")
+        c.ebb("flush", "--wait")
+        for name in names:
+            writers = []
+
+            def open_for_writing(request):
+                if request.op == "GET" and "versionId" in request.query and not writers:
+                    writers.append(open(m / name, "a"))
+
+            c.s3.front.rule = open_for_writing
+            said = c.ebb("restore", f"/{name}", "--at", at, ok=False)
+            with writers[0] as file:
+                file.write(" and newer")
+            refused(said, 5, f"/{name}", "ebb flush --wait")
+            check((m / name).read_text() == "new and newer", f"the write to {name} is lost")
+        check(sorted(os.listdir(m)) == sorted([*names, "second"]), os.listdir(m))

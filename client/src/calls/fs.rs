@@ -8,7 +8,7 @@ use crate::connection::cluster::Cluster;
 use crate::delegated::NewInodeSpec;
 use crate::open::file::{FileHandle, FileOwner};
 use crate::open::inode::OpenInode;
-use crate::open::shared::FileSystemState;
+use crate::open::shared::{FileSystemState, missing_attr_error};
 use ebb_dataplane_protocol::{InodeId, Lineage, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, format_device_number};
 use ebb_metaplane_protocol::query::{DirEntry, StatFs};
@@ -91,6 +91,19 @@ impl FileSystem {
     /// metadata plane doesn't know of yet.
     pub async fn getattr(&self, inode: InodeId) -> Result<Attr> {
         self.state.getattr(inode).await
+    }
+
+    /// Asks the leader for the attributes of an inode. Unlike in a cached reply, `is_dirty` is
+    /// current: another client's open for writing recalls no lease.
+    pub async fn getattr_uncached(&self, inode: InodeId) -> Result<Attr> {
+        let cluster = &self.state.cluster;
+        let session = cluster.session.id_and_epoch().0;
+        match cluster.query_leader_uncached(session, Query::GetAttr(inode)).await? {
+            QueryReply::Attr(attr)
+            | QueryReply::Leased(Some(attr), _)
+            | QueryReply::LeasedRoot(attr, _) => Ok(attr),
+            _ => Err(missing_attr_error()),
+        }
     }
 
     /// How long a cache such as the kernel's may keep `attr`. `None` if the client has no lease on

@@ -11,6 +11,7 @@ use ebb_client::{
     HEADERS_XATTR, InlineData, InodeId, PublishFileOptions, SetAttr, SetXattrCondition, TimeChange,
     UnixNanos,
 };
+use ebb_dataplane_protocol::Generation;
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::attr::parse_device_number;
 use ebb_metaplane_protocol::flush::AttrsFromS3Object;
@@ -30,6 +31,17 @@ const PIECES_IN_MEMORY_MAX: usize = 32;
 const PIECES_PER_FILE: usize = 8;
 /// Maximum number of files with several names that a restore remembers.
 pub(super) const HARD_LINKED_FILES_MAX: usize = 1_000_000;
+
+/// The refusal of a file or a directory that is dirty.
+pub(super) const UNFLUSHED_MESSAGE: &str =
+    "the bucket lacks its changes: run `ebb flush --wait` first";
+
+/// A file's mtime and write generation. An open for writing raises that of a clean file.
+pub(super) type WriteStamp = (UnixNanos, Generation);
+
+pub(super) fn write_stamp(attr: &Attr) -> WriteStamp {
+    (attr.mtime, attr.write_generation)
+}
 
 /// An object of the view, and the place of its file.
 pub(super) struct FileToRestore {
@@ -60,8 +72,8 @@ pub(super) struct Restorer {
     /// The names directly below the target that belong to other buckets (R239).
     pub added_directories: Vec<String>,
     /// The files at the target that had several names at the check, and were clean. To replace one
-    /// of the names changes such a file, and may make it dirty. Only a writer changes its mtime.
-    pub linked_inodes: HashMap<InodeId, UnixNanos>,
+    /// of the names changes such a file, and may make it dirty. Only a writer changes its stamp.
+    pub linked_inodes: HashMap<InodeId, WriteStamp>,
     /// The file of the first name of each file that had hard links.
     inodes_by_link_tag: Mutex<HashMap<[u8; 32], InodeId>>,
     piece_permits: Semaphore,
@@ -139,8 +151,17 @@ impl Restorer {
         if old.kind == FileKind::Directory {
             return Some("it was a file, and is a directory now: rename it");
         }
-        let is_dirty = old.is_dirty && self.linked_inodes.get(&old.inode) != Some(&old.mtime);
-        is_dirty.then_some("the bucket lacks its changes: run `ebb flush --wait` first")
+        let is_dirty =
+            old.is_dirty && self.linked_inodes.get(&old.inode) != Some(&write_stamp(old));
+        is_dirty.then_some(UNFLUSHED_MESSAGE)
+    }
+
+    /// Fails if another client has opened `old` for writing since it was looked up. Its ctime
+    /// doesn't show that. Must be the last step before the file is replaced.
+    async fn confirm_replaceable(&self, old: Option<&Attr>) -> Result<(), CliError> {
+        let Some(old) = old else { return Ok(()) };
+        let current = Box::pin(self.fs.getattr_uncached(old.inode)).await?;
+        self.obstacle(&current).map_or(Ok(()), |why| Err(CliError::data_at_risk(why)))
     }
 
     /// Whether `old` has the mode, the owner and each extended attribute of `attrs`.
@@ -237,7 +258,7 @@ impl Restorer {
             Err(e) if [EXDEV, EMLINK, ESTALE].contains(&e.errno()) => return Ok(None),
             Err(e) => return Err(e.into()),
         }
-        self.rename_into_place(file, dir.inode, &name).await?;
+        self.rename_into_place(file, old.as_ref(), dir.inode, &name).await?;
         Ok(Some(true))
     }
 
@@ -269,7 +290,7 @@ impl Restorer {
                 Some(old) => FileReplaceCondition::Version(old.inode, old.ctime),
             };
             let new = PublishFileOptions { mode: attrs.mode, owner, replace_condition };
-            Box::pin(self.publish_file(file, dir, new)).await?
+            Box::pin(self.publish_file(file, old.as_ref(), dir, new)).await?
         } else {
             let name = first_name(file, old.as_ref());
             let content = attrs.optional_attrs.symlink_target().unwrap_or_default();
@@ -279,7 +300,7 @@ impl Restorer {
                 let (kind, device) = (attrs.kind, parse_device_number(content).unwrap_or(0));
                 self.fs.mknod(dir.inode, name.as_bytes(), kind, device, attrs.mode, owner).await?
             };
-            self.rename_into_place(file, dir.inode, &name).await?;
+            self.rename_into_place(file, old.as_ref(), dir.inode, &name).await?;
             made
         };
         self.set_attrs(made.inode, attrs, Some(attrs.mtime)).await?;
@@ -299,29 +320,36 @@ impl Restorer {
     async fn rename_into_place(
         &self,
         file: &FileToRestore,
+        old: Option<&Attr>,
         dir: InodeId,
         name: &str,
     ) -> Result<(), CliError> {
         if name == file.name() {
             return Ok(());
         }
-        let renamed = self.fs.rename(dir, name.as_bytes(), dir, file.name().as_bytes(), 0).await;
+        let renamed = async {
+            self.confirm_replaceable(old).await?;
+            Ok(self.fs.rename(dir, name.as_bytes(), dir, file.name().as_bytes(), 0).await?)
+        }
+        .await;
         if renamed.is_err() {
             let _ = self.fs.unlink(dir, name.as_bytes()).await;
         }
-        Ok(renamed?)
+        renamed
     }
 
     /// Makes a regular file, which gets its name when it has all its bytes.
     async fn publish_file(
         &self,
         file: &FileToRestore,
+        old: Option<&Attr>,
         dir: &Attr,
         new: PublishFileOptions,
     ) -> Result<Attr, CliError> {
         let (object, name) = (&file.object, file.name().as_bytes());
         if object.size <= InlineData::BYTES_MAX as u64 {
             let bytes = self.read_piece(object, 0).await?;
+            self.confirm_replaceable(old).await?;
             return Ok(self.fs.put_small_file(dir, name, bytes, new, false).await?);
         }
         let handle = Box::pin(self.fs.create_tmpfile_to_publish(dir, name)).await?.handle;
@@ -331,6 +359,7 @@ impl Restorer {
                 .buffer_unordered(PIECES_PER_FILE)
                 .try_collect::<()>()
                 .await?;
+            self.confirm_replaceable(old).await?;
             let named = Box::pin(self.fs.link_tmpfile_under_name(handle, dir.inode, name, new));
             named.await.map_err(CliError::from)
         }

@@ -4,7 +4,9 @@
 //! directories from the root to the present key. It looks up one name at a time, and never follows
 //! a symbolic link.
 
-use super::files::{FileToRestore, HARD_LINKED_FILES_MAX, Restorer};
+use super::files::{
+    FileToRestore, HARD_LINKED_FILES_MAX, Restorer, UNFLUSHED_MESSAGE, WriteStamp, write_stamp,
+};
 use super::s3_error;
 use ebb_bucket::{ListRequest, ListedObject};
 use ebb_cli::exit::CliError;
@@ -47,8 +49,8 @@ pub(super) struct Report {
     /// Number of paths whose restore would lose data.
     pub obstacle_count: u64,
     pub first_obstacles: Vec<String>,
-    /// The files at the target that have several names, with their mtimes.
-    pub linked_inodes: HashMap<InodeId, UnixNanos>,
+    /// The files at the target that have several names.
+    pub linked_inodes: HashMap<InodeId, WriteStamp>,
     pub files: u64,
     pub bytes: u64,
     pub unchanged_files: u64,
@@ -159,6 +161,8 @@ impl Walk<'_> {
                 if let Some(attrs) = marker_attrs.next() {
                     let restored = Box::pin(self.restore_directory_attrs(&attrs)).await;
                     restored.map_err(|e| e.context(format!("/{path}")))?;
+                } else if Box::pin(self.has_unflushed_attrs(&object.key)).await? {
+                    self.add_obstacle(&path, UNFLUSHED_MESSAGE)?;
                 }
             } else {
                 Box::pin(self.enter(path.rsplit_once('/').map_or("", |(dir, _)| dir))).await?;
@@ -236,6 +240,14 @@ impl Walk<'_> {
         Ok(())
     }
 
+    /// Whether the last entered directory is dirty, and would get other attributes from its marker.
+    async fn has_unflushed_attrs(&self, marker_key: &str) -> Result<bool, CliError> {
+        let attr = self.entered.last().and_then(|dir| dir.attr.as_ref());
+        let Some(dirty) = attr.filter(|attr| attr.is_dirty) else { return Ok(false) };
+        let former = self.restorer.read_attrs(marker_key).await?;
+        Ok(!self.restorer.has_attrs(dirty, &former).await?)
+    }
+
     /// Gives the last entered directory the mode, owner and extended attributes of its marker.
     async fn restore_directory_attrs(&mut self, attrs: &AttrsFromS3Object) -> Result<(), CliError> {
         let restorer = self.restorer;
@@ -277,7 +289,7 @@ impl Walk<'_> {
             if let Some(why) = why {
                 self.add_obstacle(&file.path, why)?;
             } else if old.nlink > 1 && self.report.linked_inodes.len() < HARD_LINKED_FILES_MAX {
-                self.report.linked_inodes.insert(old.inode, old.mtime);
+                self.report.linked_inodes.insert(old.inode, write_stamp(&old));
             }
         }
         Ok(())
