@@ -308,9 +308,7 @@ impl MetadataShardService {
         counters.push(("bucket_lost".into(), self.bucket_manager.ownership.is_lost().into()));
         counters.push(("shards_silent".into(), are_shards_silent.into()));
         // With this time, `ebb flush --wait` names a clean cut (R237).
-        let of_added = added_buckets.iter().map(|bucket| bucket.versioned_time_ms);
-        let of_first = self.bucket_manager.first_bucket.server_time_ms_if_versioned();
-        let s3_time_ms = of_added.fold(of_first, Option::max);
+        let s3_time_ms = self.bucket_manager.first_bucket.server_time_ms_if_versioned();
         counters.extend(s3_time_ms.map(|ms| ("versioned_s3_time_ms".to_owned(), ms)));
         let wake_wanted = self.nodes.should_start_nodes(&map) || is_wanted_elsewhere;
         let bucket = &self.config.bucket;

@@ -1,7 +1,7 @@
 //! `ebb flush` uploads a subtree's changes to S3, and `ebb evict` drops its cached data.
 //! `ebb revert` undoes the changes that S3 refuses.
 
-use super::session::resolve_subtree_roots;
+use super::session::{resolve_subtree_roots, strip_ebb_prefix};
 use clap::Args;
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::{CliError, EXIT_CODE_DENIED};
@@ -26,6 +26,8 @@ const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How far the leader's estimate of the bucket's clock may be behind, in ms. S3 tells its time in
 /// whole seconds, and its reply needs some time to arrive.
 const S3_CLOCK_LAG_MS_MAX: u64 = 1_250;
+/// Maximum wait for a clean cut. It is longer than 3 s only if the buckets' clocks differ.
+const CLEAN_CUT_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// The command-line arguments of `ebb flush`.
 #[derive(Args, Debug)]
@@ -64,9 +66,19 @@ pub(crate) async fn flush_command(cli: &GlobalOptions, args: &FlushArgs) -> Resu
     let report = report?;
     let status = fetch_status(&meta).await;
     let is_stored = args.wait && report.failed_paths_and_reasons.is_empty();
-    let cut = match status.as_ref().filter(|_| is_stored).and_then(versioned_s3_time_ms) {
-        Some(s3_time_ms) => {
-            let (cut_ms, wait) = clean_cut_ms_and_wait(s3_time_ms);
+    let clocks_ms = match status.as_ref().filter(|_| is_stored) {
+        Some(status) => clocks_ms_of_versioned_buckets(status, &args.path)?,
+        None => Vec::new(),
+    };
+    let cut = match clean_cut_ms_and_wait(&clocks_ms) {
+        Some((_, wait)) if wait > CLEAN_CUT_WAIT_MAX => {
+            eprintln!(
+                "no clean cut, because the buckets' clocks differ: set them, or flush a path in \
+                 one bucket"
+            );
+            None
+        }
+        Some((cut_ms, wait)) => {
             tokio::time::sleep(wait).await;
             Some(ebb_bucket::format_unix_ms(cut_ms as i64))
         }
@@ -77,17 +89,30 @@ pub(crate) async fn flush_command(cli: &GlobalOptions, args: &FlushArgs) -> Resu
     print_flush_report(cli, args, &report, &new_conflicts, cut.as_deref())
 }
 
-/// The leader's estimate of the bucket's clock, if the cluster writes to a bucket with versions.
-fn versioned_s3_time_ms(status: &ClusterStatus) -> Option<u64> {
-    let (_, ms) = status.counters.iter().find(|(name, _)| name == "versioned_s3_time_ms")?;
-    (!status.read_only).then_some(*ms)
+/// The leader's estimates of the clocks of the buckets that keep versions, and that a flush of
+/// `path` writes to.
+fn clocks_ms_of_versioned_buckets(
+    status: &ClusterStatus,
+    path: &str,
+) -> Result<Vec<u64>, CliError> {
+    let counter = status.counters.iter().find(|(name, _)| name == "versioned_s3_time_ms");
+    let of_first = counter.filter(|_| !status.read_only).map(|(_, ms)| *ms);
+    let mut added = status.added_buckets.iter();
+    Ok(match ebb_client::path::components(strip_ebb_prefix(path))?.first() {
+        None => added.filter_map(|bucket| bucket.versioned_time_ms).chain(of_first).collect(),
+        Some(top) => {
+            let own = added.find(|bucket| bucket.directory.as_bytes() == *top);
+            Vec::from_iter(own.map_or(of_first, |bucket| bucket.versioned_time_ms))
+        }
+    })
 }
 
 /// Returns a whole second that is not before the date of any stored object, and the wait until that
-/// second has ended. So the cut holds whether S3 rounds its dates up, down or not at all (R237).
-fn clean_cut_ms_and_wait(s3_time_ms: u64) -> (u64, Duration) {
-    let cut_ms = (s3_time_ms + S3_CLOCK_LAG_MS_MAX).next_multiple_of(1000);
-    (cut_ms, Duration::from_millis(cut_ms + 1000 - s3_time_ms))
+/// second has ended on each clock. So the cut holds whether S3 rounds its dates up, down or not at
+/// all (R237).
+fn clean_cut_ms_and_wait(clocks_ms: &[u64]) -> Option<(u64, Duration)> {
+    let cut_ms = (clocks_ms.iter().max()? + S3_CLOCK_LAG_MS_MAX).next_multiple_of(1000);
+    Some((cut_ms, Duration::from_millis(cut_ms + 1000 - clocks_ms.iter().min()?)))
 }
 
 /// Asks the metadata leader to flush the dirty files below each inode in `subtrees` to S3, and
@@ -317,8 +342,9 @@ mod tests {
     #[test]
     fn a_clean_cut_is_between_earlier_and_later_objects_however_s3_rounds() {
         for estimate_ms in [5_000_u64, 5_001, 5_750, 5_751, 5_999] {
-            let (cut_ms, wait) = clean_cut_ms_and_wait(estimate_ms);
-            for now_ms in estimate_ms..=estimate_ms + S3_CLOCK_LAG_MS_MAX {
+            let clocks_ms = [estimate_ms, estimate_ms - 4_000];
+            let (cut_ms, wait) = clean_cut_ms_and_wait(&clocks_ms).expect("a bucket");
+            for now_ms in clocks_ms.into_iter().flat_map(|ms| ms..=ms + S3_CLOCK_LAG_MS_MAX) {
                 let later_ms = now_ms + wait.as_millis() as u64;
                 assert!(now_ms.next_multiple_of(1000) <= cut_ms, "{estimate_ms}: {now_ms}");
                 assert!(later_ms - later_ms % 1000 > cut_ms, "{estimate_ms}: {now_ms}");
