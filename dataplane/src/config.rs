@@ -42,6 +42,8 @@ const MEMORY_BYTES_PER_CONNECTION: u64 = 48 << 10;
 const IO_BUFFER_ARENA_BYTES_DEFAULT: u64 = 128 << 20;
 /// The default RAM, in bytes, for caching blocks that are read often (the `dram` tier).
 pub const DRAM_CACHE_BYTES_DEFAULT: u64 = 32 << 20;
+/// The default of `extra_upload_bytes`. On a node with one core, it is enough for three buckets.
+pub const EXTRA_UPLOAD_BYTES_DEFAULT: u64 = 54 << 20;
 
 /// The default time, in seconds, that a stopping node may take to hand its placement groups over to
 /// other nodes. It is below the 90 s after which systemd kills a stopping process.
@@ -104,6 +106,11 @@ pub struct NodeConfig {
     /// is allocated as needed, in addition to buffers and indexes.
     #[serde(default = "default_dram_cache_bytes")]
     pub dram_bytes: u64,
+    /// RAM for uploads to other buckets, while one that doesn't answer holds the usual RAM for
+    /// uploads. It is for all cores, and is allocated as needed. A core needs 18 MiB for each such
+    /// bucket, and gets at least that.
+    #[serde(default = "default_extra_upload_bytes")]
+    pub extra_upload_bytes: u64,
     /// Bytes of RAM for the block indexes of all cores together. A small file needs about 400
     /// bytes, and a large file 1.1 KiB for each MiB. When this RAM is used up, the node evicts
     /// clean data. Dirty data must be flushed to S3 before it can be evicted.
@@ -160,6 +167,9 @@ fn default_scrub_pause_s() -> u64 {
 }
 fn default_dram_cache_bytes() -> u64 {
     DRAM_CACHE_BYTES_DEFAULT
+}
+fn default_extra_upload_bytes() -> u64 {
+    EXTRA_UPLOAD_BYTES_DEFAULT
 }
 fn default_arena_bytes() -> u64 {
     IO_BUFFER_ARENA_BYTES_DEFAULT
@@ -273,19 +283,21 @@ impl NodeConfig {
         }
     }
 
-    /// Lowers the memory budgets (buffers, indexes, `dram` tier) until the node needs at most
-    /// `limit` bytes of memory. Fails if even the smallest budgets don't fit.
+    /// Lowers the memory budgets (buffers, indexes, `dram` tier, uploads) until the node needs at
+    /// most `limit` bytes of memory. Fails if even the smallest budgets don't fit.
     pub fn shrink_to_memory_limit(&mut self, limit: u64) -> Result<(), ConfigError> {
         let cores = u64::from(self.cores.max(1));
         let uploads = UPLOAD_MEMORY_BYTES.max(cores * PER_CORE_MEMORY_BUDGET_BYTES_MIN)
             + cores * crate::core::SMALL_PUT_RESERVED_MEMORY_BYTES;
-        let fixed = PROCESS_MEMORY_OVERHEAD_BYTES + uploads;
+        let extra_uploads_min = cores * crate::core::UPLOAD_BYTES_PER_BUCKET_MIN;
+        let fixed = PROCESS_MEMORY_OVERHEAD_BYTES + uploads + extra_uploads_min;
         let least = fixed + cores * (IO_BUFFER_ARENA_BYTES_MIN + PER_CORE_MEMORY_BUDGET_BYTES_MIN);
         let spare_bytes = limit.checked_sub(least).ok_or(ConfigError::Memory { limit, least })?;
         let budgets = [
             (&mut self.arena_bytes, IO_BUFFER_ARENA_BYTES_MIN, cores),
             (&mut self.index_bytes, cores * PER_CORE_MEMORY_BUDGET_BYTES_MIN, 1),
             (&mut self.dram_bytes, 0, 1),
+            (&mut self.extra_upload_bytes, extra_uploads_min, 1),
         ];
         let above = |bytes: u64, least: u64| u128::from(bytes.saturating_sub(least));
         let wanted: u128 = budgets.iter().map(|b| above(*b.0, b.1) * u128::from(b.2)).sum();
@@ -382,11 +394,14 @@ mod tests {
         for (cores, mib) in (1..5).flat_map(|cores| (0..2_048).map(move |mib| (cores, mib))) {
             let mut c = NodeConfig { cores, ..usual.clone() };
             if let Err(e) = c.shrink_to_memory_limit(mib << 20) {
-                assert!(mib < 448 && e.to_string().contains(&format!("is {mib} MiB")), "{e}");
+                assert!(mib < 512 && e.to_string().contains(&format!("is {mib} MiB")), "{e}");
                 continue;
             }
             c.validate().expect("sensible");
-            let budgets = u64::from(cores) * c.arena_bytes + c.index_bytes + c.dram_bytes;
+            let budgets = u64::from(cores) * c.arena_bytes
+                + c.index_bytes
+                + c.dram_bytes
+                + c.extra_upload_bytes;
             assert!(
                 budgets + UPLOAD_MEMORY_BYTES + PROCESS_MEMORY_OVERHEAD_BYTES <= mib << 20,
                 "{cores}, {mib}"

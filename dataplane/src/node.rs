@@ -343,6 +343,8 @@ fn share_of_core(config: &NodeConfig, bytes: u64) -> u64 {
 fn core_limits(config: &NodeConfig) -> CoreLimits {
     CoreLimits {
         upload_buffer_bytes_max: share_of_core(config, UPLOAD_MEMORY_BYTES),
+        extra_upload_bytes: (config.extra_upload_bytes / u64::from(config.cores))
+            .max(crate::core::UPLOAD_BYTES_PER_BUCKET_MIN),
         dram_cache_bytes: config.dram_bytes / u64::from(config.cores),
         scrub_bytes_per_s: config.scrub_bytes_per_s,
         scrub_pause_between_passes_ms: config.scrub_rest_s.saturating_mul(1000),

@@ -228,7 +228,7 @@ def test_a_wrong_release_says_why():
         values = {memory("requests"): "100Mi", memory("limits"): "128Mi"}
         again(values | {"data.ownSeccompProfile": "true"}, "data")
         described("limit is 128 MiB", *node)
-        again({memory("limits"): "226Mi", "data.pod.resources.requests.cpu": 999}, "data")
+        again({memory("limits"): "244Mi", "data.pod.resources.requests.cpu": 999}, "data")
         described("Insufficient cpu", *SET)
         check(get(*SET)["spec"]["replicas"] == 2, "pods that never run bring no more")
         again({"data.pod.resources.requests.cpu": "100m"}, "data")

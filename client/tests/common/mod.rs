@@ -151,6 +151,7 @@ impl TestCluster {
                 cluster: cluster.to_string(),
                 key_file: key_file.clone(),
                 meta: vec![address.clone()],
+                extra_upload_bytes: ebb_dataplane::config::EXTRA_UPLOAD_BYTES_DEFAULT,
                 scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
                 scrub_rest_s: ebb_dataplane::config::SCRUB_PAUSE_BETWEEN_PASSES_S,
                 metrics: None,

@@ -89,8 +89,8 @@ use pending::{
 use placement::{ClusterMapView, RequestRefusal};
 pub use scrub::{SCRUB_BYTES_PER_S, SCRUB_PAUSE_BETWEEN_PASSES_S};
 use std::collections::{BTreeMap, VecDeque};
-pub(crate) use upload::SMALL_PUT_RESERVED_MEMORY_BYTES;
 use upload::{PutObjectsTask, Upload, UploadQueues};
+pub(crate) use upload::{SMALL_PUT_RESERVED_MEMORY_BYTES, UPLOAD_BYTES_PER_BUCKET_MIN};
 use warm::{CacheWarmTask, CacheWarmTaskId};
 use write::WriteTask;
 
@@ -117,6 +117,8 @@ pub struct CoreLimits {
     /// `SMALL_PUT_RESERVED_MEMORY_BYTES` of their own on top of this. One upload is always allowed,
     /// whatever its size.
     pub upload_buffer_bytes_max: u64,
+    /// Further bytes of upload bodies, for buckets that find all others in use (R243).
+    pub extra_upload_bytes: u64,
     /// Maximum number of small PUTs in progress to one bucket. Large PUTs and part uploads together
     /// have a separate limit of the same number.
     pub uploads_in_flight_max: usize,
@@ -138,6 +140,7 @@ impl Default for CoreLimits {
     fn default() -> Self {
         Self {
             upload_buffer_bytes_max: 64 << 20,
+            extra_upload_bytes: UPLOAD_BYTES_PER_BUCKET_MIN,
             uploads_in_flight_max: UPLOADS_IN_FLIGHT_MAX,
             cached_grants_max: grants::CACHED_GRANTS_MAX,
             cached_file_layouts_max: grants::CACHED_FILE_LAYOUTS_MAX,

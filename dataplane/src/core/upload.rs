@@ -35,9 +35,9 @@ use std::collections::VecDeque;
 /// for large uploads. This is on top of `CoreLimits::upload_buffer_bytes_max`, the memory that all
 /// uploads share.
 pub(crate) const SMALL_PUT_RESERVED_MEMORY_BYTES: u64 = 2 << 20;
-/// A bucket may run one large upload, and its small PUTs, although other buckets use all shared
-/// memory. It may not once the others are this many bytes above the shared memory.
-const UPLOAD_BYTES_FOR_FURTHER_BUCKETS: u64 = 3 * STRIPE_BYTES;
+/// The bytes of one large upload and of the small PUTs. A bucket may use these although other
+/// buckets use all shared memory, as far as `CoreLimits::extra_upload_bytes` reaches.
+pub(crate) const UPLOAD_BYTES_PER_BUCKET_MIN: u64 = STRIPE_BYTES + SMALL_PUT_RESERVED_MEMORY_BYTES;
 
 /// A request from the metadata leader to upload several files to S3, with one PUT each. It collects
 /// the outcomes, and is answered when all PUTs have ended.
@@ -139,15 +139,16 @@ impl UploadQueues {
         self.0.retain(|(_, queue)| !queue.is_idle());
         let bytes_of_all: u64 = self.0.iter().map(|(_, queue)| queue.active_bytes()).sum();
         let shared_bytes = limits.upload_buffer_bytes_max;
+        let bytes_max = shared_bytes.max(STRIPE_BYTES)
+            + SMALL_PUT_RESERVED_MEMORY_BYTES
+            + limits.extra_upload_bytes;
+        let free_bytes = bytes_max.saturating_sub(bytes_of_all);
         let (at, id) = self.0.iter_mut().enumerate().find_map(|(at, (_, queue))| {
             let bytes_of_others = bytes_of_all - queue.active_bytes();
-            if bytes_of_others >= shared_bytes.saturating_add(UPLOAD_BYTES_FOR_FURTHER_BUCKETS) {
-                return None;
-            }
             let upload_buffer_bytes_max = shared_bytes.saturating_sub(bytes_of_others);
             let left = CoreLimits { upload_buffer_bytes_max, ..*limits };
-            let small = queue.pop_small_put_within_limits(&left);
-            Some((at, small.or_else(|| queue.pop_large_upload_within_limits(&left))?))
+            let small = queue.pop_small_put_within_limits(&left, free_bytes);
+            Some((at, small.or_else(|| queue.pop_large_upload_within_limits(&left, free_bytes))?))
         })?;
         self.0.rotate_left(at + 1);
         Some(id)
@@ -207,7 +208,11 @@ impl UploadQueue {
                 .saturating_sub(SMALL_PUT_RESERVED_MEMORY_BYTES)
     }
 
-    fn pop_small_put_within_limits(&mut self, limits: &CoreLimits) -> Option<UploadId> {
+    fn pop_small_put_within_limits(
+        &mut self,
+        limits: &CoreLimits,
+        free_bytes: u64,
+    ) -> Option<UploadId> {
         let bytes = self.small_puts.front()?.body_bytes;
         // A small PUT first uses the memory that is reserved for small PUTs. If that is used up,
         // the PUT may take the shared upload memory, but only while no large upload is queued.
@@ -215,11 +220,17 @@ impl UploadQueue {
             <= SMALL_PUT_RESERVED_MEMORY_BYTES
             || self.large_put_and_part_queues.iter().all(VecDeque::is_empty)
                 && self.upload_buffer_bytes_in_use() + bytes <= limits.upload_buffer_bytes_max;
-        let may_start = fits && self.active_small_puts.count < limits.uploads_in_flight_max.max(1);
+        let may_start = fits
+            && bytes <= free_bytes
+            && self.active_small_puts.count < limits.uploads_in_flight_max.max(1);
         self.small_puts.pop_front_if(|_| may_start).map(|waiting| waiting.id)
     }
 
-    fn pop_large_upload_within_limits(&mut self, limits: &CoreLimits) -> Option<UploadId> {
+    fn pop_large_upload_within_limits(
+        &mut self,
+        limits: &CoreLimits,
+        free_bytes: u64,
+    ) -> Option<UploadId> {
         let turn = if self.large_put_and_part_queues[self.next_large_upload_queue_index].is_empty()
         {
             1 - self.next_large_upload_queue_index
@@ -229,7 +240,10 @@ impl UploadQueue {
         let QueuedUpload { id, body_bytes } = *self.large_put_and_part_queues[turn].front()?;
         let fits = self.upload_buffer_bytes_in_use() == 0
             || self.upload_buffer_bytes_in_use() + body_bytes <= limits.upload_buffer_bytes_max;
-        if !fits || self.active_large_puts_and_parts.count >= limits.uploads_in_flight_max.max(1) {
+        if !fits
+            || body_bytes > free_bytes
+            || self.active_large_puts_and_parts.count >= limits.uploads_in_flight_max.max(1)
+        {
             return None;
         }
         self.large_put_and_part_queues[turn].pop_front();
@@ -467,5 +481,45 @@ impl<B: Buffer> Core<B> {
         let Some(task) = self.put_tasks_by_id.remove(&id) else { return };
         let results = task.results.into_iter().flatten().collect();
         self.send_control_reply(task.reply_to, &ControlReply::Stored(results));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// No upload ends, as if each bucket were silent.
+    #[test]
+    fn further_buckets_upload_as_far_as_the_extra_memory_reaches() {
+        for further_buckets in 1..=3 {
+            let limits = CoreLimits {
+                upload_buffer_bytes_max: 3 * STRIPE_BYTES,
+                extra_upload_bytes: further_buckets * UPLOAD_BYTES_PER_BUCKET_MIN,
+                ..CoreLimits::default()
+            };
+            let mut queues = UploadQueues::default();
+            for number in 0..64 {
+                let (bucket, small, large) = (BucketId(number), UploadId(0), UploadId(1));
+                let queue = queues.of_bucket(bucket);
+                let uploads = |id, body_bytes| [QueuedUpload { id, body_bytes }; 8];
+                queue.small_puts.extend(uploads(small, SMALL_PUT_BYTES_MAX));
+                queue.large_put_and_part_queues[1].extend(uploads(large, STRIPE_BYTES));
+                while let Some(id) = queues.pop_within_limits(&limits) {
+                    let queue = queues.of_bucket(bucket);
+                    let (active, bytes) = match id == small {
+                        true => (&mut queue.active_small_puts, SMALL_PUT_BYTES_MAX),
+                        false => (&mut queue.active_large_puts_and_parts, STRIPE_BYTES),
+                    };
+                    active.count += 1;
+                    active.total_body_bytes += bytes;
+                }
+                let wanted = match number {
+                    0 => limits.upload_buffer_bytes_max + SMALL_PUT_RESERVED_MEMORY_BYTES,
+                    _ if number <= further_buckets => UPLOAD_BYTES_PER_BUCKET_MIN,
+                    _ => 0,
+                };
+                assert_eq!(queues.of_bucket(bucket).active_bytes(), wanted, "bucket {number}");
+            }
+        }
     }
 }

@@ -235,6 +235,7 @@ impl World {
             key_file,
             meta: vec![address],
             // Only tests of the scrub switch it on: it would find the damage that other tests make.
+            extra_upload_bytes: ebb_dataplane::config::EXTRA_UPLOAD_BYTES_DEFAULT,
             scrub_bytes_per_s: 0,
             scrub_rest_s: 0,
             metrics: None,

@@ -548,6 +548,7 @@ fn open(device: &mut Device, memory: &Memory) -> Core<Slot> {
     // Small tables, so that the core often forgets entries.
     let limits = CoreLimits {
         upload_buffer_bytes_max: 8 << 20,
+        extra_upload_bytes: 0,
         uploads_in_flight_max: 4,
         cached_grants_max: 6,
         cached_file_layouts_max: 3,

@@ -235,6 +235,7 @@ fn data_node_config_toml(
         cluster: config.cluster.0.to_string(),
         key_file: cluster_dir.cluster_key_path(),
         meta: config.meta_addresses(),
+        extra_upload_bytes: ebb_dataplane::config::EXTRA_UPLOAD_BYTES_DEFAULT,
         scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
         scrub_rest_s: ebb_dataplane::config::SCRUB_PAUSE_BETWEEN_PASSES_S,
         encrypt: true,

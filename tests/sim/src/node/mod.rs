@@ -65,6 +65,7 @@ pub fn node_config(
         cluster: cluster.to_string(),
         key_file: "unused".into(),
         meta,
+        extra_upload_bytes: ebb_dataplane::config::EXTRA_UPLOAD_BYTES_DEFAULT,
         scrub_bytes_per_s: 256 << 10,
         scrub_rest_s: 60,
         metrics: None,
