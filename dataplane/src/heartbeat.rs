@@ -303,7 +303,7 @@ impl HeartbeatTask {
             membership_requests,
             s3_error: buckets.last_error,
             s3_requests: buckets.requests,
-            s3_failing: buckets.is_failing,
+            failing_buckets: buckets.failing,
             upload_progress_count: buckets.upload_progress_count,
             wall_clock: clock::wall_clock_time(),
             sessions: self.live_sessions_version,

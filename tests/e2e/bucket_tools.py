@@ -136,6 +136,7 @@ def test_the_bill_the_metrics_and_the_doctor_know_each_bucket():
         found = doctor.findings(c)
         check(not any(f["level"] == "error" for f in found), found)
         check(any("at /more is ready" in f["found"] for f in found), found)
+        check(any("/more: the bucket keeps no versions" in f["found"] for f in found), found)
         safety = json.loads(c.ebb("top", "--json").stdout)["cluster"]["safety"]
         check("server lacks" not in str(safety["warnings"]), f"a lack is only a note: {safety}")
 

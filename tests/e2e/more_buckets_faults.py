@@ -108,6 +108,23 @@ def test_a_bucket_that_is_away_at_the_wake_gives_eio_and_comes_back():
         check_objects(data, {"file": b"x", "new": b"new"})
 
 
+@slow
+def test_the_list_shows_a_bucket_that_fails_only_for_a_node():
+    with cluster(s3="minio", nodes=1) as c:
+        data = c.s3.another_bucket("data")
+        data.put("file", b"x" * ON_NODES_BYTES)
+        add(c, "/data", data)
+        denied = refuse(403, "AccessDenied")
+        data.front.rule = lambda r: denied if (r.op, r.key) == ("GET", "file") else None
+        check(c.ebb("cat", "/data/file", ok=False).returncode != 0, "the read fails")
+        error = wait_for_state(c, "data", "failing")["error"]
+        check("on node" in error and "AccessDenied" in error, error)
+        check(listed(c)[""]["state"] == "ready", listed(c))
+        data.front.rule = None
+        c.ebb("cat", "/data/file")
+        wait_for_state(c, "data", "ready")
+
+
 def median_read_seconds(paths, content):
     seconds = []
     for path in paths:

@@ -72,6 +72,11 @@ def test_a_wrong_url_key_or_region_adds_no_bucket():
         check(c.ebb("ls", "/").stdout.strip() == "", "a directory is left")
         add(c, "/data", data, "--region", "eu-west-1")
         refused(in_wrong_region, 1, "--region")
+        data.front.rule = None
+        data.put("images/a")
+        for prefix in "images", "imagse":
+            said = add(c, f"/{prefix}", data, "--read-only", prefix=prefix).stdout
+            check(("check the URL's prefix" in said) == (prefix == "imagse"), said)
 
 
 @slow

@@ -11,6 +11,17 @@ use ebb_dataplane_protocol::{
 };
 use rkyv::{Archive, Deserialize, Serialize};
 
+/// The last error of a data node's requests to one bucket.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct BucketFailure {
+    /// The bucket.
+    pub bucket: BucketId,
+    /// The error's text.
+    pub error: String,
+    /// The error's age in ms.
+    pub age_ms: u64,
+}
+
 /// A request of a data node to the leader.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum NodeCall {
@@ -60,8 +71,8 @@ pub enum NodeCall {
         s3_error: Option<(String, u64)>,
         /// Counters of the S3 requests that this process has sent.
         s3_requests: S3Requests,
-        /// The last request to S3 failed.
-        s3_failing: bool,
+        /// The buckets to which the node's last request has failed.
+        failing_buckets: Vec<BucketFailure>,
         /// A counter that grows while the node's uploads to S3 make progress.
         upload_progress_count: u64,
         /// The node's wall-clock time.

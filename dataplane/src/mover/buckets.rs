@@ -6,6 +6,7 @@
 use ebb_bucket::{Bucket, BucketConfig};
 use ebb_dataplane_protocol::BucketId;
 use ebb_dataplane_protocol::stats::S3Requests;
+use ebb_metaplane_protocol::node::BucketFailure;
 use ebb_metaplane_protocol::{NodeCall, NodeReply, Request, Response};
 use ebb_rpc::{LogLimiter, MetaClient};
 use std::collections::BTreeMap;
@@ -59,7 +60,7 @@ impl NodeBucket {
 pub(crate) struct BucketReport {
     /// The latest error, with its age in ms. That of a failing bucket goes first.
     pub(crate) last_error: Option<(String, u64)>,
-    pub(crate) is_failing: bool,
+    pub(crate) failing: Vec<BucketFailure>,
     pub(crate) requests: S3Requests,
     pub(crate) upload_progress_count: u64,
 }
@@ -147,9 +148,13 @@ impl NodeBuckets {
             let (text, age_ms) = bucket.breaker().last_error_with_age_ms()?;
             Some((!bucket.breaker().is_failing(), age_ms, text))
         };
+        let failure_of = |bucket: &Bucket| {
+            let (works, age_ms, error) = error_of(bucket)?;
+            (!works).then(|| BucketFailure { bucket: bucket.id(), error, age_ms })
+        };
         BucketReport {
             last_error: all().filter_map(error_of).min().map(|(_, age_ms, text)| (text, age_ms)),
-            is_failing: all().any(|bucket| bucket.breaker().is_failing()),
+            failing: all().filter_map(failure_of).collect(),
             requests: self.first.for_uploads.request_counts(),
             upload_progress_count: all().map(Bucket::upload_progress_count).sum(),
         }

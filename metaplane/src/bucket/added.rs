@@ -13,7 +13,7 @@ use crate::error::endpoint_for_display;
 use ebb_bucket::probe::probe_s3_capabilities;
 use ebb_bucket::{BucketConfig, ErrorKind, ListRequest, S3Capabilities, S3Error};
 use ebb_dataplane_protocol::{BucketId, crc32c_append};
-use ebb_metaplane_protocol::buckets::BucketPhase;
+use ebb_metaplane_protocol::buckets::{AddedBucket, BucketPhase};
 use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::BucketRecord;
@@ -152,6 +152,17 @@ impl BucketManager {
             )));
         }
         self.probe_added_bucket(bucket).await.map_err(failed)
+    }
+
+    /// Whether a listing shows that a bucket has no key, as after a typing error in its prefix. The
+    /// bucket may be another shard's.
+    pub(crate) async fn is_known_to_be_empty(&self, entry: &AddedBucket) -> bool {
+        let Ok(config) = self.config_of_added_bucket(entry) else { return false };
+        let bucket = self.first_bucket.open_other(entry.id, config);
+        let prefix = entry.id.key_root();
+        let request = ListRequest { prefix, max_keys: Some(1), ..ListRequest::default() };
+        let page = timeout_excluding_stalls(FIRST_ANSWER_TIMEOUT, bucket.list(&request)).await;
+        matches!(page, Ok(Ok(page)) if page.objects.is_empty())
     }
 
     /// Fails if this cluster writes to a prefix that contains the new bucket's, or is contained in

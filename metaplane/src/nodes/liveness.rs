@@ -19,11 +19,16 @@ use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, PgId};
 use ebb_metaplane_protocol::admin::NodeStatus;
+use ebb_metaplane_protocol::node::BucketFailure;
 use ebb_rpc::awake::Instant;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+/// How long the status keeps warning of a failed S3 request, in ms, unless a later request
+/// succeeds. This is longer than the delay between retries of a failed flush, so the warning
+/// doesn't come and go.
+pub(crate) const S3_FAILURE_WARNING_TTL_MS: u64 = 35_000;
 /// When dirty data fills this many thousandths of a core's capacity, dirty files are flushed
 /// earlier than usual.
 const EARLY_FLUSH_SPACE_PRESSURE_PERMILLE: u16 = 500;
@@ -49,8 +54,7 @@ pub(crate) struct LastHeartbeat {
     pub(crate) membership_requests: PgMembershipRequestLists,
     /// The data node's last S3 error, with the error's age in ms when the heartbeat was sent.
     pub(crate) last_s3_error_and_age_ms: Option<(String, u64)>,
-    /// The node's last S3 request failed.
-    pub(crate) is_s3_failing: bool,
+    pub(crate) failing_buckets: Vec<BucketFailure>,
     pub(crate) upload_progress_count: u64,
     pub(crate) clock_ahead_ms: i64,
 }
@@ -449,9 +453,21 @@ impl DataNodeLiveness {
         self.table().heartbeats.values().flat_map(|h| &h.stats).map(|c| c.dirty_bytes).sum()
     }
 
-    /// Whether a node's last S3 request failed.
-    pub(crate) fn is_s3_failing(&self, node: NodeId) -> bool {
-        self.table().heartbeats.get(&node).is_some_and(|h| h.is_s3_failing)
+    /// The buckets to which a node's last request has failed, and did so recently. The latest
+    /// failure is the first.
+    pub(crate) fn recent_bucket_failures(&self) -> Vec<(NodeId, BucketFailure)> {
+        let mut all = Vec::new();
+        for (node, heard) in &self.table().heartbeats {
+            let since_heard_ms = heard.processed_at.elapsed().as_millis() as u64;
+            for failure in &heard.failing_buckets {
+                let age_ms = failure.age_ms.saturating_add(since_heard_ms);
+                if age_ms < S3_FAILURE_WARNING_TTL_MS {
+                    all.push((*node, BucketFailure { age_ms, ..failure.clone() }));
+                }
+            }
+        }
+        all.sort_by_key(|(node, failure)| (failure.age_ms, *node));
+        all
     }
 
     /// A node's state, for `ebb status`.

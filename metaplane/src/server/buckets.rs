@@ -95,7 +95,14 @@ impl MetadataShardService {
                 })
                 .await?;
                 drop(alone);
-                self.wait_until_bucket_is_ready(shard, entry.id).await
+                let mut added = self.wait_until_bucket_is_ready(shard, entry.id).await?;
+                if let Some(ready) = added.iter_mut().find(|s| s.state == BucketState::Ready)
+                    && entry.is_read_only
+                    && self.bucket_manager.is_known_to_be_empty(&entry).await
+                {
+                    ready.warnings.push("it has no objects: check the URL's prefix".into());
+                }
+                Ok(added)
             }
             ShardReply::Buckets(left) if left.is_empty() => {
                 // If the directory has got another bucket meanwhile, that one stays.
@@ -148,6 +155,15 @@ impl MetadataShardService {
                     }
                     None => all.push(status),
                 }
+            }
+        }
+        // A bucket may work for the leaders, but not for a node that lacks its credentials.
+        let failures = self.nodes.liveness.recent_bucket_failures();
+        for status in all.iter_mut().filter(|status| status.state == BucketState::Ready) {
+            let id = status.id.unwrap_or(BucketId::FIRST);
+            if let Some((node, failure)) = failures.iter().find(|(_, f)| f.bucket == id) {
+                status.state = BucketState::Failing;
+                status.error = Some(format!("on node {node}: {}", failure.error));
             }
         }
         all.sort_by(|a, b| a.directory.cmp(&b.directory));

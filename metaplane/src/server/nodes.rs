@@ -53,7 +53,7 @@ impl MetadataShardService {
                 membership_requests: requests,
                 s3_error: last_s3_error_and_age_ms,
                 s3_requests,
-                s3_failing: is_s3_failing,
+                failing_buckets,
                 upload_progress_count,
                 wall_clock,
                 sessions,
@@ -98,7 +98,7 @@ impl MetadataShardService {
                         dirty_pgs,
                         membership_requests: requests,
                         last_s3_error_and_age_ms,
-                        is_s3_failing,
+                        failing_buckets,
                         upload_progress_count,
                         clock_ahead_ms,
                     };

@@ -1,6 +1,7 @@
 //! The cluster's state, for `ebb status` and the controller.
 
 use crate::base::fs_error;
+use crate::nodes::liveness::S3_FAILURE_WARNING_TTL_MS;
 use crate::nodes::tally::ReportingProcessId;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::stats::SLOW_SYNC_MS;
@@ -23,11 +24,6 @@ const SPACE_PRESSURE_WARNING_PERMILLE: u16 = 950;
 /// The status warns when a clock differs from the leader's by more than this many ms. The limit
 /// allows for a heartbeat that takes a second or two.
 const CLOCK_SKEW_WARNING_MS: i64 = 5_000;
-
-/// How long the status keeps warning of a failed S3 request, in ms, unless a later request
-/// succeeds. This is longer than the delay between retries of a failed flush, so the warning
-/// doesn't come and go.
-const S3_FAILURE_WARNING_TTL_MS: u64 = 35_000;
 
 /// Maximum number of sessions that the status lists, or a search for labels. The status counts all.
 pub(super) const LISTED_SESSIONS_MAX: usize = 1_000;
@@ -137,8 +133,10 @@ impl MetadataShardService {
     /// The warning with the latest error, if the last S3 request of some server has failed.
     fn s3_warning(&self, nodes: &[NodeStatus]) -> Option<String> {
         let own = self.bucket_manager.first_bucket.present_error().map(|error| (error, None));
-        let failing = nodes.iter().filter(|n| self.nodes.liveness.is_s3_failing(n.node));
-        let errors = failing.filter_map(|n| Some((n.s3_error.clone()?, Some(n.node)))).chain(own);
+        let mut of_nodes = self.nodes.liveness.recent_bucket_failures();
+        of_nodes.retain(|(node, _)| nodes.iter().any(|listed| listed.node == *node));
+        let errors =
+            of_nodes.into_iter().map(|(node, f)| ((f.error, f.age_ms), Some(node))).chain(own);
         let ((error, age_ms), node) = errors.min_by_key(|((_, age_ms), _)| *age_ms)?;
         let who = node.map_or("the metadata server".into(), |node| format!("node {node}"));
         (age_ms < S3_FAILURE_WARNING_TTL_MS).then(|| format!("the bucket fails for {who}: {error}"))

@@ -8,6 +8,7 @@ use ebb_cli::admin::{send_admin_call_with_timeout, unexpected_reply_error};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
+use ebb_controller::ClusterDir;
 use ebb_metaplane_protocol::buckets::{BucketCall, BucketState, BucketStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
@@ -108,6 +109,20 @@ pub(super) async fn call(
         AdminReply::Buckets(all) => Ok(all),
         other => Err(unexpected_reply_error(&other)),
     }
+}
+
+/// Returns the configuration with which a command itself reaches an added bucket. The servers'
+/// files of credentials are only at hand for a `local` cluster. Otherwise the environment counts.
+pub(crate) fn config_for_this_process(
+    added: &BucketStatus,
+    local: Option<&ClusterDir>,
+) -> Result<BucketConfig, CliError> {
+    let config: BucketConfig =
+        serde_json::from_str(&added.config_json).map_err(|e| CliError::new(e.to_string()))?;
+    Ok(match local {
+        Some(dir) => BucketConfig { credentials_dir: Some(dir.credentials_dir()), ..config },
+        None => BucketConfig { credentials_name: None, ..config },
+    })
 }
 
 async fn add_bucket(

@@ -11,6 +11,7 @@
 mod files;
 mod walk;
 
+use crate::cluster::buckets::config_for_this_process;
 use crate::cluster::launch::bucket_config;
 use crate::cluster::local::cluster_dir_if_local;
 use crate::files::session::{parse_cluster_path, strip_ebb_prefix, with_session};
@@ -51,13 +52,7 @@ fn bucket_and_key_of_path(
 ) -> Result<(BucketConfig, String), CliError> {
     let (top, rest) = path.split_once('/').unwrap_or((path, ""));
     if let Some(added) = status.added_buckets.iter().find(|added| added.directory == top) {
-        let config: BucketConfig =
-            serde_json::from_str(&added.config_json).map_err(|e| CliError::new(e.to_string()))?;
-        // The servers' files of credentials are only at hand for a local cluster.
-        let config = match cluster_dir_if_local(cli) {
-            Some(dir) => BucketConfig { credentials_dir: Some(dir.credentials_dir()), ..config },
-            None => BucketConfig { credentials_name: None, ..config },
-        };
+        let config = config_for_this_process(added, cluster_dir_if_local(cli).as_ref())?;
         return Ok((config, rest.to_owned()));
     }
     let config = match cluster_dir_if_local(cli) {

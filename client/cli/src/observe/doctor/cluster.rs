@@ -1,6 +1,7 @@
 //! The checks of `ebb doctor` for the S3 bucket and for the running cluster.
 
 use super::{DoctorCheckTargets, Findings, Severity};
+use crate::cluster::buckets::config_for_this_process;
 use crate::cluster::local::{cluster_dir_if_local, dead_controller_warning};
 use crate::observe::watch::{self, ClusterWatcher, DataSafetyReport};
 use ebb_bucket::{Bucket, ErrorKind, StoreKind};
@@ -14,7 +15,7 @@ use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::{ClusterMap, NodeState};
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::UnreachableNode;
-use ebb_metaplane_protocol::buckets::BucketState;
+use ebb_metaplane_protocol::buckets::{BucketState, BucketStatus};
 use ebb_rpc::{CallerIdentity, MetaClient};
 use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
@@ -142,6 +143,7 @@ async fn describe_versioning(bucket: &Bucket) -> &'static str {
         Ok(true) => "the bucket keeps versions: `ebb restore` can bring back earlier files",
         Ok(false) => "the bucket keeps no versions: a removed file is gone (docs/use/UNDO.md)",
         Err(e) if e.kind == ErrorKind::Denied => "unknown without the right s3:GetBucketVersioning",
+        Err(e) if e.kind == ErrorKind::Credentials => "unknown without the bucket's credentials",
         Err(_) => "unknown: the server doesn't say whether the bucket keeps versions",
     }
 }
@@ -237,9 +239,7 @@ async fn check_cluster_status(
         }
         _ => findings.add_ok("data", verdict),
     }
-    for added in status.added_buckets.iter().filter(|added| added.state == BucketState::Ready) {
-        findings.add_ok("bucket", format!("{} at /{} is ready", added.url, added.directory));
-    }
+    check_added_buckets(&status.added_buckets, local, findings).await;
     for warning in safety.warnings.iter().chain(&safety.notes) {
         let (added, text) = watch::split_bucket_warning(&status, warning);
         if let Some(added) = added
@@ -255,6 +255,27 @@ async fn check_cluster_status(
         }
     }
     Ok(Some(status))
+}
+
+/// Reports the added buckets that are ready, and whether those on S3 keep versions.
+async fn check_added_buckets(
+    all: &[BucketStatus],
+    local: Option<&ClusterDir>,
+    findings: &mut Findings,
+) {
+    let ready = all.iter().filter(|added| added.state == BucketState::Ready);
+    let questions = ready.clone().map(|added| async move {
+        let config = config_for_this_process(added, local).ok();
+        let config = config.filter(|c| c.store == StoreKind::S3 && c.at_unix_ms.is_none())?;
+        let ask = async { describe_versioning(&Bucket::connect(config).await).await };
+        Some(timeout(BUCKET_CHECKS_TIMEOUT, ask).await.unwrap_or("unknown: no answer came here"))
+    });
+    for (added, versioning) in ready.zip(futures::future::join_all(questions).await) {
+        findings.add_ok("bucket", format!("{} at /{} is ready", added.url, added.directory));
+        if let Some(text) = versioning {
+            findings.add_ok("versions", format!("/{}: {text}", added.directory));
+        }
+    }
 }
 
 /// Checks that the port of each core of each active data node accepts a TCP connection. Skips nodes

@@ -44,7 +44,7 @@ fn a_new_leader_renews_the_leases_of_nodes_before_it_serves_anything_else() {
             membership_requests: Default::default(),
             s3_error: None,
             s3_requests: Default::default(),
-            s3_failing: false,
+            failing_buckets: Vec::new(),
             upload_progress_count: 0,
             wall_clock: UnixNanos(0),
             sessions: None,

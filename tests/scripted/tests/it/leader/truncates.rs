@@ -95,7 +95,7 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
             membership_requests: Default::default(),
             s3_error: None,
             s3_requests: Default::default(),
-            s3_failing: false,
+            failing_buckets: Vec::new(),
             upload_progress_count: 0,
             wall_clock: UnixNanos(0),
         };
