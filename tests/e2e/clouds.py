@@ -251,35 +251,41 @@ LARGE_METADATA = {"key_a": "a" * 3000, "key1": "1" * 3000}
 
 
 @slow
-def test_an_object_on_google_keeps_large_metadata_its_kms_key_and_its_class():
+def test_an_object_on_google_keeps_large_metadata_its_kms_key_class_and_access_list():
     with cloud_cluster(Google, start=False, nodes=1) as (c, store):
         store.put("file", b"theirs", metadata=LARGE_METADATA)
         kms_key, sent = "projects/p/locations/l/keyRings/r/cryptoKeys/k", []
+        reader = {"entity": "user-ada@example.com", "role": "READER"}
+        acl = json.dumps({"acl": [reader]}, separators=",:")[1:-1].encode()
 
         def play_key_and_class(request):
-            """The emulator has neither."""
+            """The emulator has neither. It sends an access list even if none is asked for."""
             if method_and_path(request) == ("GET", "/storage/v1/b/ebb/o/file"):
                 more = {"kmsKeyName": f"{kms_key}/cryptoKeyVersions/1", "storageClass": "COLDLINE"}
+                more["acl"] = [reader | {"etag": "x"}] if "projection" in request.query else None
                 return json_reply(store.ask("/storage/v1/b/ebb/o/file") | more)
             if store.is_commit(request, "file"):
                 name = request.query.get("kmsKeyName") or request.query.get("destinationKmsKeyName")
-                sent.append((name, b'"storageClass":"COLDLINE"' in request.body))
+                sent.append((name, b'"storageClass":"COLDLINE"' in request.body, acl in request.body))
 
         store.fault = play_key_and_class
         c.up()
         check_metadata_of_other_tools_stays(c, store, "file")
-        check(len(sent) >= 2 and set(sent) == {(kms_key, True)}, f"the requests had {sent}")
+        check(len(sent) >= 2 and set(sent) == {(kms_key, True, True)}, f"the requests had {sent}")
 
 
 @slow
-def test_a_blob_on_azure_keeps_large_metadata_and_its_tier():
+def test_a_blob_on_azure_keeps_large_metadata_its_tier_and_its_tags():
     with cloud_cluster(Azure, start=False, nodes=1) as (c, store):
         cool = store.blobs.StandardBlobTier.COOL
-        store.put("file", b"theirs", metadata=LARGE_METADATA, standard_blob_tier=cool)
+        tags = {"team": "vision", "kept until": "2030/01=a"}
+        store.put("file", b"theirs", metadata=LARGE_METADATA, standard_blob_tier=cool, tags=tags)
         c.up()
         check_metadata_of_other_tools_stays(c, store, "file")
         tier = store.container.get_blob_client("file").get_blob_properties().blob_tier
         check(tier == "Cool", f"the tier is {tier}")
+        found = store.container.get_blob_client("file").get_blob_tags()
+        check(found == tags, f"the tags are {found}")
 
 
 def check_a_late_complete_brings_no_file_back(kind):

@@ -24,7 +24,7 @@ use super::{
     CopySource, Driver, GetReply, PartChecksum, PartTarget,
     azure_headers::{
         ENCRYPTION_SCOPE_HEADER, FOLDER_METADATA_KEY, describe_blob, preserved_headers,
-        quoted_version, user_metadata,
+        quoted_version, tags_as_header, user_metadata,
     },
     complete_time_allowance, copy_time_allowance, env_variable,
     login::{Login, RingCrypto},
@@ -32,7 +32,7 @@ use super::{
     percent_encode_except, range_header,
     rest::{
         Connectors, Reply, ReplyFormat, Request, RestClient, etag_of_version, failed_before_change,
-        first_xml_element, parse_time, random_hex, unreadable_reply,
+        first_xml_element, none_unless_transient, parse_time, random_hex, unreadable_reply,
     },
     url_decode_listed_key,
 };
@@ -554,6 +554,22 @@ impl Driver for AzureDriver {
         let request = self.blob_request(transport, Operation::Delete, Method::DELETE, key)?;
         let request = request.header("if-match", if_match.map(quoted_version));
         self.client.send(transport, &request).await.map(drop)
+    }
+
+    async fn tags_and_acl_as_headers(
+        &self,
+        transport: &Transport,
+        key: &str,
+    ) -> Result<Metadata, S3Error> {
+        let op = Operation::Get;
+        // The usual role may not read tags. So a refusal must not count as a failure of the store.
+        let transport = &transport.for_capability_probe(transport.etag_form());
+        let request =
+            self.blob_request(transport, op, Method::GET, key)?.query("comp", Some("tags"));
+        match none_unless_transient(self.client.send(transport, &request).await)? {
+            Some(reply) => tags_as_header(&reply.body).map_err(|e| unreadable_reply(op, key, e)),
+            None => Ok(Metadata::new()),
+        }
     }
 
     /// All uncommitted blocks of a name must have ids of one length, also those of other writers.

@@ -1,9 +1,10 @@
 //! Converts between an object's [`Metadata`] and the headers of a blob on Azure.
 
 use aws_smithy_runtime_api::http::Headers;
+use aws_smithy_xml::decode::{Document, XmlDecodeError, try_data};
 
 use super::{
-    ascii_header_value,
+    ascii_header_value, percent_encode_except,
     rest::{PRESERVED_HEADERS, Request, version_of_etag},
 };
 use crate::{
@@ -16,6 +17,7 @@ pub(super) const FOLDER_METADATA_KEY: &str = "hdi_isfolder";
 /// The start of a name of metadata that is written in hexadecimal digits.
 const ENCODED_NAME_PREFIX: &str = "ebbx";
 const ACCESS_TIER_HEADER: &str = "x-ms-access-tier";
+const TAGS_HEADER: &str = "x-ms-tags";
 /// Names the key with which Azure encrypts a blob.
 pub(super) const ENCRYPTION_SCOPE_HEADER: &str = "x-ms-encryption-scope";
 
@@ -67,6 +69,24 @@ pub(super) fn preserved_headers(headers: &Headers) -> Metadata {
         .collect()
 }
 
+/// Converts the reply to Get Blob Tags into the header that gives a new blob these tags.
+pub(super) fn tags_as_header(body: &[u8]) -> Result<Metadata, XmlDecodeError> {
+    let mut document = Document::try_from(body)?;
+    let (mut root, mut pairs) = (document.root_element()?, Vec::new());
+    while let Some(mut set) = root.next_tag() {
+        while let Some(mut tag) = set.next_tag() {
+            let (mut name, mut value) = (String::new(), String::new());
+            while let Some(mut field) = tag.next_tag() {
+                let text = if field.start_el().matches("Key") { &mut name } else { &mut value };
+                *text = percent_encode_except(&try_data(&mut field)?, "");
+            }
+            pairs.push(format!("{name}={value}"));
+        }
+    }
+    let header = (!pairs.is_empty()).then(|| (format!(":{TAGS_HEADER}"), pairs.join("&")));
+    Ok(Metadata::from_iter(header))
+}
+
 pub(super) fn quoted_version(etag: &Etag) -> String {
     format!("\"{}\"", version_of_etag(etag))
 }
@@ -80,7 +100,9 @@ pub(super) fn describe_blob<'a>(
     for (name, value) in metadata {
         let name = match name.strip_prefix(':') {
             Some(header) if PRESERVED_HEADERS.contains(&header) => format!("x-ms-blob-{header}"),
-            Some(header @ (ACCESS_TIER_HEADER | ENCRYPTION_SCOPE_HEADER)) => header.to_owned(),
+            Some(header @ (ACCESS_TIER_HEADER | ENCRYPTION_SCOPE_HEADER | TAGS_HEADER)) => {
+                header.to_owned()
+            }
             Some(_) => continue,
             None => format!("x-ms-meta-{}", encode_metadata_name(request.key, name)),
         };

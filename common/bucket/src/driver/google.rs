@@ -30,8 +30,8 @@ use super::{
     percent_encode_except,
     rest::{
         Connectors, PRESERVED_HEADERS, Reply, ReplyFormat, Request, RestClient, etag_of_version,
-        failed_before_change, first_xml_element, parse_time, random_hex, unreadable_reply,
-        version_of_etag,
+        failed_before_change, first_xml_element, none_unless_transient, parse_time, random_hex,
+        unreadable_reply, version_of_etag,
     },
 };
 use crate::{
@@ -66,6 +66,8 @@ const HEADER_FIELDS: [&str; 5] =
 /// The names in [`Metadata`] of an object's KMS key and storage class, which stay too (R76).
 const KMS_KEY_HEADER: &str = ":x-goog-encryption-kms-key-name";
 const STORAGE_CLASS_HEADER: &str = ":x-goog-storage-class";
+/// The name in [`Metadata`] of an object's access list, in the JSON API's form.
+const ACL_HEADER: &str = ":x-goog-acl";
 
 pub(crate) struct GoogleDriver {
     endpoint: String,
@@ -137,6 +139,9 @@ fn resource_with(metadata: &Metadata) -> Value {
         if let Some(value) = metadata.get(&format!(":{header}")) {
             resource[field] = value.as_str().into();
         }
+    }
+    if let Some(Ok(acl)) = metadata.get(ACL_HEADER).map(|text| serde_json::from_str(text)) {
+        resource["acl"] = acl;
     }
     resource
 }
@@ -592,6 +597,26 @@ impl Driver for GoogleDriver {
         upload: &UploadId,
     ) -> Result<(), S3Error> {
         self.delete_parts(transport, format!("{PARTS_PREFIX}{upload}/"), None).await
+    }
+
+    /// The reply has no list if the bucket has uniform access, or if the login may not read it.
+    async fn tags_and_acl_as_headers(
+        &self,
+        transport: &Transport,
+        key: &str,
+    ) -> Result<Metadata, S3Error> {
+        let op = Operation::Head;
+        let request = Request::new(op, key, Method::GET, self.object_url(transport, op, key)?)
+            .query("projection", Some("full"));
+        let Some(reply) = none_unless_transient(self.client.send(transport, &request).await)?
+        else {
+            return Ok(Metadata::new());
+        };
+        let object: Value = parse_json(op, key, &reply)?;
+        let entry = |old: &Value| json!({ "entity": old["entity"], "role": old["role"] });
+        let acl = object["acl"].as_array().filter(|entries| !entries.is_empty());
+        let acl = acl.map(|entries| Value::from_iter(entries.iter().map(entry)).to_string());
+        Ok(Metadata::from_iter(acl.map(|text| (ACL_HEADER.to_owned(), text))))
     }
 
     async fn remove_abandoned_parts(&self, transport: &Transport) -> Result<(), S3Error> {

@@ -90,6 +90,13 @@ pub(super) fn failed_before_change(error: S3Error) -> S3Error {
     if error.is_ambiguous() { S3Error { kind: ErrorKind::Server, ..error } } else { error }
 }
 
+/// For a request that the login needn't have the right to: a refusal is no error.
+pub(super) fn none_unless_transient(
+    reply: Result<Reply, S3Error>,
+) -> Result<Option<Reply>, S3Error> {
+    reply.map(Some).or_else(|error| if error.is_transient() { Err(error) } else { Ok(None) })
+}
+
 /// Reads a body to its end, or until more than `bytes_max` have arrived.
 async fn read_start_of_body(body: SdkBody, bytes_max: usize) -> Result<Bytes, String> {
     let (mut stream, mut all) = (ByteStream::new(body), Vec::new());

@@ -29,7 +29,7 @@ pub(super) fn parse_target(head: &Head<'_>) -> Option<Target> {
     let operation = match (head.method, component, key.is_empty()) {
         ("GET", "list", true) => Operation::List,
         ("GET", "properties", true) => Operation::HeadBucket,
-        ("GET", "", false) => Operation::Get,
+        ("GET", "" | "tags", false) => Operation::Get,
         ("GET", "blocklist", false) => Operation::ListParts,
         ("HEAD", "", false) => Operation::Head,
         ("PUT", "", false) => Operation::Put,
@@ -63,6 +63,10 @@ impl State {
     ) -> Result<Reply, Refusal> {
         let key = request.key.as_str();
         match request.operation {
+            // As for the role "Storage Blob Data Contributor".
+            Operation::Get if request.parameter("comp") == Some("tags") => {
+                Err(Refusal(403, "AuthorizationPermissionMismatch"))
+            }
             Operation::Get | Operation::Head => {
                 let blob = self.find(key, request.etag("if-match"))?;
                 let mut reply = reply_with_bytes(request, blob, METADATA_PREFIX)?;
