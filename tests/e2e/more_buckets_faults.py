@@ -125,6 +125,27 @@ def test_the_list_shows_a_bucket_that_fails_only_for_a_node():
         wait_for_state(c, "data", "ready")
 
 
+@slow
+def test_a_late_owner_object_of_a_removed_bucket_locks_no_one_out():
+    """On a store without conditions, a PUT from before the removal may land after the addition."""
+    with cluster(s3="minio", nodes=1) as c:
+        data = c.s3.another_bucket("data")
+        owner_id = lambda: json.loads(data.get(".ebb/owner"))["added_as"]
+        add(c, "/data", data)
+        late = data.get(".ebb/owner")
+        c.ebb("bucket", "remove", "/data")
+        add(c, "/data", data)
+        present = owner_id()
+        data.put(".ebb/owner", late)
+        wait_for("the cluster to take its bucket back", lambda: owner_id() == present)
+        wait_for_state(c, "data", "ready")
+        # The same object of another Raft group is another cluster's.
+        theirs = json.dumps(json.loads(late) | {"group": "another"}).encode()
+        data.put(".ebb/owner", theirs)
+        wait_for_state(c, "data", "closed")
+        check(data.get(".ebb/owner") == theirs, "another cluster's owner object is overwritten")
+
+
 def median_read_seconds(paths, content):
     seconds = []
     for path in paths:
