@@ -109,10 +109,13 @@ def check_files_are_objects(kind):
         check(keys == {*files, "link", "theirs/page"}, f"the bucket has {keys}")
         check(not store.keys(".ebb/parts/"), "parts were left")
         check(store.keys(".ebb/sums/") == [".ebb/sums/large.new"], store.keys(".ebb/sums/"))
+        store.front.forget()
         m = c.mount()
         # Nobody has stored a time for the other program's folder.
         same(before | {"theirs": 0}, digest(m) | {"theirs": 0}, "from the bucket alone")
         check(os.getxattr(m / "small.new", "user.a-b") == b"c", "the extended attribute is there")
+        asked = {r.key for r in store.front.requests}
+        check(any(".ebb/sums/large.new" in key for key in asked), "a read ignores the checksums")
 
 
 @slow
@@ -266,7 +269,9 @@ def test_an_object_on_google_keeps_large_metadata_its_kms_key_class_and_access_l
                 return json_reply(store.ask("/storage/v1/b/ebb/o/file") | more)
             if store.is_commit(request, "file"):
                 name = request.query.get("kmsKeyName") or request.query.get("destinationKmsKeyName")
-                sent.append((name, b'"storageClass":"COLDLINE"' in request.body, acl in request.body))
+                sent.append(
+                    (name, b'"storageClass":"COLDLINE"' in request.body, acl in request.body)
+                )
 
         store.fault = play_key_and_class
         c.up()
