@@ -55,7 +55,7 @@ def test_a_wrong_url_key_or_region_adds_no_bucket():
             (["/.ebb", "s3://data", *there], 1, "right below the root"),
             (["/data", "s3://missing", *there], 1, "does not exist", "create it"),
             (["/data", "s3://data", "--endpoint", "http://127.0.0.1:1"], 1, "--endpoint"),
-            (["/data", "s3://data", "--endpoint", with_secret], 1, "--credentials"),
+            (["/data", "s3://data", "--endpoint", with_secret], 1, "put the secret into a file"),
             (["/data", "s3://data", *there, "--credentials", "../key"], 2, "not a path"),
             (["/data", "s3://data", *there, "--credentials", "missing"], 1, "needs this file"),
             (["/data", "s3://data", *there, "--credentials", "wrong"], 1, "refuses", "check"),
