@@ -56,7 +56,7 @@ pub use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, TimeChange, Unix
 pub use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
 pub use ebb_metaplane_protocol::job::{JobHints, JobInfo};
 pub use ebb_metaplane_protocol::lock::{ConflictingLock, LockMode, RangeLockRequest};
-pub use ebb_metaplane_protocol::object::HEADERS_XATTR;
+pub use ebb_metaplane_protocol::object::{HEADERS_XATTR, OBJECT_SETTINGS_XATTR};
 pub use ebb_metaplane_protocol::op::FileReplaceCondition;
 pub use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry, StatFs};
 pub use ebb_metaplane_protocol::xattr::{SetXattrCondition, Xattrs};

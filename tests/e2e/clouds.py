@@ -225,7 +225,7 @@ def test_azure_gets_no_name_that_it_would_alter_and_no_block_that_it_would_refus
         c.ebb("flush", "--wait")
         is_stored = store.get("large") == data and store.get("small") == b"ours"
         check(is_stored, "files are stored beside unfinished blocks")
-        for number, name in enumerate(["folder\\file", "folder."]):
+        for number, name in enumerate(["folder\\file", "folder.", "control\x01"]):
             (m / name).write_text("ours")
             said = c.ebb("flush", "--wait", ok=False)
             check("rename the file" in said.stdout + said.stderr, f"no advice: {said}")

@@ -393,8 +393,13 @@ def test_the_past_of_an_added_bucket_is_shown_and_restored():
         data.boto.put_bucket_versioning(
             Bucket="data", VersioningConfiguration={"Status": "Enabled"}
         )
+        data.put("removed/file")
+        data.boto.delete_object(Bucket="data", Key="removed/file")
+        # The leader lists a volume at once, before any other request has shown a version.
+        c.ebb("volume", "create", "/data")
         add(c, "/data", data)
         m = c.mount()
+        check(os.listdir(m / "data") == [], f"old versions show as {os.listdir(m / 'data')}")
         write_files(m / "data/set", {"changed": b"old", "gone": random.randbytes(ON_NODES_BYTES)})
         at, before = clean_cut(c), digest(m / "data/set")
         write_files(m / "data/set", {"changed": b"new", "later": b"later"})

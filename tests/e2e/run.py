@@ -63,6 +63,7 @@ MODULES = [
     "undo",
     "more_buckets",
     "more_buckets_input",
+    "more_buckets_isolation",
     "more_buckets_faults",
     "transfers",
     "through",

@@ -9,7 +9,9 @@ import os
 import random
 import shutil
 import subprocess
+import time
 
+from access import allow
 from buckets import BUCKET
 from foreign_s3 import moto
 from harness import Skipped, check, cluster, digest, make_tree, same, slow, wait_for
@@ -366,3 +368,60 @@ def test_a_restore_replaces_no_file_that_is_opened_for_writing_meanwhile():
             refused(said, 5, f"/{name}", "ebb flush --wait")
             check((m / name).read_text() == "new and newer", f"the write to {name} is lost")
         check(sorted(os.listdir(m)) == sorted([*names, "second"]), os.listdir(m))
+
+
+@slow
+def test_a_restore_replaces_no_file_unless_versioning_is_known_to_be_on():
+    with cluster(start=False, s3="minio", nodes=1) as c:
+        keep_versions(c)
+        c.s3.put("f", b"old")
+        c.up()
+        at, off = clean_cut(c), {"Status": "Suspended"}
+        c.s3.boto.put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration=off)
+        (c.mount() / "f").write_text("the only copy")
+        c.ebb("flush", "--wait")
+        rights = "s3:GetObject s3:ListBucket s3:GetObjectVersion s3:ListBucketVersions"
+        c.extra_env |= c.s3.key_with(allow(*rights.split()))
+        refused(c.ebb("restore", "/f", "--at", at, ok=False), 5, "s3:GetBucketVersioning")
+        restore(c, "/f", at, "--to", "/beside")
+
+
+@slow
+def test_a_restored_object_has_its_encryption_class_and_tags():
+    def settings(key):
+        head = c.s3.boto.head_object(Bucket=BUCKET, Key=key)
+        tags = c.s3.boto.get_object_tagging(Bucket=BUCKET, Key=key)["TagSet"]
+        names = "ServerSideEncryption", "SSEKMSKeyId", "StorageClass"
+        return [head.get(name) for name in names], tags
+
+    with cluster(start=False, nodes=1) as c:
+        c.extra_env["MINIO_KMS_SECRET_KEY"] = f"k:{'A' * 43}="
+        c.use_s3("minio")
+        keep_versions(c)
+        kms = {"ServerSideEncryption": "aws:kms", "SSEKMSKeyId": "k"}
+        c.s3.put("d/small", Tagging="a=b c", **kms)
+        c.s3.put("d/large", bytes(17 << 20), StorageClass="REDUCED_REDUNDANCY", **kms)
+        c.s3.put("d/empty", b"", ServerSideEncryption="AES256")
+        c.s3.put("d/plain")
+        before = {key: settings(key) for key in c.s3.keys()}
+        c.up()
+        m, at = c.mount(), clean_cut(c)
+        shutil.rmtree(m / "d")
+        c.ebb("flush", "--wait")
+        restore(c, "/d", at)
+        c.ebb("flush", "--wait")
+        same(before, {key: settings(key) for key in before}, "the restored objects")
+        check(os.listxattr(m / "d/small") == [], os.listxattr(m / "d/small"))
+
+
+@slow
+def test_a_restore_replaces_a_file_that_is_evicted_meanwhile():
+    with cluster(start=False, s3="minio", nodes=1, inodes_max=1) as c:
+        keep_versions(c)
+        c.s3.put("d/f", b"old")
+        c.up()
+        at = clean_cut(c)
+        c.s3.put("d/f", b"new")
+        # The slow read is the fault.
+        c.s3.front.rule = lambda r: time.sleep(4) if (r.op, r.key) == ("GET", "d/f") else None
+        check(restore(c, "/d", at)["files"] == 1, "the file is restored")

@@ -6,7 +6,7 @@ use crate::connection::Reply;
 use crate::kernel::ReplyBody;
 use crate::shim::MountState;
 use crate::stats::{self, RequestKind};
-use ebb_client::{HEADERS_XATTR, InodeId, Result, SetXattrCondition};
+use ebb_client::{HEADERS_XATTR, InodeId, OBJECT_SETTINGS_XATTR, Result, SetXattrCondition};
 use std::sync::Arc;
 
 /// The attribute with a file's SELinux label. A kernel with SELinux answers for it by itself.
@@ -111,7 +111,8 @@ impl MountState {
                 // The attribute with an S3 object's HTTP headers is not listed, so that `cp -a`
                 // doesn't copy it.
                 let shown = |name: &[u8]| {
-                    name != HEADERS_XATTR && (is_root || !name.starts_with(b"trusted."))
+                    ![HEADERS_XATTR, OBJECT_SETTINGS_XATTR].contains(&name)
+                        && (is_root || !name.starts_with(b"trusted."))
                 };
                 let names = xattrs.into_iter().map(|(name, _)| name).filter(|name| shown(name));
                 names.flat_map(|name| [name, vec![0]].concat()).collect()

@@ -194,6 +194,7 @@ impl ClusterClientState {
             }
         };
         let flush = async {
+            let mut outage_deadline = None;
             loop {
                 let sent = std::time::Instant::now();
                 let called = self.meta_client.call(&request, SYNC_S3_FLUSH_TIMEOUT).await;
@@ -201,6 +202,10 @@ impl ClusterClientState {
                 match called? {
                     Response::Admin(Err(FsError::Again { .. } | FsError::Elsewhere { .. })) => {
                         tokio::time::sleep(SYNC_S3_FLUSH_RETRY_DELAY).await;
+                    }
+                    Response::Admin(Err(outage @ FsError::S3Unavailable(_))) => {
+                        let deadline = *outage_deadline.get_or_insert(self.new_call_deadline());
+                        pause_before_retry(deadline, outage).await?;
                     }
                     Response::Admin(reply) => return Ok(reply.map(drop)?),
                     other => return Err(unexpected_reply_error(&other)),

@@ -16,6 +16,8 @@ use crate::{ErrorKind, Operation, S3Error};
 
 /// The key prefix of the test objects of [`crate::probe`], relative to the bucket's prefix.
 pub const PROBE_PREFIX: &str = ".ebb/probe/";
+/// The key of the object that names the cluster which writes to a bucket (R39).
+pub const BUCKET_OWNER_OBJECT_KEY: &str = ".ebb/owner";
 /// The age, by S3's clock, from which a probe's multipart upload counts as abandoned.
 pub const ABANDONED_PROBE_UPLOAD_AGE: Duration = Duration::from_secs(10 * 60);
 

@@ -13,6 +13,10 @@ use std::collections::BTreeMap;
 /// The extended attribute that stores a file's S3 object headers, such as the content type and user
 /// metadata ([`S3ObjectHeaders`]). Mounts don't list this attribute.
 pub const HEADERS_XATTR: &[u8] = b"trusted.ebb.s3";
+/// The extended attribute by which `ebb restore` gives a file's objects their former encryption,
+/// storage class, tags and ACL. Each line has a header's name, a blank, and its value. Mounts don't
+/// list this attribute, and it is never stored in a bucket, or taken from one.
+pub const OBJECT_SETTINGS_XATTR: &[u8] = b"trusted.ebb.object";
 /// The name of an internal entry among a file's S3 headers, which are kept in [`HEADERS_XATTR`].
 /// The entry has the file's etag at the time when that attribute was written. If the etag has
 /// changed since, the headers in [`CONTENT_DEPENDENT_HEADERS`] are outdated.
@@ -45,6 +49,12 @@ pub const STORED_HTTP_HEADERS: [&str; 6] = [
     "content-type",
     "expires",
 ];
+
+/// Whether [`OBJECT_SETTINGS_XATTR`] may have this header, whose name has a leading colon.
+pub fn is_object_setting(name: &str) -> bool {
+    let settings = ["server-side-encryption", "storage-class", "tagging", "grant-"];
+    name.strip_prefix(":x-amz-").is_some_and(|rest| settings.iter().any(|s| rest.starts_with(s)))
+}
 
 /// The etag that S3 clients see for a file. It changes when the file's bytes change, but not when
 /// the file is flushed to the bucket.

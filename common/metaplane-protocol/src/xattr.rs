@@ -71,9 +71,12 @@ const OBSOLETE_QUOTA_XATTR: &[u8] = b"trusted.ebb.quota";
 /// R120). [`REPLICAS_XATTR`] and [`S3_REVALIDATION_INTERVAL_XATTR`] need them because they consume
 /// shared resources: space on nodes, and requests to S3.
 pub fn is_operator_only_xattr(name: &[u8]) -> bool {
-    name.starts_with(b"trusted.")
-        || name == REPLICAS_XATTR
-        || name == S3_REVALIDATION_INTERVAL_XATTR
+    name.starts_with(b"trusted.") || is_operator_policy_xattr(name)
+}
+
+/// Whether this is one of the two policies that [`is_operator_only_xattr`] names.
+pub fn is_operator_policy_xattr(name: &[u8]) -> bool {
+    name == REPLICAS_XATTR || name == S3_REVALIDATION_INTERVAL_XATTR
 }
 
 /// The directory attribute that limits how long clients may see the old state of an object that

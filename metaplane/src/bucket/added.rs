@@ -11,7 +11,10 @@ use super::owner::{OWNER_OBJECT_REWRITE_INTERVAL, await_ownership_check, now_ms}
 use crate::base::fs_error;
 use crate::error::endpoint_for_display;
 use ebb_bucket::probe::probe_s3_capabilities;
-use ebb_bucket::{BucketConfig, ErrorKind, ListRequest, S3Capabilities, S3Error};
+use ebb_bucket::{
+    BucketConfig, ErrorKind, ListRequest, Metadata, PROBE_PREFIX, S3Capabilities, S3Error,
+    WritePrecondition,
+};
 use ebb_dataplane_protocol::{BucketId, crc32c_append};
 use ebb_metaplane_protocol::buckets::{AddedBucket, BucketPhase};
 use ebb_metaplane_protocol::user_table::UserTable;
@@ -35,8 +38,12 @@ const HIDDEN_KEY_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 impl BucketOwnerObject {
     fn describe(&self) -> String {
-        let age_s = (now_ms() - self.renewed_ms).max(0) / 1000;
-        format!("the cluster {} (last seen {age_s} s ago at {:?})", self.cluster, self.place)
+        let age_s = now_ms().saturating_sub(self.renewed_ms).max(0) / 1000;
+        format!(
+            "the cluster {} (last seen {age_s} s ago at {:?})",
+            self.cluster.escape_debug(),
+            self.place
+        )
     }
 }
 
@@ -141,7 +148,7 @@ impl BucketManager {
         if config.read_only {
             return Ok(());
         }
-        self.check_no_overlap_with_own_buckets(bucket, &others, table).await?;
+        self.check_no_overlap_with_own_buckets(bucket, &others).await?;
         if let Some((owner, _)) = bucket.read_owner_object().await.map_err(failed)?
             && !(steals || owner.asleep || self.is_named_as_owner(&owner, bucket))
         {
@@ -167,33 +174,23 @@ impl BucketManager {
 
     /// Fails if this cluster writes to a prefix that contains the new bucket's, or is contained in
     /// it. One object would then have two keys, and two requests in flight (R30). Endpoints have
-    /// aliases, so the owner objects decide whether two buckets of the same name are one.
+    /// aliases, so a test object decides whether two buckets of the same name are one.
     async fn check_no_overlap_with_own_buckets(
         &self,
         bucket: &OpenBucket,
         same_named: &[(String, BucketConfig)],
-        table: &UserTable,
     ) -> FsResult<()> {
         let config = bucket.config();
-        let whole = BucketConfig { prefix: String::new(), ..config.clone() };
-        let whole = self.new_open_bucket(self.first_bucket.open_other(bucket.id(), whole), None);
         for (path, other) in same_named.iter().filter(|(_, other)| !other.read_only) {
-            let (ours, theirs) = (config.key_prefix(), other.key_prefix());
-            if !ours.starts_with(&theirs) && !theirs.starts_with(&ours) {
-                continue;
-            }
-            let is_this_cluster = |owner: &BucketOwnerObject| {
-                owner.cluster == self.cluster_id.to_string()
-                    && !owner.asleep
-                    && owner.added_as.is_none_or(|id| table.bucket_by_id(id).is_some())
+            let (inner, outer) = match (config.key_prefix(), other.key_prefix()) {
+                (ours, theirs) if ours.starts_with(&theirs) => (config, other),
+                (ours, theirs) if theirs.starts_with(&ours) => (other, config),
+                _ => continue,
             };
-            let is_same_store = other.endpoint == config.endpoint
-                || match whole.read_owner_object_at(&theirs).await {
-                    Ok(found) => found.is_some_and(|(owner, _)| is_this_cluster(&owner)),
-                    // The credentials may be limited to their own prefix.
-                    Err(e) if e.is_permanent() => false,
-                    Err(e) => return Err(error_of_new_bucket(&e, config)),
-                };
+            let is_same_store = other.endpoint == config.endpoint || {
+                let found = self.finds_test_object(bucket.id(), inner, outer).await;
+                found.map_err(|e| error_of_new_bucket(&e, config))?
+            };
             if is_same_store {
                 return Err(FsError::Invalid(format!(
                     "{} overlaps with {}, the bucket of {path}: use another prefix, or --read-only",
@@ -203,6 +200,26 @@ impl BucketManager {
             }
         }
         Ok(())
+    }
+
+    /// Whether an object that is written with `inner` is found with `outer`, whose prefix contains
+    /// the other's. Each stays within its prefix, to which its credentials may be limited.
+    async fn finds_test_object(
+        &self,
+        id: BucketId,
+        inner: &BucketConfig,
+        outer: &BucketConfig,
+    ) -> Result<bool, S3Error> {
+        let [writer, reader] =
+            [inner, outer].map(|config| self.first_bucket.open_other(id, config.clone()));
+        let name = format!("{PROBE_PREFIX}overlap-{:032x}", ebb_voter::random_u128());
+        let between = inner.key_prefix().split_off(outer.key_prefix().len());
+        let key = id.qualify_key(&name);
+        writer.put(&key, Vec::<u8>::new(), &Metadata::new(), &WritePrecondition::None).await?;
+        let found = reader.head(&id.qualify_key(&format!("{between}{name}"))).await;
+        // The credentials may lack the right to delete.
+        let _ = writer.delete(&key, None).await;
+        found.map(|_| true).or_else(|e| if e.is_not_found() { Ok(false) } else { Err(e) })
     }
 
     async fn probe_added_bucket(&self, bucket: &OpenBucket) -> Result<(), S3Error> {
@@ -286,6 +303,16 @@ impl BucketManager {
         Ok(())
     }
 
+    /// Fails if a bucket probably couldn't be given back, because it refuses this cluster.
+    pub(crate) async fn check_owner_object_is_readable(
+        &self,
+        bucket: &OpenBucket,
+    ) -> Result<(), String> {
+        let read = timeout_excluding_stalls(RELEASE_TIMEOUT, bucket.read_owner_object()).await;
+        let read = read.map_err(|_| format!("{} doesn't answer", bucket.config().url()))?;
+        read.map(drop).map_err(|e| e.to_string())
+    }
+
     /// Marks the owner object of an added bucket as asleep, so that any cluster may take it.
     pub(crate) async fn release_added_bucket(&self, bucket: &OpenBucket) -> FsResult<()> {
         if bucket.config().read_only {
@@ -315,7 +342,7 @@ impl BucketManager {
         // A cluster that had the bucket as its first one must see that it has changed hands.
         let (incarnation, n) = found.as_ref().map_or((1, 1), |(owner, _)| {
             let changes_hands = !self.is_named_as_owner(owner, bucket);
-            (owner.incarnation.saturating_add(changes_hands.into()), owner.n + 1)
+            (owner.incarnation.saturating_add(changes_hands.into()), owner.n.wrapping_add(1))
         });
         let added_to = Some(self.first_bucket_url_and_endpoint_crc());
         let first_version = self.new_owner_object(incarnation, ebb_voter::random_u128());

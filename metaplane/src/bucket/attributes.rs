@@ -1,6 +1,6 @@
 //! Converts between object metadata and the state machine's attributes.
 
-use super::{headers, link_mark};
+use super::{headers, link_mark, policy_signature};
 use ebb_bucket::attributes::{
     EBBTIDE_METADATA_KEYS, HARD_LINK_METADATA_KEY, USER_AGENT_METADATA_KEY, XATTRS_METADATA_KEY,
 };
@@ -13,7 +13,7 @@ use ebb_dataplane_protocol::{ClusterId, InodeId};
 use ebb_metaplane_protocol::flush::{
     AttrsFromS3Object, ForeignS3Object, ObjectUploadPlan, OptionalObjectAttrs,
 };
-use ebb_metaplane_protocol::object::CONTENT_DEPENDENT_HEADERS;
+use ebb_metaplane_protocol::object::{CONTENT_DEPENDENT_HEADERS, OBJECT_SETTINGS_XATTR};
 use ebb_metaplane_protocol::xattr::{self, Xattrs};
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, UnixNanos};
 
@@ -84,6 +84,7 @@ pub async fn attrs_from_head_reply(
     let mut attrs = to_imported_attrs(&found, true);
     attrs.has_foreign_metadata = has_foreign_s3_metadata(key, &info.metadata);
     let mut xattrs = xattrs_of(&info.metadata);
+    xattrs.retain(|(name, _)| name != OBJECT_SETTINGS_XATTR);
     if attrs.kind == FileKind::File {
         let unusual = foreign_s3_metadata_entries(&info.metadata)
             .filter(|(name, value)| !is_default_s3_header_for_object(key, name, value));
@@ -242,7 +243,9 @@ pub(crate) fn s3_metadata_for_upload(
             link_mark::make_hard_link_signature(secret, version, &plan.key),
         );
     }
-    headers::add_xattrs_to_s3_metadata(metadata, plan)
+    let mut metadata = headers::add_xattrs_to_s3_metadata(metadata, plan);
+    policy_signature::sign_policies(secret, &plan.key, &mut metadata);
+    metadata
 }
 
 /// Rounds an S3 object's modification time down to whole seconds. A HEAD reply has only that

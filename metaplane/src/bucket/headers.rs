@@ -5,7 +5,8 @@ use ebb_bucket::attributes::{EBBTIDE_METADATA_KEYS, XATTRS_METADATA_KEY};
 use ebb_bucket::{METADATA_BYTES_MAX, Metadata, metadata_bytes};
 use ebb_metaplane_protocol::flush::ObjectUploadPlan;
 use ebb_metaplane_protocol::object::{
-    Etag, HEADERS_XATTR, KMS_ENCRYPTION_HEADER, S3ObjectHeaders, STORED_HTTP_HEADERS,
+    Etag, HEADERS_XATTR, KMS_ENCRYPTION_HEADER, OBJECT_SETTINGS_XATTR, S3ObjectHeaders,
+    STORED_HTTP_HEADERS, is_object_setting,
 };
 use ebb_metaplane_protocol::xattr::{self, SetXattrCondition, Xattrs};
 
@@ -70,8 +71,15 @@ pub(super) fn add_xattrs_to_s3_metadata(
     plan: &ObjectUploadPlan,
 ) -> Metadata {
     let with = |mut metadata: Metadata, xattrs: &Xattrs| {
+        let mut xattrs = xattrs.clone();
+        for (_, text) in xattrs.extract_if(.., |(name, _)| name == OBJECT_SETTINGS_XATTR) {
+            let lines = str::from_utf8(&text).unwrap_or_default().lines();
+            let settings = lines.filter_map(|line| line.split_once(' '));
+            let settings = settings.filter(|(name, _)| is_object_setting(name));
+            metadata.extend(settings.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        }
         if !xattrs.is_empty() {
-            metadata.insert(XATTRS_METADATA_KEY.to_owned(), xattr::encode_xattrs(xattrs));
+            metadata.insert(XATTRS_METADATA_KEY.to_owned(), xattr::encode_xattrs(&xattrs));
         }
         metadata
     };

@@ -57,7 +57,14 @@ impl BucketManager {
         };
         let found = awake::timeout_excluding_stalls(HEAD_TIMEOUT, bucket.head(key)).await;
         match found.unwrap_or_else(silent) {
-            Ok(info) => Ok(Some(info)),
+            Ok(mut info) => {
+                super::policy_signature::drop_unsigned_policies(
+                    &self.cluster_key,
+                    key,
+                    &mut info.metadata,
+                );
+                Ok(Some(info))
+            }
             Err(e) if e.is_not_found() => Ok(None),
             Err(e) => Err(e),
         }

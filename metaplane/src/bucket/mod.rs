@@ -40,6 +40,7 @@ mod opened;
 pub(crate) mod outside;
 mod own_objects;
 pub(crate) mod owner;
+mod policy_signature;
 mod ranges;
 pub(crate) mod revalidate;
 mod scan;

@@ -17,6 +17,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
+/// How often work that holds a shared resource looks whether its bucket must give way.
+const GIVE_WAY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Whether this cluster may write to an added bucket, as this leader has last seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum AddedBucketOwnership {
@@ -70,6 +73,8 @@ pub(crate) struct OpenBucket {
     pub(super) owner_object_lock: tokio::sync::Mutex<()>,
     /// A key of the first bucket that this bucket's directory hides (R239).
     pub(crate) hidden_key: Mutex<Option<String>>,
+    /// When the flusher last looked whether uploads to this bucket are stuck, and why they are.
+    pub(crate) stuck_uploads: Mutex<Option<(Instant, Option<String>)>>,
 }
 
 impl std::ops::Deref for OpenBucket {
@@ -107,6 +112,7 @@ impl OpenBucket {
             ownership: Mutex::default(),
             owner_object_lock: Default::default(),
             hidden_key: Mutex::default(),
+            stuck_uploads: Mutex::default(),
         }
     }
 
@@ -257,6 +263,25 @@ impl BucketManager {
     /// the data nodes, too. The bucket then gets no uploads (R243).
     pub(crate) fn must_give_way(&self, bucket: &OpenBucket) -> bool {
         self.has_added_buckets.load(Ordering::Relaxed) && !bucket.breaker().is_closed()
+    }
+
+    /// Runs `work`, which holds something that all buckets share. Drops it, and fails, when
+    /// `bucket` must give way.
+    pub(crate) async fn run_unless_giving_way<T>(
+        &self,
+        bucket: &OpenBucket,
+        work: impl Future<Output = T>,
+    ) -> Result<T, String> {
+        let gives_way = async {
+            while !self.must_give_way(bucket) {
+                tokio::time::sleep(GIVE_WAY_POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = gives_way => Err(format!("{} doesn't answer", bucket.config().url())),
+            result = work => Ok(result),
+        }
     }
 
     /// Returns why no upload to `bucket` may begin now.

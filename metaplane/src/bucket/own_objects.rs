@@ -3,12 +3,11 @@
 
 use super::open::OpenBucket;
 use bytes::Bytes;
+pub(super) use ebb_bucket::BUCKET_OWNER_OBJECT_KEY;
 use ebb_bucket::{ErrorKind, Etag, Metadata, S3Error, WritePrecondition};
 use ebb_dataplane_protocol::BucketId;
 use serde::{Deserialize, Serialize};
 
-/// The S3 key of the owner object, which records the cluster that owns the bucket.
-pub(super) const BUCKET_OWNER_OBJECT_KEY: &str = ".ebb/owner";
 /// Maximum number of bytes to read from `.ebb/owner`, the S3 object that names the bucket's owning
 /// cluster.
 const BUCKET_OWNER_OBJECT_BYTES_MAX: u64 = 64 << 10;
@@ -96,25 +95,17 @@ impl OpenBucket {
     pub(super) async fn read_owner_object(
         &self,
     ) -> Result<Option<(BucketOwnerObject, Etag)>, S3Error> {
-        self.read_owner_object_at("").await
-    }
-
-    /// Reads the owner object of a cluster whose keys begin with `prefix`.
-    pub(super) async fn read_owner_object_at(
-        &self,
-        prefix: &str,
-    ) -> Result<Option<(BucketOwnerObject, Etag)>, S3Error> {
         let Some((bytes, etag)) = self
-            .read_internal_s3_object(
-                &format!("{prefix}{BUCKET_OWNER_OBJECT_KEY}"),
-                BUCKET_OWNER_OBJECT_BYTES_MAX,
-            )
+            .read_internal_s3_object(BUCKET_OWNER_OBJECT_KEY, BUCKET_OWNER_OBJECT_BYTES_MAX)
             .await?
         else {
             return Ok(None);
         };
         let owner = serde_json::from_slice(&bytes).map_err(|e| {
-            let text = format!("the owner object is unreadable: {e}");
+            let text = format!(
+                "the owner object is unreadable: {e}. Delete it, unless another cluster uses \
+                 this bucket"
+            );
             S3Error::new(
                 ErrorKind::Invalid,
                 ebb_bucket::Operation::Get,

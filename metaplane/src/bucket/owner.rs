@@ -195,7 +195,7 @@ impl BucketManager {
                 // A cluster that has added this bucket is another one, even with the same key.
                 let same = owner.cluster == cluster && owner.added_as.is_none();
                 if !same && !owner.asleep && !self.config.steal_bucket {
-                    let age = (now_ms() - owner.renewed_ms).max(0) / 1000;
+                    let age = now_ms().saturating_sub(owner.renewed_ms).max(0) / 1000;
                     return Ok(Err(MetaError::Owned {
                         bucket: self.config.bucket.bucket.clone(),
                         owner: owner.cluster.clone(),
@@ -211,7 +211,7 @@ impl BucketManager {
                     let bucket = self.config.bucket.bucket.clone();
                     return Ok(Err(MetaError::LostGroup { bucket, dir: self.config.dir.clone() }));
                 }
-                next.n = owner.n + 1;
+                next.n = owner.n.wrapping_add(1);
                 match ours {
                     // `.ebb/owner` has the same cluster id and incarnation (count of ownership
                     // changes) as the state machine. So no other cluster has taken the bucket since
@@ -389,8 +389,12 @@ impl BucketManager {
         }
         let asleep = update == BucketOwnershipUpdate::MarkShutDown;
         let owner = &held.content;
-        let next =
-            BucketOwnerObject { n: owner.n + 1, asleep, renewed_ms: now_ms(), ..owner.clone() };
+        let next = BucketOwnerObject {
+            n: owner.n.wrapping_add(1),
+            asleep,
+            renewed_ms: now_ms(),
+            ..owner.clone()
+        };
         if self.ownership.is_lost() {
             return Ok(OwnershipRenewalOutcome::Lost);
         }

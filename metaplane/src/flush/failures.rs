@@ -53,6 +53,12 @@ pub(crate) struct S3WriteFailure {
 }
 
 impl S3WriteFailure {
+    /// Whether S3 refuses the request, or it has failed for [`S3_FAILURE_WARNING_THRESHOLD`].
+    pub(crate) fn is_overdue(&self, now: Instant) -> bool {
+        self.cause != FailureCause::Transient
+            || now - self.first_failed_at >= S3_FAILURE_WARNING_THRESHOLD
+    }
+
     /// Returns a message with the reason for the failure, and what a user can do about it.
     pub(crate) fn message_with_advice(&self) -> String {
         let advice = match self.cause {
@@ -173,11 +179,7 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
         now: Instant,
     ) -> (usize, Vec<(K, S3WriteFailure)>) {
         let all = self.lock_table();
-        let is_overdue = |f: &S3WriteFailure| {
-            f.cause != FailureCause::Transient
-                || now - f.first_failed_at >= S3_FAILURE_WARNING_THRESHOLD
-        };
-        let mut overdue: Vec<_> = all.iter().filter(|(_, f)| is_overdue(f)).collect();
+        let mut overdue: Vec<_> = all.iter().filter(|(_, f)| f.is_overdue(now)).collect();
         let count = overdue.len();
         if count > limit {
             overdue.select_nth_unstable_by_key(limit, |(_, f)| f.first_failed_at);

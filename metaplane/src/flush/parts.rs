@@ -324,6 +324,19 @@ impl Flusher {
         number: u32,
         from: &CopySource<'_>,
     ) -> S3UploadOutcome {
+        // A part that lands late changes no object, so its upload may be dropped.
+        let copy = Box::pin(self.download_and_upload_part(upload, number, from));
+        let copied =
+            self.bucket_manager.run_unless_giving_way(&self.bucket_of(upload.key()), copy).await;
+        copied.unwrap_or_else(S3UploadOutcome::Failed)
+    }
+
+    async fn download_and_upload_part(
+        &self,
+        upload: &OpenMultipartUpload<'_>,
+        number: u32,
+        from: &CopySource<'_>,
+    ) -> S3UploadOutcome {
         let length = (from.byte_range.end - from.byte_range.start) as usize;
         if length > LEADER_PART_COPY_MEMORY_BYTES_MAX {
             let why = "the S3 server lacks UploadPartCopy, which a file of this size needs";

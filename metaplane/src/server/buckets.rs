@@ -220,6 +220,13 @@ impl MetadataShardService {
                 all.extend(self.added_bucket_statuses()?);
                 for status in &mut all {
                     self.count_dirty_inodes_of_bucket(status).await?;
+                    let bucket =
+                        self.bucket_manager.bucket_by_id(status.id.unwrap_or(BucketId::FIRST));
+                    if status.state == BucketState::Ready
+                        && let Some(why) = self.flusher.why_uploads_are_stuck(&bucket)
+                    {
+                        (status.state, status.error) = (BucketState::Failing, Some(why));
+                    }
                 }
                 Ok(ShardReply::Buckets(all))
             }
@@ -391,6 +398,13 @@ impl MetadataShardService {
             if needs_release && !bucket.breaker().is_closed() {
                 let error = bucket.breaker().last_error_with_age_ms();
                 waits_for.extend(error.map(|(why, _)| (path.clone(), why)));
+            } else if needs_release
+                && !gives_up_changes
+                && waits_for.is_empty()
+                && now.phase == BucketPhase::Draining
+                && let Err(why) = manager.check_owner_object_is_readable(bucket).await
+            {
+                return Ok(Some(vec![(path, why)]));
             }
             if gives_up_changes || waits_for.is_empty() {
                 let inodes_before = manager.read_state(|r| r.inode_count())?;
@@ -534,11 +548,19 @@ impl MetadataShardService {
         if let AddedBucketOwnership::Lost(why) = &*bucket.ownership() {
             return Err(FsError::NotPermitted(why.clone()));
         }
-        if manager.must_give_way(bucket) && self.nodes.liveness.has_space_pressure() {
-            return Err(FsError::S3Unavailable(format!(
-                "{} doesn't answer, and the data nodes are half full",
-                bucket.config().url()
-            )));
+        if !manager.has_added_buckets.load(Ordering::Relaxed)
+            || !self.nodes.liveness.has_space_pressure()
+        {
+            return Ok(());
+        }
+        let url = bucket.config().url();
+        if manager.must_give_way(bucket) {
+            let why = format!("{url} doesn't answer, and the data nodes are half full");
+            return Err(FsError::S3Unavailable(why));
+        }
+        if let Some(error) = self.flusher.why_uploads_are_stuck(bucket) {
+            let why = format!("{url} takes no uploads, and the data nodes are half full: {error}");
+            return Err(FsError::S3Unavailable(why));
         }
         Ok(())
     }

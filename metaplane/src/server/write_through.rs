@@ -26,6 +26,8 @@ use std::time::Duration;
 /// Maximum time for which the leader holds the reply to a change in a write-through directory while
 /// it waits for S3. If S3 doesn't have the change by then, the client is told to retry.
 const WRITE_THROUGH_WAIT_MAX: Duration = Duration::from_secs(20);
+/// The pause before a client repeats such a change, while its bucket must give way.
+const GIVE_WAY_RETRY_AFTER_MS: u32 = 1_000;
 /// The timeout of a query to another metadata shard.
 const SHARD_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two checks whether an S3 object has been deleted.
@@ -36,6 +38,11 @@ fn flush_failure_text(report: FlushReport) -> String {
     first.map_or("the bucket takes nothing".into(), |(path, why)| {
         format!("{path} is not in the bucket: {why}")
     })
+}
+
+/// Runs a flush so that it goes on if its caller stops waiting. It begins at the first poll.
+async fn in_own_task(flush: impl Future<Output = FsResult<()>> + Send + 'static) -> FsResult<()> {
+    tokio::spawn(flush).await.map_err(|e| FsError::Io(e.to_string()))?
 }
 
 /// A path in the bucket, without a trailing slash. It matches the S3 key `path` of a file, and the
@@ -92,7 +99,12 @@ impl MetadataShardService {
         if !read.await.map_err(fs_error)?? {
             return Ok(());
         }
-        self.flush_subtree_until_clean(inode).await?;
+        // A call that waits holds one of the slots of its client's connection (R243).
+        let (service, bucket) = (Arc::clone(self), self.bucket_manager.bucket_of_object(inode));
+        let storing =
+            in_own_task(Box::pin(async move { service.flush_subtree_until_clean(inode).await }));
+        let stored = self.bucket_manager.run_unless_giving_way(&bucket, storing).await;
+        stored.map_err(FsError::S3Unavailable)??;
         let path = self.path_text(inode);
         match path_has_conflict_suffix(inode, &path) {
             true => Err(FsError::Io(format!(
@@ -194,13 +206,19 @@ impl MetadataShardService {
         {
             return Ok(());
         }
+        let dir = adds.or(op.effects().removed_name).map_or(InodeId::ROOT, |place| place.dir);
+        let bucket = self.bucket_manager.bucket_of_entries(dir);
         let (service, op) = (Arc::clone(self), op.clone());
         let storing =
-            tokio::spawn(async move { service.sync_name_changes_to_s3(session, &op).await });
+            in_own_task(Box::pin(
+                async move { service.sync_name_changes_to_s3(session, &op).await },
+            ));
+        let storing = self.bucket_manager.run_unless_giving_way(&bucket, storing);
         match tokio::time::timeout(WRITE_THROUGH_WAIT_MAX, storing).await {
-            Ok(stored) => stored.map_err(|e| FsError::Io(e.to_string()))?,
+            Ok(Ok(stored)) => stored,
             // The operation is already committed. So the client's retry isn't executed again: it
             // gets the stored result, and waits here for S3 once more.
+            Ok(Err(why)) => Err(FsError::Again { retry_after_ms: GIVE_WAY_RETRY_AFTER_MS, why }),
             Err(_) => Err(retry_later_error("the change is not in the bucket yet")),
         }
     }

@@ -4,7 +4,7 @@
 //! a restore replaces.
 
 use super::s3_error;
-use ebb_bucket::{Bucket, ListedObject};
+use ebb_bucket::{BUCKET_OWNER_OBJECT_KEY, Bucket, ListedObject, Metadata};
 use ebb_cli::exit::CliError;
 use ebb_client::{
     Attr, ClientError, FileHandle, FileKind, FileOwner, FileReplaceCondition, FileSystem,
@@ -15,6 +15,7 @@ use ebb_dataplane_protocol::Generation;
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::attr::parse_device_number;
 use ebb_metaplane_protocol::flush::AttrsFromS3Object;
+use ebb_metaplane_protocol::object::{OBJECT_SETTINGS_XATTR, is_object_setting};
 use ebb_metaplane_protocol::xattr::is_operator_only_xattr;
 use futures::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
@@ -67,6 +68,9 @@ pub(super) struct Restorer {
     /// The target's bucket, as it is now.
     present: Bucket,
     target_keeps_versions: bool,
+    /// The headers that each new object gets anyway. `None`: the target is in another bucket, where
+    /// the keys and classes of this one mean nothing.
+    default_headers: Option<Metadata>,
     pub is_dry_run: bool,
     pub bar: ProgressBar,
     /// The names directly below the target that belong to other buckets (R239).
@@ -96,6 +100,7 @@ impl Restorer {
             view,
             present,
             target_keeps_versions: false,
+            default_headers: None,
             is_dry_run,
             bar: ProgressBar::hidden(),
             added_directories: Vec::new(),
@@ -105,18 +110,49 @@ impl Restorer {
         }
     }
 
-    /// With `--to`, the target may be in another bucket than the view.
-    pub(super) async fn ask_whether_target_keeps_versions(&mut self) {
+    /// Learns the settings of the target's bucket. With `--to`, that may be another than the view's.
+    pub(super) async fn examine_target_bucket(&mut self) {
+        // Old versions prove nothing, because versioning may be suspended by now.
+        self.target_keeps_versions = self.present.keeps_versions().await.unwrap_or(false);
         let (source, target) = (self.view.config(), self.present.config());
-        let is_same_bucket = source.url() == target.url() && source.endpoint == target.endpoint;
-        self.target_keeps_versions =
-            is_same_bucket || self.present.keeps_versions().await.unwrap_or(false);
+        if source.url() == target.url() && source.endpoint == target.endpoint {
+            let own_object = self.present.head(BUCKET_OWNER_OBJECT_KEY).await;
+            self.default_headers = Some(own_object.map(|info| info.metadata).unwrap_or_default());
+        }
     }
 
     /// Returns the attributes that a mount of the view would show.
     pub(super) async fn read_attrs(&self, key: &str) -> Result<AttrsFromS3Object, CliError> {
+        Ok(self.read_attrs_and_headers(key).await?.0)
+    }
+
+    async fn read_attrs_and_headers(
+        &self,
+        key: &str,
+    ) -> Result<(AttrsFromS3Object, Metadata), CliError> {
         let info = self.view.head(key).await.map_err(s3_error)?;
-        Ok(Box::pin(ebb_metaplane::attrs_from_head_reply(&self.view, key, &info)).await?)
+        let attrs = Box::pin(ebb_metaplane::attrs_from_head_reply(&self.view, key, &info)).await?;
+        Ok((attrs, info.metadata))
+    }
+
+    /// Returns the value of [`OBJECT_SETTINGS_XATTR`] for an old version with these headers. It is
+    /// empty if the defaults will do. As in a flush, only other tools' objects have tags (R76).
+    async fn read_object_settings(
+        &self,
+        key: &str,
+        attrs: &AttrsFromS3Object,
+        headers: &Metadata,
+    ) -> Result<String, CliError> {
+        let Some(defaults) = &self.default_headers else { return Ok(String::new()) };
+        let mut settings = headers.clone();
+        if attrs.has_foreign_metadata {
+            settings.extend(self.view.tags_and_acl_as_headers(key).await.map_err(s3_error)?);
+        }
+        settings.retain(|name, _| is_object_setting(name));
+        if settings.iter().all(|(name, value)| defaults.get(name) == Some(value)) {
+            return Ok(String::new());
+        }
+        Ok(settings.iter().map(|(name, value)| format!("{name} {value}\n")).collect())
     }
 
     /// `None`: the name doesn't exist, or the directory doesn't.
@@ -141,7 +177,10 @@ impl Restorer {
         let mut why = old.as_ref().and_then(|old| self.obstacle(old));
         let loses_old = old.is_some() && why.is_none() && !self.target_keeps_versions;
         if loses_old && !Box::pin(self.has_same_bytes(file)).await? {
-            why = Some("its bucket may keep no version of it: rename or remove it");
+            why = Some(
+                "its bucket may keep no version of it: rename or remove it. If versioning is on, \
+                 get the right s3:GetBucketVersioning",
+            );
         }
         Ok((old, why))
     }
@@ -156,12 +195,27 @@ impl Restorer {
         is_dirty.then_some(UNFLUSHED_MESSAGE)
     }
 
-    /// Fails if another client has opened `old` for writing since it was looked up. Its ctime
-    /// doesn't show that. Must be the last step before the file is replaced.
-    async fn confirm_replaceable(&self, old: Option<&Attr>) -> Result<(), CliError> {
-        let Some(old) = old else { return Ok(()) };
-        let current = Box::pin(self.fs.getattr_uncached(old.inode)).await?;
-        self.obstacle(&current).map_or(Ok(()), |why| Err(CliError::data_at_risk(why)))
+    /// Returns the condition under which the file's name may be taken now. Must be the last step
+    /// before that. While the old bytes were copied, `old` may have been evicted, or opened for
+    /// writing. Cached attributes don't show such an open.
+    async fn confirm_replaceable(
+        &self,
+        file: &FileToRestore,
+        old: Option<&Attr>,
+    ) -> Result<FileReplaceCondition, CliError> {
+        let found = match old {
+            Some(_) => Box::pin(self.find_replaceable(file)).await?,
+            None => None,
+        };
+        let Some(found) = found else { return Ok(FileReplaceCondition::Nothing) };
+        let current = Box::pin(self.fs.getattr_uncached(found.inode)).await?;
+        match self.obstacle(&current) {
+            Some(why) => Err(CliError::data_at_risk(why)),
+            None if self.linked_inodes.contains_key(&current.inode) => {
+                Ok(FileReplaceCondition::Any)
+            }
+            None => Ok(FileReplaceCondition::Version(current.inode, current.ctime)),
+        }
     }
 
     /// Whether `old` has the mode, the owner and each extended attribute of `attrs`.
@@ -211,9 +265,9 @@ impl Restorer {
 
     /// Returns `false` if the file is unchanged.
     pub(super) async fn restore_file(&self, file: &FileToRestore) -> Result<bool, CliError> {
-        let attrs = self.read_attrs(&file.object.key).await?;
+        let (attrs, headers) = self.read_attrs_and_headers(&file.object.key).await?;
         let Some(tag) = attrs.optional_attrs.hard_link_tag() else {
-            return Ok(Box::pin(self.restore_as_copy(file, &attrs)).await?.0);
+            return Ok(Box::pin(self.restore_as_copy(file, &attrs, &headers)).await?.0);
         };
         // The lock is held to the end, so that the other names wait for the first one.
         let mut inodes = self.inodes_by_link_tag.lock().await;
@@ -222,7 +276,7 @@ impl Restorer {
         {
             return Ok(is_restored);
         }
-        let (is_restored, inode) = Box::pin(self.restore_as_copy(file, &attrs)).await?;
+        let (is_restored, inode) = Box::pin(self.restore_as_copy(file, &attrs, &headers)).await?;
         if let Some(inode) = inode.filter(|_| inodes.len() < HARD_LINKED_FILES_MAX) {
             inodes.insert(tag.0, inode);
         }
@@ -267,6 +321,7 @@ impl Restorer {
         &self,
         file: &FileToRestore,
         attrs: &AttrsFromS3Object,
+        headers: &Metadata,
     ) -> Result<(bool, Option<InodeId>), CliError> {
         let old = self.find_replaceable(file).await?;
         if let Some(old) = &old
@@ -281,16 +336,9 @@ impl Restorer {
         };
         let owner = FileOwner { uid: attrs.uid, gid: attrs.gid };
         let made = if attrs.kind == FileKind::File {
-            let replace_condition = match &old {
-                None => FileReplaceCondition::Nothing,
-                Some(old) if self.linked_inodes.contains_key(&old.inode) => {
-                    FileReplaceCondition::Any
-                }
-                // Another client may write to the file while the old bytes are copied.
-                Some(old) => FileReplaceCondition::Version(old.inode, old.ctime),
-            };
-            let new = PublishFileOptions { mode: attrs.mode, owner, replace_condition };
-            Box::pin(self.publish_file(file, old.as_ref(), dir, new)).await?
+            let settings =
+                Box::pin(self.read_object_settings(&file.object.key, attrs, headers)).await?;
+            Box::pin(self.publish_file(file, old.as_ref(), dir, attrs, &settings)).await?
         } else {
             let name = first_name(file, old.as_ref());
             let content = attrs.optional_attrs.symlink_target().unwrap_or_default();
@@ -328,7 +376,7 @@ impl Restorer {
             return Ok(());
         }
         let renamed = async {
-            self.confirm_replaceable(old).await?;
+            self.confirm_replaceable(file, old).await?;
             Ok(self.fs.rename(dir, name.as_bytes(), dir, file.name().as_bytes(), 0).await?)
         }
         .await;
@@ -338,28 +386,36 @@ impl Restorer {
         renamed
     }
 
-    /// Makes a regular file, which gets its name when it has all its bytes.
+    /// Makes a regular file, which gets its name when it has all its bytes and its `settings`.
     async fn publish_file(
         &self,
         file: &FileToRestore,
         old: Option<&Attr>,
         dir: &Attr,
-        new: PublishFileOptions,
+        attrs: &AttrsFromS3Object,
+        settings: &str,
     ) -> Result<Attr, CliError> {
         let (object, name) = (&file.object, file.name().as_bytes());
-        if object.size <= InlineData::BYTES_MAX as u64 {
+        let (mode, owner) = (attrs.mode, FileOwner { uid: attrs.uid, gid: attrs.gid });
+        let options = |replace_condition| PublishFileOptions { mode, owner, replace_condition };
+        if object.size <= InlineData::BYTES_MAX as u64 && settings.is_empty() {
             let bytes = self.read_piece(object, 0).await?;
-            self.confirm_replaceable(old).await?;
+            let new = options(self.confirm_replaceable(file, old).await?);
             return Ok(self.fs.put_small_file(dir, name, bytes, new, false).await?);
         }
-        let handle = Box::pin(self.fs.create_tmpfile_to_publish(dir, name)).await?.handle;
+        let tmpfile = Box::pin(self.fs.create_tmpfile_to_publish(dir, name)).await?;
+        let (inode, handle) = (tmpfile.attr.inode, tmpfile.handle);
         let published = async {
+            if !settings.is_empty() {
+                let (value, how) = (settings.as_bytes(), SetXattrCondition::Any);
+                Box::pin(self.fs.set_xattr(inode, OBJECT_SETTINGS_XATTR, value, how)).await?;
+            }
             stream::iter((0..object.size).step_by(PIECE_BYTES as usize))
                 .map(|offset| self.copy_piece(object, offset, handle))
                 .buffer_unordered(PIECES_PER_FILE)
                 .try_collect::<()>()
                 .await?;
-            self.confirm_replaceable(old).await?;
+            let new = options(self.confirm_replaceable(file, old).await?);
             let named = Box::pin(self.fs.link_tmpfile_under_name(handle, dir.inode, name, new));
             named.await.map_err(CliError::from)
         }

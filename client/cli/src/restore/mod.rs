@@ -142,7 +142,7 @@ pub(crate) async fn restore_command(
         }
         let present = Bucket::connect(BucketConfig { read_only: true, ..config }).await;
         let mut restorer = Restorer::new(fs.clone(), view, present, args.dry_run);
-        restorer.ask_whether_target_keeps_versions().await;
+        restorer.examine_target_bucket().await;
         if target.is_empty() {
             restorer.added_directories =
                 status.added_buckets.into_iter().map(|added| added.directory).collect();

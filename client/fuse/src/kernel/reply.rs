@@ -19,7 +19,10 @@ const PROTOCOL_MINOR_MIN: u32 = 28;
 /// The minor version that this code speaks.
 const PROTOCOL_MINOR: u32 = 40;
 /// Maximum number of background requests, such as readahead, that the kernel may have in flight.
-const BACKGROUND_REQUESTS_MAX: u16 = 64;
+/// Each thread that reads from a silent bucket holds one, and at the limit all reads wait (R243).
+const BACKGROUND_REQUESTS_MAX: u16 = 512;
+/// From this many background requests on, the kernel reads only what a program waits for.
+const CONGESTION_THRESHOLD: u16 = 48;
 /// Unit of `st_blocks`.
 const SECTOR_BYTES: u64 = 512;
 /// Shown in `st_blksize`, and the unit of statfs(2).
@@ -90,7 +93,7 @@ impl FuseInitRequest {
             .put_u32(features as u32);
         let body = body
             .put_u16(BACKGROUND_REQUESTS_MAX)
-            .put_u16(BACKGROUND_REQUESTS_MAX * 3 / 4)
+            .put_u16(CONGESTION_THRESHOLD)
             .put_u32(IO_BYTES_MAX)
             .put_u32(1);
         let body =

@@ -25,11 +25,18 @@ pub(super) struct LazyDriver {
     pub(super) http_client: Option<HttpClient>,
     /// If set, each request fails with this text.
     refusal: Option<String>,
+    /// Set when the driver of an added bucket has seen whether the bucket has versions.
+    has_looked_for_versions: OnceCell<()>,
 }
 
 impl LazyDriver {
     pub(super) fn new(http_client: Option<HttpClient>, refusal: Option<String>) -> Self {
-        Self { driver: OnceCell::new(), http_client, refusal }
+        Self {
+            driver: OnceCell::new(),
+            http_client,
+            refusal,
+            has_looked_for_versions: OnceCell::new(),
+        }
     }
 
     /// Returns the driver, if a request has made it.
@@ -108,6 +115,15 @@ impl Bucket {
         request: &ListRequest,
     ) -> Result<ListPage, S3Error> {
         let (driver, prefix) = self.route(Operation::List, &request.prefix).await?;
+        // The first bucket's client has been probed by now, but another client probes an added one.
+        if self.inner.id != BucketId::FIRST {
+            let once = &self.inner.driver.has_looked_for_versions;
+            if let Err(error) =
+                once.get_or_try_init(|| driver.look_for_versions(&self.transport)).await
+            {
+                return self.record_outcome(Err(error));
+            }
+        }
         let root = self.inner.id.key_root();
         let start_after = match request.start_after.as_deref() {
             None => None,

@@ -294,6 +294,11 @@ impl AzureDriver {
             let text = "Azure keeps no name that has a backslash or ends in a dot: rename the file";
             return Err(S3Error::new(kind, op, key, text));
         }
+        let is_forbidden = |c: char| c < ' ' && !matches!(c, '\t' | '\n' | '\r');
+        if op.is_mutation() && op != Operation::Delete && full.contains(is_forbidden) {
+            let text = "Azure allows no control character in a name: rename the file";
+            return Err(S3Error::new(ErrorKind::Invalid, op, key, text));
+        }
         Ok(format!(
             "{}/{}/{}",
             self.endpoint,

@@ -180,6 +180,12 @@ pub(super) trait Driver: Send + Sync {
         Ok(false)
     }
 
+    /// Learns what a listing must know about the bucket's versions. Fails only for a transient
+    /// reason.
+    async fn look_for_versions(&self, _: &Transport) -> Result<(), S3Error> {
+        Ok(())
+    }
+
     /// Whether a reply has shown that the bucket has versions.
     fn has_shown_versions(&self) -> bool {
         false

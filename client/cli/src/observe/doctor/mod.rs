@@ -292,7 +292,10 @@ pub(crate) async fn doctor_command(cli: &GlobalOptions, args: &DoctorArgs) -> Re
     if status.is_none() {
         machine::check_ports_are_free(&targets, &mut findings);
     }
-    let is_bucket_usable = has_credentials && bucket_findings.count(Severity::Error) == 0;
+    // A thorough check couldn't remove its objects.
+    let lacks_delete = bucket_findings.0.iter().any(|f| f.found.contains("lack s3:DeleteObject"));
+    let is_bucket_usable =
+        has_credentials && !lacks_delete && bucket_findings.count(Severity::Error) == 0;
     findings.0.extend(bucket_findings.0);
     let is_new = |new: &Finding| !findings.0.iter().any(|old| old.found == new.found);
     cluster_findings.0.retain(is_new);

@@ -146,9 +146,14 @@ impl S3Driver {
         &self,
         transport: &Transport,
         full_key: &str,
+        version_id: Option<String>,
     ) -> Result<GetObjectTaggingOutput, SdkError<GetObjectTaggingError>> {
-        let request =
-            self.client.get_object_tagging().bucket(transport.bucket_name()).key(full_key);
+        let request = self
+            .client
+            .get_object_tagging()
+            .bucket(transport.bucket_name())
+            .key(full_key)
+            .set_version_id(version_id);
         request.customize().interceptor(foreign_xml::GET_TAGGING_INTERCEPTOR).send().await
     }
 
@@ -159,9 +164,16 @@ impl S3Driver {
     ) -> Result<Metadata, S3Error> {
         let op = Operation::Get;
         let full = transport.escaped_prefixed_key(op, key)?;
-        let tags = transport.send_sdk_read(op, key, || self.get_tags(transport, &full));
+        let version_id = self.version_id_in_view(transport, op, key, None).await?;
+        let tags = transport
+            .send_sdk_read(op, key, || self.get_tags(transport, &full, version_id.clone()));
         let grants = transport.send_sdk_read(op, key, || {
-            let request = self.client.get_object_acl().bucket(transport.bucket_name()).key(&full);
+            let request = self
+                .client
+                .get_object_acl()
+                .bucket(transport.bucket_name())
+                .key(&full)
+                .set_version_id(version_id.clone());
             request.customize().interceptor(foreign_xml::GET_ACL_INTERCEPTOR).send()
         });
         let (tags, grants) = tokio::join!(tags, grants);

@@ -28,8 +28,9 @@ use crate::{
     operation::Operation,
     transport::{Transport, UploadBody, classify},
     types::{
-        ABANDONED_PROBE_UPLOAD_AGE, Etag, ListPage, ListRequest, ListedObject, ListedPart,
-        ListedUpload, Metadata, ObjectInfo, PROBE_PREFIX, Part, UploadId, WritePrecondition,
+        ABANDONED_PROBE_UPLOAD_AGE, BUCKET_OWNER_OBJECT_KEY, Etag, ListPage, ListRequest,
+        ListedObject, ListedPart, ListedUpload, Metadata, ObjectInfo, PROBE_PREFIX, Part, UploadId,
+        WritePrecondition,
     },
 };
 
@@ -171,6 +172,14 @@ impl Driver for S3Driver {
 
     async fn keeps_versions(&self, transport: &Transport) -> Result<bool, S3Error> {
         self.is_versioning_enabled(transport).await
+    }
+
+    async fn look_for_versions(&self, transport: &Transport) -> Result<(), S3Error> {
+        // Each reply names the server, and a writable bucket has this object.
+        match self.head_version(transport, BUCKET_OWNER_OBJECT_KEY, None).await {
+            Err(error) if error.is_transient() => Err(error),
+            _ => self.check_kind_of_bucket(transport).await,
+        }
     }
 
     fn has_shown_versions(&self) -> bool {
@@ -514,8 +523,9 @@ impl Driver for S3Driver {
 
     async fn are_tags_denied(&self, transport: &Transport, key: &str) -> Result<bool, S3Error> {
         let full = transport.escaped_prefixed_key(Operation::Get, key)?;
-        let tags =
-            transport.send_sdk_read(Operation::Get, key, || self.get_tags(transport, &full)).await;
+        let tags = transport
+            .send_sdk_read(Operation::Get, key, || self.get_tags(transport, &full, None))
+            .await;
         Ok(tags.is_err_and(|e| e.kind == ErrorKind::Denied))
     }
 
