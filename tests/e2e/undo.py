@@ -10,6 +10,7 @@ import random
 import shutil
 import subprocess
 import time
+from pathlib import Path
 
 from access import allow
 from buckets import BUCKET
@@ -40,7 +41,7 @@ def refused(said, code, *words):
 
 def date_of(c, key):
     """The time of a key's newest version, to the millisecond."""
-    found = c.s3.boto.list_object_versions(Bucket=BUCKET, Prefix=key, MaxKeys=1)
+    found = c.s3.boto.list_object_versions(Bucket=BUCKET, Prefix=key, MaxKeys=2)
     return found["Versions"][0]["LastModified"].isoformat()
 
 
@@ -108,7 +109,7 @@ def test_directories_have_a_past_on_minio():
             "mkdir -m 700 t t/busy t/private t/private/empty t/moved t/again",
             "touch t/busy/a; chmod 750 t/private; rmdir t/again; mkdir -m 711 t/younger",
             "touch t/busy/b; chmod 770 t/private; mkdir -m 701 t/again; mv t/moved t/there",
-            "touch t/busy/c; rm -r t/private t/again t/there t/younger",
+            "touch t/busy/c; rm -r t/private t/again t/there t/younger; mkdir -p t/late/a/b/c/d/e",
         ]:
             subprocess.run(["sh", "-ec", script], cwd=m, check=True)
             states.append((clean_cut(c), directory_modes(m / "t")))
@@ -123,15 +124,40 @@ def test_directories_have_a_past_on_minio():
             wait_for("the view", (m / f"view-{n}/busy").exists)
             same(modes, directory_modes(m / f"view-{n}"), f"the view of state {n}")
 
+        restore(c, "/t/private/empty", states[1][0])
+        check(directory_modes(m / "t")["private"] == "0o750", "an ancestor has lost its mode")
+
         # As after a server's death between the PUT and the DELETE.
         c.s3.put(f"left/{history}", b"")
         c.s3.put("left/file")
-        (m / "t" / history).write_text("a user's")
-        said = c.ebb("flush", "--wait", ok=False)
-        check(said.returncode == 4 and "reserves this name" in said.stdout, said)
-        (m / "t" / history).unlink()
+        for make, remove in (Path.touch, Path.unlink), (Path.mkdir, Path.rmdir):
+            make(m / "t" / history)
+            said = c.ebb("flush", "--wait", ok=False)
+            check(said.returncode == 4 and "reserves the name" in said.stdout, said)
+            remove(m / "t" / history)
         wait_for("the directory", (m / "left/file").exists)
         check(os.listdir(m / "left") == ["file"], os.listdir(m / "left"))
+
+
+@slow
+def test_a_slow_copy_of_a_marker_leaves_no_gap_in_its_past_and_no_expired_delete():
+    """R245. The copy takes longer than the signature of a delete is valid."""
+    with cluster(start=False, s3="minio", nodes=1) as c:
+        keep_versions(c)
+        c.up()
+        d = c.mount() / "d"
+        d.mkdir(0o700)
+        c.ebb("flush", "--wait")
+        d.chmod(0o710)
+        c.s3.front.rule = lambda r: time.sleep(2) if (r.op, r.key) == ("PUT", "d/") else None
+        c.ebb("flush", "--wait")
+        between_copy_and_marker = date_of(c, "d/ .ebb-directory")
+        d.rmdir()
+        c.s3.front.rule = lambda r: time.sleep(6) if r.key.endswith(".ebb-directory") else None
+        c.ebb("flush", "--wait")
+        c.s3.front.rule = None
+        restore(c, "/d", between_copy_and_marker)
+        check(d.stat().st_mode & 0o777 == 0o710, d.stat())
 
 
 @slow

@@ -13,7 +13,7 @@ use crate::error::endpoint_for_display;
 use ebb_bucket::probe::probe_s3_capabilities;
 use ebb_bucket::{
     BucketConfig, ErrorKind, ListRequest, Metadata, PROBE_PREFIX, S3Capabilities, S3Error,
-    WritePrecondition,
+    StoreKind, WritePrecondition,
 };
 use ebb_dataplane_protocol::{BucketId, crc32c_append};
 use ebb_metaplane_protocol::buckets::{AddedBucket, BucketPhase};
@@ -97,7 +97,11 @@ fn error_of_new_bucket(e: &S3Error, config: &BucketConfig) -> FsError {
             format!("{e}. Check --region and --endpoint")
         }
         _ if e.is_permanent() => e.to_string(),
-        _ => format!("{url} doesn't answer: {e}. Check --endpoint and --region"),
+        _ if config.store == StoreKind::Azure => format!(
+            "{url} doesn't answer at {endpoint}: {e}. Check --endpoint, which ends with the \
+             account for an emulator"
+        ),
+        _ => format!("{url} doesn't answer at {endpoint}: {e}. Check --endpoint and --region"),
     })
 }
 

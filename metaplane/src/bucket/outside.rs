@@ -371,7 +371,9 @@ impl BucketManager {
         | Scope::Dir { prefix: key, .. }
         | Scope::Names { prefix: key, .. }) = &scope;
         let bucket = self.bucket_in_state(r, BucketId::of_key(key));
-        Some(Use { bucket, scope, access, inode, is_checked_at_open })
+        // No writer changes the past (R237).
+        let is_view = bucket.config().at_unix_ms.is_some();
+        (!is_view).then_some(Use { bucket, scope, access, inode, is_checked_at_open })
     }
 
     /// If a file is in no range yet, and its directory is small, makes the whole directory a range.

@@ -110,7 +110,7 @@ impl Restorer {
         }
     }
 
-    /// Learns the settings of the target's bucket. With `--to`, that may be another than the view's.
+    /// Learns the settings of the target's bucket, which with `--to` may not be the view's.
     pub(super) async fn examine_target_bucket(&mut self) {
         // Old versions prove nothing, because versioning may be suspended by now.
         self.target_keeps_versions = self.present.keeps_versions().await.unwrap_or(false);
@@ -124,6 +124,17 @@ impl Restorer {
     /// Returns the attributes that a mount of the view would show.
     pub(super) async fn read_attrs(&self, key: &str) -> Result<AttrsFromS3Object, CliError> {
         Ok(self.read_attrs_and_headers(key).await?.0)
+    }
+
+    /// Like [`Self::read_attrs`], for a key that the view may lack.
+    pub(super) async fn find_attrs(
+        &self,
+        key: &str,
+    ) -> Result<Option<AttrsFromS3Object>, CliError> {
+        match self.view.head(key).await {
+            Err(e) if e.is_not_found() => Ok(None),
+            _ => self.read_attrs(key).await.map(Some),
+        }
     }
 
     async fn read_attrs_and_headers(

@@ -77,6 +77,8 @@ struct Walk<'a> {
     source_key_bytes: usize,
     target: &'a str,
     target_key: &'a str,
+    /// Whether the files return to their own keys.
+    is_in_place: bool,
     /// The directories from the root to the present key.
     entered: Vec<Directory>,
     /// The directories whose last key is in the present page.
@@ -97,13 +99,12 @@ pub(super) fn walk_view<'a>(
 ) -> LocalBoxFuture<'a, Result<Report, CliError>> {
     Box::pin(async move {
         let attr = Some(restorer.fs.getattr(InodeId::ROOT).await?);
+        let (Source::File(ListedObject { key, .. }) | Source::Prefix(key)) = source;
         let mut walk = Walk {
             restorer,
             pass,
-            source_key_bytes: match source {
-                Source::File(object) => object.key.len(),
-                Source::Prefix(prefix) => prefix.len(),
-            },
+            source_key_bytes: key.len(),
+            is_in_place: key.trim_end_matches('/') == target_key,
             target,
             target_key,
             entered: vec![Directory { name: String::new(), attr, is_new: false, mtime: None }],
@@ -223,8 +224,22 @@ impl Walk<'_> {
                 attr = Some(made.await.map_err(|e| with_path(e.into()))?);
             }
             self.entered.push(Directory { name: name.to_owned(), attr, is_new, mtime: None });
+            if is_new
+                && self.pass != Pass::Check
+                && let Some(key) = self.key_of_ancestor(&path)
+                && let Some(attrs) = Box::pin(restorer.find_attrs(&key)).await.map_err(with_path)?
+            {
+                Box::pin(self.restore_directory_attrs(&attrs)).await.map_err(with_path)?;
+            }
         }
         Ok(())
+    }
+
+    /// Returns the key of the marker of `path`, if that is above the restored files. The listing
+    /// lacks such a marker, but its mode may be all that keeps them private.
+    fn key_of_ancestor(&self, path: &str) -> Option<String> {
+        let below = self.target.strip_prefix(path)?.strip_prefix('/')?;
+        self.target_key.strip_suffix(below).filter(|_| self.is_in_place).map(str::to_owned)
     }
 
     /// An obstacle that appears after the check ends the restore.

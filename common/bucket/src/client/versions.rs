@@ -8,7 +8,7 @@ use super::Bucket;
 use crate::{
     error::{ErrorKind, S3Error},
     operation::Operation,
-    types::{ListRequest, format_unix_ms},
+    types::{ListRequest, Metadata, format_unix_ms},
 };
 
 /// Maximum time in ms for which the check of a view waits until the view's time has passed. The
@@ -27,6 +27,24 @@ impl Bucket {
     pub fn server_time_ms_if_versioned(&self) -> Option<u64> {
         let driver = self.inner.driver.get()?;
         self.transport.server_time_ms().filter(|_| driver.has_shown_versions())
+    }
+
+    /// Must precede a request that replaces or deletes the object `key`. If that is a directory
+    /// marker on a MinIO with versions, keeps its attributes for views (R245), and may add an entry
+    /// to the `new_metadata` of its successor. Otherwise sends no request. No error is `Ambiguous`,
+    /// because `key` itself doesn't change.
+    pub async fn keep_marker_history(
+        &self,
+        key: &str,
+        new_metadata: Option<&mut Metadata>,
+    ) -> Result<(), S3Error> {
+        if !key.ends_with('/') {
+            return Ok(());
+        }
+        let (driver, key) = self.route(Operation::Put, key).await?;
+        let kept = driver.keep_marker_history(&self.transport, key, new_metadata).await;
+        // A success may have sent no request, and so says nothing about the store.
+        kept.or_else(|error| self.record_outcome(Err(error)))
     }
 
     /// [`Bucket::check_access`] for a view. Fails with `Invalid` if there is no such past.

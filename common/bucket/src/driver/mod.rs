@@ -180,6 +180,16 @@ pub(super) trait Driver: Send + Sync {
         Ok(false)
     }
 
+    /// `key` is a directory marker.
+    async fn keep_marker_history(
+        &self,
+        _: &Transport,
+        _key: &str,
+        _new_metadata: Option<&mut Metadata>,
+    ) -> Result<(), S3Error> {
+        Ok(())
+    }
+
     /// Learns what a listing must know about the bucket's versions. Fails only for a transient
     /// reason.
     async fn look_for_versions(&self, _: &Transport) -> Result<(), S3Error> {

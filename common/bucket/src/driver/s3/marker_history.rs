@@ -5,9 +5,9 @@
 //! *history key*. That key is deleted at once, so the copy is only an old version: no listing of
 //! the present has it, and a lifecycle rule removes it like any other.
 //!
-//! A copy stands for the marker from the time in its metadata `ebb-since` until its own date. A
-//! marker whose times alone change isn't copied, because each new file in the directory changes
-//! them. It gets `ebb-since` itself.
+//! The oldest copy after a time has the attributes of that time. A marker whose times alone change
+//! isn't copied, because each new file in the directory changes them. Copies and replaced markers
+//! say in their metadata `ebb-since` when the directory's first marker was stored.
 
 use std::time::SystemTime;
 
@@ -15,8 +15,8 @@ use futures::{StreamExt, TryStreamExt};
 
 use super::{S3Driver, versions::PREFIXES_EXAMINED_AT_ONCE};
 use crate::{
-    attributes::{UPLOAD_ORIGIN_METADATA_KEY, has_same_access_attributes},
-    driver::{ignore_not_found, rest::failed_before_change},
+    attributes::{EBBTIDE_METADATA_KEYS, UPLOAD_ORIGIN_METADATA_KEY, has_same_access_attributes},
+    driver::{Driver, ignore_not_found, rest::failed_before_change},
     error::{ErrorKind, S3Error},
     operation::Operation,
     transport::{Transport, UploadBody},
@@ -29,7 +29,7 @@ use crate::{
 /// The last name of a history key. The blank puts it before nearly all other keys of its directory,
 /// where a listing expects the marker.
 const HISTORY_NAME: &str = " .ebb-directory";
-/// The time from which a marker has had its mode, owner and extended attributes, in ms since 1970.
+/// The time from which a directory has had a marker without a break, in ms since 1970.
 pub(super) const SINCE_METADATA_KEY: &str = "ebb-since";
 
 /// Returns the key of the marker, if `key` is a history key.
@@ -42,13 +42,14 @@ pub(super) fn is_marker(key: &str) -> bool {
     key.is_empty() || key.ends_with('/')
 }
 
-/// Keeps a file from being stored under a history key, where it would be deleted.
+/// Keeps a file from being stored at a history key, where it would be deleted. Or below one, where
+/// MinIO's listings would hide it.
 pub(super) fn refuse_history_key(op: Operation, key: &str) -> Result<(), S3Error> {
-    let text = "Ebbtide reserves this name: rename the file";
-    match marker_of_history_key(key) {
-        Some(_) => Err(S3Error::new(ErrorKind::Invalid, op, key, text)),
-        None => Ok(()),
+    if !key.split('/').any(|name| name == HISTORY_NAME) {
+        return Ok(());
     }
+    let text = format!("Ebbtide reserves the name {HISTORY_NAME:?}: rename the file or directory");
+    Err(S3Error::new(ErrorKind::Invalid, op, key, text))
 }
 
 fn unix_ms(time: SystemTime) -> i64 {
@@ -71,26 +72,23 @@ fn none_if_not_found(result: Result<ObjectInfo, S3Error>) -> Result<Option<Objec
 }
 
 impl S3Driver {
-    /// Must precede each request that may replace or delete `key`. Does nothing unless that is a
-    /// marker on a MinIO with versions. Returns the metadata to send in place of `new_metadata`, if
-    /// it differs. No error is `Ambiguous`, because `key` itself doesn't change.
-    pub(super) async fn keep_marker_history(
+    /// See [`crate::Bucket::keep_marker_history`].
+    pub(super) async fn copy_marker_if_it_changes(
         &self,
         transport: &Transport,
         key: &str,
-        new_metadata: Option<&Metadata>,
-    ) -> Result<Option<Metadata>, S3Error> {
-        if !(is_marker(key) && self.versions.is_minio() && self.versions.has_versions()) {
-            return Ok(None);
-        }
+        new_metadata: Option<&mut Metadata>,
+    ) -> Result<(), S3Error> {
         let Some(old) = none_if_not_found(self.head_version(transport, key, None).await)? else {
-            return Ok(None);
+            return Ok(());
         };
-        if let Some(new) = new_metadata.filter(|new| has_same_access_attributes(new, &old.metadata))
-        {
-            let new = with_since_of(&old, new.clone());
-            if metadata_bytes(&new) <= METADATA_BYTES_MAX {
-                return Ok(Some(new));
+        if let Some(new) = new_metadata {
+            let dated = with_since_of(&old, new.clone());
+            if metadata_bytes(&dated) <= METADATA_BYTES_MAX {
+                *new = dated;
+                if has_same_access_attributes(new, &old.metadata) {
+                    return Ok(());
+                }
             }
         }
         match Box::pin(self.copy_to_history_key(transport, key, &old)).await {
@@ -100,7 +98,7 @@ impl S3Driver {
             }
             copied => copied.map_err(failed_before_change)?,
         }
-        Ok(None)
+        Ok(())
     }
 
     async fn copy_to_history_key(
@@ -109,17 +107,17 @@ impl S3Driver {
         key: &str,
         marker: &ObjectInfo,
     ) -> Result<(), S3Error> {
-        // A PUT isn't sent with the short-lived signature of a delete.
-        let transport = &transport.with_signature_expiry(None);
         let history_key = &format!("{key}{HISTORY_NAME}");
-        let mut metadata = with_since_of(marker, marker.metadata.clone());
+        let mut metadata = marker.metadata.clone();
+        metadata.retain(|name, _| EBBTIDE_METADATA_KEYS.contains(&name.as_str()));
         // This makes room for the new entry.
         metadata.remove(UPLOAD_ORIGIN_METADATA_KEY);
+        let metadata = with_since_of(marker, metadata);
         // Credentials that may not delete fail here, and so leave no object behind.
-        ignore_not_found(self.send_delete_request(transport, history_key, None).await)?;
+        ignore_not_found(self.delete(transport, history_key, None).await)?;
         let (empty, always) = (UploadBody::default(), &WritePrecondition::None);
         self.send_put_request(transport, history_key, empty, None, &metadata, always).await?;
-        ignore_not_found(self.send_delete_request(transport, history_key, None).await)
+        ignore_not_found(self.delete(transport, history_key, None).await)
     }
 
     /// Returns the marker `key` as it was at `at_unix_ms`, except that its times may be later.

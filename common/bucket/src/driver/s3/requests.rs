@@ -196,11 +196,6 @@ impl Driver for S3Driver {
         condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
         refuse_history_key(Operation::Put, key)?;
-        let amended = match condition {
-            WritePrecondition::IfAbsent => None,
-            _ => self.keep_marker_history(transport, key, Some(metadata)).await?,
-        };
-        let metadata = amended.as_ref().unwrap_or(metadata);
         let put = self
             .send_put_request(transport, key, body.clone(), checksums, metadata, condition)
             .await;
@@ -222,7 +217,6 @@ impl Driver for S3Driver {
         condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
         refuse_history_key(Operation::Copy, key)?;
-        self.keep_marker_history(transport, key, None).await?;
         let copied = self.send_copy_request(transport, source, key, metadata, condition).await;
         let refused = copied.as_ref().err().zip(metadata);
         match refused
@@ -241,8 +235,28 @@ impl Driver for S3Driver {
         key: &str,
         if_match: Option<&Etag>,
     ) -> Result<(), S3Error> {
-        self.keep_marker_history(transport, key, None).await?;
-        self.send_delete_request(transport, key, if_match).await
+        let op = Operation::Delete;
+        let full = transport.escaped_prefixed_key(op, key)?;
+        let request = self
+            .client
+            .delete_object()
+            .bucket(transport.bucket_name())
+            .key(full)
+            .set_if_match(if_match.map(|etag| transport.if_match_header_value(etag)));
+        let delete = || transport.backdate_signature(request.clone().customize()).send();
+        transport.send_sdk_request(op, key, Duration::ZERO, delete).await.map(drop)
+    }
+
+    async fn keep_marker_history(
+        &self,
+        transport: &Transport,
+        key: &str,
+        new_metadata: Option<&mut Metadata>,
+    ) -> Result<(), S3Error> {
+        match self.versions.is_minio() && self.versions.has_versions() {
+            true => self.copy_marker_if_it_changes(transport, key, new_metadata).await,
+            false => Ok(()),
+        }
     }
 
     async fn create_multipart(
@@ -580,24 +594,6 @@ impl S3Driver {
         let last_modified = to_system_time_or_epoch(reply.last_modified());
         let etag = Etag::new(etag).with_version_id(version_id.as_deref());
         Ok(ObjectInfo { etag, size, last_modified, metadata })
-    }
-
-    pub(super) async fn send_delete_request(
-        &self,
-        transport: &Transport,
-        key: &str,
-        if_match: Option<&Etag>,
-    ) -> Result<(), S3Error> {
-        let op = Operation::Delete;
-        let full = transport.escaped_prefixed_key(op, key)?;
-        let request = self
-            .client
-            .delete_object()
-            .bucket(transport.bucket_name())
-            .key(full)
-            .set_if_match(if_match.map(|etag| transport.if_match_header_value(etag)));
-        let delete = || transport.backdate_signature(request.clone().customize()).send();
-        transport.send_sdk_request(op, key, Duration::ZERO, delete).await.map(drop)
     }
 
     pub(super) async fn send_put_request(

@@ -130,6 +130,8 @@ impl S3Driver {
                 return Ok(None);
             }
             request.continuation_token = page.next_continuation_token;
+            // In a view on MinIO, each younger directory takes the place of a key (R245).
+            request.max_keys = request.max_keys.map(|keys| keys * 16);
         }
         Ok(Some(request.prefix))
     }
