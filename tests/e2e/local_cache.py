@@ -2,6 +2,7 @@
 interleavings."""
 
 import collections
+import fcntl
 import mmap
 import os
 import re
@@ -130,6 +131,8 @@ def test_a_bad_cache_directory_costs_no_read_and_one_line_says_why():
         expect(m, "damaged")
         os.chown(cache / OWN, 65534, 65534)
         check(not expect(mount(c, "theirs"), "another user"), "another user's cache has hits")
+        os.chown(cache, 65534, 65534)
+        expect(mount(c, "below"), "a directory of yours")
         c.umount(m)
         for options, why in {
             "cache_size=1g": "needs cache_dir",
@@ -140,6 +143,29 @@ def test_a_bad_cache_directory_costs_no_read_and_one_line_says_why():
         }.items():
             said = c.ebb("mount", "-o", options, m, ok=False)
             check(said.returncode and why in said.stderr, f"{options}: {said.stderr}")
+
+
+@slow
+def test_a_reader_with_a_lock_fetches_nothing_for_the_local_cache():
+    with cluster(nodes=1) as c:
+        store(c, {"f": os.urandom(8 * MIB)})
+        m = mount(c, "cached")
+        with open(os.open(m / "f", os.O_DIRECT), "rb", 0) as file, mmap.mmap(-1, 4096) as buffer:
+            fcntl.flock(file, fcntl.LOCK_SH)
+            for n in range(1, 51):
+                os.preadv(file.fileno(), [buffer], n * 997 % 2048 * 4096)
+        stats(m)
+        check(mount_stats(m)["node_reads"]["bytes"] < 2 * MIB, mount_stats(m)["node_reads"])
+
+
+@slow
+def test_a_local_cache_leaves_inodes_to_other_programs():
+    with cluster(nodes=1) as c, small_disk("64m,nr_inodes=50") as disk:
+        store(c, files := {str(n): bytes(200_000) for n in range(60)})
+        m = mount(c, "cached", disk)
+        check({name: read(m / name) for name in files} == files, "wrong bytes")
+        check("nearly full" in stats(m)["last_problem"], stats(m))
+        check(os.statvfs(disk).f_ffree >= 5, os.statvfs(disk))
 
 
 @slow

@@ -154,7 +154,7 @@ async fn prefetch_range_on_data_nodes(inode: Weak<OpenInode>, range: Range<u64>)
 /// closed meanwhile, or if the local cache has the range.
 async fn prefetch_chunk_part(inode: Weak<OpenInode>, part: Range<u64>) -> Result<()> {
     match inode.upgrade() {
-        Some(inode) if !inode.is_in_local_cache(part.clone()).await => {
+        Some(inode) if !inode.skips_prefetch_on_nodes(part.clone()).await => {
             transfer::prefetch_chunk_range(&inode, part.start, part.end).await
         }
         _ => Ok(()),

@@ -68,6 +68,15 @@ impl CacheDirectory {
         {
             return Err(io::Error::other("it is on a FUSE mount: choose a local file system"));
         }
+        if !dir.try_exists()? {
+            DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
+        }
+        // The owner of `dir`, or of a link there, could put any directory in the cache's place.
+        let owners = [dir.symlink_metadata()?.uid(), dir.metadata()?.uid()];
+        if owners.iter().any(|uid| ![0, nix::unistd::geteuid().as_raw()].contains(uid)) {
+            let why = "another user owns it: choose a directory of yours, or of root";
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+        }
         let path = user_directory(dir);
         DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -179,8 +188,20 @@ impl LockedDirectory<'_> {
             return Err(Errno::FBIG.into());
         }
         // The space is counted before it is used, so a killed process leaves the count too high.
-        self.reserve(key.space_for(&range), existing.is_err().into(), bytes_max)?;
-        self.directory.open_file(key, OFlags::WRONLY | OFlags::CREATE)?.write(offset, blocks)
+        let reserved = key.space_for(&range);
+        self.reserve(reserved, existing.is_err().into(), bytes_max)?;
+        let file = self.directory.open_file(key, OFlags::WRONLY | OFlags::CREATE)?;
+        let allocated_bytes = || file.buffered.metadata().map(|stat| stat.blocks() * 512);
+        let expected = allocated_bytes()? + reserved;
+        file.write(offset, blocks)?;
+        // A file system may allocate larger units, such as huge pages.
+        let excess = allocated_bytes()?.saturating_sub(expected);
+        if excess > 0
+            && let Some(usage) = self.read_usage()
+        {
+            self.write_usage(Usage { bytes: usage.bytes + excess, ..usage })?;
+        }
+        Ok(())
     }
 
     /// Removes all cached data. Returns the bytes that this has freed.
@@ -194,7 +215,9 @@ impl LockedDirectory<'_> {
     fn reserve(&self, bytes: u64, files: u64, bytes_max: u64) -> io::Result<()> {
         let fits = |usage: &Usage| {
             let room = self.free_bytes()?.min(bytes_max.saturating_sub(usage.bytes));
-            io::Result::Ok(bytes <= room && usage.files.saturating_add(files) <= CACHE_FILES_MAX)
+            io::Result::Ok(
+                bytes <= room && usage.files.saturating_add(files) <= self.files_max(usage)?,
+            )
         };
         let is_scan_paused = |usage: &Usage| {
             (1..=UNUSED_SECONDS_MIN).contains(&usage.no_scan_before.saturating_sub(now_seconds()))
@@ -208,7 +231,7 @@ impl LockedDirectory<'_> {
             return self.write_usage(usage);
         }
         self.write_usage(usage)?;
-        Err(match bytes > self.free_bytes()? {
+        Err(match bytes > self.free_bytes()? || files > self.free_inodes()? {
             true => io::Error::new(io::ErrorKind::StorageFull, "its file system is nearly full"),
             false => io::Error::new(
                 io::ErrorKind::QuotaExceeded,
@@ -226,6 +249,20 @@ impl LockedDirectory<'_> {
         }
         let [free, all] = [stat.f_bavail, stat.f_blocks].map(|n| n.saturating_mul(stat.f_frsize));
         Ok(free.saturating_sub(FREE_BYTES_RESERVED.min(all / 10)))
+    }
+
+    /// The inodes that the cache may still take. It leaves a tenth to other programs.
+    fn free_inodes(&self) -> io::Result<u64> {
+        let stat = fs::fstatvfs(&self.lock)?;
+        Ok(match stat.f_files {
+            // The file system makes inodes as it needs them.
+            0 => u64::MAX,
+            all => stat.f_favail.saturating_sub(all / 10),
+        })
+    }
+
+    fn files_max(&self, usage: &Usage) -> io::Result<u64> {
+        Ok(CACHE_FILES_MAX.min(usage.files.saturating_add(self.free_inodes()?)))
     }
 
     /// Counts all files. Evicts the longest unused ones until a tenth of the cache is free, and at
@@ -246,7 +283,8 @@ impl LockedDirectory<'_> {
         let limit = bytes_max.min(usage.bytes.saturating_add(self.free_bytes()?));
         let target_bytes = limit.saturating_sub(needed_bytes.max(limit / 10));
         let mut oldest = oldest.into_sorted_vec().into_iter();
-        while usage.bytes > target_bytes || usage.files > CACHE_FILES_MAX / 10 * 9 {
+        let target_files = self.files_max(&usage)? * 9 / 10;
+        while usage.bytes > target_bytes || usage.files > target_files {
             let Some(file) = oldest.next() else {
                 usage.no_scan_before = now_seconds() + pause_seconds;
                 break;

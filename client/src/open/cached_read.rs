@@ -43,10 +43,14 @@ impl OpenInode {
         }
     }
 
-    /// Whether the local cache will probably answer a read of `range`. The data nodes then needn't
-    /// fetch it, and a cluster without nodes needn't start any.
-    pub(crate) async fn is_in_local_cache(&self, range: Range<u64>) -> bool {
-        let Some(cache) = &self.fs_state.cluster.local_cache else { return false };
+    /// Whether the data nodes needn't fetch `range` in advance, because the local cache has it. A
+    /// client with such a cache also starts no nodes for data that it may never read.
+    pub(crate) async fn skips_prefetch_on_nodes(&self, range: Range<u64>) -> bool {
+        let cluster = &self.fs_state.cluster;
+        let Some(cache) = &cluster.local_cache else { return false };
+        if cluster.cluster_map_cache.get().nodes.is_empty() {
+            return true;
+        }
         let Some((key, _)) = self.cache_key_and_grant() else { return false };
         cache.contains(key, range).await
     }
@@ -57,18 +61,28 @@ impl OpenInode {
         range: Range<u64>,
         hint_flags: u16,
     ) -> Result<Bytes> {
-        // The version is checked last, so that a miss never costs a request to the leader.
-        if let Some((key, grant)) = self.cache_key_and_grant()
-            && let Some(bytes) = cache.read(key, range.clone()).await
-            && self.has_content_of(&grant).await
-        {
-            cache.record_hit(&bytes);
-            return Ok(bytes);
+        // After a takeover, or a new session, only a node would otherwise bring the first grant.
+        if self.state().may_use_cached_content() {
+            let deadline = self.fs_state.cluster.new_call_deadline();
+            self.get_or_request_grant(None, None, deadline).await?;
+        }
+        let mut lacks_range = false;
+        if let Some((key, grant)) = self.cache_key_and_grant() {
+            // The version is checked last, so that a miss never costs a request to the leader.
+            match cache.read(key, range.clone()).await {
+                Some(bytes) if self.has_content_of(&grant).await => {
+                    cache.record_hit(&bytes);
+                    return Ok(bytes);
+                }
+                found => lacks_range = found.is_none(),
+            }
         }
         cache.record_miss();
         let (bytes, key) = self.read_from_node_and_fill(cache, &range, hint_flags, None).await?;
-        // A reader that has announced random reads wants only the bytes that it asks for.
-        if hint_flags != FLAG_RANDOM_READ
+        // A reader that has announced random reads wants only the bytes that it asks for. One that
+        // may not use the cache, as under a lock, would fetch a piece with each read.
+        if lacks_range
+            && hint_flags != FLAG_RANDOM_READ
             && let Some(piece) = key.and_then(|key| cache.begin_piece_fetch(key, &range))
         {
             let (inode, cache, range) = (Arc::clone(self), Arc::clone(cache), piece.range.clone());

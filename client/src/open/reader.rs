@@ -123,7 +123,7 @@ impl OpenInode {
         let weak = Arc::downgrade(self);
         self.fs_state.runtime.spawn(async move {
             if let Some(inode) = weak.upgrade()
-                && !inode.is_in_local_cache(offset..offset + SEQUENTIAL_GET_BYTES).await
+                && !inode.skips_prefetch_on_nodes(offset..offset + SEQUENTIAL_GET_BYTES).await
                 && let Err(e) = transfer::send_readahead_hint(&inode, offset).await
             {
                 tracing::debug!(error = %e, "a readahead hint failed");
