@@ -84,7 +84,6 @@ MODULES = [
     "idle_clients",
     "links",
     "locks",
-    "local_cache",
     "xattrs",
     "suites",
     "disaster",

@@ -23,7 +23,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub(crate) fn run_mounter(
     directory: &Path,
     secret: &str,
-    mount_options: Option<&str>,
     is_stopping: &AtomicBool,
 ) -> io::Result<()> {
     std::env::set_current_dir(directory)?;
@@ -35,7 +34,7 @@ pub(crate) fn run_mounter(
         if is_stopping && servers.is_empty() {
             return Ok(());
         }
-        let failed = servers.reap_and_restart_servers(true, mount_options);
+        let failed = servers.reap_and_restart_servers(true);
         let Some(link) = &plugin else {
             plugin = listener
                 .poll_readable(MOUNTER_SOCKET_POLL_INTERVAL_MS)

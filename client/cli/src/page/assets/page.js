@@ -155,8 +155,7 @@ function showTraffic({ traffic: t }) {
     stat(
       "Hit rate",
       reads ? `${Math.floor((100 * t.hits) / reads)}\u00a0%` : "–",
-      count(reads, "read") +
-        (t.local_cache_hits ? `, and ${number(t.local_cache_hits)} from local caches` : ""),
+      count(reads, "read"),
     ),
     stat(
       "Bucket requests",
