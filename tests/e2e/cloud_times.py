@@ -4,9 +4,11 @@
 tests/e2e/cloud_times.py target/release/ebb [MIB] [RUNS]
 
 The times are medians, in seconds. Both readers bypass the front, which would be the slowest part.
+`cat` is the cold read. Its two halves follow: `ebb warm`, and `cat` from the nodes' cache.
 The emulators keep the object in memory, and need a few times its size.
 """
 
+import collections
 import contextlib
 import http.client
 import os
@@ -53,18 +55,30 @@ def measure(kind, size, runs):
             endpoint = f"http://{direct}/{store.ACCOUNT}"
             target = f"/{store.ACCOUNT}/{BUCKET}/large?{store.signature}"
         store.put("large", os.urandom(MIB) * (size // MIB))
-        plain, ours = [], []
-        for _ in range(runs):
-            plain.append(seconds_of(get_in_parallel, store.port, target, size))
-            # A new cluster and a new mount have nothing cached.
+        times = collections.defaultdict(list)
+
+        def start():
             c.up(s3_endpoint=endpoint, read_only=True, nodes=2)
-            command = ["cat", c.mount() / "large"]
-            ours.append(seconds_of(subprocess.run, command, check=True, stdout=subprocess.DEVNULL))
+            # Until then, groups still move to the second node.
+            c.ebb("scale", 2, "--wait")
+
+        def cat(mount):
+            command = ["cat", c.mount(mount) / "large"]
+            return seconds_of(subprocess.run, command, check=True, stdout=subprocess.DEVNULL)
+
+        for _ in range(runs):
+            times["GETs"].append(seconds_of(get_in_parallel, store.port, target, size))
+            # A new cluster and a new mount have nothing cached.
+            start()
+            times["cat"].append(cat("cold"))
             c.down()
-        plain, ours = statistics.median(plain), statistics.median(ours)
-        print(
-            f"{kind.__name__:6}  GETs {plain:6.2f} s  cat {ours:6.2f} s  {ours / plain:4.2f} times"
-        )
+            start()
+            times["ebb warm"].append(seconds_of(c.ebb, "warm", "--wait", "/large"))
+            times["cat after it"].append(cat("warm"))
+            c.down()
+        for name, seconds in times.items():
+            median, plain = statistics.median(seconds), statistics.median(times["GETs"])
+            print(f"{kind.__name__:6}  {name:12} {median:6.2f} s  {median / plain:4.2f} times")
 
 
 def main(ebb, mib=1024, runs=3):
