@@ -65,7 +65,7 @@ async fn one_scrape_of_the_leader_has_the_stats_of_100_nodes() {
             membership_requests: Default::default(),
             s3_error: None,
             s3_requests: Default::default(),
-            s3_failing: false,
+            failing_buckets: Vec::new(),
             upload_progress_count: 0,
             wall_clock: UnixNanos(0),
             sessions: None,
