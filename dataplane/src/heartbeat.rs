@@ -302,7 +302,7 @@ impl HeartbeatTask {
             dirty_groups,
             membership_requests,
             s3_error: buckets.last_error,
-            s3_requests: buckets.requests,
+            s3_requests: Box::new(buckets.requests),
             failing_buckets: buckets.failing,
             upload_progress_count: buckets.upload_progress_count,
             wall_clock: clock::wall_clock_time(),

@@ -70,7 +70,7 @@ pub enum NodeCall {
         /// The node's last S3 request that failed or got no reply, as (description, age in ms).
         s3_error: Option<(String, u64)>,
         /// Counters of the S3 requests that this process has sent.
-        s3_requests: S3Requests,
+        s3_requests: Box<S3Requests>,
         /// The buckets to which the node's last request has failed.
         failing_buckets: Vec<BucketFailure>,
         /// A counter that grows while the node's uploads to S3 make progress.

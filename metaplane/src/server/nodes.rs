@@ -84,7 +84,7 @@ impl MetadataShardService {
                 if !stop {
                     self.nodes.cluster_counters.record_process_totals(
                         ReportingProcessId::Node(boot),
-                        RequestTotals::from_core_stats(&stats, s3_requests),
+                        RequestTotals::from_core_stats(&stats, *s3_requests),
                     );
                     let asks = requests != PgMembershipRequestLists::default();
                     let at = Instant::now();
