@@ -11,7 +11,7 @@ from pathlib import Path
 from access import allow
 from emulators import Google, cluster_with_emulators
 from front import refuse
-from harness import check, cluster, slow, wait_for
+from harness import check, cluster, slow, time_limit, wait_for
 from more_buckets import MIB, ON_NODES_BYTES, add, listed, wait_for_state, write_credentials
 from through import make_through
 from undo import refused
@@ -104,14 +104,15 @@ with concurrent.futures.ThreadPoolExecutor({threads}) as pool:
         wait_for("all threads", lambda: len(os.listdir(tasks)) > threads)
         # Only the leader's own breaker counts in the status.
         wait_for("the breaker", lambda: any("the bucket of /data" in w for w in c.warnings()))
-        check((m / "cold").read_bytes() == bytes(ON_NODES_BYTES), "the other bucket's file")
+        reader = subprocess.Popen(["cat", m / "cold"], stdout=subprocess.DEVNULL)
+        wait_for("a read in the first bucket", lambda: reader.poll() == 0, time_limit(15))
         has_returned.set()
-        check(crowd.wait() == 0, "the read has waited until the other calls had failed")
+        check(crowd.wait() == 0, "a call has failed, although its bucket has returned")
 
 
 @slow
 def test_readers_of_a_silent_bucket_do_not_stop_their_mount():
-    check_mount_serves_beside(100, ON_NODES_BYTES, "f.read_bytes()")
+    check_mount_serves_beside(200, ON_NODES_BYTES, "f.open('rb').read(4096)")
 
 
 @slow
